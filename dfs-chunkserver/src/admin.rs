@@ -48,7 +48,7 @@ impl Daemon for Port {
             if dfs_daemon::descriptors::exhausted() {
                 return Err("out of file descriptors: raise LimitNOFILE= or `ulimit -Hn`".to_owned());
             }
-            disks_answer(&server).await
+            check_disks(&server).await
         })
     }
 
@@ -59,25 +59,25 @@ impl Daemon for Port {
 }
 
 /// Checks that each disk's threads make progress, and that the disk reports its free space.
-async fn disks_answer(server: &Server) -> Result<(), String> {
-    let asked: Vec<_> = server
+async fn check_disks(server: &Server) -> Result<(), String> {
+    let pending: Vec<_> = server
         .disks
         .iter()
         .map(|disk| {
-            let (on, (tell, told)) = (Arc::clone(disk), oneshot::channel());
+            let (on, (sender, receiver)) = (Arc::clone(disk), oneshot::channel());
             let queued = disk.try_submit(move || {
                 // The receiver is gone after the time limit.
-                let _late = tell.send(on.measure());
+                let _late = sender.send(on.measure());
             });
-            (disk, queued, told)
+            (disk, queued, receiver)
         })
         .collect();
-    for (disk, queued, told) in asked {
+    for (disk, queued, receiver) in pending {
         let path = disk.path.display();
         if !queued {
             return Err(format!("disk {path}: the I/O queue is full"));
         }
-        match tokio::time::timeout(DISK_LIMIT, told).await {
+        match tokio::time::timeout(DISK_LIMIT, receiver).await {
             Ok(Ok(Ok(_space))) => {}
             Ok(Ok(Err(error))) => return Err(format!("disk {path}: {error}")),
             Ok(Err(_)) | Err(_) => return Err(format!("disk {path} is unresponsive")),

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_arguments_are_rejected() {
         assert!(check(&["--listen", "127.0.0.1:0"]).is_ok());
         assert!(check(&[]).unwrap().advertise.is_wildcard());
         assert!(check(&["--advertise", "10.0.0.5:1"]).is_ok());

@@ -10,12 +10,12 @@ use dfs_proto::ids::{ChunkId, OsBootId, Seq};
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{
-    BlockRun, CloseItem, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FoundReplica,
-    MendDone, ReplicaHeader, ScrubDone, ScrubMark,
+    BlockRun, FinalizeItem, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FoundReplica,
+    RepairDone, ReplicaHeader, ScrubDone, ScrubMark,
 };
 use crate::store::{
-    Contents, Durability, Header, HeaderChange, Mended, Mhwm, Opened, Progress, ReadBlocks, ReadMode,
-    Scrubbed, Stock, Store, StoreError, ToClose, Verified, Write, is_ours,
+    Contents, Durability, Header, HeaderChange, RepairOutcome, Mhwm, Opened, Progress, ReadBlocks, ReadMode,
+    Scrubbed, RepairData, Store, StoreError, ToFinalize, Verified, Write, is_resource_exhaustion,
 };
 
 /// The environment of an operation.
@@ -50,14 +50,14 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
     };
     match op {
         DiskOp::Write { chunk, create, ranges, crcs, payload } => done(
-            make(store, context, create.as_ref())
+            ensure_created(store, context, create.as_ref())
                 .and_then(|()| store.write(*chunk, &Write { ranges, data: payload, crcs })),
         ),
         DiskOp::Punch { chunk, create, ranges } => {
-            done(make(store, context, create.as_ref()).and_then(|()| store.punch(*chunk, ranges)))
+            done(ensure_created(store, context, create.as_ref()).and_then(|()| store.punch(*chunk, ranges)))
         }
         DiskOp::Zero { chunk, create, range, size_epoch } => done(
-            make(store, context, create.as_ref())
+            ensure_created(store, context, create.as_ref())
                 .and_then(|()| store.zero(*chunk, range.offset, range.end(), *size_epoch).map(drop)),
         ),
         DiskOp::Sync { chunks } => {
@@ -80,13 +80,13 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::Compare { chunk, offset, entries } => {
             or_fault(store.compare(*chunk, *offset, entries).map(DiskDone::Differ))
         }
-        DiskOp::Close { chunks } => close(store, chunks),
+        DiskOp::Finalize { chunks } => finalize(store, chunks),
         DiskOp::Clone { from, header, seq } => or_fault(clone(store, context, *from, header, *seq)),
-        DiskOp::Stock { chunk, range } => stock(store, *chunk, *range),
-        DiskOp::Mend { chunk, offset, entries, data, insist } => {
-            let given = Stock { entries: entries.clone(), data: data.clone() };
-            match store.mend(*chunk, offset / BLOCK_SIZE, &given, *insist) {
-                Ok(Mended { mended, bad, differ }) => DiskDone::Mended(MendDone { mended, bad, differ }),
+        DiskOp::ReadRepairData { chunk, range } => read_repair_data(store, *chunk, *range),
+        DiskOp::Repair { chunk, offset, entries, data, insist } => {
+            let given = RepairData { entries: entries.clone(), data: data.clone() };
+            match store.repair_blocks(*chunk, offset / BLOCK_SIZE, &given, *insist) {
+                Ok(RepairOutcome { repaired, bad, differ }) => DiskDone::Repaired(RepairDone { repaired, bad, differ }),
                 Err(error) => DiskDone::Failed(fault_of(&error)),
             }
         }
@@ -100,9 +100,9 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
                 Err(error) => DiskDone::Failed(fault_of(&error)),
             }
         }
-        DiskOp::KeepScrub(mark) => done(store.keep_progress(&progress_of(mark), context.now_s)),
-        DiskOp::Look { chunks } => {
-            DiskDone::Looked(chunks.iter().map(|chunk| store.is_on_disk(*chunk)).collect())
+        DiskOp::SaveScrub(mark) => done(store.save_progress(&progress_of(mark), context.now_s)),
+        DiskOp::CheckFiles { chunks } => {
+            DiskDone::FilesPresent(chunks.iter().map(|chunk| store.is_on_disk(*chunk)).collect())
         }
         DiskOp::Examine { chunk } => examine(store, *chunk),
         DiskOp::Fits { chunk, ranges, min_free } => done(fits(store, *chunk, ranges, *min_free)),
@@ -140,7 +140,7 @@ pub fn found(opened: &Opened, disk: DiskIx, os_boot: OsBootId) -> Vec<FoundRepli
         ino: header.ino,
         index: header.index,
         synced: header.seq_synced,
-        closed: (!header.open).then_some(header.digest.0),
+        finalized: (!header.open).then_some(header.digest.0),
         learner: header.learner,
         failed: header.failed,
         same_kernel: opened.clean || (header.os_boot == os_boot && !opened.suspect),
@@ -162,8 +162,8 @@ pub fn fault_of(error: &StoreError) -> DiskFault {
         StoreError::BadChecksum { .. } | StoreError::Invalid => DiskFault::BadChecksum,
         StoreError::Corrupt { block, .. } => DiskFault::Corrupt { block: *block },
         // Nothing was changed, and the operation will be retried.
-        StoreError::NoSpace | StoreError::NotKept(_) => DiskFault::NoSpace,
-        StoreError::Io { source, .. } if is_ours(source) => DiskFault::Exhausted,
+        StoreError::NoSpace | StoreError::EvidenceNotSaved(_) => DiskFault::NoSpace,
+        StoreError::Io { source, .. } if is_resource_exhaustion(source) => DiskFault::Exhausted,
         StoreError::Exists(_)
         | StoreError::WouldBlock
         | StoreError::Older { .. }
@@ -186,7 +186,7 @@ fn header_of(context: Context, header: &ReplicaHeader) -> Header {
 }
 
 /// Creates the replica if `create` is set. If the replica exists, updates its header.
-fn make<D: Disk>(
+fn ensure_created<D: Disk>(
     store: &Store<D>,
     context: Context,
     create: Option<&ReplicaHeader>,
@@ -275,19 +275,19 @@ fn held<D: Disk>(store: &Store<D>, chunk: ChunkId) -> Result<FencedReplica, Stor
     Ok(FencedReplica { synced, good_blocks, bad_blocks, digest: table.digest.0 })
 }
 
-fn close<D: Disk>(store: &Store<D>, items: &[CloseItem]) -> DiskDone {
+fn finalize<D: Disk>(store: &Store<D>, items: &[FinalizeItem]) -> DiskDone {
     let one = |result: Result<Option<Contents>, StoreError>| match result {
         Ok(held) => Ok(held.map(|held| (held.digest.0, held.blocks))),
         Err(error) => Err(fault_of(&error)),
     };
-    let to_close = |item: &CloseItem| ToClose {
+    let to_finalize = |item: &FinalizeItem| ToFinalize {
         chunk: item.chunk,
         open_num: item.open_num,
         seq: item.seq,
         note: item.note.clone(),
     };
-    let chunks: Vec<ToClose> = items.iter().map(to_close).collect();
-    DiskDone::Closed(store.close_many(&chunks).into_iter().map(one).collect())
+    let chunks: Vec<ToFinalize> = items.iter().map(to_finalize).collect();
+    DiskDone::Finalized(store.finalize_many(&chunks).into_iter().map(one).collect())
 }
 
 fn clone<D: Disk>(
@@ -303,8 +303,8 @@ fn clone<D: Disk>(
     }
     let chunk = header.chunk;
     store.clone_chunk(from, header_of(context, header))?;
-    let close = ToClose { chunk, open_num: header.open_num, seq, note: None };
-    match store.close_many(&[close]).pop() {
+    let item = ToFinalize { chunk, open_num: header.open_num, seq, note: None };
+    match store.finalize_many(&[item]).pop() {
         Some(Ok(Some(held))) => Ok(DiskDone::Digest(held.digest.0)),
         Some(Err(error)) => Err(error),
         // Cannot happen, because no other operation knows the clone yet.
@@ -330,7 +330,7 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
         // An open descriptor may still read a file that would be gone after a restart.
         return DiskDone::Failed(DiskFault::Missing);
     }
-    let look = || -> Result<DiskDone, StoreError> {
+    let examine = || -> Result<DiskDone, StoreError> {
         let header = store.header(chunk)?;
         let Verified { good, bad, digest } = store.verify(chunk)?;
         Ok(DiskDone::Examined {
@@ -342,12 +342,12 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
             may_be_outdated: store.may_be_outdated(chunk),
         })
     };
-    look().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
+    examine().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))
 }
 
-fn stock<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range) -> DiskDone {
-    match store.stock(chunk, range.offset / BLOCK_SIZE, range.len / BLOCK_SIZE) {
-        Ok(Stock { entries, data }) => DiskDone::Stock { entries, data },
+fn read_repair_data<D: Disk>(store: &Store<D>, chunk: ChunkId, range: Range) -> DiskDone {
+    match store.repair_data(chunk, range.offset / BLOCK_SIZE, range.len / BLOCK_SIZE) {
+        Ok(RepairData { entries, data }) => DiskDone::RepairData { entries, data },
         Err(error) => DiskDone::Failed(fault_of(&error)),
     }
 }
@@ -433,7 +433,7 @@ mod tests {
 
     /// A truncation is on its way to the disk when a learner becomes a member (seed 21297).
     #[test]
-    fn a_write_that_a_configuration_overtook_is_no_failure_of_the_disk() {
+    fn write_overtaken_by_a_configuration_is_not_a_disk_failure() {
         let disk = SimDisk::new(1, 1 << 30);
         let (cluster, server) = (ClusterId(1), ServerId(2));
         let label = Label { cluster, generation: Generation(1), disk: DiskId(3), server };

@@ -11,7 +11,7 @@ use dfs_proto::listing::{Line, ListedCopy, ListedDisk, ListedReplica, ListedUnfi
 use dfs_proto::units::Timespec;
 
 use crate::log_mirror;
-use crate::store::{Header, OpenError, Survey, Whose, chunk_file, survey, survey_label};
+use crate::store::{Header, OpenError, Survey, DiskIdentity, chunk_file, survey, survey_label};
 
 /// Print the replica headers on a stopped server's disks, as one JSON object per line
 #[derive(Parser, Clone, Debug)]
@@ -64,9 +64,9 @@ fn put(out: &mut impl Write, line: &Line) -> std::io::Result<()> {
 }
 
 fn print(out: &mut impl Write, path: &Path, found: Survey) -> Result<(), HeadersError> {
-    let Survey { whose, replicas, unfit, damaged_slots } = found;
+    let Survey { identity, replicas, unfit, damaged_slots } = found;
     let mut put = |line: &Line| put(out, line);
-    put(&Line::Disk(listed_disk(path, &whose)))?;
+    put(&Line::Disk(listed_disk(path, &identity)))?;
     let count = replicas.len() as u64;
     for header in replicas {
         put(&Line::Replica(listed(path, header)))?;
@@ -82,9 +82,9 @@ fn print_copies(
     out: &mut impl Write,
     path: &Path,
     disk: &RealDisk,
-    whose: &Whose,
+    identity: &DiskIdentity,
 ) -> Result<(), HeadersError> {
-    put(out, &Line::Disk(listed_disk(path, whose)))?;
+    put(out, &Line::Disk(listed_disk(path, identity)))?;
     let unreadable = |source| HeadersError::Directory { path: path.to_owned(), source };
     for (dir, about) in log_mirror::survey(disk).map_err(unreadable)? {
         let path = path.join(dir);
@@ -102,8 +102,8 @@ pub(crate) fn last_written(copy: &Path) -> i64 {
     times.map(|file| file.mtime()).max().unwrap_or(0)
 }
 
-pub(crate) fn listed_disk(path: &Path, whose: &Whose) -> ListedDisk {
-    let Whose { label, mhwm, starts } = whose;
+pub(crate) fn listed_disk(path: &Path, identity: &DiskIdentity) -> ListedDisk {
+    let DiskIdentity { label, mhwm, starts } = identity;
     ListedDisk {
         path: path.display().to_string(),
         cluster: label.cluster,

@@ -82,7 +82,7 @@ fn list_headers() -> ExitCode {
 fn start(config: Config, settings: Settings<Args>) -> anyhow::Result<()> {
     descriptors::init();
     // Must precede the first thread, which inherits the setting.
-    memory::promise_io_flusher();
+    memory::register_io_flusher();
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, NonZero::get);
     let workers = (cores / 2).clamp(WORKERS_MIN, WORKERS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread()

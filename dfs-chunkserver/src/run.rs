@@ -28,9 +28,9 @@ use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
 use crate::driver::saved_masters;
 use crate::driver::server::{REPORTS_MAX, Server};
-use crate::driver::startup::{Ids, Ready, StartError, Taken, disk_ix, open_disks, open_keyring, public_addr};
+use crate::driver::startup::{Ids, Ready, StartError, OpenedStore, disk_ix, open_disks, open_keyring, public_addr};
 use crate::exec;
-use crate::log_mirror::{Around, MirrorSet, Said, Sources, keep};
+use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, run_mirroring};
 use crate::store::Mhwm;
 
 /// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
@@ -44,7 +44,7 @@ const REMEASURE_PAUSE: Duration = Duration::from_millis(200);
 /// Interval at which a start that waits for the master reports progress.
 const WAITING_EVERY: Duration = Duration::from_secs(5);
 /// Trash checks that a deleted replica survives, which makes one hour (D3).
-const TRASH_LOOKS: usize = 60;
+const TRASH_CHECKS: usize = 60;
 /// A disk is short of space if less than one part in this many is free.
 const SHORT_PARTS: u64 = 10;
 
@@ -66,7 +66,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (reports, reports_out) = mpsc::channel(REPORTS_MAX);
     let Ready { ids, cluster, masters, advertise, stores, missing } = ready;
     let config = Config { advertise, ..config };
-    let server = make_server(&config, ids, stores, reports)?;
+    let server = build_server(&config, ids, stores, reports)?;
     let public = Arc::new(Public(Arc::clone(&server)));
     let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster)).with_keyring(&keyring);
     if let Some(port) = admin_port {
@@ -89,12 +89,12 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         ready: is_ready,
         conn,
         cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
-        copy: Said::default(),
+        copy: MirrorStatus::default(),
         missing: missing.clone(),
     };
     let around =
         Arc::new(AroundCopy { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    tokio::spawn(keep(mirrors(&server, cluster)?, master.clone(), sources, link.copy.clone(), around));
+    tokio::spawn(run_mirroring(mirrors(&server, cluster)?, master.clone(), sources, link.copy.clone(), around));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
         welcome: Welcome { keyring, ..Welcome::new(config.name.clone(), cluster, ids.boot) },
@@ -114,7 +114,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         () = wait_for_master(&config, &startup) => false,
     };
     if is_serving {
-        tell_ready(&config, &addr, &missing)?;
+        announce_ready(&config, &addr, &missing)?;
         drop(startup);
         tokio::select! {
             _ = terminate.recv() => {}
@@ -143,7 +143,7 @@ fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Ma
         tokio::spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
         measure(server, at);
     }
-    server.look_at_disks();
+    server.check_disk_health();
     tokio::spawn(Arc::clone(server).run_timers());
     tokio::spawn(housekeeping(Arc::clone(server)));
     tokio::spawn(watch(Arc::clone(server)));
@@ -155,7 +155,7 @@ struct AroundCopy {
     scrub_period_ms: u64,
 }
 
-impl Around for AroundCopy {
+impl MirrorHost for AroundCopy {
     fn scrub_period_ms(&self) -> u64 {
         self.scrub_period_ms
     }
@@ -164,7 +164,7 @@ impl Around for AroundCopy {
         self.server.disks.get(on).is_some_and(|disk| disk.is_idle())
     }
 
-    fn heard(&self, on: usize, generation: Generation, term: Term, index: LogIndex) {
+    fn record_durable(&self, on: usize, generation: Generation, term: Term, index: LogIndex) {
         let Some(disk) = self.server.disks.get(on).filter(|disk| !disk.store.suspect()) else { return };
         let (joined, max_term, _) = self.server.with_core(|core| core.high_water());
         // A follower can be in a later term than the one this server registered in. Recording its index with the earlier
@@ -185,10 +185,10 @@ fn mirrors(server: &Server, cluster: ClusterId) -> anyhow::Result<MirrorSet<Real
 }
 
 /// Starts the disks' threads, and builds the core from the replicas found on the disks.
-fn make_server(
+fn build_server(
     config: &Config,
     ids: Ids,
-    stores: Vec<Taken>,
+    stores: Vec<OpenedStore>,
     reports: mpsc::Sender<crate::driver::server::Report>,
 ) -> anyhow::Result<Arc<Server>> {
     let runtime = tokio::runtime::Handle::current();
@@ -220,7 +220,7 @@ fn make_server(
     let mut core = Core::new(identity, setups, found);
     core.set_scrub_period_ms(config.scrub_period_ms);
     if incomplete {
-        core.lacks_a_disk();
+        core.mark_incomplete();
     }
     let load = LoadMeter::new(
         config.capacity_bytes_per_s,
@@ -249,7 +249,7 @@ async fn watch(server: Arc<Server>) {
     }
 }
 
-fn tell_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyhow::Result<()> {
+fn announce_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyhow::Result<()> {
     log::info!("ready: serving at {addr}");
     for DiskReport { path, failed, .. } in missing {
         log::error!(
@@ -271,19 +271,19 @@ async fn housekeeping(server: Arc<Server>) {
     let mut trash = tokio::time::interval(TRASH_EVERY);
     trash.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The disks' trash marks at each check, oldest first.
-    let mut looks: VecDeque<Vec<u64>> = VecDeque::with_capacity(TRASH_LOOKS + 1);
+    let mut history: VecDeque<Vec<u64>> = VecDeque::with_capacity(TRASH_CHECKS + 1);
     loop {
         tokio::select! {
             _ = space.tick() => (0..server.disks.len()).for_each(|at| measure_on_thread(&server, at)),
             () = server.remeasure.notified() => {
                 // Extra jobs must not pile up on a disk that hangs.
-                let responds = |at: &usize| server.disks[*at].silent_s(clock::now()).is_none();
+                let responds = |at: &usize| server.disks[*at].overdue_s(clock::now()).is_none();
                 (0..server.disks.len()).filter(responds).for_each(|at| measure_on_thread(&server, at));
                 tokio::time::sleep(REMEASURE_PAUSE).await;
             }
             _ = trash.tick() => {
-                looks.push_back(server.disks.iter().map(|disk| disk.store.trash_mark()).collect());
-                if looks.len() > TRASH_LOOKS && let Some(marks) = looks.pop_front() {
+                history.push_back(server.disks.iter().map(|disk| disk.store.trash_mark()).collect());
+                if history.len() > TRASH_CHECKS && let Some(marks) = history.pop_front() {
                     empty_old_trash(&server, &marks);
                 }
             }

@@ -12,7 +12,7 @@ use crate::driver::server::Server;
 use crate::store::Metrics;
 
 /// A snapshot of the core's state.
-struct Said {
+struct Snapshot {
     has_lease: bool,
     scrub: ScrubReport,
     /// The replica count of each disk.
@@ -22,17 +22,17 @@ struct Said {
 /// Collects the current metrics.
 pub(super) fn of(server: Arc<Server>) -> Figures {
     let now = clock::now();
-    let said = server.with_core(|core| Said {
+    let snapshot = server.with_core(|core| Snapshot {
         has_lease: core.has_lease(now),
         scrub: core.scrub_report(now),
         replicas: core.count_replicas(),
     });
     Box::new(move |page| {
         requests(page, &server)?;
-        standing(page, &server, &said)?;
+        server_state(page, &server, &snapshot)?;
         disk_times(page, &server.disks)?;
         disk_counts(page, &server.disks)?;
-        disk_state(page, &server.disks, &said)
+        disk_state(page, &server.disks, &snapshot)
     })
 }
 
@@ -56,7 +56,7 @@ fn requests(page: &mut Page<'_>, server: &Server) -> fmt::Result {
     page.gauge("dfs_chunkserver_queue_requests", "Requests in flight", number(load.in_flight()))
 }
 
-fn standing(page: &mut Page<'_>, server: &Server, said: &Said) -> fmt::Result {
+fn server_state(page: &mut Page<'_>, server: &Server, snapshot: &Snapshot) -> fmt::Result {
     let (permille, capacity) = server.load.last_sample();
     page.gauge(
         "dfs_chunkserver_utilisation_ratio",
@@ -69,13 +69,13 @@ fn standing(page: &mut Page<'_>, server: &Server, said: &Said) -> fmt::Result {
         number(capacity),
     )?;
     let lease = "1 if the server holds a lease from the master and can serve requests";
-    page.gauge("dfs_chunkserver_lease_state", lease, state(said.has_lease))?;
-    let scrub = &said.scrub;
+    page.gauge("dfs_chunkserver_lease_state", lease, state(snapshot.has_lease))?;
+    let scrub = &snapshot.scrub;
     page.counter("dfs_chunkserver_damage_found_blocks", "Corrupt blocks detected", scrub.found)?;
     page.counter("dfs_chunkserver_damage_mended_blocks", "Corrupt blocks repaired", scrub.mended)?;
     page.gauge("dfs_chunkserver_damaged_blocks", "Blocks that are currently corrupt", number(scrub.damaged))?;
-    let hopeless = "Unrecoverable blocks, which are corrupt in every replica";
-    page.gauge("dfs_chunkserver_hopeless_blocks", hopeless, number(scrub.hopeless))
+    let help = "Unrecoverable blocks, which are corrupt in every replica";
+    page.gauge("dfs_chunkserver_hopeless_blocks", help, number(scrub.hopeless))
 }
 
 fn of_disk(disk: &Arc<DiskHandle>) -> Vec<(&'static str, String)> {
@@ -128,7 +128,7 @@ fn disk_counts(page: &mut Page<'_>, disks: &[Arc<DiskHandle>]) -> fmt::Result {
     page.counters("dfs_chunkserver_disk_errors", "Disk I/O errors", errors)
 }
 
-fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], said: &Said) -> fmt::Result {
+fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], snapshot: &Snapshot) -> fmt::Result {
     let space = |disk: &Arc<DiskHandle>| disk.last_space().unwrap_or_default();
     page.gauges(
         "dfs_chunkserver_disk_size_bytes",
@@ -146,7 +146,7 @@ fn disk_state(page: &mut Page<'_>, disks: &[Arc<DiskHandle>], said: &Said) -> fm
     page.gauges(
         "dfs_chunkserver_disk_replicas",
         "Replicas on the disk",
-        disks.iter().zip(&said.replicas).map(|(disk, count)| (of_disk(disk), number(*count as u64))),
+        disks.iter().zip(&snapshot.replicas).map(|(disk, count)| (of_disk(disk), number(*count as u64))),
     )?;
     page.gauges(
         "dfs_chunkserver_disk_failed_state",

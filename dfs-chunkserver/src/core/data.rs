@@ -28,7 +28,7 @@ pub(crate) struct DataPath {
     /// Bytes of the writes that wait for a free-space check. Later checks leave space for them.
     checking_bytes: u64,
     /// Chunks whose secondaries have not been sent the last commit.
-    owed_commits: BTreeSet<ChunkId>,
+    pending_commits: BTreeSet<ChunkId>,
     streams: Streams,
     syncs: Jobs<SyncJob>,
     forward_syncs: Jobs<ForwardSyncJob>,
@@ -38,18 +38,18 @@ impl Core {
     /// Records that the local disk has applied a write or truncation of `version`.
     fn record_applied(&mut self, (chunk, version, seq): (ChunkId, ChunkVersion, Seq), op: AppliedOp) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        replica.is_on_disk();
-        if let Some(to) = op.cut {
-            replica.was_cut(to);
+        replica.mark_on_disk();
+        if let Some(to) = op.truncation {
+            replica.record_truncation(to);
         }
         if replica.version == version {
             replica.applied.mark(seq);
-            self.note_op(chunk, op, seq);
+            self.record_client_op(chunk, op, seq);
         }
     }
 
     /// Records a client's write for deduplication, unless its session has ended.
-    pub(crate) fn note_op(&mut self, chunk: ChunkId, op: AppliedOp, seq: Seq) {
+    pub(crate) fn record_client_op(&mut self, chunk: ChunkId, op: AppliedOp, seq: Seq) {
         if op.op.0 != 0 && !self.node.has_ended(op.session) {
             self.replicas.record_op(chunk, op, seq);
         }

@@ -22,10 +22,10 @@ impl Core {
         match input {
             Input::Write { call, meta, payload } => self.client_write(now, call, meta, payload, out),
             Input::Forward { call, meta, payload } => self.forward(now, call, meta, payload, out),
-            Input::Peer { token, answer } => self.peer_answered(now, token, answer, out),
+            Input::Peer { token, reply } => self.peer_replied(now, token, reply, out),
             Input::Disk { token, done } => self.disk_done(now, token, done, out),
             Input::Committed(chunks) => self.committed(&chunks),
-            Input::AskMend(ask) => self.asked_to_mend(now, &ask, out),
+            Input::RequestRepair(request) => self.repair_requested(now, &request, out),
             Input::Sync { call, chunks } => self.client_sync(now, call, &chunks, out),
             Input::ForwardSync { call, chunks, digest } => self.forward_sync(call, &chunks, digest, out),
             Input::Registered(body) => self.registered(now, &body, out),
@@ -37,15 +37,15 @@ impl Core {
             Input::AddLearner { call, body } => self.add_learner(now, call, &body, out),
             Input::Zero { call, body } => self.zero(now, call, &body, out),
             Input::Delete { call, body } => self.delete(now, call, &body, out),
-            Input::Close { call, body } => self.close(now, call, &body, out),
+            Input::Close { call, body } => self.finalize(now, call, &body, out),
             Input::CloneChunk { call, body } => self.clone_chunk(now, call, body, out),
             Input::Withdraw { call, body } => self.withdraw(now, call, &body, out),
-            Input::StartScrub { call, body } => self.hurry_scrubs(now, call, &body, out),
+            Input::StartScrub { call, body } => self.force_scrubs(now, call, &body, out),
             Input::ReportReplicas { call, body } => self.report_replicas(call, &body, out),
-            Input::Look { call, body } => self.look(call, &body, out),
+            Input::Look { call, body } => self.list_holdings(call, &body, out),
             Input::Examine { call, body } => self.examine(call, &body, out),
-            Input::LearnerJudged { report, status } => {
-                self.learner_judged(now, &report, status, out);
+            Input::LearnerReportReply { report, status } => {
+                self.learner_report_replied(now, &report, status, out);
             }
             Input::DiskSpace { disk, total_bytes, free_bytes } => {
                 self.disks.record_space(disk, total_bytes, free_bytes)
@@ -68,16 +68,16 @@ impl Core {
     fn tick(&mut self, now: Micros, out: &mut Vec<Effect>) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
-                Timer::Committed => self.tell_committed(out),
+                Timer::Committed => self.send_commit_notices(out),
                 Timer::Resend { chunk, seq } => self.resend(now, chunk, seq, out),
-                Timer::SyncAgain { job } => self.sync_again(job, out),
-                Timer::FenceOver { job } => self.fence_over(job, out),
+                Timer::RetrySync { job } => self.retry_sync(job, out),
+                Timer::FenceDeadline { job } => self.fence_deadline(job, out),
                 Timer::Remind { chunk } => self.remind(now, chunk, out),
-                Timer::HighWater => self.keep_high_water(out),
+                Timer::HighWater => self.persist_high_water(out),
                 Timer::Scrub { disk } => self.scrub(now, disk, out),
-                Timer::Mend { chunk } => self.mend(now, chunk, out),
+                Timer::Repair { chunk } => self.repair_due(now, chunk, out),
                 Timer::Recheck { disk } => self.next_recheck(now, disk, out),
-                Timer::Stranded => self.tell_stranded(now, out),
+                Timer::Stranded => self.report_stranded(now, out),
             }
         }
     }
@@ -92,9 +92,9 @@ impl Core {
     /// Stops serving. Operations in flight are answered as they end.
     fn stop(&mut self, now: Micros, out: &mut Vec<Effect>) {
         self.node.stop();
-        self.keep_scrubs(now, out);
-        self.keep_high_water(out);
-        self.tell_committed(out);
+        self.save_scrubs(now, out);
+        self.persist_high_water(out);
+        self.send_commit_notices(out);
         for chunk in self.replicas.in_use() {
             self.replicas.step_down(chunk, Status::NotServing, out);
         }

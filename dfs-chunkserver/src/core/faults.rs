@@ -16,7 +16,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{DiskFault, Effect};
-use crate::core::replica::Standing;
+use crate::core::replica::MemberState;
 
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
@@ -33,7 +33,7 @@ pub(crate) struct Faults {
 
 impl Faults {
     /// Stops reporting the failed replicas that were in the heartbeat sent at `t_send`.
-    pub(crate) fn heartbeat_answered(&mut self, t_send: Micros) {
+    pub(crate) fn heartbeat_replied(&mut self, t_send: Micros) {
         self.lost.retain(|_, sent| sent.is_none_or(|sent| sent > t_send));
     }
 
@@ -54,12 +54,12 @@ impl Core {
     /// Takes a replica out of service. The master is told at once and with the next heartbeat (I22).
     pub(crate) fn fail_replica(&mut self, chunk: ChunkId, fault: DiskFault, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        if replica.standing == Standing::Failed {
+        if replica.state == MemberState::Failed {
             return;
         }
         log::error!(chunk:%; "the replica has failed: {fault}; the master will re-replicate the chunk");
-        self.damage.forget(chunk);
-        replica.standing = Standing::Failed;
+        self.damage.remove(chunk);
+        replica.state = MemberState::Failed;
         self.faults.lost.insert(chunk, None);
         out.push(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![chunk] }));
         self.replicas.step_down(chunk, Status::NotServing, out);

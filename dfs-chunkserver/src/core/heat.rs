@@ -10,7 +10,7 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
 /// Most chunks tracked at once.
-const WATCHED: usize = 512;
+const TRACKED_MAX: usize = 512;
 /// A rate halves in this time without requests.
 const HALF_LIFE_US: f64 = 10_000_000.0;
 /// Bytes that cost as much as a request.
@@ -23,7 +23,7 @@ const REPORTED_READ_MILLI: u64 = 1_000;
 const PERIOD_MIN_MS: u64 = 500;
 
 /// A chunk counts as a cause of the server's load if it has at least one in this many of all reads.
-const MUCH_READ: f64 = 16.0;
+const HOT_SHARE: f64 = 16.0;
 
 /// Half-lives after which the scale is reset to one, long before a float would overflow.
 const RESCALE: f64 = 64.0;
@@ -72,9 +72,9 @@ impl Cost {
 
 impl Heat {
     /// Adds one request for `bytes` of a chunk.
-    pub(crate) fn note(&mut self, now: Micros, chunk: ChunkId, access: Access, bytes: u32) {
+    pub(crate) fn record(&mut self, now: Micros, chunk: ChunkId, access: Access, bytes: u32) {
         let scale = self.scale(now);
-        if !self.chunks.contains_key(&chunk) && self.chunks.len() >= WATCHED {
+        if !self.chunks.contains_key(&chunk) && self.chunks.len() >= TRACKED_MAX {
             self.replace_coldest(chunk);
         }
         let cost = self.chunks.entry(chunk).or_default();
@@ -125,12 +125,12 @@ impl Heat {
     }
 
     /// Returns whether the chunk has a large share of this server's reads.
-    pub(crate) fn is_much_read(&self, chunk: ChunkId) -> bool {
+    pub(crate) fn is_read_hot(&self, chunk: ChunkId) -> bool {
         let all: f64 = self.chunks.values().map(|cost| cost.read).sum();
-        self.chunks.get(&chunk).is_some_and(|cost| cost.read > 0.0 && cost.read * MUCH_READ >= all)
+        self.chunks.get(&chunk).is_some_and(|cost| cost.read > 0.0 && cost.read * HOT_SHARE >= all)
     }
 
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+    pub(crate) fn remove(&mut self, chunk: ChunkId) {
         if let Some(cost) = self.chunks.remove(&chunk) {
             self.coldest.remove(&(cost.order(), chunk));
         }
@@ -200,11 +200,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_rate_shows_and_decays() {
+    fn steady_rate_is_reported_and_decays() {
         let mut heat = Heat::default();
         // 100 requests a second of 64 KiB: 200 units a second, for a minute.
         for i in 0..6000u64 {
-            heat.note(Micros(i * 10_000), ChunkId(1), Access::Read, 64 << 10);
+            heat.record(Micros(i * 10_000), ChunkId(1), Access::Read, 64 << 10);
         }
         let now = Micros(60_000_000);
         let hot = heat.hottest(now, 10);
@@ -216,8 +216,8 @@ mod tests {
     #[test]
     fn details_count_requests_and_report_a_write_once() {
         let mut heat = Heat::default();
-        heat.note(Micros(0), ChunkId(1), Access::Read, 1 << 20);
-        heat.note(Micros(0), ChunkId(1), Access::Write, 1);
+        heat.record(Micros(0), ChunkId(1), Access::Read, 1 << 20);
+        heat.record(Micros(0), ChunkId(1), Access::Write, 1);
         let hot = heat.hottest(Micros(0), 0);
         assert_eq!(hot[0].read_milli, 1178);
         assert_eq!(
@@ -228,27 +228,27 @@ mod tests {
     }
 
     #[test]
-    fn one_of_many_is_not_much_read() {
+    fn chunk_is_read_hot_only_with_a_large_share_of_reads() {
         let mut heat = Heat::default();
         for i in 0..1000u64 {
-            heat.note(Micros(i), ChunkId(i % 40), Access::Read, 1 << 20);
+            heat.record(Micros(i), ChunkId(i % 40), Access::Read, 1 << 20);
         }
-        heat.note(Micros(1000), ChunkId(50), Access::Write, 1 << 30);
-        assert!([1, 50, 99].iter().all(|chunk| !heat.is_much_read(ChunkId(*chunk))));
+        heat.record(Micros(1000), ChunkId(50), Access::Write, 1 << 30);
+        assert!([1, 50, 99].iter().all(|chunk| !heat.is_read_hot(ChunkId(*chunk))));
         for i in 0..100u64 {
-            heat.note(Micros(1000 + i), ChunkId(1), Access::Read, 1 << 20);
+            heat.record(Micros(1000 + i), ChunkId(1), Access::Read, 1 << 20);
         }
-        assert!(heat.is_much_read(ChunkId(1)) && !heat.is_much_read(ChunkId(2)));
+        assert!(heat.is_read_hot(ChunkId(1)) && !heat.is_read_hot(ChunkId(2)));
     }
 
     #[test]
-    fn memory_is_bounded_and_the_hot_one_stays() {
+    fn memory_is_bounded_and_hot_chunk_is_retained() {
         let mut heat = Heat::default();
         for i in 0..5000u64 {
-            heat.note(Micros(i), ChunkId(7), Access::Write, 0);
-            heat.note(Micros(i), ChunkId(100 + i), Access::Read, 0);
+            heat.record(Micros(i), ChunkId(7), Access::Write, 0);
+            heat.record(Micros(i), ChunkId(100 + i), Access::Read, 0);
         }
-        assert!(heat.chunks.len() <= WATCHED);
+        assert!(heat.chunks.len() <= TRACKED_MAX);
         assert_eq!(heat.chunks.len(), heat.coldest.len());
         assert_eq!(heat.hottest(Micros(5000), 1)[0].chunk, ChunkId(7));
     }

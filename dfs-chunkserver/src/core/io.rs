@@ -56,12 +56,12 @@ pub struct ScrubMark {
     pub cursor: ChunkId,
     /// Replicas that this pass has scrubbed.
     pub done: u64,
-    /// At most [`DAMAGED_KEPT`] corrupt blocks.
+    /// At most [`DAMAGED_SAVED`] corrupt blocks.
     pub damaged: Vec<(ChunkId, u32)>,
 }
 
 /// Most corrupt blocks that a disk saves for the next process.
-pub const DAMAGED_KEPT: usize = 256;
+pub const DAMAGED_SAVED: usize = 256;
 
 /// A replica found at startup, as described by its header and the fence log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -77,7 +77,7 @@ pub struct FoundReplica {
     pub index: ChunkIndex,
     pub synced: Seq,
     /// The digest from its finalization, if nothing was written since.
-    pub closed: Option<u128>,
+    pub finalized: Option<u128>,
     pub learner: bool,
     /// A write or sync of it failed under an earlier process.
     pub failed: bool,
@@ -118,7 +118,7 @@ pub enum Input {
     },
     Committed(Vec<(ChunkId, ChunkVersion, Seq)>),
     /// A secondary requests block repair from this server, its primary.
-    AskMend(AskMend),
+    RequestRepair(AskMend),
     Apply {
         call: CallToken,
         body: Apply,
@@ -180,11 +180,11 @@ pub enum Input {
     /// A request to another server got a reply or failed.
     Peer {
         token: PeerToken,
-        answer: PeerAnswer,
+        reply: PeerReply,
     },
     /// The master's reply to an [`Effect::LearnerReady`]. `Ok` accepts the learner, and the configuration follows as an
     /// event.
-    LearnerJudged {
+    LearnerReportReply {
         report: LearnerReady,
         status: Status,
     },
@@ -234,9 +234,9 @@ pub enum Effect {
         chunks: Vec<(ChunkId, ChunkVersion, Seq)>,
     },
     /// Request block repair from the primary. It has no reply, and is repeated while the blocks are corrupt.
-    AskMend {
+    RequestRepair {
         to: Member,
-        ask: AskMend,
+        request: AskMend,
     },
     /// Reply to a request. Every call gets exactly one reply.
     Reply {
@@ -249,7 +249,7 @@ pub enum Effect {
     },
     /// Report to the master, without waiting for a reply. Unresolved reports are repeated every second.
     Trouble(ReportTrouble),
-    /// Report to the master, and return its reply as [`Input::LearnerJudged`]. Repeated every second until then.
+    /// Report to the master, and return its reply as [`Input::LearnerReportReply`]. Repeated every second until then.
     LearnerReady(LearnerReady),
     /// Register again, because the master no longer grants a lease.
     Reregister,
@@ -312,8 +312,8 @@ pub enum DiskOp {
     Table { chunk: ChunkId, range: Range },
     /// Resolves blocks with invalid checksums, and syncs the replica. Result: `Resolved`.
     Reconcile { chunk: ChunkId, settle: Settle },
-    /// Checks which of these chunks have their files on the disk. Result: `Looked`.
-    Look { chunks: Vec<ChunkId> },
+    /// Checks which of these chunks have their files on the disk. Result: `FilesPresent`.
+    CheckFiles { chunks: Vec<ChunkId> },
     /// Verifies every block against its checksum. Result: `Examined`.
     Examine { chunk: ChunkId },
     /// Checks that a write only overwrites blocks, or else that the disk has `min_free` bytes free now, if that is given.
@@ -325,21 +325,21 @@ pub enum DiskOp {
     /// Reads the blocks from `offset` and compares them with another replica's table. Punches holes where that replica
     /// has them. Result: `Differ`.
     Compare { chunk: ChunkId, offset: u32, entries: Vec<u32> },
-    /// Syncs the replicas, then writes finalized headers with their digests. Result: `Closed`, with one entry per
+    /// Syncs the replicas, then writes finalized headers with their digests. Result: `Finalized`, with one entry per
     /// chunk.
-    Close { chunks: Vec<CloseItem> },
+    Finalize { chunks: Vec<FinalizeItem> },
     /// Creates a replica with the data and checksums of another, durable and finalized at `seq`. Result: the new
     /// replica's `Digest`.
     Clone { from: ChunkId, header: ReplicaHeader, seq: Seq },
-    /// Reads whole blocks for another member's repair or pull, marking corrupt blocks and holes. Result: `Stock`.
-    Stock { chunk: ChunkId, range: Range },
-    /// Replaces corrupt blocks with a member's, after saving the corrupt bytes as evidence. Result: `Mended`.
-    Mend { chunk: ChunkId, offset: u32, entries: Vec<u32>, data: Bytes, insist: bool },
+    /// Reads whole blocks for another member's repair or pull, marking corrupt blocks and holes. Result: `RepairData`.
+    ReadRepairData { chunk: ChunkId, range: Range },
+    /// Replaces corrupt blocks with a member's, after saving the corrupt bytes as evidence. Result: `Repaired`.
+    Repair { chunk: ChunkId, offset: u32, entries: Vec<u32>, data: Bytes, insist: bool },
     /// Verifies a replica, bypassing the page cache: its header and table, or the next blocks starting at `from`.
     /// Unless forced, it runs only while the disk is idle. Result: `Scrubbed`.
-    Scrub { chunk: ChunkId, from: Option<u32>, hurried: bool },
+    Scrub { chunk: ChunkId, from: Option<u32>, forced: bool },
     /// Saves the scrub progress. Result: `Done`.
-    KeepScrub(ScrubMark),
+    SaveScrub(ScrubMark),
     /// Moves the file, if there is one, to the trash, or unlinks it at once. Result: `Done`.
     Trash { chunk: ChunkId, at_once: bool },
     /// Saves the highest term and durable log index seen. Result: `Done`.
@@ -358,20 +358,20 @@ impl DiskOp {
             | DiskOp::Examine { chunk }
             | DiskOp::Fits { chunk, .. }
             | DiskOp::Clone { from: chunk, .. }
-            | DiskOp::Stock { chunk, .. } => Some(*chunk),
+            | DiskOp::ReadRepairData { chunk, .. } => Some(*chunk),
             DiskOp::Write { .. }
             | DiskOp::Punch { .. }
             | DiskOp::Zero { .. }
             | DiskOp::Sync { .. }
             | DiskOp::Fence { .. }
             | DiskOp::Reconcile { .. }
-            | DiskOp::Look { .. }
+            | DiskOp::CheckFiles { .. }
             | DiskOp::BeginLearner { .. }
             | DiskOp::Compare { .. }
-            | DiskOp::Close { .. }
-            | DiskOp::Mend { .. }
+            | DiskOp::Finalize { .. }
+            | DiskOp::Repair { .. }
             | DiskOp::Scrub { .. }
-            | DiskOp::KeepScrub(_)
+            | DiskOp::SaveScrub(_)
             | DiskOp::Trash { .. }
             | DiskOp::HighWater { .. } => None,
         }
@@ -385,9 +385,9 @@ pub struct FenceItem {
     pub version: ChunkVersion,
 }
 
-/// One chunk of a [`DiskOp::Close`].
+/// One chunk of a [`DiskOp::Finalize`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CloseItem {
+pub struct FinalizeItem {
     pub chunk: ChunkId,
     pub open_num: OpenNum,
     /// The last write that the finalized replica includes.
@@ -405,7 +405,7 @@ pub enum DiskDone {
     Fenced(Vec<Result<FencedReplica, DiskFault>>),
     Digest(u128),
     /// For each chunk, its digest and number of data blocks, or `None` if it was written again meanwhile.
-    Closed(Vec<Result<Option<(u128, u32)>, DiskFault>>),
+    Finalized(Vec<Result<Option<(u128, u32)>, DiskFault>>),
     /// Runs of whole blocks, in order.
     Blocks(Vec<BlockRun>),
     /// One entry per block.
@@ -417,13 +417,13 @@ pub enum DiskDone {
         torn: u32,
     },
     /// One checksum table entry per block, and the data of the blocks that are neither holes nor corrupt.
-    Stock {
+    RepairData {
         entries: Vec<u32>,
         data: Bytes,
     },
-    Mended(MendDone),
+    Repaired(RepairDone),
     Scrubbed(ScrubDone),
-    Looked(Vec<bool>),
+    FilesPresent(Vec<bool>),
     Examined {
         synced: Seq,
         good: u32,
@@ -451,8 +451,8 @@ pub struct ScrubDone {
 
 /// The result of a block repair.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct MendDone {
-    pub mended: u32,
+pub struct RepairDone {
+    pub repaired: u32,
     /// Blocks that stay corrupt because the source's are corrupt too.
     pub bad: Vec<u32>,
     /// Blocks that stay corrupt because the source's do not match the local checksums.
@@ -513,12 +513,12 @@ pub struct BlockRun {
 
 /// The outcome of a request to another server.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PeerAnswer {
+pub enum PeerReply {
     Ok,
     /// The reply to a comparison or pull: one bit per block, lowest first, set if the block must be copied.
     Compared(Bytes),
     /// The reply to a fetch.
-    Stock {
+    RepairData {
         entries: Vec<u32>,
         data: Bytes,
     },
@@ -529,7 +529,7 @@ pub enum PeerAnswer {
     /// The server replied with an error.
     Refused(Status),
     /// There was no connection, or no reply in time. The server may or may not have executed the request.
-    Silent,
+    Unresponsive,
     /// Its Unix socket refused the connection: that process is dead.
     Dead,
 }
@@ -542,14 +542,14 @@ pub enum Reply {
         chunk: ChunkId,
         seq: Seq,
         /// An earlier attempt was applied under this size epoch, and a truncation has followed it.
-        cut: Option<SizeEpoch>,
+        truncated: Option<SizeEpoch>,
     },
     /// The reply to FORWARD, AddLearner and Zero.
     Done,
     /// The reply to a comparison or pull.
     Compared(Bytes),
     /// The reply to a fetch.
-    Stock {
+    RepairData {
         entries: Vec<u32>,
         data: Bytes,
         /// Set if the backfill has priority over reads: the number of members that share its fetches.
@@ -583,11 +583,11 @@ pub struct Identity {
 }
 
 /// Replies to a call.
-pub(crate) fn answer(call: CallToken, reply: Reply, out: &mut Vec<Effect>) {
+pub(crate) fn send_reply(call: CallToken, reply: Reply, out: &mut Vec<Effect>) {
     out.push(Effect::Reply { call, reply });
 }
 
 /// Replies to a call with an error.
 pub(crate) fn refuse(call: CallToken, status: Status, out: &mut Vec<Effect>) {
-    answer(call, Reply::Failed(status), out);
+    send_reply(call, Reply::Failed(status), out);
 }

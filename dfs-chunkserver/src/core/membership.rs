@@ -15,16 +15,16 @@ use std::collections::BTreeMap;
 
 use crate::core::io::DiskIx;
 use crate::core::membership::fence::{FenceJob, VerifyQueue};
-use crate::core::membership::finalize::CloseJob;
-use crate::core::membership::inventory::LookJob;
+use crate::core::membership::finalize::FinalizeJob;
+use crate::core::membership::inventory::HoldingsJob;
 use crate::core::membership::remove::DeleteJob;
 use crate::core::work::jobs::Jobs;
 
 #[derive(Debug, Default)]
 pub(crate) struct Membership {
     fence_jobs: Jobs<FenceJob>,
-    close_jobs: Jobs<CloseJob>,
+    finalize_jobs: Jobs<FinalizeJob>,
     delete_jobs: Jobs<DeleteJob>,
-    look_jobs: Jobs<LookJob>,
+    holdings_jobs: Jobs<HoldingsJob>,
     verify_queues: BTreeMap<DiskIx, VerifyQueue>,
 }

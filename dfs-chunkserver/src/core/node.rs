@@ -105,8 +105,8 @@ impl Node {
         if self.has_ended(cap.session) || self.lease.may_be_past(cap.expires, now) {
             return Err(Status::BadCapability);
         }
-        let sealed = |key: &IssuedKey| key.id == cap.key && key.verifies(cap);
-        if self.keys.iter().rev().any(sealed) { Ok(()) } else { Err(Status::BadCapability) }
+        let is_valid_key = |key: &IssuedKey| key.id == cap.key && key.verifies(cap);
+        if self.keys.iter().rev().any(is_valid_key) { Ok(()) } else { Err(Status::BadCapability) }
     }
 
     /// Records a master's term. Rejects a master that is older than one seen before (I20).
@@ -256,7 +256,7 @@ impl Core {
 
     /// Persists the high-water mark on all writable disks, if it has changed. The index changes with every heartbeat,
     /// so a timer persists it. A new term is persisted at once.
-    pub(crate) fn keep_high_water(&mut self, out: &mut Vec<Effect>) {
+    pub(crate) fn persist_high_water(&mut self, out: &mut Vec<Effect>) {
         if self.node.persisted == self.high_water() {
             return;
         }

@@ -4,7 +4,7 @@
 //! table and the state machines of backfill, repair and comparison have private fields. The table keeps idle replicas
 //! packed ([`map`]). May use `node` and the layers below it.
 //!
-//! A replica's version and configuration never decrease (I2). Only a replica in [`Standing::Active`] serves.
+//! A replica's version and configuration never decrease (I2). Only a replica in [`MemberState::Active`] serves.
 
 pub(super) mod table;
 pub(super) mod primary_state;
@@ -34,8 +34,8 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 use crate::core::io::{CallToken, DiskIx, FencedReplica, FoundReplica, ReplicaHeader};
 use crate::core::replica::blocks::{Begun, Blocks};
 use crate::core::replica::dedup::OpTable;
-use crate::core::replica::primary_state::Lead;
-use crate::core::replica::pull::Filling;
+use crate::core::replica::primary_state::PrimaryState;
+use crate::core::replica::pull::LearnerState;
 use crate::core::replica::seq_window::SeqWindow;
 
 #[derive(Debug)]
@@ -44,14 +44,14 @@ pub(crate) struct Replica {
     /// The disk that has the file, or will have it after the first write.
     pub(crate) disk: DiskIx,
     /// The file exists.
-    pub(crate) made: bool,
+    pub(crate) has_file: bool,
     pub(crate) version: ChunkVersion,
     pub(crate) config: ConfigNum,
     pub(crate) open_num: OpenNum,
     /// Write epoch `open_num` accepts no more writes.
-    pub(crate) closed: bool,
+    pub(crate) finalized: bool,
     /// The term of the master that finalized it.
-    pub(crate) closed_in: Term,
+    pub(crate) finalized_in: Term,
     /// The digest from the finalization of `open_num`. The header on disk has it too.
     pub(crate) digest: Option<u128>,
     /// The header on disk has an earlier write epoch, so the next write must replace it.
@@ -60,7 +60,7 @@ pub(crate) struct Replica {
     pub(crate) lossy: ChunkVersion,
     pub(crate) size_epoch: SizeEpoch,
     /// The previous `size_epoch`, while a truncation has not been applied locally yet.
-    pub(crate) uncut: Option<SizeEpoch>,
+    pub(crate) epoch_before_truncation: Option<SizeEpoch>,
     pub(crate) ino: Ino,
     pub(crate) index: ChunkIndex,
     /// The back-reference to store when the file is created.
@@ -68,7 +68,7 @@ pub(crate) struct Replica {
     /// The configuration's members, primary first. Empty until a configuration is known.
     pub(crate) members: Vec<Member>,
     pub(crate) origin: Origin,
-    pub(crate) standing: Standing,
+    pub(crate) state: MemberState,
     /// The configuration for which it withdrew from `version`. Confirmations of earlier ones are ignored.
     pub(crate) withdrawn: ConfigNum,
     /// Its backfill is incomplete, so it does not count as a member's replica, whatever it holds.
@@ -88,9 +88,9 @@ pub(crate) struct Replica {
     pub(crate) begun: Begun,
     /// Disk operations in flight.
     pub(crate) disk_ops: u32,
-    pub(crate) lead: Option<Box<Lead>>,
+    pub(crate) primary: Option<Box<PrimaryState>>,
     /// A learner's work in progress.
-    pub(crate) filling: Option<Box<Filling>>,
+    pub(crate) learner_state: Option<Box<LearnerState>>,
 }
 
 /// The history of a replica's data.
@@ -108,12 +108,12 @@ pub(crate) enum Origin {
 
 /// A replica's membership state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum MemberState {
     /// Found on disk, and never confirmed for this incarnation.
     Unconfirmed,
     /// Confirmed for this incarnation, but under an earlier registration. It applies forwarded writes and serves no
     /// clients.
-    Unsure,
+    Reconfirming,
     Active,
     /// Being backfilled by its primary.
     Learner,
@@ -136,19 +136,19 @@ impl Replica {
     pub(crate) fn found(found: &FoundReplica) -> Replica {
         Replica {
             disk: found.disk,
-            made: true,
+            has_file: true,
             version: found.version,
             config: found.config,
             open_num: found.open_num,
-            closed: found.closed.is_some(),
-            closed_in: Term(0),
-            digest: found.closed,
+            finalized: found.finalized.is_some(),
+            finalized_in: Term(0),
+            digest: found.finalized,
             size_epoch: found.size_epoch,
             ino: found.ino,
             index: found.index,
             origin: Origin::Found { same_kernel: found.same_kernel, verified: None },
             learner: found.learner,
-            standing: if found.failed { Standing::Failed } else { Standing::Unconfirmed },
+            state: if found.failed { MemberState::Failed } else { MemberState::Unconfirmed },
             applied: SeqWindow::starting_at(found.synced),
             ..Replica::empty(found.chunk, found.disk)
         }
@@ -159,23 +159,23 @@ impl Replica {
         Replica {
             chunk,
             disk,
-            made: false,
+            has_file: false,
             version: ChunkVersion(0),
             config: ConfigNum(0),
             open_num: OpenNum(0),
-            closed: false,
-            closed_in: Term(0),
+            finalized: false,
+            finalized_in: Term(0),
             digest: None,
             header_due: false,
             lossy: ChunkVersion(0),
             size_epoch: SizeEpoch(0),
-            uncut: None,
+            epoch_before_truncation: None,
             ino: Ino(0),
             index: ChunkIndex(0),
             note: None,
             members: Vec::new(),
             origin: Origin::Held,
-            standing: Standing::Unconfirmed,
+            state: MemberState::Unconfirmed,
             withdrawn: ConfigNum(0),
             learner: false,
             suspect_base: false,
@@ -187,8 +187,8 @@ impl Replica {
             applying: Vec::new(),
             begun: Begun::default(),
             disk_ops: 0,
-            lead: None,
-            filling: None,
+            primary: None,
+            learner_state: None,
         }
     }
 
@@ -198,7 +198,7 @@ impl Replica {
             version: self.version,
             config: self.config,
             open_num: self.open_num,
-            size_epoch: self.cut_to(),
+            size_epoch: self.applied_size_epoch(),
             ino: self.ino,
             index: self.index,
             learner: self.learner,
@@ -209,28 +209,28 @@ impl Replica {
     }
 
     /// Returns the size epoch of the last truncation that was applied locally.
-    pub(crate) fn cut_to(&self) -> SizeEpoch {
-        self.uncut.unwrap_or(self.size_epoch)
+    pub(crate) fn applied_size_epoch(&self) -> SizeEpoch {
+        self.epoch_before_truncation.unwrap_or(self.size_epoch)
     }
 
     /// Records that a truncation was applied locally. Reads under the previous size are refused from now on. If this
     /// replica becomes the primary, it also refuses such writes, and knows that a retried write preceded the
     /// truncation.
-    pub(crate) fn was_cut(&mut self, to: SizeEpoch) {
+    pub(crate) fn record_truncation(&mut self, to: SizeEpoch) {
         self.size_epoch = self.size_epoch.max(to);
         if to == self.size_epoch {
-            self.uncut = None;
+            self.epoch_before_truncation = None;
         }
     }
 
     /// Returns the header that the next write must store first, if any.
     pub(crate) fn due_header(&self) -> Option<ReplicaHeader> {
-        (!self.made || self.header_due).then(|| self.header())
+        (!self.has_file || self.header_due).then(|| self.header())
     }
 
     /// Records that a write has created the file or stored the header of a new write epoch.
-    pub(crate) fn is_on_disk(&mut self) {
-        (self.made, self.header_due) = (true, false);
+    pub(crate) fn mark_on_disk(&mut self) {
+        (self.has_file, self.header_due) = (true, false);
         self.note = None;
     }
 
@@ -238,14 +238,14 @@ impl Replica {
     pub(crate) fn reopen(&mut self, open_num: OpenNum) {
         if open_num > self.open_num {
             self.open_num = open_num;
-            (self.closed, self.digest) = (false, None);
-            self.header_due = self.made;
+            (self.finalized, self.digest) = (false, None);
+            self.header_due = self.has_file;
         }
     }
 
     /// Returns whether that write epoch has ended.
-    pub(crate) fn is_over(&self, open_num: OpenNum) -> bool {
-        open_num < self.open_num || (self.closed && open_num == self.open_num)
+    pub(crate) fn is_epoch_ended(&self, open_num: OpenNum) -> bool {
+        open_num < self.open_num || (self.finalized && open_num == self.open_num)
     }
 
     pub(crate) fn class(&self) -> ReplicaClass {
@@ -258,7 +258,7 @@ impl Replica {
 
     /// Returns whether a fence must first verify the replica's blocks.
     pub(crate) fn is_unverified(&self) -> bool {
-        self.standing == Standing::Fenced && matches!(self.origin, Origin::Found { verified: None, .. })
+        self.state == MemberState::Fenced && matches!(self.origin, Origin::Found { verified: None, .. })
     }
 
     pub(crate) fn verified(&self) -> Option<FencedReplica> {
@@ -266,7 +266,7 @@ impl Replica {
     }
 
     /// Caches the result of a verification. `None` clears it after the blocks have changed.
-    pub(crate) fn keep_verified(&mut self, held: Option<FencedReplica>) {
+    pub(crate) fn set_verified(&mut self, held: Option<FencedReplica>) {
         if let Origin::Found { verified, .. } = &mut self.origin {
             *verified = held;
         }
@@ -278,15 +278,15 @@ impl Replica {
 
     /// Returns whether the replica takes part in writes of `version`, which needs a confirmation in this process.
     pub(crate) fn takes_part(&self) -> bool {
-        match self.standing {
-            Standing::Active | Standing::Unsure | Standing::Learner => true,
-            Standing::Unconfirmed | Standing::Fenced | Standing::Removed | Standing::Failed => false,
+        match self.state {
+            MemberState::Active | MemberState::Reconfirming | MemberState::Learner => true,
+            MemberState::Unconfirmed | MemberState::Fenced | MemberState::Removed | MemberState::Failed => false,
         }
     }
 
     /// Returns the learner that must have every acknowledged or synced write, like a member.
     pub(crate) fn mandatory_learner(&self) -> Option<Member> {
-        self.lead.as_ref()?.fills.iter().find_map(|fill| fill.mandatory())
+        self.primary.as_ref()?.backfills.iter().find_map(|backfill| backfill.mandatory())
     }
 
     /// Records that every write up to `committed` is on all members, so its blocks are no longer pending.
@@ -308,22 +308,22 @@ impl Replica {
     /// synced sequence number.
     pub(crate) fn adopt(&mut self, config: &ActiveConfig, term: Term) {
         let unclean = config.version > self.version
-            || self.standing == Standing::Fenced
-            || (self.standing == Standing::Unconfirmed && !config.closed);
+            || self.state == MemberState::Fenced
+            || (self.state == MemberState::Unconfirmed && !config.closed);
         self.version = config.version;
         self.config = config.config;
         self.reopen(config.open_num);
         // The master that finalized the replica allows no more writes in that epoch, so a configuration that says
         // otherwise is late. Without its digest, the replica could not be cloned.
-        let stays_closed = !unclean && self.digest.is_some() && self.closed && self.closed_in == term;
-        if config.open_num == self.open_num && !stays_closed {
-            self.closed = config.closed;
+        let stays_finalized = !unclean && self.digest.is_some() && self.finalized && self.finalized_in == term;
+        if config.open_num == self.open_num && !stays_finalized {
+            self.finalized = config.closed;
         }
-        if !self.closed {
+        if !self.finalized {
             self.digest = None;
         }
         self.lossy = self.lossy.max(config.lossy);
-        if !self.made {
+        if !self.has_file {
             // Once a replica has data, only an applied truncation raises its size epoch.
             self.size_epoch = config.size_epoch;
         }
@@ -336,10 +336,10 @@ impl Replica {
             self.applied = SeqWindow::starting_at(config.seq);
             self.committed = config.seq;
             self.pending.clear();
-        } else if self.standing == Standing::Unconfirmed {
+        } else if self.state == MemberState::Unconfirmed {
             self.committed = self.applied.highest();
         }
-        self.standing = Standing::Active;
+        self.state = MemberState::Active;
         self.withdrawn = ConfigNum(0);
         self.learner = false;
         self.origin = Origin::Held;
@@ -347,15 +347,15 @@ impl Replica {
 }
 
 /// Checks that the replica serves clients at `version`.
-pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
-    match replica.standing {
-        Standing::Active if replica.version == version => Ok(()),
-        Standing::Active if replica.version > version => Err(Status::WrongChunkVersion),
+pub(crate) fn check_serving(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
+    match replica.state {
+        MemberState::Active if replica.version == version => Ok(()),
+        MemberState::Active if replica.version > version => Err(Status::WrongChunkVersion),
         // The master has a newer configuration, which is on its way.
-        Standing::Active => Err(Status::Recovering),
-        Standing::Fenced => Err(Status::Recovering),
-        Standing::Removed => Err(Status::WrongChunkVersion),
-        Standing::Unconfirmed | Standing::Unsure | Standing::Learner | Standing::Failed => {
+        MemberState::Active => Err(Status::Recovering),
+        MemberState::Fenced => Err(Status::Recovering),
+        MemberState::Removed => Err(Status::WrongChunkVersion),
+        MemberState::Unconfirmed | MemberState::Reconfirming | MemberState::Learner | MemberState::Failed => {
             Err(Status::NotServing)
         }
     }
@@ -363,8 +363,8 @@ pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result
 
 /// Returns the FORWARD that backfill and repair messages are built from. If `record` is set, the message carries that
 /// entry of the op table, with its size epoch in `done`.
-pub(crate) fn opening(replica: &Replica, record: Option<OpRecord>) -> ForwardMeta {
-    let last = replica.lead.as_ref().map_or(replica.applied.highest(), |lead| lead.last);
+pub(crate) fn base_forward(replica: &Replica, record: Option<OpRecord>) -> ForwardMeta {
+    let last = replica.primary.as_ref().map_or(replica.applied.highest(), |primary| primary.last);
     let (session, op, done, seq) = record.map_or((SessionId(0), OpId(0), OpId(0), last), |record| {
         (record.session, record.op, OpId(record.size_epoch.0.into()), record.seq)
     });

@@ -28,12 +28,12 @@ pub(crate) enum DiskWork {
     /// The result is not needed.
     Nothing,
     /// A primary's write or truncation.
-    Flight {
-        id: FlightId,
+    PrimaryWrite {
+        id: WriteId,
         op: AppliedOp,
     },
     /// The check whether a write fits on the primary's nearly full disk.
-    Room {
+    SpaceCheck {
         call: CallToken,
         meta: Box<WriteMeta>,
         payload: Bytes,
@@ -47,7 +47,7 @@ pub(crate) enum DiskWork {
         op: AppliedOp,
     },
     /// A learner's write of a piece from the primary.
-    Fill {
+    Backfill {
         chunk: ChunkId,
         version: ChunkVersion,
         call: CallToken,
@@ -98,10 +98,10 @@ pub(crate) enum DiskWork {
     /// A learner's write of a piece that it pulled from a member.
     Pulled(Pulled),
     /// The primary's read of a backfill part's checksums or data.
-    FillRead(FillId),
+    BackfillRead(BackfillId),
     /// The primary's own digest, to compare with the learner's.
-    FillDigest(FillId),
-    Close {
+    BackfillDigest(BackfillId),
+    Finalize {
         job: JobId,
         chunks: Vec<ChunkId>,
     },
@@ -113,24 +113,24 @@ pub(crate) enum DiskWork {
         to: ChunkId,
     },
     /// A read of blocks for another server's fetch.
-    Stock {
+    ServeFetch {
         chunk: ChunkId,
         range: Range,
         call: CallToken,
     },
     /// The primary's read of repair data for a secondary.
-    MendRead {
+    RepairRead {
         chunk: ChunkId,
         version: ChunkVersion,
     },
     /// The repair of the primary's corrupt blocks.
-    MendOwn {
+    RepairPrimary {
         chunk: ChunkId,
         version: ChunkVersion,
         range: Range,
     },
     /// A secondary's repair of its corrupt blocks.
-    Mended {
+    RepairSecondary {
         chunk: ChunkId,
         range: Range,
         call: CallToken,
@@ -145,7 +145,7 @@ pub(crate) enum DiskWork {
         disk: DiskIx,
     },
     /// The primary's own digest, to compare with the members'.
-    Agree {
+    CompareDigests {
         chunk: ChunkId,
         version: ChunkVersion,
     },
@@ -153,7 +153,7 @@ pub(crate) enum DiskWork {
         job: JobId,
         chunk: ChunkId,
     },
-    Look {
+    CheckFiles {
         job: JobId,
         chunks: Vec<ChunkId>,
     },
@@ -165,7 +165,7 @@ pub(crate) enum DiskWork {
 
 /// Identifies a primary's write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct FlightId {
+pub(crate) struct WriteId {
     pub(crate) chunk: ChunkId,
     pub(crate) version: ChunkVersion,
     pub(crate) seq: Seq,
@@ -173,7 +173,7 @@ pub(crate) struct FlightId {
 
 /// Identifies a primary's backfill and one of its parts. `part` is `None` for messages about the whole backfill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct FillId {
+pub(crate) struct BackfillId {
     pub(crate) chunk: ChunkId,
     /// Unique within this process, so that late results of an earlier backfill are ignored.
     pub(crate) attempt: u64,
@@ -200,7 +200,7 @@ pub(crate) struct AppliedOp {
     pub(crate) done: OpId,
     pub(crate) size_epoch: SizeEpoch,
     /// The new size epoch, if the operation is a truncation.
-    pub(crate) cut: Option<SizeEpoch>,
+    pub(crate) truncation: Option<SizeEpoch>,
 }
 
 impl AppliedOp {
@@ -210,16 +210,16 @@ impl AppliedOp {
             ForwardKind::Zero => (OpId(0), SizeEpoch(u32::try_from(meta.done.0).unwrap_or(u32::MAX))),
             _ => (meta.done, meta.size_epoch),
         };
-        let cut = (meta.kind == ForwardKind::Zero).then_some(meta.size_epoch);
-        AppliedOp { session: meta.session, op: meta.op, done, size_epoch, cut }
+        let truncation = (meta.kind == ForwardKind::Zero).then_some(meta.size_epoch);
+        AppliedOp { session: meta.session, op: meta.op, done, size_epoch, truncation }
     }
 }
 
 /// The purpose of a request to a peer.
 #[derive(Debug)]
 pub(crate) enum PeerWork {
-    Flight {
-        id: FlightId,
+    Write {
+        id: WriteId,
         server: ServerNum,
     },
     Sync {
@@ -227,7 +227,7 @@ pub(crate) enum PeerWork {
         to: Member,
         chunks: Vec<ForwardSyncChunk>,
     },
-    Fill(FillId),
+    Backfill(BackfillId),
     /// A learner's fetch of missing blocks.
     Pull(Pulled),
     /// The primary's fetch of repair data for its own blocks.
@@ -236,12 +236,12 @@ pub(crate) enum PeerWork {
         version: ChunkVersion,
     },
     /// Repair data for a secondary.
-    Mend {
+    Repair {
         chunk: ChunkId,
         version: ChunkVersion,
     },
     /// A request for a member's digest.
-    Agree {
+    CompareDigests {
         chunk: ChunkId,
         version: ChunkVersion,
         member: Member,

@@ -34,7 +34,7 @@ const QUICK_BESIDE_US: u64 = 200;
 const LONG_SYNC_MS: u64 = 100;
 /// A disk is measured every two seconds. If that has not succeeded for this long, all its threads are waiting: it is
 /// hung, or too busy to get new replicas.
-const SILENT_MS: u64 = 10_000;
+const OVERDUE_MS: u64 = 10_000;
 /// The newest measurement has a weight of one in this many.
 const EWMA_PARTS: u64 = 8;
 
@@ -50,14 +50,14 @@ pub(crate) struct DiskHandle {
     /// An operation is running inline. Only one may at a time.
     inline_busy: AtomicBool,
     /// The core has been notified that the disk is read-only.
-    told_read_only: AtomicBool,
+    reported_read_only: AtomicBool,
     failures: Mutex<Failures>,
     /// A job is syncing files in order to close them.
     tidying: Arc<AtomicBool>,
     /// Syncs in flight, for which writes may wait.
     syncs: AtomicU32,
     /// Truncations in flight, for which writes of the same chunks wait.
-    cuts: AtomicU32,
+    truncations: AtomicU32,
     /// When the first of the syncs or truncations in flight began.
     syncing_since: AtomicU64,
     /// Decaying averages of write latency: without a sync in flight, and for writes that start during one.
@@ -105,7 +105,7 @@ struct Jobs {
     idle: VecDeque<Job>,
     running: usize,
     /// Jobs that wait because all threads are busy.
-    crowd: Waits,
+    backlog: Waits,
     /// The last job has been queued. No more are accepted, and the threads exit when the queue is empty.
     closed: bool,
 }
@@ -134,11 +134,11 @@ impl DiskHandle {
             os_boot,
             queue,
             inline_busy: AtomicBool::new(false),
-            told_read_only: AtomicBool::new(false),
+            reported_read_only: AtomicBool::new(false),
             failures: Mutex::default(),
             tidying: Arc::default(),
             syncs: AtomicU32::new(0),
-            cuts: AtomicU32::new(0),
+            truncations: AtomicU32::new(0),
             syncing_since: AtomicU64::new(0),
             write_us: AtomicU64::new(0),
             // The latency is unknown, so the first such writes are measured on the disk's threads.
@@ -169,7 +169,7 @@ impl DiskHandle {
             let since = Micros(self.syncing_since.load(Ordering::Relaxed));
             self.syncs.load(Ordering::Relaxed) > 0 && clock::now().ms_since(since) >= LONG_SYNC_MS
         };
-        average.load(Ordering::Relaxed) < quick_us && self.cuts.load(Ordering::Relaxed) == 0 && !syncs_long()
+        average.load(Ordering::Relaxed) < quick_us && self.truncations.load(Ordering::Relaxed) == 0 && !syncs_long()
     }
 
     /// Returns the average latency that applies to a write starting now, and the limit below which it counts as quick.
@@ -183,7 +183,7 @@ impl DiskHandle {
     /// Returns the in-flight counter for this kind of operation, if writes may wait for it.
     fn held_up_by(&self, op: &DiskOp) -> Option<&AtomicU32> {
         match op {
-            DiskOp::Zero { .. } => Some(&self.cuts),
+            DiskOp::Zero { .. } => Some(&self.truncations),
             op => ends_with_sync(op).then_some(&self.syncs),
         }
     }
@@ -226,7 +226,7 @@ impl DiskHandle {
             let _at = trace::enter(whom);
             job();
         };
-        self.queue.push(Box::new(job), Bound::Kept)
+        self.queue.push(Box::new(job), Bound::Enforced)
     }
 
     fn run(&self, op: &DiskOp) -> DiskDone {
@@ -272,31 +272,31 @@ impl DiskHandle {
     }
 
     /// Makes the disk read-only if several of its replicas fail in a row. Must be called periodically.
-    pub(crate) fn look_at_failures(&self) {
+    pub(crate) fn check_failures(&self) {
         let failed = self.store.metrics().failed;
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        if failures.see(failed, clock::now()) && !self.store.suspect() {
+        if failures.record(failed, clock::now()) && !self.store.suspect() {
             log::error!("disk {}: several consecutive replicas have failed", self.path.display());
             let store = Arc::clone(&self.store);
             // Recording this on the disk may block.
-            self.queue.push(Box::new(move || store.distrust()), Bound::Exempt);
+            self.queue.push(Box::new(move || store.mark_suspect()), Bound::Exempt);
         }
     }
 
     /// Returns true once, after the disk has become read-only.
     #[must_use]
     pub(crate) fn turned_read_only(&self) -> bool {
-        self.store.suspect() && !self.told_read_only.swap(true, Ordering::Relaxed)
+        self.store.suspect() && !self.reported_read_only.swap(true, Ordering::Relaxed)
     }
 
     /// Queues a job that syncs and closes files, if too many are open.
     fn tidy_soon(&self) {
-        if !self.store.wants_tidying() || self.tidying.swap(true, Ordering::Acquire) {
+        if !self.store.needs_sync_and_evict() || self.tidying.swap(true, Ordering::Acquire) {
             return;
         }
         let (store, tidying) = (Arc::clone(&self.store), Arc::clone(&self.tidying));
         let job = move || {
-            store.tidy();
+            store.sync_and_evict();
             tidying.store(false, Ordering::Release);
         };
         self.queue.push(Box::new(job), Bound::Exempt);
@@ -324,15 +324,15 @@ impl DiskHandle {
     }
 
     /// Returns the seconds since the last measurement, if it is overdue.
-    pub(crate) fn silent_s(&self, now: Micros) -> Option<u64> {
-        let silent_ms = now.ms_since(Micros(self.measured.load(Ordering::Relaxed)));
-        (silent_ms >= SILENT_MS && !dfs_daemon::descriptors::exhausted()).then_some(silent_ms / 1000)
+    pub(crate) fn overdue_s(&self, now: Micros) -> Option<u64> {
+        let elapsed_ms = now.ms_since(Micros(self.measured.load(Ordering::Relaxed)));
+        (elapsed_ms >= OVERDUE_MS && !dfs_daemon::descriptors::exhausted()).then_some(elapsed_ms / 1000)
     }
 
     /// Returns whether the disk is responsive and writable.
     #[must_use]
     pub(crate) fn works(&self, now: Micros) -> bool {
-        !self.store.suspect() && self.silent_s(now).is_none() && self.last_space().is_ok()
+        !self.store.suspect() && self.overdue_s(now).is_none() && self.last_space().is_ok()
     }
 
     /// Returns whether the disk is excluded from new replicas because it is unresponsive.
@@ -340,8 +340,8 @@ impl DiskHandle {
     /// It is not excluded if no other disk works. The master would re-replicate all of this server's chunks and writers
     /// would get errors, when waiting is better.
     #[must_use]
-    pub(crate) fn is_left_out(&self, now: Micros, another_works: bool) -> bool {
-        let hangs_s = self.silent_s(now).filter(|_| another_works).unwrap_or(0);
+    pub(crate) fn is_excluded(&self, now: Micros, another_works: bool) -> bool {
+        let hangs_s = self.overdue_s(now).filter(|_| another_works).unwrap_or(0);
         let before_s = self.hangs_s.swap(hangs_s, Ordering::Relaxed);
         if (before_s == 0) != (hangs_s == 0) {
             let what =
@@ -365,7 +365,7 @@ impl DiskHandle {
 
     /// Returns the microseconds since the previous call in which requests waited for a thread or for the device.
     pub(crate) fn take_waited(&self, now: Micros) -> u64 {
-        self.queue.jobs().crowd.take(now).max(self.slow_reads.take())
+        self.queue.jobs().backlog.take(now).max(self.slow_reads.take())
     }
 
     /// Runs `last` on one of the disk's threads, and allows no later operation, queued or inline. Does nothing and
@@ -384,7 +384,7 @@ impl DiskHandle {
 }
 
 /// Two replica failures within this time indicate a failing disk.
-const FAILS_AGAIN_MS: u64 = 600_000;
+const FAILURE_WINDOW_MS: u64 = 600_000;
 
 /// Tracks replica failures. One indicates a bad spot, and two a bad disk.
 #[derive(Debug, Default)]
@@ -396,14 +396,14 @@ struct Failures {
 impl Failures {
     /// Records the total of failed replicas since the disk was opened. Returns whether the disk should become
     /// read-only.
-    fn see(&mut self, failed: u64, now: Micros) -> bool {
+    fn record(&mut self, failed: u64, now: Micros) -> bool {
         let new = failed - self.seen;
         if new == 0 {
             return false;
         }
         let before = self.last.replace(now);
         self.seen = failed;
-        new > 1 || before.is_some_and(|before| now.ms_since(before) < FAILS_AGAIN_MS)
+        new > 1 || before.is_some_and(|before| now.ms_since(before) < FAILURE_WINDOW_MS)
     }
 }
 
@@ -414,7 +414,7 @@ fn ends_with_sync(op: &DiskOp) -> bool {
         DiskOp::Sync { .. }
             | DiskOp::Zero { .. }
             | DiskOp::Fence { .. }
-            | DiskOp::Close { .. }
+            | DiskOp::Finalize { .. }
             | DiskOp::Clone { .. }
     )
 }
@@ -422,7 +422,7 @@ fn ends_with_sync(op: &DiskOp) -> bool {
 /// Whether a job is refused when the queue is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bound {
-    Kept,
+    Enforced,
     /// For the core's operations, whose number is bounded by the requests in flight.
     Exempt,
 }
@@ -433,7 +433,7 @@ impl Queue {
             waiting: VecDeque::new(),
             idle: VecDeque::new(),
             running: 0,
-            crowd: Waits::of(1),
+            backlog: Waits::of(1),
             closed: false,
         };
         Queue { threads, jobs: Mutex::new(jobs), wake: Condvar::new() }
@@ -445,11 +445,11 @@ impl Queue {
 
     fn push(&self, job: Job, bound: Bound) -> bool {
         let mut jobs = self.jobs();
-        if jobs.closed || (bound == Bound::Kept && jobs.waiting.len() >= QUEUE_MAX) {
+        if jobs.closed || (bound == Bound::Enforced && jobs.waiting.len() >= QUEUE_MAX) {
             return false;
         }
         jobs.waiting.push_back(job);
-        jobs.count_crowd(self.threads);
+        jobs.count_backlog(self.threads);
         drop(jobs);
         self.wake.notify_one();
         true
@@ -472,7 +472,7 @@ impl Queue {
         loop {
             if let Some(job) = jobs.next() {
                 jobs.running += 1;
-                jobs.count_crowd(self.threads);
+                jobs.count_backlog(self.threads);
                 drop(jobs);
                 job();
                 jobs = self.jobs();
@@ -488,9 +488,9 @@ impl Queue {
 }
 
 impl Jobs {
-    fn count_crowd(&mut self, threads: usize) {
-        let crowd = if self.running < threads { 0 } else { self.waiting.len() };
-        self.crowd.set(crowd, clock::now);
+    fn count_backlog(&mut self, threads: usize) {
+        let backlog = if self.running < threads { 0 } else { self.waiting.len() };
+        self.backlog.set(backlog, clock::now);
     }
 
     /// Dequeues a thread's next job. The thread that finishes the last running job calls this again, so no idle job is

@@ -23,13 +23,13 @@ use crate::driver::disks::DiskHandle;
 use crate::driver::server::Server;
 use crate::headers::{last_written, listed, listed_disk};
 use crate::log_mirror;
-use crate::store::Whose;
+use crate::store::DiskIdentity;
 
 /// A reply and its payload, or an error status and message.
-type Answer<R> = Result<(<R as Request>::Reply, Bytes), (Status, String)>;
+type Outcome<R> = Result<(<R as Request>::Reply, Bytes), (Status, String)>;
 
 /// Serves [`ListHeaders`], [`ListCopies`] and [`ReadCopy`] on one of the disk's threads.
-pub(crate) fn answer(server: &Arc<Server>, conn: &Conn, frame: &Frame, reply: Responder) {
+pub(crate) fn serve(server: &Arc<Server>, conn: &Conn, frame: &Frame, reply: Responder) {
     let is_tool = matches!(&conn.peer().said, PeerSaid::Hello(hello) if hello.role == Role::Tool);
     if !is_tool {
         return reply.fail(Status::WrongRole, "only administrative tools may list replica headers");
@@ -39,9 +39,9 @@ pub(crate) fn answer(server: &Arc<Server>, conn: &Conn, frame: &Frame, reply: Re
             .fail(Status::Busy, "this server has a master; stop the master before recovering metadata");
     }
     match frame.header.op {
-        Op::ListCopies => on_disk(server, frame, reply, |ask: &ListCopies| ask.disk, list_copies),
-        Op::ReadCopy => on_disk(server, frame, reply, |ask: &ReadCopy| ask.disk, read_copy),
-        _ => on_disk(server, frame, reply, |ask: &ListHeaders| ask.disk, list),
+        Op::ListCopies => on_disk(server, frame, reply, |request: &ListCopies| request.disk, list_copies),
+        Op::ReadCopy => on_disk(server, frame, reply, |request: &ReadCopy| request.disk, read_copy),
+        _ => on_disk(server, frame, reply, |request: &ListHeaders| request.disk, list),
     }
 }
 
@@ -51,14 +51,14 @@ fn on_disk<R: Request>(
     frame: &Frame,
     reply: Responder,
     number: fn(&R) -> u16,
-    work: fn(&Server, Option<&DiskHandle>, &R) -> Answer<R>,
+    work: fn(&Server, Option<&DiskHandle>, &R) -> Outcome<R>,
 ) {
-    let ask = match frame.decode::<R>() {
-        Ok(ask) => ask,
+    let request = match frame.decode::<R>() {
+        Ok(request) => request,
         Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
     };
-    let (header, number) = (frame.header, number(&ask));
-    let send = move |server: &Server, disk: Option<&DiskHandle>| match work(server, disk, &ask) {
+    let (header, number) = (frame.header, number(&request));
+    let send = move |server: &Server, disk: Option<&DiskHandle>| match work(server, disk, &request) {
         Ok((body, payload)) => reply.send(Outgoing::reply(&header, &body).with_payload(payload)),
         Err((status, why)) => reply.fail(status, &why),
     };
@@ -73,7 +73,7 @@ fn failed(disk: &DiskHandle, error: &dyn std::error::Error) -> (Status, String) 
     (Status::Io, format!("disk {}: {error}", disk.path.display()))
 }
 
-fn list(server: &Server, disk: Option<&DiskHandle>, ask: &ListHeaders) -> Answer<ListHeaders> {
+fn list(server: &Server, disk: Option<&DiskHandle>, request: &ListHeaders) -> Outcome<ListHeaders> {
     let Some(disk) = disk else {
         if server.with_core(|core| core.is_incomplete()) {
             let why =
@@ -84,7 +84,7 @@ fn list(server: &Server, disk: Option<&DiskHandle>, ask: &ListHeaders) -> Answer
         }
         return Ok((HeaderPart { disk: None, replicas: Vec::new(), next: None }, Bytes::new()));
     };
-    let headers = disk.store.headers_from(ask.from, HEADERS_MAX);
+    let headers = disk.store.headers_from(request.from, HEADERS_MAX);
     let (headers, next) = headers.map_err(|error| failed(disk, &error))?;
     let replicas = headers.into_iter().map(|header| listed(&disk.path, header)).collect();
     Ok((HeaderPart { disk: Some(this_disk(server, disk)), replicas, next }, Bytes::new()))
@@ -92,12 +92,12 @@ fn list(server: &Server, disk: Option<&DiskHandle>, ask: &ListHeaders) -> Answer
 
 fn this_disk(server: &Server, disk: &DiskHandle) -> ListedDisk {
     let (generation, max_term, max_meta_index) = server.with_core(|core| core.high_water());
-    let Whose { label, mhwm, starts } = disk.store.whose();
+    let DiskIdentity { label, mhwm, starts } = disk.store.identity();
     let heard = crate::store::Mhwm { generation, max_term, max_meta_index };
-    listed_disk(&disk.path, &Whose { label, mhwm: mhwm.raised_to(heard), starts })
+    listed_disk(&disk.path, &DiskIdentity { label, mhwm: mhwm.raised_to(heard), starts })
 }
 
-fn list_copies(server: &Server, disk: Option<&DiskHandle>, _: &ListCopies) -> Answer<ListCopies> {
+fn list_copies(server: &Server, disk: Option<&DiskHandle>, _: &ListCopies) -> Outcome<ListCopies> {
     let Some(disk) = disk else { return Ok((CopyPart { disk: None, copies: Vec::new() }, Bytes::new())) };
     let copies = copies_on(disk).map_err(|error| failed(disk, &error))?;
     Ok((CopyPart { disk: Some(this_disk(server, disk)), copies }, Bytes::new()))
@@ -113,25 +113,25 @@ fn copies_on(disk: &DiskHandle) -> std::io::Result<Vec<CopyFiles>> {
     log_mirror::survey(&real)?.into_iter().map(files).collect()
 }
 
-fn read_copy(_: &Server, disk: Option<&DiskHandle>, ask: &ReadCopy) -> Answer<ReadCopy> {
-    let disk = disk.ok_or_else(|| (Status::NotFound, format!("there is no disk {}", ask.disk)))?;
-    if ask.len > LOG_READ_MAX {
+fn read_copy(_: &Server, disk: Option<&DiskHandle>, request: &ReadCopy) -> Outcome<ReadCopy> {
+    let disk = disk.ok_or_else(|| (Status::NotFound, format!("there is no disk {}", request.disk)))?;
+    if request.len > LOG_READ_MAX {
         return Err((Status::TooLarge, "the read exceeds the limit of 1 MiB".to_owned()));
     }
-    if !log_mirror::is_file(&ask.name) {
+    if !log_mirror::is_file(&request.name) {
         return Err((
             Status::NotFound,
-            format!("{} is not part of a metadata log mirror", ask.name.as_str()),
+            format!("{} is not part of a metadata log mirror", request.name.as_str()),
         ));
     }
-    let bytes = read(disk, ask).map_err(|error| failed(disk, &error))?;
+    let bytes = read(disk, request).map_err(|error| failed(disk, &error))?;
     Ok((CopyBytes { crc: crc32c(&bytes) }, bytes))
 }
 
-fn read(disk: &DiskHandle, ask: &ReadCopy) -> std::io::Result<Bytes> {
-    let file = RealDisk::new(&disk.path)?.open(ask.name.as_str(), Open::Existing)?;
-    let mut bytes = vec![0; usize::try_from(ask.len).unwrap_or(0)];
-    let n = file.read_at(&mut bytes, ask.offset)?;
+fn read(disk: &DiskHandle, request: &ReadCopy) -> std::io::Result<Bytes> {
+    let file = RealDisk::new(&disk.path)?.open(request.name.as_str(), Open::Existing)?;
+    let mut bytes = vec![0; usize::try_from(request.len).unwrap_or(0)];
+    let n = file.read_at(&mut bytes, request.offset)?;
     bytes.truncate(n);
     Ok(bytes.into())
 }

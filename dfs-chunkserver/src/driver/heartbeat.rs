@@ -22,11 +22,11 @@ use tokio::sync::{mpsc, watch};
 use crate::clock;
 use crate::config::Config;
 use crate::core::io::Input;
-use crate::driver::load::{Around, At};
+use crate::driver::load::{Environment, At};
 use crate::driver::requests::FromMaster;
 use crate::driver::server::{Report, Server};
 use crate::driver::startup::{Ids, disk_report, public_addr};
-use crate::log_mirror::Said;
+use crate::log_mirror::MirrorStatus;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// The deadline for one attempt of a control request.
@@ -66,7 +66,7 @@ pub(crate) struct Link {
     /// The current connection.
     pub(crate) conn: watch::Sender<Option<Conn>>,
     pub(crate) cores: u64,
-    pub(crate) copy: Said,
+    pub(crate) copy: MirrorStatus,
     /// Disks that were excluded at startup.
     pub(crate) missing: Vec<DiskReport>,
 }
@@ -252,7 +252,7 @@ impl Link {
     }
 
     async fn beat(&self, conn: &Conn) -> Result<Events, CallError> {
-        self.server.look_at_disks();
+        self.server.check_disk_health();
         let t_send = clock::now();
         let load = self.load(t_send);
         let disks = self.disk_reports();
@@ -288,7 +288,7 @@ impl Link {
     fn load(&self, now: Micros) -> ServerLoad {
         let worst_disk_us = self.server.disks.iter().map(|disk| disk.take_waited(now)).max().unwrap_or(0);
         let at = At { now, cpu: clock::cpu(), worker_busy: clock::worker_busy() };
-        self.server.load.sample(at, Around { cores: self.cores, worst_disk_us })
+        self.server.load.sample(at, Environment { cores: self.cores, worst_disk_us })
     }
 
     fn disk_reports(&self) -> Vec<DiskReport> {
@@ -318,9 +318,9 @@ impl Link {
                 }
                 // A queued report may concern an abandoned backfill, and the learner may be in a new one by now.
                 Report::Learner(report)
-                    if report.ready && !server.with_core(|core| core.stands_by(&report)) => {}
+                    if report.ready && !server.with_core(|core| core.is_report_valid(&report)) => {}
                 Report::Learner(report) => {
-                    judge(&server, report, conn.call(&report, CALL_LIMIT).await.map(drop))
+                    deliver_learner_reply(&server, report, conn.call(&report, CALL_LIMIT).await.map(drop))
                 }
             }
         });
@@ -328,8 +328,8 @@ impl Link {
 }
 
 /// Passes the master's reply about a learner to the core. Without a reply, the core repeats the report.
-fn judge(server: &Arc<Server>, report: LearnerReady, answer: Result<(), CallError>) {
-    let status = match answer {
+fn deliver_learner_reply(server: &Arc<Server>, report: LearnerReady, result: Result<(), CallError>) {
+    let status = match result {
         Ok(()) => Status::Ok,
         Err(CallError::Status(status, detail)) => {
             log::info!(
@@ -345,7 +345,7 @@ fn judge(server: &Arc<Server>, report: LearnerReady, answer: Result<(), CallErro
             return;
         }
     };
-    server.input(Input::LearnerJudged { report, status });
+    server.input(Input::LearnerReportReply { report, status });
 }
 
 /// Releases the lease.

@@ -105,7 +105,7 @@ pub(crate) struct At {
 
 /// External inputs for the period since the last sample.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Around {
+pub(crate) struct Environment {
     pub(crate) cores: u64,
     /// Microseconds in which requests waited for the busiest disk.
     pub(crate) worst_disk_us: u64,
@@ -174,7 +174,7 @@ impl LoadMeter {
         if matches!(op, Op::Read | Op::Write) {
             self.times[bucket(took)].fetch_add(1, Ordering::Relaxed);
         }
-        self.ops.answered(op, took.0, ok);
+        self.ops.record(op, took.0, ok);
     }
 
     /// Records backfill data that is about to be sent. `priority_sources` is set if reads yield to it.
@@ -238,11 +238,11 @@ impl LoadMeter {
     }
 
     /// Returns the load since the previous sample.
-    pub(crate) fn sample(&self, at: At, around: Around) -> ServerLoad {
-        self.summarize(at, around, &self.link.sample())
+    pub(crate) fn sample(&self, at: At, environment: Environment) -> ServerLoad {
+        self.summarize(at, environment, &self.link.sample())
     }
 
-    fn summarize(&self, at: At, around: Around, network: &Activity) -> ServerLoad {
+    fn summarize(&self, at: At, environment: Environment, network: &Activity) -> ServerLoad {
         let samples = &mut *lock(&self.samples);
         let last = std::mem::replace(&mut samples.last, at);
         let us = at.now.0.saturating_sub(last.now.0).max(1);
@@ -259,9 +259,9 @@ impl LoadMeter {
             network.bytes_in.max(network.bytes_out)
         };
         let (link, congested) = samples.observe_link(network, per_s(moved), us);
-        let process = permille(at.cpu.0.saturating_sub(last.cpu.0), us.saturating_mul(around.cores.max(1)));
+        let process = permille(at.cpu.0.saturating_sub(last.cpu.0), us.saturating_mul(environment.cores.max(1)));
         let workers = permille(at.worker_busy.0.saturating_sub(last.worker_busy.0), us);
-        let machine = process.max(workers).max(permille(around.worst_disk_us, us));
+        let machine = process.max(workers).max(permille(environment.worst_disk_us, us));
         let queue = self.in_flight.load(Ordering::Relaxed);
         let utilisation = machine.max(link.unwrap_or(0)).max(permille(queue, QUEUE_FULL));
         let capacity = samples.link.bytes_per_s();
@@ -343,14 +343,14 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000;
-    const QUIET: Around = Around { cores: 2, worst_disk_us: 0 };
+    const QUIET: Environment = Environment { cores: 2, worst_disk_us: 0 };
 
     fn at(now: u64, cpu: u64) -> At {
         At { now: Micros(now), cpu: Micros(cpu), worker_busy: Micros(0) }
     }
 
     #[test]
-    fn a_sample_is_of_what_happened_since_the_last() {
+    fn sample_covers_the_period_since_the_previous_one() {
         let meter = LoadMeter::new(Some(1_000_000), at(0, 0));
         for _ in 0..10 {
             meter.begin(50_000);
@@ -408,9 +408,9 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_requests_wait_for_is_busy() {
+    fn disk_wait_time_counts_as_utilisation() {
         let meter = LoadMeter::new(None, at(0, 0));
-        let disk = Around { worst_disk_us: 700_000, ..QUIET };
+        let disk = Environment { worst_disk_us: 700_000, ..QUIET };
         assert_eq!(meter.sample(at(SECOND, 0), disk).utilisation_permille, 700);
     }
 }

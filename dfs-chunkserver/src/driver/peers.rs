@@ -22,7 +22,7 @@ use dfs_proto::status::Status;
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
-use crate::core::io::PeerAnswer;
+use crate::core::io::PeerReply;
 use crate::core::relay::SOURCE_LIMIT_MS;
 
 /// The deadline for one attempt of a FORWARD or a sync.
@@ -33,7 +33,7 @@ const PULL_LIMIT: Duration = Duration::from_secs(120);
 const DIAL_LIMIT: Duration = Duration::from_secs(2);
 /// How long to wait for a new table that lists a recently joined server.
 const TABLE_LIMIT: Duration = Duration::from_secs(1);
-const DOUBT_AGAIN_US: u64 = 1_000_000;
+const REFETCH_PAUSE_US: u64 = 1_000_000;
 /// `word0` of a FORWARD_SYNC whose reply must carry the chunk's digest in its first two words.
 pub(crate) const WITH_DIGEST: u64 = 1;
 
@@ -47,7 +47,7 @@ pub(crate) struct Peers {
     /// Requests a new table, because a server was unknown or unreachable.
     pub(crate) stale: Notify,
     /// When a reply last caused such a request.
-    doubted: AtomicU64,
+    suspected: AtomicU64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,10 +66,10 @@ struct Unreachable {
 }
 
 /// Decodes the reply to a fetch, and checks that it is complete.
-fn stock_of(frame: &Frame) -> PeerAnswer {
+fn repair_data_of(frame: &Frame) -> PeerReply {
     match entries_from_bytes(&frame.meta, frame.payload.len()) {
-        Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
-        None => PeerAnswer::Refused(Status::Malformed),
+        Some(entries) => PeerReply::RepairData { entries, data: frame.payload.clone() },
+        None => PeerReply::Refused(Status::Malformed),
     }
 }
 
@@ -84,7 +84,7 @@ impl Peers {
             os_boot,
             addrs: watch::Sender::default(),
             stale: Notify::new(),
-            doubted: AtomicU64::new(0),
+            suspected: AtomicU64::new(0),
         }
     }
 
@@ -115,8 +115,8 @@ impl Peers {
         if self.addrs(server).is_none() {
             self.stale.notify_one();
             let mut tables = self.addrs.subscribe();
-            let told = tables.wait_for(|table| table.contains_key(&server));
-            tokio::time::timeout(TABLE_LIMIT, told).await.ok()?.ok()?;
+            let listed = tables.wait_for(|table| table.contains_key(&server));
+            tokio::time::timeout(TABLE_LIMIT, listed).await.ok()?.ok()?;
         }
         self.addrs(server)
     }
@@ -129,14 +129,14 @@ impl Peers {
     }
 
     /// Returns a connection, or the failure in the form that the core takes.
-    async fn conn(&self, server: ServerNum) -> Result<Conn, PeerAnswer> {
+    async fn conn(&self, server: ServerNum) -> Result<Conn, PeerReply> {
         if let Some(conn) = self.live(server) {
             return Ok(conn);
         }
         self.dial(server).await.map_err(|Unreachable { dead, why }| {
             log::debug!(server:%; "{why}");
             self.stale.notify_one();
-            if dead { PeerAnswer::Dead } else { PeerAnswer::Silent }
+            if dead { PeerReply::Dead } else { PeerReply::Unresponsive }
         })
     }
 
@@ -180,7 +180,7 @@ impl Peers {
     }
 
     /// Sends a FORWARD and waits for its reply.
-    pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerAnswer {
+    pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerReply {
         let words = Words {
             word0: meta.chunk.0,
             word1: dfs_proto::chunk::version_word(meta.version, meta.config),
@@ -191,32 +191,32 @@ impl Peers {
         let out = out.with_meta(Bytes::from(meta.to_bytes())).with_payload(payload);
         let limit = if meta.kind == ForwardKind::Pull { PULL_LIMIT } else { CALL_LIMIT };
         match self.call(to.server, out, limit).await {
-            Ok(frame) if !frame.meta.is_empty() => stock_of(&frame),
-            Ok(frame) if !frame.payload.is_empty() => PeerAnswer::Compared(frame.payload),
-            Ok(_) => PeerAnswer::Ok,
-            Err(answer) => answer,
+            Ok(frame) if !frame.meta.is_empty() => repair_data_of(&frame),
+            Ok(frame) if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
+            Ok(_) => PeerReply::Ok,
+            Err(reply) => reply,
         }
     }
 
     /// Sends a FORWARD_SYNC and waits for its reply.
-    pub(crate) async fn sync(&self, to: Member, chunks: Vec<ForwardSyncChunk>, digest: bool) -> PeerAnswer {
+    pub(crate) async fn sync(&self, to: Member, chunks: Vec<ForwardSyncChunk>, digest: bool) -> PeerReply {
         let Ok(out) = Outgoing::request(&ForwardSync { chunks }) else {
-            return PeerAnswer::Refused(Status::Malformed);
+            return PeerReply::Refused(Status::Malformed);
         };
         let words = Words { word0: if digest { WITH_DIGEST } else { 0 }, ..Words::default() };
         let frame = match self.call(to.server, out.with_words(words), CALL_LIMIT).await {
             Ok(frame) => frame,
-            Err(answer) => return answer,
+            Err(reply) => return reply,
         };
         match frame.decode::<Synced>() {
             Ok(Synced { results }) => {
                 let Words { word0, word1, .. } = frame.header.words;
                 let digest = digest.then_some(u128::from(word1) << 64 | u128::from(word0));
-                PeerAnswer::Synced { results, digest }
+                PeerReply::Synced { results, digest }
             }
             Err(error) => {
                 log::warn!("{error}");
-                PeerAnswer::Refused(Status::Malformed)
+                PeerReply::Refused(Status::Malformed)
             }
         }
     }
@@ -227,29 +227,29 @@ impl Peers {
         tokio::time::timeout(limit, self.call(from, out, limit)).await.ok()?.ok()
     }
 
-    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerAnswer> {
+    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerReply> {
         let conn = self.conn(to).await?;
         conn.call_frame(out, limit).await.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
             CallError::Status(status, _) => {
                 if status == Status::NotServing {
-                    self.doubt();
+                    self.suspect_stale_table();
                 }
-                PeerAnswer::Refused(status)
+                PeerReply::Refused(status)
             }
-            CallError::Deadline | CallError::Closed | CallError::Connect(_) => PeerAnswer::Silent,
+            CallError::Deadline | CallError::Closed | CallError::Connect(_) => PeerReply::Unresponsive,
             CallError::Decode(_) | CallError::Encode(_) | CallError::TooLong(_) => {
-                PeerAnswer::Refused(Status::Malformed)
+                PeerReply::Refused(Status::Malformed)
             }
         })
     }
 
     /// Requests a new table, because the member may have moved and another process may have its address. This is
     /// rate-limited, because usually the member is only starting.
-    fn doubt(&self) {
+    fn suspect_stale_table(&self) {
         let now_us = clock::now().0;
-        let last = self.doubted.load(Ordering::Relaxed);
-        if now_us.saturating_sub(last) >= DOUBT_AGAIN_US {
-            self.doubted.store(now_us, Ordering::Relaxed);
+        let last = self.suspected.load(Ordering::Relaxed);
+        if now_us.saturating_sub(last) >= REFETCH_PAUSE_US {
+            self.suspected.store(now_us, Ordering::Relaxed);
             self.stale.notify_one();
         }
     }
@@ -268,9 +268,9 @@ impl Peers {
     }
 
     /// Requests block repair from a primary. The core repeats a request that is lost.
-    pub(crate) async fn ask_mend(&self, to: Member, ask: AskMend) {
+    pub(crate) async fn request_repair(&self, to: Member, request: AskMend) {
         let Ok(conn) = self.conn(to.server).await else { return };
-        match Outgoing::request(&ask).map(|out| conn.notify(out)) {
+        match Outgoing::request(&request).map(|out| conn.notify(out)) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => log::debug!("cannot request block repair from {}: {error}", to.server),
             Err(error) => log::error!("{error}"),
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_that_joined_since_the_table_was_fetched_is_dialled_once_the_master_has_told() {
+    async fn new_server_is_dialled_after_the_table_is_refetched() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (num, os_boot, tcp) = (ServerNum(3), OsBootId(1), listener.local_addr().unwrap().to_string());
         let list = vec![ServerAddr { num, id: ServerId(3), tcp, unix: None, os_boot }];
@@ -304,7 +304,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            found = peers.conn(num) => panic!("given up: {:?}", found.err()),
+            found = peers.conn(num) => panic!("the dial ended early: {:?}", found.err()),
             _ = master => {}
         }
     }

@@ -70,9 +70,9 @@ impl Server {
         };
         self.unbind(&mut cap, conn.peer().authn.principal());
         let header = frame.header;
-        let ask = move |server: &Server| server.with_core(|core| core.may_tell_data(clock::now(), &cap));
+        let check = move |server: &Server| server.with_core(|core| core.check_data_map(clock::now(), &cap));
         let words = move |stamp: Stamp| stamp.to_words(cap.chunk);
-        let on = match ask(self) {
+        let on = match check(self) {
             Err(status) => return reply.send(Outgoing::error(&header, status, "")),
             Ok((stamp, None)) => return reply.send(Outgoing::reply_to(&header).with_words(words(stamp))),
             Ok((_, Some(on))) => on,
@@ -87,7 +87,7 @@ impl Server {
             if bits.is_err() {
                 server.input(Input::Suspects(vec![cap.chunk]));
             }
-            let out = match (ask(&server), bits) {
+            let out = match (check(&server), bits) {
                 (Ok((stamp, _)), Ok(bits)) => {
                     Outgoing::reply_to(&header).with_words(words(stamp)).with_meta(Bytes::from(bits))
                 }
@@ -148,11 +148,11 @@ impl Server {
         self.perform_all(effects, Vec::new());
         match (end, blocks) {
             (ReadEnd::Send(stamp), Ok(blocks)) => self.send_read(read, stamp, Some(blocks)),
-            (ReadEnd::Again, _) if read.tries < TRIES_MAX => {
+            (ReadEnd::Retry, _) if read.tries < TRIES_MAX => {
                 read.tries += 1;
                 self.serve_read(read);
             }
-            (ReadEnd::Again, _) => self.end_read_with(read, Status::Overloaded),
+            (ReadEnd::Retry, _) => self.end_read_with(read, Status::Overloaded),
             (ReadEnd::Refused(status), _) => self.end_read_with(read, status),
             (ReadEnd::Send(_), Err(error)) => self.end_read_with(read, error.status()),
         }

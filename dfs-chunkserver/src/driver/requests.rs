@@ -31,7 +31,7 @@ use crate::core::io::{CallToken, Input, Reply};
 use crate::core::relay;
 use crate::driver::headers;
 use crate::driver::peers::WITH_DIGEST;
-use crate::driver::server::{OwedCall, Server};
+use crate::driver::server::{PendingCall, Server};
 
 /// Serves clients and other chunk servers.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Handler for Public {
         };
         let caller = conn.peer().authn.principal();
         match frame.header.op {
-            Op::ListHeaders | Op::ListCopies | Op::ReadCopy => headers::answer(&self.0, conn, &frame, reply),
+            Op::ListHeaders | Op::ListCopies | Op::ReadCopy => headers::serve(&self.0, conn, &frame, reply),
             ProbePeers::OP => self.probe_peers(conn, &frame, reply),
             Op::Read => self.0.read(conn, &frame, reply),
             Op::DataMap => self.0.data_map(conn, &frame, reply),
@@ -77,8 +77,8 @@ impl Handler for Public {
                 Err(error) => reply.fail(Status::Malformed, &error.to_string()),
             },
             Op::AskMend => match frame.decode::<AskMend>() {
-                Ok(ask) => {
-                    self.0.input(Input::AskMend(ask));
+                Ok(request) => {
+                    self.0.input(Input::RequestRepair(request));
                     reply.send(Outgoing::reply(&frame.header, &Done {}));
                 }
                 Err(error) => reply.fail(Status::Malformed, &error.to_string()),
@@ -133,11 +133,11 @@ impl Public {
         };
         let (server, header) = (Arc::clone(&self.0), frame.header);
         self.0.runtime.spawn(trace::carry(async move {
-            let answer = match server.peers() {
+            let read = match server.peers() {
                 Some(peers) => peers.read(copy.from.server, relay::read_of(&copy, caller)).await,
                 None => None,
             };
-            let Some((mut meta, payload)) = answer.and_then(|answer| relay::write_of(&copy, &answer)) else {
+            let Some((mut meta, payload)) = read.and_then(|read| relay::write_of(&copy, &read)) else {
                 return reply.fail(Status::NoSource, "");
             };
             server.unbind(&mut meta.capability, caller);
@@ -253,15 +253,15 @@ fn take_message<R: Request>(
 }
 
 /// Encodes and sends the core's reply to a call.
-pub(crate) fn send_reply(call: OwedCall, reply: &Reply, load: Load) {
+pub(crate) fn send_reply(call: PendingCall, reply: &Reply, load: Load) {
     let header = &call.header;
     let out = match reply {
         Reply::Failed(status) => Outgoing::error(header, *status, ""),
-        Reply::Written { chunk, seq, cut } => {
-            Outgoing::reply_to(header).with_words(written_words(*chunk, *seq, *cut))
+        Reply::Written { chunk, seq, truncated } => {
+            Outgoing::reply_to(header).with_words(written_words(*chunk, *seq, *truncated))
         }
         Reply::Compared(bits) => Outgoing::reply_to(header).with_payload(bits.clone()),
-        Reply::Stock { entries, data, .. } => {
+        Reply::RepairData { entries, data, .. } => {
             let meta = Bytes::from(entries_to_bytes(entries));
             Outgoing::reply_to(header).with_meta(meta).with_payload(data.clone())
         }

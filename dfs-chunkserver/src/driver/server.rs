@@ -22,7 +22,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::clock;
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskOp, DiskTask, Effect, Input, PeerAnswer, PeerToken, Reply};
+use crate::core::io::{CallToken, DiskOp, DiskTask, Effect, Input, PeerReply, PeerToken, Reply};
 use crate::driver::disks::{DiskHandle, Inline};
 use crate::driver::load::LoadMeter;
 use crate::driver::peers::Peers;
@@ -60,17 +60,17 @@ pub(crate) enum Report {
 struct State {
     core: Core,
     next_call: u64,
-    calls: HashMap<CallToken, Owed>,
+    calls: HashMap<CallToken, Pending>,
 }
 
 /// A request that awaits the core's reply.
-pub(crate) enum Owed {
-    Call(OwedCall),
+pub(crate) enum Pending {
+    Call(PendingCall),
     Read(ReadCall),
 }
 
 /// The state needed to reply to a call.
-pub(crate) struct OwedCall {
+pub(crate) struct PendingCall {
     pub(crate) reply: Responder,
     pub(crate) header: Header,
     pub(crate) began: Micros,
@@ -111,8 +111,8 @@ impl Server {
     }
 
     /// Runs a closure under the core's lock.
-    pub(crate) fn with_core<T>(&self, ask: impl FnOnce(&mut Core) -> T) -> T {
-        ask(&mut self.state().core)
+    pub(crate) fn with_core<T>(&self, action: impl FnOnce(&mut Core) -> T) -> T {
+        action(&mut self.state().core)
     }
 
     /// Applies [`Core::unbind`]. Plaintext peers do not take the core's lock for it.
@@ -131,41 +131,41 @@ impl Server {
     ) {
         let began = clock::now();
         let mut effects = Vec::new();
-        let owed = {
+        let pending = {
             let mut state = self.state();
-            let call = state.own(Owed::Call(OwedCall { reply, header, began }));
+            let call = state.add_pending(Pending::Call(PendingCall { reply, header, began }));
             state.step(began, input(call), &mut effects)
         };
-        self.perform_all(effects, owed);
+        self.perform_all(effects, pending);
     }
 
     /// Passes an input that needs no reply to the core.
     pub(crate) fn input(self: &Arc<Self>, input: Input) {
         let mut effects = Vec::new();
-        let owed = self.state().step(clock::now(), input, &mut effects);
-        self.perform_all(effects, owed);
+        let pending = self.state().step(clock::now(), input, &mut effects);
+        self.perform_all(effects, pending);
     }
 
     /// Performs effects, and the further effects of those that complete inline.
-    pub(crate) fn perform_all(self: &Arc<Self>, effects: Vec<Effect>, owed: Vec<Owed>) {
+    pub(crate) fn perform_all(self: &Arc<Self>, effects: Vec<Effect>, pending: Vec<Pending>) {
         self.arm();
         let mut inputs = Vec::new();
-        self.perform(effects, owed, &mut inputs);
+        self.perform(effects, pending, &mut inputs);
         while !inputs.is_empty() {
-            let (mut effects, mut owed) = (Vec::new(), Vec::new());
+            let (mut effects, mut pending) = (Vec::new(), Vec::new());
             {
                 let mut state = self.state();
                 for input in inputs.drain(..) {
-                    owed.append(&mut state.step(clock::now(), input, &mut effects));
+                    pending.append(&mut state.step(clock::now(), input, &mut effects));
                 }
             }
             self.arm();
-            self.perform(effects, owed, &mut inputs);
+            self.perform(effects, pending, &mut inputs);
         }
     }
 
-    fn perform(self: &Arc<Self>, effects: Vec<Effect>, owed: Vec<Owed>, inputs: &mut Vec<Input>) {
-        let mut owed = owed.into_iter();
+    fn perform(self: &Arc<Self>, effects: Vec<Effect>, pending: Vec<Pending>, inputs: &mut Vec<Input>) {
+        let mut pending = pending.into_iter();
         for effect in effects {
             match effect {
                 Effect::Disk(task) => inputs.extend(self.disk(task)),
@@ -177,42 +177,42 @@ impl Server {
                     let call = async move {
                         match server.peers() {
                             Some(peers) => peers.forward(to, meta, payload).await,
-                            None => PeerAnswer::Silent,
+                            None => PeerReply::Unresponsive,
                         }
                     };
-                    inputs.extend(self.ask_peer(token, Box::pin(call)));
+                    inputs.extend(self.call_peer(token, Box::pin(call)));
                 }
                 Effect::ForwardSync { to, token, chunks, digest } => {
                     let server = Arc::clone(self);
                     let call = async move {
                         match server.peers() {
                             Some(peers) => peers.sync(to, chunks, digest).await,
-                            None => PeerAnswer::Silent,
+                            None => PeerReply::Unresponsive,
                         }
                     };
-                    inputs.extend(self.ask_peer(token, Box::pin(call)));
+                    inputs.extend(self.call_peer(token, Box::pin(call)));
                 }
                 Effect::Committed { to, chunks } => {
                     if let Some(peers) = self.peers() {
                         peers.committed(to, Committed { chunks });
                     }
                 }
-                Effect::AskMend { to, ask } => {
+                Effect::RequestRepair { to, request } => {
                     let server = Arc::clone(self);
                     self.runtime.spawn(async move {
                         if let Some(peers) = server.peers() {
-                            peers.ask_mend(to, ask).await;
+                            peers.request_repair(to, request).await;
                         }
                     });
                 }
-                Effect::Reply { call: _, reply } => match owed.next() {
-                    Some(Owed::Call(call)) => self.reply(call, &reply),
-                    Some(Owed::Read(read)) => self.refuse_read(read, &reply),
+                Effect::Reply { call: _, reply } => match pending.next() {
+                    Some(Pending::Call(call)) => self.reply(call, &reply),
+                    Some(Pending::Read(read)) => self.refuse_read(read, &reply),
                     None => {}
                 },
-                Effect::RetryRead { call: _ } => match owed.next() {
-                    Some(Owed::Read(read)) => self.serve_read(read),
-                    Some(Owed::Call(_)) | None => {}
+                Effect::RetryRead { call: _ } => match pending.next() {
+                    Some(Pending::Read(read)) => self.serve_read(read),
+                    Some(Pending::Call(_)) | None => {}
                 },
                 Effect::Trouble(report) => self.report(Report::Trouble(report)),
                 Effect::LearnerReady(report) => self.report(Report::Learner(report)),
@@ -229,15 +229,15 @@ impl Server {
 
     /// Notifies the core of hung disks, and of disks that became read-only outside its own operations: while closing
     /// files, or after repeated failures.
-    pub(crate) fn look_at_disks(self: &Arc<Self>) {
+    pub(crate) fn check_disk_health(self: &Arc<Self>) {
         let now = clock::now();
         let one_works = self.disks.iter().any(|disk| disk.works(now));
         for (at, disk) in self.disks.iter().enumerate() {
-            disk.look_at_failures();
+            disk.check_failures();
             if disk.turned_read_only() {
                 self.input(Input::DiskReadOnly { disk: disk_ix(at) });
             }
-            if disk.is_left_out(now, one_works) {
+            if disk.is_excluded(now, one_works) {
                 self.input(Input::DiskHangs { disk: disk_ix(at) });
             }
         }
@@ -257,7 +257,7 @@ impl Server {
                 server.input(Input::Disk { token, done });
             }
         };
-        if matches!(op, DiskOp::Scrub { hurried: false, .. }) {
+        if matches!(op, DiskOp::Scrub { forced: false, .. }) {
             disk.submit_idle(op, then);
             return None;
         }
@@ -271,28 +271,28 @@ impl Server {
     }
 
     /// Sends a request from this thread at once. A task only waits for the reply.
-    fn ask_peer(
+    fn call_peer(
         self: &Arc<Self>,
         token: PeerToken,
-        mut call: Pin<Box<dyn Future<Output = PeerAnswer> + Send>>,
+        mut call: Pin<Box<dyn Future<Output = PeerReply> + Send>>,
     ) -> Option<Input> {
         match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(answer) => Some(Input::Peer { token, answer }),
+            Poll::Ready(reply) => Some(Input::Peer { token, reply }),
             Poll::Pending => {
                 let server = Arc::clone(self);
                 self.runtime.spawn(trace::carry(async move {
-                    let answer = call.await;
-                    server.input(Input::Peer { token, answer });
+                    let reply = call.await;
+                    server.input(Input::Peer { token, reply });
                 }));
                 None
             }
         }
     }
 
-    fn reply(&self, call: OwedCall, reply: &Reply) {
+    fn reply(&self, call: PendingCall, reply: &Reply) {
         let took = Micros(clock::now().0.saturating_sub(call.began.0));
         self.load.end(call.header.op, took, !matches!(reply, Reply::Failed(_)));
-        if let Reply::Stock { data, priority_sources, .. } = reply {
+        if let Reply::RepairData { data, priority_sources, .. } = reply {
             self.load.backfill_queued(clock::now(), data.len(), *priority_sources);
         }
         if matches!(reply, Reply::Deleted(_) | Reply::Failed(Status::NoSpace | Status::Overloaded)) {
@@ -305,13 +305,13 @@ impl Server {
     pub(crate) fn park(&self, read: ReadCall) -> Option<ReadCall> {
         let mut state = self.state();
         let request = read.request;
-        let call = state.own(Owed::Read(read));
+        let call = state.add_pending(Pending::Read(read));
         if state.core.park_read(call, &request) {
             return None;
         }
         match state.calls.remove(&call) {
-            Some(Owed::Read(read)) => Some(read),
-            Some(Owed::Call(_)) | None => None,
+            Some(Pending::Read(read)) => Some(read),
+            Some(Pending::Call(_)) | None => None,
         }
     }
 
@@ -344,25 +344,25 @@ impl Server {
 }
 
 impl State {
-    fn own(&mut self, owed: Owed) -> CallToken {
+    fn add_pending(&mut self, pending: Pending) -> CallToken {
         self.next_call += 1;
         let call = CallToken(self.next_call);
-        self.calls.insert(call, owed);
+        self.calls.insert(call, pending);
         call
     }
 
     /// Runs one step of the core. Returns the requests that its effects reply to, in order.
-    fn step(&mut self, now: Micros, input: Input, effects: &mut Vec<Effect>) -> Vec<Owed> {
+    fn step(&mut self, now: Micros, input: Input, effects: &mut Vec<Effect>) -> Vec<Pending> {
         let from = effects.len();
         self.core.step(now, input, effects);
-        let mut owed = Vec::new();
+        let mut pending = Vec::new();
         for effect in &effects[from..] {
             if let Effect::Reply { call, .. } | Effect::RetryRead { call } = effect {
                 // Every call gets exactly one reply, so its entry exists.
-                owed.extend(self.calls.remove(call));
+                pending.extend(self.calls.remove(call));
             }
         }
-        owed
+        pending
     }
 }
 

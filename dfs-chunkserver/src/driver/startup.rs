@@ -22,11 +22,11 @@ use dfs_proto::status::Status;
 use crate::config::Config;
 use crate::core::io::DiskIx;
 use crate::driver::disks::DiskHandle;
-use crate::store::{Label, OpenError, Opened, Store, is_ours};
+use crate::store::{Label, OpenError, Opened, Store, is_resource_exhaustion};
 
 pub(crate) use self::credential::open_keyring;
 use self::credential::{denied, is_denial};
-use self::disks::{DISK_MIN, look_at_all};
+use self::disks::{DISK_MIN, check_directories};
 
 /// The pause between attempts to reach the master.
 const RETRY: Duration = Duration::from_millis(200);
@@ -78,12 +78,12 @@ pub(crate) enum StartError {
 
 impl StartError {
     /// Returns whether the error is a disk failure, so that the server can start without that disk.
-    fn is_of_disk(&self) -> bool {
+    fn is_disk_fault(&self) -> bool {
         match self {
             StartError::Unusable { source, .. } => {
-                source.kind() != std::io::ErrorKind::NotADirectory && !is_ours(source)
+                source.kind() != std::io::ErrorKind::NotADirectory && !is_resource_exhaustion(source)
             }
-            StartError::Disk { source, .. } => source.is_of_disk(),
+            StartError::Disk { source, .. } => source.is_disk_fault(),
             StartError::Full(_) => true,
             StartError::NoDisk(_)
             | StartError::TooSmall { .. }
@@ -110,7 +110,7 @@ pub(crate) struct Ids {
 }
 
 /// A store that is ready for use, with its path and the result of its startup scan.
-pub(crate) type Taken = (PathBuf, Arc<Store<RealDisk>>, Opened);
+pub(crate) type OpenedStore = (PathBuf, Arc<Store<RealDisk>>, Opened);
 
 /// The opened disks, and the server and cluster that they belong to.
 #[derive(Debug)]
@@ -121,7 +121,7 @@ pub(crate) struct Ready {
     pub(crate) masters: Masters,
     /// The configured or detected address.
     pub(crate) advertise: Endpoint,
-    pub(crate) stores: Vec<Taken>,
+    pub(crate) stores: Vec<OpenedStore>,
     /// Failed disks, which the server runs without.
     pub(crate) missing: Vec<DiskReport>,
 }
@@ -151,7 +151,7 @@ pub(crate) async fn open_disks(
     addr: &PeerAddr,
     startup: &Startup,
 ) -> Result<Ready, StartError> {
-    let mut disks = look_at_all(config, startup).await?;
+    let mut disks = check_directories(config, startup).await?;
     let masters = Masters::new(config.master.clone());
     let saved = disks.saved_masters();
     if let Some(saved) = &saved {
@@ -313,7 +313,7 @@ pub(crate) fn disk_report(disk: &DiskHandle, replicas: usize) -> DiskReport {
         replicas: replicas as u64,
         failed,
         errors: disk.times.errors.get(),
-        stalled: disk.silent_s(crate::clock::now()).is_some(),
+        stalled: disk.overdue_s(crate::clock::now()).is_some(),
         device: disk.device,
     }
 }

@@ -11,9 +11,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerAnswer, Reply, answer, refuse};
-use crate::core::replica::pull::{Fetched, Filling, NextFetch};
-use crate::core::replica::{Standing, opening};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, send_reply, refuse};
+use crate::core::replica::pull::{Fetched, LearnerState, NextFetch};
+use crate::core::replica::{MemberState, base_forward};
 use crate::core::work::{DiskWork, PeerWork, Pulled};
 
 impl Core {
@@ -26,56 +26,56 @@ impl Core {
         let Some(replica) = self.replicas.get_mut(&chunk) else {
             return refuse(call, Status::NoChunk, out);
         };
-        let learner = replica.standing == Standing::Learner;
-        let Some(filling) = replica.filling.as_mut().filter(|_| learner) else {
+        let learner = replica.state == MemberState::Learner;
+        let Some(learner_state) = replica.learner_state.as_mut().filter(|_| learner) else {
             return refuse(call, Status::WrongRole, out);
         };
-        let whole = |n: u32| n.is_multiple_of(BLOCK_SIZE);
-        if !meta.ranges.iter().all(|range| whole(range.offset) && whole(range.len)) {
+        let is_aligned = |n: u32| n.is_multiple_of(BLOCK_SIZE);
+        if !meta.ranges.iter().all(|range| is_aligned(range.offset) && is_aligned(range.len)) {
             return refuse(call, Status::Invalid, out);
         }
-        filling.add_pull(id, call, meta, me, self.node.chunk_size());
-        self.fetch_on(chunk, out);
+        learner_state.add_pull(id, call, meta, me, self.node.chunk_size());
+        self.send_fetches(chunk, out);
     }
 
     /// Sends fetches until the queue is empty or the sources' windows are full.
-    fn fetch_on(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let mut given_up = Vec::new();
+    fn send_fetches(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let mut abandoned = Vec::new();
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let meta = opening(replica, None);
-        let Some(filling) = replica.filling.as_mut() else { return };
-        while let Some(next) = filling.next_fetch() {
+        let meta = base_forward(replica, None);
+        let Some(learner_state) = replica.learner_state.as_mut() else { return };
+        while let Some(next) = learner_state.next_fetch() {
             match next {
                 NextFetch::From(source, pulled) => {
                     let meta =
                         ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![pulled.range], ..meta.clone() };
                     self.work.forward(source, PeerWork::Pull(pulled), meta, Bytes::new(), out);
                 }
-                NextFetch::Abandon(piece) => given_up.push(piece),
+                NextFetch::Abandon(piece) => abandoned.push(piece),
             }
         }
-        for piece in given_up {
-            self.piece_over(chunk, piece.pull, out);
+        for piece in abandoned {
+            self.finish_piece(chunk, piece.pull, out);
         }
     }
 
     /// Handles a source's reply to a fetch, or its timeout.
-    pub(crate) fn pull_answered(&mut self, pulled: Pulled, reply: PeerAnswer, out: &mut Vec<Effect>) {
+    pub(crate) fn pull_replied(&mut self, pulled: Pulled, reply: PeerReply, out: &mut Vec<Effect>) {
         let chunk = pulled.chunk;
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let Some(filling) = replica.filling.as_mut() else { return };
-        match filling.record_fetch(pulled, reply) {
+        let Some(learner_state) = replica.learner_state.as_mut() else { return };
+        match learner_state.record_fetch(pulled, reply) {
             Fetched::Stale => return,
             Fetched::Requeued => {}
             Fetched::Write { ranges, crcs, payload } => {
                 replica.disk_ops += 1;
                 self.disks.charge(replica.disk, &payload);
-                let create = (!replica.made).then(|| replica.header());
+                let create = (!replica.has_file).then(|| replica.header());
                 let op = DiskOp::Write { chunk, create, ranges, crcs, payload };
                 self.work.disk(replica.disk, DiskWork::Pulled(pulled), op, out);
             }
         }
-        self.fetch_on(chunk, out);
+        self.send_fetches(chunk, out);
     }
 
     /// Records the disk's result for a pulled piece. Returns the held writes, or `None` if the pull has ended. The
@@ -88,31 +88,31 @@ impl Core {
     ) -> Option<Vec<(CallToken, ForwardMeta, Bytes)>> {
         let chunk = pulled.chunk;
         let replica = self.replicas.get_mut(&chunk)?;
-        if !replica.filling.as_mut()?.finish_write(pulled, !matches!(done, DiskDone::Failed(_))) {
+        if !replica.learner_state.as_mut()?.finish_write(pulled, !matches!(done, DiskDone::Failed(_))) {
             return None;
         }
         match done {
             // The primary sends the missing blocks, and gets the error then.
             DiskDone::Failed(DiskFault::BadChecksum | DiskFault::NoSpace) => {}
             DiskDone::Failed(fault) => self.fail_replica(chunk, *fault, out),
-            _ => replica.made = true,
+            _ => replica.has_file = true,
         }
-        Some(self.replicas.filling(chunk).map(Filling::take_held).unwrap_or_default())
+        Some(self.replicas.learner_state(chunk).map(LearnerState::take_held).unwrap_or_default())
     }
 
     /// Finishes or retries a piece after its disk write, and sends further fetches.
     pub(crate) fn continue_pull(&mut self, pulled: Pulled, out: &mut Vec<Effect>) {
         let chunk = pulled.chunk;
-        if !self.replicas.filling(chunk).is_some_and(|filling| filling.requeue_if_incomplete(pulled)) {
-            self.piece_over(chunk, pulled.pull, out);
+        if !self.replicas.learner_state(chunk).is_some_and(|learner_state| learner_state.requeue_if_incomplete(pulled)) {
+            self.finish_piece(chunk, pulled.pull, out);
         }
-        self.fetch_on(chunk, out);
+        self.send_fetches(chunk, out);
     }
 
-    fn piece_over(&mut self, chunk: ChunkId, pull: u64, out: &mut Vec<Effect>) {
-        if let Some((call, bits)) = self.replicas.filling(chunk).and_then(|filling| filling.piece_over(pull))
+    fn finish_piece(&mut self, chunk: ChunkId, pull: u64, out: &mut Vec<Effect>) {
+        if let Some((call, bits)) = self.replicas.learner_state(chunk).and_then(|learner_state| learner_state.finish_piece(pull))
         {
-            answer(call, Reply::Compared(bits), out);
+            send_reply(call, Reply::Compared(bits), out);
         }
     }
 }

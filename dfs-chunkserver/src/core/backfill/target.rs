@@ -10,10 +10,10 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse};
 use crate::core::replica::pull::bits_of;
 use crate::core::replica::seq_window::SeqWindow;
-use crate::core::replica::{Replica, Standing};
+use crate::core::replica::{Replica, MemberState};
 use crate::core::work::{AppliedOp, DiskWork};
 
 impl Core {
@@ -31,16 +31,16 @@ impl Core {
         let there = there.as_deref();
         if meta.op.0 != 0 {
             let fits =
-                there.is_some_and(|old| old.standing == Standing::Learner && old.version == meta.version);
+                there.is_some_and(|old| old.state == MemberState::Learner && old.version == meta.version);
             if !fits {
                 return refuse(call, Status::NoChunk, out);
             }
-            self.note_op(chunk, AppliedOp::of(meta), meta.seq);
-            return answer(call, Reply::Done, out);
+            self.record_client_op(chunk, AppliedOp::of(meta), meta.seq);
+            return send_reply(call, Reply::Done, out);
         }
         let member = there.is_some_and(|old| {
             old.version >= meta.version
-                && matches!(old.standing, Standing::Active | Standing::Unsure | Standing::Fenced)
+                && matches!(old.state, MemberState::Active | MemberState::Reconfirming | MemberState::Fenced)
         });
         // This includes a learner of a newer primary: a configuration may include it before this server is notified.
         let newer = there.is_some_and(|old| old.version > meta.version);
@@ -56,7 +56,7 @@ impl Core {
             {
                 Ok(old.disk)
             }
-            Some(old) if old.made && !self.disks.has_failed(old.disk) && !may_move(old) => {
+            Some(old) if old.has_file && !self.disks.has_failed(old.disk) && !may_move(old) => {
                 Err(Status::NoSpace)
             }
             Some(_) | None => self.disks.choose_for_new(),
@@ -69,13 +69,13 @@ impl Core {
 
     fn start_learner(&mut self, call: CallToken, meta: &ForwardMeta, disk: DiskIx, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
-        let old = self.replicas.get(&chunk).filter(|old| old.made);
+        let old = self.replicas.get(&chunk).filter(|old| old.has_file);
         let keep = old.is_some_and(|old| old.disk == disk && may_start_from(&old));
 
         self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
         self.faults.replica_replaced(chunk);
-        self.damage.forget(chunk);
-        self.replicas.forget_sessions(chunk);
+        self.damage.remove(chunk);
+        self.replicas.unindex_sessions(chunk);
         let mut replica = Replica::empty(chunk, disk);
         replica.version = meta.version;
         replica.config = meta.config;
@@ -84,10 +84,10 @@ impl Core {
         replica.ino = meta.ino;
         replica.index = meta.index;
         replica.learner = true;
-        replica.made = keep;
-        replica.standing = Standing::Learner;
+        replica.has_file = keep;
+        replica.state = MemberState::Learner;
         replica.applied = SeqWindow::starting_at(meta.seq);
-        replica.filling = Some(Box::default());
+        replica.learner_state = Some(Box::default());
         replica.disk_ops = 1;
         let header = replica.header();
         self.replicas.insert_learner(replica);
@@ -106,12 +106,12 @@ impl Core {
                 self.fail_replica(chunk, *fault, out);
                 refuse(call, fault.status(), out);
             }
-            _ => answer(call, Reply::Done, out),
+            _ => send_reply(call, Reply::Done, out),
         }
     }
 
     /// Stores a piece of the primary's existing data.
-    pub(crate) fn take_fill(
+    pub(crate) fn take_backfill_piece(
         &mut self,
         call: CallToken,
         meta: ForwardMeta,
@@ -121,15 +121,15 @@ impl Core {
         let Some(replica) = self.replicas.get_mut(&meta.chunk) else {
             return refuse(call, Status::NoChunk, out);
         };
-        if replica.standing != Standing::Learner {
+        if replica.state != MemberState::Learner {
             return refuse(call, Status::WrongRole, out);
         }
         replica.disk_ops += 1;
         self.disks.charge(replica.disk, &payload);
-        let work = DiskWork::Fill { chunk: meta.chunk, version: meta.version, call };
+        let work = DiskWork::Backfill { chunk: meta.chunk, version: meta.version, call };
         let op = DiskOp::Write {
             chunk: meta.chunk,
-            create: (!replica.made).then(|| replica.header()),
+            create: (!replica.has_file).then(|| replica.header()),
             ranges: meta.ranges,
             crcs: meta.crcs,
             payload,
@@ -143,11 +143,11 @@ impl Core {
         let (Some(replica), [range]) = (self.replicas.get_mut(&chunk), meta.ranges.as_slice()) else {
             return refuse(call, Status::Invalid, out);
         };
-        if replica.standing != Standing::Learner {
+        if replica.state != MemberState::Learner {
             return refuse(call, Status::WrongRole, out);
         }
-        if let Some(filling) = replica.filling.as_mut() {
-            filling.compared(*range);
+        if let Some(learner_state) = replica.learner_state.as_mut() {
+            learner_state.compared(*range);
         }
         replica.disk_ops += 1;
         let op = DiskOp::Compare { chunk, offset: range.offset, entries: meta.crcs };
@@ -164,10 +164,10 @@ impl Core {
         match done {
             DiskDone::Differ(differ) => {
                 let learner = self.replicas.get_mut(&chunk);
-                if let Some(learner) = learner.filter(|replica| replica.standing == Standing::Learner) {
-                    learner.made = true;
+                if let Some(learner) = learner.filter(|replica| replica.state == MemberState::Learner) {
+                    learner.has_file = true;
                 }
-                answer(call, Reply::Compared(bits_of(differ)), out);
+                send_reply(call, Reply::Compared(bits_of(differ)), out);
             }
             DiskDone::Failed(fault) => {
                 if let Some(replica) = self.replicas.get_mut(&chunk) {
@@ -182,7 +182,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn fill_on_disk(
+    pub(crate) fn backfill_on_disk(
         &mut self,
         chunk: ChunkId,
         version: ChunkVersion,
@@ -202,9 +202,9 @@ impl Core {
                 if let Some(replica) =
                     self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)
                 {
-                    replica.made = true;
+                    replica.has_file = true;
                 }
-                answer(call, Reply::Done, out);
+                send_reply(call, Reply::Done, out);
             }
         }
     }
@@ -213,5 +213,5 @@ impl Core {
 /// Returns whether a backfill may keep the blocks of `old` that match the primary's. This is how an interrupted backfill
 /// resumes. A file that may have caused the previous failure is discarded, or every attempt would fail.
 fn may_start_from(old: &Replica) -> bool {
-    old.made && !(old.learner && old.suspect_base) && old.standing != Standing::Failed
+    old.has_file && !(old.learner && old.suspect_base) && old.state != MemberState::Failed
 }

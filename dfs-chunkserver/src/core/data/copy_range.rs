@@ -42,13 +42,13 @@ pub fn reader_of(peer: Authn, read: &Frame) -> Option<PrincipalId> {
 
 /// Builds the write, if the source's reply is intact and provably not older than the copy request.
 #[must_use]
-pub fn write_of(copy: &CopyRange, answer: &Frame) -> Option<(WriteMeta, Bytes)> {
-    let (stamp, lease) = (Stamp::from_words(&answer.header.words), copy.from.lease);
+pub fn write_of(copy: &CopyRange, reply: &Frame) -> Option<(WriteMeta, Bytes)> {
+    let (stamp, lease) = (Stamp::from_words(&reply.header.words), copy.from.lease);
     let is_fresh = (stamp.term == lease.term && stamp.granted >= lease.granted) || planted!(SkipReadBound);
-    if answer.header.status != Status::Ok || !is_fresh || !(1..=IO_MAX).contains(&copy.range.len) {
+    if reply.header.status != Status::Ok || !is_fresh || !(1..=IO_MAX).contains(&copy.range.len) {
         return None;
     }
-    let payload = bytes_read(answer, source(copy).range)?;
+    let payload = bytes_read(reply, source(copy).range)?;
     let mut crcs = Vec::new();
     part_crcs(copy.range.offset, std::slice::from_ref(&payload), &mut crcs);
     let CopyRange { capability, op, done, range, .. } = *copy;

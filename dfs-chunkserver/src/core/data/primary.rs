@@ -14,12 +14,12 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerAnswer, Reply, answer, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, send_reply, refuse};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::primary_state::{Ack, AckState, Flight, Lead, Local};
-use crate::core::replica::{Replica, Standing};
+use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, PrimaryState, Local};
+use crate::core::replica::{Replica, MemberState};
 use crate::core::work::timers::Timer;
-use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork, Work};
+use crate::core::work::{AppliedOp, DiskWork, WriteId, PeerWork, Work};
 
 /// How long a commit notice may wait for a FORWARD to carry it, or to be batched with those of other chunks. Until it
 /// is sent, secondaries redirect reads of the blocks here. One message per new file would cost every server more.
@@ -29,7 +29,7 @@ const RESEND_MIN_MS: u64 = 2;
 const RESEND_MAX_MS: u64 = 200;
 /// Transient refusals after which a member is reported, about half a second's worth. Configurations reach members at
 /// slightly different times.
-const PATIENT_TRIES: u32 = 8;
+const TRANSIENT_TRIES: u32 = 8;
 /// Failed attempts of a write after which a learner is abandoned, unless it was reported as ready.
 const LEARNER_TRIES: u32 = 3;
 
@@ -55,7 +55,7 @@ pub(crate) enum WriteOutcome {
 
 impl Core {
     /// Sends a write to all other members, then to the local disk.
-    pub(super) fn launch(
+    pub(super) fn send_write(
         &mut self,
         meta: ForwardMeta,
         payload: Bytes,
@@ -66,26 +66,26 @@ impl Core {
     ) {
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&meta.chunk) else { return };
-        replica.begun.note(&blocks);
+        replica.begun.record(&blocks);
         replica.disk_ops += 1;
-        let id = FlightId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
-        let work = DiskWork::Flight { id, op: AppliedOp::of(&meta) };
+        let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
+        let work = DiskWork::PrimaryWrite { id, op: AppliedOp::of(&meta) };
         let disk = replica.disk;
         let members = std::mem::take(&mut replica.members);
-        let Some(lead) = replica.lead.as_mut() else { return };
-        let learners = lead.learners();
+        let Some(primary) = replica.primary.as_mut() else { return };
+        let learners = primary.learners();
         let others = members.iter().copied().filter(|member| *member != me).chain(learners);
         let mut acks = Vec::with_capacity(members.len());
         // This write already has its sequence number, but no member has applied it.
-        let committed = lead.committed().min(Seq(meta.seq.0.saturating_sub(1)));
+        let committed = primary.committed().min(Seq(meta.seq.0.saturating_sub(1)));
         for member in others {
-            send(&mut self.work, lead, member, &meta, &payload, &members, committed, out);
+            send(&mut self.work, primary, member, &meta, &payload, &members, committed, out);
             acks.push(Ack { member, state: AckState::Sent { tries: 1 } });
         }
-        lead.told = committed;
+        primary.sent_commit = committed;
         let seq = meta.seq;
-        let flight = Flight { blocks, meta, payload, local: Local::Running, acks, calls };
-        lead.flights.insert(seq, Box::new(flight));
+        let write = InFlightWrite { blocks, meta, payload, local: Local::Running, acks, calls };
+        primary.in_flight.insert(seq, Box::new(write));
         replica.members = members;
         self.work.disk(disk, work, op, out);
     }
@@ -94,12 +94,12 @@ impl Core {
     pub(crate) fn record_local_result(
         &mut self,
         now: Micros,
-        id: FlightId,
+        id: WriteId,
         op: AppliedOp,
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) -> Option<DiskFault> {
-        let FlightId { chunk, version, seq } = id;
+        let WriteId { chunk, version, seq } = id;
         let fault = match done {
             DiskDone::Failed(fault) => Some(*fault),
             _ => None,
@@ -107,20 +107,20 @@ impl Core {
         if fault.is_none() {
             self.record_applied((chunk, version, seq), op);
         }
-        let flight = self
+        let write = self
             .replicas
             .get_mut(&chunk)
             .filter(|replica| replica.version == version)
-            .and_then(|replica| replica.lead.as_mut())
-            .and_then(|lead| lead.flights.get_mut(&seq));
-        match (fault, flight) {
-            (None, Some(flight)) => flight.local = Local::Applied,
+            .and_then(|replica| replica.primary.as_mut())
+            .and_then(|primary| primary.in_flight.get_mut(&seq));
+        match (fault, write) {
+            (None, Some(write)) => write.local = Local::Applied,
             // Nothing changed locally. The members' replies decide the outcome.
-            (Some(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)), Some(flight)) => {
-                flight.local = Local::Refused(fault);
+            (Some(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)), Some(write)) => {
+                write.local = Local::Refused(fault);
             }
             // Nothing changed locally, but others may have applied it. It is retried after the block is repaired.
-            (Some(DiskFault::Corrupt { .. }), Some(flight)) => flight.local = Local::Damaged,
+            (Some(DiskFault::Corrupt { .. }), Some(write)) => write.local = Local::Damaged,
             (Some(DiskFault::BadChecksum | DiskFault::NoSpace | DiskFault::Corrupt { .. }) | None, None) => {}
             (Some(fault), _) => self.fail_replica(chunk, fault, out),
         }
@@ -134,33 +134,33 @@ impl Core {
     pub(crate) fn record_ack(
         &mut self,
         now: Micros,
-        id: FlightId,
+        id: WriteId,
         server: ServerNum,
-        reply: &PeerAnswer,
+        reply: &PeerReply,
     ) -> Option<AckReport> {
-        let FlightId { chunk, version, seq } = id;
+        let WriteId { chunk, version, seq } = id;
         let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)?;
-        let lead = replica.lead.as_mut()?;
-        let ack = lead.flights.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.member.server == server)?;
+        let primary = replica.primary.as_mut()?;
+        let ack = primary.in_flight.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.member.server == server)?;
         let AckState::Sent { tries } = ack.state else { return None };
         ack.state = match reply {
-            PeerAnswer::Ok
-            | PeerAnswer::Compared(_)
-            | PeerAnswer::Stock { .. }
-            | PeerAnswer::Synced { .. } => {
-                lead.unmade.remove(&server);
+            PeerReply::Ok
+            | PeerReply::Compared(_)
+            | PeerReply::RepairData { .. }
+            | PeerReply::Synced { .. } => {
+                primary.uncreated.remove(&server);
                 AckState::Acked
             }
-            PeerAnswer::Silent | PeerAnswer::Dead => again(now, tries, None),
-            PeerAnswer::Refused(status) if is_passing(*status) => again(now, tries, Some(*status)),
-            PeerAnswer::Refused(status) => AckState::Refused(*status),
+            PeerReply::Unresponsive | PeerReply::Dead => retry_later(now, tries, None),
+            PeerReply::Refused(status) if is_transient(*status) => retry_later(now, tries, Some(*status)),
+            PeerReply::Refused(status) => AckState::Refused(*status),
         };
         let (member, state) = (ack.member, ack.state);
-        if let AckState::Again { at, .. } = state {
+        if let AckState::Retry { at, .. } = state {
             self.timers.add(at, Timer::Resend { chunk, seq });
         }
-        let hopeless = tries >= LEARNER_TRIES || matches!(state, AckState::Refused(_));
-        let is_failing = state != AckState::Acked && hopeless;
+        let is_exhausted = tries >= LEARNER_TRIES || matches!(state, AckState::Refused(_));
+        let is_failing = state != AckState::Acked && is_exhausted;
         Some(AckReport { member, is_failing, suspicion: suspicion(reply, tries) })
     }
 
@@ -170,32 +170,32 @@ impl Core {
             return;
         };
         let members = replica.members.clone();
-        let Some(lead) = replica.lead.as_mut() else { return };
-        let committed = lead.committed();
-        let Some(mut flight) = lead.flights.remove(&seq) else { return };
-        let refused_here = flight.refused_here().map(DiskFault::status);
-        for ack in &mut flight.acks {
+        let Some(primary) = replica.primary.as_mut() else { return };
+        let committed = primary.committed();
+        let Some(mut write) = primary.in_flight.remove(&seq) else { return };
+        let refused_here = write.refused_here().map(DiskFault::status);
+        for ack in &mut write.acks {
             // A member that gave the same refusal as the local disk must not apply the write now, because it is to
             // fail.
             let alike = refused_here.is_some() && ack.refused() == refused_here;
-            if let AckState::Again { tries, at, .. } = ack.state
+            if let AckState::Retry { tries, at, .. } = ack.state
                 && at <= now
                 && !alike
             {
                 ack.state = AckState::Sent { tries: tries.saturating_add(1) };
                 send(
                     &mut self.work,
-                    lead,
+                    primary,
                     ack.member,
-                    &flight.meta,
-                    &flight.payload,
+                    &write.meta,
+                    &write.payload,
                     &members,
                     committed,
                     out,
                 );
             }
         }
-        lead.flights.insert(seq, flight);
+        primary.in_flight.insert(seq, write);
     }
 
     /// Ends a write if all members have applied it, or if all refused it for the same reason.
@@ -207,87 +207,87 @@ impl Core {
         out: &mut Vec<Effect>,
     ) -> WriteOutcome {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return WriteOutcome::Pending };
-        let Some(lead) = replica.lead.as_mut() else { return WriteOutcome::Pending };
-        let Some(flight) = lead.flights.get(&seq) else { return WriteOutcome::Pending };
-        if let Some(status) = flight.refused_by_all() {
+        let Some(primary) = replica.primary.as_mut() else { return WriteOutcome::Pending };
+        let Some(write) = primary.in_flight.get(&seq) else { return WriteOutcome::Pending };
+        if let Some(status) = write.refused_by_all() {
             // The write took effect nowhere.
-            for call in lead.flights.remove(&seq).into_iter().flat_map(|flight| flight.calls) {
+            for call in primary.in_flight.remove(&seq).into_iter().flat_map(|write| write.calls) {
                 refuse(call, status, out);
             }
             return WriteOutcome::Unlocked;
         }
-        if let Some(fault) = flight.refused_here() {
-            if replica.members.iter().any(|member| flight.is_acked_by(member.server)) {
+        if let Some(fault) = write.refused_here() {
+            if replica.members.iter().any(|member| write.is_acked_by(member.server)) {
                 // Other members have a write that this replica lacks, so they continue without it.
                 self.fail_replica(chunk, fault, out);
                 return WriteOutcome::Pending;
             }
             // A learner cannot continue alone, and this may be the only replica. The learner is dropped or, if it was
             // reported as ready, the master decides.
-            let acked = flight.acks.iter().filter(|ack| ack.state == AckState::Acked);
+            let acked = write.acks.iter().filter(|ack| ack.state == AckState::Acked);
             return WriteOutcome::LearnersDiverged(acked.map(|ack| ack.member).collect());
         }
-        if !flight.is_done() {
+        if !write.is_done() {
             return WriteOutcome::Pending;
         }
-        let Some(flight) = lead.flights.remove(&seq) else { return WriteOutcome::Pending };
-        let committed = lead.committed();
-        let owed = committed > lead.told;
+        let Some(write) = primary.in_flight.remove(&seq) else { return WriteOutcome::Pending };
+        let committed = primary.committed();
+        let needs_notice = committed > primary.sent_commit;
         replica.commit(committed);
-        let zeroed = flight.meta.kind == dfs_proto::chunk::ForwardKind::Zero;
+        let zeroed = write.meta.kind == dfs_proto::chunk::ForwardKind::Zero;
         // Without a lease or confirmation, this server may have been excluded. The client's retry finds the op.
-        let serving = self.node.is_serving(now) && replica.standing == Standing::Active;
+        let serving = self.node.is_serving(now) && replica.state == MemberState::Active;
         if serving {
             // Check the current members, not those at the start of the write.
-            let missing = replica.members.iter().skip(1).find(|member| !flight.is_acked_by(member.server));
+            let missing = replica.members.iter().skip(1).find(|member| !write.is_acked_by(member.server));
             assert!(missing.is_none(), "I4: {missing:?} lacks write {seq} of {chunk}, which is acknowledged");
         }
         let reply = match (serving, zeroed) {
             (true, true) => Reply::Done,
-            (true, false) => Reply::Written { chunk, seq, cut: None },
+            (true, false) => Reply::Written { chunk, seq, truncated: None },
             (false, _) => Reply::Failed(Status::NotServing),
         };
-        for call in flight.calls {
-            answer(call, reply.clone(), out);
+        for call in write.calls {
+            send_reply(call, reply.clone(), out);
         }
-        if owed && replica.members.len() > 1 {
-            self.owe_commit(now, chunk);
+        if needs_notice && replica.members.len() > 1 {
+            self.schedule_commit_notice(now, chunk);
         }
         WriteOutcome::Unlocked
     }
 
     /// Schedules a commit notice to the secondaries.
-    pub(crate) fn owe_commit(&mut self, now: Micros, chunk: ChunkId) {
-        if self.data.owed_commits.is_empty() {
+    pub(crate) fn schedule_commit_notice(&mut self, now: Micros, chunk: ChunkId) {
+        if self.data.pending_commits.is_empty() {
             self.timers.add(Micros(now.0 + COMMIT_DELAY_US), Timer::Committed);
         }
-        self.data.owed_commits.insert(chunk);
+        self.data.pending_commits.insert(chunk);
     }
 
     /// Sends secondaries the commit notices that no FORWARD has carried.
-    pub(crate) fn tell_committed(&mut self, out: &mut Vec<Effect>) {
+    pub(crate) fn send_commit_notices(&mut self, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me() else { return };
-        let mut told: BTreeMap<Member, Vec<_>> = BTreeMap::new();
-        for chunk in std::mem::take(&mut self.data.owed_commits) {
+        let mut notices: BTreeMap<Member, Vec<_>> = BTreeMap::new();
+        for chunk in std::mem::take(&mut self.data.pending_commits) {
             let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.takes_part()) else {
                 continue;
             };
             let entry = (chunk, replica.version, replica.committed);
-            let Some(lead) = replica.lead.as_mut().filter(|lead| lead.told < entry.2) else { continue };
-            lead.told = entry.2;
+            let Some(primary) = replica.primary.as_mut().filter(|primary| primary.sent_commit < entry.2) else { continue };
+            primary.sent_commit = entry.2;
             for &member in replica.members.iter().filter(|member| **member != me) {
-                told.entry(member).or_default().push(entry);
+                notices.entry(member).or_default().push(entry);
             }
         }
-        out.extend(told.into_iter().map(|(to, chunks)| Effect::Committed { to, chunks }));
+        out.extend(notices.into_iter().map(|(to, chunks)| Effect::Committed { to, chunks }));
     }
 
     /// Repeats the report of a member that stalls the chunk's writes.
     pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(lead) = replica.lead.as_ref() else { return };
-        let stuck = lead.flights.values().flat_map(|flight| flight.acks.iter()).find(|ack| match ack.state {
-            AckState::Again { tries, .. } | AckState::Sent { tries } => tries > 1,
+        let Some(primary) = replica.primary.as_ref() else { return };
+        let stuck = primary.in_flight.values().flat_map(|write| write.acks.iter()).find(|ack| match ack.state {
+            AckState::Retry { tries, .. } | AckState::Sent { tries } => tries > 1,
             AckState::Refused(_) => true,
             AckState::Acked => false,
         });
@@ -302,13 +302,13 @@ impl Core {
     /// Members are matched by server. One that has restarted has not left, and writes wait for it until a recovery
     /// (I4).
     pub(crate) fn prune_acks(&mut self, chunk: ChunkId) -> Option<Vec<Seq>> {
-        let Replica { members, lead, .. } = self.replicas.get_mut(&chunk)?;
-        let lead = lead.as_mut()?;
-        let learners = lead.learners();
+        let Replica { members, primary, .. } = self.replicas.get_mut(&chunk)?;
+        let primary = primary.as_mut()?;
+        let learners = primary.learners();
         // A new member has not been sent the last commit.
-        lead.told = Seq(0);
-        for flight in lead.flights.values_mut() {
-            flight.acks.retain_mut(|ack| {
+        primary.sent_commit = Seq(0);
+        for write in primary.in_flight.values_mut() {
+            write.acks.retain_mut(|ack| {
                 let member = members.iter().find(|member| member.server == ack.member.server);
                 if let Some(member) = member {
                     ack.member = *member;
@@ -316,18 +316,18 @@ impl Core {
                 member.is_some() || learners.contains(&ack.member)
             });
         }
-        Some(lead.flights.keys().copied().collect())
+        Some(primary.in_flight.keys().copied().collect())
     }
 }
 
-fn again(now: Micros, tries: u32, why: Option<Status>) -> AckState {
+fn retry_later(now: Micros, tries: u32, why: Option<Status>) -> AckState {
     let pause = RESEND_MIN_MS.saturating_mul(1 << tries.min(16)).min(RESEND_MAX_MS);
-    AckState::Again { tries, at: now.plus_ms(pause), why }
+    AckState::Retry { tries, at: now.plus_ms(pause), why }
 }
 
 /// Returns whether a short wait may end the refusal. The member may lack the configuration, be overloaded, have a full
 /// disk or await a block repair, or the data was corrupted in transit.
-fn is_passing(status: Status) -> bool {
+fn is_transient(status: Status) -> bool {
     matches!(
         status,
         Status::NotServing
@@ -342,24 +342,24 @@ fn is_passing(status: Status) -> bool {
 
 /// Returns the suspicion that a reply raises. An unresponsive member is reported at once, because the master decides by
 /// its own lease. A transient refusal is reported only if it lasts. A member whose replica failed reports that itself.
-fn suspicion(reply: &PeerAnswer, tries: u32) -> Option<Suspicion> {
+fn suspicion(reply: &PeerReply, tries: u32) -> Option<Suspicion> {
     match reply {
-        PeerAnswer::Ok | PeerAnswer::Compared(_) | PeerAnswer::Stock { .. } | PeerAnswer::Synced { .. } => {
+        PeerReply::Ok | PeerReply::Compared(_) | PeerReply::RepairData { .. } | PeerReply::Synced { .. } => {
             None
         }
-        PeerAnswer::Dead => Some(Suspicion::RefusedUnix),
-        PeerAnswer::Silent => Some(Suspicion::Silent),
-        PeerAnswer::Refused(status) if is_passing(*status) && tries < PATIENT_TRIES => None,
+        PeerReply::Dead => Some(Suspicion::RefusedUnix),
+        PeerReply::Unresponsive => Some(Suspicion::Silent),
+        PeerReply::Refused(status) if is_transient(*status) && tries < TRANSIENT_TRIES => None,
         // The member knows a newer version, which is on its way to this server too.
-        PeerAnswer::Refused(Status::WrongChunkVersion) => None,
-        PeerAnswer::Refused(_) => Some(Suspicion::Silent),
+        PeerReply::Refused(Status::WrongChunkVersion) => None,
+        PeerReply::Refused(_) => Some(Suspicion::Silent),
     }
 }
 
 #[expect(clippy::too_many_arguments, reason = "borrows of one core's parts, called twice")]
 fn send(
     work: &mut Work,
-    lead: &Lead,
+    primary: &PrimaryState,
     to: Member,
     meta: &ForwardMeta,
     payload: &Bytes,
@@ -367,11 +367,11 @@ fn send(
     committed: Seq,
     out: &mut Vec<Effect>,
 ) {
-    let unmade = lead.unmade.contains(&to.server);
-    let create = if unmade { members.to_vec() } else { Vec::new() };
-    let note = meta.note.as_ref().filter(|_| unmade).cloned();
-    let id = FlightId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
-    let peer = PeerWork::Flight { id, server: to.server };
+    let uncreated = primary.uncreated.contains(&to.server);
+    let create = if uncreated { members.to_vec() } else { Vec::new() };
+    let note = meta.note.as_ref().filter(|_| uncreated).cloned();
+    let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
+    let peer = PeerWork::Write { id, server: to.server };
     let meta = ForwardMeta { committed, create, note, ..meta.clone() };
     work.forward(to, peer, meta, payload.clone(), out);
 }

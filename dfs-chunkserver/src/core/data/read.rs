@@ -15,7 +15,7 @@ use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::map::ReplicaRef;
 use crate::core::replica::primary_state::PARKED_MAX;
-use crate::core::replica::{Replica, check_standing};
+use crate::core::replica::{Replica, check_serving};
 
 /// The result of [`Core::begin_read`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ pub enum ReadEnd {
     /// Send the data with this stamp.
     Send(Stamp),
     /// A write overtook the read: discard the data and start again.
-    Again,
+    Retry,
     Refused(Status),
 }
 
@@ -92,7 +92,7 @@ impl Core {
         let blocks = Blocks::of(&[request.range]);
         let mut pending = false;
         if replica.is_primary(me.server) {
-            if replica.lead.as_ref().is_some_and(|lead| lead.is_written(&blocks)) {
+            if replica.primary.as_ref().is_some_and(|primary| primary.is_written(&blocks)) {
                 return Ok(ReadStart::Wait);
             }
         } else if replica.is_pending(&blocks) && !planted!(ShowPending) {
@@ -102,7 +102,7 @@ impl Core {
             }
             pending = true;
         }
-        let start = if replica.made {
+        let start = if replica.has_file {
             ReadStart::Go(ReadTicket {
                 disk: replica.disk,
                 chunk: cap.chunk,
@@ -110,13 +110,13 @@ impl Core {
                 version: replica.version,
                 blocks,
                 begun: replica.begun.count(),
-                readers: self.data.streams.note(now, cap.chunk, cap.session, request.range.len),
+                readers: self.data.streams.record(now, cap.chunk, cap.session, request.range.len),
                 pending,
             })
         } else {
             ReadStart::Nothing(Stamp { pending, ..stamp })
         };
-        self.heat.note(now, cap.chunk, Access::Read, request.range.len);
+        self.heat.record(now, cap.chunk, Access::Read, request.range.len);
         Ok(start)
     }
 
@@ -128,7 +128,7 @@ impl Core {
 
     fn readable(&self, cap: &Capability) -> Result<ReplicaRef<'_>, Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
-        check_standing(&replica, cap.version)?;
+        check_serving(&replica, cap.version)?;
         // The reader has the size from before a truncation, and a writer may be writing beyond the new end. The epochs
         // of another file that shares the chunk are not comparable, and a shared chunk is never written.
         let of_file = (cap.ino, cap.index) == (replica.ino, replica.index);
@@ -142,17 +142,17 @@ impl Core {
     ///
     /// # Errors
     /// The same as for a read.
-    pub fn may_tell_data(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
+    pub fn check_data_map(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
         let stamp = self.may_read(now, cap)?;
         let replica = self.readable(cap)?;
-        Ok((stamp, replica.made.then_some(replica.disk)))
+        Ok((stamp, replica.has_file.then_some(replica.disk)))
     }
 
     /// Parks a read until the writes before it have finished. Returns false if too many are parked.
     pub fn park_read(&mut self, call: CallToken, request: &ReadRequest) -> bool {
-        let lead = self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.lead.as_mut());
-        let Some(lead) = lead.filter(|lead| lead.parked.len() < PARKED_MAX) else { return false };
-        lead.parked.push((call, Blocks::of(&[request.range])));
+        let primary = self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.primary.as_mut());
+        let Some(primary) = primary.filter(|primary| primary.parked.len() < PARKED_MAX) else { return false };
+        primary.parked.push((call, Blocks::of(&[request.range])));
         true
     }
 
@@ -169,11 +169,11 @@ impl Core {
         let Some(replica) = self.replicas.get(&ticket.chunk) else {
             return ReadEnd::Refused(Status::NoChunk);
         };
-        if let Err(status) = check_standing(&replica, ticket.version) {
+        if let Err(status) = check_serving(&replica, ticket.version) {
             return ReadEnd::Refused(status);
         }
         if replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead) {
-            return ReadEnd::Again;
+            return ReadEnd::Retry;
         }
         match read {
             Ok(()) => ReadEnd::Send(Stamp { pending: ticket.pending, ..stamp }),
@@ -196,17 +196,17 @@ impl Core {
         if left && !planted!(GoneIsEmpty) {
             return Status::WrongChunkVersion;
         }
-        if self.node.lease().was_given_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
+        if self.node.lease().was_issued_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
     }
 }
 
 /// Resumes the parked reads whose writes have finished.
 pub(crate) fn wake_reads(replica: &mut Replica, out: &mut Vec<Effect>) {
-    let Some(lead) = replica.lead.as_mut() else { return };
-    let parked = std::mem::take(&mut lead.parked);
+    let Some(primary) = replica.primary.as_mut() else { return };
+    let parked = std::mem::take(&mut primary.parked);
     for (call, blocks) in parked {
-        if lead.is_written(&blocks) {
-            lead.parked.push((call, blocks));
+        if primary.is_written(&blocks) {
+            primary.parked.push((call, blocks));
         } else {
             out.push(Effect::RetryRead { call });
         }

@@ -12,10 +12,10 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::data::write::{NewChunk, disk_op};
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, answer, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, send_reply, refuse};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::seq_window::Seen;
-use crate::core::replica::{Applying, Standing};
+use crate::core::replica::{Applying, MemberState};
 use crate::core::work::{AppliedOp, DiskWork};
 
 impl Core {
@@ -29,7 +29,7 @@ impl Core {
             return Err(Status::WrongChunkVersion);
         }
         if !meta.create.is_empty() && meta.kind != ForwardKind::Pull {
-            self.make_replica(&NewChunk {
+            self.create_replica(&NewChunk {
                 chunk: meta.chunk,
                 version: meta.version,
                 config: meta.config,
@@ -47,20 +47,20 @@ impl Core {
             return Err(Status::WrongChunkVersion);
         }
         // The replica is fenced or has an older version, so a new configuration is on its way.
-        if replica.version < meta.version || replica.standing == Standing::Fenced {
+        if replica.version < meta.version || replica.state == MemberState::Fenced {
             return Err(Status::Recovering);
         }
-        match replica.standing {
-            Standing::Failed => Err(Status::DiskFailed),
-            Standing::Removed => Err(Status::WrongChunkVersion),
+        match replica.state {
+            MemberState::Failed => Err(Status::DiskFailed),
+            MemberState::Removed => Err(Status::WrongChunkVersion),
             _ if !replica.takes_part() => Err(Status::NotServing),
             // A read-only disk serves only fetches.
             _ if meta.kind != ForwardKind::Fetch && self.is_read_only(meta.chunk) => Err(Status::DiskFailed),
-            Standing::Learner if meta.kind == ForwardKind::Mend => Err(Status::WrongRole),
-            Standing::Learner => Ok(()),
+            MemberState::Learner if meta.kind == ForwardKind::Mend => Err(Status::WrongRole),
+            MemberState::Learner => Ok(()),
             // Learners fetch from any member, including the primary.
             _ if meta.kind == ForwardKind::Fetch => Ok(()),
-            _ if fills(meta.kind) || replica.lead.is_some() => Err(Status::WrongRole),
+            _ if is_learner_only(meta.kind) || replica.primary.is_some() => Err(Status::WrongRole),
             _ => Ok(()),
         }
     }
@@ -75,18 +75,18 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let chunk = meta.chunk;
-        self.heat.note(now, chunk, Access::Write, u32::try_from(payload.len()).unwrap_or(u32::MAX));
+        self.heat.record(now, chunk, Access::Write, u32::try_from(payload.len()).unwrap_or(u32::MAX));
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
-        if replica.is_over(meta.open_num) {
+        if replica.is_epoch_ended(meta.open_num) {
             // A replica that awaits its confirmation may be about to receive another write epoch.
-            let sure = replica.standing == Standing::Active;
+            let sure = replica.state == MemberState::Active;
             return refuse(call, if sure { Status::BadCapability } else { Status::Recovering }, out);
         }
         replica.reopen(meta.open_num);
         replica.commit(meta.committed);
-        match replica.applied.look(meta.seq) {
-            Seen::Applied => return answer(call, Reply::Done, out),
-            Seen::Forgotten => return refuse(call, Status::Stale, out),
+        match replica.applied.lookup(meta.seq) {
+            Seen::Applied => return send_reply(call, Reply::Done, out),
+            Seen::BelowWindow => return refuse(call, Status::Stale, out),
             Seen::New => {}
         }
         if let Some(applying) = replica.applying.iter_mut().find(|applying| applying.seq == meta.seq) {
@@ -94,13 +94,13 @@ impl Core {
             return;
         }
         let blocks = Blocks::of(&meta.ranges);
-        if let Some(filling) = replica.filling.as_mut() {
-            if filling.is_writing(&blocks) {
-                return filling.hold(call, meta, payload);
+        if let Some(learner_state) = replica.learner_state.as_mut() {
+            if learner_state.is_writing(&blocks) {
+                return learner_state.hold(call, meta, payload);
             }
-            filling.written(&blocks);
+            learner_state.written(&blocks);
         }
-        replica.begun.note(&blocks);
+        replica.begun.record(&blocks);
         self.damage.written(chunk, &blocks, (meta.version, meta.seq));
         replica.pending.push((meta.seq, blocks));
         replica.applying.push(Applying { seq: meta.seq, calls: vec![call] });
@@ -131,7 +131,7 @@ impl Core {
                 Reply::Failed(fault.status())
             }
             DiskDone::Failed(fault @ DiskFault::Corrupt { block })
-                if replica.standing != Standing::Learner =>
+                if replica.state != MemberState::Learner =>
             {
                 // The primary resends the write, which succeeds after the block is repaired.
                 replica.pending.retain(|(pending, _)| *pending != seq);
@@ -148,7 +148,7 @@ impl Core {
             }
         };
         for call in calls {
-            answer(call, reply.clone(), out);
+            send_reply(call, reply.clone(), out);
         }
     }
 
@@ -164,6 +164,6 @@ impl Core {
 }
 
 /// Returns whether only a learner accepts this kind of FORWARD.
-fn fills(kind: ForwardKind) -> bool {
+fn is_learner_only(kind: ForwardKind) -> bool {
     matches!(kind, ForwardKind::Fill | ForwardKind::Compare | ForwardKind::Pull)
 }

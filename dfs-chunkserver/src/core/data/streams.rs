@@ -19,7 +19,7 @@ pub(crate) struct Streams {
 
 impl Streams {
     /// Records a read and returns how many clients stream the chunk. Returns 0 for an untracked read.
-    pub(crate) fn note(&mut self, now: Micros, chunk: ChunkId, session: SessionId, bytes: u32) -> u16 {
+    pub(crate) fn record(&mut self, now: Micros, chunk: ChunkId, session: SessionId, bytes: u32) -> u16 {
         if bytes < STREAM_BYTES || (self.readers.len() >= CHUNKS_MAX && !self.readers.contains_key(&chunk)) {
             return 0;
         }
@@ -48,11 +48,11 @@ mod tests {
     #[test]
     fn counts_distinct_recent_streams() {
         let mut streams = Streams::default();
-        let mut note =
-            |ms, session, bytes| streams.note(Micros(0).plus_ms(ms), ChunkId(1), SessionId(session), bytes);
-        assert_eq!([1, 2, 1, 3].map(|session| note(0, session, 1 << 20)), [1, 2, 2, 3]);
-        assert_eq!(note(0, 4, 4096), 0);
-        assert_eq!(note(RECENT_MS, 2, 1 << 20), 1);
+        let mut record =
+            |ms, session, bytes| streams.record(Micros(0).plus_ms(ms), ChunkId(1), SessionId(session), bytes);
+        assert_eq!([1, 2, 1, 3].map(|session| record(0, session, 1 << 20)), [1, 2, 2, 3]);
+        assert_eq!(record(0, 4, 4096), 0);
+        assert_eq!(record(RECENT_MS, 2, 1 << 20), 1);
         streams.expire(Micros(0).plus_ms(2 * RECENT_MS));
         assert!(streams.readers.is_empty());
     }

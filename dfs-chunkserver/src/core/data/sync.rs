@@ -12,17 +12,17 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerAnswer, Reply, answer, refuse,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerReply, Reply, send_reply, refuse,
 };
-use crate::core::replica::pull::Filling;
-use crate::core::replica::{Standing, check_standing};
+use crate::core::replica::pull::LearnerState;
+use crate::core::replica::{MemberState, check_serving};
 use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
 use crate::core::work::{DiskWork, PeerWork};
 
 /// How long requests to members are retried. A client waits five seconds.
 const SYNC_LIMIT_MS: u64 = 4_500;
-const SYNC_AGAIN_MS: u64 = 50;
+const SYNC_RETRY_MS: u64 = 50;
 /// Most chunks of one SYNC.
 const SYNC_CHUNKS_MAX: usize = 4096;
 
@@ -34,7 +34,7 @@ pub(super) struct SyncJob {
     /// The deadline for retries.
     until: Micros,
     /// Members to retry, with their chunks.
-    again: Vec<(Member, Vec<ForwardSyncChunk>)>,
+    retries: Vec<(Member, Vec<ForwardSyncChunk>)>,
 }
 
 /// One chunk of a [`SyncJob`].
@@ -70,28 +70,28 @@ impl Core {
         let mut parts = Vec::with_capacity(chunks.len());
         let mut local: BTreeMap<DiskIx, Vec<(ChunkId, Seq)>> = BTreeMap::new();
         let mut remote: BTreeMap<Member, Vec<ForwardSyncChunk>> = BTreeMap::new();
-        for asked in chunks {
-            let mut part = SyncPart { chunk: asked.capability.chunk, waits: 0, status: Status::Ok };
-            match self.sync_targets(now, asked) {
+        for requested in chunks {
+            let mut part = SyncPart { chunk: requested.capability.chunk, waits: 0, status: Status::Ok };
+            match self.sync_targets(now, requested) {
                 Err(status) => part.status = status,
-                Ok(Targets { disk, others, ask }) => {
+                Ok(Targets { disk, others, request }) => {
                     for member in others {
                         part.waits += 1;
-                        remote.entry(member).or_default().push(ask);
+                        remote.entry(member).or_default().push(request);
                     }
                     if let Some(disk) = disk {
                         part.waits += 1;
-                        local.entry(disk).or_default().push((ask.chunk, ask.seq));
+                        local.entry(disk).or_default().push((request.chunk, request.seq));
                     }
                 }
             }
             parts.push(part);
         }
         let until = now.plus_ms(SYNC_LIMIT_MS);
-        let job = self.data.syncs.add(SyncJob { call, chunks: parts, until, again: Vec::new() });
+        let job = self.data.syncs.add(SyncJob { call, chunks: parts, until, retries: Vec::new() });
         for (to, chunks) in remote {
             let chunks: Vec<_> =
-                chunks.into_iter().map(|ask| ForwardSyncChunk { to: to.boot, ..ask }).collect();
+                chunks.into_iter().map(|request| ForwardSyncChunk { to: to.boot, ..request }).collect();
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
             self.work.sync(to, work, chunks, false, out);
         }
@@ -99,12 +99,12 @@ impl Core {
             let ids = chunks.iter().map(|(chunk, _)| *chunk).collect();
             self.work.disk(disk, DiskWork::Sync { job, chunks: ids }, DiskOp::Sync { chunks }, out);
         }
-        self.settle_sync(job, out);
+        self.complete_sync(job, out);
     }
 
     /// Returns the local disk and the other servers that must sync a chunk.
-    fn sync_targets(&self, now: Micros, asked: &SyncChunk) -> Result<Targets, Status> {
-        let cap = &asked.capability;
+    fn sync_targets(&self, now: Micros, requested: &SyncChunk) -> Result<Targets, Status> {
+        let cap = &requested.capability;
         if !self.node.lease().is_valid(now) {
             return Err(Status::NotServing);
         }
@@ -112,16 +112,16 @@ impl Core {
         self.node.check_capability(now, cap)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
-        check_standing(&replica, cap.version)?;
+        check_serving(&replica, cap.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }
-        if replica.lossy > asked.since {
+        if replica.lossy > requested.since {
             return Err(Status::Lost);
         }
         let learner = replica.mandatory_learner();
         let others = replica.members.iter().copied().filter(|member| *member != me).chain(learner).collect();
-        let ask = ForwardSyncChunk {
+        let request = ForwardSyncChunk {
             chunk: cap.chunk,
             version: replica.version,
             config: replica.config,
@@ -129,7 +129,7 @@ impl Core {
             committed: replica.committed,
             to: me.boot,
         };
-        Ok(Targets { disk: replica.made.then_some(replica.disk), others, ask })
+        Ok(Targets { disk: replica.has_file.then_some(replica.disk), others, request })
     }
 
     /// Handles the local disk's result for a client's sync.
@@ -151,64 +151,64 @@ impl Core {
             };
             self.sync_part(job, chunk, status);
         }
-        self.settle_sync(job, out);
+        self.complete_sync(job, out);
     }
 
     /// Handles a member's reply for a client's sync, or its timeout.
-    pub(crate) fn sync_answered(
+    pub(crate) fn sync_replied(
         &mut self,
         now: Micros,
         job: JobId,
         to: Member,
         chunks: Vec<ForwardSyncChunk>,
-        reply: &PeerAnswer,
+        reply: &PeerReply,
         out: &mut Vec<Effect>,
     ) {
         let failed = match reply {
-            PeerAnswer::Synced { .. }
-            | PeerAnswer::Ok
-            | PeerAnswer::Compared(_)
-            | PeerAnswer::Stock { .. } => Status::Ok,
-            PeerAnswer::Refused(status) => *status,
-            PeerAnswer::Silent | PeerAnswer::Dead => Status::Disconnected,
+            PeerReply::Synced { .. }
+            | PeerReply::Ok
+            | PeerReply::Compared(_)
+            | PeerReply::RepairData { .. } => Status::Ok,
+            PeerReply::Refused(status) => *status,
+            PeerReply::Unresponsive | PeerReply::Dead => Status::Disconnected,
         };
         let results: &[Status] = match reply {
-            PeerAnswer::Synced { results, .. } => results,
+            PeerReply::Synced { results, .. } => results,
             _ => &[],
         };
-        let mut again = Vec::new();
-        for (at, ask) in chunks.into_iter().enumerate() {
+        let mut retries = Vec::new();
+        for (at, request) in chunks.into_iter().enumerate() {
             let status = results.get(at).copied().unwrap_or(failed);
-            let over = self.data.syncs.get_mut(job).is_none_or(|job| now >= job.until);
+            let is_expired = self.data.syncs.get_mut(job).is_none_or(|job| now >= job.until);
             match status {
-                Status::Ok => self.sync_part(job, ask.chunk, Status::Ok),
+                Status::Ok => self.sync_part(job, request.chunk, Status::Ok),
                 // The version has changed, so other data may need a sync, and on other members.
-                _ if self.version_of(ask.chunk) != Some(ask.version) => {
-                    self.sync_part(job, ask.chunk, Status::WrongChunkVersion);
+                _ if self.version_of(request.chunk) != Some(request.version) => {
+                    self.sync_part(job, request.chunk, Status::WrongChunkVersion);
                 }
                 // The server has left the replica set, and reads go only to the remaining members.
-                _ if !self.has_to_sync(ask.chunk, to.server) => self.sync_part(job, ask.chunk, Status::Ok),
-                Status::NoSpace => self.sync_part(job, ask.chunk, Status::NoSpace),
-                _ if over => self.sync_part(job, ask.chunk, Status::Recovering),
-                _ => again.push(ask),
+                _ if !self.has_to_sync(request.chunk, to.server) => self.sync_part(job, request.chunk, Status::Ok),
+                Status::NoSpace => self.sync_part(job, request.chunk, Status::NoSpace),
+                _ if is_expired => self.sync_part(job, request.chunk, Status::Recovering),
+                _ => retries.push(request),
             }
         }
-        if let Some(what) = silence(reply) {
+        if let Some(what) = unresponsiveness(reply) {
             // Report all chunks at once. The master excludes a member per chunk, and the delays would otherwise add up.
-            let silent = again.iter().map(|ask| ask.chunk);
-            self.suspect_of(now, silent, to, what, out);
+            let stalled = retries.iter().map(|request| request.chunk);
+            self.suspect_of(now, stalled, to, what, out);
         }
-        if let (false, Some(sync)) = (again.is_empty(), self.data.syncs.get_mut(job)) {
-            sync.again.push((to, again));
-            self.timers.add(now.plus_ms(SYNC_AGAIN_MS), Timer::SyncAgain { job });
+        if let (false, Some(sync)) = (retries.is_empty(), self.data.syncs.get_mut(job)) {
+            sync.retries.push((to, retries));
+            self.timers.add(now.plus_ms(SYNC_RETRY_MS), Timer::RetrySync { job });
         }
-        self.settle_sync(job, out);
+        self.complete_sync(job, out);
     }
 
     /// Resends a sync to the members that have not confirmed it.
-    pub(crate) fn sync_again(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    pub(crate) fn retry_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(sync) = self.data.syncs.get_mut(job) else { return };
-        for (to, chunks) in std::mem::take(&mut sync.again) {
+        for (to, chunks) in std::mem::take(&mut sync.retries) {
             let work = PeerWork::Sync { job, to, chunks: chunks.clone() };
             self.work.sync(to, work, chunks, false, out);
         }
@@ -217,7 +217,7 @@ impl Core {
     fn version_of(&self, chunk: ChunkId) -> Option<ChunkVersion> {
         self.replicas
             .get(&chunk)
-            .filter(|replica| matches!(replica.standing, Standing::Active | Standing::Unsure))
+            .filter(|replica| matches!(replica.state, MemberState::Active | MemberState::Reconfirming))
             .map(|replica| replica.version)
     }
 
@@ -238,13 +238,13 @@ impl Core {
         }
     }
 
-    fn settle_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    fn complete_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if self.data.syncs.get_mut(job).is_none_or(|sync| sync.chunks.iter().any(|part| part.waits > 0)) {
             return;
         }
         if let Some(sync) = self.data.syncs.remove(job) {
             let results = sync.chunks.into_iter().map(|part| part.status).collect();
-            answer(sync.call, Reply::Synced { results, digest: None }, out);
+            send_reply(sync.call, Reply::Synced { results, digest: None }, out);
         }
     }
 
@@ -258,8 +258,8 @@ impl Core {
         if chunks.len() > SYNC_CHUNKS_MAX {
             return refuse(call, Status::TooLarge, out);
         }
-        if let [ask] = chunks
-            && self.replicas.filling(ask.chunk).is_some_and(|filling| filling.hold_sync(call, *ask, digest))
+        if let [request] = chunks
+            && self.replicas.learner_state(request.chunk).is_some_and(|learner_state| learner_state.hold_sync(call, *request, digest))
         {
             // The primary retries while a learner's disk is slow. Each retry would block another of the disk's threads.
             return;
@@ -276,22 +276,22 @@ impl Core {
     ) {
         let mut results = Vec::with_capacity(chunks.len());
         let mut local: BTreeMap<DiskIx, Vec<(ChunkId, Seq)>> = BTreeMap::new();
-        for ask in chunks {
-            let status = match self.admit_sync(ask) {
+        for request in chunks {
+            let status = match self.admit_sync(request) {
                 Err(status) => status,
                 Ok(None) => Status::Ok,
                 Ok(Some(disk)) => {
-                    if let Some(filling) = self.replicas.filling(ask.chunk) {
-                        filling.sync_started();
+                    if let Some(learner_state) = self.replicas.learner_state(request.chunk) {
+                        learner_state.sync_started();
                     }
-                    local.entry(disk).or_default().push((ask.chunk, ask.seq));
+                    local.entry(disk).or_default().push((request.chunk, request.seq));
                     Status::Ok
                 }
             };
-            results.push((ask.chunk, status));
+            results.push((request.chunk, status));
         }
         let wants_digest = match (digest, chunks, results.first()) {
-            (true, [ask], Some((_, Status::Ok))) => Some(ask.chunk),
+            (true, [request], Some((_, Status::Ok))) => Some(request.chunk),
             _ => None,
         };
         let waits = u32::try_from(local.len()).unwrap_or(u32::MAX) + u32::from(wants_digest.is_some());
@@ -307,27 +307,27 @@ impl Core {
             let work = DiskWork::ForwardDigest { job };
             self.work.disk(replica.disk, work, DiskOp::Digest { chunk }, out);
         }
-        self.settle_forward_sync(job, out);
+        self.complete_forward_sync(job, out);
     }
 
     /// Checks one chunk of a FORWARD_SYNC. Returns the disk to sync, or `None` if the replica has no file yet.
-    fn admit_sync(&mut self, ask: &ForwardSyncChunk) -> Result<Option<DiskIx>, Status> {
-        if ask.to != self.node.boot() || self.node.is_stopped() {
+    fn admit_sync(&mut self, request: &ForwardSyncChunk) -> Result<Option<DiskIx>, Status> {
+        if request.to != self.node.boot() || self.node.is_stopped() {
             return Err(Status::NotServing);
         }
-        let replica = self.replicas.get_mut(&ask.chunk).ok_or(Status::NoChunk)?;
-        if replica.version > ask.version {
+        let replica = self.replicas.get_mut(&request.chunk).ok_or(Status::NoChunk)?;
+        if replica.version > request.version {
             return Err(Status::WrongChunkVersion);
         }
-        if replica.version < ask.version || !replica.takes_part() {
-            return Err(if replica.standing == Standing::Failed {
+        if replica.version < request.version || !replica.takes_part() {
+            return Err(if replica.state == MemberState::Failed {
                 Status::DiskFailed
             } else {
                 Status::NotServing
             });
         }
-        replica.commit(ask.committed);
-        Ok(replica.made.then_some(replica.disk))
+        replica.commit(request.committed);
+        Ok(replica.has_file.then_some(replica.disk))
     }
 
     pub(crate) fn forward_sync_on_disk(
@@ -358,7 +358,7 @@ impl Core {
         }
         self.forward_sync_part(job, None, out);
         for chunk in chunks {
-            let waited = self.replicas.filling(*chunk).map(Filling::sync_finished).unwrap_or_default();
+            let waited = self.replicas.learner_state(*chunk).map(LearnerState::sync_finished).unwrap_or_default();
             self.sync_waited(waited, out);
         }
     }
@@ -367,18 +367,18 @@ impl Core {
     /// another version follow it.
     fn sync_waited(&mut self, waited: Vec<(CallToken, ForwardSyncChunk, bool)>, out: &mut Vec<Effect>) {
         let plain = waited.iter().filter(|(_, _, digest)| !digest);
-        let newest = plain.map(|(_, ask, _)| *ask).max_by_key(|ask| (ask.version, ask.seq));
-        let joins = |ask: &ForwardSyncChunk, digest: bool| {
-            !digest && newest.is_some_and(|newest| (ask.version, ask.to) == (newest.version, newest.to))
+        let newest = plain.map(|(_, request, _)| *request).max_by_key(|request| (request.version, request.seq));
+        let joins = |request: &ForwardSyncChunk, digest: bool| {
+            !digest && newest.is_some_and(|newest| (request.version, request.to) == (newest.version, newest.to))
         };
         let (joined, rest): (Vec<_>, Vec<_>) =
-            waited.into_iter().partition(|(_, ask, digest)| joins(ask, *digest));
+            waited.into_iter().partition(|(_, request, digest)| joins(request, *digest));
         if let Some(newest) = newest {
             let calls = joined.into_iter().map(|(call, _, _)| call).collect();
             self.begin_forward_sync(calls, &[newest], false, out);
         }
-        for (call, ask, digest) in rest {
-            self.forward_sync(call, &[ask], digest, out);
+        for (call, request, digest) in rest {
+            self.forward_sync(call, &[request], digest, out);
         }
     }
 
@@ -387,17 +387,17 @@ impl Core {
             sync.waits = sync.waits.saturating_sub(1);
             sync.digest = sync.digest.or(digest);
         }
-        self.settle_forward_sync(job, out);
+        self.complete_forward_sync(job, out);
     }
 
-    fn settle_forward_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    fn complete_forward_sync(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if self.data.forward_syncs.get_mut(job).is_none_or(|sync| sync.waits > 0) {
             return;
         }
         if let Some(sync) = self.data.forward_syncs.remove(job) {
             let results: Vec<Status> = sync.results.into_iter().map(|(_, status)| status).collect();
             for call in sync.calls {
-                answer(call, Reply::Synced { results: results.clone(), digest: sync.digest }, out);
+                send_reply(call, Reply::Synced { results: results.clone(), digest: sync.digest }, out);
             }
         }
     }
@@ -406,7 +406,7 @@ impl Core {
 struct Targets {
     disk: Option<DiskIx>,
     others: Vec<Member>,
-    ask: ForwardSyncChunk,
+    request: ForwardSyncChunk,
 }
 
 /// Expands any disk result to one result per chunk.
@@ -420,14 +420,14 @@ fn sync_results(chunks: &[ChunkId], done: &DiskDone) -> Vec<(ChunkId, Result<(),
     chunks.iter().enumerate().map(|(at, &chunk)| (chunk, one(at))).collect()
 }
 
-fn silence(reply: &PeerAnswer) -> Option<Suspicion> {
+fn unresponsiveness(reply: &PeerReply) -> Option<Suspicion> {
     match reply {
-        PeerAnswer::Silent => Some(Suspicion::Silent),
-        PeerAnswer::Dead => Some(Suspicion::RefusedUnix),
-        PeerAnswer::Ok
-        | PeerAnswer::Compared(_)
-        | PeerAnswer::Stock { .. }
-        | PeerAnswer::Synced { .. }
-        | PeerAnswer::Refused(_) => None,
+        PeerReply::Unresponsive => Some(Suspicion::Silent),
+        PeerReply::Dead => Some(Suspicion::RefusedUnix),
+        PeerReply::Ok
+        | PeerReply::Compared(_)
+        | PeerReply::RepairData { .. }
+        | PeerReply::Synced { .. }
+        | PeerReply::Refused(_) => None,
     }
 }

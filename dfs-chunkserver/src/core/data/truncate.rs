@@ -10,10 +10,10 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::io::{CallToken, DiskOp, Effect, Reply, send_reply, refuse};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::check_standing;
-use crate::core::replica::primary_state::{FLIGHTS_MAX, Lead, Waiting};
+use crate::core::replica::check_serving;
+use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
 
 impl Core {
     pub(crate) fn zero(&mut self, now: Micros, call: CallToken, body: &Zero, out: &mut Vec<Effect>) {
@@ -26,24 +26,24 @@ impl Core {
         };
         replica.reopen(body.open_num);
         let under_way = replica
-            .lead
+            .primary
             .as_ref()
-            .is_some_and(|lead| lead.flights.values().any(|flight| flight.meta.kind == ForwardKind::Zero));
+            .is_some_and(|primary| primary.in_flight.values().any(|write| write.meta.kind == ForwardKind::Zero));
         if under_way && body.size_epoch <= replica.size_epoch {
             return refuse(call, Status::Recovering, out);
         }
-        if body.size_epoch <= replica.cut_to() || len == 0 {
-            return answer(call, Reply::Done, out);
+        if body.size_epoch <= replica.applied_size_epoch() || len == 0 {
+            return send_reply(call, Reply::Done, out);
         }
         let seq = replica.applied.highest();
-        let lead = replica.lead.get_or_insert_with(|| Box::new(Lead::starting_at(seq)));
+        let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
         let blocks = Blocks::of(&[Range { offset: body.offset, len }]);
-        if lead.must_wait(&blocks) {
-            if lead.queue.len() >= FLIGHTS_MAX {
+        if primary.must_wait(&blocks) {
+            if primary.queue.len() >= IN_FLIGHT_MAX {
                 return refuse(call, Status::Overloaded, out);
             }
             let Zero { offset, size_epoch, .. } = *body;
-            lead.queue.push_back(Waiting::Zero { call, offset, size_epoch, blocks });
+            primary.queue.push_back(Waiting::Zero { call, offset, size_epoch, blocks });
         } else {
             self.begin_zero(body.chunk, call, body.offset, body.size_epoch, blocks, out);
         }
@@ -53,7 +53,7 @@ impl Core {
         self.node.obey_while_serving(now, body.term)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
-        check_standing(&replica, body.version)?;
+        check_serving(&replica, body.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }
@@ -75,18 +75,18 @@ impl Core {
     ) {
         let chunk_size = self.node.chunk_size();
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
-        if size_epoch <= replica.cut_to() {
+        if size_epoch <= replica.applied_size_epoch() {
             // A duplicate of this truncation was ahead in the queue and has finished.
-            return answer(call, Reply::Done, out);
+            return send_reply(call, Reply::Done, out);
         }
-        let Some(lead) = replica.lead.as_mut() else { return refuse(call, Status::NotServing, out) };
-        if lead.fills.iter().any(|fill| !fill.takes_writes()) {
+        let Some(primary) = replica.primary.as_mut() else { return refuse(call, Status::NotServing, out) };
+        if primary.backfills.iter().any(|backfill| !backfill.takes_writes()) {
             // The learner was sent the previous size epoch, and would miss this one.
             return refuse(call, Status::Recovering, out);
         }
-        lead.last = Seq(lead.last.0 + 1);
-        let seq = lead.last;
-        replica.uncut = Some(replica.cut_to());
+        primary.last = Seq(primary.last.0 + 1);
+        let seq = primary.last;
+        replica.epoch_before_truncation = Some(replica.applied_size_epoch());
         replica.size_epoch = size_epoch;
         let range = Range { offset, len: chunk_size.saturating_sub(offset) };
         let meta = ForwardMeta {
@@ -112,6 +112,6 @@ impl Core {
         };
         let create = replica.due_header();
         let op = DiskOp::Zero { chunk, create, range, size_epoch };
-        self.launch(meta, Bytes::new(), blocks, vec![call], op, out);
+        self.send_write(meta, Bytes::new(), blocks, vec![call], op, out);
     }
 }

@@ -10,12 +10,12 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, answer, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, send_reply, refuse};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::dedup::{Done, OpSeen};
-use crate::core::replica::primary_state::{FLIGHTS_MAX, Lead, Waiting};
+use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
 use crate::core::replica::seq_window::WINDOW;
-use crate::core::replica::{Replica, Standing, check_standing};
+use crate::core::replica::{Replica, MemberState, check_serving};
 use crate::core::work::DiskWork;
 
 /// Largest span of sequence numbers in flight. It is half the window, so that a member never drops a number that may
@@ -23,7 +23,7 @@ use crate::core::work::DiskWork;
 const SPAN_MAX: u64 = WINDOW / 2;
 
 /// A write whose blocks are unlocked, so it can start.
-pub(crate) struct Beginning {
+pub(crate) struct ReadyWrite {
     pub(crate) meta: WriteMeta,
     pub(crate) payload: Bytes,
     pub(crate) blocks: Blocks,
@@ -61,16 +61,16 @@ impl Core {
         let chunk = meta.capability.chunk;
         let Some(replica) = self.replicas.get_mut(&chunk) else { return refuse(call, Status::NoChunk, out) };
         let seq = replica.applied.highest();
-        let lead = replica.lead.get_or_insert_with(|| Box::new(Lead::starting_at(seq)));
-        if let Some(calls) = lead.calls_of(meta.capability.session, meta.op) {
+        let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
+        if let Some(calls) = primary.calls_of(meta.capability.session, meta.op) {
             calls.push(call);
             return;
         }
-        match replica.ops.look(meta.capability.session, meta.op, meta.done) {
+        match replica.ops.lookup(meta.capability.session, meta.op, meta.done) {
             OpSeen::New => {}
             OpSeen::Applied(Done { seq, size_epoch }) => {
-                let cut = (size_epoch < replica.size_epoch).then_some(size_epoch);
-                return answer(call, Reply::Written { chunk, seq, cut }, out);
+                let truncated = (size_epoch < replica.size_epoch).then_some(size_epoch);
+                return send_reply(call, Reply::Written { chunk, seq, truncated }, out);
             }
             OpSeen::Refused => return refuse(call, Status::Invalid, out),
         }
@@ -84,25 +84,25 @@ impl Core {
             let min_free = limit.map(|limit| limit + self.data.checking_bytes);
             self.data.checking_bytes += payload.len() as u64;
             let op = DiskOp::Fits { chunk, ranges: meta.ranges.clone(), min_free };
-            let work = DiskWork::Room { call, meta: Box::new(meta), payload, status };
+            let work = DiskWork::SpaceCheck { call, meta: Box::new(meta), payload, status };
             return self.work.disk(replica.disk, work, op, out);
         }
         let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-        self.heat.note(now, chunk, Access::Write, bytes);
+        self.heat.record(now, chunk, Access::Write, bytes);
         let blocks = Blocks::of(&meta.ranges);
         let calls = vec![call];
-        if lead.must_wait(&blocks) {
-            if lead.queue.len() >= FLIGHTS_MAX {
+        if primary.must_wait(&blocks) {
+            if primary.queue.len() >= IN_FLIGHT_MAX {
                 return refuse(call, Status::Overloaded, out);
             }
-            lead.queue.push_back(Waiting::Write { calls, meta: Box::new(meta), payload, blocks });
+            primary.queue.push_back(Waiting::Write { calls, meta: Box::new(meta), payload, blocks });
         } else {
-            self.begin_write(now, Beginning { meta, payload, blocks, calls }, out);
+            self.begin_write(now, ReadyWrite { meta, payload, blocks, calls }, out);
         }
     }
 
     /// Continues a write after a nearly full disk has checked it. `status` is the refusal if it does not fit.
-    pub(crate) fn room_on_disk(
+    pub(crate) fn space_checked(
         &mut self,
         now: Micros,
         (call, meta, payload): (CallToken, WriteMeta, Bytes),
@@ -132,10 +132,10 @@ impl Core {
         }
         let me = self.node.me().ok_or(Status::NotServing)?;
         if !meta.create.is_empty() {
-            self.make_new(cap, &meta.create, meta.note.as_ref())?;
+            self.create_for_write(cap, &meta.create, meta.note.as_ref())?;
         }
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
-        check_standing(&replica, cap.version)?;
+        check_serving(&replica, cap.version)?;
         if !replica.is_primary(me.server) {
             return Err(Status::Redirect);
         }
@@ -149,7 +149,7 @@ impl Core {
 
     /// Creates the replica of a new chunk. The first write's capability is L5's confirmation. It names the members and
     /// their boot ids, so another incarnation creates nothing.
-    fn make_new(
+    fn create_for_write(
         &mut self,
         cap: &Capability,
         members: &[Member],
@@ -167,17 +167,17 @@ impl Core {
             given: cap.given(),
             note,
         };
-        self.make_replica(&config)
+        self.create_replica(&config)
     }
 
     /// Creates a replica as a member of a new chunk's first configuration, unless it exists.
-    pub(super) fn make_replica(&mut self, new: &NewChunk<'_>) -> Result<(), Status> {
+    pub(super) fn create_replica(&mut self, new: &NewChunk<'_>) -> Result<(), Status> {
         let me = self.node.me().ok_or(Status::NotServing)?;
         if self.replicas.is_fenced_out(new.chunk, new.version) {
             return Err(Status::WrongChunkVersion);
         }
         if let Some(there) = self.replicas.get(&new.chunk)
-            && (there.standing != Standing::Unconfirmed || there.made)
+            && (there.state != MemberState::Unconfirmed || there.has_file)
         {
             return Ok(());
         }
@@ -186,7 +186,7 @@ impl Core {
         }
         // The replica set may have excluded this server before it registered. The master cannot have told it so for a
         // chunk that it does not hold.
-        if !self.node.lease().was_given_since(new.given) {
+        if !self.node.lease().was_issued_since(new.given) {
             return Err(Status::BadCapability);
         }
         if !new.members.contains(&me) {
@@ -202,11 +202,11 @@ impl Core {
         replica.index = new.index;
         replica.note = new.note.cloned().map(Box::new);
         replica.members = new.members.to_vec();
-        replica.standing = Standing::Active;
+        replica.state = MemberState::Active;
         if replica.is_primary(me.server) {
-            let mut lead = Lead::starting_at(Seq(0));
-            lead.unmade = new.members.iter().skip(1).map(|member| member.server).collect();
-            replica.lead = Some(Box::new(lead));
+            let mut primary = PrimaryState::starting_at(Seq(0));
+            primary.uncreated = new.members.iter().skip(1).map(|member| member.server).collect();
+            replica.primary = Some(Box::new(primary));
         }
         self.replicas.insert(replica);
         Ok(())
@@ -214,10 +214,10 @@ impl Core {
 
     /// Assigns a write its sequence number and sends it. First repeats the checks whose results can change while it
     /// waits.
-    pub(crate) fn begin_write(&mut self, now: Micros, write: Beginning, out: &mut Vec<Effect>) {
-        let Beginning { meta, payload, blocks, calls } = write;
+    pub(crate) fn begin_write(&mut self, now: Micros, write: ReadyWrite, out: &mut Vec<Effect>) {
+        let ReadyWrite { meta, payload, blocks, calls } = write;
         let cap = meta.capability;
-        let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_room(&cap));
+        let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_capacity(&cap));
         if let Err(status) = ready {
             for call in calls {
                 refuse(call, status, out);
@@ -228,22 +228,22 @@ impl Core {
         replica.reopen(cap.open_num);
         let create = replica.due_header();
         self.disks.charge(replica.disk, &payload);
-        let Some(lead) = replica.lead.as_mut() else { return };
-        lead.last = Seq(lead.last.0 + 1);
-        let seq = lead.last;
+        let Some(primary) = replica.primary.as_mut() else { return };
+        primary.last = Seq(primary.last.0 + 1);
+        let seq = primary.last;
         let forward = forward_of(meta, seq, replica);
         let op = disk_op(create, forward.clone(), payload.clone());
-        self.launch(forward, payload, blocks, calls, op, out);
+        self.send_write(forward, payload, blocks, calls, op, out);
     }
 
     /// Checks that the chunk still accepts the write, and has capacity for another one in flight.
-    fn check_room(&self, cap: &Capability) -> Result<(), Status> {
+    fn check_capacity(&self, cap: &Capability) -> Result<(), Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
         check_epoch(&replica, cap)?;
         self.check_writable(cap.chunk)?;
-        let lead = replica.lead.as_ref().ok_or(Status::NotServing)?;
-        let span = lead.flights.first_key_value().map_or(0, |(first, _)| lead.last.0 - first.0);
-        if lead.flights.len() >= FLIGHTS_MAX || span >= SPAN_MAX { Err(Status::Overloaded) } else { Ok(()) }
+        let primary = replica.primary.as_ref().ok_or(Status::NotServing)?;
+        let span = primary.in_flight.first_key_value().map_or(0, |(first, _)| primary.last.0 - first.0);
+        if primary.in_flight.len() >= IN_FLIGHT_MAX || span >= SPAN_MAX { Err(Status::Overloaded) } else { Ok(()) }
     }
 }
 
@@ -266,7 +266,7 @@ fn check_epoch(replica: &Replica, cap: &Capability) -> Result<(), Status> {
     if cap.size_epoch < replica.size_epoch && !planted!(OldEpochWrite) {
         return Err(Status::OldEpoch);
     }
-    if replica.is_over(cap.open_num) {
+    if replica.is_epoch_ended(cap.open_num) {
         return Err(Status::BadCapability);
     }
     Ok(())

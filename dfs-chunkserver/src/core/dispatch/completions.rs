@@ -3,8 +3,8 @@
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{DiskDone, DiskToken, Effect, PeerAnswer, PeerToken};
-use crate::core::work::{DiskWork, FlightId, PeerWork, Pulled};
+use crate::core::io::{DiskDone, DiskToken, Effect, PeerReply, PeerToken};
+use crate::core::work::{DiskWork, WriteId, PeerWork, Pulled};
 
 impl Core {
     pub(super) fn disk_done(&mut self, now: Micros, token: DiskToken, done: DiskDone, out: &mut Vec<Effect>) {
@@ -14,7 +14,7 @@ impl Core {
         }
         // These operations count in `Replica::disk_ops`, so a fence may be waiting for them.
         let counted = match work {
-            DiskWork::Flight { id: FlightId { chunk, .. }, .. }
+            DiskWork::PrimaryWrite { id: WriteId { chunk, .. }, .. }
             | DiskWork::Forward { chunk, .. }
             | DiskWork::Pulled(Pulled { chunk, .. })
                 if !self.replicas.contains(chunk) =>
@@ -23,16 +23,16 @@ impl Core {
             }
             DiskWork::Forward { chunk, .. }
             | DiskWork::Pulled(Pulled { chunk, .. })
-            | DiskWork::Fill { chunk, .. }
+            | DiskWork::Backfill { chunk, .. }
             | DiskWork::Compare { chunk, .. }
             | DiskWork::Begin { chunk, .. }
-            | DiskWork::MendOwn { chunk, .. }
-            | DiskWork::Mended { chunk, .. } => Some(chunk),
-            // `Flight`, `Fence`, `Close` and `Clone` count too. Their handlers resume fences midway.
+            | DiskWork::RepairPrimary { chunk, .. }
+            | DiskWork::RepairSecondary { chunk, .. } => Some(chunk),
+            // `PrimaryWrite`, `Fence`, `Finalize` and `Clone` count too. Their handlers resume fences midway.
             _ => None,
         };
         if let Some(chunk) = counted {
-            self.replicas.disk_op_over(chunk);
+            self.replicas.finish_disk_op(chunk);
         }
         self.route_disk_result(now, work, done, out);
         if let Some(chunk) = counted {
@@ -43,14 +43,14 @@ impl Core {
     fn route_disk_result(&mut self, now: Micros, work: DiskWork, done: DiskDone, out: &mut Vec<Effect>) {
         match work {
             DiskWork::Nothing => {}
-            DiskWork::Flight { id, op } => self.flight_on_disk(now, id, op, &done, out),
-            DiskWork::Room { call, meta, payload, status } => {
-                self.room_on_disk(now, (call, *meta, payload), status, &done, out);
+            DiskWork::PrimaryWrite { id, op } => self.write_on_disk(now, id, op, &done, out),
+            DiskWork::SpaceCheck { call, meta, payload, status } => {
+                self.space_checked(now, (call, *meta, payload), status, &done, out);
             }
             DiskWork::Forward { chunk, version, seq, op } => {
                 self.forward_on_disk(now, (chunk, version, seq), op, &done, out);
             }
-            DiskWork::Fill { chunk, version, call } => self.fill_on_disk(chunk, version, call, &done, out),
+            DiskWork::Backfill { chunk, version, call } => self.backfill_on_disk(chunk, version, call, &done, out),
             DiskWork::Compare { chunk, call } => self.compared_on_disk(chunk, call, &done, out),
             DiskWork::Begin { chunk, call } => self.learner_begun(call, chunk, &done, out),
             DiskWork::Sync { job, chunks } => self.sync_on_disk(job, &chunks, &done, out),
@@ -64,48 +64,48 @@ impl Core {
             DiskWork::Recheck { disk, chunk, of } => self.rechecked(now, (disk, chunk), of, &done, out),
             DiskWork::Reconcile { call, chunk } => self.reconciled_on_disk(call, chunk, &done, out),
             DiskWork::Pulled(pulled) => self.pulled_on_disk(now, pulled, &done, out),
-            DiskWork::FillRead(fill) => self.fill_read(now, fill, done, out),
-            DiskWork::FillDigest(fill) => self.fill_digest(now, fill, &done, out),
-            DiskWork::Close { job, chunks } => self.closed_on_disk(job, &chunks, &done, out),
+            DiskWork::BackfillRead(backfill) => self.backfill_read(now, backfill, done, out),
+            DiskWork::BackfillDigest(backfill) => self.backfill_digest(now, backfill, &done, out),
+            DiskWork::Finalize { job, chunks } => self.finalized_on_disk(job, &chunks, &done, out),
             DiskWork::Clone { call, from, digest, to } => {
                 self.cloned_on_disk(now, call, (from, digest), to, &done, out);
             }
-            DiskWork::Stock { chunk, range, call } => {
-                self.stock_on_disk(now, (chunk, range, call), done, out)
+            DiskWork::ServeFetch { chunk, range, call } => {
+                self.fetch_on_disk(now, (chunk, range, call), done, out)
             }
-            DiskWork::MendRead { chunk, version } => self.read_to_mend(now, chunk, version, done, out),
-            DiskWork::MendOwn { chunk, version, range } => {
-                self.own_mended(now, (chunk, version, range), &done, out);
+            DiskWork::RepairRead { chunk, version } => self.repair_data_read(now, chunk, version, done, out),
+            DiskWork::RepairPrimary { chunk, version, range } => {
+                self.primary_repaired(now, (chunk, version, range), &done, out);
             }
-            DiskWork::Mended { chunk, range, call } => {
-                self.mended_on_disk((chunk, range, call), &done, out);
+            DiskWork::RepairSecondary { chunk, range, call } => {
+                self.repaired_on_disk((chunk, range, call), &done, out);
             }
             DiskWork::Scrub { disk, chunk, from } => self.scrubbed(now, (disk, chunk, from), done, out),
             DiskWork::ScrubHead { disk } => self.head_scrubbed(disk, &done),
-            DiskWork::Agree { chunk, version } => self.own_digest(chunk, version, &done, out),
-            DiskWork::Look { job, chunks } => self.looked_on_disk(now, job, &chunks, &done, out),
+            DiskWork::CompareDigests { chunk, version } => self.own_digest(chunk, version, &done, out),
+            DiskWork::CheckFiles { job, chunks } => self.files_checked(now, job, &chunks, &done, out),
             DiskWork::Examine { call, chunk } => self.examined_on_disk(call, chunk, done, out),
             DiskWork::Trash { job, chunk } => self.trashed(job, chunk, &done, out),
         }
     }
 
-    pub(super) fn peer_answered(
+    pub(super) fn peer_replied(
         &mut self,
         now: Micros,
         token: PeerToken,
-        reply: PeerAnswer,
+        reply: PeerReply,
         out: &mut Vec<Effect>,
     ) {
         let Some(work) = self.work.peer_done(token) else { return };
         match work {
-            PeerWork::Flight { id, server } => self.flight_answered(now, id, server, &reply, out),
-            PeerWork::Sync { job, to, chunks } => self.sync_answered(now, job, to, chunks, &reply, out),
-            PeerWork::Fill(fill) => self.fill_answered(now, fill, &reply, out),
-            PeerWork::Pull(pulled) => self.pull_answered(pulled, reply, out),
+            PeerWork::Write { id, server } => self.write_replied(now, id, server, &reply, out),
+            PeerWork::Sync { job, to, chunks } => self.sync_replied(now, job, to, chunks, &reply, out),
+            PeerWork::Backfill(backfill) => self.backfill_replied(now, backfill, &reply, out),
+            PeerWork::Pull(pulled) => self.pull_replied(pulled, reply, out),
             PeerWork::Fetch { chunk, version } => self.fetched(now, chunk, version, reply, out),
-            PeerWork::Mend { chunk, version } => self.mend_answered(now, chunk, version, out),
-            PeerWork::Agree { chunk, version, member } => {
-                self.their_digest(chunk, version, member, &reply, out);
+            PeerWork::Repair { chunk, version } => self.repair_replied(now, chunk, version, out),
+            PeerWork::CompareDigests { chunk, version, member } => {
+                self.member_digest(chunk, version, member, &reply, out);
             }
         }
     }

@@ -28,11 +28,11 @@ impl Core {
             return self.refuse_write(now, call, meta.chunk, status, out);
         }
         match meta.kind {
-            ForwardKind::Fill => self.take_fill(call, meta, payload, out),
+            ForwardKind::Fill => self.take_backfill_piece(call, meta, payload, out),
             ForwardKind::Compare => self.take_compare(call, meta, out),
             ForwardKind::Pull => self.take_pull(call, &meta, out),
             ForwardKind::Fetch => self.take_fetch(call, &meta, out),
-            ForwardKind::Mend => self.take_mend(call, meta, payload, out),
+            ForwardKind::Mend => self.take_repair(call, meta, payload, out),
             ForwardKind::Write | ForwardKind::Zero | ForwardKind::Punch => {
                 self.take_forward(now, call, meta, payload, out)
             }

@@ -9,12 +9,12 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, answer, refuse};
+use crate::core::io::{CallToken, Effect, Reply, send_reply, refuse};
 use crate::core::work::timers::Timer;
 
 /// How long ended sessions and removed replicas are remembered. It exceeds the longest session lease (the master's
 /// `--session-lease-ms`), after which all earlier capabilities have expired.
-const CAPABILITIES_OVER_US: u64 = 120_000_000;
+const CAPABILITIES_EXPIRED_US: u64 = 120_000_000;
 /// Interval at which the durable index is persisted. It changes with every heartbeat.
 const HIGH_WATER_MS: u64 = 10_000;
 
@@ -28,8 +28,8 @@ impl Core {
         if !(body.continued && planted!(ContinueSkipsEvent)) {
             self.replicas.require_confirmation();
         }
-        self.keep_high_water(out);
-        self.forget_what_is_over(now);
+        self.persist_high_water(out);
+        self.evict_expired(now);
         self.start_scrubs(now);
     }
 
@@ -50,12 +50,12 @@ impl Core {
         if body.events.len() < COMMAND_BATCH {
             self.node.renew_lease(body);
         }
-        self.faults.heartbeat_answered(body.t_send);
+        self.faults.heartbeat_replied(body.t_send);
         if self.node.raise_durable_index(body.durable) {
             self.timers.add(now.plus_ms(HIGH_WATER_MS), Timer::HighWater);
         }
         self.replicas.pack_idle();
-        self.forget_what_is_over(now);
+        self.evict_expired(now);
     }
 
     /// Applies pushed events. Those after a gap are left to the next heartbeat reply, which carries them all.
@@ -72,7 +72,7 @@ impl Core {
             }
             self.take_event(now, *number, event, out);
         }
-        answer(call, Reply::Applied { applied: self.applied_events() }, out);
+        send_reply(call, Reply::Applied { applied: self.applied_events() }, out);
     }
 
     fn take_event(&mut self, now: Micros, number: u64, event: &ServerEvent, out: &mut Vec<Effect>) {
@@ -98,8 +98,8 @@ impl Core {
         self.replicas.end_session(session);
     }
 
-    fn forget_what_is_over(&mut self, now: Micros) {
-        let is_recent = |at: Micros| now.0.saturating_sub(at.0) < CAPABILITIES_OVER_US;
+    fn evict_expired(&mut self, now: Micros) {
+        let is_recent = |at: Micros| now.0.saturating_sub(at.0) < CAPABILITIES_EXPIRED_US;
         self.node.expire_sessions(is_recent);
         self.replicas.expire_removed(is_recent);
     }

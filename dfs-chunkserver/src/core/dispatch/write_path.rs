@@ -10,42 +10,42 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::data::primary::WriteOutcome;
 use crate::core::data::read::wake_reads;
-use crate::core::data::write::Beginning;
-use crate::core::io::{DiskDone, DiskFault, Effect, PeerAnswer};
+use crate::core::data::write::ReadyWrite;
+use crate::core::io::{DiskDone, DiskFault, Effect, PeerReply};
 use crate::core::replica::primary_state::Waiting;
-use crate::core::work::{AppliedOp, FlightId};
+use crate::core::work::{AppliedOp, WriteId};
 
 impl Core {
     /// Handles the local disk's result for a primary's write.
-    pub(super) fn flight_on_disk(
+    pub(super) fn write_on_disk(
         &mut self,
         now: Micros,
-        id: FlightId,
+        id: WriteId,
         op: AppliedOp,
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let FlightId { chunk, seq, .. } = id;
-        self.replicas.disk_op_over(chunk);
+        let WriteId { chunk, seq, .. } = id;
+        self.replicas.finish_disk_op(chunk);
         let fault = self.record_local_result(now, id, op, done, out);
         self.drained(chunk, out);
         if matches!(fault, Some(DiskFault::Corrupt { .. })) {
             // A write waits now, so also retry blocks that were unrecoverable. Those are otherwise retried rarely.
-            self.start_mending(now, chunk, true, out);
+            self.start_repair(now, chunk, true, out);
         }
-        self.settle(now, chunk, seq, out);
+        self.complete_write(now, chunk, seq, out);
     }
 
     /// Handles a member's reply to a forwarded write, or its timeout.
-    pub(super) fn flight_answered(
+    pub(super) fn write_replied(
         &mut self,
         now: Micros,
-        id: FlightId,
+        id: WriteId,
         server: ServerNum,
-        reply: &PeerAnswer,
+        reply: &PeerReply,
         out: &mut Vec<Effect>,
     ) {
-        let FlightId { chunk, seq, .. } = id;
+        let WriteId { chunk, seq, .. } = id;
         let Some(ack) = self.record_ack(now, id, server, reply) else { return };
         if ack.is_failing && self.learner_failed(now, chunk, ack.member, out) {
             return;
@@ -53,14 +53,14 @@ impl Core {
         if let Some(what) = ack.suspicion {
             self.suspect(now, chunk, ack.member, what, out);
         }
-        if matches!(reply, PeerAnswer::Refused(Status::Corrupt)) {
-            self.start_mending(now, chunk, false, out);
+        if matches!(reply, PeerReply::Refused(Status::Corrupt)) {
+            self.start_repair(now, chunk, false, out);
         }
-        self.settle(now, chunk, seq, out);
+        self.complete_write(now, chunk, seq, out);
     }
 
     /// Completes a write if possible, and then resumes the requests that waited for its blocks.
-    pub(crate) fn settle(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
+    pub(crate) fn complete_write(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
         match self.try_complete_write(now, chunk, seq, out) {
             WriteOutcome::Pending => {}
             WriteOutcome::Unlocked => self.advance(now, chunk, out),
@@ -76,34 +76,34 @@ impl Core {
     pub(crate) fn advance(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         loop {
             let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-            let Some(next) = replica.lead.as_mut().and_then(|lead| lead.next_runnable()) else { break };
+            let Some(next) = replica.primary.as_mut().and_then(|primary| primary.next_runnable()) else { break };
             match next {
                 Waiting::Write { calls, meta, payload, blocks } => {
-                    self.begin_write(now, Beginning { meta: *meta, payload, blocks, calls }, out);
+                    self.begin_write(now, ReadyWrite { meta: *meta, payload, blocks, calls }, out);
                 }
                 Waiting::Zero { call, offset, size_epoch, blocks } => {
                     self.begin_zero(chunk, call, offset, size_epoch, blocks, out);
                 }
-                Waiting::Fill { blocks, id } => self.fill_locked(now, id, blocks, out),
+                Waiting::Backfill { blocks, id } => self.backfill_locked(now, id, blocks, out),
             }
         }
         if let Some(replica) = self.replicas.get_mut(&chunk) {
             wake_reads(replica, out);
         }
-        self.start_mending(now, chunk, false, out);
+        self.start_repair(now, chunk, false, out);
     }
 
     /// Resumes a chunk's writes and backfills after its members or learners have changed under the same version.
     pub(crate) fn members_changed(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         if let Some(in_flight) = self.prune_acks(chunk) {
             for seq in in_flight {
-                self.settle(now, chunk, seq, out);
+                self.complete_write(now, chunk, seq, out);
             }
             if self.replicas.get(&chunk).is_some_and(|replica| replica.members.len() > 1) {
-                self.owe_commit(now, chunk);
+                self.schedule_commit_notice(now, chunk);
             }
         }
         self.advance(now, chunk, out);
-        self.advance_fills(now, chunk, out);
+        self.advance_backfills(now, chunk, out);
     }
 }

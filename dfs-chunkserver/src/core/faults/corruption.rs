@@ -75,14 +75,14 @@ impl Core {
             let reports = fresh.iter().take(REPORTED_MAX).map(report).collect();
             out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
         }
-        self.mend_in(now, chunk, 0);
+        self.schedule_repair(now, chunk, 0);
         // A read stops at the first corrupt block, and the table of damage may not hold them all.
         self.recheck(now.plus_ms(AFTER_REPAIR_MS), chunk);
     }
 
-    pub(crate) fn mend_in(&mut self, now: Micros, chunk: ChunkId, pause_ms: u64) {
+    pub(crate) fn schedule_repair(&mut self, now: Micros, chunk: ChunkId, pause_ms: u64) {
         if self.damage.wants_timer(chunk) {
-            self.timers.add(now.plus_ms(pause_ms), Timer::Mend { chunk });
+            self.timers.add(now.plus_ms(pause_ms), Timer::Repair { chunk });
         }
     }
 
@@ -94,7 +94,7 @@ impl Core {
 
     /// Returns the first `most` blocks that no member has intact.
     #[must_use]
-    pub fn hopeless_blocks(&self, most: usize) -> Vec<(ChunkId, u32)> {
-        self.damage.hopeless(most)
+    pub fn unrecoverable_blocks(&self, most: usize) -> Vec<(ChunkId, u32)> {
+        self.damage.unrecoverable(most)
     }
 }

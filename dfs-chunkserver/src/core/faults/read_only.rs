@@ -15,40 +15,40 @@ use crate::core::work::timers::Timer;
 
 /// Interval between reports of a chunk. A waiting writer retries many times a second, but the master needs only one
 /// report, and a repeat in case it lost that.
-const TELL_EVERY_MS: u64 = 1_000;
+const REPORT_EVERY_MS: u64 = 1_000;
 /// For idle replicas on read-only disks: how many one step reports, how many it scans, and the pause between passes.
 /// Passes repeat because the master neither persists nor acknowledges the reports.
 const STRANDED_BATCH: usize = 512;
-const STRANDED_LOOK: usize = 8_192;
-const STRANDED_AGAIN_MS: u64 = 30_000;
+const STRANDED_SCAN: usize = 8_192;
+const STRANDED_REPEAT_MS: u64 = 30_000;
 
 impl Core {
     /// Handles a disk whose sync failed. It gets no new replicas.
     pub(crate) fn disk_is_read_only(&mut self, now: Micros, disk: DiskIx) {
         if self.disks.mark_read_only(disk) {
-            self.timers.add(now.plus_ms(TELL_EVERY_MS), Timer::Stranded);
+            self.timers.add(now.plus_ms(REPORT_EVERY_MS), Timer::Stranded);
         }
     }
 
     /// Reports the next batch of replicas on read-only disks, so that the master re-replicates them. If no disk is
     /// writable, the master already knows, and at worst counts these twice.
-    pub(crate) fn tell_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
-        let looked: Vec<(ChunkId, DiskIx)> = self
+    pub(crate) fn report_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
+        let scanned: Vec<(ChunkId, DiskIx)> = self
             .replicas
             .ascending(self.faults.stranded_cursor)
-            .take(STRANDED_LOOK)
+            .take(STRANDED_SCAN)
             .map(|replica| (replica.chunk, replica.disk))
             .collect();
-        let told = looked.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
-        let told: Vec<ChunkId> = told.take(STRANDED_BATCH).collect();
+        let stranded = scanned.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
+        let stranded: Vec<ChunkId> = stranded.take(STRANDED_BATCH).collect();
         let last =
-            if told.len() == STRANDED_BATCH { told.last() } else { looked.last().map(|(chunk, _)| chunk) };
+            if stranded.len() == STRANDED_BATCH { stranded.last() } else { scanned.last().map(|(chunk, _)| chunk) };
         // If a full batch ends at the last replica, the next step scans nothing and ends the pass.
         let (next, wait) = match last {
-            Some(last) if looked.len() == STRANDED_LOOK || told.len() == STRANDED_BATCH => {
-                (ChunkId(last.0.saturating_add(1)), TELL_EVERY_MS)
+            Some(last) if scanned.len() == STRANDED_SCAN || stranded.len() == STRANDED_BATCH => {
+                (ChunkId(last.0.saturating_add(1)), REPORT_EVERY_MS)
             }
-            Some(_) | None => (ChunkId(0), STRANDED_AGAIN_MS),
+            Some(_) | None => (ChunkId(0), STRANDED_REPEAT_MS),
         };
         self.faults.stranded_cursor = next;
         self.timers.add(now.plus_ms(wait), Timer::Stranded);
@@ -59,8 +59,8 @@ impl Core {
             chunk: Some(chunk),
             what: Suspicion::Stranded,
         };
-        if !told.is_empty() {
-            let reports = told.into_iter().map(report).collect();
+        if !stranded.is_empty() {
+            let reports = stranded.into_iter().map(report).collect();
             out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
         }
     }
@@ -89,14 +89,14 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         if status == Status::DiskFailed {
-            self.tell_read_only(now, chunk, out);
+            self.report_read_only(now, chunk, out);
         }
         refuse(call, status, out);
     }
 
-    fn tell_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn report_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me() else { return };
-        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < TELL_EVERY_MS) {
+        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < REPORT_EVERY_MS) {
             return;
         }
         self.faults.reported_read_only.insert(chunk, now);

@@ -18,7 +18,7 @@ use dfs_proto::units::Micros;
 use super::Faults;
 use crate::core::Core;
 use crate::core::io::{DiskDone, DiskFault, DiskIx, DiskOp, Effect};
-use crate::core::replica::Standing;
+use crate::core::replica::MemberState;
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
 
@@ -124,30 +124,30 @@ impl Core {
     fn start_recheck(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let suspect = self.faults.rechecks.suspects[&chunk];
         let replica =
-            self.replicas.get(&chunk).filter(|replica| replica.made && replica.disk == suspect.disk);
-        let Some((standing, of)) =
-            replica.map(|replica| (replica.standing, (replica.version, replica.config)))
+            self.replicas.get(&chunk).filter(|replica| replica.has_file && replica.disk == suspect.disk);
+        let Some((state, of)) =
+            replica.map(|replica| (replica.state, (replica.version, replica.config)))
         else {
             return self.faults.cancel_recheck(chunk);
         };
         let is_repairing = !self.damage.runs(chunk, false).is_empty();
-        match (standing, suspect.stage) {
-            (Standing::Active | Standing::Unsure, _) if is_repairing => {
+        match (state, suspect.stage) {
+            (MemberState::Active | MemberState::Reconfirming, _) if is_repairing => {
                 self.postpone_recheck(now, chunk, suspect, suspect.stage);
             }
-            (Standing::Active | Standing::Unsure, _) | (Standing::Failed, Stage::Unreadable) => {
+            (MemberState::Active | MemberState::Reconfirming, _) | (MemberState::Failed, Stage::Unreadable) => {
                 let disk = suspect.disk;
                 self.faults.rechecks.suspects.insert(chunk, Suspect { is_outdated: false, ..suspect });
                 self.faults.rechecks.running.insert(disk);
                 self.work.disk(disk, DiskWork::Recheck { disk, chunk, of }, DiskOp::Examine { chunk }, out);
             }
-            (Standing::Fenced | Standing::Unconfirmed, stage) => {
+            (MemberState::Fenced | MemberState::Unconfirmed, stage) => {
                 if stage == Stage::Offered {
                     self.request_recovery(chunk, out);
                 }
                 self.postpone_recheck(now, chunk, suspect, stage);
             }
-            (Standing::Failed | Standing::Learner | Standing::Removed, _) => {
+            (MemberState::Failed | MemberState::Learner | MemberState::Removed, _) => {
                 self.faults.cancel_recheck(chunk)
             }
         }
@@ -164,20 +164,20 @@ impl Core {
         self.faults.rechecks.running.remove(&disk);
         if let Some(&suspect) = self.faults.rechecks.suspects.get(&chunk) {
             let replica = self.replicas.get(&chunk).filter(|replica| (replica.version, replica.config) == of);
-            let next = match (replica.map(|replica| replica.standing), done) {
-                (Some(Standing::Active | Standing::Unsure), DiskDone::Examined { bad, .. })
+            let next = match (replica.map(|replica| replica.state), done) {
+                (Some(MemberState::Active | MemberState::Reconfirming), DiskDone::Examined { bad, .. })
                     if !suspect.is_outdated =>
                 {
                     self.repair_found_blocks(now, chunk, suspect.stage, bad, out)
                 }
                 (
-                    Some(Standing::Active | Standing::Unsure),
+                    Some(MemberState::Active | MemberState::Reconfirming),
                     DiskDone::Failed(fault @ (DiskFault::Io | DiskFault::Missing)),
                 ) => {
                     self.fail_replica(chunk, *fault, out);
                     Some(Stage::Unreadable)
                 }
-                (Some(Standing::Failed), DiskDone::Examined { .. }) if suspect.stage == Stage::Unreadable => {
+                (Some(MemberState::Failed), DiskDone::Examined { .. }) if suspect.stage == Stage::Unreadable => {
                     self.offer(chunk, out);
                     Some(Stage::Offered)
                 }
@@ -208,7 +208,7 @@ impl Core {
             self.work.disk(
                 disk,
                 DiskWork::ScrubHead { disk },
-                DiskOp::Scrub { chunk, from: None, hurried: true },
+                DiskOp::Scrub { chunk, from: None, forced: true },
                 out,
             );
         }
@@ -227,7 +227,7 @@ impl Core {
     fn offer(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         log::warn!(chunk:%; "the failed replica is readable again; requesting a recovery");
-        replica.standing = Standing::Fenced;
+        replica.state = MemberState::Fenced;
         // It has dropped its writes in flight, so it must not continue under the same version.
         let next = ChunkVersion(replica.version.0.saturating_add(1));
         self.replicas.raise_fence(chunk, next);

@@ -18,131 +18,131 @@ use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use crate::core::Core;
 use crate::core::data::write::disk_op;
-use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, MendDone, PeerAnswer};
+use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, RepairDone, PeerReply};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::primary_state::{Lead, Local};
-use crate::core::replica::repair::{Mend, NextSource};
-use crate::core::replica::{Standing, opening};
-use crate::core::work::{AppliedOp, DiskWork, FlightId, PeerWork};
+use crate::core::replica::primary_state::{PrimaryState, Local};
+use crate::core::replica::repair::{BlockRepair, NextSource};
+use crate::core::replica::{MemberState, base_forward};
+use crate::core::work::{AppliedOp, DiskWork, WriteId, PeerWork};
 
 /// The first and the longest pause between repair attempts.
-const AGAIN_MIN_MS: u64 = 500;
-const AGAIN_MAX_MS: u64 = 60_000;
+const RETRY_MIN_MS: u64 = 500;
+const RETRY_MAX_MS: u64 = 60_000;
 /// Most repair requests that a primary queues per chunk. A member repeats a request that did not fit.
-const ASKS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 64;
 
 impl Core {
     /// Schedules another attempt. Backs off while attempts make no progress and no write waits.
-    fn mend_again(&mut self, now: Micros, chunk: ChunkId) {
+    fn retry_repair_later(&mut self, now: Micros, chunk: ChunkId) {
         let replica = self.replicas.get(&chunk);
-        let lead = replica.as_ref().and_then(|replica| replica.lead.as_ref());
+        let primary = replica.as_ref().and_then(|replica| replica.primary.as_ref());
         let waits =
-            lead.is_some_and(|lead| lead.flights.values().any(|flight| flight.local == Local::Damaged));
-        let tries = self.damage.tried(chunk).min(16);
-        let longest = if waits { AGAIN_MIN_MS } else { AGAIN_MAX_MS };
-        self.mend_in(now, chunk, AGAIN_MIN_MS.saturating_mul(1 << tries).min(longest));
+            primary.is_some_and(|primary| primary.in_flight.values().any(|write| write.local == Local::Damaged));
+        let tries = self.damage.count_attempt(chunk).min(16);
+        let longest = if waits { RETRY_MIN_MS } else { RETRY_MAX_MS };
+        self.schedule_repair(now, chunk, RETRY_MIN_MS.saturating_mul(1 << tries).min(longest));
     }
 
     /// Handles the repair timer: starts the repair of a chunk's corrupt blocks, or requests it from the primary.
-    pub(crate) fn mend(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    pub(crate) fn repair_due(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         self.damage.timer_due(chunk);
-        let Some(replica) = self.replicas.get(&chunk) else { return self.damage.forget(chunk) };
-        match replica.standing {
-            Standing::Active | Standing::Unsure => {}
+        let Some(replica) = self.replicas.get(&chunk) else { return self.damage.remove(chunk) };
+        match replica.state {
+            MemberState::Active | MemberState::Reconfirming => {}
             // The replica is being compared and backfilled in full, or is about to be deleted.
-            Standing::Learner | Standing::Removed | Standing::Failed => return self.damage.forget(chunk),
-            Standing::Unconfirmed | Standing::Fenced => return self.mend_again(now, chunk),
+            MemberState::Learner | MemberState::Removed | MemberState::Failed => return self.damage.remove(chunk),
+            MemberState::Unconfirmed | MemberState::Fenced => return self.retry_repair_later(now, chunk),
         }
-        let Some(me) = self.node.me().filter(|_| self.damage.is_hurt(chunk)) else { return };
+        let Some(me) = self.node.me().filter(|_| self.damage.is_damaged(chunk)) else { return };
         match replica.members.first() {
             Some(first) if first.server != me.server => {
                 let mut ranges = self.damage.runs(chunk, true);
                 ranges.truncate(MEND_RANGES_MAX);
-                let ask = AskMend { chunk, version: replica.version, member: me, ranges };
-                out.push(Effect::AskMend { to: *first, ask });
-                self.mend_again(now, chunk);
+                let request = AskMend { chunk, version: replica.version, member: me, ranges };
+                out.push(Effect::RequestRepair { to: *first, request });
+                self.retry_repair_later(now, chunk);
             }
             _ => {
-                self.start_mending(now, chunk, true, out);
-                self.mend_again(now, chunk);
+                self.start_repair(now, chunk, true, out);
+                self.retry_repair_later(now, chunk);
             }
         }
     }
 
     /// Queues a secondary's request for the repair of its corrupt blocks.
-    pub(crate) fn asked_to_mend(&mut self, now: Micros, ask: &AskMend, out: &mut Vec<Effect>) {
+    pub(crate) fn repair_requested(&mut self, now: Micros, request: &AskMend, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me().filter(|_| !self.node.is_stopped()) else { return };
         let chunk_size = self.node.chunk_size();
-        let Some(replica) = self.replicas.get_mut(&ask.chunk) else { return };
-        let fits = replica.version == ask.version
+        let Some(replica) = self.replicas.get_mut(&request.chunk) else { return };
+        let fits = replica.version == request.version
             && replica.takes_part()
             && replica.is_primary(me.server)
-            && replica.members.contains(&ask.member);
-        if !fits || ask.member == me {
+            && replica.members.contains(&request.member);
+        if !fits || request.member == me {
             return;
         }
         let seq = replica.applied.highest();
-        let lead = replica.lead.get_or_insert_with(|| Box::new(Lead::starting_at(seq)));
-        for range in ask.ranges.iter().filter(|range| is_whole(**range, chunk_size)) {
-            if lead.asks.len() < ASKS_MAX && !lead.asks.contains(&(ask.member, *range)) {
-                lead.asks.push((ask.member, *range));
+        let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
+        for range in request.ranges.iter().filter(|range| is_valid_block_range(**range, chunk_size)) {
+            if primary.repair_requests.len() < REQUESTS_MAX && !primary.repair_requests.contains(&(request.member, *range)) {
+                primary.repair_requests.push((request.member, *range));
             }
         }
-        self.start_mending(now, ask.chunk, false, out);
+        self.start_repair(now, request.chunk, false, out);
     }
 
     /// Starts the chunk's next repair whose blocks are unlocked. The primary's blocks come first, because secondaries
     /// are repaired from them.
-    pub(crate) fn start_mending(&mut self, now: Micros, chunk: ChunkId, again: bool, out: &mut Vec<Effect>) {
-        let runs = self.damage.runs(chunk, again);
+    pub(crate) fn start_repair(&mut self, now: Micros, chunk: ChunkId, is_retry: bool, out: &mut Vec<Effect>) {
+        let runs = self.damage.runs(chunk, is_retry);
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let asked = replica.lead.as_ref().is_some_and(|lead| !lead.asks.is_empty());
-        if (runs.is_empty() && !asked) || !replica.is_primary(me.server) || !replica.takes_part() {
+        let has_requests = replica.primary.as_ref().is_some_and(|primary| !primary.repair_requests.is_empty());
+        if (runs.is_empty() && !has_requests) || !replica.is_primary(me.server) || !replica.takes_part() {
             return;
         }
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
         let seq = replica.applied.highest();
-        let lead = replica.lead.get_or_insert_with(|| Box::new(Lead::starting_at(seq)));
-        if lead.mend.is_some() {
+        let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
+        if primary.repair.is_some() {
             return;
         }
-        let own = runs.iter().find_map(|run| lead.free_part(*run, None));
+        let own = runs.iter().find_map(|run| primary.free_part(*run, None));
         let next = match (own, others.first()) {
-            (Some(range), Some(&from)) => Some(Mend::of_primary(range, lead.last, from)),
+            (Some(range), Some(&from)) => Some(BlockRepair::of_primary(range, primary.last, from)),
             (Some(range), None) => {
-                self.nobody_has(chunk, range);
-                return self.after_mending(now, chunk, range, out);
+                self.mark_unrecoverable(chunk, range);
+                return self.after_repair(now, chunk, range, out);
             }
             (None, _) => {
-                let found = lead.asks.iter().enumerate().find_map(|(at, (member, range))| {
-                    lead.free_part(*range, Some(member.server)).map(|range| (at, range))
+                let found = primary.repair_requests.iter().enumerate().find_map(|(at, (member, range))| {
+                    primary.free_part(*range, Some(member.server)).map(|range| (at, range))
                 });
-                found.map(|(at, range)| Mend::of_secondary(range, lead.last, lead.asks.remove(at).0))
+                found.map(|(at, range)| BlockRepair::of_secondary(range, primary.last, primary.repair_requests.remove(at).0))
             }
         };
-        let Some(mend) = next else { return };
-        let (range, own) = (mend.range(), mend.source().is_some());
-        lead.mend = Some(mend);
+        let Some(repair) = next else { return };
+        let (range, own) = (repair.range(), repair.source().is_some());
+        primary.repair = Some(repair);
         if own {
             return self.fetch(chunk, out);
         }
-        let work = DiskWork::MendRead { chunk, version: replica.version };
-        self.work.disk(replica.disk, work, DiskOp::Stock { chunk, range }, out);
+        let work = DiskWork::RepairRead { chunk, version: replica.version };
+        self.work.disk(replica.disk, work, DiskOp::ReadRepairData { chunk, range }, out);
     }
 
-    fn mend_of(&mut self, chunk: ChunkId, version: ChunkVersion) -> Option<&mut Mend> {
+    fn repair_of(&mut self, chunk: ChunkId, version: ChunkVersion) -> Option<&mut BlockRepair> {
         let replica = self.replicas.get_mut(&chunk).filter(|replica| replica.version == version)?;
-        replica.lead.as_mut()?.mend.as_mut()
+        replica.primary.as_mut()?.repair.as_mut()
     }
 
     /// Requests the blocks from the current source.
     fn fetch(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(mend) = replica.lead.as_ref().and_then(|lead| lead.mend.as_ref()) else { return };
-        let Some(source) = mend.source() else { return };
+        let Some(repair) = replica.primary.as_ref().and_then(|primary| primary.repair.as_ref()) else { return };
+        let Some(source) = repair.source() else { return };
         let meta =
-            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![mend.range()], ..opening(&replica, None) };
+            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![repair.range()], ..base_forward(&replica, None) };
         let work = PeerWork::Fetch { chunk, version: replica.version };
         self.work.forward(source, work, meta, Bytes::new(), out);
     }
@@ -153,44 +153,44 @@ impl Core {
         now: Micros,
         chunk: ChunkId,
         version: ChunkVersion,
-        reply: PeerAnswer,
+        reply: PeerReply,
         out: &mut Vec<Effect>,
     ) {
-        let Some(mend) = self.mend_of(chunk, version).filter(|mend| mend.source().is_some()) else { return };
-        let range = mend.range();
+        let Some(repair) = self.repair_of(chunk, version).filter(|repair| repair.source().is_some()) else { return };
+        let range = repair.range();
         match reply {
-            PeerAnswer::Stock { entries, data } if entries.len() == (range.len / BLOCK_SIZE) as usize => {
-                let insist = mend.insists();
-                let op = DiskOp::Mend { chunk, offset: range.offset, entries, data, insist };
+            PeerReply::RepairData { entries, data } if entries.len() == (range.len / BLOCK_SIZE) as usize => {
+                let insist = repair.insists();
+                let op = DiskOp::Repair { chunk, offset: range.offset, entries, data, insist };
                 let Some(replica) = self.replicas.get_mut(&chunk) else { return };
                 replica.disk_ops += 1;
-                self.work.disk(replica.disk, DiskWork::MendOwn { chunk, version, range }, op, out);
+                self.work.disk(replica.disk, DiskWork::RepairPrimary { chunk, version, range }, op, out);
             }
             _ => {
-                mend.record_attempt(None);
+                repair.record_attempt(None);
                 self.next_source(now, chunk, out);
             }
         }
     }
 
     /// Handles the local disk's result of applying a source's blocks.
-    pub(crate) fn own_mended(
+    pub(crate) fn primary_repaired(
         &mut self,
         now: Micros,
         (chunk, version, range): (ChunkId, ChunkVersion, Range),
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let differs = self.note_mended(chunk, range, done, out);
-        if let Some(mend) = self.mend_of(chunk, version) {
-            mend.record_attempt(differs);
+        let differs = self.record_repair_result(chunk, range, done, out);
+        if let Some(repair) = self.repair_of(chunk, version) {
+            repair.record_attempt(differs);
             self.next_source(now, chunk, out);
         }
     }
 
     /// Records the disk's result for a repair. Returns whether the repair data differed from the expected checksums, or
     /// `None` if the operation failed.
-    pub(super) fn note_mended(
+    pub(super) fn record_repair_result(
         &mut self,
         chunk: ChunkId,
         range: Range,
@@ -198,10 +198,10 @@ impl Core {
         out: &mut Vec<Effect>,
     ) -> Option<bool> {
         match done {
-            DiskDone::Mended(MendDone { mended, bad, differ }) => {
+            DiskDone::Repaired(RepairDone { repaired, bad, differ }) => {
                 let left = bad.iter().chain(differ).copied().collect();
-                self.damage.mended(chunk, range, *mended, &left);
-                if *mended > 0 {
+                self.damage.record_repaired(chunk, range, *repaired, &left);
+                if *repaired > 0 {
                     self.outdate_recheck(chunk);
                 }
                 Some(!differ.is_empty())
@@ -219,31 +219,31 @@ impl Core {
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
-        let Some(mend) = replica.lead.as_mut().and_then(|lead| lead.mend.as_mut()) else { return };
-        let range = mend.range();
-        let is_repaired = self.damage.among(chunk, mend.blocks()).is_none();
-        match mend.next_source(&others, is_repaired) {
+        let Some(repair) = replica.primary.as_mut().and_then(|primary| primary.repair.as_mut()) else { return };
+        let range = repair.range();
+        let is_repaired = self.damage.find_among(chunk, repair.blocks()).is_none();
+        match repair.next_source(&others, is_repaired) {
             None => return,
             Some(NextSource::Fetch) => return self.fetch(chunk, out),
             Some(NextSource::Repaired) => {}
-            Some(NextSource::Postponed) => self.damage.put_off(chunk, range),
-            Some(NextSource::Unrecoverable) => self.nobody_has(chunk, range),
+            Some(NextSource::Postponed) => self.damage.postpone(chunk, range),
+            Some(NextSource::Unrecoverable) => self.mark_unrecoverable(chunk, range),
         }
-        self.end_mending(now, chunk, out);
+        self.end_repair(now, chunk, out);
     }
 
-    fn nobody_has(&mut self, chunk: ChunkId, range: Range) {
-        let news = self.damage.give_up(chunk, range);
-        if news > 0 {
+    fn mark_unrecoverable(&mut self, chunk: ChunkId, range: Range) {
+        let new_blocks = self.damage.mark_unrecoverable(chunk, range);
+        if new_blocks > 0 {
             log::error!(
-                chunk:%, blocks = news, block = range.offset / BLOCK_SIZE;
+                chunk:%, blocks = new_blocks, block = range.offset / BLOCK_SIZE;
                 "unrecoverable blocks: no replica has an intact copy; see `dfs damaged`"
             );
         }
     }
 
     /// Sends a secondary the repair data that the local disk has read.
-    pub(crate) fn read_to_mend(
+    pub(crate) fn repair_data_read(
         &mut self,
         now: Micros,
         chunk: ChunkId,
@@ -251,96 +251,96 @@ impl Core {
         done: DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let Some(mend) = self.mend_of(chunk, version) else { return };
-        let (range, Some((member, seq))) = (mend.range(), mend.secondary()) else { return };
-        let DiskDone::Stock { entries, data } = done else { return self.end_mending(now, chunk, out) };
+        let Some(repair) = self.repair_of(chunk, version) else { return };
+        let (range, Some((member, seq))) = (repair.range(), repair.secondary()) else { return };
+        let DiskDone::RepairData { entries, data } = done else { return self.end_repair(now, chunk, out) };
         self.damage_found(now, chunk, &damaged_of(range, &entries), seq, out);
         let Some(replica) = self.replicas.get(&chunk) else { return };
         // Unrecoverable blocks are sent all the same, so that the member stops waiting for them.
         if entries.iter().all(|entry| *entry == LOST) && self.damage.is_repairable(chunk, Some(range)) {
-            return self.end_mending(now, chunk, out);
+            return self.end_repair(now, chunk, out);
         }
         let kind = ForwardKind::Mend;
-        let meta = ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..opening(&replica, None) };
-        self.work.forward(member, PeerWork::Mend { chunk, version }, meta, data, out);
+        let meta = ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..base_forward(&replica, None) };
+        self.work.forward(member, PeerWork::Repair { chunk, version }, meta, data, out);
     }
 
     /// Ends the repair of a secondary, whatever its reply. If the repair failed, the secondary requests another.
-    pub(crate) fn mend_answered(
+    pub(crate) fn repair_replied(
         &mut self,
         now: Micros,
         chunk: ChunkId,
         version: ChunkVersion,
         out: &mut Vec<Effect>,
     ) {
-        if self.mend_of(chunk, version).is_some_and(|mend| mend.secondary().is_some()) {
-            self.end_mending(now, chunk, out);
+        if self.repair_of(chunk, version).is_some_and(|repair| repair.secondary().is_some()) {
+            self.end_repair(now, chunk, out);
         }
     }
 
-    fn end_mending(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
-        let lead = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.as_mut());
-        if let Some(mend) = lead.and_then(|lead| lead.mend.take()) {
-            self.after_mending(now, chunk, mend.range(), out);
+    fn end_repair(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+        let primary = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.as_mut());
+        if let Some(repair) = primary.and_then(|primary| primary.repair.take()) {
+            self.after_repair(now, chunk, repair.range(), out);
         }
     }
 
     /// Retries or fails the writes that hit the corrupt blocks, then resumes the waiting requests.
-    fn after_mending(&mut self, now: Micros, chunk: ChunkId, range: Range, out: &mut Vec<Effect>) {
+    fn after_repair(&mut self, now: Micros, chunk: ChunkId, range: Range, out: &mut Vec<Effect>) {
         let blocks = Blocks::of(&[range]);
-        let lead = self.replicas.get_mut(&chunk).and_then(|replica| replica.lead.as_mut());
-        let waiting: Vec<Seq> = lead.map_or_else(Vec::new, |lead| {
-            let met = lead
-                .flights
+        let primary = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.as_mut());
+        let waiting: Vec<Seq> = primary.map_or_else(Vec::new, |primary| {
+            let met = primary
+                .in_flight
                 .iter()
-                .filter(|(_, flight)| flight.local == Local::Damaged && flight.blocks.overlaps(&blocks));
+                .filter(|(_, write)| write.local == Local::Damaged && write.blocks.overlaps(&blocks));
             met.map(|(seq, _)| *seq).collect()
         });
         for seq in waiting {
-            self.write_again(now, chunk, seq, out);
+            self.retry_write(now, chunk, seq, out);
         }
-        self.mend_again(now, chunk);
+        self.retry_repair_later(now, chunk);
         self.advance(now, chunk, out);
     }
 
-    fn write_again(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
+    fn retry_write(&mut self, now: Micros, chunk: ChunkId, seq: Seq, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let (disk, version, create) = (replica.disk, replica.version, replica.due_header());
-        let lead = replica.lead.as_mut();
-        let Some(flight) = lead.and_then(|lead| lead.flights.get_mut(&seq)) else { return };
-        match self.damage.among(chunk, &flight.blocks) {
+        let primary = replica.primary.as_mut();
+        let Some(write) = primary.and_then(|primary| primary.in_flight.get_mut(&seq)) else { return };
+        match self.damage.find_among(chunk, &write.blocks) {
             Some((block, true)) => {
-                flight.local = Local::Refused(DiskFault::Corrupt { block });
-                return self.settle(now, chunk, seq, out);
+                write.local = Local::Refused(DiskFault::Corrupt { block });
+                return self.complete_write(now, chunk, seq, out);
             }
             Some((_, false)) => return,
-            None => flight.local = Local::Running,
+            None => write.local = Local::Running,
         }
-        let op = disk_op(create, flight.meta.clone(), flight.payload.clone());
-        let applied = AppliedOp::of(&flight.meta);
-        let work = DiskWork::Flight { id: FlightId { chunk, version, seq }, op: applied };
+        let op = disk_op(create, write.meta.clone(), write.payload.clone());
+        let applied = AppliedOp::of(&write.meta);
+        let work = DiskWork::PrimaryWrite { id: WriteId { chunk, version, seq }, op: applied };
         replica.disk_ops += 1;
         self.work.disk(disk, work, op, out);
     }
 }
 
-impl Lead {
+impl PrimaryState {
     /// Returns the range if it can be repaired now, or else its first block that can. `of` is the secondary to repair,
     /// or `None` for the primary. No backfill may lock the blocks, and all their writes in flight must be waiting for
     /// this repair.
     fn free_part(&self, range: Range, of: Option<ServerNum>) -> Option<Range> {
         let blocks = (range.offset..range.end()).step_by(BLOCK_SIZE as usize);
         let parts = blocks.map(|offset| Range { offset, len: BLOCK_SIZE });
-        std::iter::once(range).chain(parts).find(|part| self.may_mend(&Blocks::of(&[*part]), of))
+        std::iter::once(range).chain(parts).find(|part| self.may_repair(&Blocks::of(&[*part]), of))
     }
 
-    fn may_mend(&self, blocks: &Blocks, of: Option<ServerNum>) -> bool {
-        let copied = self.fills.iter().any(|fill| fill.locks(blocks));
-        let mut met = self.flights.values().filter(|flight| flight.blocks.overlaps(blocks));
+    fn may_repair(&self, blocks: &Blocks, of: Option<ServerNum>) -> bool {
+        let copied = self.backfills.iter().any(|backfill| backfill.locks(blocks));
+        let mut met = self.in_flight.values().filter(|write| write.blocks.overlaps(blocks));
         !copied
-            && met.all(|flight| match of {
-                None => flight.local == Local::Damaged,
-                Some(server) => flight
+            && met.all(|write| match of {
+                None => write.local == Local::Damaged,
+                Some(server) => write
                     .acks
                     .iter()
                     .any(|ack| ack.member.server == server && ack.refused() == Some(Status::Corrupt)),
@@ -349,7 +349,7 @@ impl Lead {
 }
 
 /// Returns whether the range consists of whole blocks of a chunk and fits in one message.
-pub(super) fn is_whole(range: Range, chunk_size: u32) -> bool {
+pub(super) fn is_valid_block_range(range: Range, chunk_size: u32) -> bool {
     let aligned = range.offset.is_multiple_of(BLOCK_SIZE) && range.len.is_multiple_of(BLOCK_SIZE);
     aligned && range.len > 0 && range.len <= IO_MAX && range.end() <= chunk_size
 }

@@ -14,10 +14,10 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, DAMAGED_KEPT, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, ScrubDone, ScrubMark,
-    answer, refuse,
+    CallToken, DAMAGED_SAVED, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, ScrubDone, ScrubMark,
+    send_reply, refuse,
 };
-use crate::core::replica::{Replica, Standing};
+use crate::core::replica::{Replica, MemberState};
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
 
@@ -34,13 +34,13 @@ const SEARCH_MAX: usize = 2048;
 /// The pause after passing over that many, if some did not serve. It lets a new registration's confirmations catch up.
 const UNCONFIRMED_PAUSE_MS: u64 = 1_000;
 /// Interval at which the schedule is recomputed, because the number of replicas changes.
-const LOOK_MS: u64 = 60_000;
+const REPLAN_MS: u64 = 60_000;
 /// How long a forced pass waits at its end for replicas that are not serving.
 const LINGER_MS: u64 = 10_000;
 /// The polling interval of that wait.
-const LINGER_LOOK_MS: u64 = 500;
+const LINGER_POLL_MS: u64 = 500;
 /// Interval at which progress is saved. A crash repeats at most this much of the pass.
-const KEEP_MS: u64 = 60_000;
+const SAVE_MS: u64 = 60_000;
 
 /// The scrubs of a server's disks.
 #[derive(Debug)]
@@ -56,14 +56,14 @@ pub(crate) struct Scrubs {
 #[derive(Debug)]
 struct Pass {
     /// The progress that is saved on disk. Its elapsed time is as of `since`.
-    kept: ScrubMark,
-    /// When this process started or resumed the pass. `kept.elapsed_ms` had passed by then.
+    saved: ScrubMark,
+    /// When this process started or resumed the pass. `saved.elapsed_ms` had passed by then.
     since: Micros,
     /// A step is in flight.
     busy: bool,
     /// The current replica and its next block, or `None` for its header and table.
     at: Option<(ChunkId, Option<u32>)>,
-    hurried: bool,
+    forced: bool,
     /// Replicas that were not serving at their turn.
     skipped: BTreeSet<ChunkId>,
     /// Since when only skipped replicas have been left.
@@ -72,26 +72,26 @@ struct Pass {
     total: u64,
     counted: Option<Micros>,
     /// The warning that the pass is behind has been logged.
-    told: bool,
-    kept_at: Micros,
+    warned: bool,
+    saved_at: Micros,
     bytes: u64,
     rewritten: u64,
 }
 
 impl Scrubs {
     pub(crate) fn new(progress: impl Iterator<Item = ScrubMark>) -> Scrubs {
-        let pass = |kept| Pass {
-            kept,
+        let pass = |saved| Pass {
+            saved,
             since: Micros(0),
             busy: false,
             at: None,
-            hurried: false,
+            forced: false,
             skipped: BTreeSet::new(),
             lingers: None,
             total: 0,
             counted: None,
-            told: false,
-            kept_at: Micros(0),
+            warned: false,
+            saved_at: Micros(0),
             bytes: 0,
             rewritten: 0,
         };
@@ -99,38 +99,38 @@ impl Scrubs {
     }
 
     /// Counts a chunk whose replicas differ.
-    pub(super) fn note_diverged(&mut self) {
+    pub(super) fn count_diverged(&mut self) {
         self.diverged += 1;
     }
 }
 
 impl Pass {
     fn elapsed_ms(&self, now: Micros) -> u64 {
-        self.kept.elapsed_ms.saturating_add(now.ms_since(self.since))
+        self.saved.elapsed_ms.saturating_add(now.ms_since(self.since))
     }
 
     /// Returns when the next replica is due, in milliseconds since the start of the pass.
     fn due_ms(&self, period_ms: u64, total: u64) -> u64 {
         let planned = u128::from(period_ms) * u128::from(PLANNED_PERCENT) / 100;
         let total = total.max(1);
-        let due = planned * u128::from((self.kept.done + 1).min(total)) / u128::from(total);
+        let due = planned * u128::from((self.saved.done + 1).min(total)) / u128::from(total);
         u64::try_from(due).unwrap_or(u64::MAX)
     }
 
-    fn begin(&mut self, now: Micros, hurried: bool) {
-        (self.kept.cursor, self.kept.done, self.kept.elapsed_ms) = (ChunkId(0), 0, 0);
-        (self.since, self.at, self.hurried, self.told) = (now, None, hurried, false);
+    fn begin(&mut self, now: Micros, forced: bool) {
+        (self.saved.cursor, self.saved.done, self.saved.elapsed_ms) = (ChunkId(0), 0, 0);
+        (self.since, self.at, self.forced, self.warned) = (now, None, forced, false);
         (self.skipped, self.lingers) = (BTreeSet::new(), None);
     }
 
     fn is_behind(&self, now: Micros, period_ms: u64, total: u64) -> bool {
         let should = u128::from(self.elapsed_ms(now)) * u128::from(total);
         let late = u128::from(period_ms) * u128::from(total * BEHIND_PERCENT / 100 + 1);
-        should > u128::from(self.kept.done) * u128::from(period_ms) + late
+        should > u128::from(self.saved.done) * u128::from(period_ms) + late
     }
 
     fn progress(&self, now: Micros, damaged: Vec<(ChunkId, u32)>) -> ScrubMark {
-        ScrubMark { elapsed_ms: self.elapsed_ms(now), damaged, ..self.kept.clone() }
+        ScrubMark { elapsed_ms: self.elapsed_ms(now), damaged, ..self.saved.clone() }
     }
 }
 
@@ -146,24 +146,24 @@ impl Core {
             return;
         }
         for (at, pass) in self.scrubs.disks.iter_mut().enumerate() {
-            (pass.since, pass.kept_at) = (now, now);
+            (pass.since, pass.saved_at) = (now, now);
             if let Ok(at) = u16::try_from(at) {
                 self.timers.add(now.plus_ms(PAUSE_MS), Timer::Scrub { disk: DiskIx(at) });
             }
             // Restore the corrupt blocks that the previous process had not repaired.
-            for (chunk, block) in std::mem::take(&mut pass.kept.damaged) {
+            for (chunk, block) in std::mem::take(&mut pass.saved.damaged) {
                 if let Some(replica) = self.replicas.get(&chunk) {
                     self.damage.add(chunk, &[block], (replica.version, Seq(0)));
                 }
             }
         }
-        let hurt: Vec<ChunkId> =
-            self.damage.first(DAMAGED_KEPT).into_iter().map(|(chunk, _)| chunk).collect();
-        hurt.into_iter().for_each(|chunk| self.mend_in(now, chunk, 0));
+        let damaged: Vec<ChunkId> =
+            self.damage.first(DAMAGED_SAVED).into_iter().map(|(chunk, _)| chunk).collect();
+        damaged.into_iter().for_each(|chunk| self.schedule_repair(now, chunk, 0));
     }
 
     /// Starts a forced pass on every disk.
-    pub(crate) fn hurry_scrubs(
+    pub(crate) fn force_scrubs(
         &mut self,
         now: Micros,
         call: CallToken,
@@ -181,7 +181,7 @@ impl Core {
                 self.timers.add(now, Timer::Scrub { disk: DiskIx(at) });
             }
         }
-        answer(call, Reply::Done, out);
+        send_reply(call, Reply::Done, out);
     }
 
     /// Handles the scrub timer: starts the disk's next step if it is due.
@@ -194,42 +194,42 @@ impl Core {
         if self.node.is_stopped() {
             return;
         }
-        if pass.is_behind(now, period_ms, total) && !std::mem::replace(&mut pass.told, true) {
+        if pass.is_behind(now, period_ms, total) && !std::mem::replace(&mut pass.warned, true) {
             log::warn!(
                 "disk {ix}: the scrub is behind schedule: {} of {total} replicas in {} of {} hours; reduce \
                  the disk's load or increase --scrub-days",
-                pass.kept.done,
+                pass.saved.done,
                 pass.elapsed_ms(now) / 3_600_000,
                 period_ms / 3_600_000
             );
         }
         let mid_way = pass.at.is_some();
         let due_in = pass.due_ms(period_ms, total).saturating_sub(pass.elapsed_ms(now));
-        if !mid_way && !pass.hurried && due_in > 0 {
-            self.timers.add(now.plus_ms(due_in.min(LOOK_MS)), Timer::Scrub { disk });
+        if !mid_way && !pass.forced && due_in > 0 {
+            self.timers.add(now.plus_ms(due_in.min(REPLAN_MS)), Timer::Scrub { disk });
             return;
         }
-        if let Some(pause_ms) = self.pass_over_unfit(disk) {
+        if let Some(pause_ms) = self.skip_unscrubbable(disk) {
             self.timers.add(now.plus_ms(pause_ms), Timer::Scrub { disk });
             return;
         }
         let Some((chunk, from)) = self.next_to_scrub(disk) else {
             if self.lingers(now, disk) {
-                self.timers.add(now.plus_ms(LINGER_LOOK_MS), Timer::Scrub { disk });
+                self.timers.add(now.plus_ms(LINGER_POLL_MS), Timer::Scrub { disk });
                 return;
             }
-            return self.pass_over(now, disk, total, out);
+            return self.finish_pass(now, disk, total, out);
         };
         let Some(pass) = self.scrubs.disks.get_mut(ix) else { return };
         pass.at = Some((chunk, from));
         pass.busy = true;
-        let op = DiskOp::Scrub { chunk, from, hurried: pass.hurried };
+        let op = DiskOp::Scrub { chunk, from, forced: pass.forced };
         self.work.disk(disk, DiskWork::Scrub { disk, chunk, from }, op, out);
     }
 
     fn replicas_of_pass(&mut self, now: Micros, disk: DiskIx) -> u64 {
         let known = self.scrubs.disks.get(usize::from(disk.0));
-        let fresh = known.filter(|pass| pass.counted.is_some_and(|at| now.ms_since(at) < LOOK_MS));
+        let fresh = known.filter(|pass| pass.counted.is_some_and(|at| now.ms_since(at) < REPLAN_MS));
         if let Some(pass) = fresh {
             return pass.total;
         }
@@ -242,11 +242,11 @@ impl Core {
 
     /// Moves the cursor past the next [`SEARCH_MAX`] replicas if the disk can scrub none of them. Returns the pause
     /// before the search continues.
-    fn pass_over_unfit(&mut self, disk: DiskIx) -> Option<u64> {
+    fn skip_unscrubbable(&mut self, disk: DiskIx) -> Option<u64> {
         let pass = self.scrubs.disks.get_mut(usize::from(disk.0)).filter(|pass| pass.at.is_none())?;
-        let ahead = self.replicas.ascending(ChunkId(pass.kept.cursor.0.checked_add(1)?)).take(SEARCH_MAX);
+        let ahead = self.replicas.ascending(ChunkId(pass.saved.cursor.0.checked_add(1)?)).take(SEARCH_MAX);
         let unfit: Vec<_> = ahead.take_while(|replica| replica.disk != disk || !may_scrub(replica)).collect();
-        pass.kept.cursor = unfit.get(SEARCH_MAX - 1)?.chunk;
+        pass.saved.cursor = unfit.get(SEARCH_MAX - 1)?.chunk;
         let before = pass.skipped.len();
         pass.skipped.extend(unfit.iter().filter(|replica| replica.disk == disk).map(|replica| replica.chunk));
         Some(if pass.skipped.len() > before { UNCONFIRMED_PAUSE_MS } else { PAUSE_MS })
@@ -262,7 +262,7 @@ impl Core {
             }
             pass.skipped.insert(chunk);
         }
-        let cursor = pass.kept.cursor;
+        let cursor = pass.saved.cursor;
         for replica in self.replicas.ascending(cursor).skip_while(|replica| replica.chunk == cursor) {
             let chunk = replica.chunk;
             if fits(&replica) {
@@ -283,28 +283,28 @@ impl Core {
         let replicas = &self.replicas;
         pass.skipped.retain(|chunk| replicas.get(chunk).is_some_and(|replica| replica.disk == disk));
         let since = *pass.lingers.get_or_insert(now);
-        pass.hurried && !pass.skipped.is_empty() && now.ms_since(since) < LINGER_MS
+        pass.forced && !pass.skipped.is_empty() && now.ms_since(since) < LINGER_MS
     }
 
     /// Ends a pass that has visited every replica, and starts the next.
-    fn pass_over(&mut self, now: Micros, disk: DiskIx, total: u64, out: &mut Vec<Effect>) {
+    fn finish_pass(&mut self, now: Micros, disk: DiskIx, total: u64, out: &mut Vec<Effect>) {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         let took = pass.elapsed_ms(now);
         let planned = u128::from(self.scrubs.period_ms) * u128::from(PLANNED_PERCENT) / 100;
         // There were fewer replicas than planned for, so the pass idles until its planned end.
-        if !pass.hurried && u128::from(took) < planned {
+        if !pass.forced && u128::from(took) < planned {
             pass.at = None;
-            self.timers.add(now.plus_ms(LOOK_MS), Timer::Scrub { disk });
+            self.timers.add(now.plus_ms(REPLAN_MS), Timer::Scrub { disk });
             return;
         }
-        if total > 0 || pass.hurried {
-            log::info!("disk {}: scrubbed {} replicas in {} s", disk.0, pass.kept.done, took / 1000);
-            pass.kept.passes += 1;
-            pass.kept.last_ms = took;
+        if total > 0 || pass.forced {
+            log::info!("disk {}: scrubbed {} replicas in {} s", disk.0, pass.saved.done, took / 1000);
+            pass.saved.passes += 1;
+            pass.saved.last_ms = took;
         }
         pass.begin(now, false);
-        self.keep_scrub(now, disk, out);
-        self.timers.add(now.plus_ms(LOOK_MS), Timer::Scrub { disk });
+        self.save_scrub(now, disk, out);
+        self.timers.add(now.plus_ms(REPLAN_MS), Timer::Scrub { disk });
     }
 
     /// Handles the disk's result for a step.
@@ -318,7 +318,7 @@ impl Core {
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
         pass.busy = false;
         let expected = pass.at == Some((chunk, from));
-        let hurried = pass.hurried;
+        let forced = pass.forced;
         let mut next = None;
         match done {
             DiskDone::Scrubbed(ScrubDone { bytes, rewritten, bad, next: more }) => {
@@ -331,9 +331,9 @@ impl Core {
             _ => {}
         }
         if expected {
-            self.step_over(now, disk, chunk, next, out);
+            self.finish_step(now, disk, chunk, next, out);
         }
-        self.timers.add(now.plus_ms(if hurried { 0 } else { PAUSE_MS }), Timer::Scrub { disk });
+        self.timers.add(now.plus_ms(if forced { 0 } else { PAUSE_MS }), Timer::Scrub { disk });
     }
 
     /// Counts what a scrub outside the disk's pass has rewritten.
@@ -344,7 +344,7 @@ impl Core {
         }
     }
 
-    fn step_over(
+    fn finish_step(
         &mut self,
         now: Micros,
         disk: DiskIx,
@@ -357,14 +357,14 @@ impl Core {
             pass.at = Some((chunk, next));
             return;
         }
-        (pass.at, pass.kept.cursor) = (None, pass.kept.cursor.max(chunk));
+        (pass.at, pass.saved.cursor) = (None, pass.saved.cursor.max(chunk));
         // The replica may have been skipped earlier in this pass.
         pass.skipped.remove(&chunk);
-        pass.kept.done += 1;
-        if now.ms_since(pass.kept_at) >= KEEP_MS {
-            self.keep_scrub(now, disk, out);
+        pass.saved.done += 1;
+        if now.ms_since(pass.saved_at) >= SAVE_MS {
+            self.save_scrub(now, disk, out);
         }
-        self.agree(chunk, out);
+        self.request_digests(chunk, out);
     }
 
     fn scrub_found(&mut self, now: Micros, chunk: ChunkId, bad: &[u32], out: &mut Vec<Effect>) {
@@ -394,21 +394,21 @@ impl Core {
         }
     }
 
-    fn keep_scrub(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
-        let damaged: Vec<(ChunkId, u32)> = self.damage.first(DAMAGED_KEPT);
+    fn save_scrub(&mut self, now: Micros, disk: DiskIx, out: &mut Vec<Effect>) {
+        let damaged: Vec<(ChunkId, u32)> = self.damage.first(DAMAGED_SAVED);
         let here = |(chunk, _): &(ChunkId, u32)| self.replicas.get(chunk).is_some_and(|r| r.disk == disk);
         let damaged = damaged.into_iter().filter(here).collect();
         let Some(pass) = self.scrubs.disks.get_mut(usize::from(disk.0)) else { return };
-        pass.kept_at = now;
-        let op = DiskOp::KeepScrub(pass.progress(now, damaged));
+        pass.saved_at = now;
+        let op = DiskOp::SaveScrub(pass.progress(now, damaged));
         self.work.disk(disk, DiskWork::Nothing, op, out);
     }
 
     /// Saves the progress on all writable disks, at shutdown.
-    pub(crate) fn keep_scrubs(&mut self, now: Micros, out: &mut Vec<Effect>) {
+    pub(crate) fn save_scrubs(&mut self, now: Micros, out: &mut Vec<Effect>) {
         for disk in self.disks.all() {
             if self.scrubs.started && !self.disks.is_read_only(disk) {
-                self.keep_scrub(now, disk, out);
+                self.save_scrub(now, disk, out);
             }
         }
     }
@@ -417,35 +417,35 @@ impl Core {
     #[must_use]
     pub fn scrub_report(&self, now: Micros) -> ScrubReport {
         let counts = self.damage.counts();
-        let (damaged, hopeless) = self.damage.standing();
+        let (damaged, unrecoverable) = self.damage.totals();
         ScrubReport {
             found: counts.found,
-            mended: counts.mended,
+            mended: counts.repaired,
             rewritten: self.scrubs.disks.iter().map(|pass| pass.rewritten).sum(),
             diverged: self.scrubs.diverged,
             damaged,
-            hopeless,
-            blocks: self.damage.hopeless(BLOCKS_REPORTED),
+            hopeless: unrecoverable,
+            blocks: self.damage.unrecoverable(BLOCKS_REPORTED),
             disks: self.disks.all().filter_map(|disk| self.disk_scrub(now, disk)).collect(),
         }
     }
 
     fn disk_scrub(&self, now: Micros, disk: DiskIx) -> Option<DiskScrub> {
         let pass = self.scrubs.disks.get(usize::from(disk.0))?;
-        let total = pass.total.max(pass.kept.done);
+        let total = pass.total.max(pass.saved.done);
         let elapsed_ms = pass.elapsed_ms(now);
-        let all = pass.kept.passes > 0;
+        let all = pass.saved.passes > 0;
         Some(DiskScrub {
             disk: self.disks.id(disk),
-            passes: pass.kept.passes,
-            done: pass.kept.done,
+            passes: pass.saved.passes,
+            done: pass.saved.done,
             total,
             bytes: pass.bytes,
             elapsed_s: elapsed_ms / 1000,
             period_s: self.scrubs.period_ms / 1000,
-            oldest_s: all.then_some((elapsed_ms + pass.kept.last_ms) / 1000),
+            oldest_s: all.then_some((elapsed_ms + pass.saved.last_ms) / 1000),
             // A read-only disk is not scrubbed, because nothing on it could be repaired.
-            hurried: pass.hurried && !self.disks.is_read_only(disk),
+            hurried: pass.forced && !self.disks.is_read_only(disk),
             behind: pass.is_behind(now, self.scrubs.period_ms, total),
         })
     }
@@ -453,5 +453,5 @@ impl Core {
 
 /// Returns whether the replica has a file and is an active member, so no backfill or recovery is rewriting it.
 fn may_scrub(replica: &Replica) -> bool {
-    replica.made && matches!(replica.standing, Standing::Active | Standing::Unsure)
+    replica.has_file && matches!(replica.state, MemberState::Active | MemberState::Reconfirming)
 }

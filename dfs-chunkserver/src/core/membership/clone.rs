@@ -13,9 +13,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse};
 use crate::core::replica::dedup::Done;
-use crate::core::replica::{Replica, Standing, check_standing};
+use crate::core::replica::{Replica, MemberState, check_serving};
 use crate::core::work::DiskWork;
 
 impl Core {
@@ -34,7 +34,7 @@ impl Core {
         let mut replica = Replica::empty(to.chunk, disk);
         replica.adopt(&to, self.node.term());
         // It serves nothing until its data is on disk.
-        replica.standing = Standing::Unconfirmed;
+        replica.state = MemberState::Unconfirmed;
         replica.disk_ops = 1;
         replica.note = note.map(Box::new);
         // Operation ids are unique only within one slot of one file.
@@ -46,7 +46,7 @@ impl Core {
         }
         let is_reduced =
             self.replicas.get(&from).is_some_and(|source| source.members.len() > to.members.len());
-        let op = if is_reduced && !self.damage.is_hurt(from) {
+        let op = if is_reduced && !self.damage.is_damaged(from) {
             DiskOp::Examine { chunk: from }
         } else {
             DiskOp::Clone { from, header: replica.header(), seq: to.seq }
@@ -64,13 +64,13 @@ impl Core {
         }
         let to = body.to.chunk;
         // The request is repeated after a verification has found corrupt blocks.
-        let has_begun = self.replicas.get(&to).is_some_and(|own| own.made || own.disk_ops > 0);
+        let has_begun = self.replicas.get(&to).is_some_and(|own| own.has_file || own.disk_ops > 0);
         if has_begun || self.replicas.is_trashing(to) {
             return Err(Status::Busy);
         }
         let source = self.replicas.get(&body.from).ok_or(Status::NoChunk)?;
-        check_standing(&source, body.version)?;
-        if !source.made || source.digest != Some(body.digest) {
+        check_serving(&source, body.version)?;
+        if !source.has_file || source.digest != Some(body.digest) {
             return Err(Status::Recovering);
         }
         let disk = source.disk;
@@ -104,10 +104,10 @@ impl Core {
             return self.work.disk(own.disk, DiskWork::Clone { call, from, digest, to }, op, out);
         }
         for chunk in [from, to] {
-            self.replicas.disk_op_over(chunk);
+            self.replicas.finish_disk_op(chunk);
             self.drained(chunk, out);
         }
-        let made = match done {
+        let result = match done {
             DiskDone::Examined { bad, .. } => {
                 let seq = self.replicas.get(&from).map(|source| source.applied.highest()).unwrap_or_default();
                 self.damage_found(now, from, bad, seq, out);
@@ -122,15 +122,15 @@ impl Core {
         let Some(replica) = self.replicas.get_mut(&to) else {
             return refuse(call, Status::NoChunk, out);
         };
-        match made {
+        match result {
             Ok(()) => {
-                replica.is_on_disk();
-                (replica.standing, replica.digest) = (Standing::Active, Some(digest));
-                answer(call, Reply::Done, out);
+                replica.mark_on_disk();
+                (replica.state, replica.digest) = (MemberState::Active, Some(digest));
+                send_reply(call, Reply::Done, out);
             }
             Err(fault) => {
                 // On a full disk, the store has removed the file again.
-                replica.made = fault != DiskFault::NoSpace;
+                replica.has_file = fault != DiskFault::NoSpace;
                 refuse(call, fault.status(), out);
             }
         }

@@ -6,8 +6,8 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::io::{DiskIx, DiskOp, Effect, ReplicaHeader};
-use crate::core::replica::Standing;
-use crate::core::replica::backfill::Fill;
+use crate::core::replica::MemberState;
+use crate::core::replica::backfill::Backfill;
 use crate::core::work::DiskWork;
 
 impl Core {
@@ -27,15 +27,15 @@ impl Core {
         let replica = self.replicas.get_or_insert_empty(chunk, disk);
         let older = (config.version, config.config) < (replica.version, replica.config)
             || (config.version == replica.version && config.config < replica.withdrawn);
-        if older || replica.standing == Standing::Failed {
+        if older || replica.state == MemberState::Failed {
             return false;
         }
-        let led = replica.is_primary(me.server);
-        if config.version > replica.version || (led && config.members.first() != Some(&me)) {
+        let was_primary = replica.is_primary(me.server);
+        if config.version > replica.version || (was_primary && config.members.first() != Some(&me)) {
             self.replicas.step_down(chunk, Status::Recovering, out);
         }
         self.replicas.stop_pulling(chunk, Status::WrongRole, out);
-        self.replicas.forget_sessions(chunk);
+        self.replicas.unindex_sessions(chunk);
         let term = self.node.term();
         let Some(replica) = self.replicas.get_mut(&chunk) else { return false };
         let before = replica.header();
@@ -49,16 +49,16 @@ impl Core {
             ..before
         };
         // Skip unchanged headers: at startup, a server may confirm a million finalized replicas.
-        if replica.made && (header.open || header != before) {
+        if replica.has_file && (header.open || header != before) {
             replica.header_due = false;
             self.work.disk(replica.disk, DiskWork::Nothing, DiskOp::Header(header), out);
         }
         // A backfill ends when its server is a member, even with another boot id: nothing else would end it. The same
         // holds for a learner that was promoted and has left again.
         let is_member = |server| config.members.iter().any(|member| member.server == server);
-        let is_over = |fill: &Fill| is_member(fill.learner().server) || (follows && fill.is_reported());
-        if let Some(lead) = replica.lead.as_mut() {
-            lead.fills.retain(|fill| !is_over(fill));
+        let is_finished = |backfill: &Backfill| is_member(backfill.learner().server) || (follows && backfill.is_reported());
+        if let Some(primary) = replica.primary.as_mut() {
+            primary.backfills.retain(|backfill| !is_finished(backfill));
         }
         self.replicas.index_sessions(chunk);
         self.replicas.clear_fence(chunk);
@@ -84,10 +84,10 @@ impl Core {
             return;
         }
         self.faults.cancel_recheck(chunk);
-        if replica.standing == Standing::Failed {
+        if replica.state == MemberState::Failed {
             return;
         }
-        replica.standing = Standing::Removed;
+        replica.state = MemberState::Removed;
         self.replicas.step_down(chunk, Status::WrongChunkVersion, out);
     }
 }

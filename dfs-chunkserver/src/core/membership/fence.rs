@@ -14,9 +14,9 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, answer, refuse,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, send_reply, refuse,
 };
-use crate::core::replica::{Origin, Replica, Standing};
+use crate::core::replica::{Origin, Replica, MemberState};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
@@ -46,7 +46,7 @@ enum FenceState {
     Fencing,
     /// Waits until the replica's blocks are verified against their checksums.
     Verifying,
-    Answered(FenceAnswer),
+    Done(FenceAnswer),
 }
 
 /// One disk's fenced replicas whose blocks must be verified against their checksums.
@@ -64,21 +64,21 @@ impl Core {
         if self.node.is_stopped() {
             return refuse(call, Status::NotServing, out);
         }
-        self.keep_high_water(out);
+        self.persist_high_water(out);
         let mut parts = Vec::with_capacity(body.chunks.len());
-        for asked in &body.chunks {
-            let state = self.fence_chunk(asked.chunk, asked.version, out);
-            parts.push(FencePart { chunk: asked.chunk, version: asked.version, state });
+        for request in &body.chunks {
+            let state = self.fence_chunk(request.chunk, request.version, out);
+            parts.push(FencePart { chunk: request.chunk, version: request.version, state });
         }
         let job = self.membership.fence_jobs.add(FenceJob { call, chunks: parts });
-        self.timers.add(now.plus_ms(FENCE_LIMIT_MS), Timer::FenceOver { job });
+        self.timers.add(now.plus_ms(FENCE_LIMIT_MS), Timer::FenceDeadline { job });
         self.start_fencing(job, out);
-        self.settle_fence(job, out);
+        self.complete_fence(job, out);
     }
 
     /// Refuses all further requests for the chunk below `version`.
     fn fence_chunk(&mut self, chunk: ChunkId, version: ChunkVersion, out: &mut Vec<Effect>) -> FenceState {
-        let refused = |status| FenceState::Answered(FenceAnswer::Refused(status));
+        let refused = |status| FenceState::Done(FenceAnswer::Refused(status));
         if self.replicas.is_fenced_out(chunk, version) {
             return refused(Status::WrongChunkVersion);
         }
@@ -87,22 +87,22 @@ impl Core {
             return if self.is_incomplete() {
                 refused(Status::NoChunk)
             } else {
-                FenceState::Answered(FenceAnswer::Missing)
+                FenceState::Done(FenceAnswer::Missing)
             };
         };
-        let serves = matches!(replica.standing, Standing::Active | Standing::Unsure | Standing::Learner);
+        let serves = matches!(replica.state, MemberState::Active | MemberState::Reconfirming | MemberState::Learner);
         if replica.version > version || (replica.version == version && serves && !planted!(SameVersion)) {
             return refused(Status::WrongChunkVersion);
         }
         self.replicas.raise_fence(chunk, version);
         let Some(replica) =
-            self.replicas.get_mut(&chunk).filter(|replica| replica.standing != Standing::Failed)
+            self.replicas.get_mut(&chunk).filter(|replica| replica.state != MemberState::Failed)
         else {
             return refused(Status::DiskFailed);
         };
         // Only members are fenced. A learner is a member once its backfill has completed and the master has logged
         // that. It then has all acknowledged writes, even if it has not been notified yet.
-        replica.standing = Standing::Fenced;
+        replica.state = MemberState::Fenced;
         self.replicas.step_down(chunk, Status::Recovering, out);
         FenceState::Draining
     }
@@ -114,17 +114,17 @@ impl Core {
         for part in fence.chunks.iter_mut().filter(|part| matches!(part.state, FenceState::Draining)) {
             let is_current = self.replicas.fence(part.chunk) == Some(part.version);
             match self.replicas.get_mut(&part.chunk) {
-                None => part.state = FenceState::Answered(FenceAnswer::Missing),
-                Some(replica) if replica.standing == Standing::Failed => {
-                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::DiskFailed));
+                None => part.state = FenceState::Done(FenceAnswer::Missing),
+                Some(replica) if replica.state == MemberState::Failed => {
+                    part.state = FenceState::Done(FenceAnswer::Refused(Status::DiskFailed));
                 }
                 // The chunk has moved on during the wait, and the store would refuse an outdated version. The master
                 // retries if it still needs the fence.
-                Some(replica) if replica.standing != Standing::Fenced || !is_current => {
-                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::NotServing));
+                Some(replica) if replica.state != MemberState::Fenced || !is_current => {
+                    part.state = FenceState::Done(FenceAnswer::Refused(Status::NotServing));
                 }
                 Some(replica) if replica.disk_ops > 0 => {}
-                Some(replica) if !replica.made => part.state = FenceState::Answered(FenceAnswer::Missing),
+                Some(replica) if !replica.has_file => part.state = FenceState::Done(FenceAnswer::Missing),
                 Some(replica) => {
                     part.state = FenceState::Fencing;
                     // Counting it keeps a retry from queueing a second fence on a hung disk.
@@ -144,19 +144,19 @@ impl Core {
     pub(crate) fn drained(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let waits = self.replicas.get(&chunk).is_none_or(|replica| {
             replica.disk_ops == 0
-                && matches!(replica.standing, Standing::Fenced | Standing::Failed | Standing::Removed)
+                && matches!(replica.state, MemberState::Fenced | MemberState::Failed | MemberState::Removed)
         });
         if !waits {
             return;
         }
         for job in self.fences_waiting_for(chunk) {
             self.start_fencing(job, out);
-            self.settle_fence(job, out);
+            self.complete_fence(job, out);
         }
     }
 
     fn fences_waiting_for(&self, chunk: ChunkId) -> Vec<JobId> {
-        let waits = |part: &FencePart| part.chunk == chunk && !matches!(part.state, FenceState::Answered(_));
+        let waits = |part: &FencePart| part.chunk == chunk && !matches!(part.state, FenceState::Done(_));
         self.membership.fence_jobs.matching(|fence| fence.chunks.iter().any(waits))
     }
 
@@ -168,7 +168,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         for (at, &chunk) in chunks.iter().enumerate() {
-            self.replicas.disk_op_over(chunk);
+            self.replicas.finish_disk_op(chunk);
             let result = match done {
                 DiskDone::Fenced(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
                 DiskDone::Failed(fault) => Err(*fault),
@@ -179,12 +179,12 @@ impl Core {
                     self.verify(chunk, out);
                     FenceState::Verifying
                 }
-                Ok(held) => FenceState::Answered(self.state_of(chunk, held)),
+                Ok(held) => FenceState::Done(self.state_of(chunk, held)),
                 // The replica is unchanged and fenced in memory. The master retries.
-                Err(DiskFault::NoSpace) => FenceState::Answered(FenceAnswer::Refused(Status::NoSpace)),
+                Err(DiskFault::NoSpace) => FenceState::Done(FenceAnswer::Refused(Status::NoSpace)),
                 Err(fault) => {
                     self.fail_replica(chunk, fault, out);
-                    FenceState::Answered(FenceAnswer::Refused(fault.status()))
+                    FenceState::Done(FenceAnswer::Refused(fault.status()))
                 }
             };
             if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
@@ -193,7 +193,7 @@ impl Core {
                 }
             }
         }
-        self.settle_fence(job, out);
+        self.complete_fence(job, out);
         chunks.iter().for_each(|chunk| self.drained(*chunk, out));
     }
 
@@ -226,7 +226,7 @@ impl Core {
                 );
             }
             // The replica was deleted or is no longer fenced.
-            self.answer_verified(chunk, out);
+            self.reply_verified(chunk, out);
         }
     }
 
@@ -254,7 +254,7 @@ impl Core {
                         if *is_unchanged { 0 } else { u32::try_from(bad.len()).unwrap_or(u32::MAX) };
                     let held =
                         FencedReplica { synced: *synced, good_blocks: *good, bad_blocks, digest: *digest };
-                    replica.keep_verified(Some(held));
+                    replica.set_verified(Some(held));
                     if !bad.is_empty() {
                         self.recheck(now, chunk);
                     }
@@ -263,17 +263,17 @@ impl Core {
                 _ => self.fail_replica(chunk, DiskFault::Io, out),
             }
         }
-        self.answer_verified(chunk, out);
+        self.reply_verified(chunk, out);
         self.verify_next(on, out);
     }
 
     /// Replies to the fences that waited for the verification.
-    fn answer_verified(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn reply_verified(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let replica = self.replicas.get(&chunk);
-        let reply = match replica.map(|replica| (replica.standing, replica.verified())) {
+        let reply = match replica.map(|replica| (replica.state, replica.verified())) {
             None => FenceAnswer::Missing,
-            Some((Standing::Fenced, Some(held))) => self.state_of(chunk, held),
-            Some((Standing::Failed, _)) => FenceAnswer::Refused(Status::DiskFailed),
+            Some((MemberState::Fenced, Some(held))) => self.state_of(chunk, held),
+            Some((MemberState::Failed, _)) => FenceAnswer::Refused(Status::DiskFailed),
             Some(_) => FenceAnswer::Refused(Status::WrongChunkVersion),
         };
         for job in self.fences_waiting_for(chunk) {
@@ -285,10 +285,10 @@ impl Core {
                 .unwrap_or_default();
             for part in parts.iter_mut().filter(|part| part.chunk == chunk) {
                 if matches!(part.state, FenceState::Verifying) {
-                    part.state = FenceState::Answered(reply.clone());
+                    part.state = FenceState::Done(reply.clone());
                 }
             }
-            self.settle_fence(job, out);
+            self.complete_fence(job, out);
         }
     }
 
@@ -312,28 +312,28 @@ impl Core {
     }
 
     /// Handles a FENCE's deadline: chunks without a result fail this attempt.
-    pub(crate) fn fence_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    pub(crate) fn fence_deadline(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
             for part in &mut fence.chunks {
-                if !matches!(part.state, FenceState::Answered(_)) {
-                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::Deadline));
+                if !matches!(part.state, FenceState::Done(_)) {
+                    part.state = FenceState::Done(FenceAnswer::Refused(Status::Deadline));
                 }
             }
         }
-        self.settle_fence(job, out);
+        self.complete_fence(job, out);
     }
 
-    fn settle_fence(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    fn complete_fence(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(fence) = self.membership.fence_jobs.get_mut(job) else { return };
-        if fence.chunks.iter().any(|part| !matches!(part.state, FenceState::Answered(_))) {
+        if fence.chunks.iter().any(|part| !matches!(part.state, FenceState::Done(_))) {
             return;
         }
         if let Some(fence) = self.membership.fence_jobs.remove(job) {
             let answers = fence.chunks.into_iter().filter_map(|part| match part.state {
-                FenceState::Answered(reply) => Some(reply),
+                FenceState::Done(reply) => Some(reply),
                 FenceState::Draining | FenceState::Fencing | FenceState::Verifying => None,
             });
-            answer(fence.call, Reply::Fenced(Fenced { answers: answers.collect() }), out);
+            send_reply(fence.call, Reply::Fenced(Fenced { answers: answers.collect() }), out);
         }
     }
 
@@ -345,7 +345,7 @@ impl Core {
         }
         let fenced = self.replicas.fence(body.chunk) == Some(body.version);
         let Some(replica) = self.replicas.get(&body.chunk) else { return refuse(call, Status::NoChunk, out) };
-        if !fenced || replica.standing != Standing::Fenced {
+        if !fenced || replica.state != MemberState::Fenced {
             return refuse(call, Status::WrongChunkVersion, out);
         }
         let work = DiskWork::Reconcile { call, chunk: body.chunk };
@@ -360,15 +360,15 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         if let Some(replica) = self.replicas.get_mut(&chunk) {
-            replica.keep_verified(None);
+            replica.set_verified(None);
         }
         match done {
             DiskDone::Resolved { digest, torn } => {
                 if *torn > 0 {
                     // The known corrupt blocks are resolved. The next read or scrub finds any that remain.
-                    self.damage.forget(chunk);
+                    self.damage.remove(chunk);
                 }
-                answer(call, Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }), out);
+                send_reply(call, Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }), out);
             }
             DiskDone::Failed(fault) => {
                 // Without space for the evidence, nothing was changed.

@@ -13,8 +13,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, answer, refuse};
-use crate::core::replica::{Replica, Standing};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::replica::{Replica, MemberState};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
@@ -24,7 +24,7 @@ const AFTER_LOOK_MS: u64 = 30_000;
 
 /// A LOOK whose files are being looked up.
 #[derive(Debug)]
-pub(super) struct LookJob {
+pub(super) struct HoldingsJob {
     call: CallToken,
     held: Holdings,
     /// Disks whose results are outstanding.
@@ -52,7 +52,7 @@ impl Core {
     #[must_use]
     pub fn inventory_part(&self, upto: ChunkId, most: usize) -> (Vec<ReplicaInfo>, Option<ChunkId>) {
         let mut rest = self.replicas.descending(upto);
-        let unconfirmed = rest.by_ref().take(most).filter(|replica| replica.standing != Standing::Active);
+        let unconfirmed = rest.by_ref().take(most).filter(|replica| replica.state != MemberState::Active);
         let part = unconfirmed.filter_map(|replica| self.listed(&replica)).collect();
         (part, rest.next().map(|replica| replica.chunk))
     }
@@ -67,25 +67,25 @@ impl Core {
         }
         let replicas =
             body.chunks.iter().filter_map(|chunk| self.listed(&*self.replicas.get(chunk)?)).collect();
-        answer(call, Reply::Reported(ReportedReplicas { replicas }), out);
+        send_reply(call, Reply::Reported(ReportedReplicas { replicas }), out);
     }
 
     fn listed(&self, replica: &Replica) -> Option<ReplicaInfo> {
-        (replica.made && replica.standing != Standing::Failed).then(|| ReplicaInfo {
+        (replica.has_file && replica.state != MemberState::Failed).then(|| ReplicaInfo {
             chunk: replica.chunk,
             version: replica.version,
             config: replica.config,
             open_num: replica.open_num,
             disk: self.disks.id(replica.disk),
             learner: replica.learner,
-            fenced: replica.standing == Standing::Fenced,
+            fenced: replica.state == MemberState::Fenced,
             closed: replica.digest,
             ino: replica.ino,
             index: replica.index,
         })
     }
 
-    pub(crate) fn look(&mut self, call: CallToken, body: &Look, out: &mut Vec<Effect>) {
+    pub(crate) fn list_holdings(&mut self, call: CallToken, body: &Look, out: &mut Vec<Effect>) {
         if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
@@ -98,15 +98,15 @@ impl Core {
         }
         let held = Holdings { replicas: part.into_iter().map(|replica| held(&replica)).collect(), next };
         drop(list);
-        let job = self.membership.look_jobs.add(LookJob { call, held, waits: on_disk.len() });
+        let job = self.membership.holdings_jobs.add(HoldingsJob { call, held, waits: on_disk.len() });
         for (disk, chunks) in on_disk {
-            let work = DiskWork::Look { job, chunks: chunks.clone() };
-            self.work.disk(disk, work, DiskOp::Look { chunks }, out);
+            let work = DiskWork::CheckFiles { job, chunks: chunks.clone() };
+            self.work.disk(disk, work, DiskOp::CheckFiles { chunks }, out);
         }
-        self.settle_look(job, out);
+        self.complete_holdings(job, out);
     }
 
-    pub(crate) fn looked_on_disk(
+    pub(crate) fn files_checked(
         &mut self,
         now: Micros,
         id: JobId,
@@ -114,31 +114,31 @@ impl Core {
         done: &DiskDone,
         out: &mut Vec<Effect>,
     ) {
-        let Some(job) = self.membership.look_jobs.get_mut(id) else { return };
+        let Some(job) = self.membership.holdings_jobs.get_mut(id) else { return };
         job.waits -= 1;
         let mut gone = Vec::new();
         for (at, chunk) in chunks.iter().enumerate() {
-            let there = matches!(done, DiskDone::Looked(there) if there.get(at) == Some(&true));
+            let there = matches!(done, DiskDone::FilesPresent(there) if there.get(at) == Some(&true));
             gone.extend((!there).then_some(*chunk));
             // A replica that was deleted meanwhile is not missing, because the master knows of the deletion.
             let replica = self.replicas.get(chunk);
             if let Ok(at) = job.held.replicas.binary_search_by_key(chunk, |held| held.chunk) {
                 job.held.replicas[at].state = match replica {
-                    Some(replica) if there || !replica.made => state(&replica),
+                    Some(replica) if there || !replica.has_file => state(&replica),
                     Some(_) | None => HeldState::Gone,
                 };
             }
         }
         gone.into_iter().for_each(|chunk| self.recheck(now.plus_ms(AFTER_LOOK_MS), chunk));
-        self.settle_look(id, out);
+        self.complete_holdings(id, out);
     }
 
-    fn settle_look(&mut self, id: JobId, out: &mut Vec<Effect>) {
-        if self.membership.look_jobs.get_mut(id).is_none_or(|job| job.waits > 0) {
+    fn complete_holdings(&mut self, id: JobId, out: &mut Vec<Effect>) {
+        if self.membership.holdings_jobs.get_mut(id).is_none_or(|job| job.waits > 0) {
             return;
         }
-        if let Some(job) = self.membership.look_jobs.remove(id) {
-            answer(job.call, Reply::Held(job.held), out);
+        if let Some(job) = self.membership.holdings_jobs.remove(id) {
+            send_reply(job.call, Reply::Held(job.held), out);
         }
     }
 
@@ -152,7 +152,7 @@ impl Core {
                 let disk = replica.disk;
                 self.work.disk(disk, DiskWork::Examine { call, chunk }, DiskOp::Examine { chunk }, out);
             }
-            replica => answer(call, Reply::Examined(examined(replica)), out),
+            replica => send_reply(call, Reply::Examined(examined(replica)), out),
         }
     }
 
@@ -177,13 +177,13 @@ impl Core {
             DiskDone::Failed(fault) => return refuse(call, fault.status(), out),
             _ => return refuse(call, Status::Io, out),
         }
-        answer(call, Reply::Examined(report), out);
+        send_reply(call, Reply::Examined(report), out);
     }
 }
 
 fn state(replica: &Replica) -> HeldState {
-    match (replica.standing, replica.made) {
-        (Standing::Failed, _) => HeldState::Failed,
+    match (replica.state, replica.has_file) {
+        (MemberState::Failed, _) => HeldState::Failed,
         (_, true) => HeldState::Present,
         (_, false) => HeldState::Empty,
     }

@@ -10,13 +10,13 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, Reply, answer, refuse};
-use crate::core::replica::Standing;
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::replica::MemberState;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 
 /// Most removals remembered, about 50 MiB. Further deletions must wait.
-const DEPARTED_MAX: usize = 1 << 20;
+const REMOVED_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct DeleteJob {
@@ -36,30 +36,30 @@ impl Core {
             return refuse(call, status, out);
         }
         let mut results = Vec::with_capacity(body.chunks.len());
-        let mut goes = Vec::new();
-        for asked in &body.chunks {
-            let judged = self.may_delete(asked, body.checkpoint);
-            results.push((asked.chunk, judged.err().unwrap_or(Status::Ok)));
-            if judged == Ok(true) {
-                goes.push((asked.chunk, asked.surplus));
+        let mut to_delete = Vec::new();
+        for request in &body.chunks {
+            let decision = self.may_delete(request, body.checkpoint);
+            results.push((request.chunk, decision.err().unwrap_or(Status::Ok)));
+            if decision == Ok(true) {
+                to_delete.push((request.chunk, request.surplus));
             }
         }
-        let waits: BTreeSet<ChunkId> = goes.iter().map(|(chunk, _)| *chunk).collect();
+        let waits: BTreeSet<ChunkId> = to_delete.iter().map(|(chunk, _)| *chunk).collect();
         let job = self.membership.delete_jobs.add(DeleteJob { call, results, waits });
-        for (chunk, at_once) in goes {
+        for (chunk, at_once) in to_delete {
             self.replicas.step_down(chunk, Status::NoChunk, out);
             self.replicas.clear_fence(chunk);
-            self.heat.forget(chunk);
+            self.heat.remove(chunk);
             self.faults.replica_deleted(chunk);
-            self.damage.forget(chunk);
-            self.replicas.forget_sessions(chunk);
+            self.damage.remove(chunk);
+            self.replicas.unindex_sessions(chunk);
             if let Some(replica) = self.replicas.remove(now, chunk) {
                 let op = DiskOp::Trash { chunk, at_once };
                 self.work.disk(replica.disk, DiskWork::Trash { job, chunk }, op, out);
                 self.trash_older(chunk, at_once, out);
             }
         }
-        self.settle_delete(job, out);
+        self.complete_delete(job, out);
     }
 
     /// Deletes the chunk's stale files on other disks, when its replica is deleted or has replaced them.
@@ -70,18 +70,18 @@ impl Core {
     }
 
     /// Returns whether there is a replica to delete. Fails if the replica must not be deleted.
-    fn may_delete(&self, asked: &DeleteChunk, checkpoint: LogIndex) -> Result<bool, Status> {
-        if asked.tombstone > checkpoint {
+    fn may_delete(&self, request: &DeleteChunk, checkpoint: LogIndex) -> Result<bool, Status> {
+        if request.tombstone > checkpoint {
             return Err(Status::Invalid);
         }
-        let Some(replica) = self.replicas.get(&asked.chunk) else { return Ok(false) };
+        let Some(replica) = self.replicas.get(&request.chunk) else { return Ok(false) };
         // The remains of an interrupted backfill carry the configuration that they were to follow, but were never a
         // member of it.
-        let broken_off = replica.learner && replica.standing != Standing::Learner;
-        let config = ConfigNum(replica.config.0.saturating_sub(u32::from(broken_off)));
-        match asked.up_to {
+        let is_interrupted = replica.learner && replica.state != MemberState::Learner;
+        let config = ConfigNum(replica.config.0.saturating_sub(u32::from(is_interrupted)));
+        match request.up_to {
             Some(up_to) if (replica.version, config) > up_to => Err(Status::WrongChunkVersion),
-            Some(_) | None if replica.disk_ops > 0 || self.replicas.removed().len() >= DEPARTED_MAX => {
+            Some(_) | None if replica.disk_ops > 0 || self.replicas.removed().len() >= REMOVED_MAX => {
                 Err(Status::Busy)
             }
             Some(_) | None => Ok(true),
@@ -99,16 +99,16 @@ impl Core {
                 failed.for_each(|result| result.1 = fault.status());
             }
         }
-        self.settle_delete(job, out);
+        self.complete_delete(job, out);
     }
 
-    fn settle_delete(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    fn complete_delete(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if self.membership.delete_jobs.get_mut(job).is_none_or(|delete| !delete.waits.is_empty()) {
             return;
         }
         if let Some(delete) = self.membership.delete_jobs.remove(job) {
             let results = delete.results.into_iter().map(|(_, status)| status).collect();
-            answer(delete.call, Reply::Deleted(results), out);
+            send_reply(delete.call, Reply::Deleted(results), out);
         }
     }
 }

@@ -9,8 +9,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, answer, refuse};
-use crate::core::replica::Standing;
+use crate::core::io::{CallToken, Effect, Reply, send_reply, refuse};
+use crate::core::replica::MemberState;
 
 impl Core {
     pub(crate) fn withdraw(&mut self, now: Micros, call: CallToken, body: &Withdraw, out: &mut Vec<Effect>) {
@@ -20,36 +20,36 @@ impl Core {
         if body.chunks.len() > COMMAND_BATCH {
             return refuse(call, Status::TooLarge, out);
         }
-        let results = body.chunks.iter().map(|asked| match self.leave(asked) {
+        let results = body.chunks.iter().map(|request| match self.withdraw_chunk(request) {
             Ok(()) => Status::Ok,
             Err(status) => status,
         });
         let results = results.collect();
-        answer(call, Reply::Withdrawn(Withdrawn { results }), out);
+        send_reply(call, Reply::Withdrawn(Withdrawn { results }), out);
     }
 
-    fn leave(&mut self, asked: &WithdrawChunk) -> Result<(), Status> {
+    fn withdraw_chunk(&mut self, request: &WithdrawChunk) -> Result<(), Status> {
         let me = self.node.me().ok_or(Status::NotServing)?;
-        let replica = self.replicas.get_mut(&asked.chunk).ok_or(Status::NoChunk)?;
-        if !replica.made {
+        let replica = self.replicas.get_mut(&request.chunk).ok_or(Status::NoChunk)?;
+        if !replica.has_file {
             // A first write in flight would create a file that no configuration includes.
             return Err(Status::NoChunk);
         }
-        if replica.version != asked.version || replica.config > asked.config {
+        if replica.version != request.version || replica.config > request.config {
             return Err(Status::WrongChunkVersion);
         }
-        match replica.standing {
+        match replica.state {
             // Only the primary knows all assigned sequence numbers, so only a recovery can replace it.
             _ if replica.is_primary(me.server) => Err(Status::Recovering),
-            Standing::Active | Standing::Unsure | Standing::Unconfirmed | Standing::Removed => {
-                replica.standing = Standing::Removed;
+            MemberState::Active | MemberState::Reconfirming | MemberState::Unconfirmed | MemberState::Removed => {
+                replica.state = MemberState::Removed;
                 // A confirmation of the previous configuration may still arrive.
-                replica.withdrawn = asked.config;
+                replica.withdrawn = request.config;
                 Ok(())
             }
-            Standing::Failed => Err(Status::DiskFailed),
+            MemberState::Failed => Err(Status::DiskFailed),
             // The configuration that promotes the learner or ends the fence is on its way.
-            Standing::Fenced | Standing::Learner => Err(Status::NotServing),
+            MemberState::Fenced | MemberState::Learner => Err(Status::NotServing),
         }
     }
 }

@@ -43,7 +43,7 @@ impl Lease {
     }
 
     /// Returns whether the capability was issued after this registration began.
-    pub(crate) fn was_given_since(&self, given: Given) -> bool {
+    pub(crate) fn was_issued_since(&self, given: Given) -> bool {
         let since = self.registered.map(|registration| registration.given_since);
         since.is_some_and(|since| given.key.same_term(since.key) && given.expires > since.expires)
     }
@@ -133,19 +133,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_before_a_registration_makes_nothing() {
+    fn capability_issued_before_registration_is_recognized() {
         let mut lease = Lease::default();
         let given =
             |term: u32, expires| Given { key: KeyId(term << KEY_TURN_BITS), expires: MasterMs(expires) };
-        assert!(!lease.was_given_since(given(1, 50_000)));
+        assert!(!lease.was_issued_since(given(1, 50_000)));
         lease.register(&registered());
-        assert!(lease.was_given_since(given(1, 40_001)));
-        assert!(!lease.was_given_since(given(1, 40_000)));
-        assert!(!lease.was_given_since(given(0, 50_000)), "another master's clock");
+        assert!(lease.was_issued_since(given(1, 40_001)));
+        assert!(!lease.was_issued_since(given(1, 40_000)));
+        assert!(!lease.was_issued_since(given(0, 50_000)), "another master's clock");
     }
 
     #[test]
-    fn counts_from_the_sending() {
+    fn lease_counts_from_heartbeat_send_time() {
         let mut lease = Lease::default();
         lease.granted(&reply(1, 0, 0));
         assert!(!lease.is_valid(Micros(0)), "no registration, no lease");
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_capability_ends_early_rather_than_late() {
+    fn capability_expires_early_rather_than_late() {
         let mut lease = Lease::default();
         lease.register(&registered());
         lease.granted(&reply(1, 0, 10_000));

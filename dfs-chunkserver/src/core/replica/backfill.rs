@@ -8,11 +8,11 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
-use crate::core::io::PeerAnswer;
+use crate::core::io::PeerReply;
 use crate::core::replica::Replica;
 use crate::core::replica::backfill::part::Part;
 use crate::core::replica::blocks::Blocks;
-use crate::core::work::FillId;
+use crate::core::work::BackfillId;
 
 /// Attempts to sync a fully copied learner, five seconds each. A busy disk syncs a chunk slowly, and giving up would
 /// mean copying it again.
@@ -26,7 +26,7 @@ const PARTS: usize = 4;
 const STALL_MS: u64 = 8_000;
 
 #[derive(Debug)]
-pub(crate) struct Fill {
+pub(crate) struct Backfill {
     learner: Member,
     attempt: u64,
     /// The learner that it fetches from, if not from the members.
@@ -57,13 +57,13 @@ enum Stage {
     /// Waits until no other learner is being promoted.
     Synced,
     /// Waits for all blocks.
-    Closing,
+    Locking,
     /// Everything is locked; the op table is sent and digests are fetched.
     Comparing { ours: Option<u128>, theirs: Option<u128> },
     /// Reported to the master as ready.
     Ready,
     /// Accepted by the master. The learner is a member once the new configuration arrives.
-    Taken,
+    Accepted,
 }
 
 /// The primary's next step after a learner's reply that concerns no part.
@@ -71,7 +71,7 @@ pub(crate) enum AfterReply {
     Wait,
     Fail,
     Copy,
-    SyncAgain,
+    RetrySync,
     Promote,
     Compare,
 }
@@ -85,10 +85,10 @@ pub(crate) enum NextPart {
     Sync,
 }
 
-impl Fill {
+impl Backfill {
     /// Creates a backfill that waits for the reply to its first message.
-    pub(crate) fn new(now: Micros, body: &AddLearner, attempt: u64) -> Fill {
-        Fill {
+    pub(crate) fn new(now: Micros, body: &AddLearner, attempt: u64) -> Backfill {
+        Backfill {
             learner: body.learner,
             upstream: body.upstream,
             progressed: now,
@@ -106,12 +106,12 @@ impl Fill {
         self.learner
     }
 
-    pub(crate) fn has_id(&self, id: FillId) -> bool {
+    pub(crate) fn has_id(&self, id: BackfillId) -> bool {
         self.attempt == id.attempt
     }
 
-    pub(crate) fn id(&self, chunk: ChunkId) -> FillId {
-        FillId { chunk, attempt: self.attempt, part: None }
+    pub(crate) fn id(&self, chunk: ChunkId) -> BackfillId {
+        BackfillId { chunk, attempt: self.attempt, part: None }
     }
 
     /// Returns whether new writes go to the learner.
@@ -126,7 +126,7 @@ impl Fill {
 
     /// Returns whether the learner was reported as ready. From then on, only the master can drop it.
     pub(crate) fn is_reported(&self) -> bool {
-        matches!(self.stage, Stage::Ready | Stage::Taken)
+        matches!(self.stage, Stage::Ready | Stage::Accepted)
     }
 
     /// Returns the learner if client syncs must include it.
@@ -134,7 +134,7 @@ impl Fill {
         match self.stage {
             // It syncs before the final comparison anyway, so clients need not wait for its disk, which may be slow.
             Stage::Beginning | Stage::Copying | Stage::Syncing | Stage::Synced => None,
-            Stage::Closing | Stage::Comparing { .. } | Stage::Ready | Stage::Taken => Some(self.learner),
+            Stage::Locking | Stage::Comparing { .. } | Stage::Ready | Stage::Accepted => Some(self.learner),
         }
     }
 
@@ -149,22 +149,22 @@ impl Fill {
     }
 
     /// Records a reply that concerns no part.
-    pub(crate) fn record_reply(&mut self, reply: &PeerAnswer) -> AfterReply {
-        if self.stage == Stage::Syncing && *reply == PeerAnswer::Silent && self.syncs < SYNC_TRIES {
+    pub(crate) fn record_reply(&mut self, reply: &PeerReply) -> AfterReply {
+        if self.stage == Stage::Syncing && *reply == PeerReply::Unresponsive && self.syncs < SYNC_TRIES {
             self.syncs += 1;
-            return AfterReply::SyncAgain;
+            return AfterReply::RetrySync;
         }
         let digest = match reply {
-            PeerAnswer::Ok => None,
-            PeerAnswer::Synced { results, digest } if results.iter().all(|status| *status == Status::Ok) => {
+            PeerReply::Ok => None,
+            PeerReply::Synced { results, digest } if results.iter().all(|status| *status == Status::Ok) => {
                 *digest
             }
-            PeerAnswer::Synced { .. }
-            | PeerAnswer::Compared(_)
-            | PeerAnswer::Stock { .. }
-            | PeerAnswer::Refused(_)
-            | PeerAnswer::Silent
-            | PeerAnswer::Dead => return AfterReply::Fail,
+            PeerReply::Synced { .. }
+            | PeerReply::Compared(_)
+            | PeerReply::RepairData { .. }
+            | PeerReply::Refused(_)
+            | PeerReply::Unresponsive
+            | PeerReply::Dead => return AfterReply::Fail,
         };
         self.waits = self.waits.saturating_sub(1);
         if let Stage::Comparing { theirs, .. } = &mut self.stage {
@@ -180,7 +180,7 @@ impl Fill {
                 AfterReply::Promote
             }
             Stage::Comparing { .. } => AfterReply::Compare,
-            Stage::Copying | Stage::Synced | Stage::Closing | Stage::Ready | Stage::Taken => AfterReply::Wait,
+            Stage::Copying | Stage::Synced | Stage::Locking | Stage::Ready | Stage::Accepted => AfterReply::Wait,
         }
     }
 
@@ -226,14 +226,14 @@ impl Fill {
     }
 
     /// Starts waiting for the lock of all blocks.
-    pub(crate) fn start_closing(&mut self) {
-        self.stage = Stage::Closing;
+    pub(crate) fn start_locking(&mut self) {
+        self.stage = Stage::Locking;
     }
 
     /// Takes the lock of all blocks, and expects replies for the digest and for `records` op table entries. Returns
     /// false if the backfill was not waiting for that lock.
     pub(crate) fn start_comparing(&mut self, records: usize) -> bool {
-        if self.stage != Stage::Closing {
+        if self.stage != Stage::Locking {
             return false;
         }
         self.locked = true;
@@ -262,43 +262,43 @@ impl Fill {
 
     /// Records that the master has accepted the report.
     pub(crate) fn mark_accepted(&mut self) {
-        self.stage = Stage::Taken;
+        self.stage = Stage::Accepted;
     }
 }
 
 impl Replica {
-    pub(crate) fn fill(&self, id: FillId) -> Option<&Fill> {
-        self.lead.as_ref()?.fills.iter().find(|fill| fill.attempt == id.attempt)
+    pub(crate) fn backfill(&self, id: BackfillId) -> Option<&Backfill> {
+        self.primary.as_ref()?.backfills.iter().find(|backfill| backfill.attempt == id.attempt)
     }
 
     pub(crate) fn reported_learner(&self) -> Option<Member> {
-        self.lead.as_ref()?.fills.iter().find(|fill| fill.is_reported()).map(|fill| fill.learner)
+        self.primary.as_ref()?.backfills.iter().find(|backfill| backfill.is_reported()).map(|backfill| backfill.learner)
     }
 
     /// Returns the backfill that `id` follows. Only an older one qualifies, so the chain has no cycles.
-    fn upstream(&self, id: FillId) -> Option<&Fill> {
-        let server = self.fill(id)?.upstream?;
-        self.lead
+    fn upstream(&self, id: BackfillId) -> Option<&Backfill> {
+        let server = self.backfill(id)?.upstream?;
+        self.primary
             .as_ref()?
-            .fills
+            .backfills
             .iter()
-            .find(|fill| fill.learner.server == server && fill.attempt < id.attempt)
+            .find(|backfill| backfill.learner.server == server && backfill.attempt < id.attempt)
     }
 
     /// Returns whether the next part of the backfill can be fetched yet.
-    pub(crate) fn is_next_part_available(&self, id: FillId) -> bool {
-        self.fill(id).zip(self.upstream(id)).is_none_or(|(fill, upstream)| {
-            upstream.next > fill.next && upstream.parts.iter().all(|part| part.range().offset != fill.next)
+    pub(crate) fn is_next_part_available(&self, id: BackfillId) -> bool {
+        self.backfill(id).zip(self.upstream(id)).is_none_or(|(backfill, upstream)| {
+            upstream.next > backfill.next && upstream.parts.iter().all(|part| part.range().offset != backfill.next)
         })
     }
 
     /// Returns the servers that the backfill fetches from.
-    pub(crate) fn sources(&self, id: FillId) -> Vec<Member> {
+    pub(crate) fn sources(&self, id: BackfillId) -> Vec<Member> {
         self.upstream(id).map_or_else(|| self.members.clone(), |upstream| vec![upstream.learner])
     }
 
     /// Returns whether the backfill's upstream has stalled. An upstream that is itself waiting is not the cause.
-    pub(crate) fn has_stalled_upstream(&self, now: Micros, id: FillId) -> bool {
+    pub(crate) fn has_stalled_upstream(&self, now: Micros, id: BackfillId) -> bool {
         self.upstream(id).is_some_and(|upstream| {
             !upstream.parts.is_empty() && now.ms_since(upstream.progressed) >= STALL_MS
         })

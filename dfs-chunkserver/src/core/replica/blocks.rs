@@ -62,7 +62,7 @@ impl Begun {
         self.count
     }
 
-    pub(crate) fn note(&mut self, blocks: &Blocks) {
+    pub(crate) fn record(&mut self, blocks: &Blocks) {
         self.count += 1;
         if self.last.len() == BEGUN_MAX {
             self.last.pop_front();
@@ -100,18 +100,18 @@ mod tests {
     }
 
     #[test]
-    fn begun_writes_show_by_overlap_until_forgotten() {
+    fn overlapping_write_is_detected_and_assumed_after_eviction() {
         let mut begun = Begun::default();
         let (a, b) = (Blocks::of(&[range(0, 1)]), Blocks::of(&[range(8192, 1)]));
-        begun.note(&a);
+        begun.record(&a);
         let count = begun.count();
         assert!(!begun.since(count, &a));
-        begun.note(&b);
+        begun.record(&b);
         assert!(!begun.since(count, &a));
         assert!(begun.since(count, &b));
         for _ in 0..BEGUN_MAX {
-            begun.note(&b);
+            begun.record(&b);
         }
-        assert!(begun.since(count, &a), "too many to say");
+        assert!(begun.since(count, &a), "the history has overflowed");
     }
 }

@@ -76,7 +76,7 @@ impl OpTable {
     }
 
     /// Looks up `op`, whose request carried `done`.
-    pub(crate) fn look(&self, session: SessionId, op: OpId, done: OpId) -> OpSeen {
+    pub(crate) fn lookup(&self, session: SessionId, op: OpId, done: OpId) -> OpSeen {
         let known = self.sessions.get(&session);
         let done = known.map_or(done, |ops| ops.done.max(done));
         if op < done || op.0 > done.0.saturating_add(OPS_MAX) {
@@ -116,7 +116,7 @@ impl OpTable {
         self.sessions.insert(session, SessionOps { done, applied });
     }
 
-    pub(crate) fn forget(&mut self, session: SessionId) {
+    pub(crate) fn remove(&mut self, session: SessionId) {
         self.sessions.remove(&session);
     }
 
@@ -136,25 +136,25 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_is_known_until_done_passes_it() {
+    fn retry_is_recognized_until_done_passes_it() {
         let mut table = OpTable::default();
         assert!(table.insert(S, OpId(5), OpId(4), one(1)));
-        assert_eq!(table.look(S, OpId(5), OpId(4)), OpSeen::Applied(one(1)));
-        assert_eq!(table.look(S, OpId(6), OpId(4)), OpSeen::New);
-        assert_eq!(table.look(S, OpId(3), OpId(3)), OpSeen::Refused, "done never falls");
+        assert_eq!(table.lookup(S, OpId(5), OpId(4)), OpSeen::Applied(one(1)));
+        assert_eq!(table.lookup(S, OpId(6), OpId(4)), OpSeen::New);
+        assert_eq!(table.lookup(S, OpId(3), OpId(3)), OpSeen::Refused, "done never falls");
         assert!(!table.insert(S, OpId(6), OpId(6), one(2)));
-        assert_eq!(table.look(S, OpId(5), OpId(4)), OpSeen::Refused);
-        assert_eq!(table.look(S, OpId(6 + OPS_MAX + 1), OpId(6)), OpSeen::Refused);
+        assert_eq!(table.lookup(S, OpId(5), OpId(4)), OpSeen::Refused);
+        assert_eq!(table.lookup(S, OpId(6 + OPS_MAX + 1), OpId(6)), OpSeen::Refused);
     }
 
     #[test]
-    fn travels_whole() {
+    fn table_round_trips_through_records() {
         let mut table = OpTable::default();
         table.insert(S, OpId(5), OpId(4), one(1));
         table.insert(SessionId(2), OpId(1), OpId(1), one(2));
         let copy = OpTable::from_records(&table.records());
-        assert_eq!(copy.look(S, OpId(5), OpId(4)), OpSeen::Applied(one(1)));
-        assert_eq!(copy.look(SessionId(2), OpId(1), OpId(1)), OpSeen::Applied(one(2)));
-        assert_eq!(copy.look(S, OpId(4), OpId(4)), OpSeen::New);
+        assert_eq!(copy.lookup(S, OpId(5), OpId(4)), OpSeen::Applied(one(1)));
+        assert_eq!(copy.lookup(SessionId(2), OpId(1), OpId(1)), OpSeen::Applied(one(2)));
+        assert_eq!(copy.lookup(S, OpId(4), OpId(4)), OpSeen::New);
     }
 }

@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, SessionId};
 
 use crate::core::io::DiskIx;
 use crate::core::replica::packed::{Packed, can_pack};
-use crate::core::replica::{Replica, Standing};
+use crate::core::replica::{Replica, MemberState};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaMap {
@@ -65,7 +65,7 @@ impl ReplicaMap {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let replica = self.packed.get(chunk)?;
-                *self.packed_on.entry(replica.disk).or_default() -= usize::from(replica.made);
+                *self.packed_on.entry(replica.disk).or_default() -= usize::from(replica.has_file);
                 self.unpackings += 1;
                 for session in replica.ops.sessions() {
                     self.session_chunks.entry(session).or_default().insert(chunk);
@@ -83,7 +83,7 @@ impl ReplicaMap {
     pub(super) fn insert(&mut self, replica: Replica) -> Option<Replica> {
         let chunk = replica.chunk;
         if self.get_mut(chunk).is_some() {
-            self.forget_sessions(chunk);
+            self.unindex_sessions(chunk);
             return self.get_mut(chunk).map(|old| std::mem::replace(old, replica));
         }
         self.unpacked.insert(chunk, Box::new(Unpacked { replica, is_queued: true }));
@@ -94,12 +94,12 @@ impl ReplicaMap {
     /// Adds an idle replica of a chunk that is not counted in `packed_on`.
     pub(super) fn insert_packed(&mut self, replica: &Replica) {
         self.packed.insert(replica);
-        *self.packed_on.entry(replica.disk).or_default() += usize::from(replica.made);
+        *self.packed_on.entry(replica.disk).or_default() += usize::from(replica.has_file);
     }
 
     pub(super) fn remove(&mut self, chunk: ChunkId) -> Option<Replica> {
         self.get_mut(chunk)?;
-        self.forget_sessions(chunk);
+        self.unindex_sessions(chunk);
         self.packed.remove(chunk);
         self.unpacked.remove(&chunk).map(|entry| entry.replica)
     }
@@ -112,7 +112,7 @@ impl ReplicaMap {
             let Some(entry) = self.unpacked.get_mut(&chunk) else { continue };
             entry.is_queued = false;
             if can_pack(&entry.replica) {
-                self.forget_sessions(chunk);
+                self.unindex_sessions(chunk);
                 if let Some(entry) = self.unpacked.remove(&chunk) {
                     self.insert_packed(&entry.replica);
                 }
@@ -143,14 +143,14 @@ impl ReplicaMap {
 
     /// Counts the replicas that have a file on the disk.
     pub(super) fn count_on(&self, disk: DiskIx) -> usize {
-        let unpacked = self.unpacked().filter(|replica| replica.made && replica.disk == disk).count();
+        let unpacked = self.unpacked().filter(|replica| replica.has_file && replica.disk == disk).count();
         unpacked + self.packed_on.get(&disk).copied().unwrap_or(0)
     }
 
     pub(super) fn require_confirmation(&mut self) {
         self.packed.require_confirmation();
-        for entry in self.unpacked.values_mut().filter(|entry| entry.replica.standing == Standing::Active) {
-            entry.replica.standing = Standing::Unsure;
+        for entry in self.unpacked.values_mut().filter(|entry| entry.replica.state == MemberState::Active) {
+            entry.replica.state = MemberState::Reconfirming;
         }
     }
 
@@ -162,7 +162,7 @@ impl ReplicaMap {
     }
 
     /// Removes an unpacked replica's op table from the session index.
-    pub(super) fn forget_sessions(&mut self, chunk: ChunkId) {
+    pub(super) fn unindex_sessions(&mut self, chunk: ChunkId) {
         for session in self.unpacked.get(&chunk).into_iter().flat_map(|entry| entry.replica.ops.sessions()) {
             if let Entry::Occupied(mut chunks) = self.session_chunks.entry(session) {
                 chunks.get_mut().remove(&chunk);
@@ -178,7 +178,7 @@ impl ReplicaMap {
         self.packed.end_session(session);
         for chunk in self.session_chunks.remove(&session).unwrap_or_default() {
             if let Some(entry) = self.unpacked.get_mut(&chunk) {
-                entry.replica.ops.forget(session);
+                entry.replica.ops.remove(session);
             }
         }
     }

@@ -12,9 +12,9 @@ use crate::core::replica::blocks::Begun;
 use crate::core::replica::dedup::{Done, OpTable};
 use crate::core::replica::interner::Interner;
 use crate::core::replica::pages::{Pages, Record};
-use crate::core::replica::primary_state::Lead;
+use crate::core::replica::primary_state::PrimaryState;
 use crate::core::replica::seq_window::SeqWindow;
-use crate::core::replica::{Origin, Replica, Standing};
+use crate::core::replica::{Origin, Replica, MemberState};
 
 /// The words of a record before its members. The op table follows the members.
 const FIXED_WORDS: usize = 18;
@@ -23,14 +23,14 @@ const SESSION_WORDS: usize = 3;
 const OP_WORDS: usize = 3;
 const FLAG_BITS: usize = 8;
 
-const STANDINGS: [Standing; 7] = [
-    Standing::Unconfirmed,
-    Standing::Unsure,
-    Standing::Active,
-    Standing::Learner,
-    Standing::Fenced,
-    Standing::Removed,
-    Standing::Failed,
+const STATES: [MemberState; 7] = [
+    MemberState::Unconfirmed,
+    MemberState::Reconfirming,
+    MemberState::Active,
+    MemberState::Learner,
+    MemberState::Fenced,
+    MemberState::Removed,
+    MemberState::Failed,
 ];
 
 #[derive(Debug, Default)]
@@ -47,12 +47,12 @@ pub(super) fn can_pack(replica: &Replica) -> bool {
     replica.disk_ops == 0
         && replica.pending.is_empty()
         && replica.applying.is_empty()
-        && replica.filling.is_none()
+        && replica.learner_state.is_none()
         && replica.note.is_none()
-        && replica.uncut.is_none()
+        && replica.epoch_before_truncation.is_none()
         && replica.verified().is_none()
         && replica.applied.is_gapless()
-        && replica.lead.as_deref().is_none_or(Lead::is_idle)
+        && replica.primary.as_deref().is_none_or(PrimaryState::is_idle)
 }
 
 impl Packed {
@@ -83,7 +83,7 @@ impl Packed {
         self.pages.descending(last).map(|(chunk, record)| self.unpack(chunk, &record))
     }
 
-    /// Turns every active replica into an unsure one, without visiting it.
+    /// Turns every active replica into a reconfirming one, without visiting it.
     pub(super) fn require_confirmation(&mut self) {
         self.registration += 1;
     }
@@ -102,32 +102,32 @@ impl Packed {
         // No `..`: a new field must be either packed here or excluded by `can_pack`.
         #[rustfmt::skip]
         let Replica {
-            chunk: _, disk, made, version, config, open_num, closed, closed_in, digest, header_due, lossy, size_epoch,
-            uncut: _, ino, index, note: _, members, origin, standing, withdrawn, learner, suspect_base, goal, applied,
-            committed, ops, pending: _, applying: _, begun, disk_ops: _, lead, filling: _,
+            chunk: _, disk, has_file, version, config, open_num, finalized, finalized_in, digest, header_due, lossy, size_epoch,
+            epoch_before_truncation: _, ino, index, note: _, members, origin, state, withdrawn, learner, suspect_base, goal, applied,
+            committed, ops, pending: _, applying: _, begun, disk_ops: _, primary, learner_state: _,
         } = replica;
         let (found, same_kernel) = match *origin {
             Origin::Held => (false, false),
             Origin::Found { same_kernel, .. } => (true, same_kernel),
         };
         let flags: [bool; FLAG_BITS] =
-            [lead.is_some(), found, same_kernel, *closed, *made, *header_due, *learner, *suspect_base];
+            [primary.is_some(), found, same_kernel, *finalized, *has_file, *header_due, *learner, *suspect_base];
         let seq = applied.highest().0;
         // The other sequence numbers nearly always equal `seq`.
         let relative = |other: Seq| other.0.wrapping_sub(seq);
-        let (last, told) = lead.as_ref().map_or((0, 0), |lead| (relative(lead.last), relative(lead.told)));
-        let standing_word = match STANDINGS.iter().position(|known| known == standing) {
-            Some(_) if *standing == Standing::Active => STANDINGS.len() as u64 + self.registration,
-            at => at.expect("every standing is listed") as u64,
+        let (last, sent_commit) = primary.as_ref().map_or((0, 0), |primary| (relative(primary.last), relative(primary.sent_commit)));
+        let state_word = match STATES.iter().position(|known| known == state) {
+            Some(_) if *state == MemberState::Active => STATES.len() as u64 + self.registration,
+            at => at.expect("every state is listed") as u64,
         };
         let fixed: [u64; FIXED_WORDS] = [
             flags.iter().rev().fold(0, |bits, flag| bits << 1 | u64::from(*flag)),
-            standing_word,
+            state_word,
             disk.0.into(),
             version.0.into(),
             config.0.into(),
             open_num.0.into(),
-            closed_in.0,
+            finalized_in.0,
             lossy.0.into(),
             size_epoch.0.into(),
             ino.0,
@@ -136,7 +136,7 @@ impl Packed {
             seq,
             relative(*committed),
             last,
-            told,
+            sent_commit,
             begun.count(),
             (members.len() as u64) << 8 | u64::from(*goal),
         ];
@@ -156,11 +156,11 @@ impl Packed {
         let (fixed, members, sessions) = split(record);
         #[rustfmt::skip]
         let [
-            flags, standing, disk, version, config, open_num, closed_in, lossy, size_epoch, ino, index, withdrawn, seq,
-            committed, last, told, begun, goal,
+            flags, state, disk, version, config, open_num, finalized_in, lossy, size_epoch, ino, index, withdrawn, seq,
+            committed, last, sent_commit, begun, goal,
         ] = fixed;
         let flags: [bool; FLAG_BITS] = std::array::from_fn(|bit| flags >> bit & 1 == 1);
-        let [leads, found, same_kernel, closed, made, header_due, learner, suspect_base] = flags;
+        let [has_primary_state, found, same_kernel, finalized, has_file, header_due, learner, suspect_base] = flags;
         let absolute = |relative: u64| Seq(seq.wrapping_add(relative));
         let mut ops = OpTable::default();
         for ([session, done, _], applied) in sessions {
@@ -175,12 +175,12 @@ impl Packed {
         }
         let member = |number: &u64| self.members.get(*number).expect("members are never revoked");
         Replica {
-            made,
+            has_file,
             version: ChunkVersion(narrow(version)),
             config: ConfigNum(narrow(config)),
             open_num: OpenNum(narrow(open_num)),
-            closed,
-            closed_in: Term(closed_in),
+            finalized,
+            finalized_in: Term(finalized_in),
             digest: record.digest,
             header_due,
             lossy: ChunkVersion(narrow(lossy)),
@@ -189,10 +189,10 @@ impl Packed {
             index: ChunkIndex(index),
             members: members.iter().map(member).collect(),
             origin: if found { Origin::Found { same_kernel, verified: None } } else { Origin::Held },
-            standing: match standing.checked_sub(STANDINGS.len() as u64) {
-                Some(registration) if registration == self.registration => Standing::Active,
-                Some(_) => Standing::Unsure,
-                None => STANDINGS[narrow::<usize>(standing)],
+            state: match state.checked_sub(STATES.len() as u64) {
+                Some(registration) if registration == self.registration => MemberState::Active,
+                Some(_) => MemberState::Reconfirming,
+                None => STATES[narrow::<usize>(state)],
             },
             withdrawn: ConfigNum(narrow(withdrawn)),
             learner,
@@ -202,7 +202,7 @@ impl Packed {
             committed: absolute(committed),
             ops,
             begun: Begun::after(begun),
-            lead: leads.then(|| Box::new(Lead { told: absolute(told), ..Lead::starting_at(absolute(last)) })),
+            primary: has_primary_state.then(|| Box::new(PrimaryState { sent_commit: absolute(sent_commit), ..PrimaryState::starting_at(absolute(last)) })),
             ..Replica::empty(chunk, DiskIx(narrow(disk)))
         }
     }
@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     /// Returns a replica whose numbers all differ, with the flags of `bits`.
-    fn replica(bits: u32, standing: Standing) -> Replica {
+    fn replica(bits: u32, state: MemberState) -> Replica {
         let flag = |bit: u32| bits >> bit & 1 == 1;
         let mut ops = OpTable::default();
         for (session, op) in [(1, 70), (1, 72), (u64::MAX, u64::MAX - 1)] {
@@ -250,8 +250,8 @@ mod tests {
         }
         let member = |server: u16| Member { server: ServerNum(server), boot: BootId(u64::MAX - 3) };
         Replica {
-            made: flag(0),
-            closed: flag(1),
+            has_file: flag(0),
+            finalized: flag(1),
             header_due: flag(2),
             learner: flag(3),
             suspect_base: flag(4),
@@ -261,17 +261,17 @@ mod tests {
             } else {
                 Origin::Held
             },
-            lead: flag(8).then(|| Box::new(Lead { told: Seq(0), ..Lead::starting_at(Seq(33)) })),
+            primary: flag(8).then(|| Box::new(PrimaryState { sent_commit: Seq(0), ..PrimaryState::starting_at(Seq(33)) })),
             version: ChunkVersion(u32::MAX),
             config: ConfigNum(3),
             open_num: OpenNum(4),
-            closed_in: Term(5),
+            finalized_in: Term(5),
             lossy: ChunkVersion(6),
             size_epoch: SizeEpoch(7),
             ino: Ino(u64::MAX),
             index: ChunkIndex(9),
             members: [2, 9, 1].map(member).into(),
-            standing,
+            state,
             withdrawn: ConfigNum(10),
             goal: 255,
             applied: SeqWindow::starting_at(Seq(31)),
@@ -285,9 +285,9 @@ mod tests {
     #[test]
     fn every_field_survives_packing() {
         let mut packed = Packed::default();
-        for standing in STANDINGS {
+        for state in STATES {
             for bits in 0..512 {
-                let replica = replica(bits, standing);
+                let replica = replica(bits, state);
                 packed.insert(&replica);
                 assert_eq!(format!("{:?}", packed.get(replica.chunk).unwrap()), format!("{replica:?}"));
             }
@@ -297,13 +297,13 @@ mod tests {
     #[test]
     fn registrations_and_ended_sessions_reach_packed_replicas() {
         let mut packed = Packed::default();
-        packed.insert(&replica(1, Standing::Active));
-        packed.insert(&replica(2, Standing::Fenced));
+        packed.insert(&replica(1, MemberState::Active));
+        packed.insert(&replica(2, MemberState::Fenced));
         packed.require_confirmation();
         packed.end_session(SessionId(1));
-        packed.insert(&replica(3, Standing::Active));
-        let standings: Vec<_> = packed.ascending(ChunkId(0)).map(|replica| replica.standing).collect();
-        assert_eq!(standings, [Standing::Unsure, Standing::Fenced, Standing::Active]);
+        packed.insert(&replica(3, MemberState::Active));
+        let states: Vec<_> = packed.ascending(ChunkId(0)).map(|replica| replica.state).collect();
+        assert_eq!(states, [MemberState::Reconfirming, MemberState::Fenced, MemberState::Active]);
         assert!(packed.get(ChunkId(1)).unwrap().ops.sessions().eq([SessionId(u64::MAX)]));
     }
 }

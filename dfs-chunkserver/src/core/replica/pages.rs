@@ -92,8 +92,8 @@ impl Pages {
         if page.bytes.capacity() > page.bytes.len() + 2 * GROW_BYTES {
             page.bytes.shrink_to_fit();
         }
-        let has_room = |before: &&mut Page| before.entries + page.entries <= PAGE_ENTRIES;
-        let before = pages.next_back().map(|(_, before)| before).filter(has_room);
+        let has_capacity = |before: &&mut Page| before.entries + page.entries <= PAGE_ENTRIES;
+        let before = pages.next_back().map(|(_, before)| before).filter(has_capacity);
         if let Some(before) = before.filter(|_| page.entries < PAGE_ENTRIES_MIN) {
             for (chunk, record) in page.records() {
                 before.put(chunk, &record);
@@ -171,17 +171,17 @@ impl Page {
     }
 
     fn put(&mut self, chunk: ChunkId, record: &Record) -> Option<Record> {
-        let (place, old) = match self.seek(chunk) {
+        let (position, old) = match self.seek(chunk) {
             Some(slot) if slot.chunk == chunk => (slot.whole.clone(), Some(self.decode(&slot))),
             Some(slot) => (slot.whole.start..slot.whole.start, None),
             None => (self.bytes.len()..self.bytes.len(), None),
         };
         let entry = self.encode(chunk, record);
-        let growth = entry.len().saturating_sub(place.len());
+        let growth = entry.len().saturating_sub(position.len());
         if self.bytes.len() + growth > self.bytes.capacity() {
             self.bytes.reserve_exact(growth.max(GROW_BYTES));
         }
-        self.bytes.splice(place, entry);
+        self.bytes.splice(position, entry);
         self.entries += usize::from(old.is_none());
         self.highest = self.highest.max(chunk);
         old

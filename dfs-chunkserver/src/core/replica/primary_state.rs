@@ -12,40 +12,40 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::io::{CallToken, DiskFault};
-use crate::core::replica::backfill::Fill;
+use crate::core::replica::backfill::Backfill;
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::comparison::Comparison;
-use crate::core::replica::repair::Mend;
-use crate::core::work::FillId;
+use crate::core::replica::repair::BlockRepair;
+use crate::core::work::BackfillId;
 
 /// Most writes in flight per chunk, which is four full op windows. As many again may wait for locks.
-pub(crate) const FLIGHTS_MAX: usize = 256;
+pub(crate) const IN_FLIGHT_MAX: usize = 256;
 /// Most reads per chunk that wait for writes.
 pub(crate) const PARKED_MAX: usize = 256;
 
 #[derive(Debug)]
-pub(crate) struct Lead {
+pub(crate) struct PrimaryState {
     /// The last sequence number assigned.
     pub(crate) last: Seq,
     /// The `committed` that was last sent to the other members.
-    pub(crate) told: Seq,
+    pub(crate) sent_commit: Seq,
     /// Boxed, because an emptied map keeps space for eleven entries, and every recently written chunk has such a map.
-    pub(crate) flights: BTreeMap<Seq, Box<Flight>>,
+    pub(crate) in_flight: BTreeMap<Seq, Box<InFlightWrite>>,
     /// In order of arrival.
     pub(crate) queue: VecDeque<Waiting>,
     pub(crate) parked: Vec<(CallToken, Blocks)>,
     /// Members of a new chunk that have not acknowledged a write yet. Their FORWARDs say how to create the replica.
-    pub(crate) unmade: BTreeSet<ServerNum>,
-    pub(crate) fills: Vec<Fill>,
+    pub(crate) uncreated: BTreeSet<ServerNum>,
+    pub(crate) backfills: Vec<Backfill>,
     /// Secondaries' queued requests for block repair.
-    pub(crate) asks: Vec<(Member, Range)>,
-    pub(crate) mend: Option<Mend>,
+    pub(crate) repair_requests: Vec<(Member, Range)>,
+    pub(crate) repair: Option<BlockRepair>,
     pub(crate) comparison: Option<Comparison>,
 }
 
 /// A write or truncation that has a sequence number and is in flight.
 #[derive(Debug)]
-pub(crate) struct Flight {
+pub(crate) struct InFlightWrite {
     pub(crate) blocks: Blocks,
     /// The FORWARD for the other members, except for `to`, `committed` and `create`.
     pub(crate) meta: ForwardMeta,
@@ -80,7 +80,7 @@ pub(crate) enum AckState {
         tries: u32,
     },
     /// To be resent at `at`.
-    Again {
+    Retry {
         tries: u32,
         at: Micros,
         /// The member's refusal, or `None` if it did not reply.
@@ -107,69 +107,69 @@ pub(crate) enum Waiting {
         blocks: Blocks,
     },
     /// One part of a backfill, or its final comparison.
-    Fill {
+    Backfill {
         blocks: Blocks,
-        id: FillId,
+        id: BackfillId,
     },
 }
 
 impl Waiting {
     pub(crate) fn blocks(&self) -> &Blocks {
         match self {
-            Waiting::Write { blocks, .. } | Waiting::Zero { blocks, .. } | Waiting::Fill { blocks, .. } => {
+            Waiting::Write { blocks, .. } | Waiting::Zero { blocks, .. } | Waiting::Backfill { blocks, .. } => {
                 blocks
             }
         }
     }
 }
 
-impl Lead {
-    pub(crate) fn starting_at(seq: Seq) -> Lead {
-        Lead {
+impl PrimaryState {
+    pub(crate) fn starting_at(seq: Seq) -> PrimaryState {
+        PrimaryState {
             last: seq,
-            told: seq,
-            flights: BTreeMap::new(),
+            sent_commit: seq,
+            in_flight: BTreeMap::new(),
             queue: VecDeque::new(),
             parked: Vec::new(),
-            unmade: BTreeSet::new(),
-            fills: Vec::new(),
-            asks: Vec::new(),
-            mend: None,
+            uncreated: BTreeSet::new(),
+            backfills: Vec::new(),
+            repair_requests: Vec::new(),
+            repair: None,
             comparison: None,
         }
     }
 
     /// Returns the learners that receive new writes.
     pub(crate) fn learners(&self) -> Vec<Member> {
-        self.fills.iter().filter(|fill| fill.takes_writes()).map(|fill| fill.learner()).collect()
+        self.backfills.iter().filter(|backfill| backfill.takes_writes()).map(|backfill| backfill.learner()).collect()
     }
 
     /// Returns whether no operation that changes a replica's data is in progress.
     pub(crate) fn is_at_rest(&self) -> bool {
-        self.flights.is_empty() && self.queue.is_empty() && self.fills.is_empty() && self.mend.is_none()
+        self.in_flight.is_empty() && self.queue.is_empty() && self.backfills.is_empty() && self.repair.is_none()
     }
 
-    /// Returns whether it holds nothing but `last` and `told`.
+    /// Returns whether it holds nothing but `last` and `sent_commit`.
     pub(super) fn is_idle(&self) -> bool {
-        let waits = !self.parked.is_empty() || !self.asks.is_empty() || self.comparison.is_some();
-        self.is_at_rest() && !waits && self.unmade.is_empty()
+        let waits = !self.parked.is_empty() || !self.repair_requests.is_empty() || self.comparison.is_some();
+        self.is_at_rest() && !waits && self.uncreated.is_empty()
     }
 
     /// Returns whether it equals a new state that starts at `seq`.
-    pub(crate) fn is_as_begun(&self, seq: Seq) -> bool {
-        self.is_idle() && (self.last, self.told) == (seq, seq)
+    pub(crate) fn is_initial(&self, seq: Seq) -> bool {
+        self.is_idle() && (self.last, self.sent_commit) == (seq, seq)
     }
 
     /// Returns whether a write in flight touches `blocks`.
     pub(crate) fn is_written(&self, blocks: &Blocks) -> bool {
-        self.flights.values().any(|flight| flight.blocks.overlaps(blocks))
+        self.in_flight.values().any(|write| write.blocks.overlaps(blocks))
     }
 
     /// Returns whether a write, backfill or repair has locked any of `blocks`.
     pub(crate) fn is_locked(&self, blocks: &Blocks) -> bool {
         self.is_written(blocks)
-            || self.fills.iter().any(|fill| fill.locks(blocks))
-            || self.mend.as_ref().is_some_and(|mend| mend.blocks().overlaps(blocks))
+            || self.backfills.iter().any(|backfill| backfill.locks(blocks))
+            || self.repair.as_ref().is_some_and(|repair| repair.blocks().overlaps(blocks))
     }
 
     /// Returns whether a new request must wait, because its blocks are locked or an earlier request waits for them.
@@ -189,25 +189,25 @@ impl Lead {
 
     /// Returns the calls of a queued or in-flight write, so that its retry can join them.
     pub(crate) fn calls_of(&mut self, session: SessionId, op: OpId) -> Option<&mut Vec<CallToken>> {
-        let flight = self
-            .flights
+        let write = self
+            .in_flight
             .values_mut()
-            .find(|flight| flight.meta.session == session && flight.meta.op == op)
-            .map(|flight| &mut flight.calls);
-        if flight.is_some() {
-            return flight;
+            .find(|write| write.meta.session == session && write.meta.op == op)
+            .map(|write| &mut write.calls);
+        if write.is_some() {
+            return write;
         }
         self.queue.iter_mut().find_map(|waiting| match waiting {
             Waiting::Write { calls, meta, .. } if meta.capability.session == session && meta.op == op => {
                 Some(calls)
             }
-            Waiting::Write { .. } | Waiting::Zero { .. } | Waiting::Fill { .. } => None,
+            Waiting::Write { .. } | Waiting::Zero { .. } | Waiting::Backfill { .. } => None,
         })
     }
 
     /// Returns the highest sequence number up to which every write is on all members.
     pub(crate) fn committed(&self) -> Seq {
-        self.flights.first_key_value().map_or(self.last, |(first, _)| Seq(first.0 - 1))
+        self.in_flight.first_key_value().map_or(self.last, |(first, _)| Seq(first.0 - 1))
     }
 }
 
@@ -216,13 +216,13 @@ impl Ack {
     pub(crate) fn refused(&self) -> Option<Status> {
         match self.state {
             AckState::Refused(status) => Some(status),
-            AckState::Again { why, .. } => why,
+            AckState::Retry { why, .. } => why,
             AckState::Sent { .. } | AckState::Acked => None,
         }
     }
 }
 
-impl Flight {
+impl InFlightWrite {
     /// Returns whether the primary and every other member have applied the write.
     pub(crate) fn is_done(&self) -> bool {
         let missing = self.acks.iter().filter(|ack| ack.state != AckState::Acked).count();

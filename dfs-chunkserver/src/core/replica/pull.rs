@@ -7,7 +7,7 @@ use dfs_proto::checksum::{HOLE, LOST};
 use dfs_proto::chunk::{ForwardMeta, ForwardSyncChunk, Member, Range};
 use dfs_proto::units::BLOCK_SIZE;
 
-use crate::core::io::{CallToken, PeerAnswer};
+use crate::core::io::{CallToken, PeerReply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::work::Pulled;
 
@@ -18,7 +18,7 @@ const FETCHES: usize = 4;
 
 /// A learner's work in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Filling {
+pub(crate) struct LearnerState {
     /// Blocks that writes have touched since they were compared.
     written: BTreeSet<u32>,
     /// The primary's unanswered pull requests.
@@ -48,7 +48,7 @@ struct Pull {
 #[derive(Debug)]
 struct Source {
     member: Member,
-    asked: usize,
+    in_flight: usize,
     /// Most fetches in flight: [`FETCHES`], or one after a timeout.
     window: usize,
     /// Timeouts since its last reply.
@@ -57,24 +57,24 @@ struct Source {
     failed: bool,
 }
 
-/// The result of [`Filling::next_fetch`].
+/// The result of [`LearnerState::next_fetch`].
 pub(crate) enum NextFetch {
     From(Member, Pulled),
     /// No source is left for the piece, so the primary must send it.
     Abandon(Pulled),
 }
 
-/// The result of [`Filling::record_fetch`].
+/// The result of [`LearnerState::record_fetch`].
 pub(crate) enum Fetched {
     /// The pull has ended.
     Stale,
     /// The reply had no usable blocks, and the piece is queued again.
     Requeued,
-    /// The caller must write these blocks and then call [`Filling::finish_write`].
+    /// The caller must write these blocks and then call [`LearnerState::finish_write`].
     Write { ranges: Vec<Range>, crcs: Vec<u32>, payload: Bytes },
 }
 
-impl Filling {
+impl LearnerState {
     /// Returns whether the disk is writing pulled data to any of these blocks.
     pub(crate) fn is_writing(&self, blocks: &Blocks) -> bool {
         self.writing.iter().any(|(_, writing)| writing.overlaps(blocks))
@@ -106,9 +106,9 @@ impl Filling {
     }
 
     /// Queues a sync behind the one in flight. Returns false if none is in flight.
-    pub(crate) fn hold_sync(&mut self, call: CallToken, ask: ForwardSyncChunk, digest: bool) -> bool {
+    pub(crate) fn hold_sync(&mut self, call: CallToken, request: ForwardSyncChunk, digest: bool) -> bool {
         let Some(syncs) = &mut self.syncs else { return false };
-        syncs.push((call, ask, digest));
+        syncs.push((call, request, digest));
         true
     }
 
@@ -135,7 +135,7 @@ impl Filling {
     ) {
         for &member in meta.create.iter().filter(|member| Some(**member) != me) {
             if !self.sources.iter().any(|source| source.member == member) {
-                self.sources.push(Source { member, asked: 0, window: FETCHES, timeouts: 0, failed: false });
+                self.sources.push(Source { member, in_flight: 0, window: FETCHES, timeouts: 0, failed: false });
             }
         }
         let blocks = meta.ranges.iter().flat_map(|r| r.offset / BLOCK_SIZE..r.end() / BLOCK_SIZE);
@@ -163,7 +163,7 @@ impl Filling {
             Some(from) => {
                 let from = from?;
                 let source = &mut self.sources[from];
-                source.asked += 1;
+                source.in_flight += 1;
                 NextFetch::From(source.member, Pulled { from, tried: piece.tried | bit(from), ..piece })
             }
             None => NextFetch::Abandon(piece),
@@ -173,21 +173,21 @@ impl Filling {
     }
 
     /// Records a source's reply or timeout.
-    pub(crate) fn record_fetch(&mut self, mut pulled: Pulled, reply: PeerAnswer) -> Fetched {
+    pub(crate) fn record_fetch(&mut self, mut pulled: Pulled, reply: PeerReply) -> Fetched {
         if !self.pulls.contains_key(&pulled.pull) {
             return Fetched::Stale;
         }
         let Some(source) = self.sources.get_mut(pulled.from) else { return Fetched::Stale };
-        source.asked = source.asked.saturating_sub(1);
+        source.in_flight = source.in_flight.saturating_sub(1);
         let usable = match reply {
-            PeerAnswer::Stock { entries, data }
+            PeerReply::RepairData { entries, data }
                 if entries.len() == (pulled.range.len / BLOCK_SIZE) as usize =>
             {
                 source.timeouts = 0;
                 self.wanted(pulled, &entries, &data).filter(|(ranges, ..)| !ranges.is_empty())
             }
             // A saturated source delivers only the head of a window in time. It stays in use while it makes progress.
-            PeerAnswer::Silent if source.timeouts + 1 < FETCHES => {
+            PeerReply::Unresponsive if source.timeouts + 1 < FETCHES => {
                 source.timeouts += 1;
                 source.window = 1;
                 pulled.tried &= !bit(pulled.from);
@@ -233,8 +233,8 @@ impl Filling {
             self.sources.iter().enumerate().filter(open)
         };
         left().next()?;
-        let free = left().filter(|(_, source)| source.asked < source.window);
-        Some(free.min_by_key(|(_, source)| source.asked).map(|(at, _)| at))
+        let free = left().filter(|(_, source)| source.in_flight < source.window);
+        Some(free.min_by_key(|(_, source)| source.in_flight).map(|(at, _)| at))
     }
 
     /// Returns whether a piece has a block that is neither stored nor left to the primary.
@@ -273,7 +273,7 @@ impl Filling {
     }
 
     /// Finishes a piece. Returns the reply to the primary if it was the last of its pull.
-    pub(crate) fn piece_over(&mut self, id: u64) -> Option<(CallToken, Bytes)> {
+    pub(crate) fn finish_piece(&mut self, id: u64) -> Option<(CallToken, Bytes)> {
         let pull = self.pulls.get_mut(&id)?;
         pull.left = pull.left.saturating_sub(1);
         if pull.left > 0 {

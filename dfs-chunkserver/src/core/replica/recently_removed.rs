@@ -26,9 +26,9 @@ impl RecentlyRemoved {
         self.order.len()
     }
 
-    /// Evicts the entries whose time fails `lives`.
-    pub(crate) fn forget(&mut self, lives: impl Fn(Micros) -> bool) {
-        while let Some((at, chunk)) = self.order.pop_front_if(|(at, _)| !lives(*at)) {
+    /// Evicts the entries whose time fails `is_recent`.
+    pub(crate) fn expire(&mut self, is_recent: impl Fn(Micros) -> bool) {
+        while let Some((at, chunk)) = self.order.pop_front_if(|(at, _)| !is_recent(*at)) {
             if self.since.get(&chunk) == Some(&at) {
                 self.since.remove(&chunk);
             }
@@ -41,14 +41,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_went_twice_is_known_from_the_second_time_on() {
-        let mut departed = RecentlyRemoved::default();
-        departed.add(ChunkId(1), Micros(1));
-        departed.add(ChunkId(2), Micros(2));
-        departed.add(ChunkId(1), Micros(3));
-        departed.forget(|at| at.0 > 2);
-        assert!(departed.contains(ChunkId(1)) && !departed.contains(ChunkId(2)));
-        departed.forget(|_| false);
-        assert!(!departed.contains(ChunkId(1)) && departed.len() == 0);
+    fn second_removal_restarts_the_expiry() {
+        let mut removed = RecentlyRemoved::default();
+        removed.add(ChunkId(1), Micros(1));
+        removed.add(ChunkId(2), Micros(2));
+        removed.add(ChunkId(1), Micros(3));
+        removed.expire(|at| at.0 > 2);
+        assert!(removed.contains(ChunkId(1)) && !removed.contains(ChunkId(2)));
+        removed.expire(|_| false);
+        assert!(!removed.contains(ChunkId(1)) && removed.len() == 0);
     }
 }

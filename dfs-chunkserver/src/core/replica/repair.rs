@@ -9,19 +9,19 @@ use crate::core::replica::blocks::Blocks;
 
 /// A repair in progress. Its blocks are locked.
 #[derive(Debug)]
-pub(crate) struct Mend {
+pub(crate) struct BlockRepair {
     blocks: Blocks,
     range: Range,
     /// The last write that the repair data may include.
     seq: Seq,
-    whose: Whose,
+    target: Target,
 }
 
 /// The replica that is being repaired.
 #[derive(Debug)]
-enum Whose {
-    Own(Source),
-    Of(Member),
+enum Target {
+    Primary(Source),
+    Secondary(Member),
 }
 
 /// The search for an intact copy of the primary's blocks.
@@ -34,12 +34,12 @@ struct Source {
     /// All members were tried, so that member's block is accepted.
     insist: bool,
     /// A member did not reply.
-    silent: bool,
+    has_unresponsive: bool,
 }
 
-/// The result of [`Mend::next_source`].
+/// The result of [`BlockRepair::next_source`].
 pub(crate) enum NextSource {
-    /// Fetch from [`Mend::source`].
+    /// Fetch from [`BlockRepair::source`].
     Fetch,
     Repaired,
     /// A member that may have the blocks did not reply.
@@ -48,16 +48,16 @@ pub(crate) enum NextSource {
     Unrecoverable,
 }
 
-impl Mend {
+impl BlockRepair {
     /// Creates a repair of the primary's blocks, with `from` as its first source.
-    pub(crate) fn of_primary(range: Range, seq: Seq, from: Member) -> Mend {
-        let source = Source { from, tried: BTreeSet::new(), differs: None, insist: false, silent: false };
-        Mend { blocks: Blocks::of(&[range]), range, seq, whose: Whose::Own(source) }
+    pub(crate) fn of_primary(range: Range, seq: Seq, from: Member) -> BlockRepair {
+        let source = Source { from, tried: BTreeSet::new(), differs: None, insist: false, has_unresponsive: false };
+        BlockRepair { blocks: Blocks::of(&[range]), range, seq, target: Target::Primary(source) }
     }
 
     /// Creates a repair of a secondary's blocks from the primary's.
-    pub(crate) fn of_secondary(range: Range, seq: Seq, member: Member) -> Mend {
-        Mend { blocks: Blocks::of(&[range]), range, seq, whose: Whose::Of(member) }
+    pub(crate) fn of_secondary(range: Range, seq: Seq, member: Member) -> BlockRepair {
+        BlockRepair { blocks: Blocks::of(&[range]), range, seq, target: Target::Secondary(member) }
     }
 
     pub(crate) fn blocks(&self) -> &Blocks {
@@ -70,33 +70,33 @@ impl Mend {
 
     /// Returns the member that the primary fetches from, if its own blocks are being repaired.
     pub(crate) fn source(&self) -> Option<Member> {
-        if let Whose::Own(source) = &self.whose { Some(source.from) } else { None }
+        if let Target::Primary(source) = &self.target { Some(source.from) } else { None }
     }
 
     /// Returns the secondary that is being repaired, and the last write that the repair data may include.
     pub(crate) fn secondary(&self) -> Option<(Member, Seq)> {
-        if let Whose::Of(member) = self.whose { Some((member, self.seq)) } else { None }
+        if let Target::Secondary(member) = self.target { Some((member, self.seq)) } else { None }
     }
 
     /// Returns whether the source's blocks are accepted even if their checksums differ from the primary's.
     pub(crate) fn insists(&self) -> bool {
-        matches!(&self.whose, Whose::Own(source) if source.insist)
+        matches!(&self.target, Target::Primary(source) if source.insist)
     }
 
     /// Records whether the source's checksums differed from the primary's. `None` means that the attempt failed.
     pub(crate) fn record_attempt(&mut self, differs: Option<bool>) {
-        let Whose::Own(source) = &mut self.whose else { return };
+        let Target::Primary(source) = &mut self.target else { return };
         match differs {
             Some(true) => source.differs = Some(source.from),
             Some(false) => {}
-            None => source.silent = true,
+            None => source.has_unresponsive = true,
         }
     }
 
     /// Moves on to the next of `others`, and after the last to one whose checksums differed. Returns `None` for the
     /// repair of a secondary.
     pub(crate) fn next_source(&mut self, others: &[Member], is_repaired: bool) -> Option<NextSource> {
-        let Whose::Own(source) = &mut self.whose else { return None };
+        let Target::Primary(source) = &mut self.target else { return None };
         source.tried.insert(source.from.server);
         if is_repaired {
             return Some(NextSource::Repaired);
@@ -108,6 +108,6 @@ impl Mend {
                 return Some(NextSource::Fetch);
             }
         }
-        Some(if source.silent { NextSource::Postponed } else { NextSource::Unrecoverable })
+        Some(if source.has_unresponsive { NextSource::Postponed } else { NextSource::Unrecoverable })
     }
 }

@@ -22,7 +22,7 @@ pub(crate) enum Seen {
     New,
     Applied,
     /// Below the window, so its state is unknown.
-    Forgotten,
+    BelowWindow,
 }
 
 impl SeqWindow {
@@ -38,10 +38,10 @@ impl SeqWindow {
 
     /// Returns whether every number up to the highest is known to be applied.
     pub(super) fn is_gapless(&self) -> bool {
-        (self.floor.0..self.highest.0).all(|before| self.look(Seq(before + 1)) == Seen::Applied)
+        (self.floor.0..self.highest.0).all(|before| self.lookup(Seq(before + 1)) == Seen::Applied)
     }
 
-    pub(crate) fn look(&self, seq: Seq) -> Seen {
+    pub(crate) fn lookup(&self, seq: Seq) -> Seen {
         if seq <= self.floor {
             return Seen::Applied;
         }
@@ -49,9 +49,9 @@ impl SeqWindow {
             return Seen::New;
         }
         if seq.0 + WINDOW <= self.highest.0 {
-            return Seen::Forgotten;
+            return Seen::BelowWindow;
         }
-        let (word, bit) = place(seq);
+        let (word, bit) = position(seq);
         if self.bits[word] & bit != 0 { Seen::Applied } else { Seen::New }
     }
 
@@ -60,19 +60,19 @@ impl SeqWindow {
         if seq > self.highest {
             let from = (self.highest.0 + 1).max((seq.0 + 1).saturating_sub(WINDOW));
             for skipped in from..=seq.0 {
-                let (word, bit) = place(Seq(skipped));
+                let (word, bit) = position(Seq(skipped));
                 self.bits[word] &= !bit;
             }
             self.highest = seq;
         }
         if seq.0 + WINDOW > self.highest.0 {
-            let (word, bit) = place(seq);
+            let (word, bit) = position(seq);
             self.bits[word] |= bit;
         }
     }
 }
 
-fn place(seq: Seq) -> (usize, u64) {
+fn position(seq: Seq) -> (usize, u64) {
     let slot = seq.0 % WINDOW;
     // The quotient is below WORDS.
     (usize::try_from(slot / 64).unwrap_or(0), 1 << (slot % 64))
@@ -83,16 +83,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remembers_out_of_order() {
+    fn tracks_out_of_order_numbers() {
         let mut window = SeqWindow::starting_at(Seq(10));
-        assert_eq!(window.look(Seq(10)), Seen::Applied);
-        assert_eq!(window.look(Seq(11)), Seen::New);
+        assert_eq!(window.lookup(Seq(10)), Seen::Applied);
+        assert_eq!(window.lookup(Seq(11)), Seen::New);
         window.mark(Seq(13));
-        assert_eq!(window.look(Seq(11)), Seen::New);
-        assert_eq!(window.look(Seq(13)), Seen::Applied);
+        assert_eq!(window.lookup(Seq(11)), Seen::New);
+        assert_eq!(window.lookup(Seq(13)), Seen::Applied);
         window.mark(Seq(11));
-        assert_eq!(window.look(Seq(11)), Seen::Applied);
-        assert_eq!(window.look(Seq(12)), Seen::New);
+        assert_eq!(window.lookup(Seq(11)), Seen::Applied);
+        assert_eq!(window.lookup(Seq(12)), Seen::New);
         assert_eq!(window.highest(), Seq(13));
         assert!(!window.is_gapless());
         window.mark(Seq(12));
@@ -100,12 +100,12 @@ mod tests {
     }
 
     #[test]
-    fn forgets_what_is_far_below() {
+    fn evicts_numbers_below_the_window() {
         let mut window = SeqWindow::default();
         window.mark(Seq(1));
         window.mark(Seq(1 + 5 * WINDOW));
-        assert_eq!(window.look(Seq(2)), Seen::Forgotten);
-        assert_eq!(window.look(Seq(5 * WINDOW)), Seen::New);
-        assert_eq!(window.look(Seq(1 + 5 * WINDOW)), Seen::Applied);
+        assert_eq!(window.lookup(Seq(2)), Seen::BelowWindow);
+        assert_eq!(window.lookup(Seq(5 * WINDOW)), Seen::New);
+        assert_eq!(window.lookup(Seq(1 + 5 * WINDOW)), Seen::Applied);
     }
 }

@@ -10,10 +10,10 @@ use crate::core::Core;
 use crate::core::io::{CallToken, DiskIx, DiskSetup, Effect, FoundReplica, refuse};
 use crate::core::replica::dedup::Done;
 use crate::core::replica::map::{ReplicaMap, ReplicaRef};
-use crate::core::replica::primary_state::{Lead, Waiting};
-use crate::core::replica::pull::Filling;
+use crate::core::replica::primary_state::{PrimaryState, Waiting};
+use crate::core::replica::pull::LearnerState;
 use crate::core::replica::recently_removed::RecentlyRemoved;
-use crate::core::replica::{Replica, Standing};
+use crate::core::replica::{Replica, MemberState};
 use crate::core::work::AppliedOp;
 
 /// Most replicas that stay unpacked only because they were changed since the last heartbeat.
@@ -56,7 +56,7 @@ impl Replicas {
     /// Keeps the newest replica of a chunk, and lists the stale files. A disk that failed and came back has stale files
     /// if another disk took its place. A failed replica still wins over an older one, which lacks the writes synced since.
     fn add_found(&mut self, found: Replica) {
-        let age = |replica: &Replica| (replica.version, replica.config, replica.standing != Standing::Failed);
+        let age = |replica: &Replica| (replica.version, replica.config, replica.state != MemberState::Failed);
         match self.replicas.get(found.chunk).map(|kept| (kept.disk, age(&kept))) {
             None => self.replicas.insert_packed(&found),
             Some((disk, _)) if disk == found.disk => {}
@@ -88,8 +88,8 @@ impl Replicas {
     }
 
     /// Returns a learner's pull state.
-    pub(crate) fn filling(&mut self, chunk: ChunkId) -> Option<&mut Filling> {
-        self.get_mut(&chunk)?.filling.as_deref_mut()
+    pub(crate) fn learner_state(&mut self, chunk: ChunkId) -> Option<&mut LearnerState> {
+        self.get_mut(&chunk)?.learner_state.as_deref_mut()
     }
 
     pub(crate) fn contains(&self, chunk: ChunkId) -> bool {
@@ -128,7 +128,7 @@ impl Replicas {
     pub(crate) fn insert_learner(&mut self, learner: Replica) {
         let (chunk, disk) = (learner.chunk, learner.disk);
         let old = self.replicas.insert(learner);
-        self.older.extend(old.filter(|old| old.made).map(|old| (chunk, old.disk)));
+        self.older.extend(old.filter(|old| old.has_file).map(|old| (chunk, old.disk)));
         self.older.remove(&(chunk, disk));
     }
 
@@ -154,7 +154,7 @@ impl Replicas {
 
     /// Evicts the removals whose time fails `is_recent`.
     pub(crate) fn expire_removed(&mut self, is_recent: impl Fn(Micros) -> bool) {
-        self.removed.forget(is_recent);
+        self.removed.expire(is_recent);
     }
 
     /// Returns the disks that hold stale files of the chunk. The caller must delete those files.
@@ -190,7 +190,7 @@ impl Replicas {
         self.replicas.require_confirmation();
     }
 
-    pub(crate) fn disk_op_over(&mut self, chunk: ChunkId) {
+    pub(crate) fn finish_disk_op(&mut self, chunk: ChunkId) {
         if let Some(replica) = self.get_mut(&chunk) {
             replica.disk_ops = replica.disk_ops.saturating_sub(1);
         }
@@ -211,8 +211,8 @@ impl Replicas {
     }
 
     /// Removes the replica's op table from the session index, before the table is dropped or replaced.
-    pub(crate) fn forget_sessions(&mut self, chunk: ChunkId) {
-        self.replicas.forget_sessions(chunk);
+    pub(crate) fn unindex_sessions(&mut self, chunk: ChunkId) {
+        self.replicas.unindex_sessions(chunk);
     }
 
     /// Removes a session from all op tables.
@@ -234,16 +234,16 @@ impl Replicas {
     /// still be in flight. The reply to FENCE includes their effects.
     pub(crate) fn step_down(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
         self.stop_pulling(chunk, status, out);
-        let Some(lead) = self.get_mut(&chunk).and_then(|replica| replica.lead.take()) else {
+        let Some(primary) = self.get_mut(&chunk).and_then(|replica| replica.primary.take()) else {
             return;
         };
-        let Lead { flights, queue, parked, .. } = *lead;
-        let mut calls: Vec<CallToken> = flights.into_values().flat_map(|flight| flight.calls).collect();
+        let PrimaryState { in_flight, queue, parked, .. } = *primary;
+        let mut calls: Vec<CallToken> = in_flight.into_values().flat_map(|write| write.calls).collect();
         for waiting in queue {
             match waiting {
                 Waiting::Write { calls: waited, .. } => calls.extend(waited),
                 Waiting::Zero { call, .. } => calls.push(call),
-                Waiting::Fill { .. } => {}
+                Waiting::Backfill { .. } => {}
             }
         }
         for call in calls {
@@ -254,8 +254,8 @@ impl Replicas {
 
     /// Ends a learner's pulls, and fails its waiting requests with `status`. Late fetch replies are ignored.
     pub(crate) fn stop_pulling(&mut self, chunk: ChunkId, status: Status, out: &mut Vec<Effect>) {
-        let filling = self.get_mut(&chunk).and_then(|replica| replica.filling.take());
-        for call in filling.into_iter().flat_map(|filling| filling.into_calls()) {
+        let learner_state = self.get_mut(&chunk).and_then(|replica| replica.learner_state.take());
+        for call in learner_state.into_iter().flat_map(|learner_state| learner_state.into_calls()) {
             refuse(call, status, out);
         }
     }
@@ -266,15 +266,15 @@ impl Core {
     #[must_use]
     pub fn serves(&self, chunk: ChunkId) -> Option<ChunkVersion> {
         let replica = self.replicas.get(&chunk).filter(|_| !self.node.is_stopped())?;
-        (replica.standing == Standing::Active).then_some(replica.version)
+        (replica.state == MemberState::Active).then_some(replica.version)
     }
 
     /// Records that a disk, or part of one, was missing at startup. An unknown chunk may then have had a replica here.
-    pub fn lacks_a_disk(&mut self) {
+    pub fn mark_incomplete(&mut self) {
         self.replicas.incomplete = true;
     }
 
-    /// See [`Core::lacks_a_disk`].
+    /// See [`Core::mark_incomplete`].
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
         self.replicas.incomplete

@@ -20,7 +20,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
 use crate::core::data::primary::COMMIT_DELAY_US;
 use crate::core::io::{
-    CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerAnswer, PeerToken, Reply,
+    CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerReply, PeerToken, Reply,
 };
 use crate::core::{Core, ReadEnd, ReadStart};
 use crate::exec::{self, Context};
@@ -39,7 +39,7 @@ pub(crate) struct Node {
     pub(crate) disk: SimDisk,
     pub(crate) boot: BootId,
     events: u64,
-    told_read_only: bool,
+    reported_read_only: bool,
 }
 
 /// A message or disk operation in flight.
@@ -60,10 +60,10 @@ pub(crate) enum Packet {
         to: Member,
         input: Input,
     },
-    Answer {
+    Reply {
         to: ServerNum,
         token: PeerToken,
-        answer: PeerAnswer,
+        reply: PeerReply,
     },
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Bench {
     pub(crate) held: Vec<Packet>,
     hold: Option<fn(&Packet) -> bool>,
     /// Servers that are partitioned from all others.
-    pub(crate) cut: Vec<ServerNum>,
+    pub(crate) partitioned: Vec<ServerNum>,
     next_call: u64,
     /// The sender of each peer request that is being served.
     calls: BTreeMap<CallToken, (ServerNum, PeerToken)>,
@@ -87,7 +87,7 @@ pub(crate) struct Bench {
     /// Sent in registration replies. Capabilities that expire by then predate the registration.
     pub(crate) given_since: MasterMs,
     /// Bytes that primaries sent to learners.
-    pub(crate) filled: usize,
+    pub(crate) pushed: usize,
     /// Bytes that learners fetched.
     pub(crate) pulled: usize,
     /// Bytes of checksums that primaries sent for comparison.
@@ -149,7 +149,7 @@ impl Bench {
             queue: VecDeque::new(),
             held: Vec::new(),
             hold: None,
-            cut: Vec::new(),
+            partitioned: Vec::new(),
             next_call: 0,
             calls: BTreeMap::new(),
             replies: BTreeMap::new(),
@@ -157,7 +157,7 @@ impl Bench {
             troubles: Vec::new(),
             learners: Vec::new(),
             given_since: MasterMs(0),
-            filled: 0,
+            pushed: 0,
             pulled: 0,
             compared: 0,
         };
@@ -192,7 +192,7 @@ impl Bench {
         let setup = DiskSetup { id: label.disk, free_bytes: 1 << 30, scrub };
         let mut core = Core::new(identity, vec![setup], found);
         core.set_recent_max(0);
-        self.nodes.insert(server, Node { core, store, disk, boot, events: 0, told_read_only: false });
+        self.nodes.insert(server, Node { core, store, disk, boot, events: 0, reported_read_only: false });
         self.register(server);
         self.beat(server);
     }
@@ -269,7 +269,7 @@ impl Bench {
     }
 
     /// Sends a request, and runs the bench until it is idle.
-    pub(crate) fn ask(&mut self, server: u16, input: impl FnOnce(CallToken) -> Input) -> CallToken {
+    pub(crate) fn request(&mut self, server: u16, input: impl FnOnce(CallToken) -> Input) -> CallToken {
         let call = self.call();
         self.step(num(server), input(call));
         self.run();
@@ -303,7 +303,7 @@ impl Bench {
             create,
             note: None,
         };
-        self.ask(at, |call| Input::Write { call, meta, payload })
+        self.request(at, |call| Input::Write { call, meta, payload })
     }
 
     /// Zeroes a range, under op id `op`.
@@ -318,7 +318,7 @@ impl Bench {
             create: Vec::new(),
             note: None,
         };
-        self.ask(at, |call| Input::Write { call, meta, payload: Bytes::new() })
+        self.request(at, |call| Input::Write { call, meta, payload: Bytes::new() })
     }
 
     /// Sends the first write of a chunk with these members.
@@ -326,17 +326,17 @@ impl Bench {
         let create = self.members(members);
         let call =
             self.write_new(members[0], self.cap(1, 1), 1, Range { offset: 0, len: CHUNK_SIZE }, 1, create);
-        assert_eq!(self.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(1), cut: None });
+        assert_eq!(self.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(1), truncated: None });
     }
 
     pub(crate) fn sync(&mut self, at: u16, cap: Capability) -> CallToken {
         let chunks = vec![SyncChunk { capability: sealed(cap), since: cap.version }];
-        self.ask(at, |call| Input::Sync { call, chunks })
+        self.request(at, |call| Input::Sync { call, chunks })
     }
 
     pub(crate) fn fence(&mut self, at: u16, version: u32) -> Option<FenceAnswer> {
         let chunks = vec![FenceChunk { chunk: CHUNK, version: ChunkVersion(version) }];
-        let call = self.ask(at, |call| Input::Fence { call, body: Fence { term: TERM, chunks } });
+        let call = self.request(at, |call| Input::Fence { call, body: Fence { term: TERM, chunks } });
         match self.replies.get(&call) {
             Some(Reply::Fenced(fenced)) => Some(fenced.answers[0].clone()),
             Some(other) => panic!("{other:?}"),
@@ -349,7 +349,7 @@ impl Bench {
     }
 
     /// Confirms the chunk as finalized, in its first configuration.
-    pub(crate) fn confirm_closed(&mut self, to: &[u16], members: Vec<Member>) {
+    pub(crate) fn confirm_finalized(&mut self, to: &[u16], members: Vec<Member>) {
         let body = ActiveConfig { closed: true, ..active(1, 1, members) };
         for n in to {
             self.event(*n, ServerEvent::Active(body.clone()));
@@ -376,7 +376,7 @@ impl Bench {
         node.events += 1;
         let events = vec![(node.events, event)];
         let applied = node.events;
-        let call = self.ask(to, |call| Input::Apply { call, body: Apply { term: TERM, events } });
+        let call = self.request(to, |call| Input::Apply { call, body: Apply { term: TERM, events } });
         assert_eq!(self.replies[&call], Reply::Applied { applied });
     }
 
@@ -399,7 +399,7 @@ impl Bench {
             config: ConfigNum(config),
             learner: self.member(learner),
         };
-        let call = self.ask(at, |call| Input::AddLearner { call, body });
+        let call = self.request(at, |call| Input::AddLearner { call, body });
         assert_eq!(self.replies[&call], Reply::Done);
     }
 
@@ -413,7 +413,7 @@ impl Bench {
             offset,
             size_epoch: SizeEpoch(epoch),
         };
-        self.ask(at, |call| Input::Zero { call, body })
+        self.request(at, |call| Input::Zero { call, body })
     }
 
     /// Reads a block with both checks, and returns its first byte.
@@ -434,7 +434,7 @@ impl Bench {
                 effects.into_iter().for_each(|effect| self.effect(num(at), effect));
                 match end {
                     ReadEnd::Send(_) => Ok(blocks.unwrap().data.first().copied().unwrap_or(0)),
-                    ReadEnd::Again => Err(Status::Overloaded),
+                    ReadEnd::Retry => Err(Status::Overloaded),
                     ReadEnd::Refused(status) => Err(status),
                 }
             }
@@ -491,7 +491,7 @@ impl Bench {
             Effect::Disk(task) => self.queue.push_back(Packet::Disk { on: from, task }),
             Effect::Forward { to, token, meta, payload } => {
                 if meta.kind == ForwardKind::Fill {
-                    self.filled += payload.len();
+                    self.pushed += payload.len();
                 }
                 if meta.kind == ForwardKind::Compare {
                     self.compared += meta.crcs.len() * 4;
@@ -508,8 +508,8 @@ impl Bench {
             Effect::Committed { to, chunks } => {
                 self.queue.push_back(Packet::Committed { to, input: Input::Committed(chunks) });
             }
-            Effect::AskMend { to, ask } => {
-                self.queue.push_back(Packet::Committed { to, input: Input::AskMend(ask) });
+            Effect::RequestRepair { to, request } => {
+                self.queue.push_back(Packet::Committed { to, input: Input::RequestRepair(request) });
             }
             Effect::Reply { call, reply } => self.reply(call, reply),
             Effect::RetryRead { call } => self.retry_reads.push(call),
@@ -527,20 +527,20 @@ impl Bench {
 
     fn reply(&mut self, call: CallToken, reply: Reply) {
         let Some((to, token)) = self.calls.remove(&call) else {
-            assert!(self.replies.insert(call, reply).is_none(), "answered twice");
+            assert!(self.replies.insert(call, reply).is_none(), "replied twice");
             return;
         };
-        let answer = match reply {
-            Reply::Failed(status) => PeerAnswer::Refused(status),
-            Reply::Synced { results, digest } => PeerAnswer::Synced { results, digest },
-            Reply::Compared(bits) => PeerAnswer::Compared(bits),
-            Reply::Stock { entries, data, .. } => {
+        let reply = match reply {
+            Reply::Failed(status) => PeerReply::Refused(status),
+            Reply::Synced { results, digest } => PeerReply::Synced { results, digest },
+            Reply::Compared(bits) => PeerReply::Compared(bits),
+            Reply::RepairData { entries, data, .. } => {
                 self.pulled += data.len();
-                PeerAnswer::Stock { entries, data }
+                PeerReply::RepairData { entries, data }
             }
-            _ => PeerAnswer::Ok,
+            _ => PeerReply::Ok,
         };
-        self.queue.push_back(Packet::Answer { to, token, answer });
+        self.queue.push_back(Packet::Reply { to, token, reply });
     }
 
     /// Delivers packets until only held ones remain.
@@ -559,27 +559,27 @@ impl Bench {
             Packet::Disk { on, task } => {
                 let node = self.nodes.get_mut(&on).unwrap();
                 let done = exec::execute(&node.store, CONTEXT, &task.op);
-                if node.store.suspect() && !std::mem::replace(&mut node.told_read_only, true) {
+                if node.store.suspect() && !std::mem::replace(&mut node.reported_read_only, true) {
                     self.step(on, Input::DiskReadOnly { disk: DiskIx(0) });
                 }
                 self.step(on, Input::Disk { token: task.token, done });
             }
             Packet::Peer { from, to, token, input } => {
-                if self.cut.contains(&from)
-                    || self.cut.contains(&to.server)
+                if self.partitioned.contains(&from)
+                    || self.partitioned.contains(&to.server)
                     || !self.nodes.contains_key(&to.server)
                 {
-                    self.step(from, Input::Peer { token, answer: PeerAnswer::Silent });
+                    self.step(from, Input::Peer { token, reply: PeerReply::Unresponsive });
                 } else {
                     self.step(to.server, input);
                 }
             }
             Packet::Committed { to, input } => {
-                if !self.cut.contains(&to.server) {
+                if !self.partitioned.contains(&to.server) {
                     self.step(to.server, input);
                 }
             }
-            Packet::Answer { to, token, answer } => self.step(to, Input::Peer { token, answer }),
+            Packet::Reply { to, token, reply } => self.step(to, Input::Peer { token, reply }),
         }
     }
 

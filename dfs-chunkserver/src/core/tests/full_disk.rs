@@ -6,11 +6,11 @@ use dfs_proto::control::CloseAnswer;
 use dfs_proto::status::Status;
 
 use super::bench::{Bench, num};
-use super::closes::close;
+use super::closes::finalize;
 use super::syncs::result;
 
 #[test]
-fn a_full_disk_fails_no_replica_and_recovers_with_free_space() {
+fn full_disk_fails_no_replica_and_recovers_with_free_space() {
     for full in [&[1][..], &[2], &[1, 2]] {
         let mut bench = Bench::with_packs(2);
         let members = bench.members(&[1, 2]);
@@ -27,13 +27,13 @@ fn a_full_disk_fails_no_replica_and_recovers_with_free_space() {
         let call = bench.sync(1, cap);
         assert_eq!(result(&bench, call), Some(Status::NoSpace));
         bench.pass(5, &[1, 2]);
-        assert_eq!(close(&mut bench, full[0], 1), CloseAnswer::Refused(Status::NoSpace));
+        assert_eq!(finalize(&mut bench, full[0], 1), CloseAnswer::Refused(Status::NoSpace));
         assert!(bench.troubles.iter().all(|(_, trouble)| trouble.failed.is_empty()));
         assert_eq!(bench.read(1, cap, 0), Ok(7));
 
         bench.nodes.values().for_each(|node| node.disk.set_capacity(1 << 30));
         let call = bench.sync(1, cap);
         assert_eq!(result(&bench, call), Some(Status::Ok));
-        assert!(matches!(close(&mut bench, full[0], 1), CloseAnswer::Closed { .. }));
+        assert!(matches!(finalize(&mut bench, full[0], 1), CloseAnswer::Closed { .. }));
     }
 }

@@ -8,19 +8,19 @@ use dfs_proto::status::Status;
 use dfs_proto::units::IO_MAX;
 
 use super::bench::{Bench, CHUNK, CHUNK_SIZE, Packet, TERM, is_disk_of, is_forward_to, num};
-use crate::core::io::{CallToken, DiskOp, Input, PeerAnswer, Reply};
+use crate::core::io::{CallToken, DiskOp, Input, PeerReply, Reply};
 use crate::store::Write;
 
 const BLOCK0: Range = Range { offset: 0, len: 4096 };
 
 #[test]
-fn filled_while_writes_go_on_it_ends_equal() {
+fn backfill_with_concurrent_writes_ends_identical() {
     let mut bench = Bench::new(4);
     bench.create(&[1, 2, 3]);
     bench.hold(|packet| is_forward_to(packet, 4));
     bench.add_learner(1, 1, 1, 4);
     let before = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
-    assert!(bench.replies.contains_key(&before), "the learner has not begun: nobody waits for it");
+    assert!(bench.replies.contains_key(&before), "writes do not wait for a learner that has not started");
     let mut op = 3;
     while bench.learners.is_empty() {
         // Deliver one backfill message at a time, with a write after each.
@@ -57,7 +57,7 @@ fn filled_while_writes_go_on_it_ends_equal() {
 }
 
 #[test]
-fn a_full_learner_that_was_not_told_yet_says_what_it_holds() {
+fn ready_learner_reports_its_state_to_a_fence_before_promotion() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.add_learner(1, 1, 1, 3);
@@ -69,34 +69,34 @@ fn a_full_learner_that_was_not_told_yet_says_what_it_holds() {
 }
 
 #[test]
-fn a_learner_that_was_taken_in_is_not_dropped_by_a_second_answer() {
-    for taken in [true, false] {
+fn accepted_learner_is_not_dropped_by_a_second_reply() {
+    for accepted in [true, false] {
         let mut bench = Bench::new(3);
         bench.create(&[1, 2]);
         bench.add_learner(1, 1, 1, 3);
         let report = bench.learners[0];
         assert!(report.ready);
         // It was reported twice, and the second report found it to be a member already.
-        if taken {
-            bench.step(num(1), Input::LearnerJudged { report, status: Status::Ok });
+        if accepted {
+            bench.step(num(1), Input::LearnerReportReply { report, status: Status::Ok });
         }
-        bench.step(num(1), Input::LearnerJudged { report, status: Status::NoChunk });
+        bench.step(num(1), Input::LearnerReportReply { report, status: Status::NoChunk });
         bench.hold(|packet| is_forward_to(packet, 3));
         let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
-        assert_eq!(bench.replies.contains_key(&call), !taken, "only the master's word lets it go");
-        if taken {
+        assert_eq!(bench.replies.contains_key(&call), !accepted, "only the master can drop it");
+        if accepted {
             // A master that changes its decision repeats the request, and gets another report.
             bench.learners.clear();
             bench.add_learner(1, 1, 1, 3);
             assert_eq!(bench.learners, [report]);
-            bench.step(num(1), Input::LearnerJudged { report, status: Status::NoChunk });
+            bench.step(num(1), Input::LearnerReportReply { report, status: Status::NoChunk });
             assert!(bench.replies.contains_key(&call));
         }
     }
 }
 
 #[test]
-fn the_fill_of_one_that_is_a_member_by_its_next_boot_is_over() {
+fn backfill_ends_when_the_restarted_learner_becomes_a_member() {
     let mut bench = Bench::new(4);
     bench.create(&[1, 2]);
     bench.add_learner(1, 1, 1, 3);
@@ -110,7 +110,7 @@ fn the_fill_of_one_that_is_a_member_by_its_next_boot_is_over() {
 }
 
 #[test]
-fn a_learner_that_fails_is_given_up_and_harms_nobody() {
+fn failed_learner_is_abandoned_and_writes_continue() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.hold(|packet| matches!(packet, Packet::Peer { to, .. } if to.server == num(3)));
@@ -120,10 +120,10 @@ fn a_learner_that_fails_is_given_up_and_harms_nobody() {
     bench.run();
     let call = bench.write(1, bench.cap(1, 1), 2, Range { offset: 0, len: CHUNK_SIZE }, 2);
     assert!(!bench.replies.contains_key(&call), "behind the piece that is being copied");
-    bench.cut.push(num(3));
+    bench.partitioned.push(num(3));
     bench.release();
     bench.pass(100, &[]);
-    assert_eq!(bench.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(2), cut: None });
+    assert_eq!(bench.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(2), truncated: None });
     assert!(bench.learners.iter().any(|report| !report.ready));
 }
 
@@ -140,7 +140,7 @@ fn refused_beside_a_learner(hold: fn(&Packet) -> bool) -> (Bench, CallToken) {
 }
 
 #[test]
-fn the_only_member_does_not_give_way_to_a_learner() {
+fn sole_member_with_full_disk_drops_the_learner_instead_of_failing() {
     let (mut bench, call) = refused_beside_a_learner(|packet| {
         is_disk_of(packet, 3)
             && matches!(packet, Packet::Disk { task, .. } if matches!(task.op, DiskOp::Sync { .. }))
@@ -151,23 +151,23 @@ fn the_only_member_does_not_give_way_to_a_learner() {
 }
 
 #[test]
-fn what_only_a_reported_learner_took_waits_for_the_masters_word() {
-    for (taken, status) in [(false, Status::NoSpace), (true, Status::NotServing)] {
+fn write_applied_only_by_a_reported_learner_waits_for_the_master() {
+    for (accepted, status) in [(false, Status::NoSpace), (true, Status::NotServing)] {
         let (mut bench, call) = refused_beside_a_learner(|_| false);
         assert!(!bench.replies.contains_key(&call));
-        if taken {
+        if accepted {
             let members = bench.members(&[1, 3]);
             bench.active(&[3, 1], 1, 2, members);
         } else {
-            bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
+            bench.step(num(1), Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk });
         }
         assert_eq!(bench.replies[&call], Reply::Failed(status));
-        assert_eq!(bench.troubles.iter().any(|(_, report)| report.failed == [CHUNK]), taken);
+        assert_eq!(bench.troubles.iter().any(|(_, report)| report.failed == [CHUNK]), accepted);
     }
 }
 
 #[test]
-fn a_learner_of_an_empty_replica_has_a_file() {
+fn learner_of_an_empty_replica_has_a_file() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.punch(1, bench.cap(1, 1), 2, Range { offset: 0, len: CHUNK_SIZE });
@@ -197,7 +197,7 @@ fn left_behind() -> Bench {
 }
 
 #[test]
-fn a_deposed_primary_begins_no_fill_over_a_newer_one() {
+fn deposed_primary_cannot_overwrite_a_newer_backfill() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_forward_to(packet, 3));
@@ -225,7 +225,7 @@ fn a_deposed_primary_begins_no_fill_over_a_newer_one() {
 /// The chunk still has the configuration that the backfill was to follow. The remains left by a full disk or a dead
 /// source would otherwise stay until that changes.
 #[test]
-fn what_is_left_of_a_copy_may_go_and_a_copy_under_way_may_not() {
+fn learner_is_deletable_only_after_its_backfill_was_abandoned() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.hold(|packet| matches!(packet, Packet::Peer { to, .. } if to.server == num(3)));
@@ -237,7 +237,7 @@ fn what_is_left_of_a_copy_may_go_and_a_copy_under_way_may_not() {
         let up_to = Some((ChunkVersion(1), ConfigNum(0)));
         let order = DeleteChunk { chunk: CHUNK, up_to, tombstone: LogIndex(1), surplus: true };
         let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks: vec![order] };
-        let call = bench.ask(3, |call| Input::Delete { call, body });
+        let call = bench.request(3, |call| Input::Delete { call, body });
         bench.replies[&call].clone()
     };
     assert_eq!(delete(&mut bench), Reply::Deleted(vec![Status::WrongChunkVersion]));
@@ -246,7 +246,7 @@ fn what_is_left_of_a_copy_may_go_and_a_copy_under_way_may_not() {
 }
 
 #[test]
-fn a_learner_begins_when_what_was_there_is_gone() {
+fn backfill_starts_only_after_the_old_replica_is_deleted() {
     let mut bench = left_behind();
     bench.hold(|packet| is_disk_of(packet, 3));
     let order = DeleteChunk {
@@ -256,12 +256,12 @@ fn a_learner_begins_when_what_was_there_is_gone() {
         surplus: false,
     };
     let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks: vec![order] };
-    let deleted = bench.ask(3, |call| Input::Delete { call, body });
+    let deleted = bench.request(3, |call| Input::Delete { call, body });
     assert!(!bench.replies.contains_key(&deleted), "the disk takes its time");
     bench.add_learner(1, 2, 2, 3);
     bench.pass(50, &[]);
     assert!(bench.nodes[&num(3)].core.inventory().is_empty());
-    assert_eq!(bench.learners.iter().map(|report| report.ready).collect::<Vec<_>>(), [false], "given up");
+    assert_eq!(bench.learners.iter().map(|report| report.ready).collect::<Vec<_>>(), [false], "abandoned");
     bench.release();
     assert_eq!(bench.replies[&deleted], Reply::Deleted(vec![Status::Ok]));
     bench.add_learner(1, 2, 2, 3);
@@ -271,7 +271,7 @@ fn a_learner_begins_when_what_was_there_is_gone() {
 }
 
 #[test]
-fn an_old_replica_gets_only_what_it_missed() {
+fn stale_replica_receives_only_the_blocks_it_missed() {
     let mut bench = left_behind();
     // Part of one block, a block that was a hole, and a block that this server alone has.
     bench.write(1, bench.cap(2, 2), 3, Range { offset: 5000, len: 10 }, 2);
@@ -287,16 +287,16 @@ fn an_old_replica_gets_only_what_it_missed() {
     bench.add_learner(1, 2, 2, 3);
     assert!(bench.learners[0].ready);
     bench.assert_equal(&[1, 2, 3]);
-    assert_eq!(bench.filled, 2 * 4096);
-    let judged = Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk };
-    bench.step(num(1), judged);
+    assert_eq!(bench.pushed, 2 * 4096);
+    let decision = Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk };
+    bench.step(num(1), decision);
     let call = bench.write(1, bench.cap(2, 2), 5, BLOCK0, 3);
     assert!(bench.replies.contains_key(&call));
     assert_eq!(bench.read(3, bench.cap(2, 2), 0), Err(Status::NotServing), "refused: not a member");
 }
 
 #[test]
-fn bytes_that_do_not_match_their_table_are_copied() {
+fn corrupt_blocks_of_a_stale_replica_are_copied() {
     let mut bench = left_behind();
     bench.nodes[&num(3)].store.sync(CHUNK, Seq(1)).unwrap();
     let path = format!("chunks/07/{CHUNK}.chunk");
@@ -306,7 +306,7 @@ fn bytes_that_do_not_match_their_table_are_copied() {
     bench.add_learner(1, 2, 2, 3);
     assert!(bench.learners[0].ready);
     bench.assert_equal(&[1, 2, 3]);
-    assert_eq!(bench.filled, 4096);
+    assert_eq!(bench.pushed, 4096);
 }
 
 #[test]
@@ -318,24 +318,24 @@ fn interrupted_backfill_keeps_the_old_replica_it_started_from() {
     let begin = bench.held.remove(0);
     bench.deliver(begin);
     bench.run();
-    bench.cut.push(num(3));
+    bench.partitioned.push(num(3));
     bench.release();
     bench.pass(100, &[]);
     assert!(!bench.learners[0].ready);
-    bench.cut.clear();
+    bench.partitioned.clear();
     bench.learners.clear();
     bench.add_learner(1, 2, 2, 3);
     assert!(bench.learners[0].ready);
     bench.assert_equal(&[1, 2, 3]);
-    assert_eq!((bench.filled, bench.pulled), (0, 0));
+    assert_eq!((bench.pushed, bench.pulled), (0, 0));
     // An attempt that fails after the digest comparison does not trust its base.
-    bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
+    bench.step(num(1), Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk });
     bench.add_learner(1, 2, 2, 3);
-    assert_eq!((bench.filled, bench.pulled), (0, CHUNK_SIZE as usize / 2));
+    assert_eq!((bench.pushed, bench.pulled), (0, CHUNK_SIZE as usize / 2));
 }
 
 #[test]
-fn of_a_large_chunk_as_much_is_copied_as_was_missed() {
+fn backfill_of_a_large_chunk_copies_only_missed_blocks() {
     let size = 64 << 20;
     let mut bench = Bench::with_chunks_of(size, 3);
     let members = bench.members(&[1, 2, 3]);
@@ -358,19 +358,19 @@ fn of_a_large_chunk_as_much_is_copied_as_was_missed() {
             assert!(matches!(bench.replies[&call], Reply::Written { .. }));
         }
         bench.restart(num(3));
-        (bench.filled, bench.pulled, bench.compared) = (0, 0, 0);
+        (bench.pushed, bench.pulled, bench.compared) = (0, 0, 0);
         bench.learners.clear();
         bench.add_learner(1, 2, 2, 3);
         assert!(bench.learners[0].ready);
-        assert_eq!(bench.filled + bench.pulled, missed as usize * 4096);
+        assert_eq!(bench.pushed + bench.pulled, missed as usize * 4096);
         assert_eq!(bench.compared, 64 << 10, "a table of four bytes a block");
         bench.assert_equal(&[1, 2, 3]);
-        bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
+        bench.step(num(1), Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk });
     }
 }
 
 #[test]
-fn a_learner_of_an_empty_chunk() {
+fn learner_of_an_unwritten_chunk_becomes_ready() {
     let mut bench = Bench::new(2);
     let members = bench.members(&[1]);
     bench.active(&[1], 1, 1, members);
@@ -385,12 +385,12 @@ fn is_write_on_3(packet: &Packet) -> bool {
 }
 
 /// Matches a member's reply to the learner's fetch.
-fn is_stock_for_3(packet: &Packet) -> bool {
-    matches!(packet, Packet::Answer { to, answer: PeerAnswer::Stock { .. }, .. } if *to == num(3))
+fn is_fetch_reply_for_3(packet: &Packet) -> bool {
+    matches!(packet, Packet::Reply { to, reply: PeerReply::RepairData { .. }, .. } if *to == num(3))
 }
 
 #[test]
-fn a_write_that_meets_pulled_bytes_waits_for_them() {
+fn write_waits_for_overlapping_pulled_blocks() {
     for range in [BLOCK0, Range { offset: 100, len: 10 }] {
         let mut bench = Bench::new(3);
         bench.create(&[1, 2]);
@@ -408,11 +408,11 @@ fn a_write_that_meets_pulled_bytes_waits_for_them() {
 }
 
 #[test]
-fn what_a_write_touched_is_not_pulled_over_it() {
+fn pull_does_not_overwrite_newly_written_blocks() {
     for range in [BLOCK0, Range { offset: 100, len: 10 }] {
         let mut bench = Bench::new(3);
         bench.create(&[1, 2]);
-        bench.hold(is_stock_for_3);
+        bench.hold(is_fetch_reply_for_3);
         bench.add_learner(1, 1, 1, 3);
         assert!(!bench.held.is_empty(), "pieces are on their way");
         let call = bench.write(1, bench.cap(1, 1), 2, range, 2);
@@ -424,21 +424,21 @@ fn what_a_write_touched_is_not_pulled_over_it() {
 }
 
 #[test]
-fn a_learner_pulls_from_whoever_answers() {
+fn learner_pulls_from_any_responsive_member() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
-    bench.cut.push(num(2));
+    bench.partitioned.push(num(2));
     bench.add_learner(1, 1, 1, 3);
     assert!(bench.learners[0].ready);
-    assert_eq!((bench.filled, bench.pulled), (0, CHUNK_SIZE as usize));
+    assert_eq!((bench.pushed, bench.pulled), (0, CHUNK_SIZE as usize));
     bench.assert_equal(&[1, 3]);
 }
 
 #[test]
-fn a_learner_that_is_fenced_pulls_no_more() {
+fn fenced_learner_stops_pulling() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
-    bench.hold(is_stock_for_3);
+    bench.hold(is_fetch_reply_for_3);
     bench.add_learner(1, 1, 1, 3);
     bench.fence(3, 2);
     bench.release();
@@ -447,40 +447,40 @@ fn a_learner_that_is_fenced_pulls_no_more() {
 }
 
 #[test]
-fn a_learner_that_was_taken_in_and_has_left_stands_in_no_ones_way() {
+fn promoted_and_removed_learner_does_not_block_the_next_backfill() {
     let mut bench = Bench::new(4);
     bench.create(&[1, 2]);
     bench.add_learner(1, 1, 1, 3);
     let report = bench.learners[0];
-    assert!(report.ready && bench.nodes[&num(1)].core.stands_by(&report));
+    assert!(report.ready && bench.nodes[&num(1)].core.is_report_valid(&report));
     // The configuration that included it was sent on a connection that was lost.
     let members = bench.members(&[1, 2]);
     bench.active(&[1, 2], 1, 3, members);
-    assert!(!bench.nodes[&num(1)].core.stands_by(&report), "it may wait to be sent still");
+    assert!(!bench.nodes[&num(1)].core.is_report_valid(&report), "it may wait to be sent still");
     bench.learners.clear();
     bench.add_learner(1, 1, 3, 4);
     assert!(bench.learners.iter().any(|report| report.ready && report.learner == bench.member(4)));
 }
 
 #[test]
-fn a_learner_may_take_long_to_sync_what_was_copied() {
+fn slow_learner_sync_is_retried_without_blocking_writes() {
     let is_sync = |packet: &Packet| match packet {
         Packet::Disk { on, task } => *on == num(3) && matches!(task.op, DiskOp::Sync { .. }),
         Packet::Peer { input, .. } => matches!(input, Input::ForwardSync { .. }),
-        Packet::Committed { .. } | Packet::Answer { .. } => false,
+        Packet::Committed { .. } | Packet::Reply { .. } => false,
     };
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.hold(is_sync);
     bench.add_learner(1, 1, 1, 3);
     for _ in 0..3 {
-        let ask = bench.held.pop().unwrap();
-        let Packet::Peer { from, token, .. } = ask else { panic!("{ask:?}") };
-        bench.deliver(ask);
+        let request = bench.held.pop().unwrap();
+        let Packet::Peer { from, token, .. } = request else { panic!("{request:?}") };
+        bench.deliver(request);
         bench.run();
         let on_disk = bench.held.iter().filter(|packet| is_disk_of(packet, 3)).count();
-        assert_eq!((on_disk, bench.held.len()), (1, 1), "the disk is told once");
-        bench.step(from, Input::Peer { token, answer: PeerAnswer::Silent });
+        assert_eq!((on_disk, bench.held.len()), (1, 1), "only one sync reaches the disk");
+        bench.step(from, Input::Peer { token, reply: PeerReply::Unresponsive });
         bench.run();
     }
     let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
@@ -489,17 +489,17 @@ fn a_learner_may_take_long_to_sync_what_was_copied() {
     assert!(bench.learners.iter().all(|report| report.ready) && !bench.learners.is_empty());
     bench.assert_equal(&[1, 2, 3]);
     // A learner that never replies is abandoned.
-    bench.step(num(1), Input::LearnerJudged { report: bench.learners[0], status: Status::NoChunk });
+    bench.step(num(1), Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk });
     bench.learners.clear();
     bench.hold(is_sync);
     bench.add_learner(1, 1, 1, 3);
-    bench.cut.push(num(3));
+    bench.partitioned.push(num(3));
     bench.release();
     assert!(bench.learners.iter().any(|report| !report.ready));
 }
 
 #[test]
-fn a_truncation_waits_until_a_learner_has_begun() {
+fn truncation_is_refused_until_the_learner_has_started() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_forward_to(packet, 3));

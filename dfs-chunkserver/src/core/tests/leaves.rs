@@ -11,9 +11,9 @@ use crate::core::io::{Input, Reply};
 const BLOCK0: Range = Range { offset: 0, len: 4096 };
 
 fn withdraw(bench: &mut Bench, at: u16, version: u32, config: u32) -> Status {
-    let asked = WithdrawChunk { chunk: CHUNK, version: ChunkVersion(version), config: ConfigNum(config) };
+    let request = WithdrawChunk { chunk: CHUNK, version: ChunkVersion(version), config: ConfigNum(config) };
     let call =
-        bench.ask(at, |call| Input::Withdraw { call, body: Withdraw { term: TERM, chunks: vec![asked] } });
+        bench.request(at, |call| Input::Withdraw { call, body: Withdraw { term: TERM, chunks: vec![request] } });
     match &bench.replies[&call] {
         Reply::Withdrawn(withdrawn) => withdrawn.results[0],
         other => panic!("{other:?}"),
@@ -21,7 +21,7 @@ fn withdraw(bench: &mut Bench, at: u16, version: u32, config: u32) -> Status {
 }
 
 #[test]
-fn a_write_that_it_refuses_is_complete_without_it() {
+fn write_completes_without_the_withdrawn_member() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     let cap = bench.cap(1, 1);
@@ -39,18 +39,18 @@ fn a_write_that_it_refuses_is_complete_without_it() {
     let members = bench.members(&[1, 2]);
     bench.active(&[1, 2], 1, 2, members);
     bench.pass(200, &[1, 2]);
-    assert_eq!(bench.replies[&write], Reply::Written { chunk: CHUNK, seq: Seq(2), cut: None });
+    assert_eq!(bench.replies[&write], Reply::Written { chunk: CHUNK, seq: Seq(2), truncated: None });
     assert!(matches!(&bench.replies[&sync], Reply::Synced { results, .. } if results == &[Status::Ok]));
     bench.assert_equal(&[1, 2]);
     assert_eq!(bench.read(1, bench.cap(1, 2), 0), Ok(2));
 }
 
 #[test]
-fn a_confirmation_from_before_comes_too_late() {
+fn late_confirmation_does_not_undo_a_withdrawal() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     assert_eq!(withdraw(&mut bench, 3, 1, 2), Status::Ok);
-    assert_eq!(withdraw(&mut bench, 3, 1, 2), Status::Ok, "asked again");
+    assert_eq!(withdraw(&mut bench, 3, 1, 2), Status::Ok, "a repeated request");
     let all = bench.members(&[1, 2, 3]);
     bench.active(&[3], 1, 1, all.clone());
     assert_eq!(bench.read(3, bench.cap(1, 1), 0), Err(Status::WrongChunkVersion));
@@ -63,7 +63,7 @@ fn a_confirmation_from_before_comes_too_late() {
 
 /// A reader's cached chunk location may say that nothing was ever written, so it would treat `NoChunk` as zeros.
 #[test]
-fn who_left_and_was_removed_does_not_say_that_nothing_was_written() {
+fn deleted_replica_is_not_reported_as_never_written() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     let cap = bench.cap(1, 1);
@@ -73,7 +73,7 @@ fn who_left_and_was_removed_does_not_say_that_nothing_was_written() {
     let up_to = Some((ChunkVersion(1), ConfigNum(1)));
     let order = DeleteChunk { chunk: CHUNK, up_to, tombstone: LogIndex(1), surplus: true };
     let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks: vec![order] };
-    let call = bench.ask(3, |call| Input::Delete { call, body });
+    let call = bench.request(3, |call| Input::Delete { call, body });
     bench.pass(10, &[]);
     assert_eq!(bench.replies[&call], Reply::Deleted(vec![Status::Ok]));
     assert_eq!(bench.read(3, cap, 0), Err(Status::WrongChunkVersion));
@@ -91,7 +91,7 @@ fn who_left_and_was_removed_does_not_say_that_nothing_was_written() {
 }
 
 #[test]
-fn who_may_not_leave_stays() {
+fn withdrawal_is_refused_for_primary_wrong_version_or_missing_replica() {
     let mut bench = Bench::new(4);
     bench.create(&[1, 2, 3]);
     assert_eq!(withdraw(&mut bench, 1, 1, 2), Status::Recovering, "the primary");

@@ -7,7 +7,7 @@ use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX};
 
 use super::bench::{Bench, CHUNK_SIZE, is_forward_to, num};
 use crate::core::io::Reply;
-use crate::core::replica::primary_state::FLIGHTS_MAX;
+use crate::core::replica::primary_state::IN_FLIGHT_MAX;
 
 const BLOCK0: Range = Range { offset: 0, len: BLOCK_SIZE };
 
@@ -42,7 +42,7 @@ fn full_write_queue_refuses_more_and_completes_the_rest() {
     bench.hold(|packet| is_forward_to(packet, 2));
     let cap = bench.cap(1, 1);
     // One write is in flight, and the others wait for its block.
-    let queued: Vec<_> = (2..).take(1 + FLIGHTS_MAX).map(|op| bench.write(1, cap, op, BLOCK0, 2)).collect();
+    let queued: Vec<_> = (2..).take(1 + IN_FLIGHT_MAX).map(|op| bench.write(1, cap, op, BLOCK0, 2)).collect();
     for call in [bench.write(1, cap, 1000, BLOCK0, 3), bench.zero(1, 0, 1)] {
         assert_eq!(bench.replies[&call], Reply::Failed(Status::Overloaded));
     }
@@ -90,7 +90,7 @@ fn backfill_copies_more_ranges_than_one_message_holds() {
         }
         bench.add_learner(1, 1, 1, 2);
         assert!(bench.learners[0].ready);
-        assert_eq!(bench.filled + bench.pulled, (ranges * BLOCK_SIZE) as usize);
+        assert_eq!(bench.pushed + bench.pulled, (ranges * BLOCK_SIZE) as usize);
         bench.assert_equal(&[1, 2]);
     }
 }

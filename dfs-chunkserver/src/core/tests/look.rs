@@ -16,8 +16,8 @@ const BLOCK0: Range = Range { offset: 0, len: 4096 };
 const FILE: &str = "chunks/07/0000000000000007.chunk";
 const DATA: u64 = 131_072;
 
-fn look(bench: &mut Bench, from: ChunkId) -> Holdings {
-    let call = bench.ask(1, |call| Input::Look { call, body: Look { term: TERM, from } });
+fn list_holdings(bench: &mut Bench, from: ChunkId) -> Holdings {
+    let call = bench.request(1, |call| Input::Look { call, body: Look { term: TERM, from } });
     match bench.replies.remove(&call) {
         Some(Reply::Held(held)) => held,
         other => panic!("{other:?}"),
@@ -25,7 +25,7 @@ fn look(bench: &mut Bench, from: ChunkId) -> Holdings {
 }
 
 fn examine(bench: &mut Bench, chunk: ChunkId) -> Examined {
-    let call = bench.ask(1, |call| Input::Examine { call, body: Examine { term: TERM, chunk } });
+    let call = bench.request(1, |call| Input::Examine { call, body: Examine { term: TERM, chunk } });
     match bench.replies.remove(&call) {
         Some(Reply::Examined(examined)) => examined,
         other => panic!("{other:?}"),
@@ -33,31 +33,31 @@ fn examine(bench: &mut Bench, chunk: ChunkId) -> Examined {
 }
 
 #[test]
-fn a_look_asks_the_disk_and_needs_no_lease() {
+fn holdings_check_the_disk_and_need_no_lease() {
     let mut bench = Bench::new(2);
-    assert_eq!(look(&mut bench, ChunkId(0)), Holdings { replicas: vec![], next: None });
+    assert_eq!(list_holdings(&mut bench, ChunkId(0)), Holdings { replicas: vec![], next: None });
     bench.create(&[1, 2]);
     bench.pass(10_000, &[2]);
     assert_eq!(bench.read(1, bench.cap(1, 1), 0), Err(Status::NotServing));
-    let held = look(&mut bench, ChunkId(0));
+    let held = list_holdings(&mut bench, ChunkId(0));
     let replica = held.replicas[0];
     assert_eq!((held.replicas.len(), held.next, replica.chunk), (1, None, CHUNK));
     let expected = (ChunkVersion(1), ConfigNum(1), Ino(2), HeldState::Present, false);
     let numbers = (replica.version, replica.config, replica.ino, replica.state, replica.learner);
     assert_eq!(numbers, expected);
-    assert_eq!(look(&mut bench, ChunkId(CHUNK.0 + 1)).replicas, []);
+    assert_eq!(list_holdings(&mut bench, ChunkId(CHUNK.0 + 1)).replicas, []);
     // Remove the file while the server has it open.
     bench.nodes[&num(1)].disk.remove(FILE).unwrap();
-    assert_eq!(look(&mut bench, ChunkId(0)).replicas[0].state, HeldState::Gone);
+    assert_eq!(list_holdings(&mut bench, ChunkId(0)).replicas[0].state, HeldState::Gone);
     assert_eq!(examine(&mut bench, CHUNK).replica.unwrap().state, HeldState::Gone);
     // An outdated master is refused.
     let body = Look { term: Term(0), from: ChunkId(0) };
-    let call = bench.ask(1, |call| Input::Look { call, body });
+    let call = bench.request(1, |call| Input::Look { call, body });
     assert!(matches!(bench.replies[&call], Reply::Failed(_)), "{:?}", bench.replies[&call]);
 }
 
 #[test]
-fn a_paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
+fn paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
     let mut bench = Bench::new(1);
     let newest = 2 * PACED_INVENTORY_PART as u64 + 1;
     for chunk in (1..=newest).map(ChunkId) {
@@ -65,7 +65,7 @@ fn a_paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
     }
     bench.register(num(1));
     let body = ReportReplicas { term: TERM, chunks: vec![CHUNK, ChunkId(newest + 1)] };
-    let call = bench.ask(1, |call| Input::ReportReplicas { call, body });
+    let call = bench.request(1, |call| Input::ReportReplicas { call, body });
     let Reply::Reported(reported) = &bench.replies[&call] else { panic!("{:?}", bench.replies[&call]) };
     assert_eq!(reported.replicas.iter().map(|replica| replica.chunk).collect::<Vec<_>>(), [CHUNK]);
     bench.active(&[1], 1, 1, bench.members(&[1]));
@@ -81,7 +81,7 @@ fn a_paced_inventory_lists_each_unconfirmed_replica_once_newest_first() {
 }
 
 #[test]
-fn rotten_blocks_become_zeros_when_they_are_given_up_and_no_others() {
+fn accepting_data_loss_zeroes_only_the_corrupt_blocks() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     let examined = examine(&mut bench, CHUNK);
@@ -93,20 +93,20 @@ fn rotten_blocks_become_zeros_when_they_are_given_up_and_no_others() {
     assert_eq!(examine(&mut bench, CHUNK).bad, [(3, 2), (9, 1)]);
     let reconcile = |bench: &mut Bench, version, settle| {
         let body = Reconcile { term: TERM, chunk: CHUNK, version: ChunkVersion(version), settle };
-        let call = bench.ask(1, |call| Input::Reconcile { call, body });
+        let call = bench.request(1, |call| Input::Reconcile { call, body });
         bench.replies.remove(&call).unwrap()
     };
     // The replica must be fenced first.
     assert_eq!(reconcile(&mut bench, 2, Settle::Zeros), Reply::Failed(Status::WrongChunkVersion));
     bench.fence(1, 2).unwrap();
-    let settled = |reply| match reply {
+    let resolved = |reply| match reply {
         Reply::Reconciled(Reconciled { torn_resolved, .. }) => torn_resolved,
         other => panic!("{other:?}"),
     };
     let kept = reconcile(&mut bench, 2, Settle::Keep);
-    assert_eq!((settled(kept), examine(&mut bench, CHUNK).bad.len()), (0, 2));
+    assert_eq!((resolved(kept), examine(&mut bench, CHUNK).bad.len()), (0, 2));
     let zeroed = reconcile(&mut bench, 2, Settle::Zeros);
-    assert_eq!((settled(zeroed), examine(&mut bench, CHUNK).bad), (3, vec![]));
+    assert_eq!((resolved(zeroed), examine(&mut bench, CHUNK).bad), (3, vec![]));
     let members = bench.members(&[1]);
     bench.active(&[1], 2, 2, members);
     let cap = bench.cap(2, 2);

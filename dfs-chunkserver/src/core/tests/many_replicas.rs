@@ -38,7 +38,7 @@ fn started_with(count: u64, disk_of: fn(u64) -> u16) -> Bench {
         ino: ino(number),
         index: ChunkIndex(0),
         synced: Seq(1),
-        closed: Some(u128::MAX / u128::from(number + 1)),
+        finalized: Some(u128::MAX / u128::from(number + 1)),
         learner: false,
         failed: false,
         same_kernel: true,
@@ -97,7 +97,7 @@ fn written_replicas_are_packed_with_their_op_tables_and_reads_leave_them_so() {
     }
     bench.pass_commits();
     let retry = bench.write(1, cap(&bench, 5), op(5), KIB, 8);
-    assert_eq!(bench.replies[&retry], Reply::Written { chunk: chunk(5), seq: Seq(1), cut: None });
+    assert_eq!(bench.replies[&retry], Reply::Written { chunk: chunk(5), seq: Seq(1), truncated: None });
     for server in [1, 2] {
         let (version, open_num) = (ChunkVersion(1), OpenNum(1));
         let one = |number| CloseChunk {
@@ -109,7 +109,7 @@ fn written_replicas_are_packed_with_their_op_tables_and_reads_leave_them_so() {
             anew: false,
         };
         let body = Close { term: TERM, chunks: (0..COUNT as u64).map(one).collect() };
-        bench.ask(server, |call| Input::Close { call, body });
+        bench.request(server, |call| Input::Close { call, body });
         let unpackings = bench.nodes[&num(server)].core.unpackings();
         assert_eq!(bench.read(server, cap(&bench, 5), 0), Ok(7), "the retry was applied");
         let core = &bench.nodes[&num(server)].core;
@@ -140,5 +140,5 @@ fn scrub_finds_its_disks_replica_behind_many_others() {
         }));
         now = now.plus_ms(20);
     }
-    assert_eq!(scrubbed, [(DiskIx(1), DiskOp::Scrub { chunk: chunk(4_999), from: None, hurried: true })]);
+    assert_eq!(scrubbed, [(DiskIx(1), DiskOp::Scrub { chunk: chunk(4_999), from: None, forced: true })]);
 }

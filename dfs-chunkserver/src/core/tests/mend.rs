@@ -32,36 +32,36 @@ fn three() -> Bench {
 }
 
 /// Returns the evidence that a server has saved: each entry's kind and file offset.
-fn kept(bench: &Bench, server: u16) -> Vec<(BadPart, u64)> {
+fn evidence_of(bench: &Bench, server: u16) -> Vec<(BadPart, u64)> {
     let all = bench.nodes[&num(server)].store.evidence().unwrap();
     all.iter().map(|evidence| (evidence.part, evidence.at)).collect()
 }
 
-fn is_mend(packet: &Packet) -> bool {
+fn is_repair(packet: &Packet) -> bool {
     matches!(packet, Packet::Peer { input: Input::Forward { meta, .. }, .. } if meta.kind == ForwardKind::Mend)
 }
 
 #[test]
-fn a_block_is_mended_wherever_it_rots_and_its_bytes_are_kept() {
+fn corrupt_block_is_repaired_on_any_member_and_saved_as_evidence() {
     for server in [1, 2, 3] {
         let mut bench = three();
         flip_block(&bench, server, 3);
         assert_eq!(bench.read(server, bench.cap(1, 1), 3), Err(Status::Corrupt));
-        assert_eq!(bench.troubles.len(), 1, "the master is told");
+        assert_eq!(bench.troubles.len(), 1, "it is reported to the master");
         bench.pass_commits();
         assert_eq!(bench.read(server, bench.cap(1, 1), 3), Ok(1), "server {server}");
         bench.assert_equal(&[1, 2, 3]);
-        assert_eq!(kept(&bench, server), [(BadPart::Block, DATA_AT + 3 * 4096)]);
+        assert_eq!(evidence_of(&bench, server), [(BadPart::Block, DATA_AT + 3 * 4096)]);
         let evidence = &bench.nodes[&num(server)].store.evidence().unwrap()[0];
         assert_eq!((evidence.bytes[77], evidence.bytes[78]), (1 ^ 2, 1), "as they were");
         let counts = bench.nodes[&num(server)].core.damage_counts();
-        assert_eq!((counts.found, counts.mended), (1, 1));
-        assert!([1, 2, 3].iter().all(|n| bench.nodes[&num(*n)].core.hopeless_blocks(9).is_empty()));
+        assert_eq!((counts.found, counts.repaired), (1, 1));
+        assert!([1, 2, 3].iter().all(|n| bench.nodes[&num(*n)].core.unrecoverable_blocks(9).is_empty()));
     }
 }
 
 #[test]
-fn a_write_to_a_part_of_a_rotten_block_waits_until_it_is_mended() {
+fn partial_write_to_a_corrupt_block_waits_for_repair() {
     for server in [1, 2, 3] {
         let mut bench = three();
         flip_block(&bench, server, 3);
@@ -69,7 +69,7 @@ fn a_write_to_a_part_of_a_rotten_block_waits_until_it_is_mended() {
         bench.pass(20, &[]);
         assert_eq!(
             bench.replies.get(&call),
-            Some(&Reply::Written { chunk: CHUNK, seq: Seq(2), cut: None }),
+            Some(&Reply::Written { chunk: CHUNK, seq: Seq(2), truncated: None }),
             "{server}"
         );
         bench.assert_equal(&[1, 2, 3]);
@@ -77,12 +77,12 @@ fn a_write_to_a_part_of_a_rotten_block_waits_until_it_is_mended() {
             bench.nodes[&num(at)].store.read(CHUNK, PART.offset, 1, crate::store::ReadMode::MayBlock)
         };
         assert_eq!(read(server).unwrap().data[99..101], [1, 2]);
-        assert_eq!(kept(&bench, server).len(), 1);
+        assert_eq!(evidence_of(&bench, server).len(), 1);
     }
 }
 
 #[test]
-fn a_zeroing_that_ends_in_a_rotten_block_waits_too() {
+fn truncation_inside_a_corrupt_block_waits_for_repair() {
     for server in [1, 2] {
         let mut bench = three();
         flip_block(&bench, server, 3);
@@ -94,7 +94,7 @@ fn a_zeroing_that_ends_in_a_rotten_block_waits_too() {
 }
 
 #[test]
-fn rot_on_several_members_is_mended_while_each_block_is_good_somewhere() {
+fn corruption_on_several_members_is_repaired_if_each_block_has_an_intact_copy() {
     let mut bench = three();
     for (server, block) in [(1, 3), (2, 3), (2, 4), (3, 4), (1, 5), (3, 5)] {
         flip_block(&bench, server, block);
@@ -109,18 +109,18 @@ fn rot_on_several_members_is_mended_while_each_block_is_good_somewhere() {
 }
 
 #[test]
-fn what_no_member_has_stays_as_it_is_and_is_said() {
+fn unrecoverable_block_is_reported_and_left_unchanged() {
     let mut bench = three();
     for server in [1, 2, 3] {
         flip_block(&bench, server, 3);
     }
     assert_eq!(bench.read(1, bench.cap(1, 1), 3), Err(Status::Corrupt));
     bench.pass(100, &[1, 2, 3]);
-    assert_eq!(bench.nodes[&num(1)].core.hopeless_blocks(9), [(CHUNK, 3)]);
+    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [(CHUNK, 3)]);
     for server in [1, 2, 3] {
         assert_eq!(bench.read(server, bench.cap(1, 1), 3), Err(Status::Corrupt));
         assert_eq!(bench.nodes[&num(server)].store.verify(CHUNK).unwrap().bad, [3], "nothing was made up");
-        assert_eq!(kept(&bench, server), [], "nothing was replaced");
+        assert_eq!(evidence_of(&bench, server), [], "nothing was replaced");
     }
     let part = bench.write(1, bench.cap(1, 1), 2, PART, 2);
     bench.pass(3_000, &[1, 2, 3]);
@@ -128,12 +128,12 @@ fn what_no_member_has_stays_as_it_is_and_is_said() {
     let whole = bench.write(1, bench.cap(1, 1), 3, Range { offset: 3 * 4096, len: 4096 }, 3);
     assert!(matches!(bench.replies[&whole], Reply::Written { .. }));
     bench.pass(130_000, &[1, 2, 3]);
-    assert_eq!(bench.nodes[&num(1)].core.hopeless_blocks(9), [], "a new block is a good one");
+    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [], "a new block is a good one");
     bench.assert_equal(&[1, 2, 3]);
 }
 
 #[test]
-fn a_lone_replica_refuses_the_block_and_serves_the_others() {
+fn sole_replica_refuses_its_corrupt_block_and_serves_the_others() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     flip_block(&bench, 1, 3);
@@ -141,11 +141,11 @@ fn a_lone_replica_refuses_the_block_and_serves_the_others() {
     bench.pass(20, &[1]);
     assert_eq!(bench.replies.get(&part), Some(&Reply::Failed(Status::Corrupt)));
     assert_eq!(bench.read(1, bench.cap(1, 1), 2), Ok(1));
-    assert_eq!(bench.nodes[&num(1)].core.hopeless_blocks(9), [(CHUNK, 3)]);
+    assert_eq!(bench.nodes[&num(1)].core.unrecoverable_blocks(9), [(CHUNK, 3)]);
 }
 
 #[test]
-fn a_rotten_sector_of_the_table_is_mended_block_by_block() {
+fn corrupt_table_sector_is_repaired_block_by_block() {
     for server in [1, 2] {
         let mut bench = three();
         flip(&bench, server, TABLE_AT + 40);
@@ -163,22 +163,22 @@ fn a_rotten_sector_of_the_table_is_mended_block_by_block() {
             bench.pass_commits();
         }
         bench.assert_equal(&[1, 2, 3]);
-        assert_eq!(kept(&bench, server), [(BadPart::TableSector, TABLE_AT)], "the data was right all along");
+        assert_eq!(evidence_of(&bench, server), [(BadPart::TableSector, TABLE_AT)], "the data was right all along");
     }
 }
 
 #[test]
-fn a_mending_that_a_newer_version_overtook_changes_nothing() {
+fn repair_from_an_older_version_changes_nothing() {
     let mut bench = three();
     flip_block(&bench, 2, 3);
-    bench.hold(is_mend);
+    bench.hold(is_repair);
     assert_eq!(bench.read(2, bench.cap(1, 1), 3), Err(Status::Corrupt));
     bench.pass_commits();
     assert_eq!(bench.held.len(), 1);
     let late = bench.held.remove(0);
     let state = bench.fence(2, 2);
     let Some(FenceAnswer::Holds(state)) = state else { panic!("{state:?}") };
-    assert_eq!(state.bad_blocks, 1, "a recovery is told");
+    assert_eq!(state.bad_blocks, 1, "the recovery sees the corrupt block");
     bench.fence(3, 2);
     let members = bench.members(&[3, 2]);
     bench.active_with(&[2, 3], 2, 2, members, state.ops, state.applied);
@@ -192,24 +192,24 @@ fn a_mending_that_a_newer_version_overtook_changes_nothing() {
 }
 
 #[test]
-fn a_learner_fetches_from_another_what_one_has_rotten() {
-    for rotten in [1, 2] {
+fn learner_fetches_a_corrupt_block_from_another_member() {
+    for corrupt in [1, 2] {
         let mut bench = Bench::new(3);
         bench.create(&[1, 2]);
-        flip_block(&bench, rotten, 3);
+        flip_block(&bench, corrupt, 3);
         bench.add_learner(1, 1, 1, 3);
         assert!(bench.learners[0].ready);
-        assert_eq!(bench.filled, 0, "the primary had nothing to send");
+        assert_eq!(bench.pushed, 0, "the primary had nothing to send");
         // If a fetch reached the corrupt replica, that server has detected and repaired the block.
         bench.pass(1_000, &[]);
-        let found = bench.troubles.iter().any(|(server, _)| *server == num(rotten));
-        assert_eq!(found, bench.nodes[&num(rotten)].store.verify(CHUNK).unwrap().bad.is_empty());
+        let found = bench.troubles.iter().any(|(server, _)| *server == num(corrupt));
+        assert_eq!(found, bench.nodes[&num(corrupt)].store.verify(CHUNK).unwrap().bad.is_empty());
         assert!(bench.nodes[&num(3)].store.verify(CHUNK).unwrap().bad.is_empty());
     }
 }
 
 #[test]
-fn a_fill_that_meets_rot_everywhere_fails() {
+fn backfill_fails_on_an_unrecoverable_block() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     flip_block(&bench, 1, 3);
@@ -219,28 +219,28 @@ fn a_fill_that_meets_rot_everywhere_fails() {
 }
 
 #[test]
-fn a_member_that_is_away_is_asked_now_and_then() {
+fn repair_retries_an_offline_member() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2]);
     flip_block(&bench, 1, 3);
-    bench.cut.push(num(2));
+    bench.partitioned.push(num(2));
     // The fetch fails at once, as it does when the host is up and its server is down.
     assert_eq!(bench.read(1, bench.cap(1, 1), 3), Err(Status::Corrupt));
     bench.run();
-    bench.cut.clear();
+    bench.partitioned.clear();
     bench.pass(1_500, &[]);
     assert_eq!(bench.read(1, bench.cap(1, 1), 3), Ok(1));
 }
 
 #[test]
-fn a_cut_that_meets_rot_everywhere_is_not_taken_for_done() {
+fn truncation_inside_an_unrecoverable_block_fails_on_every_retry() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     flip_block(&bench, 1, 3);
     let within = 3 * 4096 + 100;
     for _ in 0..2 {
-        let cut = bench.zero(1, within, 1);
+        let truncation = bench.zero(1, within, 1);
         bench.pass(3_000, &[1]);
-        assert_eq!(bench.replies[&cut], Reply::Failed(Status::Corrupt));
+        assert_eq!(bench.replies[&truncation], Reply::Failed(Status::Corrupt));
     }
 }

@@ -3,7 +3,7 @@
 use dfs_proto::chunk::{ForwardKind, Range};
 
 use super::bench::{Bench, CHUNK_SIZE, Packet, num};
-use crate::core::io::{Input, PeerAnswer};
+use crate::core::io::{Input, PeerReply};
 
 const ALL: usize = CHUNK_SIZE as usize;
 
@@ -57,7 +57,7 @@ fn members_send_the_chunk_once_for_three_learners() {
     let mut bench = pipeline(&[3, 4, 5]);
     let routes: Vec<_> = std::iter::from_fn(|| deliver_next(&mut bench)).collect();
     assert_eq!(routes.iter().filter(|(_, source)| *source <= 2).count() * 3, routes.len());
-    assert_eq!((bench.pulled, bench.filled), (3 * ALL, 0));
+    assert_eq!((bench.pulled, bench.pushed), (3 * ALL, 0));
     promote(&mut bench, &[3, 4, 5]);
 }
 
@@ -77,7 +77,7 @@ fn writes_reach_every_learner_of_a_pipeline() {
 #[test]
 fn failed_upstream_is_bypassed() {
     let mut bench = pipeline(&[3, 4, 5]);
-    bench.cut.push(num(4));
+    bench.partitioned.push(num(4));
     bench.release();
     promote(&mut bench, &[3, 5]);
 }
@@ -98,13 +98,13 @@ fn interrupted_backfill_resumes() {
     while bench.pulled < ALL / 2 {
         deliver_next(&mut bench).unwrap();
     }
-    bench.cut.push(num(3));
+    bench.partitioned.push(num(3));
     bench.release();
     assert!(!bench.learners[0].ready);
-    bench.cut.clear();
-    let sent = bench.filled;
+    bench.partitioned.clear();
+    let sent = bench.pushed;
     bench.add_learner(1, 1, 1, 3);
-    assert_eq!((bench.pulled, bench.filled), (ALL, sent), "no block is copied twice");
+    assert_eq!((bench.pulled, bench.pushed), (ALL, sent), "no block is copied twice");
     promote(&mut bench, &[3]);
 }
 
@@ -113,9 +113,9 @@ fn slow_sources_stay_in_use_while_they_make_progress() {
     let mut bench = pipeline(&[3]);
     for _ in 0..6 {
         let Packet::Peer { from, token, .. } = bench.held.pop().unwrap() else { panic!("not a fetch") };
-        bench.step(from, Input::Peer { token, answer: PeerAnswer::Silent });
+        bench.step(from, Input::Peer { token, reply: PeerReply::Unresponsive });
     }
     bench.release();
-    assert_eq!((bench.pulled, bench.filled), (ALL, 0));
+    assert_eq!((bench.pulled, bench.pushed), (ALL, 0));
     promote(&mut bench, &[3]);
 }

@@ -33,15 +33,15 @@ fn broken(members: &[u16], broken: u16) -> Bench {
 }
 
 /// Returns the server and chunk of each report of this kind.
-fn told(bench: &Bench, what: Suspicion) -> Vec<(u16, ChunkId)> {
+fn reported(bench: &Bench, what: Suspicion) -> Vec<(u16, ChunkId)> {
     let reports = bench.troubles.iter().flat_map(|(_, trouble)| &trouble.reports);
-    let told = reports.filter(|report| report.what == what);
-    told.map(|report| (report.server.0, report.chunk.unwrap())).collect()
+    let reported = reports.filter(|report| report.what == what);
+    reported.map(|report| (report.server.0, report.chunk.unwrap())).collect()
 }
 
 /// Returns the servers that reported refusing a write because of a read-only disk.
-fn said(bench: &Bench) -> Vec<u16> {
-    told(bench, Suspicion::ReadOnly).into_iter().map(|(server, _)| server).collect()
+fn refusers(bench: &Bench) -> Vec<u16> {
+    reported(bench, Suspicion::ReadOnly).into_iter().map(|(server, _)| server).collect()
 }
 
 fn failed(bench: &Bench) -> bool {
@@ -49,14 +49,14 @@ fn failed(bench: &Bench) -> bool {
 }
 
 #[test]
-fn a_primary_refuses_a_write_before_it_is_anywhere_and_is_read_on() {
+fn read_only_primary_refuses_writes_before_forwarding_and_serves_reads() {
     let mut bench = broken(&[1, 2], 1);
     let before = bench.nodes[&num(1)].store.table(CHUNK).unwrap();
     for op in [2, 2, 3] {
         let write = bench.write(1, bench.cap(1, 1), op, BLOCK0, 9);
         assert_eq!(bench.replies[&write], Reply::Failed(Status::DiskFailed));
     }
-    assert_eq!(said(&bench), [1], "once a second");
+    assert_eq!(refusers(&bench), [1], "once a second");
     bench.assert_equal(&[1, 2]);
     assert_eq!(bench.nodes[&num(1)].store.table(CHUNK).unwrap(), before);
     let zero = bench.zero(1, 0, 5);
@@ -64,16 +64,16 @@ fn a_primary_refuses_a_write_before_it_is_anywhere_and_is_read_on() {
     assert_eq!(bench.read(1, bench.cap(1, 1), 0), Ok(1));
     bench.pass(1_500, &[1, 2]);
     bench.write(1, bench.cap(1, 1), 2, BLOCK0, 9);
-    assert_eq!(said(&bench), [1, 1]);
+    assert_eq!(refusers(&bench), [1, 1]);
     assert!(!failed(&bench));
 }
 
 #[test]
-fn a_secondary_takes_no_write_and_is_read_on() {
+fn read_only_secondary_refuses_writes_and_serves_reads() {
     let mut bench = broken(&[1, 2], 2);
     let write = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 9);
     assert_eq!(bench.replies.get(&write), None, "on one member of two");
-    assert_eq!(said(&bench), [2]);
+    assert_eq!(refusers(&bench), [2]);
     assert_eq!(bench.read(2, bench.cap(1, 1), 0), Ok(1));
     assert!(!failed(&bench));
     // The chunk continues without it.
@@ -86,7 +86,7 @@ fn a_secondary_takes_no_write_and_is_read_on() {
 }
 
 #[test]
-fn it_is_fenced_and_copied_from_and_its_files_stay_as_they_are() {
+fn read_only_replica_is_fenced_and_copied_without_changing_its_file() {
     let mut bench = broken(&[1], 1);
     let header = bench.nodes[&num(1)].disk.clone();
     let path = crate::store::chunk_file(CHUNK);
@@ -100,32 +100,32 @@ fn it_is_fenced_and_copied_from_and_its_files_stay_as_they_are() {
     assert!(bench.learners.iter().any(|report| report.ready && report.learner.server == num(3)));
     bench.assert_equal(&[1, 3]);
     let (version, open_num) = (ChunkVersion(2), OpenNum(1));
-    let asked = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
+    let request = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
     bench.active(&[1], 2, 3, bench.members(&[1]));
-    let call = bench.ask(1, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![asked] } });
-    let Reply::Closed(closed) = &bench.replies[&call] else { panic!("not answered") };
+    let call = bench.request(1, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![request] } });
+    let Reply::Closed(closed) = &bench.replies[&call] else { panic!("no reply") };
     assert!(matches!(closed.answers[0], CloseAnswer::Refused(_)));
     assert_eq!(dfs_disk::read_file(&header, &path, 1 << 20).unwrap(), file);
     assert!(!failed(&bench));
     // After a restart, the replica has the version that is on its disk.
     bench.nodes[&num(1)].disk.heal();
     bench.restart(num(1));
-    let told: Vec<_> = bench.nodes[&num(1)].core.inventory();
-    let version = told.iter().find(|info| info.chunk == CHUNK).unwrap().version;
+    let listed: Vec<_> = bench.nodes[&num(1)].core.inventory();
+    let version = listed.iter().find(|info| info.chunk == CHUNK).unwrap().version;
     assert_eq!(version, ChunkVersion(1));
 }
 
 #[test]
-fn what_nobody_writes_to_is_named_now_and_later() {
+fn idle_replicas_on_a_read_only_disk_are_reported_periodically() {
     let mut bench = broken(&[1, 2], 1);
     bench.pass(1_500, &[1, 2]);
     assert_eq!(
-        told(&bench, Suspicion::Stranded),
+        reported(&bench, Suspicion::Stranded),
         [(1, CHUNK), (1, OTHER)],
         "and nothing of the other server"
     );
     bench.pass(20_000, &[1, 2]);
-    assert_eq!(told(&bench, Suspicion::Stranded).len(), 2);
+    assert_eq!(reported(&bench, Suspicion::Stranded).len(), 2);
     bench.pass(15_000, &[1, 2]);
-    assert_eq!(told(&bench, Suspicion::Stranded).len(), 4, "a new master has not heard it");
+    assert_eq!(reported(&bench, Suspicion::Stranded).len(), 4, "a new master has not heard it");
 }

@@ -32,16 +32,16 @@ fn pending_ranges_redirect_and_the_primary_waits() {
     assert_eq!(bench.read(1, cap, 0), Ok(2));
     bench.pass_commits();
     for n in 2..=3 {
-        assert_eq!(bench.read(n, cap, 0), Ok(2), "told soon after");
+        assert_eq!(bench.read(n, cap, 0), Ok(2), "the commit notice has arrived");
     }
 }
 
 #[test]
-fn what_is_pending_is_shown_on_the_word_of_a_reader_with_a_grant() {
+fn pending_blocks_are_served_to_a_reader_with_a_grant() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     let cap = bench.cap(1, 1);
-    let on_word = |bench: &mut Bench| {
+    let read_at_rest = |bench: &mut Bench| {
         let (now, core) = (bench.now, &mut bench.nodes.get_mut(&num(2)).unwrap().core);
         let start = core.begin_read(now, &ReadRequest { at_rest: true, ..read_of(cap, 0) });
         let ReadStart::Go(ticket) = start else { return None };
@@ -49,16 +49,16 @@ fn what_is_pending_is_shown_on_the_word_of_a_reader_with_a_grant() {
         Some(stamp.pending)
     };
     assert_eq!(bench.read(2, cap, 0), Err(Status::Redirect));
-    assert_eq!(on_word(&mut bench), Some(true), "the reader is told that it rests on its word");
+    assert_eq!(read_at_rest(&mut bench), Some(true), "the reply is marked as pending");
     bench.pass_commits();
-    assert_eq!(on_word(&mut bench), Some(false));
+    assert_eq!(read_at_rest(&mut bench), Some(false));
     bench.hold(|packet| is_disk_of(packet, 2));
     bench.write(1, cap, 2, BLOCK0, 2);
-    assert_eq!(on_word(&mut bench), None, "nobody can have been told that this is on all members");
+    assert_eq!(read_at_rest(&mut bench), None, "this member has not acknowledged the write");
 }
 
 #[test]
-fn no_lease_no_read_not_even_after_the_disk() {
+fn read_needs_a_lease_before_and_after_the_disk_access() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
@@ -79,7 +79,7 @@ fn no_lease_no_read_not_even_after_the_disk() {
 }
 
 #[test]
-fn a_write_that_overtakes_a_read_sends_it_back() {
+fn read_overtaken_by_a_write_is_retried() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
@@ -92,12 +92,12 @@ fn a_write_that_overtakes_a_read_sends_it_back() {
         bench.pass_commits();
         let now = bench.now;
         let core = &mut bench.nodes.get_mut(&num(n)).unwrap().core;
-        assert_eq!(core.end_read(now, &ticket, Ok(()), &mut Vec::new()), ReadEnd::Again);
+        assert_eq!(core.end_read(now, &ticket, Ok(()), &mut Vec::new()), ReadEnd::Retry);
     }
 }
 
 #[test]
-fn a_registration_has_everything_confirmed_anew() {
+fn registration_requires_new_confirmations() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
@@ -105,7 +105,7 @@ fn a_registration_has_everything_confirmed_anew() {
     bench.step(num(2), Input::MasterLost);
     assert_eq!(bench.read(2, cap, 0), Ok(1), "the lease runs on");
     let body = Apply { term: TERM, events: vec![(1, ServerEvent::SessionEnded { session: SessionId(9) })] };
-    let early = bench.ask(2, |call| Input::Apply { call, body });
+    let early = bench.request(2, |call| Input::Apply { call, body });
     assert_eq!(
         bench.replies[&early],
         Reply::Failed(Status::NotServing),
@@ -121,7 +121,7 @@ fn a_registration_has_everything_confirmed_anew() {
 }
 
 #[test]
-fn a_restart_serves_nothing_until_confirmed() {
+fn restarted_server_serves_nothing_until_confirmed() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.restart(num(2));

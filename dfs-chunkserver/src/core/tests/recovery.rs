@@ -15,15 +15,15 @@ use crate::core::io::{DiskOp, Input, Reply};
 
 const BLOCK0: Range = Range { offset: 0, len: 4096 };
 
-fn holds(answer: Option<FenceAnswer>) -> ReplicaState {
-    match answer {
+fn holds(reply: Option<FenceAnswer>) -> ReplicaState {
+    match reply {
         Some(FenceAnswer::Holds(state)) => state,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn the_primary_dies_and_its_write_is_rolled_forward_once() {
+fn write_of_a_dead_primary_is_rolled_forward_once() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.hold(|packet| is_disk_of(packet, 1));
@@ -42,13 +42,13 @@ fn the_primary_dies_and_its_write_is_rolled_forward_once() {
     let retry = bench.write(2, cap, 2, BLOCK0, 9);
     assert_eq!(
         bench.replies[&retry],
-        Reply::Written { chunk: CHUNK, seq: Seq(2), cut: None },
+        Reply::Written { chunk: CHUNK, seq: Seq(2), truncated: None },
         "known from the base"
     );
     assert_eq!(bench.read(3, cap, 0), Ok(2));
     assert_eq!(bench.read(3, bench.cap(1, 1), 0), Err(Status::WrongChunkVersion));
     let next = bench.write(2, cap, 3, BLOCK0, 3);
-    assert_eq!(bench.replies[&next], Reply::Written { chunk: CHUNK, seq: Seq(3), cut: None });
+    assert_eq!(bench.replies[&next], Reply::Written { chunk: CHUNK, seq: Seq(3), truncated: None });
     bench.assert_equal(&[2, 3]);
     // The old primary resumes. Its forwards are refused, and its client gets no acknowledgement.
     bench.release();
@@ -57,7 +57,7 @@ fn the_primary_dies_and_its_write_is_rolled_forward_once() {
 }
 
 #[test]
-fn the_primary_dies_after_a_truncation_and_the_next_knows_of_it() {
+fn truncation_survives_primary_failover() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
@@ -70,15 +70,15 @@ fn the_primary_dies_after_a_truncation_and_the_next_knows_of_it() {
     let new = dfs_proto::chunk::Capability { size_epoch: SizeEpoch(1), ..old };
     // The reply was lost with the primary, and the written data has been truncated since.
     let retry = bench.write(2, new, 2, BLOCK0, 2);
-    let cut = Some(SizeEpoch(0));
-    assert_eq!(bench.replies[&retry], Reply::Written { chunk: CHUNK, seq: Seq(2), cut });
+    let truncated = Some(SizeEpoch(0));
+    assert_eq!(bench.replies[&retry], Reply::Written { chunk: CHUNK, seq: Seq(2), truncated });
     let late = bench.write(2, old, 3, BLOCK0, 3);
     assert_eq!(bench.replies[&late], Reply::Failed(Status::OldEpoch));
     assert_eq!(bench.read(3, new, 0), Ok(0));
 }
 
 #[test]
-fn a_deposed_primary_acknowledges_nothing() {
+fn deposed_primary_acknowledges_nothing() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     holds(bench.fence(2, 2));
@@ -94,24 +94,24 @@ fn a_deposed_primary_acknowledges_nothing() {
 }
 
 #[test]
-fn a_secondary_is_lost_and_the_held_write_is_answered() {
+fn stalled_write_completes_after_the_lost_secondary_is_excluded() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
-    bench.cut.push(num(3));
+    bench.partitioned.push(num(3));
     let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
     let state = holds(bench.fence(1, 2));
     assert_eq!(state.applied, Seq(2));
-    assert_eq!(bench.replies[&call], Reply::Failed(Status::Recovering), "so that the client comes again");
+    assert_eq!(bench.replies[&call], Reply::Failed(Status::Recovering), "so that the client retries");
     let other = holds(bench.fence(2, 2));
     assert_eq!(other.digest, state.digest);
     let members = bench.members(&[1, 2]);
     bench.active_with(&[1, 2], 2, 2, members, state.ops, state.applied);
     let retry = bench.write(1, bench.cap(2, 2), 2, BLOCK0, 2);
-    assert_eq!(bench.replies[&retry], Reply::Written { chunk: CHUNK, seq: Seq(2), cut: None });
+    assert_eq!(bench.replies[&retry], Reply::Written { chunk: CHUNK, seq: Seq(2), truncated: None });
 }
 
 #[test]
-fn a_fence_waits_for_the_disk() {
+fn fence_waits_for_disk_operations() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_disk_of(packet, 2));
@@ -135,7 +135,7 @@ fn a_fence_waits_for_the_disk() {
 
 /// The master excludes a member that replied only with a timeout.
 #[test]
-fn after_a_fence_that_its_disk_did_not_answer_a_member_serves_nothing_older() {
+fn member_serves_no_older_version_after_a_timed_out_fence() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.hold(|packet| is_disk_of(packet, 3));
@@ -154,7 +154,7 @@ fn after_a_fence_that_its_disk_did_not_answer_a_member_serves_nothing_older() {
 }
 
 #[test]
-fn a_fence_that_found_no_room_leaves_a_good_replica() {
+fn fence_on_a_full_disk_leaves_the_replica_intact() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     let disk = bench.nodes[&num(1)].disk.clone();
@@ -177,11 +177,11 @@ fn fences_only_rise_and_stop_late_creations() {
     assert_eq!(bench.replies[&call], Reply::Failed(Status::WrongChunkVersion));
     assert_eq!(bench.fence(1, 4), Some(FenceAnswer::Refused(Status::WrongChunkVersion)));
     bench.active(&[1], 4, 4, members);
-    assert_eq!(bench.read(1, bench.cap(4, 4), 0), Err(Status::WrongChunkVersion), "of before the fence");
+    assert_eq!(bench.read(1, bench.cap(4, 4), 0), Err(Status::WrongChunkVersion), "the configuration predates the fence");
 }
 
 #[test]
-fn who_was_left_out_before_the_first_write_makes_no_replica_by_it() {
+fn excluded_server_creates_no_replica_from_a_late_first_write() {
     let mut bench = Bench::new(2);
     let members = bench.members(&[1, 2]);
     let out = ServerEvent::NotMember { chunk: CHUNK, version: ChunkVersion(2), config: ConfigNum(2) };
@@ -192,7 +192,7 @@ fn who_was_left_out_before_the_first_write_makes_no_replica_by_it() {
 }
 
 #[test]
-fn a_restarted_member_tells_what_its_disk_has() {
+fn restarted_member_reports_its_state_on_disk() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.sync(1, bench.cap(1, 1));
@@ -209,7 +209,7 @@ fn a_restarted_member_tells_what_its_disk_has() {
 }
 
 #[test]
-fn a_new_generation_begins_its_marks_anew_and_an_older_one_is_not_obeyed() {
+fn new_generation_resets_the_high_water_mark_and_older_one_is_rejected() {
     let mut bench = Bench::new(1);
     let (generation, term, _) = bench.nodes[&num(1)].core.high_water();
     let registered = |generation, term| Registered {
@@ -235,24 +235,24 @@ fn a_new_generation_begins_its_marks_anew_and_an_older_one_is_not_obeyed() {
 }
 
 #[test]
-fn an_older_master_is_not_obeyed() {
+fn outdated_master_is_rejected() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     let chunks = vec![DeleteChunk { chunk: CHUNK, up_to: None, tombstone: LogIndex(1), surplus: false }];
     let old = Delete { term: Term(0), checkpoint: LogIndex(5), chunks: chunks.clone() };
-    let call = bench.ask(1, |call| Input::Delete { call, body: old });
+    let call = bench.request(1, |call| Input::Delete { call, body: old });
     assert_eq!(bench.replies[&call], Reply::Failed(Status::Behind));
     let early = Delete { term: TERM, checkpoint: LogIndex(0), chunks: chunks.clone() };
-    let call = bench.ask(1, |call| Input::Delete { call, body: early });
+    let call = bench.request(1, |call| Input::Delete { call, body: early });
     assert_eq!(bench.replies[&call], Reply::Deleted(vec![Status::Invalid]), "tombstone not in a checkpoint");
     let good = Delete { term: TERM, checkpoint: LogIndex(5), chunks };
-    let call = bench.ask(1, |call| Input::Delete { call, body: good });
+    let call = bench.request(1, |call| Input::Delete { call, body: good });
     assert_eq!(bench.replies[&call], Reply::Deleted(vec![Status::Ok]));
     assert!(!bench.nodes[&num(1)].store.contains(CHUNK));
 }
 
 #[test]
-fn a_removed_replica_goes_only_at_its_version() {
+fn deletion_spares_a_replica_of_a_newer_configuration() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     let delete = |config| DeleteChunk {
@@ -263,7 +263,7 @@ fn a_removed_replica_goes_only_at_its_version() {
     };
     for (config, status) in [(0, Status::WrongChunkVersion), (1, Status::Ok)] {
         let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks: vec![delete(config)] };
-        let call = bench.ask(1, |call| Input::Delete { call, body });
+        let call = bench.request(1, |call| Input::Delete { call, body });
         assert_eq!(bench.replies[&call], Reply::Deleted(vec![status]));
     }
 }
@@ -279,7 +279,7 @@ fn is_reading(packet: &Packet) -> bool {
 }
 
 #[test]
-fn a_fence_that_takes_long_is_not_begun_again_and_what_it_found_is_kept() {
+fn slow_fence_is_not_restarted_and_its_result_is_cached() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.restart(num(1));
@@ -302,7 +302,7 @@ fn a_fence_that_takes_long_is_not_begun_again_and_what_it_found_is_kept() {
 }
 
 #[test]
-fn a_disk_reads_one_fenced_replica_after_the_other() {
+fn disk_verifies_one_fenced_replica_at_a_time() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     let other = Capability { chunk: ChunkId(8), ..bench.cap(1, 1) };
@@ -311,36 +311,36 @@ fn a_disk_reads_one_fenced_replica_after_the_other() {
     bench.restart(num(1));
     bench.hold(is_reading);
     let chunks = [CHUNK, other.chunk].map(|chunk| FenceChunk { chunk, version: ChunkVersion(2) }).to_vec();
-    let call = bench.ask(1, |call| Input::Fence { call, body: Fence { term: TERM, chunks } });
+    let call = bench.request(1, |call| Input::Fence { call, body: Fence { term: TERM, chunks } });
     assert_eq!(bench.held.len(), 1);
     bench.release();
-    let Reply::Fenced(fenced) = &bench.replies[&call] else { panic!("not answered") };
-    let good = fenced.answers.iter().map(|answer| holds(Some(answer.clone())).good_blocks);
+    let Reply::Fenced(fenced) = &bench.replies[&call] else { panic!("no reply") };
+    let good = fenced.answers.iter().map(|reply| holds(Some(reply.clone())).good_blocks);
     assert_eq!(good.collect::<Vec<_>>(), [16, 1]);
 }
 
 #[test]
-fn sessions_are_forgotten_with_the_chunks_they_wrote() {
+fn deleting_a_chunk_removes_it_from_the_session_index() {
     let mut bench = Bench::new(1);
     bench.nodes.get_mut(&num(1)).unwrap().core.set_recent_max(1);
     bench.create(&[1]);
     assert_eq!(bench.nodes[&num(1)].core.replicas.session_chunks().len(), 1);
     let chunks = vec![DeleteChunk { chunk: CHUNK, up_to: None, tombstone: LogIndex(1), surplus: false }];
     let body = Delete { term: TERM, checkpoint: LogIndex(5), chunks };
-    bench.ask(1, |call| Input::Delete { call, body });
+    bench.request(1, |call| Input::Delete { call, body });
     assert!(bench.nodes[&num(1)].core.replicas.session_chunks().is_empty());
 }
 
 #[test]
-fn a_server_without_one_of_its_disks_says_of_no_chunk_that_it_never_had_it() {
+fn server_with_a_missing_disk_never_reports_a_chunk_as_missing() {
     let mut bench = Bench::new(1);
     assert_eq!(bench.fence(1, 1), Some(FenceAnswer::Missing));
-    bench.nodes.get_mut(&num(1)).unwrap().core.lacks_a_disk();
+    bench.nodes.get_mut(&num(1)).unwrap().core.mark_incomplete();
     assert_eq!(bench.fence(1, 2), Some(FenceAnswer::Refused(Status::NoChunk)));
 }
 
 #[test]
-fn a_fence_that_was_overtaken_leaves_the_next_replica_alone() {
+fn superseded_fence_does_not_affect_the_next_replica() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_disk_of(packet, 2));

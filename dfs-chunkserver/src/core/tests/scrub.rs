@@ -18,8 +18,8 @@ fn flip(bench: &Bench, server: u16, at: u64) {
     assert!(bench.nodes[&num(server)].disk.flip_bit(&format!("chunks/07/{CHUNK}.chunk"), at, 1));
 }
 
-fn hurry(bench: &mut Bench, server: u16) {
-    let call = bench.ask(server, |call| Input::StartScrub { call, body: StartScrub { term: TERM } });
+fn force_scrub(bench: &mut Bench, server: u16) {
+    let call = bench.request(server, |call| Input::StartScrub { call, body: StartScrub { term: TERM } });
     assert_eq!(bench.replies[&call], Reply::Done);
 }
 
@@ -41,13 +41,13 @@ fn passes(bench: &Bench, server: u16) -> u64 {
 }
 
 #[test]
-fn every_replica_is_looked_at_within_the_period_without_being_asked() {
+fn background_scrub_visits_every_replica_within_the_period() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
     flip(&bench, 2, DATA_AT + 5 * 4096 + 7);
     hours(&mut bench, 24);
-    assert_eq!(bench.nodes[&num(2)].store.verify(CHUNK).unwrap().bad, [5], "no hurry");
+    assert_eq!(bench.nodes[&num(2)].store.verify(CHUNK).unwrap().bad, [5], "its turn has not come yet");
     hours(&mut bench, SCRUB_PERIOD_MS / HOUR_MS - 24);
     bench.pass(5, &[1, 2]);
     bench.assert_equal(&[1, 2]);
@@ -58,7 +58,7 @@ fn every_replica_is_looked_at_within_the_period_without_being_asked() {
 }
 
 #[test]
-fn a_scrub_that_was_asked_for_ends_at_once_and_mends_data_table_and_header() {
+fn forced_scrub_runs_at_once_and_repairs_data_table_and_header() {
     for server in [1, 2] {
         let mut bench = Bench::new(3);
         bench.create(&[1, 2, 3]);
@@ -66,7 +66,7 @@ fn a_scrub_that_was_asked_for_ends_at_once_and_mends_data_table_and_header() {
         for at in [DATA_AT + 3 * 4096 + 1, DATA_AT + 9 * 4096, TABLE_AT + 12, 200] {
             flip(&bench, server, at);
         }
-        hurry(&mut bench, server);
+        force_scrub(&mut bench, server);
         bench.pass(20, &[1, 2, 3]);
         assert_eq!(passes(&bench, server), 1);
         let report = bench.nodes[&num(server)].core.scrub_report(bench.now);
@@ -79,7 +79,7 @@ fn a_scrub_that_was_asked_for_ends_at_once_and_mends_data_table_and_header() {
         assert_eq!(parts[2..], blocks);
         bench.assert_equal(&[1, 2, 3]);
         // Neither a second scrub nor the next process finds any corruption.
-        hurry(&mut bench, server);
+        force_scrub(&mut bench, server);
         bench.pass(20, &[1, 2, 3]);
         assert_eq!(bench.nodes[&num(server)].store.evidence().unwrap().len(), 4);
         bench.restart(num(server));
@@ -89,13 +89,13 @@ fn a_scrub_that_was_asked_for_ends_at_once_and_mends_data_table_and_header() {
 }
 
 #[test]
-fn what_is_recovered_when_its_turn_comes_is_looked_at_afterwards() {
+fn replica_in_recovery_is_scrubbed_at_the_end_of_the_pass() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
     flip(&bench, 1, TABLE_AT + 12);
     bench.fence(1, 2);
-    hurry(&mut bench, 1);
+    force_scrub(&mut bench, 1);
     bench.pass(1_000, &[1, 2]);
     assert_eq!(passes(&bench, 1), 0);
     let members = bench.members(&[1, 2]);
@@ -105,17 +105,17 @@ fn what_is_recovered_when_its_turn_comes_is_looked_at_afterwards() {
     assert_eq!((report.rewritten, passes(&bench, 1)), (1, 1));
     // A replica that never resumes serving delays a pass only briefly.
     bench.fence(1, 3);
-    hurry(&mut bench, 1);
+    force_scrub(&mut bench, 1);
     bench.pass(11_000, &[1, 2]);
     assert_eq!(passes(&bench, 1), 2);
 }
 
 #[test]
-fn the_next_process_goes_on_where_the_last_one_was() {
+fn scrub_progress_survives_a_restart() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
-    hurry(&mut bench, 1);
+    force_scrub(&mut bench, 1);
     bench.pass(20, &[1, 2]);
     flip(&bench, 1, DATA_AT + 4096);
     flip(&bench, 2, DATA_AT + 4096);
@@ -126,11 +126,11 @@ fn the_next_process_goes_on_where_the_last_one_was() {
     bench.restart(num(1));
     let report = bench.nodes[&num(1)].core.scrub_report(bench.now);
     assert_eq!(report.disks[0].passes, 1);
-    assert_eq!(report.damaged, 1, "what was not mended is remembered");
+    assert_eq!(report.damaged, 1, "the unrepaired block is remembered");
 }
 
 #[test]
-fn a_disk_that_does_not_get_to_it_says_so() {
+fn stalled_scrub_is_reported_as_behind() {
     let mut bench = Bench::new(1);
     bench.create(&[1]);
     bench.hold(
@@ -147,18 +147,18 @@ fn a_disk_that_does_not_get_to_it_says_so() {
 }
 
 #[test]
-fn a_replica_whose_file_is_gone_is_reported_as_lost() {
+fn replica_with_a_missing_file_is_reported_as_lost() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
     dfs_disk::Disk::remove(&bench.nodes[&num(2)].disk, &format!("chunks/07/{CHUNK}.chunk")).unwrap();
-    hurry(&mut bench, 2);
+    force_scrub(&mut bench, 2);
     bench.pass(20, &[1, 2]);
     assert!(bench.troubles.iter().any(|(from, report)| *from == num(2) && report.failed == [CHUNK]));
 }
 
 /// Overwrites a block of one replica, with a matching checksum.
-fn lie(bench: &Bench, server: u16) {
+fn diverge(bench: &Bench, server: u16) {
     let bytes = vec![9; 4096];
     let range = Range { offset: 4096, len: 4096 };
     let write = Write { ranges: &[range], data: &bytes, crcs: &[crc32c(&bytes).0] };
@@ -171,32 +171,32 @@ fn diverged(bench: &Bench) -> Vec<u16> {
 }
 
 #[test]
-fn replicas_that_differ_are_told_of_and_the_most_are_believed() {
-    for (members, liar, blamed) in
+fn diverged_replicas_are_reported_and_the_majority_wins() {
+    for (members, diverging, blamed) in
         [(vec![1, 2, 3], 2, 2), (vec![1, 2, 3], 1, 1), (vec![1, 2], 1, 2), (vec![1, 2], 2, 2)]
     {
         let mut bench = Bench::new(3);
         bench.create(&members);
         bench.pass_commits();
-        hurry(&mut bench, 1);
+        force_scrub(&mut bench, 1);
         bench.pass(20, &[1, 2, 3]);
         assert!(diverged(&bench).is_empty(), "they agree");
-        lie(&bench, liar);
-        hurry(&mut bench, 1);
+        diverge(&bench, diverging);
+        force_scrub(&mut bench, 1);
         bench.pass(20, &[1, 2, 3]);
-        assert_eq!(diverged(&bench), [blamed], "{members:?}, {liar} differs");
+        assert_eq!(diverged(&bench), [blamed], "{members:?}, {diverging} differs");
         assert_eq!(bench.nodes[&num(1)].core.scrub_report(bench.now).diverged, 1);
     }
 }
 
 #[test]
-fn digests_that_a_write_overtook_say_nothing() {
+fn digests_overtaken_by_a_write_are_ignored() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.pass_commits();
     bench
         .hold(|packet| matches!(packet, Packet::Peer { input: Input::ForwardSync { digest: true, .. }, .. }));
-    hurry(&mut bench, 1);
+    force_scrub(&mut bench, 1);
     bench.pass(20, &[1, 2]);
     assert_eq!(bench.held.len(), 1);
     bench.write(1, bench.cap(1, 1), 2, Range { offset: 0, len: 4096 }, 2);

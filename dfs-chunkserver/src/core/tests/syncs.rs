@@ -18,7 +18,7 @@ pub(super) fn result(bench: &Bench, call: CallToken) -> Option<Status> {
 }
 
 #[test]
-fn done_when_every_disk_has_it() {
+fn sync_completes_after_every_disk_has_synced() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.hold(|packet| is_disk_of(packet, 3));
@@ -36,7 +36,7 @@ fn done_when_every_disk_has_it() {
 }
 
 #[test]
-fn what_was_synced_is_read_without_the_primary() {
+fn synced_data_is_readable_at_a_secondary() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     let cap = bench.cap(1, 1);
@@ -47,7 +47,7 @@ fn what_was_synced_is_read_without_the_primary() {
 }
 
 #[test]
-fn a_sync_error_fails_the_replica_for_good() {
+fn sync_error_fails_the_replica_permanently() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.nodes[&num(1)].disk.fail(Call::Sync, "");
@@ -64,17 +64,17 @@ fn a_sync_error_fails_the_replica_for_good() {
 }
 
 #[test]
-fn a_member_that_does_not_answer_is_asked_again_but_not_for_ever() {
+fn sync_retries_an_unresponsive_member_until_the_deadline() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
-    bench.cut.push(num(2));
+    bench.partitioned.push(num(2));
     let call = bench.sync(1, bench.cap(1, 1));
     bench.pass(1_000, &[1, 2]);
     assert_eq!(result(&bench, call), None);
-    bench.cut.clear();
+    bench.partitioned.clear();
     bench.pass(100, &[1, 2]);
     assert_eq!(result(&bench, call), Some(Status::Ok));
-    bench.cut.push(num(2));
+    bench.partitioned.push(num(2));
     let call = bench.sync(1, bench.cap(1, 1));
     bench.pass(5_000, &[1, 2]);
     assert_eq!(result(&bench, call), Some(Status::Recovering));
@@ -84,7 +84,7 @@ fn a_member_that_does_not_answer_is_asked_again_but_not_for_ever() {
 }
 
 #[test]
-fn a_silent_member_is_told_of_for_each_chunk_that_it_holds_up() {
+fn unresponsive_member_is_reported_for_each_stalled_chunk() {
     let mut bench = Bench::new(2);
     let caps = [1, 2, 3].map(|n| {
         let cap = Capability { chunk: ChunkId(CHUNK.0 + n), ..bench.cap(1, 1) };
@@ -92,18 +92,18 @@ fn a_silent_member_is_told_of_for_each_chunk_that_it_holds_up() {
         bench.write_new(1, cap, 1, Range { offset: 0, len: 4096 }, 1, create);
         cap
     });
-    bench.cut.push(num(2));
+    bench.partitioned.push(num(2));
     let chunks: Vec<SyncChunk> =
         caps.iter().map(|cap| SyncChunk { capability: sealed(*cap), since: cap.version }).collect();
-    bench.ask(1, |call| Input::Sync { call, chunks });
+    bench.request(1, |call| Input::Sync { call, chunks });
     bench.troubles.clear();
     bench.pass(300, &[1, 2]);
-    let doubted: BTreeSet<ChunkId> = bench
+    let suspected: BTreeSet<ChunkId> = bench
         .troubles
         .iter()
         .flat_map(|(_, trouble)| &trouble.reports)
         .filter(|report| report.server == num(2))
         .filter_map(|report| report.chunk)
         .collect();
-    assert_eq!(doubted, caps.iter().map(|cap| cap.chunk).collect());
+    assert_eq!(suspected, caps.iter().map(|cap| cap.chunk).collect());
 }

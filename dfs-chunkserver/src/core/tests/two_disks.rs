@@ -16,7 +16,7 @@ use crate::core::io::{
     ScrubMark,
 };
 use crate::core::replica::Replica;
-use crate::core::replica::opening;
+use crate::core::replica::base_forward;
 
 const TOTAL: u64 = 1 << 30;
 const BOOT: BootId = BootId(1);
@@ -39,7 +39,7 @@ fn found(disk: u16, version: u32, config: u32) -> FoundReplica {
         ino: Ino(2),
         index: ChunkIndex(0),
         synced: Seq(1),
-        closed: None,
+        finalized: None,
         learner: false,
         failed: false,
         same_kernel: true,
@@ -56,7 +56,7 @@ fn trashed(effects: &[Effect]) -> Vec<u16> {
 }
 
 #[test]
-fn of_a_chunk_on_two_disks_the_newer_replica_counts() {
+fn newer_of_two_replicas_on_different_disks_wins() {
     let inventory = |found: &[FoundReplica]| core(found).inventory();
     let (new, old) = (found(0, 2, 3), found(1, 1, 1));
     for found in [[new.clone(), old.clone()], [old.clone(), new.clone()]] {
@@ -76,12 +76,12 @@ fn of_a_chunk_on_two_disks_the_newer_replica_counts() {
 
 /// The server has two disks, and a stale replica on the first.
 #[test]
-fn an_old_replica_on_a_full_disk_is_made_anew_on_another() {
+fn stale_replica_on_a_full_disk_is_rebuilt_on_another() {
     let me = Member { server: num(1), boot: BOOT };
     let begin = |config, free| {
         let mut old = Replica::empty(CHUNK, DiskIx(0));
         (old.version, old.config) = (ChunkVersion(2), ConfigNum(2));
-        let opening = ForwardMeta { to: me.boot, create: vec![me], ..opening(&old, None) };
+        let base_forward = ForwardMeta { to: me.boot, create: vec![me], ..base_forward(&old, None) };
         let mut core = core(&[found(0, 2, config)]);
         let mut step = |input| {
             let mut effects = Vec::new();
@@ -102,15 +102,15 @@ fn an_old_replica_on_a_full_disk_is_made_anew_on_another() {
         }));
         step(Input::DiskSpace { disk: DiskIx(0), total_bytes: TOTAL, free_bytes: TOTAL / 1000 * free });
         step(Input::DiskSpace { disk: DiskIx(1), total_bytes: TOTAL, free_bytes: TOTAL / 2 });
-        let effects = step(Input::Forward { call: CallToken(1), meta: opening, payload: Bytes::new() });
+        let effects = step(Input::Forward { call: CallToken(1), meta: base_forward, payload: Bytes::new() });
         let begun = effects.into_iter().find_map(|effect| match effect {
             Effect::Disk(task) => matches!(task.op, DiskOp::BeginLearner { .. }).then_some(task),
             _ => None,
         })?;
         step(Input::Disk { token: begun.token, done: DiskDone::Done });
         // The old file stays until the new replica is a member.
-        let taken_in = ServerEvent::Active(active(2, 3, vec![me]));
-        let body = Apply { term: TERM, events: vec![(1, taken_in)] };
+        let promoted = ServerEvent::Active(active(2, 3, vec![me]));
+        let body = Apply { term: TERM, events: vec![(1, promoted)] };
         let effects = step(Input::Apply { call: CallToken(2), body });
         Some((begun.disk.0, trashed(&effects)))
     };
@@ -118,5 +118,5 @@ fn an_old_replica_on_a_full_disk_is_made_anew_on_another() {
     assert_eq!(begin(1, 20), Some((1, vec![0])));
     assert_eq!(begin(1, 55), Some((1, vec![0])), "it would not hold the rest");
     assert_eq!(begin(2, 55), Some((0, vec![])));
-    assert_eq!(begin(2, 20), None, "after a restart nobody could tell which of the two counts");
+    assert_eq!(begin(2, 20), None, "after a restart the two files would be indistinguishable");
 }

@@ -9,7 +9,7 @@ use dfs_proto::meta::Suspicion;
 use dfs_proto::status::Status;
 
 use super::bench::{Bench, CHUNK, TERM, active, num};
-use super::closes::close;
+use super::closes::finalize;
 use crate::core::io::{Input, Reply};
 use crate::store::chunk_file;
 
@@ -20,8 +20,8 @@ const ALL: &[u16] = &[1, 2];
 fn finalized(mut bench: Bench) -> (Bench, u128) {
     bench.create(ALL);
     bench.pass_commits();
-    close(&mut bench, 2, 1);
-    let CloseAnswer::Closed { digest, .. } = close(&mut bench, 1, 1) else { panic!("not finalized") };
+    finalize(&mut bench, 2, 1);
+    let CloseAnswer::Closed { digest, .. } = finalize(&mut bench, 1, 1) else { panic!("not finalized") };
     bench.nodes.values().for_each(|node| node.store.close_synced_files());
     (bench, digest)
 }
@@ -49,7 +49,7 @@ fn every_operation_reports_an_unreadable_replica() {
             };
             let body =
                 CloneChunk { term: TERM, from: CHUNK, version: ChunkVersion(1), digest, to, note: None };
-            bench.ask(1, |call| Input::CloneChunk { call, body });
+            bench.request(1, |call| Input::CloneChunk { call, body });
         },
     ];
     for (at, operation) in operations.into_iter().enumerate() {
@@ -94,7 +94,7 @@ fn failed_replica_returns_through_a_recovery_unless_it_was_excluded() {
         let mut reports = bench.troubles.iter().flat_map(|(_, trouble)| &trouble.reports);
         assert_eq!(reports.any(|report| report.what == Suspicion::Missing), !is_excluded);
         if !is_excluded {
-            bench.confirm_closed(&[1], bench.members(ALL));
+            bench.confirm_finalized(&[1], bench.members(ALL));
             assert_eq!(bench.read(1, bench.cap(1, 1), 0), Err(Status::Recovering));
             assert!(matches!(bench.fence(1, 2), Some(FenceAnswer::Holds(state)) if state.digest == digest));
         }
@@ -138,7 +138,7 @@ fn recoveries_keep_corrupt_blocks_of_a_finalized_chunk_corrupt() {
             assert_eq!((state.bad_blocks, state.digest), (0, digest));
             let (version, settle) = (ChunkVersion(version), Settle::AsTheyAre);
             let body = Reconcile { term: TERM, chunk: CHUNK, version, settle };
-            let call = bench.ask(server, |call| Input::Reconcile { call, body });
+            let call = bench.request(server, |call| Input::Reconcile { call, body });
             assert!(matches!(&bench.replies[&call], Reply::Reconciled(done) if done.digest == digest));
         }
         bench.active(ALL, version, version, bench.members(ALL));

@@ -15,7 +15,7 @@ use crate::core::io::{CallToken, DiskIx, DiskSetup, Identity, Input, Reply, Scru
 const BLOCK0: Range = Range { offset: 0, len: 4096 };
 
 fn written(seq: u64) -> Reply {
-    Reply::Written { chunk: CHUNK, seq: Seq(seq), cut: None }
+    Reply::Written { chunk: CHUNK, seq: Seq(seq), truncated: None }
 }
 
 fn failed(bench: &Bench, call: CallToken) -> Status {
@@ -32,25 +32,25 @@ fn acknowledged_only_after_all() {
     bench.assert_equal(&[1, 2, 3]);
     bench.hold(|packet| is_forward_to(packet, 3));
     let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
-    assert!(!bench.replies.contains_key(&call), "one member has not answered");
+    assert!(!bench.replies.contains_key(&call), "one member has not replied");
     bench.release();
     assert_eq!(bench.replies[&call], written(2));
     bench.hold(|packet| is_disk_of(packet, 1));
     let call = bench.write(1, bench.cap(1, 1), 3, BLOCK0, 3);
-    assert!(!bench.replies.contains_key(&call), "the own disk has not answered");
+    assert!(!bench.replies.contains_key(&call), "the local disk has not finished");
     bench.release();
     assert_eq!(bench.replies[&call], written(3));
     bench.assert_equal(&[1, 2, 3]);
 }
 
 #[test]
-fn a_retry_takes_effect_once() {
+fn retry_takes_effect_once() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.hold(|packet| is_forward_to(packet, 2));
     let first = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
     let retry = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
-    assert_eq!(bench.held.len(), 1, "a retry joins the write under way");
+    assert_eq!(bench.held.len(), 1, "a retry joins the write in flight");
     bench.release();
     assert_eq!((&bench.replies[&first], &bench.replies[&retry]), (&written(2), &written(2)));
     let late = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 9);
@@ -66,7 +66,7 @@ fn zeros_are_ordered_acknowledged_and_retried_like_bytes() {
     let zeros = bench.punch(1, bench.cap(1, 1), 2, Range { offset: 0, len: 8192 });
     let retry = bench.punch(1, bench.cap(1, 1), 2, Range { offset: 0, len: 8192 });
     let behind = bench.write(1, bench.cap(1, 1), 3, Range { offset: 4096, len: 4096 }, 3);
-    assert!(!bench.replies.contains_key(&zeros), "one member has not answered");
+    assert!(!bench.replies.contains_key(&zeros), "one member has not replied");
     assert_eq!(bench.held.len(), 1, "the retry joins, and the write waits for its block");
     bench.release();
     assert_eq!((&bench.replies[&zeros], &bench.replies[&retry]), (&written(2), &written(2)));
@@ -83,7 +83,7 @@ fn zeros_are_ordered_acknowledged_and_retried_like_bytes() {
 }
 
 #[test]
-fn a_member_told_with_another_boot_still_owes_its_answer() {
+fn write_still_waits_for_a_member_with_a_new_boot_id() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.hold(|packet| is_forward_to(packet, 3));
@@ -91,7 +91,7 @@ fn a_member_told_with_another_boot_still_owes_its_answer() {
     let mut members = bench.members(&[1, 2, 3]);
     members[2].boot = BootId(0);
     bench.active(&[1], 1, 1, members);
-    assert!(!bench.replies.contains_key(&call), "the third member has not answered");
+    assert!(!bench.replies.contains_key(&call), "the third member has not replied");
     let members = bench.members(&[1, 2, 3]);
     bench.active(&[1], 1, 1, members);
     bench.release();
@@ -100,7 +100,7 @@ fn a_member_told_with_another_boot_still_owes_its_answer() {
 }
 
 #[test]
-fn overlapping_writes_go_one_after_the_other() {
+fn overlapping_writes_are_serialized() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_forward_to(packet, 2));
@@ -116,7 +116,7 @@ fn overlapping_writes_go_one_after_the_other() {
 }
 
 #[test]
-fn a_forward_that_comes_twice_is_applied_once() {
+fn duplicate_forward_is_applied_once() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_forward_to(packet, 2));
@@ -150,7 +150,7 @@ fn stale_and_foreign_capabilities_are_refused() {
     assert_eq!(failed(&bench, at_secondary), Status::Redirect);
     // A capability without a valid MAC is refused.
     let forged = dfs_proto::chunk::SyncChunk { capability: good, since: good.version };
-    let call = bench.ask(1, |call| Input::Sync { call, chunks: vec![forged] });
+    let call = bench.request(1, |call| Input::Sync { call, chunks: vec![forged] });
     assert_eq!(bench.replies[&call], Reply::Synced { results: vec![Status::BadCapability], digest: None });
     bench.event(1, ServerEvent::SessionEnded { session: SessionId(1) });
     let ended = bench.write(1, good, 2, BLOCK0, 2);
@@ -158,7 +158,7 @@ fn stale_and_foreign_capabilities_are_refused() {
 }
 
 #[test]
-fn another_boot_creates_nothing() {
+fn other_incarnation_creates_no_replica() {
     let mut bench = Bench::new(2);
     let mut members = bench.members(&[1, 2]);
     members[0].boot = BootId(1);
@@ -183,7 +183,7 @@ fn ops_outside_the_window_are_refused() {
 }
 
 #[test]
-fn a_truncation_refuses_older_writes() {
+fn truncation_refuses_older_writes() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     let call = bench.zero(1, 5000, 1);
@@ -199,12 +199,12 @@ fn a_truncation_refuses_older_writes() {
     assert_eq!(bench.replies[&again], Reply::Done);
     assert_eq!(bench.read(2, new, 0), Err(Status::Redirect), "not known to be on all yet");
     bench.pass_commits();
-    assert_eq!(bench.read(2, new, 0), Ok(3), "a zeroing of an old epoch does nothing");
+    assert_eq!(bench.read(2, new, 0), Ok(3), "a truncation of an old epoch does nothing");
     assert_eq!(bench.read(2, new, 2), Ok(0));
 }
 
 #[test]
-fn a_retry_of_what_was_cut_since_says_so() {
+fn retry_of_a_truncated_write_reports_the_truncation() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     let old = bench.cap(1, 1);
@@ -212,8 +212,8 @@ fn a_retry_of_what_was_cut_since_says_so() {
     bench.zero(1, 0, 1);
     let new = dfs_proto::chunk::Capability { size_epoch: SizeEpoch(1), ..old };
     let call = bench.write(1, new, 2, BLOCK0, 2);
-    let cut = Some(SizeEpoch(0));
-    assert_eq!(bench.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(2), cut });
+    let truncated = Some(SizeEpoch(0));
+    assert_eq!(bench.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(2), truncated });
     assert_eq!(bench.read(1, new, 0), Ok(0));
     bench.write(1, new, 3, BLOCK0, 3);
     let again = bench.write(1, new, 3, BLOCK0, 3);
@@ -221,7 +221,7 @@ fn a_retry_of_what_was_cut_since_says_so() {
 }
 
 #[test]
-fn every_member_refuses_reads_of_before_a_truncation() {
+fn every_member_refuses_reads_from_before_a_truncation() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     bench.zero(1, 5000, 1);
@@ -235,7 +235,7 @@ fn every_member_refuses_reads_of_before_a_truncation() {
 }
 
 #[test]
-fn a_capability_of_before_a_registration_makes_no_replica() {
+fn capability_from_before_registration_creates_no_replica() {
     let mut bench = Bench::new(2);
     let old = bench.cap(1, 1);
     let members = bench.members(&[1, 2]);
@@ -251,13 +251,13 @@ fn a_capability_of_before_a_registration_makes_no_replica() {
     bench.beat(num(2));
     let call = bench.write_new(1, new, 2, BLOCK0, 1, members);
     assert!(!bench.replies.contains_key(&call), "only one of them has it");
-    assert_eq!(bench.read(2, new, 0), Err(Status::BadCapability), "what was here may be gone");
+    assert_eq!(bench.read(2, new, 0), Err(Status::BadCapability), "an earlier replica may have been lost");
     let newer = dfs_proto::chunk::Capability { expires: MasterMs(new.expires.0 + 1), ..new };
     assert_eq!(bench.read(2, newer, 0), Err(Status::NoChunk));
 }
 
 #[test]
-fn a_write_that_waited_for_a_truncation_is_checked_again() {
+fn write_queued_behind_a_truncation_is_rechecked() {
     let mut bench = Bench::new(2);
     bench.create(&[1, 2]);
     bench.hold(|packet| is_forward_to(packet, 2));
@@ -272,7 +272,7 @@ fn a_write_that_waited_for_a_truncation_is_checked_again() {
 }
 
 #[test]
-fn bytes_damaged_on_the_way_are_refused_by_all_and_applied_by_none() {
+fn data_corrupted_in_transit_is_refused_by_all_members() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
     let meta = dfs_proto::chunk::WriteMeta {
@@ -286,7 +286,7 @@ fn bytes_damaged_on_the_way_are_refused_by_all_and_applied_by_none() {
         note: None,
     };
     let payload = bytes::Bytes::from(vec![5; 4096]);
-    let call = bench.ask(1, |call| crate::core::io::Input::Write { call, meta, payload });
+    let call = bench.request(1, |call| crate::core::io::Input::Write { call, meta, payload });
     bench.pass(100, &[]);
     assert_eq!(failed(&bench, call), Status::BadChecksum);
     let good = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
@@ -295,17 +295,17 @@ fn bytes_damaged_on_the_way_are_refused_by_all_and_applied_by_none() {
 }
 
 #[test]
-fn a_silent_member_is_reported_and_the_write_held() {
+fn unresponsive_member_is_reported_and_the_write_waits() {
     let mut bench = Bench::new(3);
     bench.create(&[1, 2, 3]);
-    bench.cut.push(num(3));
+    bench.partitioned.push(num(3));
     let call = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);
     bench.pass(500, &[1, 2, 3]);
     assert!(!bench.replies.contains_key(&call));
     assert!(bench.troubles.iter().any(|(from, report)| {
         *from == num(1) && report.reports.iter().any(|report| report.server == num(3))
     }));
-    bench.cut.clear();
+    bench.partitioned.clear();
     bench.pass(500, &[1, 2, 3]);
     assert_eq!(bench.replies[&call], written(2), "it came back before anyone excluded it");
     bench.assert_equal(&[1, 2, 3]);
@@ -317,7 +317,7 @@ fn fill_up(bench: &Bench, servers: &[u16]) {
 }
 
 #[test]
-fn a_write_that_no_disk_has_room_for_is_refused_and_changes_nothing() {
+fn write_is_refused_without_effect_when_all_disks_are_full() {
     let mut bench = Bench::new(3);
     let create = bench.members(&[1, 2, 3]);
     bench.write_new(1, bench.cap(1, 1), 1, BLOCK0, 1, create);
@@ -334,7 +334,7 @@ fn a_write_that_no_disk_has_room_for_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_full_disk_among_others_is_reported_or_gives_way() {
+fn full_secondary_is_reported_and_full_primary_fails_its_replica() {
     let mut bench = Bench::new(2);
     let create = bench.members(&[1, 2]);
     bench.write_new(1, bench.cap(1, 1), 1, BLOCK0, 1, create);
@@ -342,7 +342,7 @@ fn a_full_disk_among_others_is_reported_or_gives_way() {
     let block1 = Range { offset: 4096, len: 4096 };
     let call = bench.write(1, bench.cap(1, 1), 2, block1, 2);
     bench.pass(2_000, &[1, 2]);
-    assert!(!bench.replies.contains_key(&call), "only a new config helps, or room");
+    assert!(!bench.replies.contains_key(&call), "only a new configuration or free space helps");
     assert!(
         bench.troubles.iter().any(|(_, report)| report.reports.iter().any(|report| report.server == num(2)))
     );
@@ -356,7 +356,7 @@ fn a_full_disk_among_others_is_reported_or_gives_way() {
 }
 
 #[test]
-fn a_disk_that_hangs_gets_a_new_replica_only_if_no_other_can() {
+fn hung_disk_gets_a_new_replica_only_as_a_last_resort() {
     let identity =
         Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
     let disk = |id| DiskSetup { id: DiskId(id), free_bytes: 1 << 30, scrub: ScrubMark::default() };
@@ -369,13 +369,13 @@ fn a_disk_that_hangs_gets_a_new_replica_only_if_no_other_can() {
     };
     assert_eq!(next(vec![space(0, 1 << 30), space(1, 1 << 29)]), 0);
     assert_eq!(next(vec![hangs(0)]), 1);
-    assert_eq!(next(vec![space(1, 0)]), 0, "whoever needs it waits");
+    assert_eq!(next(vec![space(1, 0)]), 0, "the hung disk is the last resort");
     assert_eq!(next(vec![space(1, 1 << 29)]), 1);
-    assert_eq!(next(vec![space(0, 1 << 30)]), 0, "it answers");
+    assert_eq!(next(vec![space(0, 1 << 30)]), 0, "it responds again");
 }
 
 #[test]
-fn a_disk_that_is_nearly_full_takes_what_adds_nothing() {
+fn nearly_full_disk_accepts_overwrites() {
     let mut bench = Bench::new(2);
     let create = bench.members(&[1, 2]);
     bench.write_new(1, bench.cap(1, 1), 1, BLOCK0, 1, create);

@@ -15,9 +15,9 @@ pub(crate) enum Timer {
     /// Resend a write to the members that have not applied it.
     Resend { chunk: ChunkId, seq: Seq },
     /// Resend a sync.
-    SyncAgain { job: JobId },
+    RetrySync { job: JobId },
     /// Reply to a FENCE with the results so far.
-    FenceOver { job: JobId },
+    FenceDeadline { job: JobId },
     /// Repeat a chunk's unresolved reports to the master.
     Remind { chunk: ChunkId },
     /// Persist the high-water mark.
@@ -25,7 +25,7 @@ pub(crate) enum Timer {
     /// Start the next step of a disk's scrub.
     Scrub { disk: DiskIx },
     /// Repair a chunk's corrupt blocks.
-    Mend { chunk: ChunkId },
+    Repair { chunk: ChunkId },
     /// Report the replicas on read-only disks to the master.
     Stranded,
     /// Start the disk's next recheck.

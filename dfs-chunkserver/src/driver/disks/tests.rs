@@ -32,7 +32,7 @@ fn disk(id: u128) -> (tempfile::TempDir, Arc<DiskHandle>) {
 }
 
 #[tokio::test]
-async fn a_write_beside_a_sync_is_done_at_once_where_such_writes_are_quick() {
+async fn write_during_sync_runs_inline_only_if_such_writes_are_quick() {
     let (_dir, disk) = disk(1);
     disk.store.create(Header::new(CHUNK, ChunkVersion(1), ConfigNum(1), OpenNum(1))).unwrap();
     let write = || DiskOp::Write {
@@ -46,7 +46,7 @@ async fn a_write_beside_a_sync_is_done_at_once_where_such_writes_are_quick() {
     assert!(at_once());
     let alone_us = disk.write_us.load(Ordering::Relaxed);
     disk.syncs.store(1, Ordering::Relaxed);
-    assert!(!at_once(), "it is not known yet what they take");
+    assert!(!at_once(), "their latency is still unknown");
     let before_us = disk.beside_us.load(Ordering::Relaxed);
     for _ in 0..9 {
         assert_eq!(disk.run(&write()), DiskDone::Done);
@@ -63,12 +63,12 @@ async fn a_write_beside_a_sync_is_done_at_once_where_such_writes_are_quick() {
     disk.beside_us.store(QUICK_BESIDE_US, Ordering::Relaxed);
     assert!(!at_once());
     disk.beside_us.store(0, Ordering::Relaxed);
-    disk.cuts.store(1, Ordering::Relaxed);
-    assert!(!at_once(), "it may be of a chunk that is being truncated");
+    disk.truncations.store(1, Ordering::Relaxed);
+    assert!(!at_once(), "its chunk may be being truncated");
 }
 
 #[tokio::test]
-async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers() {
+async fn hung_disk_is_excluded_while_another_works_until_it_responds() {
     let (_dirs, disks): (Vec<_>, Vec<_>) = [disk(1), disk(2)].into_iter().unzip();
     let identity =
         Identity { boot: BootId(1), generation: Generation(1), max_term: Term(0), max_index: LogIndex(0) };
@@ -78,10 +78,10 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
     let core = Core::new(identity, vec![setup(1), setup(2)], []);
     let server = Arc::new(Server::new(core, disks.clone(), load, reports, Handle::current()));
     let failed = || {
-        server.look_at_disks();
+        server.check_disk_health();
         [0, 1].map(|at: usize| disk_report(&disks[at], 0).failed.is_some())
     };
-    let hang = |at: usize| disks[at].measured.store(clock::now().0 - SILENT_MS * 1000, Ordering::Relaxed);
+    let hang = |at: usize| disks[at].measured.store(clock::now().0 - OVERDUE_MS * 1000, Ordering::Relaxed);
     assert_eq!(failed(), [false, false]);
     hang(0);
     assert_eq!(failed(), [true, false]);
@@ -98,19 +98,19 @@ async fn a_disk_that_hangs_is_left_out_while_another_works_and_until_it_answers(
 }
 
 #[test]
-fn a_second_failure_within_ten_minutes_is_the_disks() {
+fn second_replica_failure_within_ten_minutes_fails_the_disk() {
     let ms = |ms: u64| Micros(ms * 1000);
     let mut failures = Failures::default();
-    assert!(!failures.see(0, ms(1)));
-    assert!(!failures.see(1, ms(2)));
-    assert!(!failures.see(1, ms(3)), "it is the same one");
-    assert!(!failures.see(2, ms(2 + FAILS_AGAIN_MS)));
-    assert!(failures.see(3, ms(1 + 2 * FAILS_AGAIN_MS)));
-    assert!(Failures::default().see(2, ms(1)));
+    assert!(!failures.record(0, ms(1)));
+    assert!(!failures.record(1, ms(2)));
+    assert!(!failures.record(1, ms(3)), "it is the same one");
+    assert!(!failures.record(2, ms(2 + FAILURE_WINDOW_MS)));
+    assert!(failures.record(3, ms(1 + 2 * FAILURE_WINDOW_MS)));
+    assert!(Failures::default().record(2, ms(1)));
 }
 
 #[test]
-fn what_waits_because_all_threads_are_busy_is_a_crowd() {
+fn backlog_counts_only_jobs_that_wait_for_a_thread() {
     let queue = Arc::new(Queue::new(1));
     let (go, wait) = channel::<()>();
     let (running, runs) = channel::<()>();
@@ -119,27 +119,27 @@ fn what_waits_because_all_threads_are_busy_is_a_crowd() {
         running.send(()).unwrap();
         wait.recv().unwrap();
     };
-    assert!(queue.push(Box::new(job), Bound::Kept));
+    assert!(queue.push(Box::new(job), Bound::Enforced));
     let worker = Arc::clone(&queue);
     let thread = std::thread::spawn(move || worker.work());
     runs.recv().unwrap();
-    assert_eq!(queue.jobs().crowd.take(clock::now()), 0, "one that runs does not wait");
+    assert_eq!(queue.jobs().backlog.take(clock::now()), 0, "one that runs does not wait");
     let (last, ended) = channel::<()>();
-    assert!(queue.push(Box::new(move || last.send(()).unwrap()), Bound::Kept));
+    assert!(queue.push(Box::new(move || last.send(()).unwrap()), Bound::Enforced));
     std::thread::sleep(std::time::Duration::from_millis(20));
     go.send(()).unwrap();
     ended.recv().unwrap();
-    let waited = queue.jobs().crowd.take(clock::now());
+    let waited = queue.jobs().backlog.take(clock::now());
     let in_all = clock::now().0 - began.0;
     assert!((20_000..=in_all).contains(&waited), "{waited} us of {in_all}");
     std::thread::sleep(std::time::Duration::from_millis(5));
-    assert_eq!(queue.jobs().crowd.take(clock::now()), 0);
+    assert_eq!(queue.jobs().backlog.take(clock::now()), 0);
     while !queue.end_with(Box::new(|| {})) {}
     thread.join().unwrap();
 }
 
 #[test]
-fn the_last_job_waits_for_all_others_and_none_comes_after_it() {
+fn last_job_needs_an_idle_queue_and_closes_it() {
     let queue = Arc::new(Queue::new(2));
     let (go, wait) = channel::<()>();
     let (running, runs) = channel::<()>();
@@ -161,7 +161,7 @@ fn the_last_job_waits_for_all_others_and_none_comes_after_it() {
         let last = last.clone();
         move || last.send(()).unwrap()
     })) {}
-    for bound in [Bound::Kept, Bound::Exempt] {
+    for bound in [Bound::Enforced, Bound::Exempt] {
         assert!(!queue.push(Box::new(|| unreachable!()), bound));
     }
     ended.recv().unwrap();

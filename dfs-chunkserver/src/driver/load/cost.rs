@@ -51,7 +51,7 @@ fn store(dir: &tempfile::TempDir) -> Store<RealDisk> {
 
 /// The target is 1 % of a read. The test allows 5 %, which still catches a severalfold regression.
 #[test]
-fn a_reply_that_says_how_busy_the_server_is_costs_a_small_read_nothing() {
+fn load_fields_add_negligible_cost_to_a_small_read() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(&dir);
     let meter = LoadMeter::new(None, At::default());
@@ -66,9 +66,9 @@ fn a_reply_that_says_how_busy_the_server_is_costs_a_small_read_nothing() {
         black_box(&meter).begin(100);
         black_box(&meter).end(Op::Read, Micros(100), true);
     });
-    let says = with.saturating_sub(without);
+    let overhead = with.saturating_sub(without);
     println!(
-        "a read of 4 KiB {read:?}, a reply {without:?}, its load fields {says:?} more, counting {counted:?}"
+        "a read of 4 KiB {read:?}, a reply {without:?}, its load fields {overhead:?} more, counting {counted:?}"
     );
-    assert!(says < read / 20, "{says:?} of {read:?}");
+    assert!(overhead < read / 20, "{overhead:?} of {read:?}");
 }

@@ -16,11 +16,11 @@ use dfs_proto::conn::descriptor_limit;
 use dfs_proto::ids::{ClusterId, DiskId, OsBootId};
 use dfs_proto::units::CHUNK_SIZE_MAX;
 
-use super::{RETRY, StartError, Taken, random};
+use super::{RETRY, StartError, OpenedStore, random};
 use crate::clock;
 use crate::config::Config;
 use crate::driver::saved_masters::{self, Saved};
-use crate::store::{Expect, Fleet, LABEL, Label, OpenError, Opened, Pace, Store, StoreConfig, load_all};
+use crate::store::{Expect, LoadedDisks, LABEL, Label, OpenError, Opened, ScanOptions, Store, StoreConfig, load_all};
 
 /// An excluded disk, and the reason.
 type Missing = (PathBuf, StartError);
@@ -46,33 +46,33 @@ pub(super) struct Disks<'a> {
 }
 
 /// Checks and locks all directories before the master is contacted, so that a wrong path is reported at once.
-pub(super) async fn look_at_all<'a>(config: &'a Config, startup: &Startup) -> Result<Disks<'a>, StartError> {
+pub(super) async fn check_directories<'a>(config: &'a Config, startup: &Startup) -> Result<Disks<'a>, StartError> {
     let began = clock::now();
     loop {
-        let looked: Vec<_> = config.disks.iter().map(|path| look_at(path)).collect();
+        let checked: Vec<_> = config.disks.iter().map(|path| check_directory(path)).collect();
         let is_late = |error: &StartError| match error {
             StartError::Unusable { source, .. } => source.kind() == ErrorKind::PermissionDenied,
             _ => false,
         };
-        let waits = looked.iter().any(Result::is_ok)
-            && looked.iter().filter_map(|looked| looked.as_ref().err()).any(is_late);
+        let waits = checked.iter().any(Result::is_ok)
+            && checked.iter().filter_map(|checked| checked.as_ref().err()).any(is_late);
         if waits && clock::now().ms_since(began) < MOUNTED_WITHIN_MS {
-            drop(looked);
+            drop(checked);
             startup.stage("waiting for a disk that may not be mounted yet");
             tokio::time::sleep(RETRY).await;
             continue;
         }
         let mut disks = Disks { config, paths: Vec::new(), disks: Vec::new(), missing: Vec::new() };
-        for (path, looked) in config.disks.iter().zip(looked) {
-            match looked {
+        for (path, checked) in config.disks.iter().zip(checked) {
+            match checked {
                 Ok(disk) => {
                     disks.paths.push(path.clone());
                     disks.disks.push(disk);
                 }
-                Err(error) => disks.leave_out(path, error)?,
+                Err(error) => disks.exclude(path, error)?,
             }
         }
-        return if disks.disks.is_empty() { Err(disks.why_none()) } else { Ok(disks) };
+        return if disks.disks.is_empty() { Err(disks.first_error()) } else { Ok(disks) };
     }
 }
 
@@ -93,18 +93,18 @@ impl Disks<'_> {
         cluster: ClusterId,
         os_boot: OsBootId,
         startup: &Startup,
-    ) -> Result<Fleet<RealDisk>, StartError> {
+    ) -> Result<LoadedDisks<RealDisk>, StartError> {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
         startup.long_stage(&format!("opening disk {}", paths.join(", ")), STEP_LIMIT);
-        let pace = Pace { threads: self.config.io_threads, step: &|| startup.step() };
+        let pace = ScanOptions { threads: self.config.io_threads, step: &|| startup.step() };
         let loaded = load_all(&self.disks, (cluster, os_boot), store_config(self.config), pace);
         let mut fleet = loaded.map_err(|(at, error)| self.named(at, error))?;
         for (at, error) in std::mem::take(&mut fleet.failed) {
-            self.leave_out(&self.paths[at].clone(), self.named(at, error))?;
+            self.exclude(&self.paths[at].clone(), self.named(at, error))?;
         }
         if fleet.loaded.is_empty() && !self.missing.is_empty() {
             // A failed disk may hold this server's id, and labelling the empty ones would create a different server.
-            return Err(self.why_none());
+            return Err(self.first_error());
         }
         for at in &fleet.new {
             check_empty(&self.paths[*at], &self.disks[*at])?;
@@ -115,45 +115,45 @@ impl Disks<'_> {
     /// Labels the empty disks for this server, and puts all disks into service.
     pub(super) fn take(
         mut self,
-        fleet: Fleet<RealDisk>,
+        fleet: LoadedDisks<RealDisk>,
         label: Label,
         os_boot: OsBootId,
-    ) -> Result<(Vec<Taken>, Vec<Missing>), StartError> {
-        let Fleet { mut loaded, new, .. } = fleet;
+    ) -> Result<(Vec<OpenedStore>, Vec<Missing>), StartError> {
+        let LoadedDisks { mut loaded, new, .. } = fleet;
         let known = !loaded.is_empty();
         // All disks get the same start count, which includes starts during which one was missing.
         let starts = 1 + loaded.iter().map(|(_, store, _)| store.hb_ctr()).max().unwrap_or(0);
         for at in new {
             let label = Label { disk: DiskId(random()?), ..label };
-            match self.make(at, &label, os_boot) {
+            match self.init_disk(at, &label, os_boot) {
                 Ok((store, opened)) => loaded.push((at, store, opened)),
-                Err(error) if known => self.leave_out(&self.paths[at].clone(), error)?,
+                Err(error) if known => self.exclude(&self.paths[at].clone(), error)?,
                 Err(error) => return Err(error),
             }
         }
         loaded.sort_by_key(|(at, ..)| *at);
-        let mut taken = Vec::with_capacity(loaded.len());
+        let mut stores = Vec::with_capacity(loaded.len());
         for (at, store, opened) in loaded {
             let path = self.paths[at].clone();
             match store.begin(starts) {
                 Ok(()) => {
-                    tell_found(&path, &opened);
-                    taken.push((path, Arc::new(store), opened));
+                    log_found(&path, &opened);
+                    stores.push((path, Arc::new(store), opened));
                 }
-                Err(error) => self.leave_out(&path, self.named(at, error))?,
+                Err(error) => self.exclude(&path, self.named(at, error))?,
             }
         }
-        if taken.is_empty() { Err(self.why_none()) } else { Ok((taken, self.missing)) }
+        if stores.is_empty() { Err(self.first_error()) } else { Ok((stores, self.missing)) }
     }
 
-    fn make(
+    fn init_disk(
         &self,
         at: usize,
         label: &Label,
         os_boot: OsBootId,
     ) -> Result<(Store<RealDisk>, Opened), StartError> {
         let expect = Expect { cluster: label.cluster, server: Some(label.server), os_boot };
-        let pace = Pace { threads: 1, step: &|| {} };
+        let pace = ScanOptions { threads: 1, step: &|| {} };
         Store::init(&self.disks[at], label)
             .and_then(|()| Store::load(self.disks[at].clone(), expect, store_config(self.config), pace))
             .map_err(|error| self.named(at, error))
@@ -163,8 +163,8 @@ impl Disks<'_> {
     ///
     /// # Errors
     /// Returns `error` if it is not a disk failure.
-    fn leave_out(&mut self, path: &Path, error: StartError) -> Result<(), StartError> {
-        if !error.is_of_disk() {
+    fn exclude(&mut self, path: &Path, error: StartError) -> Result<(), StartError> {
+        if !error.is_disk_fault() {
             return Err(error);
         }
         log::error!("{error}");
@@ -173,7 +173,7 @@ impl Disks<'_> {
     }
 
     /// Returns the error to report when no usable disk is left.
-    fn why_none(&mut self) -> StartError {
+    fn first_error(&mut self) -> StartError {
         self.missing.swap_remove(0).1
     }
 
@@ -193,7 +193,7 @@ impl Disks<'_> {
     }
 }
 
-fn tell_found(path: &Path, opened: &Opened) {
+fn log_found(path: &Path, opened: &Opened) {
     for (file, why) in &opened.quarantined {
         log::warn!(disk:% = path.display(), file:%; "moved an unrecognized file to strays: {why}");
     }
@@ -217,7 +217,7 @@ fn store_config(config: &Config) -> StoreConfig {
     StoreConfig { open_files: (most / config.disks.len().max(1)).max(4), ..all }
 }
 
-fn look_at(path: &Path) -> Result<RealDisk, StartError> {
+fn check_directory(path: &Path) -> Result<RealDisk, StartError> {
     let unusable = |source| StartError::Unusable { path: path.to_owned(), source };
     let disk = RealDisk::new(path).map_err(|source| match source.kind() {
         ErrorKind::NotFound => StartError::NoDisk(path.to_owned()),

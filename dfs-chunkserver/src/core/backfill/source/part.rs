@@ -10,133 +10,133 @@ use dfs_proto::chunk::{ForwardKind, ForwardMeta, Member, Range};
 use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use crate::core::Core;
-use crate::core::io::{BlockRun, DiskDone, DiskFault, Effect, PeerAnswer};
+use crate::core::io::{BlockRun, DiskDone, DiskFault, Effect, PeerReply};
 use crate::core::replica::backfill::NextPart;
 use crate::core::replica::backfill::part::{Part, PartStep};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::opening;
-use crate::core::work::{DiskWork, FillId, PeerWork};
+use crate::core::replica::base_forward;
+use crate::core::work::{DiskWork, BackfillId, PeerWork};
 
 impl Core {
     /// Starts as many parts as may be in progress. After the last part, starts the learner's sync.
-    pub(super) fn next_parts(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
+    pub(super) fn next_parts(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
         let chunk_size = self.node.chunk_size();
         loop {
             let is_available =
                 self.replicas.get(&id.chunk).is_some_and(|replica| replica.is_next_part_available(id));
-            let Some(fill) = self.fill_of(id) else { return };
-            let range = match fill.next_part(now, chunk_size, is_available) {
+            let Some(backfill) = self.backfill_of(id) else { return };
+            let range = match backfill.next_part(now, chunk_size, is_available) {
                 NextPart::Wait => return,
                 NextPart::Sync => return self.sync_learner(id, false, out),
                 NextPart::Lock(range) => range,
             };
-            self.lock_for_fill(now, FillId { part: Some(range.offset), ..id }, Blocks::of(&[range]), out);
+            self.lock_for_backfill(now, BackfillId { part: Some(range.offset), ..id }, Blocks::of(&[range]), out);
         }
     }
 
-    fn part_of(&mut self, id: FillId) -> Option<&mut Part> {
+    fn part_of(&mut self, id: BackfillId) -> Option<&mut Part> {
         let at = id.part?;
-        self.fill_of(id)?.part_at(at)
+        self.backfill_of(id)?.part_at(at)
     }
 
     /// Continues a part that has acquired its block lock.
-    pub(super) fn part_locked(&mut self, id: FillId, blocks: Blocks, out: &mut Vec<Effect>) {
+    pub(super) fn part_locked(&mut self, id: BackfillId, blocks: Blocks, out: &mut Vec<Effect>) {
         let chunk = id.chunk;
         let Some(disk) = self.replicas.get(&chunk).map(|replica| replica.disk) else { return };
         let Some(op) = self.part_of(id).and_then(|part| part.take_lock(chunk, blocks)) else { return };
-        self.work.disk(disk, DiskWork::FillRead(id), op, out);
+        self.work.disk(disk, DiskWork::BackfillRead(id), op, out);
     }
 
     /// Handles the local disk's result: the checksum table of a part, or the data of a piece.
-    pub(crate) fn fill_read(&mut self, now: Micros, id: FillId, done: DiskDone, out: &mut Vec<Effect>) {
+    pub(crate) fn backfill_read(&mut self, now: Micros, id: BackfillId, done: DiskDone, out: &mut Vec<Effect>) {
         let Some(part) = self.part_of(id) else { return };
         match (done, part.step()) {
-            (DiskDone::Table(entries), PartStep::Looking) => {
+            (DiskDone::Table(entries), PartStep::ReadingTable) => {
                 let range = part.range();
                 match (range.offset / BLOCK_SIZE..).zip(&entries).find(|(_, entry)| **entry == LOST) {
                     Some((block, _)) => {
                         self.fault_found(now, id.chunk, DiskFault::Corrupt { block }, out);
-                        self.end_fill(now, id, out);
+                        self.fail_backfill(now, id, out);
                     }
                     None => {
-                        part.start_asking(&entries);
-                        self.ask(id, ForwardKind::Compare, vec![range], entries, out);
+                        part.start_comparing(&entries);
+                        self.send_checksums(id, ForwardKind::Compare, vec![range], entries, out);
                     }
                 }
             }
             (DiskDone::Blocks(runs), PartStep::Reading(piece)) => self.send_piece(now, id, piece, &runs, out),
             (DiskDone::Failed(fault), _) => {
                 self.fault_found(now, id.chunk, fault, out);
-                self.end_fill(now, id, out);
+                self.fail_backfill(now, id, out);
             }
-            _ => self.end_fill(now, id, out),
+            _ => self.fail_backfill(now, id, out),
         }
     }
 
     /// Sends the learner the primary's checksums of `ranges`.
-    fn ask(
+    fn send_checksums(
         &mut self,
-        id: FillId,
+        id: BackfillId,
         kind: ForwardKind,
         ranges: Vec<Range>,
         crcs: Vec<u32>,
         out: &mut Vec<Effect>,
     ) {
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
-        let Some(fill) = replica.fill(id) else { return };
+        let Some(backfill) = replica.backfill(id) else { return };
         let create: Vec<Member> = if kind == ForwardKind::Pull { replica.sources(id) } else { Vec::new() };
-        let meta = ForwardMeta { kind, ranges, crcs, create, ..opening(&replica, None) };
-        self.work.forward(fill.learner(), PeerWork::Fill(id), meta, Bytes::new(), out);
+        let meta = ForwardMeta { kind, ranges, crcs, create, ..base_forward(&replica, None) };
+        self.work.forward(backfill.learner(), PeerWork::Backfill(id), meta, Bytes::new(), out);
     }
 
     /// Handles the learner's reply for a part, or its timeout.
-    pub(super) fn part_answered(
+    pub(super) fn part_replied(
         &mut self,
         now: Micros,
-        id: FillId,
+        id: BackfillId,
         at: u32,
-        reply: &PeerAnswer,
+        reply: &PeerReply,
         out: &mut Vec<Effect>,
     ) {
         let Some(part) = self.part_of(id) else { return };
         match (reply, part.step()) {
-            (PeerAnswer::Compared(bits), PartStep::Asking) => {
+            (PeerReply::Compared(bits), PartStep::Comparing) => {
                 part.record_compared(bits);
                 self.advance(now, id.chunk, out);
                 self.pull(now, id, at, out);
             }
-            (PeerAnswer::Compared(bits), PartStep::Pulling) => {
+            (PeerReply::Compared(bits), PartStep::Pulling) => {
                 part.record_pulled(bits);
                 self.next_piece(now, id, at, out);
             }
-            (PeerAnswer::Ok, PartStep::Sending(piece)) => {
+            (PeerReply::Ok, PartStep::Sending(piece)) => {
                 if part.record_ack() {
                     self.piece_done(now, id, at, piece, out);
                 }
             }
-            _ => self.end_fill(now, id, out),
+            _ => self.fail_backfill(now, id, out),
         }
     }
 
     /// Tells the learner to pull its missing blocks, if there are enough of them.
-    fn pull(&mut self, now: Micros, id: FillId, at: u32, out: &mut Vec<Effect>) {
+    fn pull(&mut self, now: Micros, id: BackfillId, at: u32, out: &mut Vec<Effect>) {
         let Some(part) = self.part_of(id) else { return };
         match part.start_pull() {
-            Some((ranges, entries)) => self.ask(id, ForwardKind::Pull, ranges, entries, out),
+            Some((ranges, entries)) => self.send_checksums(id, ForwardKind::Pull, ranges, entries, out),
             None => self.next_piece(now, id, at, out),
         }
     }
 
     /// Locks the next piece that the primary must send. After the last one, finishes the part.
-    fn next_piece(&mut self, now: Micros, id: FillId, at: u32, out: &mut Vec<Effect>) {
+    fn next_piece(&mut self, now: Micros, id: BackfillId, at: u32, out: &mut Vec<Effect>) {
         let Some(part) = self.part_of(id) else { return };
         match part.next_piece() {
-            Some(piece) => self.lock_for_fill(now, id, Blocks::of(&[piece]), out),
+            Some(piece) => self.lock_for_backfill(now, id, Blocks::of(&[piece]), out),
             None => {
-                if let Some(fill) = self.fill_of(id) {
-                    fill.finish_part(now, at);
+                if let Some(backfill) = self.backfill_of(id) {
+                    backfill.finish_part(now, at);
                 }
-                self.advance_fills(now, id.chunk, out);
+                self.advance_backfills(now, id.chunk, out);
             }
         }
     }
@@ -146,7 +146,7 @@ impl Core {
     fn send_piece(
         &mut self,
         now: Micros,
-        id: FillId,
+        id: BackfillId,
         piece: Range,
         runs: &[BlockRun],
         out: &mut Vec<Effect>,
@@ -158,15 +158,15 @@ impl Core {
             return self.piece_done(now, id, at, piece, out);
         }
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
-        let Some(fill) = replica.fill(id) else { return };
+        let Some(backfill) = replica.backfill(id) else { return };
         for BlockRun { range, crcs, data } in runs {
             let meta =
-                ForwardMeta { kind: ForwardKind::Fill, ranges: vec![range], crcs, ..opening(&replica, None) };
-            self.work.forward(fill.learner(), PeerWork::Fill(id), meta, data, out);
+                ForwardMeta { kind: ForwardKind::Fill, ranges: vec![range], crcs, ..base_forward(&replica, None) };
+            self.work.forward(backfill.learner(), PeerWork::Backfill(id), meta, data, out);
         }
     }
 
-    fn piece_done(&mut self, now: Micros, id: FillId, at: u32, piece: Range, out: &mut Vec<Effect>) {
+    fn piece_done(&mut self, now: Micros, id: BackfillId, at: u32, piece: Range, out: &mut Vec<Effect>) {
         let Some(part) = self.part_of(id) else { return };
         part.finish_piece(piece);
         // Resume the waiting requests first. The next piece queues behind them, so a busy chunk's backfill is not

@@ -8,25 +8,25 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::Effect;
-use crate::core::work::FillId;
+use crate::core::work::BackfillId;
 
 impl Core {
     /// Continues all backfills of a chunk after one has finished a part, failed or been promoted.
-    pub(crate) fn advance_fills(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    pub(crate) fn advance_backfills(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(lead) = replica.lead.as_ref() else { return };
-        for id in lead.fills.iter().map(|fill| fill.id(chunk)).collect::<Vec<_>>() {
+        let Some(primary) = replica.primary.as_ref() else { return };
+        for id in primary.backfills.iter().map(|backfill| backfill.id(chunk)).collect::<Vec<_>>() {
             self.next_parts(now, id, out);
         }
         self.promote_next(now, chunk, out);
     }
 
     /// Detaches a backfill from its upstream if that has stalled.
-    pub(super) fn bypass_stalled_upstream(&mut self, now: Micros, id: FillId, out: &mut Vec<Effect>) {
+    pub(super) fn bypass_stalled_upstream(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
         if self.replicas.get(&id.chunk).is_some_and(|replica| replica.has_stalled_upstream(now, id))
-            && let Some(fill) = self.fill_of(id)
+            && let Some(backfill) = self.backfill_of(id)
         {
-            fill.leave_chain();
+            backfill.leave_chain();
             self.next_parts(now, id, out);
         }
     }

@@ -28,9 +28,9 @@ pub(crate) enum PartStep {
     /// Waits for its blocks.
     Locking,
     /// The primary reads its checksum table.
-    Looking,
+    ReadingTable,
     /// The learner compares.
-    Asking,
+    Comparing,
     /// The learner fetches from members.
     Pulling,
     /// Waits for a piece's blocks.
@@ -63,15 +63,15 @@ impl Part {
     pub(crate) fn take_lock(&mut self, chunk: ChunkId, blocks: Blocks) -> Option<DiskOp> {
         let op = match self.step {
             PartStep::Locking => {
-                self.step = PartStep::Looking;
+                self.step = PartStep::ReadingTable;
                 DiskOp::Table { chunk, range: self.range }
             }
             PartStep::LockingPiece(piece) => {
                 self.step = PartStep::Reading(piece);
                 DiskOp::ReadBlocks { chunk, range: piece }
             }
-            PartStep::Looking
-            | PartStep::Asking
+            PartStep::ReadingTable
+            | PartStep::Comparing
             | PartStep::Pulling
             | PartStep::Reading(_)
             | PartStep::Sending(_) => return None,
@@ -81,9 +81,9 @@ impl Part {
     }
 
     /// Records the primary's checksums, which the learner compares next.
-    pub(crate) fn start_asking(&mut self, entries: &[u32]) {
+    pub(crate) fn start_comparing(&mut self, entries: &[u32]) {
         self.entries = entries.to_vec();
-        self.step = PartStep::Asking;
+        self.step = PartStep::Comparing;
     }
 
     /// Records which blocks the learner lacks, and releases the lock.
