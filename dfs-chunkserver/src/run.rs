@@ -31,7 +31,7 @@ use crate::driver::server::{REPORTS_MAX, Server};
 use crate::driver::startup::{Ids, Ready, StartError, OpenedStore, disk_ix, open_disks, open_keyring, public_addr};
 use crate::exec;
 use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, run_mirroring};
-use crate::store::Mhwm;
+use crate::store::{Mhwm, SHORT_RESERVES};
 
 /// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
 const STOP_LIMIT: Duration = Duration::from_secs(9);
@@ -45,8 +45,6 @@ const REMEASURE_PAUSE: Duration = Duration::from_millis(200);
 const WAITING_EVERY: Duration = Duration::from_secs(5);
 /// Trash checks that a deleted replica survives, which makes one hour (D3).
 const TRASH_CHECKS: usize = 60;
-/// A disk is short of space if less than one part in this many is free.
-const SHORT_PARTS: u64 = 10;
 
 /// Serves until the process is signalled to stop.
 ///
@@ -301,7 +299,7 @@ fn measure_on_thread(server: &Arc<Server>, at: usize) {
 fn measure(server: &Arc<Server>, at: usize) {
     let Some(disk) = server.disks.get(at) else { return };
     let mut space = disk.measure();
-    if space.as_ref().is_ok_and(|space| space.trash > 0 && space.free < space.total / SHORT_PARTS) {
+    if space.as_ref().is_ok_and(|space| space.trash > 0 && space.free < SHORT_RESERVES * space.reserve) {
         empty_trash(disk, u64::MAX);
         space = disk.measure();
     }

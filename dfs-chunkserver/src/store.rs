@@ -78,7 +78,7 @@ pub use self::recover::{Expect, Opened};
 pub use self::repair::{Mended, Stock};
 pub use self::scan::{Pace, Unfit};
 pub use self::scrub::Scrubbed;
-pub(crate) use self::space::reserve_of;
+pub(crate) use self::space::{SHORT_RESERVES, reserve_of};
 pub use self::trash::StoreSpace;
 
 use self::chunk::{Chunk, Place, locked};

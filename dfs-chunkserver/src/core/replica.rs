@@ -208,6 +208,31 @@ impl Replica {
         }
     }
 
+    /// Returns a FORWARD with this replica's file slot and epochs, and without ranges or a client operation.
+    pub(crate) fn forward_meta(&self, kind: ForwardKind, seq: Seq) -> ForwardMeta {
+        ForwardMeta {
+            kind,
+            chunk: self.chunk,
+            session: SessionId(0),
+            ino: self.ino,
+            index: self.index,
+            op: OpId(0),
+            done: OpId(0),
+            seq,
+            committed: Seq(0),
+            to: BootId(0),
+            version: self.version,
+            config: self.config,
+            open_num: self.open_num,
+            size_epoch: self.size_epoch,
+            ranges: Vec::new(),
+            crcs: Vec::new(),
+            create: Vec::new(),
+            note: None,
+            given: Given::default(),
+        }
+    }
+
     /// Returns the size epoch of the last truncation that was applied locally.
     pub(crate) fn applied_size_epoch(&self) -> SizeEpoch {
         self.epoch_before_truncation.unwrap_or(self.size_epoch)
@@ -361,6 +386,24 @@ pub(crate) fn check_serving(replica: &Replica, version: ChunkVersion) -> Result<
     }
 }
 
+/// Checks that the replica serves `version` as its primary, and has `config` or a newer configuration.
+pub(crate) fn check_primary(
+    replica: &Replica,
+    me: ServerNum,
+    version: ChunkVersion,
+    config: ConfigNum,
+) -> Result<(), Status> {
+    check_serving(replica, version)?;
+    if !replica.is_primary(me) {
+        return Err(Status::Redirect);
+    }
+    if config > replica.config {
+        // A change must reach the members of the newest configuration.
+        return Err(Status::Recovering);
+    }
+    Ok(())
+}
+
 /// Returns the FORWARD that backfill and repair messages are built from. If `record` is set, the message carries that
 /// entry of the op table, with its size epoch in `done`.
 pub(crate) fn base_forward(replica: &Replica, record: Option<OpRecord>) -> ForwardMeta {
@@ -368,25 +411,6 @@ pub(crate) fn base_forward(replica: &Replica, record: Option<OpRecord>) -> Forwa
     let (session, op, done, seq) = record.map_or((SessionId(0), OpId(0), OpId(0), last), |record| {
         (record.session, record.op, OpId(record.size_epoch.0.into()), record.seq)
     });
-    ForwardMeta {
-        kind: ForwardKind::Zero,
-        chunk: replica.chunk,
-        session,
-        ino: replica.ino,
-        index: replica.index,
-        op,
-        done,
-        seq,
-        committed: Seq(0),
-        to: BootId(0),
-        version: replica.version,
-        config: replica.config,
-        open_num: replica.open_num,
-        size_epoch: replica.size_epoch,
-        ranges: vec![Range { offset: 0, len: BLOCK_SIZE }],
-        crcs: Vec::new(),
-        create: Vec::new(),
-        note: None,
-        given: Given::default(),
-    }
+    let ranges = vec![Range { offset: 0, len: BLOCK_SIZE }];
+    ForwardMeta { session, op, done, ranges, ..replica.forward_meta(ForwardKind::Zero, seq) }
 }

@@ -8,6 +8,8 @@ use super::error::StoreError;
 
 /// The reserve is 5 % of the disk, so writes are refused at 95 %.
 const RESERVE_DIVISOR: u64 = 20;
+/// A disk is short of space if less than this many reserves are free, which is 10 % of it.
+pub(crate) const SHORT_RESERVES: u64 = 2;
 /// The most bytes written between two queries of the free space. This bounds how late the store notices that another
 /// process has filled the disk.
 const UNASKED_MAX: u64 = 256 << 20;

@@ -30,7 +30,7 @@ use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, PeerReply, Reply, sen
 use crate::core::replica::backfill::{AfterReply, Backfill};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::{PrimaryState, Waiting};
-use crate::core::replica::{Replica, check_serving, base_forward};
+use crate::core::replica::{Replica, check_primary, base_forward};
 use crate::core::work::{DiskWork, BackfillId, PeerWork};
 
 /// Most concurrent backfills of one chunk, including those that the master has already abandoned.
@@ -82,13 +82,7 @@ impl Core {
         self.node.obey_while_serving(now, body.term)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
-        check_serving(&replica, body.version)?;
-        if !replica.is_primary(me.server) {
-            return Err(Status::Redirect);
-        }
-        if body.config > replica.config {
-            return Err(Status::Recovering);
-        }
+        check_primary(&replica, me.server, body.version, body.config)?;
         if replica.members.iter().any(|member| member.server == body.learner.server) {
             return Err(Status::Exists);
         }

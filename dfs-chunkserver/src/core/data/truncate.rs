@@ -3,16 +3,16 @@
 //! The master sends it to the primary, which orders it like a write under a new size epoch. It is idempotent.
 
 use bytes::Bytes;
-use dfs_proto::chunk::{ForwardKind, ForwardMeta, Given, Range};
+use dfs_proto::chunk::{ForwardKind, ForwardMeta, Range};
 use dfs_proto::control::Zero;
-use dfs_proto::ids::{BootId, ChunkId, OpId, Seq, SessionId, SizeEpoch};
+use dfs_proto::ids::{ChunkId, Seq, SizeEpoch};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{CallToken, DiskOp, Effect, Reply, send_reply, refuse};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::check_serving;
+use crate::core::replica::check_primary;
 use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
 
 impl Core {
@@ -53,13 +53,7 @@ impl Core {
         self.node.obey_while_serving(now, body.term)?;
         let me = self.node.me().ok_or(Status::NotServing)?;
         let replica = self.replicas.get(&body.chunk).ok_or(Status::NoChunk)?;
-        check_serving(&replica, body.version)?;
-        if !replica.is_primary(me.server) {
-            return Err(Status::Redirect);
-        }
-        if body.config > replica.config {
-            return Err(Status::Recovering);
-        }
+        check_primary(&replica, me.server, body.version, body.config)?;
         self.check_writable(body.chunk)
     }
 
@@ -89,27 +83,7 @@ impl Core {
         replica.epoch_before_truncation = Some(replica.applied_size_epoch());
         replica.size_epoch = size_epoch;
         let range = Range { offset, len: chunk_size.saturating_sub(offset) };
-        let meta = ForwardMeta {
-            kind: ForwardKind::Zero,
-            chunk,
-            session: SessionId(0),
-            ino: replica.ino,
-            index: replica.index,
-            op: OpId(0),
-            done: OpId(0),
-            seq,
-            committed: Seq(0),
-            to: BootId(0),
-            version: replica.version,
-            config: replica.config,
-            open_num: replica.open_num,
-            size_epoch,
-            ranges: vec![range],
-            crcs: Vec::new(),
-            create: Vec::new(),
-            note: None,
-            given: Given::default(),
-        };
+        let meta = ForwardMeta { ranges: vec![range], ..replica.forward_meta(ForwardKind::Zero, seq) };
         let create = replica.due_header();
         let op = DiskOp::Zero { chunk, create, range, size_epoch };
         self.send_write(meta, Bytes::new(), blocks, vec![call], op, out);

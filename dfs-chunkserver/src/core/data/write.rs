@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dfs_proto::chunk::{Capability, ForwardKind, ForwardMeta, Given, Member, WriteMeta};
-use dfs_proto::ids::{BootId, ChunkId, ConfigNum, Seq};
+use dfs_proto::ids::{ChunkId, ConfigNum, Seq};
 use dfs_proto::note::FileNote;
 use dfs_proto::planted;
 use dfs_proto::status::Status;
@@ -15,7 +15,7 @@ use crate::core::replica::blocks::Blocks;
 use crate::core::replica::dedup::{Done, OpSeen};
 use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
 use crate::core::replica::seq_window::WINDOW;
-use crate::core::replica::{Replica, MemberState, check_serving};
+use crate::core::replica::{Replica, MemberState, check_primary};
 use crate::core::work::DiskWork;
 
 /// Largest span of sequence numbers in flight. It is half the window, so that a member never drops a number that may
@@ -135,14 +135,7 @@ impl Core {
             self.create_for_write(cap, &meta.create, meta.note.as_ref())?;
         }
         let replica = self.replicas.get(&cap.chunk).ok_or(Status::NoChunk)?;
-        check_serving(&replica, cap.version)?;
-        if !replica.is_primary(me.server) {
-            return Err(Status::Redirect);
-        }
-        if cap.config > replica.config {
-            // A write must reach the members of the newest configuration.
-            return Err(Status::Recovering);
-        }
+        check_primary(&replica, me.server, cap.version, cap.config)?;
         check_epoch(&replica, cap)?;
         self.check_writable(cap.chunk)
     }
@@ -275,26 +268,16 @@ fn check_epoch(replica: &Replica, cap: &Capability) -> Result<(), Status> {
 /// Builds a write's FORWARD. `to`, `committed` and `create` are set later for each member.
 fn forward_of(meta: WriteMeta, seq: Seq, replica: &Replica) -> ForwardMeta {
     let cap = meta.capability;
+    let kind = if meta.zeros { ForwardKind::Punch } else { ForwardKind::Write };
     ForwardMeta {
-        kind: if meta.zeros { ForwardKind::Punch } else { ForwardKind::Write },
-        chunk: cap.chunk,
         session: cap.session,
-        ino: replica.ino,
-        index: replica.index,
         op: meta.op,
         done: meta.done,
-        seq,
-        committed: Seq(0),
-        to: BootId(0),
-        version: replica.version,
-        config: replica.config,
-        open_num: replica.open_num,
-        size_epoch: replica.size_epoch,
         ranges: meta.ranges,
         crcs: meta.crcs,
-        create: Vec::new(),
         note: meta.note,
         given: cap.given(),
+        ..replica.forward_meta(kind, seq)
     }
 }
 

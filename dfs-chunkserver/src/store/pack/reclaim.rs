@@ -10,7 +10,7 @@ use super::format::Record;
 use super::{Log, Pack, Packs, Reserve, head_bytes};
 use crate::store::chunk::locked;
 use crate::store::layout::{PACKS, TRASH, pack_path};
-use crate::store::space::reserve_of;
+use crate::store::space::{SHORT_RESERVES, reserve_of};
 
 /// A pack that is half dead is compacted after this many rounds without a change: its other chunks may be deleted next.
 const SETTLED_ROUNDS: u32 = 3;
@@ -29,7 +29,7 @@ const FOOTERS_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(in crate::store) enum Pressure {
     None,
-    /// Less than twice the store's reserve is free.
+    /// Less than [`SHORT_RESERVES`] times the store's reserve is free.
     Short,
     /// Writes that add blocks are refused, or are about to be.
     Full,
@@ -39,7 +39,7 @@ impl Pressure {
     pub(in crate::store) fn of(space: Space) -> Pressure {
         match reserve_of(space) {
             reserve if space.free < reserve + reserve / 4 => Pressure::Full,
-            reserve if space.free < 2 * reserve => Pressure::Short,
+            reserve if space.free < SHORT_RESERVES * reserve => Pressure::Short,
             _ => Pressure::None,
         }
     }
