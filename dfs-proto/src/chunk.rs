@@ -1,14 +1,17 @@
-//! Client to chunk server and chunk server to chunk server. READ, WRITE and FORWARD carry fixed binary
-//! metadata, because they are the hot path; the rest is MessagePack.
+//! The data path: requests from a client to a chunk server, and between chunk servers. READ, WRITE and FORWARD are the
+//! hot path, so their metadata has a fixed binary format. The other messages use MessagePack.
 //!
-//! Header words of a request: `word0` chunk id, `word1` version `<< 32 |` config, `word2` offset in the
-//! chunk, `word3` length in bytes (READ only). Of a READ's reply: [`Stamp::to_words`].
-//! Of a WRITE's reply: `word1` the sequence number.
+//! Header words:
+//! - in a request, `word0` is the chunk ID, `word1` is `version << 32 | config`, `word2` is the offset in the chunk,
+//!   and `word3` is the length in bytes (READ only);
+//! - in a READ reply, see [`Stamp::to_words`];
+//! - in a WRITE reply, `word1` is the sequence number.
 //!
-//! Checksums. A READ's reply carries whole 4 KiB blocks, from the block that holds `offset`, and in its
-//! metadata one CRC32C a block, as stored. It ends early at the chunk's written extent: what lies beyond
-//! reads as zeros. A WRITE carries one CRC32C for every part of a block that its ranges cover, in order; one of
-//! zeros carries its ranges alone.
+//! A READ reply carries whole 4 KiB blocks, starting with the one that contains the offset. Its metadata has the stored
+//! CRC32C of each block. The reply ends early at the chunk's written extent, and the rest reads as zeros.
+//!
+//! A WRITE carries one CRC32C for each full or partial block that its ranges cover, in order. A WRITE of zeros carries
+//! only its ranges.
 
 mod capability;
 mod copy;
@@ -34,7 +37,7 @@ use crate::request::{Op, Request};
 use crate::status::Status;
 use crate::units::{BLOCK_SIZE, ChunkIndex, MasterMs};
 
-/// A server and the incarnation of it that is meant.
+/// One incarnation of a server.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
 pub struct Member {
     #[serde(rename = "s")]
@@ -43,13 +46,13 @@ pub struct Member {
     pub boot: BootId,
 }
 
-/// `version << 32 | config`, the header's `word1` of chunk requests.
+/// Returns `version << 32 | config`, the `word1` of chunk requests.
 #[must_use]
 pub fn version_word(version: ChunkVersion, config: ConfigNum) -> u64 {
     u64::from(version.0) << 32 | u64::from(config.0)
 }
 
-/// Takes [`version_word`] apart.
+/// Decodes the output of [`version_word`].
 #[must_use]
 pub fn split_version_word(word: u64) -> (ChunkVersion, ConfigNum) {
     let low = u32::try_from(word & u64::from(u32::MAX)).unwrap_or(0);
@@ -57,7 +60,7 @@ pub fn split_version_word(word: u64) -> (ChunkVersion, ConfigNum) {
     (ChunkVersion(high), ConfigNum(low))
 }
 
-/// A stretch of a chunk, in bytes.
+/// A byte range in a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
 pub struct Range {
     pub offset: u32,
@@ -65,26 +68,26 @@ pub struct Range {
 }
 
 impl Range {
-    /// First byte behind the range.
+    /// Returns the offset of the first byte after the range.
     #[must_use]
     pub fn end(self) -> u32 {
         self.offset.saturating_add(self.len)
     }
 
-    /// Whether the two have a byte in common.
+    /// Returns whether the ranges share a byte.
     #[must_use]
     pub fn overlaps(self, other: Range) -> bool {
         self.offset < other.end() && other.offset < self.end()
     }
 
-    /// How many blocks the range touches: the number of checksums it carries.
+    /// Returns the number of blocks that the range touches, which is also its number of checksums.
     #[must_use]
     pub fn blocks(self) -> u32 {
         if self.len == 0 { 0 } else { (self.end() - 1) / BLOCK_SIZE - self.offset / BLOCK_SIZE + 1 }
     }
 }
 
-/// Most ranges of one WRITE.
+/// The most ranges in one WRITE.
 pub const RANGES_MAX: usize = 256;
 
 impl OpId {
@@ -92,63 +95,62 @@ impl OpId {
     pub const PER_SLOT: OpId = OpId(1 << 62);
 }
 
-/// A WRITE's metadata. The payload is the ranges' bytes, one behind the other; none of zeros.
+/// A WRITE's metadata. The payload is the concatenated data of the ranges, and is empty if `zeros` is set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteMeta {
     pub capability: Capability,
     pub op: OpId,
-    /// The lowest op id of this session on this chunk that is still unanswered.
+    /// The session's lowest operation ID on this chunk that still awaits a reply.
     pub done: OpId,
-    /// Not empty; in ascending order, disjoint.
+    /// At least one range. They are disjoint and in ascending order.
     pub ranges: Vec<Range>,
-    /// One for each part of a block that a range covers; none of zeros.
+    /// One checksum for each full or partial block in the ranges; empty if `zeros` is set.
     pub crcs: Vec<u32>,
-    /// The ranges become zeros, and blocks wholly inside holes.
+    /// Zeroes the ranges. Fully covered blocks become holes.
     pub zeros: bool,
-    /// All members, the primary first, when the chunk is new; else empty.
+    /// If the chunk is new, all its members, with the primary first. Otherwise empty.
     pub create: Vec<Member>,
-    /// What the replicas of a new chunk keep of its file.
+    /// The back-reference of a new chunk.
     pub note: Option<FileNote>,
 }
 
-/// What a FORWARD does at a secondary or learner.
+/// The operation that a FORWARD performs on a secondary or a learner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ForwardKind {
     /// A client's write.
     Write,
-    /// The ranges become zeros, under the size epoch given; no payload, no checksums.
+    /// Zeroes the ranges under the given size epoch. It has no payload and no checksums.
     Zero,
-    /// Bytes that the primary had already, for a learner: whole blocks with their stored checksums.
+    /// Backfills a learner with the primary's existing data: whole blocks with their stored checksums.
     Fill,
-    /// What the primary has in a range, for a learner to compare: the checksums as a table of checksums holds
-    /// them, 0 for a hole, and no payload. The learner makes holes where the primary has some, and its reply's
-    /// payload says with one bit a block which blocks it needs.
+    /// Sends a learner the primary's checksum table entries for a range (0 for a hole), without a payload. The learner
+    /// punches the same holes. The reply's payload is a bitmap of the blocks that it needs.
     Compare,
-    /// Asks a member for what it has in a range, to mend the primary's own. No payload, no checksums; the
-    /// reply's metadata is an entry a block as a table of checksums holds them, 1 for a block that is damaged
-    /// there too, and its payload the bytes of the blocks that are neither that nor holes.
+    /// Requests a member's data in a range, to repair the primary's blocks. It has no payload and no checksums. The
+    /// reply's metadata has one checksum table entry per block, with 1 for a block that is corrupt there too. Its
+    /// payload has the blocks that are neither corrupt nor holes.
     Fetch,
-    /// What the primary has in a range, for a member whose blocks there are damaged: entries and payload as in
-    /// the reply to a Fetch. Only damaged blocks are replaced, and none that was written after `seq`.
+    /// Repairs a member's corrupt blocks with the primary's data. The entries and payload are as in the reply to
+    /// `Fetch`. It replaces only blocks that are corrupt and were not written after `seq`.
     Mend,
-    /// A client's write of zeros: no payload, no checksums.
+    /// A client's write of zeros. It has no payload and no checksums.
     Punch,
-    /// What the primary has in ranges that a learner lacks, as in a Compare: it fetches them from the members that
-    /// `create` names, and its reply's payload says, as that to a Compare, which blocks it still needs.
+    /// Sends a learner the primary's entries, as `Compare` does, for ranges that the learner lacks. The learner fetches
+    /// the blocks from the members in `create`. The reply's payload is a bitmap of the blocks that it still needs.
     Pull,
 }
 
-/// What a message carries besides its ranges.
+/// The contents of a message besides its ranges.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Carries {
     BytesAndChecksums,
     Checksums,
-    /// An entry a block, and the bytes of those that are checksums.
+    /// One checksum table entry per block, and the data of the blocks whose entries are checksums.
     Entries,
     Nothing,
 }
 
-/// A FORWARD's metadata: a write with its place in the order.
+/// A FORWARD's metadata: a write and its sequence number.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ForwardMeta {
     pub kind: ForwardKind,
@@ -159,9 +161,9 @@ pub struct ForwardMeta {
     pub op: OpId,
     pub done: OpId,
     pub seq: Seq,
-    /// Every write up to here is on all members.
+    /// All members have applied every write up to this one.
     pub committed: Seq,
-    /// The incarnation of the receiver that is meant.
+    /// The incarnation of the intended receiver.
     pub to: BootId,
     pub version: ChunkVersion,
     pub config: ConfigNum,
@@ -170,13 +172,13 @@ pub struct ForwardMeta {
     pub ranges: Vec<Range>,
     pub crcs: Vec<u32>,
     pub create: Vec<Member>,
-    /// With `create`, what a client's write brought.
+    /// If `create` is set, the back-reference from the client's write.
     pub note: Option<FileNote>,
-    /// Of the capability that a client's write came with; nothing in others.
+    /// The issue stamp of the capability in a client's write; the default for other kinds.
     pub given: Given,
 }
 
-/// Set in a WRITE's number of ranges when they become zeros. A FORWARD's kind says it.
+/// A flag in a WRITE's range count: the ranges are zeroed. A FORWARD uses its kind instead.
 const ZEROS: u16 = 1 << 15;
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
@@ -184,11 +186,11 @@ const ZEROS: u16 = 1 << 15;
 struct RawWrite {
     op: U64,
     done: U64,
-    /// How many; in a WRITE with [`ZEROS`] or without.
+    /// The number of ranges. In a WRITE, it may include [`ZEROS`].
     ranges: U16,
     create: U16,
     crcs: U16,
-    /// Bytes of the note; 0 when there is none.
+    /// The length of the back-reference in bytes; 0 if there is none.
     note: U16,
 }
 
@@ -265,8 +267,8 @@ fn raw_write(
     create: &[Member],
     note: Option<&FileNote>,
 ) -> RawWrite {
-    // The bounds hold for every message this process builds: RANGES_MAX, 16 members, a CRC for each block of IO_MAX
-    // and two more for each range, a short note.
+    // The counts fit for every message that this process builds: at most RANGES_MAX ranges, 16 members, one CRC per
+    // block of IO_MAX plus two per range, and a short back-reference.
     RawWrite {
         op: op.0.into(),
         done: done.0.into(),
@@ -284,7 +286,7 @@ struct Lists {
     note: Option<FileNote>,
 }
 
-/// Checks the counts against the bytes at hand before anything is allocated (I26).
+/// Decodes the lists. Checks their counts against the available bytes before it allocates anything (I26).
 fn take_lists(raw: &RawWrite, rest: &[u8], payload_len: usize, carries: Carries) -> Result<Lists, BadMeta> {
     let (nr, nm) = (usize::from(raw.ranges.get()), usize::from(raw.create.get()));
     let (nc, note) = (usize::from(raw.crcs.get()), usize::from(raw.note.get()));
@@ -340,7 +342,7 @@ fn take_lists(raw: &RawWrite, rest: &[u8], payload_len: usize, carries: Carries)
 }
 
 impl WriteMeta {
-    /// The metadata as it travels.
+    /// Encodes the metadata.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out =
@@ -356,10 +358,11 @@ impl WriteMeta {
         out
     }
 
-    /// The one validator: counts, order and bounds are right afterwards, and fit a payload of `payload_len` bytes.
+    /// Decodes and validates the metadata. This is the only check of its counts, order and bounds, and of their
+    /// consistency with a payload of `payload_len` bytes.
     ///
     /// # Errors
-    /// What is wrong.
+    /// If the metadata is malformed or does not match the payload.
     pub fn from_bytes(bytes: &[u8], payload_len: usize) -> Result<WriteMeta, BadMeta> {
         let (capability, rest) = Capability::from_bytes(bytes).ok_or(BadMeta::Length)?;
         let (mut raw, rest) = RawWrite::read_from_prefix(rest).map_err(|_| BadMeta::Length)?;
@@ -373,7 +376,7 @@ impl WriteMeta {
 }
 
 impl ForwardMeta {
-    /// The metadata as it travels.
+    /// Encodes the metadata.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let raw = RawForward {
@@ -410,10 +413,10 @@ impl ForwardMeta {
         out
     }
 
-    /// The one validator, as for [`WriteMeta::from_bytes`].
+    /// Decodes and validates the metadata, like [`WriteMeta::from_bytes`].
     ///
     /// # Errors
-    /// What is wrong.
+    /// If the metadata is malformed or does not match the payload.
     pub fn from_bytes(bytes: &[u8], payload_len: usize) -> Result<ForwardMeta, BadMeta> {
         let (raw, rest) = RawForward::read_from_prefix(bytes).map_err(|_| BadMeta::Length)?;
         let kind = match raw.kind.get() {
@@ -472,7 +475,7 @@ pub struct SyncChunk {
     pub since: ChunkVersion,
 }
 
-/// One status a chunk, in the order asked.
+/// One status per chunk, in request order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Synced {
     pub results: Vec<Status>,
@@ -490,23 +493,24 @@ pub struct ForwardSyncChunk {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     pub config: ConfigNum,
-    /// Everything up to here has to be on disk.
+    /// All writes up to this one must become durable.
     pub seq: Seq,
-    /// Every write up to here is on all members: what was synced is read there at once, whatever becomes of the primary.
+    /// All members have applied every write up to this one. Synced data is thus readable at once, even if the primary
+    /// fails.
     #[serde(default)]
     pub committed: Seq,
     pub to: BootId,
 }
 
-/// Primary to secondaries, one way, within 20 ms when no other message carries it: every write up to
-/// `seq` is on all members, so its range is no longer pending.
+/// Primary to secondaries, one-way: all members have applied every write up to the given sequence number, so those
+/// ranges are no longer pending. It is sent within 20 ms, unless another message carries the information first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Committed {
     pub chunks: Vec<(ChunkId, ChunkVersion, Seq)>,
 }
 request!(Committed => crate::meta::Done);
 
-/// The words of a reply to WRITE.
+/// Returns the header words of a WRITE reply. See [`cut_of`] for `cut`.
 #[must_use]
 pub fn written_words(chunk: ChunkId, seq: Seq, cut: Option<SizeEpoch>) -> Words {
     Words {
@@ -517,7 +521,8 @@ pub fn written_words(chunk: ChunkId, seq: Seq, cut: Option<SizeEpoch>) -> Words 
     }
 }
 
-/// The size epoch of an earlier try that was applied and cut by a truncation since, out of such words.
+/// Returns the size epoch of an earlier attempt of this write, if that attempt was applied and a truncation followed.
+/// `words` are from [`written_words`].
 #[must_use]
 pub fn cut_of(words: &Words) -> Option<SizeEpoch> {
     (words.word3 == 1).then_some(SizeEpoch(words.word2))

@@ -1,9 +1,8 @@
-//! Chunk server to master, and the master's commands to chunk servers.
+//! Requests from a chunk server to the master, and the master's commands to chunk servers.
 //!
-//! A chunk server dials the master and keeps one connection; commands come back over it. What a server
-//! has to know of configs comes as numbered [`ServerEvent`]s, in order: pushed at once by [`Apply`], and
-//! again in every heartbeat reply until the server says that it applied them, so that none is missed and
-//! none is used late (L5).
+//! A chunk server dials the master and keeps one connection, which also carries the commands. Configuration changes
+//! reach the server as an ordered sequence of numbered [`ServerEvent`]s. [`Apply`] pushes each event at once, and every
+//! heartbeat reply repeats it until the server confirms it. Thus no event is missed or applied late (L5).
 
 mod copy;
 mod headers;
@@ -31,25 +30,25 @@ use crate::request::{Op, Request};
 use crate::status::Status;
 use crate::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
-/// First message of a chunk server on a new connection to the master.
+/// The first request of a chunk server on a new connection to the master.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Register {
-    /// `None` for a server whose disks are new: it joins the cluster that it dialled.
+    /// `None` if the server's disks are new. It then joins the cluster that it dialled.
     pub cluster: Option<ClusterId>,
     pub generation: Generation,
     pub server: ServerId,
     pub boot: BootId,
     pub os_boot: OsBootId,
-    /// Persisted on every disk, raised at each start: going backwards means a restored disk image.
+    /// The start counter, persisted on every disk. A decrease reveals a restored disk image.
     pub hb_ctr: u64,
     pub name: String,
     pub version: String,
-    /// `HOST:PORT` that others reach it at.
+    /// The advertised `HOST:PORT`.
     pub tcp: String,
     pub unix: Option<String>,
     pub labels: Vec<(String, String)>,
     pub disks: Vec<DiskReport>,
-    /// The highest the server has ever seen, from any master.
+    /// This field and the next two are the highest values that the server has seen from any master.
     pub max_term: Term,
     pub max_meta_index: LogIndex,
     pub max_chunk: Option<ChunkId>,
@@ -63,12 +62,12 @@ pub struct DiskReport {
     pub total_bytes: u64,
     pub free_bytes: u64,
     pub replicas: u64,
-    /// `None` when it works; else what failed, in words.
+    /// A description of the failure; `None` if the disk works.
     pub failed: Option<String>,
-    /// Reads, writes and syncs that it failed since its server started.
+    /// Failed reads, writes and syncs since the server started.
     #[serde(default)]
     pub errors: u64,
-    /// It has not answered for some seconds.
+    /// The disk has been unresponsive for several seconds.
     #[serde(default)]
     pub stalled: bool,
     /// The `st_dev` of its filesystem. Disks with the same number under one kernel share their space.
@@ -83,12 +82,13 @@ pub struct Registered {
     pub generation: Generation,
     pub term: Term,
     pub chunk_size: ChunkSize,
-    /// D: a lease lives this long from the heartbeat's sending.
+    /// The duration of a server lease (D in the lease rules), counted from the sending of the heartbeat.
     pub lease_ms: u64,
     pub heartbeat_ms: u64,
-    /// What capabilities are sealed with for this server from now on.
+    /// The key for the MACs of this server's capabilities from now on.
     pub key: IssuedKey,
-    /// A capability that ends after this, on the master's clock, was given since: sessions' leases are this long.
+    /// The time of this registration plus one session lease, on the master's clock. A capability of the same term that
+    /// expires later was issued after the registration.
     pub given_since: MasterMs,
     /// The registration continues one with an earlier leader. The server sends heartbeats at once, and its inventory in
     /// parts of [`PACED_INVENTORY_PART`] between them. The master uses [`ReportReplicas`] for chunks that clients wait for.
@@ -96,18 +96,18 @@ pub struct Registered {
     pub continued: bool,
 }
 
-/// What the server has, in parts, after every registration. The master answers each replica later by an
-/// event or a command; inventory alone never entitles it to serve.
+/// One part of a server's replica list, which is sent after every registration. The master follows up on each replica
+/// with an event or a command. An inventory alone never entitles the server to serve a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inventory {
     pub boot: BootId,
     pub replicas: Vec<ReplicaInfo>,
-    /// Nothing follows: what the chunk map puts here and no part named is missing.
+    /// This is the last part. A replica is missing if the chunk map assigns it to this server and no part listed it.
     pub last: bool,
 }
 request!(Inventory => Done);
 
-/// Most replicas of one inventory part.
+/// The most replicas in one inventory part.
 pub const INVENTORY_PART: usize = 4096;
 /// Replicas in one part after a continued registration. The resulting events must stay below [`COMMAND_BATCH`], or no
 /// heartbeat would renew the lease.
@@ -124,7 +124,7 @@ request!(ReportReplicas => ReportedReplicas);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReportedReplicas {
-    /// Those that an inventory would list.
+    /// The requested replicas that an inventory would list.
     pub replicas: Vec<ReplicaInfo>,
 }
 
@@ -135,35 +135,36 @@ pub struct ReplicaInfo {
     pub config: ConfigNum,
     pub open_num: OpenNum,
     pub disk: DiskId,
-    /// Still being filled: not to be trusted.
+    /// The replica is still being backfilled, so its data is not valid.
     pub learner: bool,
-    /// Fenced at `version`, and not told what the recovery came to: where its writes and their numbers go on from.
+    /// The replica is fenced at `version` and has not learned the recovery's outcome, which determines the data and the
+    /// sequence number from which writes continue.
     #[serde(default)]
     pub fenced: bool,
-    /// The digest of its clean close under `open_num`, on the disk, if nothing was written since.
+    /// The digest on disk from finalizing the write epoch `open_num`; `None` if the replica was written since.
     pub closed: Option<u128>,
     pub ino: Ino,
     pub index: ChunkIndex,
 }
 
-/// Once a second.
+/// Renews a server's lease and reports its state. It is sent once a second.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub boot: BootId,
-    /// The server's clock when it sent this; the lease counts from here.
+    /// The send time on the server's clock. The lease counts from it.
     pub t_send: Micros,
-    /// The last event that it applied.
+    /// The number of the last event that the server has applied.
     pub applied: u64,
     pub load: ServerLoad,
     pub disks: Vec<DiskReport>,
-    /// Busiest chunks with their decayed cost rates.
+    /// The busiest chunks, with their decayed cost rates.
     pub hot: Vec<ChunkHeat>,
     /// One entry per entry of `hot`, in the same order. Release 0.2.0 sends none.
     #[serde(default)]
     pub hot_detail: Vec<HeatDetail>,
-    /// Replicas lost since the last heartbeat (failed disk, file gone).
+    /// Replicas lost since the last heartbeat, through a failed disk or a missing file.
     pub lost: Vec<ChunkId>,
-    /// The newest key that it has.
+    /// The newest key that the server has.
     pub key: KeyId,
     #[serde(default)]
     pub scrub: ScrubReport,
@@ -172,7 +173,7 @@ pub struct Heartbeat {
 }
 request!(Heartbeat => HeartbeatReply);
 
-/// A server's load. `utilisation` is the worst of network, disk, CPU and queue, in permille of capacity.
+/// A server's load. `utilisation_permille` is the highest of the network, disk, CPU and queue utilisations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServerLoad {
     pub utilisation_permille: u16,
@@ -182,13 +183,13 @@ pub struct ServerLoad {
     pub requests_per_s: u64,
     pub service_p50_us: u32,
     pub service_p99_us: u32,
-    /// What the server can move; 0 from one that does not say.
+    /// The server's maximum throughput; 0 if it reports none.
     #[serde(default)]
     pub capacity_bytes_per_s: u64,
-    /// Seen while it could move no more, and neither given nor assumed.
+    /// The capacity was measured at saturation, not configured or assumed.
     #[serde(default)]
     pub capacity_learned: bool,
-    /// Neither given nor seen yet.
+    /// The capacity is a placeholder: it is neither configured nor measured yet.
     #[serde(default)]
     pub capacity_assumed: bool,
     /// The link carries traffic and its capacity is unknown, so `utilisation_permille` is only a lower bound.
@@ -202,8 +203,9 @@ pub struct ServerLoad {
     pub read_capacity_milli: u64,
 }
 
-/// Cost per second, decayed with a half-life of 10 s: one unit a request plus one for each 64 KiB.
-/// On the wire the three numbers, without names: 200 servers name a hundred thousand chunks a second.
+/// A chunk's cost per second, decayed with a half-life of 10 s. A request costs one unit, plus one per 64 KiB.
+///
+/// It is encoded without field names, because 200 servers report 100,000 chunks per second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 pub struct ChunkHeat {
     pub chunk: ChunkId,
@@ -238,22 +240,22 @@ impl Serialize for HeatDetail {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// Echo of the request's: the lease is valid until `t_send + lease_ms` on the server's clock.
+    /// Echoed from the request. The lease is valid until `t_send + lease_ms` on the server's clock.
     pub t_send: Micros,
-    /// False: no lease is granted (not registered with this master's term, or fenced): register again.
+    /// If false, no lease is granted and the server must register again: it is fenced, or not registered in this term.
     pub granted: bool,
-    /// The grant's stamp, which reads carry to clients.
+    /// With `now`, the lease's stamp, which read replies pass on to clients.
     pub term: Term,
     pub now: MasterMs,
-    /// Highest log index that is durable; the server remembers the highest that it was told.
+    /// The highest durable log index. The server remembers the highest value that it has received.
     pub durable: LogIndex,
-    /// All events after `applied`, to be applied before the lease is used.
+    /// All events after [`Heartbeat::applied`]. The server must apply them before it uses the lease.
     pub events: Vec<(u64, ServerEvent)>,
-    /// A newer key than the server's; capabilities are sealed with it once the server says that it has it.
+    /// A newer key than the server's. The master uses it for capabilities once a heartbeat confirms it.
     pub key: Option<IssuedKey>,
 }
 
-/// Events pushed as they happen. The answer says up to which number they are applied.
+/// Master to chunk server: pushes events as they occur. The reply has the number of the last applied event.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Apply {
     pub term: Term,
@@ -266,15 +268,15 @@ pub struct Applied {
     pub applied: u64,
 }
 
-/// What a server has to know about one of its replicas.
+/// A change that affects a server's replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ServerEvent {
-    /// The config is Active with this server (this boot) in it: it may serve. Positive confirmation (L5).
+    /// The configuration is active and includes this incarnation of the server, which may therefore serve the chunk.
+    /// This is the positive confirmation of L5.
     Active(ActiveConfig),
-    /// This server is not, or no longer, a member: it serves nothing of the chunk. The file stays until a
-    /// logged decision says otherwise.
+    /// The server is not a member and must not serve the chunk. It keeps the file until a logged decision deletes it.
     NotMember { chunk: ChunkId, version: ChunkVersion, config: ConfigNum },
-    /// A session ended: its capabilities are void and its op ids can be forgotten.
+    /// A session has ended. Its capabilities are invalid, and its operation IDs can be dropped.
     SessionEnded { session: SessionId },
 }
 
@@ -285,18 +287,18 @@ pub struct ActiveConfig {
     pub config: ConfigNum,
     pub open_num: OpenNum,
     pub size_epoch: SizeEpoch,
-    /// The first is the primary.
+    /// The first member is the primary.
     pub members: Vec<Member>,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// The op table of the recovery's base; empty after a clean change.
+    /// The deduplication table of the recovery's base replica; empty after a clean change.
     pub ops: Vec<OpRecord>,
-    /// The base's sequence number: the primary counts on from here.
+    /// The base replica's sequence number, from which the primary continues.
     pub seq: Seq,
-    /// Nothing is written under `open_num` any more, only under a higher one.
+    /// The chunk is finalized: a write needs a higher write epoch than `open_num`.
     pub closed: bool,
-    /// The last version that was recovered from a replica whose kernel had rebooted: what was acknowledged
-    /// under an older one and not synced may be lost, and a sync that is owed for it says so.
+    /// The last version that was recovered from a replica whose kernel had rebooted. Unsynced writes that were
+    /// acknowledged under an older version may be lost, and a sync of them reports the loss.
     #[serde(default)]
     pub lossy: ChunkVersion,
     /// The chunk's goal, or 0 if unknown. It only affects the priority of traffic.
@@ -304,18 +306,18 @@ pub struct ActiveConfig {
     pub goal: u8,
 }
 
-/// An applied write, so that its retry is answered and not done twice.
+/// An applied write. It is recorded so that a retry gets a reply without being applied again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OpRecord {
     pub session: SessionId,
     pub op: OpId,
     pub seq: Seq,
-    /// The size epoch that it was written under: a truncation since has cut it.
+    /// The write's size epoch. If the chunk's is higher, a truncation followed the write.
     pub size_epoch: SizeEpoch,
 }
 
-/// Master to chunk server: refuse everything of these chunks below the new version, durably (one record
-/// of the disk's fence log), and say what the replica holds.
+/// Master to chunk server: reject all operations on these chunks below the new version, and report each replica's
+/// state. The fence is durable, as one record in the disk's fence log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fence {
     pub term: Term,
@@ -323,39 +325,40 @@ pub struct Fence {
 }
 request!(Fence => Fenced);
 
-/// Most chunks of one FENCE, WITHDRAW, DELETE or event batch.
+/// The most chunks in one FENCE, WITHDRAW, DELETE or event batch.
 pub const COMMAND_BATCH: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FenceChunk {
     pub chunk: ChunkId,
-    /// v', above every version that was Active.
+    /// The new version (v'), which is higher than every version that was ever active.
     pub version: ChunkVersion,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fenced {
-    /// In the order asked.
+    /// In request order.
     pub answers: Vec<FenceAnswer>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FenceAnswer {
     Holds(ReplicaState),
-    /// No file of this chunk.
+    /// The server has no file for this chunk.
     Missing,
-    /// Fenced at a higher version already, or the disk failed.
+    /// The replica is already fenced at a higher version, or its disk has failed.
     Refused(Status),
 }
 
-/// How far a replica's bytes can be trusted, best first.
+/// How far a replica's data can be trusted. Later variants are better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ReplicaClass {
-    /// The kernel rebooted since: unsynced bytes may be gone.
+    /// The kernel has rebooted, so unsynced data may be lost.
     Rebooted,
-    /// The process restarted under the same kernel: the page cache was kept.
+    /// The process has restarted under the same kernel, so the page cache survived.
     Restarted,
-    /// This process has held it since it joined the config or took the first write of this opening.
+    /// This process has held the replica since it joined the configuration, or since the first write of this write
+    /// epoch.
     Intact,
 }
 
@@ -365,16 +368,16 @@ pub struct ReplicaState {
     pub version: ChunkVersion,
     pub applied: Seq,
     pub synced: Seq,
-    /// Blocks whose checksum is valid, and blocks whose is not (torn or corrupt).
+    /// The numbers of blocks that match their checksums, and of torn or corrupt blocks.
     pub good_blocks: u32,
     pub bad_blocks: u32,
-    /// Hash of the CRC table; equal digests mean equal bytes.
+    /// The hash of the checksum table. Equal digests imply equal data.
     pub digest: u128,
     pub ops: Vec<OpRecord>,
 }
 
-/// Master to the chosen base after FENCE: sync what it has, because it will be alone with it; and if all
-/// survivors report bad blocks, settle those first, by taking the bytes as they are (B3).
+/// Master to the base replica of a recovery, after FENCE: sync the replica, because it will be the only copy. If all
+/// survivors report bad blocks, those are first resolved as `settle` specifies (B3).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reconcile {
     pub term: Term,
@@ -384,25 +387,25 @@ pub struct Reconcile {
 }
 request!(Reconcile => Reconciled);
 
-/// What becomes of blocks that do not match their checksums.
+/// How to resolve blocks that do not match their checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Settle {
-    /// They stay bad.
+    /// Leave them corrupt.
     Keep,
-    /// Their bytes are taken as they are (B3).
+    /// Accept their current contents (B3).
     AsTheyAre,
-    /// They become zeros: an operator gave them up.
+    /// Zero them, because an operator has accepted their loss.
     Zeros,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reconciled {
     pub digest: u128,
-    /// Blocks that were settled.
+    /// The number of resolved blocks.
     pub torn_resolved: u32,
 }
 
-/// Master to a primary: fill this server while writes go on, then report [`LearnerReady`].
+/// Master to primary: backfill the learner while writes continue, then report [`LearnerReady`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AddLearner {
     pub term: Term,
@@ -416,21 +419,23 @@ pub struct AddLearner {
 }
 request!(AddLearner => Done);
 
-/// Primary to master: the learner holds all, its disk has it, digests were equal. From here on the primary
-/// acknowledges nothing without the learner until the answer: `Ok` with the next config to come as an event, or a refusal.
+/// Primary to master: the backfill is complete and on the learner's disk, and the digests match.
+///
+/// Until the reply, the primary acknowledges no write without the learner. After `Ok`, the next configuration arrives
+/// as an event. Any other status refuses the promotion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LearnerReady {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub learner: Member,
-    /// False: filling it failed; the master drops the learner.
+    /// False if the backfill failed. The master then drops the learner.
     pub ready: bool,
 }
 request!(LearnerReady => Done);
 
-/// Master to a primary: the bytes from `offset` to the end of the chunk become zeros, on all members,
-/// under the new epoch; answered done when the epoch is not above the chunk's.
+/// Master to primary: zero the chunk from `offset` to its end on all members, under the new size epoch. It succeeds
+/// without effect if that epoch is not above the chunk's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Zero {
     pub term: Term,
@@ -443,8 +448,10 @@ pub struct Zero {
 }
 request!(Zero => Done);
 
-/// Master to chunk server, to the primaries first and then to the others: nobody writes the chunks any more. From its
-/// answer on a member refuses writes under `open_num` and below; what it has is on its disk, its header says so.
+/// Master to chunk server: finalize idle chunks. It is sent to the primaries first, then to the other members.
+///
+/// Once a member has replied, it refuses writes in the write epoch `open_num` and earlier ones. Its data is on disk,
+/// and its header records that.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Close {
     pub term: Term,
@@ -457,38 +464,41 @@ pub struct CloseChunk {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     pub open_num: OpenNum,
-    /// The last number that the primary gave out: from there all count on. `None` to the primary itself.
+    /// The last sequence number that the primary assigned, from which all members continue. `None` in the request to
+    /// the primary.
     pub seq: Option<Seq>,
-    /// What the replica keeps of its file from now on.
+    /// The back-reference to store in the replica's header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<FileNote>,
-    /// It is closed, and the note another: the header is written again.
+    /// The chunk is already finalized, but its back-reference has changed, so the header must be rewritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub anew: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Closed {
-    /// In the order asked.
+    /// In request order.
     pub answers: Vec<CloseAnswer>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CloseAnswer {
-    /// Hash of the CRC table, and the last write that is in it; equal digests mean equal bytes.
+    /// The replica is finalized. `digest` is the hash of its checksum table, and `seq` is the last write that it
+    /// includes. Equal digests imply equal data.
     Closed {
         digest: u128,
         seq: Seq,
-        /// How many blocks are no holes; `None` where the table was not looked at.
+        /// The number of blocks that are not holes; `None` if the table was not read.
         #[serde(default)]
         blocks: Option<u32>,
     },
-    /// Something of it is under way, or this server does not serve it as named.
+    /// An operation on the chunk is in progress, or the server does not serve the chunk as the request describes it.
     Refused(Status),
 }
 
-/// Master to a secondary that is chosen to leave while reads and writes go on: from its answer on it neither
-/// serves nor applies anything of these chunks, until an [`ActiveConfig`] of `config` or above names it.
+/// Master to a secondary whose replica is being removed while reads and writes continue. Once it has replied, it
+/// neither serves these chunks nor applies writes to them, until an [`ActiveConfig`] numbered `config` or higher
+/// includes it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Withdraw {
     pub term: Term,
@@ -500,37 +510,37 @@ request!(Withdraw => Withdrawn);
 pub struct WithdrawChunk {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
-    /// The configuration to come, without this server.
+    /// The next configuration, which excludes this server.
     pub config: ConfigNum,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Withdrawn {
-    /// In the order asked: `Ok`, `NoChunk` where no file is, or why not.
+    /// In request order: `Ok`, `NoChunk` if there is no file, or the reason for a refusal.
     pub results: Vec<Status>,
 }
 
-/// Master to a member of a closed chunk that several places of files have: make a replica of another chunk out of the own
-/// one, on the same disk, durably. `Corrupt` where the own bytes are not those that were closed.
+/// Master to a member of a finalized chunk that several chunk slots share: durably copy the local replica to a new
+/// chunk on the same disk. Fails with `Corrupt` if the local data differs from the finalized data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CloneChunk {
     pub term: Term,
     pub from: ChunkId,
     pub version: ChunkVersion,
-    /// What `from` was closed with.
+    /// The digest with which `from` was finalized.
     pub digest: u128,
-    /// The chunk to be, closed.
+    /// The configuration of the new chunk, which starts finalized.
     pub to: ActiveConfig,
-    /// What its replicas keep of their file.
+    /// The new chunk's back-reference.
     pub note: Option<FileNote>,
 }
 request!(CloneChunk => Done);
 
-/// Master to chunk server: the only way a replica goes away (D1).
+/// Master to chunk server: delete replicas. Nothing else deletes a replica (D1).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Delete {
     pub term: Term,
-    /// The leader's durable checkpoint: every tombstone named is at or below it.
+    /// The leader's durable checkpoint. Every tombstone in the request is at or below it.
     pub checkpoint: LogIndex,
     pub chunks: Vec<DeleteChunk>,
 }
@@ -539,30 +549,31 @@ request!(Delete => Deleted);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeleteChunk {
     pub chunk: ChunkId,
-    /// Replicas at this version or below go; `None` for a chunk's own tombstone: any.
+    /// Deletes only a replica at or below this version and configuration. `None`, for a deleted chunk, matches any
+    /// replica.
     pub up_to: Option<(ChunkVersion, ConfigNum)>,
     pub tombstone: LogIndex,
-    /// As many others as the goal hold the same, closed: its space comes back at once.
+    /// Enough other finalized replicas exist to meet the goal, so the space is freed at once.
     #[serde(default)]
     pub surplus: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Deleted {
-    /// `Ok` also when there was nothing.
+    /// `Ok` also if there was no replica.
     pub results: Vec<Status>,
 }
 
-/// Chunk server to master: who did not answer, what is corrupt, which replica failed.
+/// Chunk server to master: reports unresponsive peers, corruption and failed replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReportTrouble {
     pub reports: Vec<SuspectReport>,
-    /// Replicas of this server that failed for good (EIO, failed fsync).
+    /// Replicas of this server that have failed permanently (EIO, or a failed fsync).
     pub failed: Vec<ChunkId>,
 }
 request!(ReportTrouble => Done);
 
-/// Chunk server to master: it stops and serves nothing from here on; its lease is given back (L6).
+/// Chunk server to master: the server is stopping. It no longer serves anything, and releases its lease (L6).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GracefulStop {
     pub boot: BootId,

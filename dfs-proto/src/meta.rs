@@ -1,15 +1,18 @@
-//! Client to master: sessions, names, open files, chunk maps and grants; and what the master pushes back.
+//! Requests from a client to the master, and the master's notifications: sessions, names, open files, chunk maps and
+//! grants.
 //!
 //! Permission checks. The master checks each request against its [`Creds`]. The first attempt carries only a uid and
 //! a gid; the client adds supplementary groups after `NeedGroups`. A mount's kernel has already checked the call with
 //! rights that the master cannot see, so a mount repeats a refused request with [`Creds::KERNEL_CHECKED`].
 //!
-//! Header words of a reply from the master: `word0` log index of the record that the answer rests on,
-//! `word1` the master's time ([`crate::units::MasterMs`]), `word2` the term's low 32 bits, `word3` how many records of
-//! the log, up to that index, were not yet on disk.
+//! The header words of a master's reply:
+//! - `word0`: the index of the log record on which the reply depends;
+//! - `word1`: the master's time ([`crate::units::MasterMs`]);
+//! - `word2`: the low 32 bits of the term;
+//! - `word3`: the number of records up to that index that were not yet durable.
 //!
-//! Payload of a reply to a change of names: the attributes, after it, of the directories that it changed, as
-//! a list of [`Attr`]. The kernel forgets them with every such change and asks before the next one.
+//! The reply to a namespace change has a payload: the new attributes of the changed directories, as a list of [`Attr`].
+//! The kernel invalidates them with every such change and requests them again before the next one.
 
 mod attr;
 mod flags;
@@ -48,13 +51,13 @@ macro_rules! request {
 }
 pub(crate) use request;
 
-/// The directories in the payload of a reply to a change of names; `None` when it names none.
+/// Decodes the directory attributes in the reply to a namespace change. Returns `None` if the payload has none.
 #[must_use]
 pub fn changed_dirs(payload: &[u8]) -> Option<Vec<Attr>> {
-    // Two at most: whoever sends more is not understood.
+    // A change affects at most two directories, so a longer list is malformed.
     crate::frame::decode_message(payload).ok().filter(|dirs: &Vec<Attr>| (1..=2).contains(&dirs.len()))
 }
 
-/// A reply with nothing to say.
+/// An empty reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Done {}

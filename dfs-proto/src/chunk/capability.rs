@@ -1,4 +1,4 @@
-//! Capabilities: what a chunk server checks a client's request by, without asking the master.
+//! Capabilities, with which a chunk server authorizes a client's request without contacting the master.
 
 use serde::{Deserialize, Serialize};
 use zerocopy::byteorder::little_endian::{U32, U64};
@@ -7,23 +7,24 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, KeyId, OpenNum, SessionId, SizeEpoch};
 use crate::units::{ChunkIndex, MasterMs};
 
-/// What a capability allows.
+/// The operations that a capability allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct Rights {
     pub read: bool,
     pub write: bool,
 }
 
-/// The master's word that a session may use a chunk at a version. Checked by the chunk server alone:
-/// bound to chunk, version, rights, session and expiry. `mac` authenticates it under `key`, which the master shares
-/// with the server that it is shown to; a place carries one seal for each member.
+/// The master's permission for a session to access one version of a chunk.
+///
+/// It is bound to the chunk, version, rights, session and expiry, and the chunk server verifies it locally. `mac`
+/// authenticates it under `key`, which the master shares with that server. A chunk location carries one MAC per member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Capability {
     pub chunk: ChunkId,
     pub session: SessionId,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// On the master's clock; no later than the session's lease.
+    /// On the master's clock. It is never later than the end of the session's lease.
     pub expires: MasterMs,
     pub version: ChunkVersion,
     pub config: ConfigNum,
@@ -34,7 +35,7 @@ pub struct Capability {
     pub mac: [u8; 16],
 }
 
-/// What tells when a capability was given.
+/// The fields from which a server infers when a capability was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Given {
     pub key: KeyId,
@@ -62,13 +63,13 @@ struct RawCapability {
 pub const CAPABILITY_LEN: usize = size_of::<RawCapability>();
 
 impl Capability {
-    /// What tells when it was given.
+    /// Returns the fields that show when the capability was issued.
     #[must_use]
     pub fn given(&self) -> Given {
         Given { key: self.key, expires: self.expires }
     }
 
-    /// The capability as it travels: fixed, little-endian.
+    /// Encodes the capability in its fixed little-endian wire format.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; CAPABILITY_LEN] {
         let raw = RawCapability {
@@ -88,7 +89,7 @@ impl Capability {
         zerocopy::transmute!(raw)
     }
 
-    /// Reads a capability from the front of `bytes`; what follows is left.
+    /// Decodes a capability from the start of `bytes`, and returns it with the remaining bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<(Capability, &[u8])> {
         let (raw, rest) = RawCapability::read_from_prefix(bytes).ok()?;

@@ -1,4 +1,4 @@
-//! A WRITE whose bytes its primary fetches by itself.
+//! Server-side range copy: a WRITE whose data the primary fetches itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,36 +8,36 @@ use crate::meta::{Done, request};
 use crate::request::{Op, Request};
 use crate::units::MasterMs;
 
-/// Client to the primary of a chunk that has a file: read `range.len` bytes at the source and write them to `range`. Answered
-/// as a WRITE is, in the header's words; or with `NoSource`, and then nothing was written.
+/// Client to the primary of a chunk whose file exists: read `range.len` bytes from the source and write them to
+/// `range`. The reply has the header words of a WRITE reply. If it fails with `NoSource`, nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyRange {
-    /// These three as of a WRITE, which may repeat the operation.
+    /// This field and the next two are as in a WRITE. A WRITE with the same `op` may retry the operation.
     pub capability: Capability,
     pub op: OpId,
     pub done: OpId,
-    /// At most [`IO_MAX`](crate::units::IO_MAX) long.
+    /// At most [`IO_MAX`](crate::units::IO_MAX) bytes.
     pub range: Range,
     pub from: CopySource,
 }
 request!(CopyRange => Done);
 
-/// Where the bytes of a copy are read, on the client's behalf.
+/// The replica that the primary reads on the client's behalf.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopySource {
     pub server: ServerNum,
-    /// Sealed for that server.
+    /// It has the MAC for `server`.
     pub capability: Capability,
-    /// In the chunk.
+    /// The offset in the source chunk.
     pub offset: u32,
     pub lease: FreshLease,
 }
 
-/// The leases of servers that had not ended when a client asked (R4).
+/// Describes the server leases that were still valid when the client sent its request (R4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FreshLease {
-    /// The low half of the term.
+    /// The low 32 bits of the term.
     pub term: u32,
-    /// Granted then, or later.
+    /// The earliest grant time of such a lease.
     pub granted: MasterMs,
 }

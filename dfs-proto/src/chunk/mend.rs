@@ -1,5 +1,5 @@
-//! Mending damaged blocks from other members: what a member asks of its primary, and how a range with holes
-//! and damaged blocks in it travels. The messages that carry the bytes are FORWARDs.
+//! Block repair: a member's request to its primary, and the encoding of a range that has holes and corrupt blocks. The
+//! data itself is sent in FORWARD messages.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,40 +10,41 @@ use crate::meta::request;
 use crate::request::{Op, Request};
 use crate::units::BLOCK_SIZE;
 
-/// Member to primary, one way, and again while it stands: these blocks do not match their checksums here.
+/// Member to primary, one-way: requests the repair of blocks that do not match their checksums. It is repeated while
+/// they remain corrupt.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AskMend {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
-    /// Who asks.
+    /// The sender.
     pub member: Member,
     /// Whole blocks; at most [`MEND_RANGES_MAX`] ranges.
     pub ranges: Vec<Range>,
 }
 request!(AskMend => crate::meta::Done);
 
-/// Most ranges of one [`AskMend`]; what is left over is asked for when those are mended.
+/// The most ranges in one [`AskMend`]. Further ranges are requested once these are repaired.
 pub const MEND_RANGES_MAX: usize = 16;
 
-/// Whether an entry stands for a block whose bytes travel.
+/// Returns whether the payload includes the block of this entry.
 #[must_use]
 pub fn has_bytes(entry: u32) -> bool {
     entry != HOLE && entry != LOST
 }
 
-/// How many bytes travel with these entries.
+/// Returns the payload length that these entries imply.
 #[must_use]
 pub fn bytes_of_entries(entries: &[u32]) -> usize {
     entries.iter().filter(|entry| has_bytes(**entry)).count() * BLOCK_SIZE as usize
 }
 
-/// Entries as a reply's metadata.
+/// Encodes entries as a reply's metadata.
 #[must_use]
 pub fn entries_to_bytes(entries: &[u32]) -> Vec<u8> {
     entries.iter().flat_map(|entry| entry.to_le_bytes()).collect()
 }
 
-/// Takes [`entries_to_bytes`] apart. `None` when the payload does not fit the entries.
+/// Decodes the output of [`entries_to_bytes`]. Returns `None` if the payload length does not match the entries.
 #[must_use]
 pub fn entries_from_bytes(bytes: &[u8], payload_len: usize) -> Option<Vec<u32>> {
     let (words, []) = bytes.as_chunks::<4>() else { return None };

@@ -1,4 +1,4 @@
-//! READ as it travels, and its reply taken apart.
+//! Encodes READ requests and decodes their replies.
 
 use bytes::{Bytes, BytesMut};
 
@@ -10,22 +10,23 @@ use crate::ids::{ChunkId, Term};
 use crate::request::Op;
 use crate::units::{BLOCK_SIZE, IO_MAX, MasterMs};
 
-/// The byte behind the capability of a READ that is [`ReadRequest::at_rest`].
+/// The byte that follows the capability if [`ReadRequest::at_rest`] is set.
 const AT_REST: u8 = 1;
 
 static ZEROS: [u8; IO_MAX as usize] = [0; IO_MAX as usize];
 
-/// A READ, or a DATA_MAP.
+/// A READ or DATA_MAP request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadRequest {
     pub capability: Capability,
     pub range: Range,
-    /// The reader's grant says that every write to the chunk was acknowledged: a secondary shows it what is pending too.
+    /// The reader's grant implies that every write to the chunk was acknowledged, so a secondary may return pending
+    /// data too.
     pub at_rest: bool,
 }
 
 impl ReadRequest {
-    /// As it travels; `op` is `Read` or `DataMap`.
+    /// Encodes the request. `op` is `Read` or `DataMap`.
     #[must_use]
     pub fn to_message(&self, op: Op) -> Outgoing {
         let cap = &self.capability;
@@ -39,7 +40,7 @@ impl ReadRequest {
         Outgoing::new(op).with_words(words).with_meta(Bytes::from([&cap.to_bytes(), flags].concat()))
     }
 
-    /// `None` without a capability.
+    /// Decodes a request. Returns `None` if it has no capability.
     #[must_use]
     pub fn from_frame(frame: &Frame) -> Option<ReadRequest> {
         let (capability, flags) = Capability::from_bytes(&frame.meta)?;
@@ -48,56 +49,57 @@ impl ReadRequest {
     }
 }
 
-/// What the answer to a read rests on; whoever uses the bytes checks it (R4).
+/// The basis of a read reply. The receiver must check it before using the data (R4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
-    /// Of the server's lease: the low half of the term, and when it was granted.
+    /// The low 32 bits of the term of the server's lease. `granted` is that lease's grant time.
     pub term: u32,
     pub granted: MasterMs,
-    /// Bytes are shown that only the reader's word says all members have ([`ReadRequest::at_rest`]).
+    /// The reply includes pending data. Only the reader's claim ([`ReadRequest::at_rest`]) shows that all members have
+    /// it.
     pub pending: bool,
 }
 
 impl Stamp {
-    /// That of a lease.
+    /// Returns the stamp of a lease.
     #[must_use]
     pub fn new(term: Term, granted: MasterMs) -> Stamp {
         let term = u32::try_from(term.0 & u64::from(u32::MAX)).unwrap_or(0);
         Stamp { term, granted, pending: false }
     }
 
-    /// The words of the reply.
+    /// Returns the header words of the reply.
     #[must_use]
     pub fn to_words(self, chunk: ChunkId) -> Words {
         Words { word0: chunk.0, word1: self.granted.0, word2: self.term, word3: u32::from(self.pending) }
     }
 
-    /// Takes [`Stamp::to_words`] apart.
+    /// Decodes the output of [`Stamp::to_words`].
     #[must_use]
     pub fn from_words(words: &Words) -> Stamp {
         Stamp { term: words.word2, granted: MasterMs(words.word1), pending: words.word3 != 0 }
     }
 }
 
-/// The bytes of `range` out of the reply to a READ of it, zeros where its blocks end early. `None` when they do not match their
-/// checksums.
+/// Extracts `range` from the reply to its READ, padded with zeros if the reply is short. Returns `None` on a checksum
+/// mismatch.
 #[must_use]
 pub fn bytes_read(reply: &Frame, range: Range) -> Option<Bytes> {
     blocks_match(&reply.payload, &reply.meta).then(|| cut_out(&reply.payload, range))
 }
 
-/// Zeros that cost nothing; at most one request's worth.
+/// Returns `len` zeros without allocating. `len` must not exceed [`IO_MAX`].
 #[must_use]
 pub fn zeros(len: u32) -> Bytes {
     Bytes::from_static(&ZEROS[..usize_of(len)])
 }
 
 fn usize_of(len: u32) -> usize {
-    // No machine that runs this has smaller pointers.
+    // No supported platform has pointers of less than 32 bits.
     usize::try_from(len).unwrap_or(usize::MAX)
 }
 
-/// Whether `data`, whole blocks as a server stores them, has these checksums. A last block may be short.
+/// Returns whether the blocks in `data` match `crcs`. The last block may be short.
 fn blocks_match(data: &[u8], crcs: &[u8]) -> bool {
     let (crcs, rest) = crcs.as_chunks::<4>();
     let mut blocks = block_crcs(data);

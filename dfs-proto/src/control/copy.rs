@@ -1,7 +1,7 @@
-//! Chunk server to master: what it needs to keep a copy of the master's snapshots and log, file by file, and what it has.
+//! Requests with which a chunk server maintains a log mirror: a file-by-file copy of the master's snapshots and log.
 //!
-//! The master gives out bytes as they lie in its files, and of the log only those that are durable there. The server asks,
-//! so a slow one delays nobody, and the master remembers nothing of it.
+//! The master serves its files verbatim, and only the durable part of the log. The server pulls the data, so a slow
+//! mirror delays nothing and the master keeps no state for it.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,23 +11,23 @@ use crate::meta::request;
 use crate::request::{Op, Request};
 use crate::units::ChunkSize;
 
-/// Which files are there. Refused on hold: a copy must not follow a log that may be the wrong one.
+/// Lists the master's snapshots and log segments. It is refused during a hold, because the log may be the wrong one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListLog {}
 request!(ListLog => LogListing);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogListing {
-    /// The cluster's, now.
+    /// The cluster's current generation.
     pub generation: Generation,
     pub about: ClusterFacts,
-    /// Verified ones, oldest first.
+    /// The verified snapshots, oldest first.
     pub snapshots: Vec<ListedSnapshot>,
-    /// Oldest first, without a gap.
+    /// Oldest first, without gaps.
     pub segments: Vec<ListedSegment>,
     /// The last record in the durable part of the segments.
     pub durable: LogIndex,
-    /// Whose files these are, if the master belongs to a group. Each member lays out its segments differently.
+    /// The owner of these files, if the master belongs to a group. Each member lays out its segments differently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<LogSource>,
 }
@@ -40,13 +40,13 @@ pub struct LogSource {
     pub term: Term,
 }
 
-/// Most files of one kind in a listing: 1 TiB of log.
+/// The most files of one kind in a listing. This allows for 1 TiB of log.
 pub const LOG_FILES_MAX: usize = 16_384;
 
-/// What a master's directory says of its cluster, besides whose it is.
+/// The cluster parameters in a master's data directory, other than the cluster ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterFacts {
-    /// The generation that the directory was made in.
+    /// The generation in which the directory was created.
     pub made_in: Generation,
     pub chunk_size: ChunkSize,
     pub goal: u8,
@@ -62,9 +62,9 @@ pub struct ListedSnapshot {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedSegment {
-    /// The number of its first record, which names it.
+    /// The index of the segment's first record, which is also its name.
     pub first: u64,
-    /// Bytes that are durable: all of it, but for the last.
+    /// The durable length. Only the last segment can be longer.
     pub len: u64,
 }
 
@@ -74,42 +74,42 @@ pub enum LogFile {
     Segment(u64),
 }
 
-/// Some bytes of a file, which come as the reply's payload: fewer at the end of what is durable.
+/// Reads a range of a file. The reply's payload is the data, which is short at the end of the durable part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReadLog {
-    /// As listed. Refused when the cluster's has changed.
+    /// The generation from the listing. The request is refused if the cluster's has changed.
     pub generation: Generation,
     pub file: LogFile,
     pub offset: u64,
     /// At most [`LOG_READ_MAX`].
     pub len: u32,
-    /// The checksum of the last [`LOG_TAIL`] bytes, or all that there are, before `offset` in the copy.
+    /// The checksum of the mirror's last [`LOG_TAIL`] bytes before `offset`, or of all of them if there are fewer.
     pub before: Option<Crc>,
 }
 request!(ReadLog => LogBytes);
 
-/// Most bytes of one [`ReadLog`].
+/// The most bytes in one [`ReadLog`].
 pub const LOG_READ_MAX: u32 = 1 << 20;
 
-/// Bytes by which a file is known again: some records, each with its number, its time and a checksum of its own.
+/// The length of the tail that identifies a file. It spans several records, each with its index, time and checksum.
 pub const LOG_TAIL: u64 = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogBytes {
-    /// False: the file is not the one that the copy is of. Then no bytes come.
+    /// False if the master's file differs from the mirror's. The payload is then empty.
     pub same: bool,
-    /// Of the payload, which no checksum of the frame covers.
+    /// The checksum of the payload, which the frame's checksum does not cover.
     pub crc: Crc,
 }
 
-/// What a server has of the log; part of every heartbeat.
+/// The state of a server's log mirror. It is part of every heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CopyReport {
     pub generation: Generation,
-    /// The last record that is durable there.
+    /// The last durable record in the mirror.
     pub index: LogIndex,
-    /// How long ago the copy had all that the master had; `None` if it never did since the server started.
+    /// The time since the mirror was last up to date; `None` if it has not been since the server started.
     pub whole_ms: Option<u64>,
-    /// Why it does not go on, in words.
+    /// Why the mirror makes no progress.
     pub trouble: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! An operator's tool to a chunk server that has lost its master: what do the headers of its replicas say, and which copies
-//! of the master's log has it? The answers are what `dfs-chunkserver headers` prints of the disks of a stopped one.
+//! Requests from a tool to a chunk server that has lost its master: list the replica headers and read the log mirrors.
+//! The replies have the same content as the output of `dfs-chunkserver headers` for a stopped server.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,63 +9,63 @@ use crate::listing::{CopyAbout, ListedDisk, ListedReplica};
 use crate::meta::request;
 use crate::request::{Op, Request};
 
-/// What is on one of the server's disks, of chunks from `from` on? Refused while the server has a master's lease: then
-/// no namespace is lost.
+/// Lists the replicas on one disk, starting at the chunk `from`. It is refused while the server holds a lease, because
+/// a lease shows that the namespace is not lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListHeaders {
-    /// Its place in the server's list.
+    /// The disk's position in the server's list.
     pub disk: u16,
     pub from: ChunkId,
 }
 request!(ListHeaders => HeaderPart);
 
-/// Replicas of one [`HeaderPart`], each with a path of up to 368 bytes.
+/// The most replicas in one [`HeaderPart`]. Each has a path of up to 368 bytes.
 pub const HEADERS_MAX: usize = 512;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeaderPart {
-    /// `None`: the server has no disk of that number, nor of a higher one.
+    /// `None` if the position is past the server's last disk.
     pub disk: Option<ListedDisk>,
-    /// By rising id.
+    /// In ascending order of ID.
     pub replicas: Vec<ListedReplica>,
-    /// Where the next question goes on; `None` when nothing follows.
+    /// The start of the next request; `None` at the end.
     pub next: Option<ChunkId>,
 }
 
-/// Which copies of the master's log are on one of the server's disks? Refused as [`ListHeaders`] is.
+/// Lists the log mirrors on one disk. Like [`ListHeaders`], it is refused while the server holds a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListCopies {
-    /// Its place in the server's list.
+    /// The disk's position in the server's list.
     pub disk: u16,
 }
 request!(ListCopies => CopyPart);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyPart {
-    /// `None`: the server has no disk of that number, nor of a higher one.
+    /// `None` if the position is past the server's last disk.
     pub disk: Option<ListedDisk>,
     pub copies: Vec<CopyFiles>,
 }
 
-/// A copy and what of it a master reads.
+/// A log mirror, with those of its files that a master reads.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyFiles {
     pub about: CopyAbout,
-    /// When something came last, by the server's clock, in seconds since 1970.
+    /// The time of the last write, in seconds since 1970 by the server's clock.
     pub written: i64,
-    /// Its directory on the disk.
+    /// The mirror's directory on the disk.
     pub dir: CopyName,
     pub files: Vec<CopyFile>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyFile {
-    /// From the disk's directory on.
+    /// The path relative to the disk's directory.
     pub name: CopyName,
     pub len: u64,
 }
 
-/// Some bytes of a file that [`ListCopies`] named, which come as the reply's payload: fewer at the file's end.
+/// Reads a range of a file from [`ListCopies`]. The reply's payload is the data, which is short at the end of the file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReadCopy {
     pub disk: u16,
@@ -78,16 +78,16 @@ request!(ReadCopy => CopyBytes);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyBytes {
-    /// Of the payload, which no checksum of the frame covers.
+    /// The checksum of the payload, which the frame's checksum does not cover.
     pub crc: Crc,
 }
 
-/// A path that leads nowhere but down from where it is joined to: plain names with slashes between.
+/// A relative path that cannot escape its base directory: plain names separated by slashes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct CopyName(String);
 
-/// Longer than the longest that there is, `master-copy/a/snapshot/` and 21 more.
+/// Exceeds the longest real name, which is `master-copy/a/snapshot/` followed by 21 characters.
 const COPY_NAME_MAX: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! The master's questions about what is on a chunk server's disks. They change nothing.
+//! The master's read-only queries about the replicas on a chunk server's disks.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::meta::request;
 use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
-/// Which replicas are here, of chunks from `from` on? Files are looked up on the disks, not in memory.
+/// Lists a server's replicas, starting at the chunk `from`. The server checks for each file on disk, not in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Look {
     pub term: Term,
@@ -16,14 +16,14 @@ pub struct Look {
 }
 request!(Look => Holdings);
 
-/// Replicas of one [`Holdings`].
+/// The most replicas in one [`Holdings`].
 pub const HOLDINGS_MAX: usize = 2048;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Holdings {
-    /// By rising id.
+    /// In ascending order of ID.
     pub replicas: Vec<HeldReplica>,
-    /// Where the next question goes on; `None` when nothing follows.
+    /// The start of the next request; `None` at the end.
     pub next: Option<ChunkId>,
 }
 
@@ -32,7 +32,7 @@ pub struct HeldReplica {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     pub config: ConfigNum,
-    /// Being filled: no member's copy.
+    /// The replica is being backfilled, and is not a member yet.
     pub learner: bool,
     pub ino: Ino,
     pub index: ChunkIndex,
@@ -41,17 +41,17 @@ pub struct HeldReplica {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HeldState {
-    /// There is a file.
+    /// The file exists.
     Present,
-    /// Nothing was written to it: no file is needed.
+    /// The replica was never written, so it needs no file.
     Empty,
-    /// There was a file, and it is not there any more.
+    /// The file existed but has disappeared.
     Gone,
-    /// A write or a sync of it failed, or its disk.
+    /// A write or a sync of the replica has failed, or its disk has.
     Failed,
 }
 
-/// What is a chunk's replica worth? Every block is read and compared with its checksum.
+/// Verifies a replica: reads every block and compares it with its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Examine {
     pub term: Term,
@@ -61,17 +61,17 @@ request!(Examine => Examined);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Examined {
-    /// `None` when there is none.
+    /// `None` if the server has no replica.
     pub replica: Option<HeldReplica>,
     pub class: ReplicaClass,
     pub applied: Seq,
     pub synced: Seq,
     pub good_blocks: u32,
-    /// Blocks that do not match their checksums: first, and how many.
+    /// Runs of blocks that do not match their checksums, each as its first block and its length.
     pub bad: Vec<(u32, u32)>,
 }
 
-/// Rising block numbers as runs: each the first, and how many.
+/// Converts ascending block numbers to runs, each as its first block and its length.
 #[must_use]
 pub fn runs_of(blocks: &[u32]) -> Vec<(u32, u32)> {
     let mut runs: Vec<(u32, u32)> = Vec::new();

@@ -1,5 +1,4 @@
-//! How well a server's disks keep what they were given: what was found damaged, what became of it, and how far
-//! the scrubs are.
+//! A server's data integrity: detected corruption, block repairs and scrub progress.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,51 +6,51 @@ use crate::ids::{ChunkId, DiskId, Term};
 use crate::meta::{Done, request};
 use crate::request::{Op, Request};
 
-/// Part of every heartbeat. What is counted is counted since the server started.
+/// Part of every heartbeat. The counters begin at the server's start.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubReport {
-    /// Blocks found not to match their checksum, or unreadable.
+    /// Blocks that were found corrupt or unreadable.
     pub found: u64,
-    /// Blocks replaced by another member's.
+    /// Blocks repaired from another member.
     pub mended: u64,
-    /// Header slots, sectors of checksum tables, and blocks that were good in memory, written anew.
+    /// Local rewrites: header slots, sectors of checksum tables, and blocks that were intact in memory.
     pub rewritten: u64,
-    /// Chunks whose replicas were found to differ although each matched its own checksums.
+    /// Chunks whose replicas differed although each matched its own checksums.
     pub diverged: u64,
-    /// Blocks that are damaged now, and those of them of which no member has a good copy.
+    /// Blocks that are currently corrupt. `hopeless` counts the unrecoverable ones, of which no member has a good copy.
     pub damaged: u64,
     pub hopeless: u64,
-    /// The first of the hopeless, at most [`BLOCKS_REPORTED`].
+    /// The first unrecoverable blocks, at most [`BLOCKS_REPORTED`].
     pub blocks: Vec<(ChunkId, u32)>,
     pub disks: Vec<DiskScrub>,
 }
 
-/// Most blocks that a heartbeat names.
+/// The most blocks that a heartbeat lists.
 pub const BLOCKS_REPORTED: usize = 64;
 
-/// One disk's scrub.
+/// The scrub progress of one disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskScrub {
     pub disk: DiskId,
-    /// Passes over all replicas that ended, ever.
+    /// Completed passes in the disk's lifetime.
     pub passes: u64,
-    /// Replicas that this pass has looked at, of how many.
+    /// Replicas scrubbed in this pass, out of `total`.
     pub done: u64,
     pub total: u64,
     /// Bytes read since the server started.
     pub bytes: u64,
-    /// How long this pass has taken, and how long it may.
+    /// The duration of this pass so far. It should finish within `period_s`.
     pub elapsed_s: u64,
     pub period_s: u64,
-    /// Every replica was looked at within so long; `None` while some never was.
+    /// The time since the least recently scrubbed replica was scrubbed; `None` if some replica never was.
     pub oldest_s: Option<u64>,
-    /// As fast as the disk can, because somebody asked for it.
+    /// An operator has forced this pass, so it runs at the disk's full speed.
     pub hurried: bool,
-    /// It will not be through in time unless the disk is less busy.
+    /// The pass will not finish in time unless the disk becomes less busy.
     pub behind: bool,
 }
 
-/// Master to chunk server: look at all replicas now.
+/// Master to chunk server: scrub all replicas now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StartScrub {
     pub term: Term,

@@ -1,11 +1,11 @@
-//! What an inode is, who asks, and times to set.
+//! Inode attributes, caller credentials, and the modes and times that requests set.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Ino, SizeEpoch};
 use crate::units::Timespec;
 
-/// What an inode is.
+/// The type of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum FileKind {
@@ -19,7 +19,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// The kind of a number from the wire or the log.
+    /// Converts a code from the wire or the log.
     #[must_use]
     pub fn from_code(code: u8) -> Option<FileKind> {
         Some(match code {
@@ -35,7 +35,7 @@ impl FileKind {
     }
 }
 
-/// An inode's attributes. Travels as one byte string (see [`Attr::to_bytes`]): listings carry thousands.
+/// An inode's attributes. They are encoded as one byte string ([`Attr::to_bytes`]), because listings carry thousands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attr {
     pub ino: Ino,
@@ -47,14 +47,14 @@ pub struct Attr {
     pub gid: u32,
     /// Device number of a device node, as the kernel encodes it in 32 bits.
     pub rdev: u32,
-    /// Bytes.
+    /// In bytes.
     pub size: u64,
-    /// Units of 512 bytes.
+    /// In units of 512 bytes.
     pub blocks: u64,
     pub atime: Timespec,
     pub mtime: Timespec,
     pub ctime: Timespec,
-    /// When the inode was made.
+    /// The creation time.
     pub btime: Timespec,
     pub size_epoch: SizeEpoch,
     /// Whether the inode has any extended attribute.
@@ -65,7 +65,7 @@ pub struct Attr {
 pub const ATTR_LEN: usize = 8 + 1 + 1 + 2 + 4 + 4 + 4 + 4 + 8 + 8 + 4 * 12 + 4;
 
 impl Attr {
-    /// Attributes with one link and zeros elsewhere.
+    /// Returns attributes with one link and all other fields zero.
     #[must_use]
     pub fn new(ino: Ino, kind: FileKind) -> Attr {
         let time = Timespec::default();
@@ -88,7 +88,7 @@ impl Attr {
         }
     }
 
-    /// The attributes as they travel: fixed, little-endian, in the order of the fields.
+    /// Encodes the attributes in their fixed little-endian wire format.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; ATTR_LEN] {
         let mut out = [0; ATTR_LEN];
@@ -113,7 +113,7 @@ impl Attr {
         out
     }
 
-    /// Reads [`Attr::to_bytes`]; longer input is accepted, so that fields can be added at the end.
+    /// Decodes the output of [`Attr::to_bytes`]. Longer input is accepted, so that fields can be appended.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Attr> {
         let mut rest = bytes;
@@ -174,12 +174,12 @@ impl<'de> Deserialize<'de> for Attr {
     }
 }
 
-/// Who asks.
+/// The caller's credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Creds {
     pub uid: u32,
     pub gid: u32,
-    /// Supplementary groups; `None` until the master asked for them.
+    /// Supplementary groups; `None` until the master requests them with `NeedGroups`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<u32>>,
 }
@@ -190,14 +190,15 @@ impl Creds {
     pub const KERNEL_CHECKED: u32 = u32::MAX;
 }
 
-/// The mode that a program asks for with a new inode, and what its umask takes of it, which does not count where the
-/// directory has a default ACL. Stored as one number, which is the mode where the umask takes nothing.
+/// The requested mode of a new inode, split into the bits that the umask leaves and those that it clears. The umask is
+/// ignored if the directory has a default ACL. The encoding is one number, which equals the mode if the umask clears
+/// nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NewMode(u32);
 
 impl From<u16> for NewMode {
-    /// The umask is applied already.
+    /// Converts a mode to which the umask is already applied.
     fn from(mode: u16) -> NewMode {
         NewMode(u32::from(mode))
     }
@@ -217,21 +218,21 @@ impl NewMode {
         NewMode(u32::from(mode & umask) << 16 | u32::from(mode & !umask))
     }
 
-    /// The mode with the umask applied.
+    /// Returns the mode with the umask applied.
     #[must_use]
     pub fn masked(self) -> u16 {
         let [low, high, ..] = self.0.to_le_bytes();
         u16::from_le_bytes([low, high])
     }
 
-    /// What the umask has taken of it.
+    /// Returns the bits that the umask cleared.
     #[must_use]
     pub fn taken(self) -> u16 {
         let [.., low, high] = self.0.to_le_bytes();
         u16::from_le_bytes([low, high])
     }
 
-    /// The mode as the program asked for it.
+    /// Returns the mode that the application requested.
     #[must_use]
     pub fn unmasked(self) -> u16 {
         self.masked() | self.taken()
@@ -241,7 +242,7 @@ impl NewMode {
 /// A time to set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SetTime {
-    /// The master's time of day when it takes the request.
+    /// The master's wall-clock time when it handles the request.
     Now,
     At(Timespec),
 }

@@ -1,4 +1,4 @@
-//! Open files, cache grants, and where chunks are; and what the master pushes back.
+//! Messages about open files, cache grants and chunk locations, including the master's notifications.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,21 +11,21 @@ use crate::protect::{Allowance, QuotaHints};
 use crate::request::{Op, Request};
 use crate::units::ChunkIndex;
 
-/// What an open file may be used for.
+/// The access mode of an open file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Access {
     pub read: bool,
     pub write: bool,
 }
 
-/// What a session may cache of an inode's data.
+/// A session's right to cache an inode's data, like an NFSv4 delegation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
 pub enum GrantKind {
-    /// Nothing: every read and write goes through, and every write commits size and mtime before it returns.
+    /// No caching. Reads and writes go to the servers, and each write commits the size and mtime before it returns.
     None,
-    /// Clean pages; many sessions may hold it.
+    /// Clean pages may be cached. Many sessions can hold this grant.
     Read,
-    /// Dirty bytes too; one session holds it, and nobody else any grant.
+    /// Dirty data may be buffered too. This grant excludes all grants of other sessions.
     Write,
 }
 
@@ -35,8 +35,8 @@ pub struct Grant {
     pub kind: GrantKind,
 }
 
-/// Opens an inode: its true attributes, a grant, and the map of its first chunks.
-/// `Recalling` while another session's conflicting grant is fetched back: the client repeats.
+/// Opens an inode, and returns its current attributes, a grant and the location of its first chunk. Fails with
+/// `Recalling` while another session's conflicting grant is being recalled; the client then retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Open {
     pub ino: Ino,
@@ -52,7 +52,7 @@ request!(Open => Opened);
 pub struct Opened {
     pub attr: Attr,
     pub grant: Grant,
-    /// Index 0's place, if it has one or the file was opened for writing.
+    /// The location of the chunk at index 0, if it exists or the file was opened for writing.
     pub first: Option<ChunkPlace>,
     /// Present if the file was opened for writing and is under a byte quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,28 +62,30 @@ pub struct Opened {
     pub quotas: Option<QuotaHints>,
 }
 
-/// Closes handles; the grant stays with the session until it is recalled or given back. The answer is not waited for.
+/// Closes handles. The session keeps its grants until they are recalled or released. The client does not wait for the
+/// reply.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Release {
     pub handles: Vec<(Ino, Handle)>,
-    /// Of these, writes were given up that may still take effect: they are not to be cached before those are over.
+    /// Inodes with writes in doubt: abandoned writes that may still take effect. No session may cache their data until
+    /// that is ruled out.
     pub unsettled: Vec<Ino>,
 }
 request!(Release => Done);
 
-/// A chunk's place: which replicas, at which version, and the right to use them.
+/// A chunk location: the replicas, their version, and the capability to access them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkPlace {
     pub index: ChunkIndex,
-    /// The config's members with the boot each was confirmed for; the first is the primary.
+    /// The members, each with the incarnation that was confirmed. The first is the primary.
     pub members: Vec<Member>,
-    /// Not sealed: see [`ChunkPlace::capability_for`].
+    /// It has no MAC yet; see [`ChunkPlace::capability_for`].
     pub capability: Capability,
-    /// What makes the capability good at each member, in their order.
+    /// The capability's MAC for each member, in the order of `members`.
     pub seals: Vec<Seal>,
-    /// No server has a file of this chunk yet: the first WRITE names the members and makes it.
+    /// No server has a file for this chunk yet. The first WRITE lists the members and creates it.
     pub new: bool,
-    /// With `new`, what that WRITE brings the replicas of the file.
+    /// If `new` is set, the back-reference that the first WRITE passes to the replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<FileNote>,
     /// The file is under a byte quota, so writers need an [`Allowance`]. Set only with the right to write.
@@ -92,13 +94,13 @@ pub struct ChunkPlace {
 }
 
 impl ChunkPlace {
-    /// The chunk's id.
+    /// Returns the chunk's ID.
     #[must_use]
     pub fn chunk(&self) -> ChunkId {
         self.capability.chunk
     }
 
-    /// The capability as that member takes it.
+    /// Returns the capability with the MAC for `server`.
     #[must_use]
     pub fn capability_for(&self, server: ServerNum) -> Capability {
         let at = self.members.iter().position(|member| member.server == server);
@@ -107,7 +109,7 @@ impl ChunkPlace {
     }
 }
 
-/// Asks where chunks are, for reading.
+/// Requests chunk locations for reading.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MapRead {
     pub ino: Ino,
@@ -117,29 +119,31 @@ pub struct MapRead {
 }
 request!(MapRead => ReadMap);
 
-/// Most chunks of one map answer.
+/// The most chunks in one [`ReadMap`].
 pub const MAP_MAX: u32 = 256;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReadMap {
     pub size: u64,
     pub size_epoch: SizeEpoch,
-    /// Those that exist; an index that is not named is a hole.
+    /// The locations of the chunks that exist. An index that is not listed is a hole.
     pub places: Vec<ChunkPlace>,
 }
 
-/// Asks for the right to write a chunk, which is allocated if the index is a hole.
-/// `Recovering` while its config is being changed: the client repeats.
+/// Requests a chunk's location with the right to write, and allocates the chunk if the index is a hole. Fails with
+/// `Recovering` during a configuration change; the client then retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MapWrite {
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// The place that did not work, so that the master looks before it hands out the same again.
+    /// A location that did not work. The master checks it before it returns the same location again.
     pub failed: Option<FailedPlace>,
-    /// The chunk that is meant: none is allocated, and where another lies or none the answer is `Stale`.
+    /// Restricts the request to this chunk. Nothing is allocated, and the request fails with `Stale` if the slot is
+    /// empty or holds another chunk.
     pub only: Option<ChunkId>,
-    /// No chunk behind this one has acknowledged a write of this mount there, and none counts before an answer names it: if the
-    /// servers of a new chunk are gone, another may take its place.
+    /// The newest chunk in this slot that has acknowledged a write of this client. The client ignores acknowledgements
+    /// from newer chunks until a reply names one. The master may therefore replace a newer, unwritten chunk whose
+    /// servers are gone.
     #[serde(default)]
     pub acked: Option<ChunkId>,
     /// The place is needed only to sync writes to `only` that were acknowledged from this version on. If that chunk is shared
@@ -156,39 +160,39 @@ pub struct FailedPlace {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     pub server: ServerNum,
-    /// It led the chunk, and had no room for a write.
+    /// The server was the primary, and had no free space for a write.
     #[serde(default)]
     pub full: bool,
 }
 
-/// Commits what a writer did: size, mtime, and which chunks are on the disks of all members.
+/// Commits a writer's changes: the size, the mtime, and the chunks that are durable on all members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Commit {
     pub ino: Ino,
-    /// The epoch that the writes were made under; an older one than the inode's is refused with `OldEpoch`.
+    /// The size epoch of the writes. If it is older than the inode's, the request fails with `OldEpoch`.
     pub size_epoch: SizeEpoch,
-    /// The file reaches at least to here; never shrinks it.
+    /// A lower bound for the file size. It never shrinks the file.
     pub size_at_least: Option<u64>,
     pub mtime: Option<SetTime>,
     pub atime: Option<SetTime>,
     /// Chunks that this session has synced on every member.
     pub synced: Vec<ChunkId>,
-    /// Answer only when the record is on the master's disk (fsync).
+    /// Reply only once the record is durable, as fsync requires.
     pub durable: bool,
-    /// Indices whose allocated chunk was never written: the allocation is dropped.
+    /// Allocated chunks that were never written. Their allocations are dropped.
     pub unused: Vec<(ChunkIndex, ChunkId)>,
-    /// What was set on a file while it was being made, and is acknowledged with its bytes.
+    /// A deferred setattr of a newly created file, which is committed with its data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set: Option<CommitSet>,
-    /// Nobody wrote up to `size_at_least`: what the file gains is a hole, also where it has a chunk. Nothing else but
-    /// times may go with it.
+    /// Extends the file to `size_at_least` without a write. The added range is a hole, even inside an existing chunk.
+    /// The commit may otherwise set only times.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hole: bool,
 }
 request!(Commit => Attr);
 
 impl Commit {
-    /// One that changes nothing.
+    /// Returns a commit that changes nothing.
     #[must_use]
     pub fn nothing(ino: Ino, size_epoch: SizeEpoch) -> Commit {
         Commit {
@@ -206,19 +210,19 @@ impl Commit {
     }
 }
 
-/// Attributes that go with a [`Commit`], and on whose behalf; what is `None` stays.
+/// Attributes to set with a [`Commit`], and the caller's credentials. `None` leaves an attribute unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommitSet {
     pub mode: Option<u16>,
     pub uid: Option<u32>,
     pub gid: Option<u32>,
     pub atime: Option<SetTime>,
-    /// Stands, whatever time the commit's own `mtime` gives.
+    /// Takes precedence over [`Commit::mtime`].
     pub mtime: Option<SetTime>,
     pub creds: Creds,
 }
 
-/// Tells the master who did not answer. Never proof by itself but for `RefusedUnix`.
+/// Reports suspected failures of chunk servers to the master. Only `RefusedUnix` is proof by itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Suspect {
     pub reports: Vec<SuspectReport>,
@@ -228,7 +232,7 @@ request!(Suspect => Done);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SuspectReport {
     pub server: ServerNum,
-    /// The incarnation that it is about.
+    /// The incarnation of the suspected server.
     pub boot: BootId,
     pub chunk: Option<ChunkId>,
     pub what: Suspicion,
@@ -236,26 +240,25 @@ pub struct SuspectReport {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Suspicion {
-    /// No connection, or no answer in time.
+    /// The server is unresponsive: the connection failed, or a request timed out.
     Silent,
-    /// ECONNREFUSED on its Unix socket, seen under the same kernel: that process is dead.
+    /// Its Unix socket returned ECONNREFUSED to a process under the same kernel, which proves that the server is dead.
     RefusedUnix,
-    /// It answered that a stored block is corrupt.
+    /// It reported a corrupt stored block.
     Corrupt { block: u32 },
-    /// It answered that it has no file of a chunk that was written, as far as the master knows.
+    /// It has no file for a chunk that the master considers written.
     Missing,
-    /// Its replica of a chunk that nobody wrote to meanwhile is not what the others' are, though each matches its
-    /// own checksums.
+    /// Its replica of an idle chunk differs from the others, although each matches its own checksums.
     Diverged,
-    /// It refused a write, because its disk takes none any more. Its replica can be read.
+    /// It refused a write because its disk has become read-only. The replica is still readable.
     ReadOnly,
-    /// Nobody wrote to it, and its disk takes no writes any more: it should be elsewhere.
+    /// The replica is on a read-only disk and should be moved, although no write to it has failed.
     Stranded,
-    /// It sends a reader to the primary, and the reader gets nothing there.
+    /// It redirects a reader to the primary, which does not serve the read either.
     Pending,
 }
 
-/// Asks which chunks of a file may have bytes of other sessions that are not on the disks of all members.
+/// Lists the chunks of a file that may hold unsynced writes of other sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OpenChunks {
     pub ino: Ino,
@@ -266,15 +269,15 @@ request!(OpenChunks => OpenChunkList);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OpenChunkList {
     pub chunks: Vec<(ChunkIndex, ChunkId)>,
-    /// Where to go on; none at the file's end.
+    /// The start of the next request; `None` at the end of the file.
     pub next: Option<ChunkIndex>,
 }
 
-/// Chunks that one [`DropHoles`] names: 4 GiB of a file at the default size, and one record for all of them.
+/// The most chunks in one [`DropHoles`]. They cover 4 GiB at the default chunk size, and share one log record.
 pub const DROP_MAX: usize = 64;
 
-/// Asks that chunks which were made zeros leave their file's map, and waits for what becomes of them. One that has
-/// anything but holes stays, whoever names it, so this may come twice, and late.
+/// Removes zeroed chunks from their file, and replies once the outcome is known. A chunk that contains any data is
+/// kept, so a repeated or delayed request is harmless.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DropHoles {
     pub ino: Ino,
@@ -287,39 +290,44 @@ request!(DropHoles => Attr);
 pub struct HoleChunk {
     pub index: ChunkIndex,
     pub chunk: ChunkId,
-    /// The zeros were acknowledged under this version: one of a later recovery may be empty for what it lost.
+    /// The version under which the zeros were acknowledged. After a later recovery, the chunk may be empty because it
+    /// lost data.
     pub version: ChunkVersion,
 }
 
-/// Asks that a chunk of `ino` be the one that another file has at an index, instead of what `ino` had there: a copy without a
-/// byte moved. Whoever writes to one of the two first gets a copy for itself. `Busy` where that can't be now, and its bytes
-/// have to be copied: the chunk was written lately, or its file is open for writing, or too many places have it.
+/// Clones a chunk: replaces the chunk of `ino` at `index` with a reference to the chunk of `from` at `from_index`. No
+/// data moves. The first write through either file gives that file a private copy.
+///
+/// Fails with `Busy` if the chunk cannot be shared now; the client must then copy the data. The causes include:
+/// - the chunk was written recently;
+/// - the source file is open for writing;
+/// - too many chunk slots already share the chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShareChunk {
-    /// The session has it alone, under a Write grant.
+    /// The destination. The session must hold a write grant on it.
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// As in a [`Commit`]; the answer has the one after it.
+    /// As in [`Commit::size_epoch`]. The reply has the next epoch.
     pub size_epoch: SizeEpoch,
-    /// The file reaches at least to here.
+    /// A lower bound for the destination's size.
     pub size_at_least: u64,
-    /// The session has it open.
+    /// The source. The session must have it open.
     pub from: Ino,
     pub from_index: ChunkIndex,
 }
 request!(ShareChunk => Attr);
 
-/// Gives grants back, after a [`Recall`] or of the client's own will; dirty bytes are committed first.
+/// Releases grants, after a [`Recall`] or voluntarily. The client commits its dirty data first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GrantBack {
     pub grants: Vec<(Ino, GrantId)>,
-    /// As of [`Release`].
+    /// See [`Release::unsettled`].
     pub unsettled: Vec<Ino>,
 }
 request!(GrantBack => Done);
 
-/// Master to client, one way, repeated each second until the grant came back: write what is dirty, drop what is cached, then
-/// send [`GrantBack`].
+/// Master to client, one-way: flush dirty data, invalidate cached data, then send [`GrantBack`]. It is repeated every
+/// second until the grant is released.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Recall {
     pub ino: Ino,
@@ -327,17 +335,18 @@ pub struct Recall {
 }
 request!(Recall => Done);
 
-/// Master to client, one way, repeated each second until it is answered: how long is a file that it writes under a Write grant?
-/// Another mount looks at it.
+/// Master to client, one-way: requests the size of a file under the client's write grant, because another client needs
+/// its attributes. It is repeated every second until [`TellSize`] arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AskSize {
     pub ino: Ino,
-    /// The question's own.
+    /// Identifies this request.
     pub number: u64,
 }
 request!(AskSize => Done);
 
-/// The answer to [`AskSize`]: the file's size with what is buffered. Times and what else was set are committed before.
+/// The response to [`AskSize`]: the file's size, including buffered data. The client commits times and other attributes
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TellSize {
     pub ino: Ino,
@@ -346,7 +355,7 @@ pub struct TellSize {
 }
 request!(TellSize => Done);
 
-/// Master to client, one way: chunks whose config changed lately. A hint that saves a redirect.
+/// Master to client, one-way: lists chunks whose configuration has changed recently. This hint saves a redirect.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LocationsChanged {
     pub chunks: Vec<ChunkId>,

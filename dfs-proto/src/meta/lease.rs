@@ -1,9 +1,9 @@
-//! What a client may believe of names and attributes that it was told: the master promises to call it back before a
-//! change by anybody else is answered.
+//! Metadata leases, which let a client cache names and attributes. The master revokes them with a callback before it
+//! replies to another client's change.
 //!
-//! A reply with [`PROMISED`] is such a promise for the inodes that it tells of; of a directory it is one for its names, too,
-//! those that are not there among them. It holds for [`SessionOpened::promise_ms`](super::SessionOpened) from the request on,
-//! and ends with the connection that it came over.
+//! A reply with the flag [`PROMISED`] grants a lease on the inodes that it describes. A directory's lease also covers
+//! its entries, including negative ones. The lease lasts for [`SessionOpened::promise_ms`](super::SessionOpened) from
+//! the sending of the request, and ends with the connection on which it was granted.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,29 +12,29 @@ use crate::ids::Ino;
 use crate::meta::{Done, Name, request};
 use crate::request::{Op, Request};
 
-/// Marks a reply whose inodes the client is called back for.
+/// Marks a reply that grants metadata leases on its inodes.
 pub const PROMISED: Flags = Flags(1 << 8);
 
-/// Master to client, one way: these have changed. Whoever changed them is answered when all who were promised to be called
-/// have said [`CalledBack`], or can believe nothing of before any more.
+/// Master to client, one-way: invalidates cached metadata. The change that caused it gets its reply once every lease
+/// holder has sent [`CalledBack`] or lost its lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Callback {
-    /// The session's own count.
+    /// A sequence number within the session.
     pub number: u64,
-    /// Their attributes.
+    /// Inodes whose attributes have changed.
     pub inos: Vec<Ino>,
-    /// These names, and the attributes of their directories.
+    /// Names that have changed. The attributes of their directories are invalid too.
     pub names: Vec<(Ino, Name)>,
-    /// All names in these directories, of which nothing is promised any more: others change them time and again.
+    /// Directories whose entries are all invalid. They are no longer leased, because other clients change them often.
     #[serde(default)]
     pub dirs: Vec<Ino>,
-    /// The bytes of these files, which the session has open for reading; and how long they are now.
+    /// Files whose data has changed while the session has them open for reading, with their new sizes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<(Ino, u64)>,
 }
 request!(Callback => Done);
 
-/// What was told before these callbacks is believed no more.
+/// Confirms that the client has applied these callbacks to its caches.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CalledBack {
     pub numbers: Vec<u64>,

@@ -1,11 +1,11 @@
-//! Locks of files, held for all mounts at the master: fcntl(2) and flock(2).
+//! Cluster-wide fcntl(2) and flock(2) locks, managed by the master.
 //!
-//! They are soft, like opens: a new leader learns them from the sessions that resume, and they end with their session. An
-//! owner is what the kernel of one mount calls one, and means nothing on another.
+//! Like opens, locks are soft state: a new leader learns them from the sessions that resume, and they end with their
+//! session. A lock owner is an identifier from one client's kernel, and has no meaning on another client.
 //!
-//! None of these is repeated under an id: the master takes them in the order of the session's one connection, and from no
-//! connection but the last. A mount that has no answer asks the same again before it asks for anything else of that file's
-//! locks.
+//! These requests carry no request ID. The master handles them in the order of the session's latest connection, and
+//! accepts none from an older one. A client that gets no reply repeats the request before it sends any other lock
+//! request for that file.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,11 +14,14 @@ use crate::locks::{LockKind, Range};
 use crate::meta::{Done, request};
 use crate::request::{Op, Request};
 
-/// Locks a range, or unlocks it, in place of what the owner has of it.
+/// Locks or unlocks a range, replacing the owner's existing locks in it.
 ///
-/// `Locked` when another's lock stands in the way and `wait` is not given; `Deadlock` when waiting would be for ever;
-/// `NoLocks`; `Stale` for a file that the session has not open; `Recalling` while sessions that may hold a lock have
-/// still to come back to a new leader: the client repeats.
+/// Fails with:
+/// - `Locked` if another owner holds a conflicting lock and `wait` is `None`;
+/// - `Deadlock` if waiting would deadlock;
+/// - `NoLocks` if there are too many locks;
+/// - `Stale` if the session does not have the file open;
+/// - `Recalling` while sessions that may hold a lock have yet to resume with a new leader. The client then retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetLock {
     pub ino: Ino,
@@ -26,21 +29,21 @@ pub struct SetLock {
     /// The holder's process, tagged with the [`LockClass`](crate::locks::LockClass).
     pub pid: u32,
     pub range: Range,
-    /// None unlocks.
+    /// `None` unlocks the range.
     pub kind: Option<LockKind>,
-    /// Waits in line under this number, which is the session's own, until the lock can be had: then the master has given
-    /// it already, says so with [`LockGiven`], and answers the same request with true.
+    /// Queues a blocked request under this number, which is unique in the session. When the lock becomes free, the
+    /// master grants it and sends [`LockGiven`]. A repeat of the request then returns `held: true`.
     pub wait: Option<u64>,
 }
 request!(SetLock => LockSet);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LockSet {
-    /// False: it waits.
+    /// False if the request is queued.
     pub held: bool,
 }
 
-/// Leaves the line. True: it was given meanwhile, and is held.
+/// Cancels a queued request. The reply has `held: true` if the lock was granted meanwhile; it then remains held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CancelLock {
     pub ino: Ino,
@@ -59,7 +62,7 @@ impl CancelLock {
     pub const CLOSING_MS: u64 = 250;
 }
 
-/// Who would keep the owner from locking.
+/// Finds a lock that conflicts with this one, as F_GETLK does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TestLock {
     pub ino: Ino,
@@ -78,11 +81,11 @@ pub struct LockTested {
 pub struct LockHeld {
     pub range: Range,
     pub kind: LockKind,
-    /// 0 for a process of another mount: its number means nothing here.
+    /// 0 for a process of another client, whose ID has no meaning to the caller.
     pub pid: u32,
 }
 
-/// A lock that a session held when its connection broke.
+/// A lock that a session held when its connection broke, and reclaims.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LockClaim {
     pub ino: Ino,
@@ -92,7 +95,7 @@ pub struct LockClaim {
     pub kind: LockKind,
 }
 
-/// Master to client, one way: the session has the lock that it waits for under this number.
+/// Master to client, one-way: the lock that was queued under the number `wait` is now granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LockGiven {
     pub ino: Ino,

@@ -1,4 +1,4 @@
-//! The bytes of a name.
+//! A byte string for names, stored inline if it is short.
 
 use std::fmt;
 use std::ops::Deref;
@@ -7,11 +7,12 @@ use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
-/// Bytes that take no allocation, as most names of files have no more: a listing copies each name three times.
+/// The longest name that needs no allocation. Most file names fit, and a listing copies each name three times.
 const INLINE: usize = 24;
 
-/// Bytes of a name in a directory: 1..=255, without `/` and NUL, not `.` or `..`, which the master checks. Also of a symlink's target, and
-/// of an extended attribute's name or value.
+/// The name of a directory entry, a symlink's target, or the name or value of an extended attribute.
+///
+/// The master checks that an entry's name has 1 to 255 bytes, contains neither `/` nor NUL, and is not `.` or `..`.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name(SmallVec<[u8; INLINE]>);
 
@@ -27,7 +28,7 @@ impl Name {
     }
 }
 
-// The derived one would copy byte by byte.
+// A derived `Clone` would copy byte by byte.
 impl Clone for Name {
     fn clone(&self) -> Name {
         Name::from(&self[..])
@@ -90,7 +91,7 @@ impl<'de> Deserialize<'de> for Name {
     }
 }
 
-/// Takes what [`serde_bytes::ByteBuf`] takes.
+/// Accepts the same input as [`serde_bytes::ByteBuf`].
 struct NameVisitor;
 
 impl<'de> Visitor<'de> for NameVisitor {

@@ -1,4 +1,4 @@
-//! Names and what they stand for: every call of the namespace.
+//! Namespace requests: directory entries, attributes and extended attributes.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,11 +26,11 @@ pub struct Getattr {
 }
 request!(Getattr => Attr);
 
-/// Changes attributes; what is `None` stays. A new `size` goes through the truncation protocol.
+/// Changes attributes; `None` leaves one unchanged. A new `size` goes through the truncation protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Setattr {
     pub ino: Ino,
-    /// Set when the change comes through an open descriptor, whose rights then decide about `size`.
+    /// Set if the change comes through an open descriptor. Its access mode then authorizes a change of `size`.
     pub handle: Option<Handle>,
     pub mode: Option<u16>,
     pub uid: Option<u32>,
@@ -42,15 +42,15 @@ pub struct Setattr {
 }
 request!(Setattr => Attr);
 
-/// Makes a regular file and opens it, or opens the one that is there: one round trip with the grant and,
-/// for writers, the first chunk's place and capability.
+/// Creates and opens a regular file, or opens the existing one. The same round trip returns the grant and, for a
+/// writer, the location and capability of the first chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Create {
     pub parent: Ino,
     pub name: Name,
-    /// Permission bits, umask applied already.
+    /// Permission bits, with the umask applied.
     pub mode: u16,
-    /// What the umask took of `mode`: the new inode has it again where the directory has a default ACL.
+    /// The bits that the umask cleared from `mode`. They are restored if the directory has a default ACL.
     #[serde(default, skip_serializing_if = "is_nothing")]
     pub umasked: u16,
     pub handle: Handle,
@@ -78,7 +78,7 @@ request!(CreateUnnamed => Opened);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Created {
     pub opened: Opened,
-    /// False when the file was there.
+    /// False if the file already existed.
     pub new: bool,
 }
 
@@ -87,31 +87,32 @@ pub struct Mkdir {
     pub parent: Ino,
     pub name: Name,
     pub mode: u16,
-    /// As of [`Create`].
+    /// See [`Create::umasked`].
     #[serde(default, skip_serializing_if = "is_nothing")]
     pub umasked: u16,
     pub creds: Creds,
 }
 request!(Mkdir => MadeDir);
 
-/// The directory that was made.
+/// The reply to [`Mkdir`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MadeDir {
     pub attr: Attr,
-    /// It is empty, and the client is called back ([`Callback`](super::Callback)) when another one makes a name in it,
-    /// however late: until then, while this connection stands, the client knows all its names.
+    /// The client may treat the new, empty directory as complete: it knows all entries. This holds without a time
+    /// limit, until the connection ends or a [`Callback`](super::Callback) reports that another client has created an
+    /// entry.
     #[serde(default)]
     pub watched: bool,
 }
 
-/// Makes a node of any kind but directory and symlink.
+/// Creates an inode of any type except a directory or a symlink.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Mknod {
     pub parent: Ino,
     pub name: Name,
     pub kind: FileKind,
     pub mode: u16,
-    /// As of [`Create`].
+    /// See [`Create::umasked`].
     #[serde(default, skip_serializing_if = "is_nothing")]
     pub umasked: u16,
     pub rdev: u32,
@@ -170,7 +171,7 @@ pub struct Rmdir {
 }
 request!(Rmdir => Removed);
 
-/// What a name stood for, and the links it has left.
+/// The inode of a removed entry, and its remaining link count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Removed {
     pub ino: Ino,
@@ -206,24 +207,26 @@ request!(RenameWhiteout => Renamed);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Renamed {
     pub ino: Ino,
-    /// What the new name stood for before, if it was replaced.
+    /// The inode that the rename replaced, if any.
     pub replaced: Option<Removed>,
 }
 
-/// Lists a directory from behind `cookie` (0: from the start). `.` and `..` are the client's to add.
-/// Cookies are stable: entries made or removed meanwhile neither repeat nor hide another.
+/// Lists a directory after `cookie`, or from the start if it is 0. The client adds `.` and `..`.
+///
+/// Cookies are stable: creating or removing entries during a listing never causes another entry to be repeated or
+/// skipped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Readdir {
     pub dir: Ino,
     pub cookie: u64,
-    /// At most this many entries; the master's own bound is [`READDIR_MAX`].
+    /// The most entries to return. The master caps it at [`READDIR_MAX`].
     pub max: u32,
-    /// With attributes.
+    /// Include each entry's attributes.
     pub plus: bool,
 }
 request!(Readdir => Listing);
 
-/// Most entries of one [`Listing`]: with attributes about 200 KiB.
+/// The most entries in one [`Listing`]. With attributes, they take about 200 KiB.
 pub const READDIR_MAX: u32 = 1024;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -231,7 +234,7 @@ pub struct Listing {
     /// The directory's parent, for `..`.
     pub parent: Ino,
     pub entries: Vec<DirEntry>,
-    /// Nothing follows.
+    /// This is the end of the directory.
     pub end: bool,
 }
 
@@ -243,7 +246,7 @@ pub struct DirEntry {
     pub ino: Ino,
     #[serde(rename = "k")]
     pub kind: FileKind,
-    /// Listing goes on behind this entry from here.
+    /// The cookie that continues the listing after this entry.
     #[serde(rename = "c")]
     pub cookie: u64,
     #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
@@ -264,11 +267,11 @@ request!(ReaddirXattr => XattrListing);
 pub struct XattrListing {
     /// At most [`READDIR_MAX`] entries, each with its value if it has one. Not empty unless `end`.
     pub entries: Vec<(DirEntry, Option<Name>)>,
-    /// Nothing follows.
+    /// This is the end of the directory.
     pub end: bool,
 }
 
-/// Asks for a path of an inode. `NotFound` if it has no name at or below `root`.
+/// Requests a path of an inode. Fails with `NotFound` if the inode has no name at or below `root`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PathOf {
     pub ino: Ino,
@@ -296,7 +299,7 @@ pub struct XattrValue {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SetxattrMode {
-    /// Make or replace.
+    /// Creates or replaces the attribute.
     Any,
     /// XATTR_CREATE
     Create,
@@ -337,7 +340,8 @@ request!(Removexattr => Done);
 pub struct Statfs {}
 request!(Statfs => FsStats);
 
-/// Bytes are of replicas divided by the goal: what a user can still write.
+/// Filesystem statistics. Byte counts are raw capacity divided by the goal, so `free_bytes` is the amount that users
+/// can write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FsStats {
     pub total_bytes: u64,
@@ -350,7 +354,7 @@ pub struct FsStats {
 mod tests {
     use super::*;
 
-    /// As builds have it that know of no default ACLs.
+    /// [`Mkdir`] as defined by builds that predate default ACLs.
     #[derive(PartialEq, Debug, Serialize, Deserialize)]
     struct Older {
         parent: Ino,

@@ -22,7 +22,7 @@ pub struct CreateStaged {
 }
 request!(CreateStaged => Opened);
 
-/// What the name must stand for when a [`Publish`] takes effect. The master's log stores this type.
+/// The required state of the name when a [`Publish`] takes effect. The master's log stores this type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Precondition {
     Any,
@@ -69,6 +69,6 @@ pub struct StagedData {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Published {
     pub attr: Attr,
-    /// What the name stood for before.
+    /// The inode that was replaced, if any.
     pub replaced: Option<Removed>,
 }

@@ -1,4 +1,4 @@
-//! Opening, resuming and ending a session; the directory of chunk servers.
+//! Requests that open, resume and close a session, and that list the chunk servers.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,19 +9,18 @@ use crate::meta::{Done, Grant, GrantKind, LockClaim, request};
 use crate::request::{Op, Request};
 use crate::units::ChunkSize;
 
-/// Opens a session. Not a mutation in the sense of kept answers: the answer to a lost one is a session
-/// that nobody uses and that ends with its lease.
+/// Opens a session. It does not use the reply cache: if the reply is lost, the unused session expires with its lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OpenSession {
-    /// Host name and mount point, for people.
+    /// The host name and mount point, for display.
     pub name: String,
     pub os_boot: OsBootId,
-    /// Reads on hold too, when what there is may be old, and changes nothing then.
+    /// Opens a recovery session. During a hold it can read possibly outdated metadata, but cannot change anything.
     pub recover: bool,
-    /// It answers [`Callback`](super::Callback): promises are of use to it.
+    /// The client handles [`Callback`](super::Callback), so it can use metadata leases.
     #[serde(default)]
     pub promises: bool,
-    /// As of [`ResumeSession`], of the session before this one, which has ended. Zeros if there was none.
+    /// As in [`ResumeSession`], but for the client's previous session, which has ended. Zero if there was none.
     #[serde(default)]
     pub seen_term: Term,
     #[serde(default)]
@@ -32,7 +31,7 @@ pub struct OpenSession {
 }
 request!(OpenSession => SessionOpened);
 
-/// What a client has to know for its work.
+/// A new session and the cluster's parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SessionOpened {
     pub session: SessionId,
@@ -40,16 +39,17 @@ pub struct SessionOpened {
     pub generation: Generation,
     pub term: Term,
     pub chunk_size: ChunkSize,
-    /// Replicas that new files get.
+    /// The goal of new files.
     pub goal: u8,
-    /// How long the session lives after the last message that the master had from it.
+    /// How long the session lives after the master last received a message from it.
     pub lease_ms: u64,
-    /// How long a chunk server may serve after its heartbeat was sent (D of the lease rules).
+    /// How long a chunk server may serve after it sent a heartbeat (D in the lease rules).
     pub server_lease_ms: u64,
-    /// How long a promise holds after the request that it answers was sent; 0: none is given.
+    /// The duration of a metadata lease, counted from the sending of the request. 0 if the master grants none.
     #[serde(default)]
     pub promise_ms: u64,
-    /// The log has all that the session before saw, on its disk. Else what that changed last may be lost.
+    /// The durable log includes every record that the previous session saw. If false, that session's last changes may
+    /// be lost.
     #[serde(default)]
     pub tail_kept: bool,
     /// The cache lease: metadata leases and grants are valid only for this long after the last request that got a reply
@@ -59,25 +59,25 @@ pub struct SessionOpened {
     pub servers: Servers,
 }
 
-/// Takes a session up again on a new connection, with all that it holds: opens and grants are not in the
-/// master's log.
+/// Resumes a session on a new connection. It reclaims the session's opens and grants, which are not in the master's
+/// log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ResumeSession {
     pub session: SessionId,
-    /// The highest log position that any reply carried. A master whose log lacks it answers `tail_lost`.
+    /// The highest log position in any reply so far. A master whose log lacks it sets [`SessionResumed::tail_lost`].
     pub seen_term: Term,
     pub seen_index: LogIndex,
     pub opens: Vec<OpenClaim>,
-    /// Locks of files that it has open. What it does not name it does not hold.
+    /// The locks to reclaim, on files that the session has open. Any lock that is not listed is released.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locks: Vec<LockClaim>,
-    /// As of [`OpenSession`].
+    /// See [`OpenSession::recover`].
     pub recover: bool,
-    /// As of [`OpenSession`]. Nothing that was told before is believed any more.
+    /// See [`OpenSession::promises`]. All earlier metadata leases have ended.
     #[serde(default)]
     pub promises: bool,
-    /// As of [`OpenSession`], whose session it is: after a loss of records its number can have been given to another
-    /// mount. Empty from clients that do not say.
+    /// With `os_boot`, identifies the session's owner as in [`OpenSession`]. After a loss of log records, the session
+    /// ID may have been reissued to another client. Empty from older clients.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     #[serde(default)]
@@ -88,16 +88,16 @@ pub struct ResumeSession {
 }
 request!(ResumeSession => SessionResumed);
 
-/// An open file that a client had when its connection broke.
+/// A file that a client had open when its connection broke.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OpenClaim {
     pub ino: Ino,
     pub handle: Handle,
     pub write: bool,
-    /// It is not read through. Older clients do not say so.
+    /// The handle has no read access. Older clients never set this.
     #[serde(default)]
     pub write_only: bool,
-    /// The grant that it held.
+    /// The grant that the client held.
     pub grant: GrantKind,
 }
 
@@ -105,10 +105,10 @@ pub struct OpenClaim {
 pub struct SessionResumed {
     pub term: Term,
     pub lease_ms: u64,
-    /// The master lost records that it had answered: the client drops every cached name, attribute, map
-    /// and grant, and the next fsync and close of what it changed reports EIO.
+    /// The master has lost records that it had acknowledged. The client invalidates all cached names, attributes, chunk
+    /// maps and grants. For a file that it changed, the next fsync and close report EIO.
     pub tail_lost: bool,
-    /// Grants given again. What is not named here is no longer held.
+    /// The reissued grants. Any grant that is not listed is lost.
     pub grants: Vec<(Ino, Grant)>,
     pub servers: Servers,
     /// See [`SessionOpened::cache_ms`].
@@ -119,18 +119,18 @@ pub struct SessionResumed {
     pub server_lease_ms: u64,
 }
 
-/// Ends a session: its opens, locks and grants end with it.
+/// Ends a session and releases its opens, locks and grants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CloseSession {
-    /// Every write of it has an answer.
+    /// Every write of the session has received a reply, so none is in doubt.
     pub settled: bool,
 }
 request!(CloseSession => Done);
 
-/// Renews the session's lease when nothing else did, and reads the master's clock.
+/// Renews the lease of an otherwise idle session, and reads the master's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeepAlive {
-    /// The directory epoch that the client knows; the reply says whether to ask for a new one.
+    /// The epoch of the client's server list. The reply says whether that list is outdated.
     pub servers_epoch: u64,
 }
 request!(KeepAlive => Alive);
@@ -140,7 +140,7 @@ pub struct Alive {
     pub servers_changed: bool,
 }
 
-/// Asks for the directory of chunk servers.
+/// Requests the list of chunk servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GetServers {}
 impl Request for GetServers {
@@ -148,10 +148,10 @@ impl Request for GetServers {
     type Reply = Servers;
 }
 
-/// How to reach every chunk server; replies elsewhere name servers by number only.
+/// The addresses of all chunk servers. Other replies refer to servers only by number.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Servers {
-    /// Raised by every change.
+    /// Increases with every change.
     pub epoch: u64,
     pub list: Vec<ServerAddr>,
 }
@@ -162,7 +162,7 @@ pub struct ServerAddr {
     pub id: ServerId,
     /// `HOST:PORT`
     pub tcp: String,
-    /// Path of its Unix socket; usable by processes under the same kernel that can open it.
+    /// The path of the server's Unix socket. Processes under the same kernel can use it if they can open it.
     pub unix: Option<String>,
     pub os_boot: OsBootId,
 }
