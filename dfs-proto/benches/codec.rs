@@ -1,4 +1,4 @@
-//! What it costs to make and to read frames, without any socket.
+//! Measures the encoding and decoding of frames, without a socket.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may stop by panicking")]
 
@@ -70,7 +70,7 @@ fn checksums(c: &mut Criterion) {
     group.finish();
 }
 
-/// What `dfs ops` takes from each request that a daemon serves.
+/// Measures the cost per served request of the tracking for `dfs ops`.
 fn flights(c: &mut Criterion) {
     let said = PeerSaid::Hello(Hello::new(Role::Client, "a-host-name:/mnt/dfs", None));
     let book = Book::of(PeerInfo {

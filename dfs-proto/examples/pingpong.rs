@@ -1,6 +1,7 @@
-//! Measures a connection on this machine: the way there and back of a small frame, calls in parallel, and
-//! large replies in a stream. `cargo run --release -p dfs-proto --example pingpong [tcp|unix] [split]`;
-//! with `split` either end has a runtime of its own, as two processes would.
+//! Measures a local connection: the round trip of a small frame, concurrent calls, and a stream of large replies.
+//!
+//! Run `cargo run --release -p dfs-proto --example pingpong [tcp|unix] [split]`. With `split`, each end has its own
+//! runtime, as two processes would.
 
 #![allow(clippy::unwrap_used, reason = "a measurement may stop by panicking")]
 
@@ -22,7 +23,7 @@ const CLUSTER: ClusterId = ClusterId(1);
 const SOON: Duration = Duration::from_secs(10);
 const MIB: usize = 1 << 20;
 
-/// Answers with `word2` bytes.
+/// Replies with `word2` bytes.
 struct Filler {
     bytes: Bytes,
 }
@@ -49,7 +50,7 @@ async fn fetch(conn: &Conn, len: usize) {
     assert_eq!(frame.payload.len(), len);
 }
 
-/// `calls` fetches of `len` bytes, `depth` at a time.
+/// Measures `calls` fetches of `len` bytes, `depth` at a time.
 async fn run(conn: &Conn, what: &str, len: usize, depth: usize, calls: usize) {
     let started = Instant::now();
     let mut workers = tokio::task::JoinSet::new();

@@ -1,24 +1,24 @@
-//! POSIX access control lists as Linux has them (acl(5)): the bytes of their extended attributes, and what becomes of one when
-//! its file gets another mode, or a file is made under it. The master decides by them; a mount looks whether one says more than
-//! a mode does.
+//! Linux's POSIX access control lists (acl(5)): their encoding in extended attributes, the effect of chmod, and
+//! inheritance. The master enforces them. A client checks whether an ACL is equivalent to a mode.
 //!
-//! Invariant: an [`Acl`] is one that the kernel takes for valid, which its type says but for the bits of its rights.
+//! Invariant: every [`Acl`] is valid by the kernel's rules. The type guarantees this, except for the range of the
+//! permission bits.
 
 use crate::status::Status;
 
-/// The attribute with who may use a file.
+/// The extended attribute that holds an inode's access ACL.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The attribute of a directory with what is made in it begins with.
+/// The extended attribute that holds a directory's default ACL, which new inodes inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// A page, which is what the kernel of a mount reads of one: 511 entries.
+/// The largest encoded ACL. The kernel reads one page from a mount, which holds 511 entries.
 pub const VALUE_MAX: usize = 4096;
 
-/// Of the attribute's header.
+/// The format version in the attribute's header.
 const VERSION: u32 = 2;
-/// Stands where an entry names nobody.
+/// The ID of an entry that names no user or group.
 const NOBODY: u32 = u32::MAX;
-/// All rights that an entry can give: those of a mode's digit.
+/// All permission bits of an entry, as in one octal digit of a mode.
 pub const ALL: u16 = 0o7;
 /// The bits of a mode that an ACL replaces.
 pub const MODE: u16 = 0o777;
@@ -30,30 +30,31 @@ const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
 
-/// An entry for a user or group by number.
+/// An entry for a specific user or group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Named {
     pub id: u32,
     pub rights: u16,
 }
 
-/// Who may use a file. Rights are as the digits of a mode.
+/// An ACL. Permissions use the bits of one octal digit of a mode.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acl {
     pub owner: u16,
     pub users: Vec<Named>,
     pub group: u16,
     pub groups: Vec<Named>,
-    /// The most that anybody has but the owner and others. There always is one beside `users` and `groups`.
+    /// Limits the permissions of all entries except `owner` and `other`. It is present if `users` or `groups` has
+    /// entries.
     pub mask: Option<u16>,
     pub other: u16,
 }
 
 impl Acl {
-    /// Reads the attribute's value.
+    /// Parses the attribute's value.
     ///
     /// # Errors
-    /// Those of the kernel: `Invalid`, `NotSupported` for another version. `ValueTooBig` for more than a mount could read.
+    /// `Invalid`, or `NotSupported` for another format version, as in the kernel. `ValueTooBig` above [`VALUE_MAX`].
     pub fn read(value: &[u8]) -> Result<Acl, Status> {
         if value.len() > VALUE_MAX {
             return Err(Status::ValueTooBig);
@@ -70,7 +71,7 @@ impl Acl {
                 (u16::from_le_bytes([t0, t1]), named)
             })
             .peekable();
-        // Their order is fixed, so each is looked for at its place.
+        // The order of the tags is fixed, so they are consumed in sequence.
         let mut next = |tag| entries.next_if(|entry| entry.0 == tag).map(|(_, named)| named);
         let owner = next(USER_OBJ);
         let users: Vec<Named> = std::iter::from_fn(|| next(USER)).collect();
@@ -91,7 +92,7 @@ impl Acl {
         Ok(Acl { owner, users, group, groups, mask: mask.map(|mask| mask.rights), other })
     }
 
-    /// The attribute's value.
+    /// Encodes the ACL as the attribute's value.
     #[must_use]
     pub fn to_value(&self) -> Vec<u8> {
         let one = |tag, rights| (tag, Named { id: NOBODY, rights });
@@ -111,26 +112,26 @@ impl Acl {
         value
     }
 
-    /// The permission bits that a file with this ACL shows.
+    /// Returns the permission bits of a file with this ACL.
     #[must_use]
     pub fn mode(&self) -> u16 {
         self.owner << 6 | self.mask.unwrap_or(self.group) << 3 | self.other
     }
 
-    /// Whether the permission bits say all of it, so that it need not be kept.
+    /// Returns whether the ACL is equivalent to its permission bits, and so need not be stored.
     #[must_use]
     pub fn is_mode(&self) -> bool {
         self.users.is_empty() && self.groups.is_empty() && self.mask.is_none()
     }
 
-    /// The file gets this mode. The bits for its group are the mask's where there is one.
+    /// Applies a chmod. The group bits go to the mask if there is one.
     pub fn set_mode(&mut self, mode: u16) {
         self.owner = mode >> 6 & ALL;
         *self.mask.as_mut().unwrap_or(&mut self.group) = mode >> 3 & ALL;
         self.other = mode & ALL;
     }
 
-    /// What a file begins with that a program makes with `mode` in a directory with this default ACL.
+    /// Returns the access ACL of an inode that is created with `mode` under this default ACL.
     #[must_use]
     pub fn inherited(mut self, mode: u16) -> Acl {
         self.set_mode(self.mode() & mode);
@@ -142,7 +143,7 @@ impl Acl {
 mod tests {
     use super::*;
 
-    /// The value of these entries, in whatever order.
+    /// Encodes the entries in the given order, whether or not it is valid.
     fn value(entries: &[(u16, u16, u32)]) -> Vec<u8> {
         let entries = entries.iter().flat_map(|(tag, rights, id)| {
             [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat()
@@ -175,7 +176,7 @@ mod tests {
         assert_eq!((acl.mode(), acl.is_mode()), (0o660, false));
     }
 
-    /// Held against the rules of acl(5), on each sequence of up to five tags.
+    /// Compares the parser with the rules of acl(5), on every sequence of up to five tags.
     #[test]
     fn what_the_kernel_takes_for_valid_is() {
         fn valid(tags: &[u16]) -> bool {
@@ -230,7 +231,7 @@ mod tests {
         changed.1.set_mode(0o6620);
         assert_eq!(changed.0, Acl { owner: 6, group: 2, other: 0, ..minimal.clone() });
         assert_eq!(changed.1, Acl { owner: 6, mask: Some(2), other: 0, ..masked.clone() });
-        // A file made with 666 has no more than that, whatever the directory says.
+        // A file created with mode 666 gets no further permissions from the default ACL.
         assert_eq!(minimal.clone().inherited(0o666), Acl { owner: 6, group: 4, other: 0, ..minimal });
         assert_eq!(masked.clone().inherited(0o666), Acl { owner: 6, mask: Some(4), other: 0, ..masked });
     }

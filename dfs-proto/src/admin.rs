@@ -1,7 +1,7 @@
 //! Operator to master: status, policy, checks and administrative commands.
 //!
 //! These types are also the schema of `dfs --json` and `/api/v1`, so their field names are a released interface.
-//! [`InFlight`] is the exception to the direction: every process answers it.
+//! [`InFlight`] is the exception to the direction: every process serves it.
 
 mod cluster;
 mod damage;

@@ -1,7 +1,7 @@
-//! Checksums: CRC32C over bytes, and the digest that stands for a whole table of them.
+//! CRC32C checksums of data, and the digest of a whole checksum table.
 //!
-//! It computes and compares; what is done about a mismatch is its callers' business. A checksum says
-//! that bytes are the bytes once summed, not that they are current: that is what versions are for.
+//! Callers decide how to handle a mismatch. A checksum proves that data is intact, not that it is current; versions do
+//! that.
 
 use std::fmt;
 
@@ -11,19 +11,19 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::units::BLOCK_SIZE;
 
-/// CRC-32C (Castagnoli), the polynomial that processors compute in hardware.
+/// A CRC-32C (Castagnoli), which processors compute in hardware.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Crc(pub u32);
 
 impl Crc {
-    /// The checksum of one block of zeros. A test recomputes it.
+    /// Returns the checksum of one block of zeros. A test recomputes it.
     #[must_use]
     pub const fn of_zero_block() -> Crc {
         Crc(0x98f9_4189)
     }
 
-    /// The checksum of what this one covers followed by `bytes`. The default one covers nothing.
+    /// Extends the checksum with `bytes`. The default value is the checksum of empty input.
     #[must_use]
     pub fn followed_by(self, bytes: &[u8]) -> Crc {
         let mut digest =
@@ -45,30 +45,30 @@ impl fmt::Debug for Crc {
     }
 }
 
-/// The CRC32C of `bytes`.
+/// Returns the CRC32C of `bytes`.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> Crc {
     Crc(crc_fast::crc32_iscsi(bytes))
 }
 
-/// The CRC32C of `first` followed by `second`, without joining them.
+/// Returns the CRC32C of `first` followed by `second`, without joining them.
 #[must_use]
 pub fn crc32c_of_two(first: &[u8], second: &[u8]) -> Crc {
     let crc = crc32c(first);
     if second.is_empty() { crc } else { crc.followed_by(second) }
 }
 
-/// The checksum of every block of `data`; a last block that is not full is summed as it is.
+/// Returns the checksum of each block of `data`. A short last block is not padded.
 pub fn block_crcs(data: &[u8]) -> impl Iterator<Item = Crc> + '_ {
     data.chunks(BLOCK_SIZE as usize).map(crc32c)
 }
 
-/// A 32-bit CRC comes back from crc-fast in the low half of a u64.
+/// Extracts a 32-bit CRC from the `u64` that crc-fast returns.
 fn low_half(value: u64) -> u32 {
     u32::try_from(value & u64::from(u32::MAX)).unwrap_or(0)
 }
 
-/// XXH3-128 of a table of checksums: equal digests mean equal contents, block for block.
+/// The XXH3-128 hash of a checksum table. Equal digests imply equal data in every block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Digest(pub u128);
@@ -85,16 +85,16 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Whether a digest is of no bytes: of a replica without a file, or with holes alone.
+/// Returns whether this is the digest of an empty replica: one without a file, or with only holes.
 #[must_use]
 pub fn is_of_nothing(digest: u128) -> bool {
     digest == digest_of(&[]).0
 }
 
-/// The digest of a table of checksums, taken over their little-endian bytes.
+/// Returns the digest of a checksum table, computed over its little-endian bytes.
 #[must_use]
 pub fn digest_of(crcs: &[u32]) -> Digest {
-    // 1 KiB at a time: the hasher takes bytes, and a table may be 64 KiB.
+    // The hasher takes bytes and a table can have 64 KiB, so convert 1 KiB at a time.
     const AT_ONCE: usize = 256;
     let mut hasher = Xxh3::new();
     let mut bytes = [0u8; AT_ONCE * size_of::<u32>()];
@@ -108,22 +108,22 @@ pub fn digest_of(crcs: &[u32]) -> Digest {
     Digest(hasher.digest128())
 }
 
-/// How a table of checksums, on disk and in a COMPARE, says that a block was never written, or given back: it
-/// reads as zeros, whatever the file holds there.
+/// The checksum table entry, on disk and in a COMPARE, of a block that was never written or was deallocated. The block
+/// reads as zeros, regardless of the file's contents.
 pub const HOLE: u32 = 0;
-/// How both say that a checksum was lost, or that the block does not match it: no bytes do.
+/// The entry of a block whose checksum is lost or does not match. No data matches this entry.
 pub const LOST: u32 = 1;
 /// The lowest entry that is a checksum.
 const ENTRY_MIN: u32 = 2;
 
-/// How a table holds a checksum.
+/// Converts a checksum to a table entry, avoiding the reserved values.
 #[must_use]
 pub fn entry_of(crc: Crc) -> u32 {
     crc.0.max(ENTRY_MIN)
 }
 
-/// One checksum for every part of a block that `parts`, laid one behind the other from `offset` in the
-/// chunk, cover.
+/// Appends one checksum to `out` for each full or partial block that `parts` cover. They are contiguous, and start at
+/// `offset` in the chunk.
 pub fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
     let block = usize::try_from(BLOCK_SIZE).unwrap_or(4096);
     // Bytes until the next block begins.

@@ -1,12 +1,12 @@
-//! The one connection type: framed, multiplexed, the same at both ends.
+//! The RPC connection: framed, multiplexed and symmetric.
 //!
-//! Either end may call and serve. [`Conn::connect`] and [`Listener::serve`] shake hands and start the
-//! connection's tasks; [`Conn::call`] sends a request and waits for its reply; a [`Handler`] is given the
-//! peer's requests, each with a [`Responder`] that must be used once. What the messages mean is not known
-//! here. When a connection breaks, every waiting caller learns it at once; nothing is sent again.
+//! Either end can call and serve. [`Conn::connect`] and [`Listener::serve`] run the handshake and start the
+//! connection's tasks. [`Conn::call`] sends a request and waits for its reply. A [`Handler`] receives the peer's
+//! requests, each with a [`Responder`] that must be used once. This module does not interpret messages. When a
+//! connection breaks, all waiting calls fail at once, and nothing is resent.
 //!
-//! A connection lives until [`Conn::close`], until its peer closes it, or until it breaks; dropping the
-//! last [`Conn`] does not end it, since its peer may still want to be served.
+//! A connection lives until [`Conn::close`], until the peer closes it, or until it breaks. Dropping the last [`Conn`]
+//! does not close it, because the peer may still send requests.
 
 mod addr;
 mod calls;
@@ -72,60 +72,59 @@ use crate::security::Authn;
 use crate::status::Status;
 use crate::trace;
 
-/// Most requests of one peer that are served at once; more are answered with [`Status::Overloaded`].
+/// The most requests of one peer that are served at once. Further ones fail with [`Status::Overloaded`].
 pub const SERVING_MAX: usize = 1024;
-/// Most bytes that they may hold together: 128 of the largest writes.
+/// The most bytes that those requests may hold together. It allows for 128 of the largest writes.
 pub const SERVING_BYTES_MAX: usize = 160 << 20;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Serves the requests that arrive on a connection.
 pub trait Handler: Send + Sync + 'static {
-    /// Called for each request, in order of arrival, on the connection's reading task. It must not block;
-    /// it answers at once or moves `reply` elsewhere.
+    /// Handles one request. It is called in order of arrival on the connection's reader task, and must not block: it
+    /// either replies at once or moves `reply` elsewhere.
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder);
 
-    /// The handshake is done and requests will follow.
+    /// Called after the handshake, before the first request.
     fn opened(&self, _conn: &Conn) {}
 
-    /// The connection is over; called once, after the last [`Handler::handle`].
+    /// Called once when the connection has closed, after the last [`Handler::handle`].
     fn closed(&self, _conn: &Conn) {}
 
-    /// Where the bytes that leave on the handler's connections are counted, as their sockets take them; asked for once
-    /// a connection.
+    /// Returns a counter for the bytes written to the connection's socket. It is called once per connection.
     fn count_sent(&self) -> Option<Arc<AtomicU64>> {
         None
     }
 
-    /// What is to be sent waits: the socket takes no more for now. Each call is followed by one of
-    /// [`Handler::unblocked`], also when the connection ends first. From a task of the connection.
+    /// Called from a connection task when the socket is full and output is queued. Each call is followed by one of
+    /// [`Handler::unblocked`], even if the connection closes first.
     fn blocked(&self, _conn: &Conn) {}
 
-    /// The socket has taken all that waited.
+    /// Called when the socket has accepted all queued output.
     fn unblocked(&self, _conn: &Conn) {}
 }
 
-/// A [`Handler`] for an end that only calls: every request is refused.
+/// A [`Handler`] that refuses every request, for an end that only makes calls.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CallsOnly;
 
-/// One end of a connection. Clones are the same connection.
+/// One end of a connection. Clones refer to the same connection.
 #[derive(Clone)]
 pub struct Conn {
     inner: Arc<Inner>,
 }
 
-/// What the clones of a [`Conn`] and its tasks share.
+/// The state shared by the clones of a [`Conn`] and by its tasks.
 struct Inner {
     id: u64,
     peer: PeerInfo,
     outbox: Outbox,
     calls: Calls,
-    /// Requests that arrived and are not answered.
+    /// The number of received requests that await their replies.
     serving: AtomicUsize,
-    /// Their bytes.
+    /// Their total size in bytes.
     serving_bytes: AtomicUsize,
-    /// What they are.
+    /// Their descriptions, for `dfs ops`.
     serving_now: Serving,
     /// Present if a [`Listener`] accepted the connection.
     activity: Option<Arc<Activity>>,
@@ -133,14 +132,14 @@ struct Inner {
     over: Notify,
 }
 
-/// Who is at the other end.
+/// The other end of a connection.
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
-    /// Where it was reached, or called from.
+    /// The address that was dialled, or the source address of an accepted connection.
     pub addr: PeerAddr,
-    /// What it said about itself.
+    /// The peer's own description from the handshake.
     pub said: PeerSaid,
-    /// What was verified about it.
+    /// The peer's verified identity.
     pub authn: Authn,
     /// Whether the frames after the handshake are encrypted.
     pub encrypted: bool,
@@ -157,12 +156,12 @@ impl PeerInfo {
     }
 }
 
-/// What the peer said in the handshake.
+/// The peer's handshake message.
 #[derive(Clone, Debug)]
 pub enum PeerSaid {
-    /// It dialled us.
+    /// The peer dialled this process.
     Hello(Hello),
-    /// We dialled it.
+    /// This process dialled the peer.
     Welcome(Welcome),
 }
 
@@ -177,12 +176,12 @@ pub struct Reply<T> {
     pub payload: Bytes,
 }
 
-/// How long the Unix socket of a peer is waited for, which is connected to otherwise already: what listens there may be
-/// another process, that hangs.
+/// The timeout for switching to the Unix socket of a peer that is already connected. It is short because another, hung
+/// process may be listening there.
 const NEAR_MAX: Duration = Duration::from_millis(200);
 
 impl Conn {
-    /// Dials, shakes hands within `limit`, and starts serving the peer's requests with `handler`.
+    /// Dials, completes the handshake within `limit`, and starts serving the peer's requests with `handler`.
     pub async fn connect(
         addr: &PeerAddr,
         hello: Hello,
@@ -204,8 +203,8 @@ impl Conn {
             .await
     }
 
-    /// [`Conn::connect`] over the Unix socket that the peer names, where that leads to the very process that answered: on one machine
-    /// a message costs half of what it does over TCP.
+    /// Like [`Conn::connect`], but switches to the peer's advertised Unix socket if that leads to the same process. On
+    /// one machine, this halves the cost of a message compared with TCP.
     pub async fn connect_near(
         addr: &PeerAddr,
         mut hello: Hello,
@@ -221,14 +220,14 @@ impl Conn {
                     (shaken, peer) = (other, same)
                 }
                 Ok(_) => log::debug!("{near} and {addr} belong to different processes"),
-                // Of another machine, or not ours to open.
+                // The socket is on another machine, or this process may not open it.
                 Err(error) => log::debug!("{error}"),
             }
         }
         Ok((Conn::start(shaken, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
     }
 
-    /// Takes the listening side of the handshake on a stream that was just accepted.
+    /// Runs the listener's side of the handshake on a newly accepted stream.
     pub async fn accept(stream: Stream, acceptor: &Acceptor) -> Result<Conn, ConnError> {
         Conn::accept_tracked(stream, acceptor, None).await
     }
@@ -284,7 +283,7 @@ impl Conn {
         conn
     }
 
-    /// Sends a MessagePack request and waits for its reply, at most `deadline`.
+    /// Sends a MessagePack request and waits up to `deadline` for its reply.
     pub async fn call<R: Request>(
         &self,
         request: &R,
@@ -293,7 +292,7 @@ impl Conn {
         self.call_with(request, Words::default(), deadline).await
     }
 
-    /// [`Conn::call`] with the operation's words in the request's header.
+    /// Like [`Conn::call`], with header words for the request.
     pub async fn call_with<R: Request>(
         &self,
         request: &R,
@@ -306,8 +305,8 @@ impl Conn {
         Ok(Reply { header: frame.header, body, payload: frame.payload })
     }
 
-    /// Sends a request and waits for its reply, at most `deadline`; a reply other than `Ok` is an error.
-    /// Waits before sending while much is queued. Dropping the future gives the call up.
+    /// Sends a request and waits up to `deadline` for its reply. A status other than `Ok` is an error. If the send
+    /// queue is full, it first waits for space. Dropping the future abandons the call.
     pub async fn call_frame(&self, mut out: Outgoing, deadline: Duration) -> Result<Frame, CallError> {
         let inner = &self.inner;
         let trace = trace::current();
@@ -328,7 +327,7 @@ impl Conn {
         if status == Status::Ok { Ok(frame) } else { Err(CallError::Status(status, frame.detail())) }
     }
 
-    /// Sends a request that wants no reply. Never waits: [`Status::Overloaded`] when too much is queued.
+    /// Sends a one-way request without waiting. Fails with [`Status::Overloaded`] if the send queue is full.
     pub fn notify(&self, mut out: Outgoing) -> Result<(), CallError> {
         if !self.is_closed() && self.inner.outbox.is_full(Waiter::Caller) {
             return Err(CallError::Status(Status::Overloaded, "the send queue to the peer is full".into()));
@@ -338,7 +337,6 @@ impl Conn {
         self.inner.send(WireFrame::new(out, CallId::default(), 0)?)
     }
 
-    /// Who is at the other end.
     #[must_use]
     pub fn peer(&self) -> &PeerInfo {
         &self.inner.peer
@@ -350,25 +348,23 @@ impl Conn {
         self.inner.outbox.socket()
     }
 
-    /// A number that no other connection of this process has had.
+    /// Returns an ID that is unique among all connections of this process.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.inner.id
     }
 
-    /// Ends the connection: callers at both ends learn it at once. What is queued and not yet written is
-    /// dropped.
+    /// Closes the connection and drops its unsent frames. Waiting calls at both ends fail at once.
     pub fn close(&self) {
         self.inner.close();
     }
 
-    /// Whether it is over.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.inner.is_closed()
     }
 
-    /// Returns once it is over.
+    /// Waits until the connection is closed.
     pub async fn wait_closed(&self) {
         let mut over = std::pin::pin!(self.inner.over.notified());
         over.as_mut().enable();
@@ -400,7 +396,7 @@ impl Inner {
         if self.after(self.outbox.send(frame)) { Ok(()) } else { Err(CallError::Closed) }
     }
 
-    /// Does what a send left to do. Whether the connection still stands.
+    /// Acts on the outcome of a send or a flush. Returns whether the connection is still open.
     fn after(&self, left: Left) -> bool {
         match left {
             Left::Done => true,
@@ -416,7 +412,8 @@ impl Inner {
         }
     }
 
-    /// Sends a reply, or that it cannot be sent. On a closed connection nobody waits for either.
+    /// Sends a reply, or an error if the reply is too long. On a closed connection it is dropped, because no caller is
+    /// waiting.
     fn send_reply(&self, op: Op, call: CallId, out: Outgoing) {
         let out = Outgoing { op, flags: out.flags.with(Flags::REPLY), ..out };
         let frame = WireFrame::new(out, call, 0).or_else(|error| {
@@ -429,7 +426,7 @@ impl Inner {
         }
     }
 
-    /// Counts a request that arrived. Whether it may be served.
+    /// Counts a received request. Returns whether it is within the limits and may be served.
     fn start_serving(&self, bytes: usize) -> bool {
         if let Some(activity) = &self.activity {
             activity.begin_request();

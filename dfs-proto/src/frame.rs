@@ -1,7 +1,7 @@
-//! A frame: a header, a meta part (MessagePack, or the operation's own binary form) and a payload.
+//! Frames. Each has a header, metadata (MessagePack, or the operation's binary format) and a payload.
 //!
-//! [`Frame`] is one that arrived and whose header checksum held; [`Outgoing`] is one to be sent, before the
-//! connection has given it its call id; [`Decoder`] turns a stream of bytes into frames. No I/O here.
+//! [`Frame`] is a received frame with a valid header checksum. [`Outgoing`] is a frame to send, before the connection
+//! assigns its call ID. [`Decoder`] splits a byte stream into frames. This module does no I/O.
 
 pub mod decoder;
 pub mod wire;
@@ -16,11 +16,12 @@ use crate::header::{Flags, Header, Load, META_MAX, PAYLOAD_MAX, Words};
 use crate::request::{Op, Request};
 use crate::status::Status;
 
-/// Most bytes of an error's detail: a sentence or two for people.
+/// The longest error detail in bytes, enough for a sentence or two.
 pub const DETAIL_MAX: usize = 512;
 
-/// A received frame. Its header and meta are verified, its payload is not. Meta and a small payload share
-/// the connection's 64 KiB read buffer: who keeps some bytes of them for long copies those.
+/// A received frame. Its header and metadata are verified, but its payload is not.
+///
+/// The metadata and a small payload share the connection's 64 KiB read buffer. Copy any bytes that are kept for long.
 #[derive(Clone, Debug)]
 pub struct Frame {
     /// The checked header.
@@ -40,71 +41,68 @@ pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde:
 }
 
 impl Frame {
-    /// The MessagePack message in the meta part.
+    /// Decodes the metadata as a MessagePack message.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, DecodeError> {
         decode_message(&self.meta).map_err(|source| DecodeError { op: self.header.op, source })
     }
 
-    /// What an error reply says beyond its status; empty if it says nothing.
+    /// Returns the detail of an error reply; empty if it has none.
     #[must_use]
     pub fn detail(&self) -> String {
         self.decode::<ErrorBody>().map(|body| body.detail).unwrap_or_default()
     }
 }
 
-/// The meta of a frame was not the message that its operation has.
+/// A frame's metadata is not a valid message for its operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot decode the {op:?} message")]
 pub struct DecodeError {
     /// The frame's operation.
     pub op: Op,
-    /// What the decoder met.
     pub source: rmp_serde::decode::Error,
 }
 
-/// A message did not encode: a programming error in its `Serialize`.
+/// A message could not be encoded, which indicates a bug in its `Serialize` implementation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot encode the {op:?} message")]
 pub struct EncodeError {
     /// The message's operation.
     pub op: Op,
-    /// What the encoder met.
     pub source: rmp_serde::encode::Error,
 }
 
-/// The meta of an error reply.
+/// The metadata of an error reply.
 #[derive(Debug, Serialize, Deserialize)]
 struct ErrorBody {
     #[serde(default)]
     detail: String,
 }
 
-/// The bytes after the meta, in as many pieces as the sender has them.
+/// The bytes after the metadata, in the sender's buffers.
 #[derive(Clone, Debug, Default)]
 pub enum Payload {
     /// No bytes.
     #[default]
     None,
-    /// One piece.
+    /// One buffer.
     One(Bytes),
-    /// Several, sent one after the other without joining them.
+    /// Several buffers, which are sent in order without being joined.
     Many(Vec<Bytes>),
 }
 
 impl Payload {
-    /// Bytes in all.
+    /// Returns the total length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.parts().iter().map(Bytes::len).sum()
     }
 
-    /// Whether there are no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The pieces in order.
+    /// Returns the buffers in order.
     #[must_use]
     pub fn parts(&self) -> &[Bytes] {
         match self {
@@ -121,16 +119,16 @@ impl From<Bytes> for Payload {
     }
 }
 
-/// A frame to be sent. The connection adds call id, deadline and lengths.
+/// A frame to send. The connection adds the call ID, the deadline and the lengths.
 #[derive(Clone, Debug)]
 pub struct Outgoing {
     /// The operation; a reply carries its request's.
     pub op: Op,
-    /// [`Flags::REPLY`] in replies; the connection adds what else it needs.
+    /// [`Flags::REPLY`] in replies. The connection adds its own flags.
     pub flags: Flags,
     /// `Ok` in requests.
     pub status: Status,
-    /// The operation's numbers.
+    /// The operation-specific header words.
     pub words: Words,
     /// The load of the replying server.
     pub load: Load,
@@ -141,7 +139,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// A request with no meta and no payload yet, for operations with a binary form.
+    /// Returns a request with empty metadata and payload, for operations with a binary format.
     #[must_use]
     pub fn new(op: Op) -> Outgoing {
         Outgoing {
@@ -155,20 +153,20 @@ impl Outgoing {
         }
     }
 
-    /// A MessagePack request.
+    /// Encodes a MessagePack request.
     pub fn request<R: Request>(request: &R) -> Result<Outgoing, EncodeError> {
         let meta = encode(R::OP, request)?;
         Ok(Outgoing { meta, ..Outgoing::new(R::OP) })
     }
 
-    /// A successful reply to `request` with no meta and no payload yet.
+    /// Returns a successful reply to `request`, with empty metadata and payload.
     #[must_use]
     pub fn reply_to(request: &Header) -> Outgoing {
         Outgoing { flags: Flags::REPLY, ..Outgoing::new(request.op) }
     }
 
-    /// A successful MessagePack reply. One that does not encode or is over the limit becomes an error
-    /// reply, so that its caller is answered in every case.
+    /// Encodes a successful MessagePack reply. If it cannot be encoded or exceeds the size limit, an error reply is
+    /// sent instead, so the caller always gets one.
     #[must_use]
     pub fn reply<T: Serialize>(request: &Header, body: &T) -> Outgoing {
         match encode(request.op, body) {
@@ -180,50 +178,50 @@ impl Outgoing {
         }
     }
 
-    /// A reply that says how the request failed. The detail is for people, cut to [`DETAIL_MAX`] bytes.
+    /// Returns an error reply. `detail` is for display, and is truncated to [`DETAIL_MAX`] bytes.
     #[must_use]
     pub fn error(request: &Header, status: Status, detail: &str) -> Outgoing {
         Outgoing::failure(request.op, status, detail)
     }
 
-    /// [`Outgoing::error`] for one who has the operation but not the request's header.
+    /// Like [`Outgoing::error`], for a caller that has the operation but not the request's header.
     #[must_use]
     pub fn failure(op: Op, status: Status, detail: &str) -> Outgoing {
         let mut end = detail.len().min(DETAIL_MAX);
         while !detail.is_char_boundary(end) {
             end -= 1;
         }
-        // A string always encodes; were it not so, the status alone would still tell.
+        // Encoding a string cannot fail. If it did, the status alone would be enough.
         let meta = encode(op, &ErrorBody { detail: detail[..end].to_owned() }).unwrap_or_default();
         Outgoing { flags: Flags::REPLY, status, meta, ..Outgoing::new(op) }
     }
 
-    /// The same with these words.
+    /// Sets the header words.
     #[must_use]
     pub fn with_words(self, words: Words) -> Outgoing {
         Outgoing { words, ..self }
     }
 
-    /// The same with this binary meta.
+    /// Sets binary metadata.
     #[must_use]
     pub fn with_meta(self, meta: Bytes) -> Outgoing {
         Outgoing { meta, ..self }
     }
 
-    /// The same with this payload.
+    /// Sets the payload.
     #[must_use]
     pub fn with_payload(self, payload: impl Into<Payload>) -> Outgoing {
         Outgoing { payload: payload.into(), ..self }
     }
 
-    /// The same with the replying server's load.
+    /// Sets the load of the replying server.
     #[must_use]
     #[inline]
     pub fn with_load(self, load: Load) -> Outgoing {
         Outgoing { load, ..self }
     }
 
-    /// Whether a peer would accept its lengths.
+    /// Checks the lengths against the limits that a peer enforces.
     pub fn check_len(&self) -> Result<(), TooLong> {
         let (meta, payload) = (self.meta.len(), self.payload.len());
         let fits = |len: usize, max: u32| u32::try_from(len).is_ok_and(|len| len <= max);
@@ -235,7 +233,7 @@ impl Outgoing {
     }
 }
 
-/// A frame over [`META_MAX`] or [`PAYLOAD_MAX`], caught at its sender.
+/// The sender's error for a frame that exceeds [`META_MAX`] or [`PAYLOAD_MAX`].
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{op:?} has {meta} bytes of metadata and {payload} of payload; the limits are {META_MAX} and \
@@ -244,9 +242,9 @@ impl Outgoing {
 pub struct TooLong {
     /// The frame's operation.
     pub op: Op,
-    /// Its bytes of meta.
+    /// The metadata length in bytes.
     pub meta: usize,
-    /// Its bytes of payload.
+    /// The payload length in bytes.
     pub payload: usize,
 }
 

@@ -1,7 +1,7 @@
-//! The 64 bytes in front of every frame: as they lie on the wire, and as checked Rust types.
+//! The 64-byte frame header, in its wire format and as validated Rust types.
 //!
-//! [`RawHeader::check`] is the only way from the first to the second, and it allocates nothing. What the
-//! four words mean is each operation's own matter; its message module reads and writes them.
+//! [`RawHeader::check`] is the only conversion from the former to the latter, and it allocates nothing. Each operation
+//! defines the meaning of the four words, and its message module reads and writes them.
 //!
 //! ```text
 //!  0 magic u32 "DFS1" | 4 version u8 | 5 header length u8 | 6 op u16 | 8 call id u64
@@ -9,10 +9,10 @@
 //! 32 word2 u32 | 36 word3 u32 | 40 meta length u32 | 44 payload length u32
 //! 48 deadline ms u32 | 52 flags u16 | 54 status u16 | 56 utilisation u16 | 58 queue u16 | 60 crc u32
 //! ```
-//! Of a request, utilisation and queue are the two halves of its [`Trace`], the lower one first, or 0.
+//! In a request, utilisation and queue hold the low and high halves of its [`Trace`], or 0.
 //!
-//! All little-endian. The checksum is the CRC32C of bytes 0..60 followed by the meta bytes. The payload is
-//! not under it: data travels with checksums of its own blocks, which the disk keeps as well.
+//! All fields are little-endian. The checksum is the CRC32C of bytes 0..60 followed by the metadata. It excludes the
+//! payload, because data carries per-block checksums, which are also stored on disk.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -24,24 +24,25 @@ use crate::trace::Trace;
 
 /// "DFS1" as bytes on the wire.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"DFS1");
-/// The protocol this build speaks.
+/// The protocol version of this build.
 pub const PROTOCOL_VERSION: u8 = 1;
-/// Bytes of a header.
+/// The header length in bytes.
 pub const HEADER_LEN: usize = 64;
-/// `HEADER_LEN` as it stands in the header.
+/// `HEADER_LEN` as the header's one-byte field.
 const HEADER_LEN_BYTE: u8 = 64;
-/// Bytes under the header's own checksum: all before the field itself.
+/// The header bytes that the checksum covers: all before the checksum field.
 const CHECKED_LEN: usize = 60;
 
-/// Most bytes of meta. What a session claims when it comes back is the longest, in one message: 41 bytes for an open file, up
-/// to 78 for a lock, of which the master allows 65,536.
+/// The most bytes of metadata. The longest message is a resumed session's claims: 41 bytes per open file, and up to 78
+/// for each of at most 65,536 locks.
 pub const META_MAX: u32 = 8 << 20;
-/// Most bytes of payload: [`crate::units::IO_MAX`] of data, and 128 KiB for what rides with it.
+/// The most bytes of payload: [`crate::units::IO_MAX`] of data, plus 128 KiB of overhead.
 pub const PAYLOAD_MAX: u32 = (1 << 20) + (128 << 10);
-/// Most bytes of meta before the handshake: a HELLO is some hundred bytes, and a stranger gets no more.
+/// The most bytes of metadata before the handshake completes. A HELLO has a few hundred bytes, and an unknown peer
+/// needs no more.
 pub const HANDSHAKE_META_MAX: u32 = 16 << 10;
 
-/// A header as it lies on the wire. Any 64 bytes are one.
+/// A header in its wire format. Any 64 bytes are a valid value of this type.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct RawHeader {
@@ -73,57 +74,53 @@ pub struct Header {
     pub op: Op,
     /// What kind of frame it is.
     pub flags: Flags,
-    /// How the request ended; `Ok` in requests.
+    /// The request's outcome; `Ok` in requests.
     pub status: Status,
-    /// Which call of the connection this is, or answers.
+    /// The call that this frame starts or replies to.
     pub call: CallId,
-    /// The operation's own numbers.
+    /// The operation-specific header words.
     pub words: Words,
-    /// How long the caller still waits, in milliseconds from sending; 0 says nothing about it.
+    /// The caller's timeout in milliseconds from sending; 0 if unspecified.
     pub deadline_ms: u32,
-    /// The load of the server that replies. Of a request: see [`Header::trace`].
+    /// The load of the replying server. For a request, see [`Header::trace`].
     pub load: Load,
-    /// Bytes of meta after the header.
+    /// The length of the metadata, which follows the header.
     pub meta_len: u32,
-    /// Bytes of payload after the meta.
+    /// The length of the payload, which follows the metadata.
     pub payload_len: u32,
 }
 
-/// A call's number on its connection, chosen by the caller; its reply carries it back.
+/// Identifies a call on its connection. The caller chooses it, and the reply echoes it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CallId(pub u64);
 
-/// Four numbers whose meaning the operation gives:
+/// Four header fields whose meaning depends on the operation:
 ///
 /// | | word0 | word1 | word2 | word3 |
 /// |---|---|---|---|---|
-/// | request to the master | request id | lowest unanswered request id | 0 | 0 |
+/// | request to the master | request id | lowest request id without a reply | 0 | 0 |
 /// | the master's reply | log index | [`MasterMs`](crate::units::MasterMs) | low half of the term | index minus durable index |
-/// | the reply to WRITE | chunk id | sequence number | size epoch, if word3 is 1 | 1: applied before, and cut since |
+/// | the reply to WRITE | chunk id | sequence number | size epoch, if word3 is 1 | 1: applied earlier, then truncated |
 /// | chunk operations | chunk id | version in the high half, configuration in the low | offset | length |
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Words {
-    /// See the table.
     pub word0: u64,
-    /// See the table.
     pub word1: u64,
-    /// See the table.
     pub word2: u32,
-    /// See the table.
     pub word3: u32,
 }
 
-/// How busy a server is, told with every reply.
+/// A server's load, reported in every reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Load {
-    /// The worst of network, disk, processor and queue, in thousandths of its capacity.
+    /// The highest of the network, disk, CPU and queue utilisations, in permille.
     pub utilisation: u16,
     /// Requests in flight on the server. In a successful READ reply: clients that are streaming the chunk.
     pub queue: u16,
 }
 
 impl Load {
-    /// In the place of a load, for which program's request a request is.
+    /// Encodes a trace for the load fields, which requests do not otherwise use.
     #[must_use]
     pub fn of_trace(trace: Option<Trace>) -> Load {
         let [a, b, c, d] = Trace::to_wire(trace).to_le_bytes();
@@ -131,97 +128,97 @@ impl Load {
     }
 }
 
-/// Bits of a frame. Unknown ones are ignored, so that an older build can talk to a newer one.
+/// A frame's flags. Unknown bits are ignored, so that an older build can talk to a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Flags(pub u16);
 
 impl Flags {
-    /// No bit.
+    /// No flags.
     pub const NONE: Flags = Flags(0);
-    /// It answers a call. Without it the frame is a request.
+    /// The frame is a reply. Without this flag it is a request.
     pub const REPLY: Flags = Flags(1);
     /// A request that wants no reply.
     pub const ONE_WAY: Flags = Flags(1 << 1);
-    /// The sender closes the connection after this frame; status and detail say why.
+    /// The sender closes the connection after this frame. The status and detail give the reason.
     pub const CLOSING: Flags = Flags(1 << 2);
-    /// Bits whose meaning the operation gives; the others belong to the connection.
+    /// The operation-specific bits. The others belong to the connection.
     pub const OPERATION: Flags = Flags(0xff00);
 
-    /// Whether all bits of `other` are set.
+    /// Returns whether all bits of `other` are set.
     #[must_use]
     pub const fn contains(self, other: Flags) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// With the bits of `other` as well.
+    /// Returns the union with `other`.
     #[must_use]
     pub const fn with(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
 }
 
-/// What a receiver accepts in length.
+/// The size limits that a receiver enforces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Most bytes of meta.
+    /// The most bytes of metadata.
     pub meta_max: u32,
-    /// Most bytes of payload.
+    /// The most bytes of payload.
     pub payload_max: u32,
 }
 
 impl Limits {
-    /// From a peer that has not said who it is.
+    /// The limits before the peer's HELLO is accepted.
     pub const HANDSHAKE: Limits = Limits { meta_max: HANDSHAKE_META_MAX, payload_max: 0 };
-    /// From a peer whose HELLO was accepted.
+    /// The limits after the peer's HELLO is accepted.
     pub const NORMAL: Limits = Limits { meta_max: META_MAX, payload_max: PAYLOAD_MAX };
 }
 
-/// Bytes that are no frame of this protocol. The connection they came on is of no more use.
+/// The received bytes are not a valid frame. The connection cannot be used afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
     /// The first bytes are not [`MAGIC`].
     #[error("not a dfs peer: the frame starts with {0:#010x}")]
     BadMagic(u32),
-    /// The peer's build speaks another protocol.
+    /// The peer uses another protocol version.
     #[error("the peer speaks protocol {0}, this build speaks {PROTOCOL_VERSION}")]
     WrongVersion(u8),
     /// The header is not [`HEADER_LEN`] long.
     #[error("header of {0} bytes, expected {HEADER_LEN}")]
     BadHeaderLen(u8),
-    /// No such operation here.
+    /// This build does not know the operation.
     #[error("operation {0} is not known to this build")]
     UnknownOp(u16),
-    /// No such status here.
+    /// This build does not know the status.
     #[error("status {0} is not known to this build")]
     UnknownStatus(u16),
-    /// The meta is longer than accepted.
+    /// The metadata exceeds the limit.
     #[error("metadata of {len} bytes exceeds the limit of {max}")]
     MetaTooLarge {
-        /// As announced.
+        /// The length in the header.
         len: u32,
         /// The limit in force.
         max: u32,
     },
-    /// The payload is longer than accepted.
+    /// The payload exceeds the limit.
     #[error("payload of {len} bytes exceeds the limit of {max}")]
     PayloadTooLarge {
-        /// As announced.
+        /// The length in the header.
         len: u32,
         /// The limit in force.
         max: u32,
     },
-    /// Header or meta were changed on the way.
+    /// The header or metadata was corrupted in transit.
     #[error("frame checksum is {got}, expected {want}")]
     BadCrc {
-        /// As carried by the header.
+        /// The checksum in the header.
         want: Crc,
-        /// As computed from what arrived.
+        /// The checksum of the received bytes.
         got: Crc,
     },
 }
 
 impl FrameError {
-    /// The status that tells the peer.
+    /// Returns the status to report to the peer.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {
@@ -237,13 +234,13 @@ impl FrameError {
 }
 
 impl RawHeader {
-    /// The header of the first [`HEADER_LEN`] bytes, if there are so many.
+    /// Reads a header from the start of `bytes`. Returns `None` if there are fewer than [`HEADER_LEN`].
     #[must_use]
     pub fn at_start_of(bytes: &[u8]) -> Option<RawHeader> {
         RawHeader::read_from_prefix(bytes).ok().map(|(raw, _rest)| raw)
     }
 
-    /// Checks every field but the checksum, which needs the meta as well ([`RawHeader::check_crc`]).
+    /// Checks every field except the checksum, which also needs the metadata ([`RawHeader::check_crc`]).
     pub fn check(&self, limits: Limits) -> Result<Header, FrameError> {
         if self.magic.get() != MAGIC {
             return Err(FrameError::BadMagic(self.magic.get()));
@@ -281,7 +278,7 @@ impl RawHeader {
         })
     }
 
-    /// Checks that header and `meta` are what the sender summed.
+    /// Verifies the checksum of the header and `meta`.
     pub fn check_crc(&self, meta: &[u8]) -> Result<(), FrameError> {
         let (want, got) = (Crc(self.crc.get()), self.compute_crc(meta));
         if want == got { Ok(()) } else { Err(FrameError::BadCrc { want, got }) }
@@ -293,10 +290,10 @@ impl RawHeader {
 }
 
 impl Header {
-    /// The header on the wire, with the checksum over it and `meta`.
+    /// Encodes the header, with the checksum of it and `meta`.
     ///
     /// # Panics
-    /// When `meta_len` is not the length of `meta`.
+    /// If `meta_len` is not the length of `meta`.
     #[must_use]
     pub fn to_wire(&self, meta: &[u8]) -> RawHeader {
         assert_eq!(usize::try_from(self.meta_len), Ok(meta.len()), "meta length in header");
@@ -323,7 +320,7 @@ impl Header {
         raw
     }
 
-    /// For which program's request this one is, if it is one and says so.
+    /// Returns the request's trace, or `None` for a reply or an untraced request.
     #[must_use]
     pub fn trace(&self) -> Option<Trace> {
         let [a, b] = self.load.utilisation.to_le_bytes();
@@ -331,7 +328,6 @@ impl Header {
         if self.is_reply() { None } else { Trace::from_wire(u32::from_le_bytes([a, b, c, d])) }
     }
 
-    /// Whether it answers a call.
     #[must_use]
     pub fn is_reply(&self) -> bool {
         self.flags.contains(Flags::REPLY)

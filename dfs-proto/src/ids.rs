@@ -1,7 +1,7 @@
-//! Identifiers. Each is a newtype, so that a session can never be passed where a chunk is meant.
+//! Identifiers. Each is a newtype, so that a session ID cannot be passed as a chunk ID.
 //!
-//! All are plain numbers on the wire and on disk (little-endian). 128-bit ids print as 32 hex digits,
-//! chunk and boot ids as 16; so they do in JSON, whose readers take numbers for floating point.
+//! All are plain numbers on the wire and on disk (little-endian). 128-bit IDs print as 32 hex digits, and chunk and
+//! boot IDs as 16. JSON uses the same strings, because its readers parse numbers as floating point.
 
 use std::fmt;
 
@@ -54,21 +54,21 @@ macro_rules! id {
     };
 }
 
-id!(hex /// Minted once by the master's `init`; in every handshake, disk label and chunk header.
+id!(hex /// Generated once by the master's `init`. Every handshake, disk label and chunk header has it.
     ClusterId(u128), "{:032x}");
 id!(/// A master in its group, counted from 1. A number is never used again; 0 is invalid.
     NodeId(u64), "{}");
-id!(/// Bumped only when an operator forces a new history; the high 16 bits of every chunk id.
+id!(/// Increases only when an operator forces a new history. It is the high 16 bits of every chunk ID.
     Generation(u16), "{}");
-id!(hex /// A chunk server's lasting identity, minted with its first disk.
+id!(hex /// A chunk server's permanent identity, generated with its first disk.
     ServerId(u128), "{:032x}");
-id!(/// The short number that the master's log gave a [`ServerId`] at its first registration. Never reused.
+id!(/// The short number that the master assigns to a [`ServerId`] at its first registration. Never reused.
     ServerNum(u16), "s{}");
-id!(hex /// A disk's lasting identity, in its label.
+id!(hex /// A disk's permanent identity, stored in its label.
     DiskId(u128), "{:032x}");
-id!(hex /// Random, one per process start: tells two incarnations of a server apart.
+id!(hex /// An incarnation: a random number that identifies one start of a process.
     BootId(u64), "{:016x}");
-id!(hex /// The kernel's boot id (folded to 128 bits): unchanged by kill -9, changed by a reboot.
+id!(hex /// The kernel's boot ID, folded to 128 bits. A reboot changes it, but `kill -9` does not.
     OsBootId(u128), "{:032x}");
 id!(hex /// `generation << 48 | counter`, allocated by the master's log and never reused.
     ChunkId(u64), "{:016x}");
@@ -78,9 +78,9 @@ id!(/// An inode number. 1 is the root. Never reused.
     Ino(u64), "{}");
 id!(/// A client's session with the master.
     SessionId(u64), "{}");
-id!(/// A session's own number for a mutation; an answer is kept under it until the client says it has it.
+id!(/// Identifies a mutation in its session. The master caches the reply until the client confirms it.
     RequestId(u64), "{}");
-id!(/// Unique per (session, chunk): a chunk write takes effect once under it, however often it is sent.
+id!(/// Identifies a write per session and chunk, so that it takes effect once, however often it is sent.
     OpId(u64), "{}");
 id!(/// An open file or directory of a session, chosen by the client and unique in the session.
     Handle(u64), "{}");
@@ -90,17 +90,17 @@ id!(/// A Raft term.
     Term(u64), "{}");
 id!(/// An index in the master's log; the first record is 1.
     LogIndex(u64), "{}");
-id!(/// A chunk's data version: raised by every unclean change, a fence against older writers and readers.
+id!(/// A chunk's data version. Every unclean change increases it, which fences older writers and readers.
     ChunkVersion(u32), "v{}");
-id!(/// A chunk's configuration number: raised by every change of its member set.
+id!(/// A chunk's configuration number. Every change of its member set increases it.
     ConfigNum(u32), "c{}");
-id!(/// Which opening of a chunk for writing this is.
+id!(/// A chunk's write epoch: it counts the periods in which the chunk is writable.
     OpenNum(u32), "o{}");
-id!(/// An inode's truncation epoch: a size or a write issued under an older one is refused.
+id!(/// An inode's truncation epoch. A size or a write from an older epoch is refused.
     SizeEpoch(u32), "e{}");
 id!(/// The order in which a chunk's primary applied a write, counted from 1 within one version.
     Seq(u64), "{}");
-id!(/// The key that a capability is sealed with; see [`crate::key`]. 0 is no key.
+id!(/// Identifies the key of a capability's MAC; see [`crate::key`]. 0 means no key.
     KeyId(u32), "{}");
 
 impl Ino {
@@ -109,13 +109,13 @@ impl Ino {
 }
 
 impl ChunkId {
-    /// How many low bits are the counter; the rest is the generation.
+    /// The number of low bits that hold the counter. The others hold the generation.
     pub const COUNTER_BITS: u32 = 48;
 
-    /// The id of `counter` in `generation`.
+    /// Returns the ID of `counter` in `generation`.
     ///
     /// # Panics
-    /// When the counter has run out of its 48 bits: 2.8e14 chunks of one generation.
+    /// If the counter exceeds its 48 bits, which allow for 2.8e14 chunks per generation.
     #[must_use]
     pub fn new(generation: Generation, counter: u64) -> ChunkId {
         assert!(counter >> Self::COUNTER_BITS == 0, "chunk counter exhausted");
@@ -124,11 +124,11 @@ impl ChunkId {
 
     #[must_use]
     pub fn generation(self) -> Generation {
-        // What is left after the shift has 16 bits.
+        // Only 16 bits remain after the shift.
         Generation((self.0 >> Self::COUNTER_BITS) as u16)
     }
 
-    /// The counter within the generation.
+    /// Returns the counter within the generation.
     #[must_use]
     pub fn counter(self) -> u64 {
         self.0 & ((1 << Self::COUNTER_BITS) - 1)
@@ -152,12 +152,13 @@ impl Handle {
 }
 
 impl ChunkVersion {
-    /// How many low bits count the changes within a generation.
+    /// The number of low bits that count the changes within a generation.
     const COUNTER_BITS: u32 = 20;
 
-    /// The version that an unclean change in `generation` gives a chunk of this one. Those of generations do not meet:
-    /// when an operator accepted the loss of records, servers may hold versions that the log knows nothing of, and a
-    /// number given a second time would be no fence against those.
+    /// Returns the version after an unclean change in `generation`.
+    ///
+    /// Each generation has its own range of versions. After an operator has accepted the loss of log records, servers
+    /// may hold versions that the log does not know, and a reissued number would not fence them.
     #[must_use]
     pub fn raised(self, generation: Generation) -> ChunkVersion {
         let first = u32::from(generation.0.saturating_sub(1)).saturating_mul(1 << Self::COUNTER_BITS);

@@ -1,5 +1,5 @@
-//! Keys that the master shares with one chunk server each, and the seals that it puts on capabilities with them. A
-//! server checks a capability by itself, and nobody else can make one that it takes.
+//! The keys that the master shares with each chunk server, and the MACs ("seals") that authenticate capabilities under
+//! them. A server verifies a capability locally, and no third party can forge one.
 
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher24;
@@ -8,7 +8,7 @@ use crate::chunk::{CAPABILITY_LEN, Capability};
 use crate::ids::{KeyId, PrincipalId, ServerNum};
 use crate::planted;
 
-/// A secret of the master and one chunk server.
+/// A secret shared by the master and one chunk server.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerKey(#[serde(with = "serde_bytes")] [u8; 16]);
 
@@ -18,26 +18,26 @@ impl std::fmt::Debug for ServerKey {
     }
 }
 
-/// Bits of a key's number that count turns; above them is the master's term. With an hour a turn, half a year's fit, and
-/// then they begin again.
+/// The low bits of a key ID count rotations, and the higher bits hold the master's term. With hourly rotation, the
+/// counter wraps after about half a year.
 pub const KEY_TURN_BITS: u32 = 12;
 
 impl KeyId {
-    /// Whether masters of one term issued both.
+    /// Returns whether both keys were issued in the same term.
     #[must_use]
     pub fn same_term(self, other: KeyId) -> bool {
         self.0 >> KEY_TURN_BITS == other.0 >> KEY_TURN_BITS
     }
 }
 
-/// A key and its number.
+/// A key and its ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IssuedKey {
     pub id: KeyId,
     pub key: ServerKey,
 }
 
-/// What makes a capability good at one server.
+/// The MAC that makes a capability valid on one server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Seal {
     pub key: KeyId,
@@ -46,7 +46,7 @@ pub struct Seal {
 }
 
 impl IssuedKey {
-    /// The key of a number for a server, out of the master's own secret.
+    /// Derives a server's key with this ID from the master's secret.
     #[must_use]
     pub fn derive(secret: &[u8; 16], server: ServerNum, id: KeyId) -> IssuedKey {
         let mut input = [0; 6];
@@ -55,7 +55,7 @@ impl IssuedKey {
         IssuedKey { id, key: ServerKey(SipHasher24::new_with_key(secret).hash(&input).as_bytes()) }
     }
 
-    /// The seal of a capability for the server that has this key.
+    /// Computes a capability's MAC for the server that has this key.
     #[must_use]
     pub fn seal(&self, capability: &Capability) -> Seal {
         let bare = Capability { key: self.id, mac: [0; 16], ..*capability };
@@ -63,7 +63,7 @@ impl IssuedKey {
         Seal { key: self.id, mac }
     }
 
-    /// Binds a sealed capability to the principal that will present it, or undoes that: the operation is its own inverse.
+    /// Binds a capability with a MAC to the principal that will present it, or undoes that: the operation is its own inverse.
     /// A bound capability verifies only after the server has unbound it for the authenticated caller.
     #[must_use]
     pub fn bind(&self, capability: &Capability, holder: PrincipalId) -> Capability {
@@ -75,18 +75,18 @@ impl IssuedKey {
         Capability { mac: std::array::from_fn(|at| capability.mac[at] ^ mask[at]), ..*capability }
     }
 
-    /// Whether the capability was sealed with this key, for whoever holds it.
+    /// Returns whether the capability has a valid MAC under this key. It does not check the holder.
     #[must_use]
     pub fn verifies(&self, capability: &Capability) -> bool {
         let Seal { key, mac } = self.seal(capability);
-        // Not ended early by the first byte that differs: how long it takes says nothing.
+        // Compare in constant time, so that the duration does not reveal the first differing byte.
         let differ = mac.iter().zip(&capability.mac).fold(0, |differ, (a, b)| differ | (a ^ b));
         key == capability.key && differ == 0
     }
 }
 
 impl Capability {
-    /// The capability with a server's seal on it.
+    /// Returns the capability with a server's MAC attached.
     #[must_use]
     pub fn sealed(self, seal: Seal) -> Capability {
         Capability { key: seal.key, mac: seal.mac, ..self }
@@ -127,7 +127,7 @@ mod tests {
             let mut changed = bytes;
             changed[bit / 8] ^= 1 << (bit % 8);
             let (other, _) = Capability::from_bytes(&changed).unwrap();
-            // Some bits of the rights mean nothing, and are not kept.
+            // Decoding drops the unused bits of the rights.
             assert!(other == sealed || !key.verifies(&other), "bit {bit}");
         }
     }
@@ -139,7 +139,7 @@ mod tests {
         assert!(!key(2, 4).verifies(&sealed));
         assert!(!key(1, 5).verifies(&sealed));
         assert!(!IssuedKey::derive(&[8; 16], ServerNum(1), KeyId(4)).verifies(&sealed));
-        assert!(!format!("{:?}", key(1, 4)).contains("16"), "a key is not for logs");
+        assert!(!format!("{:?}", key(1, 4)).contains("16"), "keys must not appear in logs");
     }
 
     #[test]

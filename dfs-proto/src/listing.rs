@@ -1,9 +1,9 @@
-//! What lies on the disks of chunk servers that do not run, by their headers: `dfs-chunkserver headers` prints it, one
-//! JSON object a line, and `dfs-master rebuild` makes a namespace of it. For people it is a look into the headers.
+//! The header dump of a stopped chunk server's disks, one JSON object per line. `dfs-chunkserver headers` prints it,
+//! and `dfs-master rebuild` reconstructs a namespace from it. Operators can also read it to inspect headers.
 //!
-//! After a disk come its replicas, in the order of their ids, then what of it is none, then its end. The last line counts
-//! the disks: a listing that was cut short has none. With `--copies` come, in place of replicas, the copies of the master's
-//! log that the disk has, for `dfs-master restore`.
+//! Each disk's line is followed by its replicas in ID order, its files that are not valid replicas, and an end line.
+//! The last line counts the disks, so its absence reveals a truncated dump. With `--copies`, the disk's log mirrors are
+//! listed instead of its replicas, for `dfs-master restore`.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -16,7 +16,7 @@ use crate::ids::{
 use crate::note::{FileNote, NotedGoals};
 use crate::units::{ChunkIndex, ChunkSize, Timespec};
 
-/// One line.
+/// One line of a dump.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Line {
@@ -25,32 +25,32 @@ pub enum Line {
     Unfit(ListedUnfit),
     Copy(ListedCopy),
     End {
-        /// Replicas listed of the disk.
+        /// The number of replicas listed for the disk.
         replicas: u64,
-        /// Header slots that are damaged; the replicas' other slots served.
+        /// The number of corrupt header slots. Those replicas were read from their other slots.
         damaged_slots: u32,
     },
     Done {
-        /// Disks listed.
+        /// The number of disks listed.
         disks: u64,
     },
 }
 
-/// A disk: its label, and what its server was told.
+/// A disk's label, and the high-water marks that its server recorded.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedDisk {
     pub path: String,
     pub cluster: ClusterId,
     pub server: ServerId,
     pub disk: DiskId,
-    /// The newest that it heard of, and the marks of it.
+    /// The newest generation that the server has seen. `max_term` and `max_index` belong to it.
     pub generation: Generation,
     pub max_term: Term,
     pub max_index: LogIndex,
     pub starts: u64,
 }
 
-/// A replica, by the newest of its two headers and the disk's log of fences.
+/// A replica, as described by the newer of its two header slots and by the disk's fence log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedReplica {
     pub chunk: ChunkId,
@@ -61,22 +61,22 @@ pub struct ListedReplica {
     pub seq_synced: Seq,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// One above its last byte.
+    /// The offset after its last byte.
     pub extent: u32,
-    /// How many members its configuration had; 0: not known.
+    /// The number of members in its configuration; 0 if unknown.
     pub members: u8,
     pub learner: bool,
     pub failed: bool,
-    /// Of a clean close, and of one only: what the bytes hash to.
+    /// The digest of the data, present only if the replica is finalized.
     #[serde(with = "hex", default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<Digest>,
-    /// When the file was last written, by its server's clock.
+    /// The replica file's modification time, by its server's clock.
     pub modified: Timespec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<ListedFile>,
 }
 
-/// What the replica keeps of its file; see [`FileNote`].
+/// A replica's back-reference; see [`FileNote`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedFile {
     pub path: Text,
@@ -94,7 +94,7 @@ impl From<FileNote> for ListedFile {
     }
 }
 
-/// Bytes that are mostly text: a string where they are UTF-8, else an array of numbers.
+/// Bytes that are usually text. They are encoded as a string if they are UTF-8, and otherwise as an array of numbers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Text {
@@ -103,7 +103,6 @@ pub enum Text {
 }
 
 impl Text {
-    /// The text of these bytes.
     #[must_use]
     pub fn of(bytes: Vec<u8>) -> Text {
         String::from_utf8(bytes).map_or_else(|not| Text::Bytes(not.into_bytes()), Text::Utf8)
@@ -118,53 +117,54 @@ impl Text {
     }
 }
 
-/// A copy of the master's snapshots and log: a directory like a master's, without its identity.
+/// A log mirror: the master's snapshots and log, laid out like a master's directory but without its identity.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedCopy {
     pub path: String,
     #[serde(flatten)]
     pub about: CopyAbout,
-    /// When something came last, by the server's clock, in seconds since 1970.
+    /// The time of the last write, in seconds since 1970 by the server's clock.
     pub written: i64,
 }
 
-/// What a copy says of itself, in its `copy.json`.
+/// A log mirror's description, stored in its `copy.json`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyAbout {
     pub cluster: ClusterId,
-    /// The cluster's when the copy was begun; it is of no other.
+    /// The cluster's generation when the mirror was started. The mirror holds no other generation.
     pub generation: Generation,
     pub facts: ClusterFacts,
-    /// Of two copies on a server the later begun has the higher one.
+    /// Orders the mirrors on one server. The one that was started later has the higher number.
     pub serial: u64,
-    /// The master's last durable record then.
+    /// The master's last durable record when the mirror was started.
     pub began: LogIndex,
-    /// At some time it had all that the master had.
+    /// The mirror has been up to date at least once.
     pub whole: bool,
 }
 
-/// What a directory with a backup of the master's state says of it, in [`BACKUP`]: the rest is as in a master's directory.
+/// The manifest of a backup of the master's state, stored in [`BACKUP`]. The backup's other files are as in a master's
+/// directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub format: u32,
-    /// The last record that it has to have.
+    /// The last record that the backup must contain.
     pub index: LogIndex,
-    /// When it was made, by its machine's clock, in seconds since 1970.
+    /// The creation time, in seconds since 1970 by the clock of the machine that made it.
     pub made: i64,
     pub copy: CopyAbout,
 }
 
-/// Comes last of all into the directory of a [`Backup`].
+/// The file name of a [`Backup`] manifest. It is written last.
 pub const BACKUP: &str = "backup.json";
 
-/// A file among the chunks that is no replica.
+/// A file in the chunk directories that is not a valid replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedUnfit {
     pub file: String,
     pub why: String,
 }
 
-/// JSON's readers take numbers of 128 bits for floating point.
+/// Encodes digests as hex strings, because JSON readers parse 128-bit numbers as floating point.
 mod hex {
     use super::{Deserialize, Deserializer, Digest, Serializer};
     use serde::de::Error;

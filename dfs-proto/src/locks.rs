@@ -1,18 +1,20 @@
-//! Locks on ranges of a file, as fcntl(2) has them: who holds what, whom that keeps out, and what is left of it when a
-//! part is locked anew or unlocked. The master decides by it; a mount keeps its own to present after a restart of the
-//! master. Both have to come to the same, so this is one piece of code.
+//! Byte-range locks with fcntl(2) semantics: ownership, conflicts, splitting and merging.
+//!
+//! The master decides with this table. A client keeps its own, to reclaim its locks after a master restart. They share
+//! this code because they must reach the same state.
 
 use serde::{Deserialize, Serialize};
 
-/// The most locks and waiting requests of one session; more get ENOLCK. Each takes some hundred bytes of the master's memory.
+/// The most locks and queued requests of one session; further ones get ENOLCK. Each takes a few hundred bytes of the
+/// master's memory.
 pub const SESSION_LOCKS_MAX: usize = 65_536;
 
-/// What others may not do meanwhile.
+/// A shared or an exclusive lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
 pub enum LockKind {
-    /// F_RDLCK, LOCK_SH: lock for writing.
+    /// F_RDLCK or LOCK_SH. It conflicts with other owners' write locks.
     Read,
-    /// F_WRLCK, LOCK_EX: lock at all.
+    /// F_WRLCK or LOCK_EX. It conflicts with all locks of other owners.
     Write,
 }
 
@@ -65,7 +67,8 @@ impl LockClass {
     }
 }
 
-/// Bytes of a file, both ends included; `end` is [`Range::EVER`] for all that will ever be behind `start`.
+/// An inclusive byte range of a file. An `end` of [`Range::EVER`] extends it to the end of the file, however that
+/// grows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Range {
     pub start: u64,
@@ -78,16 +81,16 @@ impl Range {
     /// The whole file.
     pub const ALL: Range = Range { start: 0, end: Range::EVER };
 
-    /// What no program can lock: which mount appends, where several write a file.
+    /// A reserved range that applications cannot lock. It serializes appends when several clients write a file.
     pub const APPEND: Range = Range { start: u64::MAX, end: u64::MAX };
 
-    /// Whether there can be a lock of it.
+    /// Returns whether this is a valid range or [`Range::APPEND`].
     #[must_use]
     pub fn is_lockable(self) -> bool {
         self == Range::APPEND || Range::new(self.start, self.end).is_some()
     }
 
-    /// None when it ends before it begins, or behind what a file can have.
+    /// Returns `None` if the range ends before its start or after the highest file offset.
     #[must_use]
     pub fn new(start: u64, end: u64) -> Option<Range> {
         (start <= end && end <= Range::EVER).then_some(Range { start, end })
@@ -102,12 +105,12 @@ impl Range {
         self.start <= other.start && other.end <= self.end
     }
 
-    /// What of it lies in `other`, which it overlaps.
+    /// Returns the intersection with `other`, which must overlap this range.
     fn within(self, other: Range) -> Range {
         Range { start: self.start.max(other.start), end: self.end.min(other.end) }
     }
 
-    /// What of it lies before and behind `other`.
+    /// Returns the parts of this range before and after `other`.
     fn without(self, other: Range) -> impl Iterator<Item = Range> {
         let before = other.start.checked_sub(1).and_then(|end| Range::new(self.start, end.min(self.end)));
         let after = Range::new(self.start.max(other.end.saturating_add(1)), self.end);
@@ -115,11 +118,11 @@ impl Range {
     }
 }
 
-/// A lock that is held. Its owner's locks of one kind neither overlap nor touch.
+/// A held lock. An owner's locks of the same kind neither overlap nor touch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Locked<O> {
     pub owner: O,
-    /// Of the process that took it, for F_GETLK.
+    /// The process that took the lock, for F_GETLK.
     pub pid: u32,
     pub range: Range,
     pub kind: LockKind,
@@ -150,7 +153,6 @@ impl<O> Default for RecordLocks<O> {
 }
 
 impl<O: Copy + Eq> RecordLocks<O> {
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &Locked<O>> {
         self.held.iter()
     }
@@ -160,7 +162,7 @@ impl<O: Copy + Eq> RecordLocks<O> {
         self.held.is_empty()
     }
 
-    /// Those of others that keep `owner` from locking like this.
+    /// Returns the locks of other owners that conflict with this request.
     pub fn conflicts(&self, owner: O, range: Range, kind: LockKind) -> impl Iterator<Item = &Locked<O>> {
         self.held.iter().filter(move |held| held.conflicts(&owner, range, kind))
     }
@@ -170,7 +172,7 @@ impl<O: Copy + Eq> RecordLocks<O> {
         self.held.iter().filter(move |held| held.blocks(&wanted))
     }
 
-    /// Whether `owner` has locked all of this, at least so strictly.
+    /// Returns whether `owner` has locked the whole range with `kind` or a stronger kind.
     #[must_use]
     pub fn has(&self, owner: O, range: Range, kind: LockKind) -> bool {
         let mut open = vec![range];
@@ -180,7 +182,7 @@ impl<O: Copy + Eq> RecordLocks<O> {
         open.is_empty()
     }
 
-    /// Whether `owner` has locked anything of this.
+    /// Returns whether `owner` has locked any part of the range.
     #[must_use]
     pub fn has_any(&self, owner: O, range: Range) -> bool {
         self.held.iter().any(|held| held.owner == owner && held.range.overlaps(range))
@@ -226,9 +228,9 @@ impl<O: Copy + Eq> RecordLocks<O> {
         true
     }
 
-    /// `owner` locks the range, in place of what it had of it. What keeps it out was looked at before.
+    /// Locks the range, replacing the owner's existing locks in it. The caller must have checked for conflicts.
     pub fn lock(&mut self, owner: O, pid: u32, range: Range, kind: LockKind) {
-        // A lock that says the same already is the usual one to be asked for again.
+        // Fast path: a repeated request is usually covered by an existing lock of the same kind.
         if self.held.iter().any(|held| held.owner == owner && held.kind == kind && held.range.covers(range)) {
             return;
         }
@@ -247,12 +249,12 @@ impl<O: Copy + Eq> RecordLocks<O> {
         self.held.push(Locked { owner, pid, range: whole, kind });
     }
 
-    /// `owner` has nothing of the range any more. Whether it had.
+    /// Releases the owner's locks in the range. Returns whether there were any.
     pub fn unlock(&mut self, owner: O, range: Range) -> bool {
         self.replace(owner, range, |_| None)
     }
 
-    /// `owner` keeps others out of the range no more than a lock of `kind` does. Whether it did.
+    /// Downgrades the owner's locks in the range to at most `kind`. Returns whether any was stronger.
     pub fn weaken(&mut self, owner: O, range: Range, kind: LockKind) -> bool {
         let stricter = self
             .held
@@ -279,7 +281,7 @@ impl<O: Copy + Eq> RecordLocks<O> {
         true
     }
 
-    /// What `owner` has of the range, part by part, and where it has nothing.
+    /// Splits the range into the parts that `owner` has locked, with their kinds, and the unlocked parts.
     #[must_use]
     pub fn parts(&self, owner: O, range: Range) -> Vec<(Range, Option<LockKind>)> {
         let mut parts = Vec::new();
@@ -292,7 +294,7 @@ impl<O: Copy + Eq> RecordLocks<O> {
         parts
     }
 
-    /// Ends those that `keep` does not want. Whether there were any.
+    /// Releases the locks for which `keep` returns false. Returns whether there were any.
     pub fn retain(&mut self, keep: impl Fn(&Locked<O>) -> bool) -> bool {
         let before = self.held.len();
         self.held.retain(keep);
@@ -306,7 +308,7 @@ mod tests {
 
     const BYTES: u64 = 12;
 
-    /// Per byte and owner.
+    /// The lock on each byte, per owner.
     type Model = Vec<[Option<LockKind>; 3]>;
 
     fn check(locks: &RecordLocks<usize>, model: &Model) {
@@ -325,7 +327,7 @@ mod tests {
             let twins = locks.iter().filter(|other| {
                 (other.owner, other.kind) == (one.owner, one.kind) && other.range.start == one.range.end + 1
             });
-            assert_eq!(twins.count(), 0, "{locks:?}: two that touch");
+            assert_eq!(twins.count(), 0, "{locks:?}: adjacent locks were not merged");
         }
     }
 

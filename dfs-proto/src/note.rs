@@ -1,6 +1,8 @@
-//! What a replica keeps of the file that it is a part of, besides inode and index: enough to give the file a name and a
-//! length when no master is left. The master tells it with the place of a new chunk and when a chunk is closed. Nothing
-//! but a rescue reads it, so it may be old: a rename does not go round to all replicas.
+//! A replica's back-reference ("note"): the path and size of its file, stored in addition to the inode and index. It is
+//! enough to give the file a name and a length if all masters are lost.
+//!
+//! The master supplies it with the location of a new chunk, and when it finalizes a chunk. Only a rebuild reads it, so
+//! it may be outdated: a rename does not update all replicas.
 
 use serde::{Deserialize, Serialize};
 use zerocopy::byteorder::little_endian::{U32, U64};
@@ -10,30 +12,30 @@ use crate::admin::Goal;
 use crate::ids::SizeEpoch;
 use crate::units::ChunkSize;
 
-/// Most bytes of a path that a replica keeps: what is left of its header's sector.
+/// The longest stored path in bytes. It fills the rest of the header's sector.
 pub const NOTE_PATH_MAX: usize = 368;
 
-/// A file as the master last told of it.
+/// A back-reference: a file's state as last reported by the master.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileNote {
-    /// From the root, beginning with `/`. One without is the end of a longer path, or a path of which the master did
-    /// not know the beginning at once; empty when it knew nothing.
+    /// The path from the root, starting with `/`. Without that slash it is only a suffix, because the path was too long
+    /// or the master did not have its beginning at hand. Empty if the master knew no path.
     #[serde(rename = "p")]
     pub path: serde_bytes::ByteBuf,
-    /// Bytes of the file.
+    /// The file's size in bytes.
     #[serde(rename = "s")]
     pub size: u64,
-    /// The truncation that the size came after.
+    /// The size epoch to which `size` belongs.
     #[serde(rename = "e")]
     pub epoch: SizeEpoch,
-    /// The cluster's.
+    /// The cluster's chunk size.
     #[serde(rename = "c")]
     pub chunk_size: ChunkSize,
     #[serde(rename = "g", default, skip_serializing_if = "NotedGoals::is_empty")]
     pub goals: NotedGoals,
 }
 
-/// Goals that an operator gave to a file, and to the directory that it lies in: no other replica tells of that.
+/// The goals that an operator set on a file and on its directory. No other replica records the directory's goal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NotedGoals {
     #[serde(rename = "f", default)]
@@ -42,7 +44,7 @@ pub struct NotedGoals {
     pub dir: Goal,
 }
 
-/// Bits that each of the four numbers takes: up to [`GOAL_MAX`](crate::admin::GOAL_MAX), and 0 for none.
+/// The width of each of the four numbers. They range up to [`GOAL_MAX`](crate::admin::GOAL_MAX), and 0 means unset.
 const NUMBER_BITS: u32 = 5;
 
 impl NotedGoals {
@@ -51,14 +53,14 @@ impl NotedGoals {
         *self == NotedGoals::default()
     }
 
-    /// All four numbers in the lowest 20 bits, the file's goal lowest.
+    /// Packs the four numbers into the low 20 bits, with the file's goal lowest.
     #[must_use]
     pub fn to_bits(self) -> u32 {
         let numbers = [self.dir.max, self.dir.goal, self.file.max, self.file.goal];
         numbers.into_iter().fold(0, |bits, number| bits << NUMBER_BITS | u32::from(number.unwrap_or(0)))
     }
 
-    /// The reverse; what can be no goal is none.
+    /// Decodes the output of [`NotedGoals::to_bits`]. An invalid goal becomes unset.
     #[must_use]
     pub fn from_bits(bits: u32) -> NotedGoals {
         let number = |at: u32| {
@@ -82,19 +84,19 @@ struct RawNote {
 }
 
 impl FileNote {
-    /// The note of a file at `path`, of which at most the last [`NOTE_PATH_MAX`] bytes are kept.
+    /// Creates the back-reference of a file. It keeps at most the last [`NOTE_PATH_MAX`] bytes of `path`.
     #[must_use]
     pub fn new(path: &[u8], size: u64, epoch: SizeEpoch, chunk_size: ChunkSize) -> FileNote {
         let end = &path[path.len().saturating_sub(NOTE_PATH_MAX)..];
-        // What is left of a longer path must not look like a whole one.
+        // A truncated path must not look like an absolute one.
         let cut = end.len() < path.len();
         let end = end.strip_prefix(b"/").filter(|_| cut).unwrap_or(end);
         let path = serde_bytes::ByteBuf::from(end.to_vec());
         FileNote { path, size, epoch, chunk_size, goals: NotedGoals::default() }
     }
 
-    /// What follows the path where there are goals: a path has no zero byte, so whoever knows of none takes it for a part
-    /// of a name that can't be.
+    /// Returns the encoded goals that follow the path, if any are set. They start with a NUL byte, which no path
+    /// contains, so a build that predates goals reads them as part of an invalid name.
     fn tail(&self) -> Vec<u8> {
         if self.goals.is_empty() {
             return Vec::new();
@@ -102,14 +104,14 @@ impl FileNote {
         [&[0][..], &self.goals.to_bits().to_le_bytes()].concat()
     }
 
-    /// Bytes that the note takes on the wire.
+    /// Returns the encoded length in bytes.
     pub(crate) fn wire_len(&self) -> u16 {
-        // One that came from elsewhere than `new` and is longer is cut by `put`.
+        // A path that did not come from `new` can be longer, and `put` truncates it.
         let path = self.path.len().min(NOTE_PATH_MAX);
         u16::try_from(size_of::<RawNote>() + path + self.tail().len()).unwrap_or(u16::MAX)
     }
 
-    /// Appends the note as it travels in binary metadata.
+    /// Appends the encoding that binary metadata uses.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let raw = RawNote {
             size: self.size.into(),
@@ -121,7 +123,7 @@ impl FileNote {
         out.extend_from_slice(&self.tail());
     }
 
-    /// The one validator.
+    /// Decodes and validates the output of [`FileNote::put`].
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<FileNote> {
         let (raw, rest) = RawNote::read_from_prefix(bytes).ok()?;
         let (path, goals) = match rest.iter().position(|byte| *byte == 0) {
@@ -176,9 +178,9 @@ mod tests {
         noted.put(&mut bytes);
         assert_eq!((bytes.len(), plain.wire_len()), (usize::from(noted.wire_len()), noted.wire_len() - 5));
         assert_eq!(FileNote::from_bytes(&bytes), Some(noted));
-        assert_eq!(FileNote::from_bytes(&bytes[..bytes.len() - 1]), None, "cut short");
+        assert_eq!(FileNote::from_bytes(&bytes[..bytes.len() - 1]), None, "truncated");
         assert_eq!(NotedGoals::from_bits(goals.to_bits()), goals);
-        // A goal of 9 with a bound of 3, and one of 31.
+        // Both are invalid: a goal of 9 with a limit of 3, and a goal of 31.
         assert_eq!(NotedGoals::from_bits(9 | 3 << 5 | 31 << 10), NotedGoals::default());
     }
 }

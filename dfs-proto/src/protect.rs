@@ -14,7 +14,7 @@ pub use quota::*;
 pub use snapshot::*;
 pub use trash::*;
 
-/// The cluster-wide figures in [`ClusterReport`](crate::admin::ClusterReport).
+/// The cluster-wide totals in [`ClusterReport`](crate::admin::ClusterReport).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ProtectionReport {
     pub quotas: u64,
@@ -46,7 +46,7 @@ pub struct ProtectionReport {
     pub memory_pressure: MemoryPressure,
 }
 
-/// Whose changes the master refuses if they add metadata, because it is near its memory limit.
+/// The users whose changes the master refuses if they add metadata, because it is near its memory limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemoryPressure {
@@ -54,7 +54,7 @@ pub enum MemoryPressure {
     None,
     LargeUsers,
     AllUsers,
-    /// Root's too.
+    /// Includes root.
     Everyone,
 }
 

@@ -1,13 +1,13 @@
-//! The one list of outcomes that cross the wire. A number, once given, is never given another meaning.
+//! The status codes of the protocol. A code never changes its meaning.
 //!
-//! The first block are the errors that a program sees as an errno; `dfs-fuse` translates them in one
-//! place. The second block is between dfs processes: each says what the caller has to do next.
+//! The first group reaches applications as errno values, which `dfs-fuse` translates in one place. The second group is
+//! internal to dfs, and each of its codes tells the caller how to proceed.
 
 use serde::{Deserialize, Serialize};
 
 macro_rules! statuses {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $text:literal;)*) => {
-        /// How a request ended. `Ok` is 0.
+        /// The outcome of a request. `Ok` is 0.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
         #[serde(try_from = "u16", into = "u16")]
         #[repr(u16)]
@@ -16,10 +16,10 @@ macro_rules! statuses {
         }
 
         impl Status {
-            /// All statuses, for tests that walk every one.
+            /// All statuses, for exhaustive tests.
             pub const ALL: &'static [Status] = &[$(Status::$name),*];
 
-            /// The status of a number from the wire.
+            /// Converts a code from the wire.
             #[must_use]
             pub fn from_code(code: u16) -> Option<Status> {
                 match code {
@@ -28,7 +28,7 @@ macro_rules! statuses {
                 }
             }
 
-            /// A sentence for people.
+            /// Returns a description for display.
             #[must_use]
             pub fn text(self) -> &'static str {
                 match self {
@@ -66,15 +66,15 @@ statuses! {
     NoSpace = 11, "no space left on the chunk servers";
     /// EMLINK
     TooManyLinks = 12, "too many links";
-    /// ENODATA: the extended attribute is not there.
+    /// ENODATA: the extended attribute does not exist.
     NoData = 13, "no such attribute";
     /// ERANGE
     Range = 14, "result too large for the buffer";
     /// EOPNOTSUPP
     NotSupported = 15, "operation not supported";
-    /// EIO: no good copy could be read, or written bytes were lost.
+    /// EIO: no good replica could be read, or written data was lost.
     Io = 16, "input/output error";
-    /// ESTALE: the inode is gone.
+    /// ESTALE: the inode no longer exists.
     Stale = 17, "stale file handle";
     /// EBUSY
     Busy = 18, "resource busy";
@@ -84,82 +84,82 @@ statuses! {
     Loop = 20, "too many levels of symbolic links";
     /// E2BIG: an extended attribute is larger than the limit.
     ValueTooBig = 21, "value too large";
-    /// EBADF: the handle is not open, or not for this.
+    /// EBADF: the handle is not open, or lacks the access mode.
     BadHandle = 22, "bad file handle";
-    /// ETIMEDOUT: a `soft` mount gave up.
+    /// ETIMEDOUT: a request on a `soft` mount timed out.
     TimedOut = 23, "timed out";
     /// EDQUOT
     Quota = 24, "quota exceeded";
-    /// EAGAIN: another's lock stands in the way.
+    /// EAGAIN: another owner holds a conflicting lock.
     Locked = 25, "locked by another process";
-    /// EDEADLK: whoever holds it waits, in the end, for the one who asks.
+    /// EDEADLK: the lock's holder waits, directly or indirectly, for the caller.
     Deadlock = 26, "resource deadlock avoided";
     /// ENOLCK
     NoLocks = 27, "too many locks";
-    /// EINTR: a signal came for the one who waits.
+    /// EINTR: a signal interrupted the wait.
     Interrupted = 28, "interrupted";
 
-    /// The frame or message did not decode; the connection is closed after it.
+    /// The frame or message could not be decoded. The connection is then closed.
     Malformed = 100, "malformed message";
-    /// Longer than a limit allows; the connection is closed after it.
+    /// The message exceeds a size limit. The connection is then closed.
     TooLarge = 101, "message over the size limit";
-    /// The peer speaks another protocol version.
+    /// The peer uses another protocol version.
     WrongVersion = 102, "unsupported protocol version";
     /// The peer belongs to another cluster.
     WrongCluster = 103, "belongs to another cluster";
-    /// The operation number is not known here.
+    /// The receiver does not know the operation.
     UnknownOp = 104, "unknown operation";
     /// The first frame of a connection must be HELLO.
     NoHello = 105, "handshake required";
     /// The peer's role may not call this.
     WrongRole = 106, "not allowed for this peer role";
-    /// Too much in flight; try again after a short wait.
+    /// Too many requests are in flight. Retry after a short wait.
     Overloaded = 107, "overloaded, try again";
-    /// The deadline passed before the work was done. A mutation is then unknown, not failed.
+    /// The deadline passed before the work was done. The outcome of a mutation is then unknown.
     Deadline = 108, "deadline exceeded";
-    /// This master does not lead; the body names the leader if known.
+    /// This master is not the leader. The body names the leader if it is known.
     NotLeader = 109, "this master is not the leader";
-    /// The master holds: a chunk server knows a newer history. Reads only.
+    /// The master is on hold, because a chunk server knows a newer history. It accepts no changes.
     Hold = 110, "the master is on hold: its metadata may be outdated";
-    /// The session ended or was never known: open a new one.
+    /// The session has ended or is unknown. Open a new one.
     NoSession = 111, "session ended";
-    /// The chunk's version here is another: ask the master for the current one.
+    /// The server has another version of the chunk. Get the current location from the master.
     WrongChunkVersion = 112, "chunk version has changed";
-    /// The lease is over, or membership is not confirmed for this boot: ask another member.
+    /// The server's lease has expired, or its membership is not confirmed for this incarnation. Try another member.
     NotServing = 113, "not serving this chunk now";
-    /// A write to the range is pending here: ask the primary.
+    /// A write to the range is pending on this server. Read from the primary.
     Redirect = 114, "redirected to the primary replica";
-    /// The chunk is being recovered: try again after a short wait.
+    /// The chunk is being recovered. Retry after a short wait.
     Recovering = 115, "chunk is being recovered, try again";
-    /// Bytes did not match their checksum in transit: send again.
+    /// The data was corrupted in transit. Send it again.
     BadChecksum = 116, "checksum mismatch in transit";
-    /// The stored block does not match its stored checksum: ask another member.
+    /// A stored block does not match its checksum. Try another member.
     Corrupt = 117, "stored block is corrupt";
-    /// The capability is malformed, expired, or for other rights.
+    /// The capability is malformed or expired, or lacks the required right.
     BadCapability = 118, "invalid or expired capability";
-    /// The size epoch of a write or a commit is not the file's any more: ask the master for the one that is.
+    /// The size epoch of a write or commit is outdated. Get the current one from the master.
     OldEpoch = 119, "file was truncated concurrently";
-    /// The master's log lost its last records: drop all cached state, report loss.
+    /// The master's log has lost its last records. Invalidate all cached state and report the loss.
     TailLost = 120, "the master lost its latest log records";
-    /// Unsynced acknowledged writes were lost by recovery: send again or report EIO.
+    /// A recovery lost writes that were acknowledged but not synced. Resend them or report EIO.
     Lost = 121, "unsynced writes were lost";
-    /// The master needs the caller's supplementary groups to decide: send again with them.
+    /// The master needs the caller's supplementary groups. Resend the request with them.
     NeedGroups = 122, "supplementary groups needed";
-    /// Works only while the connection to the peer stands; it broke.
+    /// The operation depends on a connection that has broken.
     Disconnected = 123, "connection lost";
-    /// No chunk server can take a replica now (too few live ones): try again after a short wait.
+    /// Too few chunk servers are up to place a replica. Retry after a short wait.
     NoServers = 124, "too few live chunk servers";
     /// This identity is registered by another live process.
     AlreadyRegistered = 125, "another process with this identity is running";
-    /// The disk failed this operation for good.
+    /// The disk failed this operation permanently.
     DiskFailed = 126, "disk failed";
     /// The peer's history is ahead of ours (generation, term or index).
     Behind = 127, "peer has seen newer metadata";
-    /// A conflicting grant is being recalled: try again after a short wait.
+    /// A conflicting grant is being recalled. Retry after a short wait.
     Recalling = 128, "waiting for another client to release its grant, try again";
-    /// The chunk, replica or learner named is not known here.
+    /// The receiver does not know the chunk, replica or learner.
     NoChunk = 129, "unknown chunk";
-    /// The bytes of a copy could not be read, and nothing was written: read and write them.
+    /// The source of a range copy could not be read, and nothing was written. Fall back to reading and writing.
     NoSource = 130, "the source of a copy could not be read";
 }
 
@@ -174,7 +174,8 @@ impl Status {
         }
     }
 
-    /// A request to the master that ended so has changed nothing: the same one may be made again after a short wait.
+    /// Returns whether the failure is transient, so that the same request may be sent to the master again after a short
+    /// wait.
     #[must_use]
     pub fn passes(self) -> bool {
         matches!(

@@ -1,9 +1,10 @@
-//! Which program's request something is done for. A mount numbers the requests of its programs; the number rides in the header
-//! of every request that is made for one, from process to process, and log lines and `dfs ops` show it. So one request can be
-//! followed over the daemons.
+//! Request tracing. A client assigns an ID to each application request. Every request that results from it carries the
+//! ID in its header, from process to process. Log lines and `dfs ops` show it, so one request can be followed across
+//! the daemons.
 //!
-//! It belongs to the thread that works for it, and to a task that [`carry`] was used for: nobody has to hand it on, and it
-//! costs a request some loads and stores. It decides nothing: work for several requests at once has the number of one of them.
+//! The current trace is thread-local, and [`carry`] attaches it to a task. No function needs to pass it on, and it
+//! costs a few loads and stores per request. It never affects behaviour. Work for several requests has the ID of one of
+//! them.
 
 use std::cell::Cell;
 use std::fmt;
@@ -12,31 +13,31 @@ use std::pin::pin;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The number of a program's request. Mounts begin anywhere, so that two of them rarely have the same one at a time.
+/// The ID of an application request. Each client starts at a random value, so that collisions are rare.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Trace(std::num::NonZeroU32);
 
 thread_local! {
     static AT: Cell<Option<Trace>> = const { Cell::new(None) };
-    /// The last that this thread gave.
+    /// The last ID that this thread issued.
     static GIVEN: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Numbers that a thread takes at once, so that threads rarely meet here.
+/// The IDs that a thread reserves at once, to avoid contention on the counter.
 const BLOCK: u32 = 256;
 
 static NEXT_BLOCK: LazyLock<AtomicU32> = LazyLock::new(|| {
-    // The seed of a hash map is as random as this takes.
+    // A hash map's seed is random enough for this.
     let [a, b, c, d, ..] = RandomState::new().hash_one(std::process::id()).to_le_bytes();
     AtomicU32::new(u32::from_le_bytes([a, b, c, d]) / BLOCK * BLOCK)
 });
 
 impl Trace {
-    /// For a program's request that arrives.
+    /// Issues the ID for a new application request.
     #[must_use]
     pub fn new() -> Trace {
         let mut number = GIVEN.get().wrapping_add(1);
-        // The first of each block is nobody's, 0 among them.
+        // The first ID of each block is never issued, which excludes 0.
         if number % BLOCK <= 1 {
             number = NEXT_BLOCK.fetch_add(BLOCK, Ordering::Relaxed) + 1;
         }
@@ -44,13 +45,13 @@ impl Trace {
         Trace(std::num::NonZeroU32::new(number).unwrap_or(std::num::NonZeroU32::MIN))
     }
 
-    /// As a header has it; 0 is nobody's.
+    /// Decodes a header field, in which 0 means no trace.
     #[must_use]
     pub fn from_wire(number: u32) -> Option<Trace> {
         std::num::NonZeroU32::new(number).map(Trace)
     }
 
-    /// For a header.
+    /// Encodes a trace for a header.
     #[must_use]
     pub fn to_wire(of: Option<Trace>) -> u32 {
         of.map_or(0, |trace| trace.0.get())
@@ -63,27 +64,27 @@ impl Default for Trace {
     }
 }
 
-/// Eight digits, the same everywhere.
+/// Prints eight hex digits, the same format in every process.
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}", self.0)
     }
 }
 
-/// For whom this thread works now.
+/// Returns this thread's current trace.
 #[must_use]
 pub fn current() -> Option<Trace> {
     AT.get()
 }
 
-/// This thread works for somebody until this is dropped.
+/// A guard that restores the thread's previous trace when it is dropped.
 #[must_use]
 #[derive(Debug)]
 pub struct Entered {
     before: Option<Trace>,
 }
 
-/// From here on this thread works for `whom`.
+/// Sets this thread's current trace until the guard is dropped.
 pub fn enter(whom: Option<Trace>) -> Entered {
     Entered { before: AT.replace(whom) }
 }
@@ -94,7 +95,7 @@ impl Drop for Entered {
     }
 }
 
-/// The same future, that works for whom this thread works for now, on whatever thread it goes on.
+/// Attaches this thread's current trace to `future`, on whichever thread it is polled.
 pub fn carry<F: Future>(future: F) -> impl Future<Output = F::Output> {
     let whom = current();
     async move {

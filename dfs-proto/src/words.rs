@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::process::ExitCode;
 
-/// Of a command line that is not understood.
+/// The exit code for an invalid command line.
 const USAGE: u8 = 2;
 
 /// Formats an error and its causes as one printable line. Skips causes that the text already includes.
@@ -56,16 +56,16 @@ pub fn path_in_words(path: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(path).trim_start_matches('/'))
 }
 
-/// Says on one line what a parser of command lines found wrong, and how a program ends then.
+/// Prints a command-line parser's error on one line, and returns the exit code for it.
 #[must_use]
 pub fn wrong_usage(program: &str, wrong: &dyn Display) -> ExitCode {
     eprintln!("{}", usage(program, &wrong.to_string()));
     ExitCode::from(USAGE)
 }
 
-/// The first paragraph says what is wrong; the others are usage and hints, which `--help` has too.
+/// Reduces a parser's message to its first paragraph. The rest is usage and hints, which `--help` also shows.
 fn usage(program: &str, said: &str) -> String {
-    // Who says nothing at all gets the help.
+    // A call without arguments produces the help text, which is shown in full.
     let Some(wrong) = said.strip_prefix("error: ") else { return said.to_owned() };
     let lines: Vec<&str> = wrong.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
     format!("{program}: {}; see --help", printable(&lines.join(" ")))

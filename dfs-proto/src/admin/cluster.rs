@@ -14,7 +14,7 @@ use crate::units::{ChunkIndex, ChunkSize, MasterMs};
 pub struct ClusterStatus {}
 request!(ClusterStatus => ClusterReport);
 
-/// The cluster on one page.
+/// A summary of the cluster's state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterReport {
     pub cluster: ClusterId,
@@ -32,54 +32,56 @@ pub struct ClusterReport {
     pub inodes: u64,
     pub sessions: u64,
     pub servers_up: u32,
-    /// That ever registered, but for those that were drained and are down.
+    /// All servers that ever registered, except those that are drained and down.
     pub servers_known: u32,
     pub total_bytes: u64,
     pub free_bytes: u64,
     pub chunks: u64,
-    /// On servers that are not up, at this moment.
+    /// Replicas on servers that are currently offline.
     #[serde(default)]
     pub replicas_away: u64,
-    /// Fewer members than the goal. A server that is away counts until its lease is over and the chunks were looked at again.
+    /// Chunks with fewer members than their goal. An offline server still counts as a member until its lease has
+    /// expired and the chunks are scanned again.
     pub chunks_below_goal: u64,
     pub chunks_recovering: u64,
-    /// Written, and not closed since: a restart of a server that has them costs a recovery.
+    /// Chunks that were written and are not finalized yet. They need a recovery if one of their servers restarts.
     #[serde(default)]
     pub chunks_open: u64,
-    /// Replicas found to differ although their servers called them whole, since this leader began.
+    /// Replicas that differed although their servers considered them intact, since this leader's election.
     #[serde(default)]
     pub replicas_diverged: u64,
-    /// No member is alive.
+    /// Chunks without a live member.
     pub chunks_unavailable: u64,
     pub tombstones: u64,
-    /// Replicas of chunks that neither a file nor a tombstone names: left alone.
+    /// Replicas of chunks that have neither a file nor a tombstone. They are not deleted automatically.
     pub replicas_unknown: u64,
-    /// Blocks that are damaged on some server, as the servers last said, and those of which no member of their chunk
-    /// has a good copy.
+    /// Corrupt blocks, as last reported by the servers. `blocks_hopeless` counts the unrecoverable ones, of which no
+    /// member has a good copy.
     #[serde(default)]
     pub blocks_damaged: u64,
     #[serde(default)]
     pub blocks_hopeless: u64,
-    /// Replicas that were found unreadable or missing and are not replaced yet, and all since the leader's election.
+    /// Unreadable or missing replicas that are not replaced yet. `replicas_failed_total` counts all since the leader's
+    /// election.
     #[serde(default)]
     pub replicas_failed: u64,
     #[serde(default)]
     pub replicas_failed_total: u64,
-    /// What each server has of the master's own log.
+    /// The log mirror of each server.
     #[serde(default)]
     pub copies: Vec<LogCopy>,
-    /// Servers that are away on purpose, or about to be.
+    /// Servers in maintenance, whether or not they have stopped yet.
     #[serde(default)]
     pub maintained: Vec<Maintained>,
-    /// Replicas that are on their way from fuller servers to emptier ones.
+    /// Replicas that are being moved from fuller servers to emptier ones.
     #[serde(default)]
     pub moving: u64,
-    /// Files and directories with a goal or a bound of their own, and the highest goal that there is.
+    /// Files and directories with their own goal or replica limit. `goal_highest` is the highest goal in use.
     #[serde(default)]
     pub goals_own: u64,
     #[serde(default)]
     pub goal_highest: u8,
-    /// Old replicas that wait because very many were deleted within the hour.
+    /// Old replicas whose deletion is delayed, because too many were deleted within the last hour.
     #[serde(default)]
     pub deletions_held: u64,
     /// Servers that are running but cannot register during a hold. They are neither up nor down.
@@ -99,7 +101,7 @@ pub struct ClusterReport {
     pub protection: Option<crate::protect::ProtectionReport>,
 }
 
-/// Estimates of the data in the cluster. The stored figures come from the last chunk scan.
+/// Estimates of the data in the cluster. The stored sizes come from the last chunk scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DataUsage {
     /// File data, counting each chunk once.
@@ -119,29 +121,31 @@ pub struct DataUsage {
 pub struct Maintained {
     pub server: String,
     pub up: bool,
-    /// When it ends by itself.
+    /// The time until the maintenance expires.
     pub left_ms: u64,
 }
 
-/// A server's copy of the master's snapshots and log.
+/// A server's log mirror: its copy of the master's snapshots and log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogCopy {
     pub server: String,
     pub up: bool,
-    /// The last record of this generation that is on the server's disk, as it last said.
+    /// The last durable record of this generation in the mirror, as last reported.
     pub index: LogIndex,
-    /// Records that are durable at the master and not there.
+    /// Records that are durable on the master but not in the mirror.
     pub behind: u64,
-    /// How long ago, when it last said, the copy had all that the master had; `None` if it never did in this
-    /// generation and since the server started.
+    /// The time since the mirror was up to date, as last reported. `None` if it has not been in this generation and
+    /// since the server started.
     pub whole_ms: Option<u64>,
-    /// Why it does not go on.
+    /// Why the mirror makes no progress.
     pub trouble: Option<String>,
 }
 
-/// Why the master is on hold, and what going on would cost. With `accept`, which names the last record of its
-/// log as the report gave it, it goes on: what later records said is lost. The cluster's generation rises, so
-/// that no id is given twice, and replicas that the log does not know are left alone.
+/// Reports why the master is on hold, and the data loss that ending the hold would cause.
+///
+/// `accept` ends the hold and accepts the loss of all later records. It must be the last log index from the report. The
+/// cluster's generation then increases, so that no ID is issued twice. Replicas that the log does not know are not
+/// deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Recover {
     pub accept: Option<LogIndex>,
@@ -153,13 +157,13 @@ pub struct RecoverReport {
     pub generation: Generation,
     pub hold: Option<String>,
     pub last_index: LogIndex,
-    /// Chunk ids below this counter are known to the log.
+    /// The log knows the chunk IDs whose counters are below this value.
     pub ids_below: u64,
-    /// The servers that have seen more.
+    /// The servers that have seen a newer history.
     pub ahead: Vec<ServerAhead>,
 }
 
-/// A server that was refused because it has seen more than this log.
+/// A server that was refused because it has seen a newer history than this log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ServerAhead {
     pub name: String,
@@ -179,25 +183,27 @@ request!(ServerList => ServerReports);
 pub struct ServerReports {
     pub servers: Vec<ServerReport>,
     pub now: MasterMs,
-    /// Walks over all chunks since this master leads: what [`ServerReport::stake`] says is of the last one.
+    /// Chunk scans completed by this leader. [`ServerReport::stake`] comes from the last one.
     #[serde(default)]
     pub passes: u64,
 }
 
-/// What of the cluster's chunks hangs on one server.
+/// A server's impact: how much of the cluster's data depends on it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServerStake {
-    /// Of its replicas, by their files' sizes.
+    /// The size of its replicas, derived from the sizes of their files.
     pub bytes: u64,
-    /// Chunks of which no other server has a good replica that can be reached.
+    /// Chunks that have no good, reachable replica on another server.
     pub sole: u64,
-    /// Chunks that would have fewer replicas than a write needs without it, and one at least.
+    /// Chunks that would keep at least one replica without this server, but fewer than a write needs.
     pub thin: u64,
-    /// Chunks that are being written, whose writes it numbers; of a server in maintenance.
+    /// For a server in maintenance, the chunks that are being written with it as their primary.
     pub leads: u64,
-    /// Of a server that is drained, chunks that no other server could take: since all that take replicas have them, since
-    /// the others have no room, since no disk of the others takes writes; and chunks that are being recovered or wait for
-    /// their servers.
+    /// For a draining server, this field and the next three count the chunks that cannot be moved:
+    /// - `no_server`: every server that accepts replicas already has the chunk;
+    /// - `no_space`: the other servers have no free space;
+    /// - `no_disk`: the other servers have no writable disk;
+    /// - `unready`: the chunk is being recovered, or waits for its servers.
     #[serde(default)]
     pub no_server: u64,
     #[serde(default)]
@@ -206,7 +212,7 @@ pub struct ServerStake {
     pub no_disk: u64,
     #[serde(default)]
     pub unready: u64,
-    /// Of such a server, chunks that are being copied to it still.
+    /// For a draining server, the chunks that are still being backfilled to it.
     #[serde(default)]
     pub coming: u64,
 }
@@ -221,38 +227,38 @@ pub struct ServerReport {
     pub labels: Vec<(String, String)>,
     pub version: String,
     pub disks: Vec<DiskReport>,
-    /// Replicas that the chunk map puts there.
+    /// Replicas that the chunk map assigns to the server.
     pub replicas: u64,
     pub utilisation_permille: u16,
     /// The link's capacity is unknown, so `utilisation_permille` is only a lower bound.
     #[serde(default)]
     pub utilisation_unknown: bool,
     pub queue: u16,
-    /// What it can move, as it last said; 0 if it did not.
+    /// The server's maximum throughput, as last reported; 0 if it reported none.
     #[serde(default)]
     pub capacity_bytes_per_s: u64,
-    /// Seen while it could move no more, and neither given nor assumed.
+    /// The capacity was measured at saturation, not configured or assumed.
     #[serde(default)]
     pub capacity_learned: bool,
     /// The capacity is unknown, and `capacity_bytes_per_s` is a placeholder.
     #[serde(default)]
     pub capacity_assumed: bool,
-    /// An operator wants it empty: it gets nothing new, and gives away what it has.
+    /// The server is being drained: it gets no new replicas, and its existing ones are moved away.
     #[serde(default)]
     pub draining: bool,
-    /// It is away on purpose, or about to be, for so much longer.
+    /// The remaining time of the server's maintenance.
     #[serde(default)]
     pub maintenance_ms: Option<u64>,
-    /// As the last walk over the chunks found it; `None` before the first one.
+    /// The server's impact as of the last chunk scan; `None` before the first scan.
     #[serde(default)]
     pub stake: Option<ServerStake>,
-    /// It is drained, and durably no chunk counts on it: it can go.
+    /// The server is drained and no chunk depends on it in the durable log, so it can be removed.
     #[serde(default)]
     pub removable: bool,
-    /// Replicas there of chunks that were given up: nothing counts on them, and only a person removes them.
+    /// Its replicas of chunks whose loss was accepted. Nothing depends on them, and only an operator removes them.
     #[serde(default)]
     pub given_up: u64,
-    /// As it last said.
+    /// As last reported.
     #[serde(default)]
     pub traffic: Traffic,
     /// It is running but cannot register during a hold.
@@ -264,30 +270,30 @@ pub struct ServerReport {
 }
 
 impl ServerReport {
-    /// It was emptied on purpose and is down: it is not waited for.
+    /// Returns whether the server is fully drained and down, so that it is not expected to return.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.removable && !self.up && self.given_up == 0
     }
 }
 
-/// What a server did in the second before its last heartbeat.
+/// A server's traffic in the second before its last heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Traffic {
     pub bytes_in_per_s: u64,
     pub bytes_out_per_s: u64,
     pub requests_per_s: u64,
-    /// From a request's arrival to its answer.
+    /// The time from a request's arrival to its reply.
     pub service_p50_us: u32,
     pub service_p99_us: u32,
 }
 
-/// An operator wants a server empty, or no longer. Answered when that is durable.
+/// Starts or cancels the draining of a server. The reply is sent once the change is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DrainServer {
     pub server: ServerNum,
     pub drain: bool,
-    /// Although not all that it has can be elsewhere as it should be.
+    /// Proceed even if some replicas cannot be placed properly elsewhere.
     #[serde(default)]
     pub force: bool,
 }
@@ -302,26 +308,26 @@ pub struct RemoveServer {
 }
 request!(RemoveServer => OrderReport);
 
-/// A server will be away for a while on purpose: meanwhile its chunks are not made anew elsewhere, and it gets none.
-/// Answered when that is durable.
+/// Starts or ends a server's maintenance, during which its chunks are not re-replicated and it gets no new ones. The
+/// reply is sent once the change is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MaintainServer {
     pub server: ServerNum,
-    /// For how long; `None` ends it.
+    /// The duration; `None` ends the maintenance.
     pub for_ms: Option<u64>,
-    /// Although chunks can't be read meanwhile, or not be written.
+    /// Proceed even if some chunks become unreadable or unwritable.
     #[serde(default)]
     pub force: bool,
 }
 request!(MaintainServer => OrderReport);
 
-/// What came of an operator's order about a server.
+/// The result of an operator's command.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OrderReport {
-    /// Why nothing was changed, and what would work.
+    /// Why nothing was changed, and how to proceed.
     #[serde(default)]
     pub refused: Option<String>,
-    /// What it means for the chunks, a sentence each.
+    /// The consequences for the chunks, one sentence each.
     #[serde(default)]
     pub notes: Vec<String>,
 }
@@ -329,7 +335,7 @@ pub struct OrderReport {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileInfo {
     pub ino: Ino,
-    /// Chunks from this index on.
+    /// The first chunk index to report.
     #[serde(default)]
     pub from: ChunkIndex,
 }
@@ -338,10 +344,10 @@ request!(FileInfo => FileReport);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileReport {
     pub attr: Attr,
-    /// Path from the root as the master has it; empty for a nameless inode.
+    /// The path from the master's root directory; empty for an inode without a name.
     pub path: serde_bytes::ByteBuf,
     pub goal: u8,
-    /// Some; the next question goes on at `more`.
+    /// One batch of chunks. The next request starts at `more`.
     pub chunks: Vec<ChunkReport>,
     #[serde(default)]
     pub more: Option<ChunkIndex>,
@@ -356,10 +362,10 @@ pub struct ChunkReport {
     pub open_num: OpenNum,
     pub open: bool,
     pub recovering: bool,
-    /// First is the primary.
+    /// The first member is the primary.
     pub members: Vec<ReplicaReport>,
     pub learners: Vec<ReplicaReport>,
-    /// Places of files that have it, this one included: it was copied, and neither was written since.
+    /// The number of chunk slots that share the chunk, including this one. It exceeds 1 after a clone, until a write.
     #[serde(default = "one")]
     pub places: u32,
 }

@@ -8,8 +8,8 @@ use crate::meta::{Done, request};
 use crate::request::{Op, Request};
 use crate::units::{ChunkIndex, ChunkSize};
 
-/// Which chunks have no good replica, as far as the master knows now? Of one file, from the index `from` on; or of
-/// all, from the chunk id `from` on.
+/// Lists the chunks that currently have no good replica, as far as the master knows. With `ino`, it lists that file's
+/// chunks and `from` is a chunk index. Otherwise it lists all, and `from` is a chunk ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Damaged {
     pub ino: Option<Ino>,
@@ -21,7 +21,7 @@ request!(Damaged => DamagedPart);
 pub struct DamagedPart {
     pub chunk_size: ChunkSize,
     pub chunks: Vec<DamagedChunk>,
-    /// Where the next question goes on; `None` when nothing follows.
+    /// The start of the next request; `None` at the end.
     pub next: Option<u64>,
 }
 
@@ -30,14 +30,14 @@ pub struct DamagedChunk {
     pub ino: Ino,
     pub index: ChunkIndex,
     pub chunk: ChunkId,
-    /// The highest version that a member may be fenced at, and the configuration: what [`RepairChunk`] names.
+    /// The highest version at which a member may be fenced. [`RepairChunk`] takes this value and `config`.
     pub version: ChunkVersion,
     pub config: ConfigNum,
-    /// Of the file, in bytes.
+    /// The file's size in bytes.
     pub size: u64,
-    /// Some commit named bytes in it.
+    /// A commit has recorded data in the chunk.
     pub written: bool,
-    /// Why none of its replicas is good.
+    /// The fault of each replica.
     pub replicas: Vec<DamagedReplica>,
 }
 
@@ -48,20 +48,21 @@ pub struct DamagedReplica {
     pub why: ReplicaFault,
 }
 
-/// What is wrong with a replica.
+/// Why a replica is unusable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ReplicaFault {
-    /// Its server is down or out of reach, for so long if this master ever heard of it.
+    /// Its server is offline or unreachable. `silent_ms` is the time since its last message, if this master received
+    /// one.
     Away { silent_ms: Option<u64> },
-    /// Its server is there, and has no file of it.
+    /// Its server is up but has no file for it.
     Missing,
-    /// Its disk failed it.
+    /// Its disk failed an operation on it.
     Failed,
     /// These blocks do not match their checksums; the others are good.
     Corrupt { blocks: Vec<u32> },
 }
 
-/// What is the replica of a chunk on this server worth? All its blocks are read.
+/// Verifies a chunk's replica on one server by reading all its blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExamineChunk {
     pub chunk: ChunkId,
@@ -69,8 +70,8 @@ pub struct ExamineChunk {
 }
 request!(ExamineChunk => Examined);
 
-/// Gives up what a chunk without a good replica held, so that it can be used again. Refused when it has one, or
-/// when it is not at this version and configuration any more. No replica is deleted by this.
+/// Accepts the data loss in a chunk without a good replica, so that the chunk becomes usable again. It is refused if
+/// the chunk has a good replica, or if its version or configuration has changed. It deletes no replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RepairChunk {
     pub chunk: ChunkId,
@@ -82,10 +83,10 @@ request!(RepairChunk => Done);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RepairWay {
-    /// All of it becomes zeros, on other servers.
+    /// Replaces the whole chunk with zeros, on other servers.
     Zeros,
-    /// The blocks that do not match their checksums become zeros, where it is.
+    /// Zeroes the corrupt blocks in place.
     BadBlocks,
-    /// It goes on from the older replica that this server was left with.
+    /// Continues from the outdated replica on this server.
     Stale(ServerNum),
 }

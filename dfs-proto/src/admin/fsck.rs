@@ -8,27 +8,27 @@ use crate::ids::{ChunkId, LogIndex, ServerNum};
 use crate::meta::request;
 use crate::request::{Op, Request};
 
-/// What kind of thing a finding is about.
+/// The subject of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum FindingKind {
-    /// Directories, names, links, attributes.
+    /// Directories, names, links and attributes.
     Names,
-    /// A file's pointers to chunks, its size.
+    /// A file's chunk pointers and size.
     File,
-    /// A chunk's version, configuration, references.
+    /// A chunk's version, configuration and references.
     Chunk,
-    /// A chunk has fewer members than its goal. Nothing is wrong but that.
+    /// An otherwise healthy chunk has fewer members than its goal.
     BelowGoal,
     Tombstone,
-    /// Something has an id that was never given out.
+    /// An object has an ID that was never issued.
     Id,
-    /// Sessions, opens, grants.
+    /// Sessions, opens and grants.
     Session,
-    /// A counter differs from what a full count gives.
+    /// A counter differs from a full recount.
     Counter,
-    /// A replica that is missing, or not what the map says.
+    /// A replica is missing or differs from the chunk map.
     Replica,
-    /// A replica that neither a file nor a tombstone names: the record that made it was lost.
+    /// A replica has neither a file nor a tombstone, because the record that created it was lost.
     Unknown,
 }
 
@@ -47,7 +47,7 @@ impl FindingKind {
         FindingKind::Unknown,
     ];
 
-    /// As a report names it.
+    /// Returns the kind's name in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -64,7 +64,7 @@ impl FindingKind {
         }
     }
 
-    /// What an operator does about it.
+    /// Returns the recommended action for an operator.
     #[must_use]
     pub fn advice(self) -> &'static str {
         match self {
@@ -88,11 +88,11 @@ impl FindingKind {
     }
 }
 
-/// Something that is not as it has to be.
+/// An inconsistency.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Finding {
     pub kind: FindingKind,
-    /// Which inode, chunk, session or server.
+    /// The affected inode, chunk, session or server.
     pub object: String,
     pub what: String,
 }
@@ -103,7 +103,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What a check looked at.
+/// The numbers of objects that a check has examined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Looked {
     pub inodes: u64,
@@ -113,35 +113,36 @@ pub struct Looked {
     pub tombstones: u64,
     pub sessions: u64,
     pub servers: u64,
-    /// Replicas that servers said they have.
+    /// Replicas that servers reported.
     pub replicas: u64,
 }
 
-/// Checks the master's state as it is now, a part at a time, so that nobody else waits: `begin` takes the state,
-/// and each question goes on from where the last one on this connection ended.
+/// Checks the master's state in parts, so that other requests are not delayed. `begin` captures the current state. Each
+/// further request continues where the previous one on this connection ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fsck {
     pub begin: bool,
 }
 request!(Fsck => FsckPart);
 
-/// Findings of one part: with their texts far below what a message can carry.
+/// The most findings in one part. With their texts, they stay far below the message size limit.
 pub const FINDINGS_MAX: usize = 500;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FsckPart {
-    /// The last record of the state that is checked.
+    /// The last record included in the checked state.
     pub index: LogIndex,
-    /// Nothing follows.
+    /// The check is complete.
     pub done: bool,
     pub found: Vec<Finding>,
-    /// Findings beyond those that are kept.
+    /// The number of findings that were omitted.
     pub more: u64,
     pub looked: Looked,
 }
 
-/// Compares what a server has on its disks, of chunks from `from` on, with the map. What the map changed meanwhile
-/// is left out; what the server is about to be told may show, so a finding counts when it is there twice.
+/// Compares the replicas on a server's disks with the chunk map, starting at the chunk `from`. It skips chunks that
+/// change in the map meanwhile. A change that has yet to reach the server may cause a false finding, so only a finding
+/// that appears twice counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FsckServer {
     pub server: ServerNum,
@@ -152,7 +153,7 @@ request!(FsckServer => FsckHeld);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FsckHeld {
     pub found: Vec<Finding>,
-    /// Replicas that were compared.
+    /// The number of replicas compared.
     pub replicas: u64,
     pub next: Option<ChunkId>,
 }

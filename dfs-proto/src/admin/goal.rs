@@ -7,23 +7,24 @@ use crate::ids::Ino;
 use crate::meta::request;
 use crate::request::{Op, Request};
 
-/// Most replicas that a chunk can have, and so the highest goal and the highest bound.
+/// The most replicas of a chunk, and thus the highest goal and replica limit.
 pub const GOAL_MAX: u8 = 16;
 
-/// Entries of a directory that one [`SetGoal`] is of: a record of some 5 KiB, made in less than a millisecond.
+/// The directory entries that one [`SetGoal`] changes. Their record has about 5 KiB and takes less than a millisecond
+/// to build.
 pub const GOAL_BATCH: u32 = 1024;
 
-/// What a file or directory asks for. A directory asks for nothing itself: what is made in it begins with the same.
+/// The replication settings of a file or directory. A directory's settings are only inherited by new inodes in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Goal {
-    /// Replicas of each chunk; `None`: as many as the cluster's goal says.
+    /// Replicas of each chunk; `None` uses the cluster's goal.
     pub goal: Option<u8>,
-    /// Most replicas that load brings about; `None`: as many as the policy allows.
+    /// The most replicas that load can raise a chunk to; `None` uses the policy's limit.
     pub max: Option<u8>,
 }
 
 impl Goal {
-    /// Whether the numbers can be at all, and do not contradict each other.
+    /// Returns whether both numbers are in range and `max` is not below `goal`.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let fits = |number: Option<u8>| number.is_none_or(|number| (1..=GOAL_MAX).contains(&number));
@@ -31,40 +32,40 @@ impl Goal {
         fits(self.goal) && fits(self.max) && !apart
     }
 
-    /// Whether it asks for nothing.
+    /// Returns whether neither number is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Goal::default()
     }
 }
 
-/// Gives a goal to one file or directory, or to what lies directly in a directory. Sent again it changes nothing.
+/// Sets the goal of one file or directory, or of a directory's direct entries. It is idempotent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetGoal {
     pub ino: Ino,
     pub goal: Goal,
-    /// `None`: the inode itself. Else the next [`GOAL_BATCH`] entries of this directory behind the cookie, 0 at first.
+    /// `None` changes the inode itself. A cookie, initially 0, changes the directory's next [`GOAL_BATCH`] entries.
     pub below: Option<u64>,
 }
 request!(SetGoal => GoalSet);
 
-/// It is on the master's disk.
+/// The reply to [`SetGoal`]. The change is durable.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GoalSet {
-    /// Why nothing was changed, and what would work.
+    /// Why nothing was changed, and how to proceed.
     pub refused: Option<String>,
-    /// What whoever set it should know.
+    /// A notice for the operator.
     pub note: Option<String>,
-    /// What had another goal before.
+    /// With `dirs`, the number of inodes whose goal has changed.
     pub files: u64,
     pub dirs: u64,
-    /// The directories among the entries: whoever wants all that lies below goes on with them.
+    /// The subdirectories among the entries. A recursive caller continues with them.
     pub inner: Vec<Ino>,
-    /// Where the directory's other entries begin; `None`: these were the last.
+    /// The cookie for the remaining entries; `None` at the end.
     pub next: Option<u64>,
 }
 
-/// What a file or directory asks for, and what that comes to.
+/// Requests an inode's own and effective replication settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShowGoal {
     pub ino: Ino,
@@ -76,12 +77,12 @@ pub struct GoalReport {
     pub path: ByteBuf,
     pub dir: bool,
     pub own: Goal,
-    /// What holds: its own, or else the cluster's, or the policy's.
+    /// With `max`, the effective settings: the inode's own, or else the cluster's goal and the policy's limit.
     pub goal: u8,
     pub max: u8,
     pub cluster_goal: u8,
     pub policy_max: u8,
-    /// Servers that take replicas now, and the hosts that they are on.
+    /// The servers that currently accept replicas. `hosts` counts their hosts.
     pub servers: u32,
     pub hosts: u32,
 }

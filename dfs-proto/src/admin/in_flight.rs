@@ -6,28 +6,28 @@ use crate::ids::{ChunkId, Ino};
 use crate::meta::request;
 use crate::request::{Op, Request};
 
-/// Asks whoever is at the other end of a connection what its process is at. Answered by every end of every connection.
+/// Lists the requests in flight in the peer's process. Both ends of every connection serve it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InFlight {
-    /// Only what has taken so long.
+    /// Omits requests in flight that are younger than this.
     pub min_us: u64,
-    /// At most so many of those under way, and of those that took long.
+    /// The most entries in each of the reply's two lists.
     pub most: u32,
 }
 request!(InFlight => Flights);
 
-/// What a process is at.
+/// The requests in flight in one process, and its recent slow requests.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Flights {
-    /// How many there are, whether or not they are named.
+    /// The number of matching requests, including those that are not listed.
     pub count: u64,
-    /// The oldest first.
+    /// Requests in flight, oldest first.
     pub flights: Vec<Flight>,
-    /// What took longer than a second lately, the last first.
+    /// Recent requests that took more than a second, newest first.
     pub slow: Vec<Flight>,
 }
 
-/// Who waits for whom.
+/// The process's role in a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Side {
@@ -35,33 +35,34 @@ pub enum Side {
     Serves,
     /// This process waits for the peer.
     Calls,
-    /// A program waits for this mount.
+    /// An application waits for this client.
     Program,
 }
 
-/// One request.
+/// One request in flight, or a completed slow one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Flight {
     pub side: Side,
-    /// The operation of the protocol, or the program's call.
+    /// The protocol operation, or the application's call.
     pub op: String,
     pub ino: Option<Ino>,
     pub chunk: Option<ChunkId>,
-    /// Who is at the other end.
+    /// The other end of the request.
     pub peer: String,
-    /// For which program's request it is ([`Trace`](crate::trace::Trace)), if that is known.
+    /// The [`Trace`](crate::trace::Trace) of the application request that caused it, if known.
     #[serde(default)]
     pub request: Option<String>,
-    /// How long it has taken, or took.
+    /// Its age, or its duration if it has completed.
     pub age_us: u64,
-    /// How long ago it ended, if it did.
+    /// The time since it completed, if it has.
     pub ended_ms: Option<u64>,
 }
 
-/// Asks the master what the whole cluster is at: itself, every chunk server and every mount that it has a connection with.
+/// Asks the master for the requests in flight in the whole cluster: on itself and on every connected chunk server and
+/// client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ops {
-    /// As of [`InFlight`], of each.
+    /// As in [`InFlight`], applied to each process.
     pub min_us: u64,
     pub most: u32,
 }
@@ -72,10 +73,10 @@ pub struct OpsReport {
     pub daemons: Vec<DaemonOps>,
 }
 
-/// What one process is at.
+/// The requests in flight in one process.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DaemonOps {
     pub name: String,
-    /// None when it did not answer in time.
+    /// `None` if the process did not reply in time.
     pub at: Option<Flights>,
 }

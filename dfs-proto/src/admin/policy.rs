@@ -1,4 +1,4 @@
-//! Settings, load figures and explanations of load-adaptive replication.
+//! Settings, load reports and explanations of load-adaptive replication.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,15 +8,15 @@ use crate::request::{Op, Request};
 use crate::units::{ChunkIndex, Timespec};
 use crate::words::path_in_words;
 
-/// How the policy is set, after a change of the fields that are there. Thresholds and the budget as an operator writes
-/// them: `auto`, or a number.
+/// Changes the policy settings that are present, and returns all settings. The thresholds and the budget are in the
+/// operator's notation: `auto`, or a number.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Policy {
     /// Load per replica: `50MB/s`, `2000req/s`, or a number of cost units per second.
     pub max_threshold: Option<String>,
     pub min_threshold: Option<String>,
     pub max_replicas: Option<u64>,
-    /// Bytes a second.
+    /// In bytes per second.
     pub replication_budget: Option<String>,
     pub raise_after_ms: Option<u64>,
     pub lower_after_ms: Option<u64>,
@@ -27,17 +27,17 @@ request!(Policy => PolicyReport);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyReport {
-    /// Why the change was not made; what follows is as before.
+    /// Why the change was refused. The other fields then show the unchanged settings.
     pub refused: Option<String>,
-    /// All fields are there.
+    /// The current settings, with every field present.
     pub set: Policy,
-    /// What the thresholds come to with the servers that are up, in thousandths of a unit a second.
+    /// The effective thresholds for the servers that are up, in thousandths of a cost unit per second.
     pub max_milli: u64,
     pub min_milli: u64,
     pub budget_bytes_per_s: u64,
     /// Share of the budget that is available: less than 1000 while copies slow down other requests.
     pub pace_permille: u16,
-    /// Copies to come, and replicas to go.
+    /// Replicas that are yet to be added. `lowering` counts those to be removed.
     pub raising: u64,
     pub lowering: u64,
     /// The effective max and min thresholds, formatted in one unit. Release 0.2.0 sends none.
@@ -45,7 +45,7 @@ pub struct PolicyReport {
     pub effective: Option<(String, String)>,
 }
 
-/// The busiest chunks, or those of one file.
+/// Lists the busiest chunks, or the chunks of one file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Heat {
     pub ino: Option<Ino>,
@@ -55,27 +55,28 @@ request!(Heat => HeatReport);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeatReport {
-    /// Busiest first; of one file, by their place in it.
+    /// Busiest first, or in index order for one file.
     pub chunks: Vec<ChunkHeatReport>,
-    /// What makes a replica hot, in thousandths of a unit a second.
+    /// The load above which a replica is hot, in thousandths of a cost unit per second.
     pub max_milli: u64,
 }
 
-/// What a chunk costs.
+/// A chunk's load.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkHeatReport {
     pub chunk: ChunkId,
     pub ino: Ino,
     pub index: ChunkIndex,
     pub path: serde_bytes::ByteBuf,
-    /// Cost a second in thousandths, over all replicas: the decayed measure, and what the last seconds come to.
+    /// The decayed read cost per second over all replicas, in thousandths. `recent_milli` covers only the last few
+    /// seconds.
     pub read_milli: u64,
     pub recent_milli: u64,
     pub write_milli: u64,
     pub goal: u8,
-    /// Copies that are under way or to come.
+    /// Additional replicas that are planned or being backfilled.
     pub to_come: u8,
-    /// By name, the primary first.
+    /// Server names, with the primary first.
     pub replicas: Vec<String>,
     /// Reads of the last three seconds, over all replicas.
     #[serde(default)]
@@ -87,7 +88,7 @@ pub struct ChunkHeatReport {
     pub hot: bool,
 }
 
-/// A [`HeatReport`] as people and their programs read it.
+/// A [`HeatReport`] in the form that users and scripts read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct HeatShown {
     pub max_milli: u64,
@@ -131,7 +132,7 @@ impl HeatReport {
     }
 }
 
-/// What was decided and done about chunks for their load, the newest first.
+/// Lists the load-driven decisions and changes for chunks, newest first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkChanges {
     pub most: u32,
@@ -146,15 +147,15 @@ pub struct ChangeReport {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkChange {
     pub chunk: ChunkId,
-    /// From the root; empty when the chunk's file is gone.
+    /// The path from the root; empty if the chunk's file no longer exists.
     pub path: String,
-    /// When, by the master's time of day.
+    /// The master's wall-clock time of the change.
     pub unix_s: i64,
-    /// What, and why.
+    /// A description of the change and its reason.
     pub what: String,
 }
 
-/// Why a chunk has the replicas that it has.
+/// Requests the reasons for a chunk's current replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ExplainChunk {
     Chunk(ChunkId),
@@ -165,17 +166,17 @@ request!(ExplainChunk => ChunkExplained);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkExplained {
     pub heat: ChunkHeatReport,
-    /// Each replica's server: how busy it is, in permille.
+    /// The utilisation of each replica's server, in permille.
     pub utilisation: Vec<u16>,
     pub max_milli: u64,
     pub min_milli: u64,
     /// Why the chunk has its current number of replicas.
     pub now: String,
-    /// The master's time of day.
+    /// The master's wall-clock time.
     pub wall: Timespec,
-    /// What was decided and done, the oldest first, since this master leads and as far as is remembered.
+    /// The decisions and changes that this leader still remembers, oldest first.
     pub past: Vec<(Timespec, String)>,
-    /// Most replicas that its load can bring about.
+    /// The most replicas that load can raise the chunk to.
     #[serde(default)]
     pub max_replicas: u8,
     /// The load and thresholds in the policy's unit. Release 0.2.0 sends none.

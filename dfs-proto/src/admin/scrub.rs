@@ -7,7 +7,7 @@ use crate::ids::ServerNum;
 use crate::meta::request;
 use crate::request::{Op, Request};
 
-/// How far the scrubs are, and what they found.
+/// Requests the progress and findings of all scrubs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScrubStatus {}
 request!(ScrubStatus => ScrubReports);
@@ -22,20 +22,20 @@ pub struct ServerScrub {
     pub server: ServerNum,
     pub name: String,
     pub up: bool,
-    /// As it said last.
+    /// As last reported.
     pub scrub: ScrubReport,
 }
 
-/// Has servers look at all their replicas now.
+/// Forces a scrub of all replicas on one server or on all servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScrubNow {
-    /// `None`: all.
+    /// `None` selects all servers.
     pub server: Option<ServerNum>,
 }
 request!(ScrubNow => ScrubStarted);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScrubStarted {
-    /// The servers that were told.
+    /// The servers that were sent the command.
     pub servers: Vec<ServerNum>,
 }

@@ -1,4 +1,4 @@
-//! Where a peer listens: `127.0.0.1:9000`, `[::1]:9000` or `unix:/run/dfs/socket`.
+//! Resolved peer addresses: `127.0.0.1:9000`, `[::1]:9000` or `unix:/run/dfs/socket`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,20 +7,19 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What an address of a Unix socket starts with.
 const UNIX_PREFIX: &str = "unix:";
 
 /// An address to listen at or to dial.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum PeerAddr {
-    /// IP address and port.
+    /// An IP address and a port.
     Tcp(SocketAddr),
-    /// Path of a Unix socket; empty for a peer that dialled from an unnamed one.
+    /// The path of a Unix socket; empty for a peer that dialled from an unnamed one.
     Unix(PathBuf),
 }
 
-/// Text that is no [`PeerAddr`].
+/// Text that is not a valid [`PeerAddr`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is not an address: expected IP:PORT or unix:/PATH")]
 pub struct BadPeerAddr(pub String);

@@ -1,8 +1,8 @@
-//! The calls of one connection that wait for a reply.
+//! Tracks the calls of one connection that await a reply.
 //!
-//! A call's id is a slot's index in the low half and the slot's generation in the high half, so that a late
-//! reply never reaches the slot's next user. One sweeper task per connection ends overdue calls: a timer per
-//! call would wake a sleeping worker for nearly every one of them.
+//! A call ID has the slot's index in its low half and the slot's generation in its high half, so a late reply never
+//! reaches the slot's next user. One sweeper task per connection fails overdue calls. A timer per call would wake a
+//! sleeping worker for nearly every call.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::frame::Frame;
 use crate::header::CallId;
 use crate::status::Status;
 
-/// Most calls that wait at once on one connection: four times what a peer serves at once.
+/// The most calls in flight on one connection. It is four times the number that a peer serves at once.
 const CALLS_MAX: usize = 4096;
-/// Bits of a call id that are the slot's index.
+/// The bits of a call ID that hold the slot's index.
 const INDEX_BITS: u32 = 32;
 
-/// What a waiting call is given.
+/// The result of a call.
 pub(crate) type Outcome = Result<Frame, CallError>;
 
 #[derive(Debug)]
 pub(crate) struct Calls {
-    /// Held for some loads and stores only. No other lock is taken under it.
+    /// Held only for a few loads and stores. No other lock is taken under it.
     table: Mutex<Table>,
-    /// Wakes the sweeper: a deadline came before the one it sleeps for, or the connection closed.
+    /// Wakes the sweeper when a call has an earlier deadline than its next sweep, or the connection closes.
     sweep: Notify,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Calls {
 struct Table {
     slots: Vec<Slot>,
     free: Vec<usize>,
-    /// When the sweeper looks next by itself.
+    /// The time of the next scheduled sweep.
     next_sweep: Option<Instant>,
     closed: bool,
 }
@@ -54,7 +54,7 @@ struct Waiting {
     done: oneshot::Sender<Outcome>,
 }
 
-/// What the sweeper has to do next.
+/// The sweeper's next action.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Sweep {
     /// Sleep until then, or until woken.
@@ -65,7 +65,7 @@ pub(crate) enum Sweep {
     Over,
 }
 
-/// A started call; dropped early it gives its slot back, and the reply is thrown away when it comes.
+/// A call in flight. Dropping it early frees its slot, and its reply is then discarded.
 #[derive(Debug)]
 pub(crate) struct Pending<'a> {
     calls: &'a Calls,
@@ -84,7 +84,7 @@ impl Calls {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a slot for a call that ends at `deadline` at the latest.
+    /// Allocates a slot for a call that times out at `deadline`.
     pub(crate) fn start(&self, deadline: Instant, entry: Entry) -> Result<Pending<'_>, CallError> {
         let (done, reply) = oneshot::channel();
         let (id, wake) = self.table().start(Waiting { deadline, entry, done })?;
@@ -94,22 +94,22 @@ impl Calls {
         Ok(Pending { calls: self, id, reply, ended: false })
     }
 
-    /// What waits.
+    /// Returns the calls in flight.
     pub(crate) fn entries(&self) -> Vec<Entry> {
         self.table().slots.iter().filter_map(|slot| Some(slot.waiting.as_ref()?.entry)).collect()
     }
 
-    /// Gives the call its reply. A call that is over already gets nothing.
+    /// Delivers a reply to its call, or drops it if the call has already ended.
     pub(crate) fn complete(&self, frame: Frame) {
         let waiting = self.table().end(frame.header.call);
         match waiting {
-            // The caller may have gone in the meantime; then nobody wants the reply.
+            // The caller may have dropped the call meanwhile.
             Some(waiting) => drop(waiting.done.send(Ok(frame))),
             None => log::trace!("late reply to {:?} dropped", frame.header.op),
         }
     }
 
-    /// Ends overdue calls and says when to look again.
+    /// Fails overdue calls, and returns when to sweep next.
     pub(crate) fn sweep(&self, now: Instant) -> Sweep {
         let (overdue, next) = self.table().sweep(now);
         for waiting in overdue {
@@ -118,12 +118,12 @@ impl Calls {
         next
     }
 
-    /// Returns when the sweeper should look before its time.
+    /// Waits until an early sweep is needed.
     pub(crate) async fn sweep_wanted(&self) {
         self.sweep.notified().await;
     }
 
-    /// Ends all calls, and every later one at its start.
+    /// Fails all current and future calls.
     pub(crate) fn close(&self) {
         let waiting: Vec<Waiting> = {
             let mut table = self.table();
@@ -138,7 +138,7 @@ impl Calls {
 }
 
 impl Table {
-    /// The call's id, and whether the sweeper has to be woken for its deadline.
+    /// Returns the new call's ID, and whether the sweeper must be woken for its deadline.
     fn start(&mut self, waiting: Waiting) -> Result<(CallId, bool), CallError> {
         if self.closed {
             return Err(CallError::Closed);
@@ -164,7 +164,7 @@ impl Table {
         Ok((CallId(id), wake))
     }
 
-    /// Empties the call's slot, if the call still has it.
+    /// Frees the call's slot, if the call still owns it.
     fn end(&mut self, id: CallId) -> Option<Waiting> {
         let index = usize::try_from(id.0 & ((1 << INDEX_BITS) - 1)).ok()?;
         let slot = self.slots.get_mut(index)?;
@@ -217,13 +217,14 @@ impl Drop for Pending<'_> {
     }
 }
 
-/// Longest deadline of a call: a day is for ever to a network.
+/// The longest timeout of a call. For a network, a day is effectively infinite.
 const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Now, when a call that starts now and may take `limit` is overdue, and `limit` as the header says it.
+/// Returns the current time, the deadline of a call with the timeout `limit`, and that timeout in milliseconds for the
+/// header.
 pub(crate) fn deadline_after(limit: Duration) -> (Instant, Instant, u32) {
     let limit = limit.min(DEADLINE_MAX);
-    // 0 in the header would say that there is no deadline.
+    // In the header, 0 would mean no deadline.
     let ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1);
     let now = Instant::now();
     (now, now + limit, ms)

@@ -28,13 +28,13 @@ const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 /// Threads that run the listeners' public-key operations, so that the master's only thread keeps serving.
 static HANDSHAKE_THREADS: Semaphore = Semaphore::const_new(2);
 
-/// Why a handshake did not continue.
+/// Why a handshake failed.
 pub(super) enum Failure {
     Closed,
     Io(io::Error),
     Frame(FrameError),
     Tls(rustls::Error),
-    /// The peer answered a TLS handshake with a plaintext frame.
+    /// The peer replied to a TLS handshake with a plaintext frame.
     NoTls,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Channel {
     received: usize,
 }
 
-/// A stream after its handshake, with what the peer sent behind it.
+/// A stream after its handshake. The decoder holds any bytes that the peer has sent since.
 pub(crate) struct Shaken {
     pub(crate) read: ReadHalf,
     pub(crate) write: WriteHalf,
@@ -152,7 +152,7 @@ impl Channel {
             let (tls, result) = process(tls, &self.record().await?);
             result?;
             let mut plaintext = Vec::new();
-            // It ends with `WouldBlock`, after it has appended what is there.
+            // This ends with `WouldBlock`, after it has appended the available plaintext.
             drop(self.tls.insert(tls).reader().read_to_end(&mut plaintext));
             let mut rest = plaintext.as_slice();
             while !rest.is_empty() {

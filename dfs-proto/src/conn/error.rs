@@ -1,4 +1,4 @@
-//! How calling, connecting and listening fail.
+//! The errors of calling, connecting and listening.
 
 use std::io;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use crate::header::FrameError;
 use crate::ids::ClusterId;
 use crate::status::Status;
 
-/// Why a call has no good reply. Except for [`CallError::Status`], [`CallError::Encode`] and
-/// [`CallError::TooLong`], whether the request took effect is unknown.
+/// Why a call failed. Except for [`CallError::Status`], [`CallError::Encode`] and [`CallError::TooLong`], it is unknown
+/// whether the request took effect.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The peer answered that it failed, with a detail for people (may be empty).
+    /// The peer replied with an error status and a possibly empty detail for display.
     #[error("{}", .0.describe(.1))]
     Status(Status, String),
     /// No reply came in time.
@@ -23,22 +23,22 @@ pub enum CallError {
     /// The connection broke or was closed before the reply came.
     #[error("connection closed before the reply")]
     Closed,
-    /// The connection could not be made, where making it is part of the call.
+    /// The call needed a new connection, which could not be established.
     #[error(transparent)]
     Connect(#[from] ConnError),
-    /// The reply is not the message that the request's type binds.
+    /// The reply is not a valid message of the request's reply type.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The request does not encode; nothing was sent.
+    /// The request could not be encoded. Nothing was sent.
     #[error(transparent)]
     Encode(#[from] EncodeError),
-    /// The request is longer than a peer accepts; nothing was sent.
+    /// The request exceeds the size limits. Nothing was sent.
     #[error(transparent)]
     TooLong(#[from] TooLong),
 }
 
 impl CallError {
-    /// The status nearest to what happened, for those who act on statuses alone.
+    /// Returns the closest status, for callers that handle only statuses.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {
@@ -51,116 +51,101 @@ impl CallError {
     }
 }
 
-/// Why there is no connection.
+/// Why a connection could not be established.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnError {
-    /// Nobody listens there. On a Unix socket that proves that the process which listened is dead; on TCP
-    /// it does not, since another network namespace or host may answer for the address.
+    /// No process listens at the address. On a Unix socket, this proves that the listener is dead. On TCP it does not,
+    /// because the refusal may come from another network namespace or host.
     #[error("{addr}: connection refused")]
     Refused {
-        /// What was dialled.
         addr: PeerAddr,
         /// Whether it is a Unix socket.
         unix: bool,
     },
-    /// Dialling failed otherwise.
+    /// Dialling failed for another reason.
     #[error("{addr}: {source}")]
     Unreachable {
-        /// What was dialled.
         addr: PeerAddr,
-        /// What the system said.
         source: Arc<io::Error>,
     },
-    /// Connection and handshake took too long.
+    /// The connection and handshake timed out.
     #[error("{addr}: connection timed out")]
     TimedOut {
-        /// What was dialled.
         addr: PeerAddr,
     },
     /// The peer refused the handshake.
     #[error("{addr} refused: {}", .status.describe(.detail))]
     Handshake {
-        /// Who refused.
         addr: PeerAddr,
-        /// Why.
         status: Status,
-        /// Why, for people.
+        /// The explanation, for display.
         detail: String,
     },
     /// The peer could not be authenticated.
     #[error("cannot authenticate {addr}: {why}")]
     Untrusted {
         addr: PeerAddr,
-        /// The reason, and what to do.
+        /// The reason and the remedy.
         why: String,
     },
-    /// We refused the peer's handshake.
+    /// This process refused the peer's handshake.
     #[error("refused {addr}: {status}: {detail}")]
     Stranger {
-        /// Who was refused.
         addr: PeerAddr,
-        /// Why, as it was told.
+        /// The status that was sent to the peer.
         status: Status,
-        /// Why, for people.
+        /// The explanation, for display.
         detail: String,
     },
-    /// The peer that we dialled belongs to another cluster.
+    /// The dialled peer belongs to another cluster.
     #[error("{addr} belongs to cluster {theirs}, not to {ours}")]
     WrongCluster {
-        /// What was dialled.
         addr: PeerAddr,
-        /// Our cluster.
         ours: ClusterId,
-        /// Its cluster.
         theirs: ClusterId,
     },
-    /// What came from the peer is no frame of this protocol.
+    /// The peer sent bytes that are not a valid frame.
     #[error("{addr}: {source}")]
     Frame {
-        /// Who sent it.
         addr: PeerAddr,
-        /// What was wrong.
         source: FrameError,
     },
     /// The connection ended during the handshake.
     #[error("{addr}: closed during the handshake")]
     Closed {
-        /// Who closed it.
         addr: PeerAddr,
     },
-    /// Dialling failed a moment ago and is not tried again so soon.
+    /// A recent dial failed, and its backoff has not expired.
     #[error("{last} (retrying in {retry_in:?})")]
     BackedOff {
-        /// When a call will dial again.
+        /// The time until a call will dial again.
         retry_in: Duration,
-        /// How it failed last.
+        /// The last dial's error.
         last: Box<ConnError>,
     },
 }
 
 impl ConnError {
-    /// Whether it proves, now, that no process serves the address.
+    /// Returns whether the error proves that no process currently serves the address.
     #[must_use]
     pub fn proves_death(&self) -> bool {
         matches!(self, ConnError::Refused { unix: true, .. })
     }
 }
 
-/// Why an address cannot be listened at.
+/// Why an address could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// Another process listens there.
     #[error("{0} is in use by another process")]
     InUse(PeerAddr),
-    /// The path of a Unix socket names something else, which is left alone.
+    /// The socket's path exists but is not a socket. The file is left untouched.
     #[error("{0} exists and is not a socket")]
     NotASocket(PeerAddr),
-    /// The system refused.
+    /// Any other system error.
     #[error("cannot listen at {addr}: {source}")]
     Io {
-        /// Where.
         addr: PeerAddr,
-        /// What it said.
         source: io::Error,
     },
 }

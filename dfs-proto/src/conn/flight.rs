@@ -1,9 +1,8 @@
-//! What is under way on the connections of this process: requests that peers wait for, and calls that wait for peers. Each
-//! end answers [`InFlight`] with it where frames are taken in, so that a daemon which hangs behind that still tells
-//! what it hangs at.
+//! Tracks the requests in flight on this process's connections, both served and sent. The reader task replies to
+//! [`InFlight`] itself, so a daemon whose handler hangs can still report the stuck requests.
 //!
-//! What took long is remembered for a while. On the way of a request this costs a look at the clock at either end of
-//! it, and a slot of a table that its connection has for itself.
+//! Recent slow requests are remembered too. Tracking costs each request two clock reads and a slot in a per-connection
+//! table.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -17,25 +16,26 @@ use crate::ids::{ChunkId, Ino};
 use crate::request::{Op, columns};
 use crate::trace::Trace;
 
-/// What took longer is remembered: the second that a read may stall while a server dies.
+/// The duration from which a request counts as slow. A read may stall this long when a server dies.
 const SLOW: Duration = Duration::from_secs(1);
-/// So many of them, the last.
+/// The number of recent slow requests that are remembered.
 const SLOW_KEPT: usize = 64;
-/// Most of one answer, whatever is asked for.
+/// The most entries in each list of a reply, regardless of the request.
 const REPORT_MAX: usize = 1000;
 
-/// Connections of this process. Taken alone, when one begins and when somebody asks.
+/// All connections of this process. Locked only to register a connection or to build a report, and never with another
+/// lock.
 static CONNS: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
-/// The last that took long. Taken alone.
+/// The most recent slow requests. Never locked together with another lock.
 static LATE: Mutex<VecDeque<Late>> = Mutex::new(VecDeque::new());
-/// What else is under way here, if the process told.
+/// An additional source of requests in flight; see [`tell_more`].
 static MORE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What a request is about, as far as its first bytes tell.
+/// The inode and chunk of a request, as far as its first bytes show them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Subject {
     ino: Option<Ino>,
@@ -45,7 +45,7 @@ struct Subject {
 impl Subject {
     fn of(op: Op, meta: &[u8]) -> Subject {
         match op.row().subject {
-            // A capability, or what a forward says in its place: chunk, session, inode.
+            // A capability and a FORWARD's metadata both start with the chunk, the session and the inode.
             columns::Subject::Chunk => {
                 let word = |at: usize| {
                     let bytes = meta.get(at..at + 8)?;
@@ -59,7 +59,7 @@ impl Subject {
     }
 }
 
-/// The first field of a message, which is a map with names in MessagePack, if it is a number.
+/// Returns the first field of a MessagePack map with named fields, if it is an unsigned number.
 fn first_number(meta: &[u8]) -> Option<u64> {
     let (head, rest) = meta.split_first()?;
     if !(0x81..=0x8f).contains(head) {
@@ -81,12 +81,12 @@ fn first_number(meta: &[u8]) -> Option<u64> {
     Some(rest.get(..len)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
-/// Whether it is this that is asked: it is under way itself then.
+/// Returns whether the operation lists requests in flight. It is then left out, because it would always list itself.
 fn is_question(op: Op) -> bool {
     matches!(op, Op::InFlight | Op::Ops)
 }
 
-/// One that is under way.
+/// A request in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     op: Op,
@@ -113,7 +113,7 @@ impl Entry {
         }
     }
 
-    /// It is over: remembered if it took long.
+    /// Records the completed request if it was slow.
     pub(crate) fn over(&self, side: Side, peer: &PeerInfo) {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
@@ -138,7 +138,7 @@ struct Late {
 /// Requests of one peer that are being served.
 #[derive(Debug, Default)]
 pub(crate) struct Serving {
-    /// Held for some loads and stores only. No other lock is taken under it.
+    /// Held only for a few loads and stores. No other lock is taken under it.
     table: Mutex<Table>,
 }
 
@@ -175,7 +175,7 @@ impl Serving {
     }
 }
 
-/// What is kept of a connection's requests, alone, for the benchmark that says what it costs.
+/// A connection's request tracking in isolation, for the benchmark of its cost.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Book {
@@ -189,7 +189,7 @@ impl Book {
         Book { serving: Serving::default(), peer }
     }
 
-    /// All that is done for one request that is served, from its arrival to its answer.
+    /// Performs all tracking for one served request, from its arrival to its reply.
     pub fn request(&self, op: Op, meta: &[u8]) {
         let slot = self.serving.begin(Entry::new(op, meta, Instant::now(), Some(Trace::new())));
         if let Some(entry) = self.serving.end(slot) {
@@ -198,7 +198,7 @@ impl Book {
     }
 }
 
-/// A connection begins.
+/// Registers a new connection.
 pub(crate) fn enter(inner: Weak<Inner>) {
     let mut conns = lock(&CONNS);
     if conns.len() == conns.capacity() {
@@ -207,12 +207,12 @@ pub(crate) fn enter(inner: Weak<Inner>) {
     conns.push(inner);
 }
 
-/// Has what `more` names told as well, by whoever asks this process. Once; later calls change nothing.
+/// Registers an additional source of requests for [`in_flight`] to report. Only the first call has an effect.
 pub fn tell_more(more: impl Fn() -> Vec<Flight> + Send + Sync + 'static) {
     drop(MORE.set(Box::new(more)));
 }
 
-/// What is under way here and has taken as long as is asked for, the oldest first, and what took long lately.
+/// Returns this process's requests in flight that have the minimum age, oldest first, and its recent slow requests.
 #[must_use]
 pub fn in_flight(asked: &InFlight) -> Flights {
     let most = usize::try_from(asked.most).unwrap_or(REPORT_MAX).min(REPORT_MAX);
@@ -243,16 +243,16 @@ pub fn in_flight(asked: &InFlight) -> Flights {
     Flights { count, flights, slow }
 }
 
-/// A peer as people know it.
+/// Formats a peer for display.
 fn name_of(peer: &PeerInfo) -> String {
     let PeerInfo { addr, said, .. } = peer;
     let name = match said {
         PeerSaid::Hello(hello) => format!("{} {}", hello.role.word(), hello.name),
-        // Whoever was dialled says no role.
+        // A listener does not announce its role.
         PeerSaid::Welcome(welcome) => welcome.name.clone(),
     };
     match addr {
-        // Who dials over a socket of this machine has no address there.
+        // A peer that dials a Unix socket has no address of its own.
         PeerAddr::Unix(path) if path.as_os_str().is_empty() => name,
         addr => format!("{name} {addr}"),
     }

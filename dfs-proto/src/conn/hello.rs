@@ -1,4 +1,4 @@
-//! What the two ends say about themselves when they meet.
+//! The handshake messages, in which the two ends describe themselves.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ pub const FEATURES: u64 = 0;
 /// The feature bit of the operations in [`crate::group`]. Masters offer it, and so do callers that look for the leader.
 pub const GROUPS: u64 = 1;
 
-/// What a process is in the cluster.
+/// A process's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Role {
     /// A mount, or a library user.
@@ -22,12 +22,12 @@ pub enum Role {
     ChunkServer,
     /// A master.
     Master,
-    /// The operator's command.
+    /// A command-line tool.
     Tool,
 }
 
 impl Role {
-    /// As people call it.
+    /// Returns the role's name for display.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -47,7 +47,7 @@ impl RoleSet {
     /// Every role.
     pub const ALL: RoleSet = RoleSet::of(&[Role::Client, Role::ChunkServer, Role::Master, Role::Tool]);
 
-    /// These roles.
+    /// Returns the set of these roles.
     #[must_use]
     pub const fn of(roles: &[Role]) -> RoleSet {
         let mut bits = 0;
@@ -59,7 +59,6 @@ impl RoleSet {
         RoleSet(bits)
     }
 
-    /// Whether `role` is one of them.
     #[must_use]
     pub const fn contains(self, role: Role) -> bool {
         self.0 & RoleSet::bit(role) != 0
@@ -86,24 +85,23 @@ pub enum Target {
     DataPath,
 }
 
-/// What the dialling end says about itself, and how it authenticates.
+/// The dialler's description of itself, and its authentication settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// The protocol it speaks.
+    /// Its protocol version.
     pub protocol: u16,
-    /// The optional parts it speaks.
+    /// The optional features that it supports.
     pub features: u64,
-    /// Its cluster; none while it joins one and does not know it yet.
+    /// Its cluster; `None` if it is joining one and does not know the ID yet.
     #[serde(default)]
     pub cluster: Option<ClusterId>,
-    /// What it is.
     pub role: Role,
-    /// Its name for people: a host name, a mount point.
+    /// Its name for display, such as a host name or a mount point.
     pub name: String,
     /// A chunk server's number, once it has one.
     #[serde(default)]
     pub server: Option<ServerNum>,
-    /// Which incarnation of its process it is.
+    /// The incarnation of its process.
     #[serde(default)]
     pub boot: Option<BootId>,
     /// The user who runs a tool. Commands on a path are checked against it, unless the tool is an admin.
@@ -121,7 +119,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// A HELLO of this build.
+    /// Returns a HELLO with this build's protocol version and features.
     #[must_use]
     pub fn new(role: Role, name: impl Into<String>, cluster: Option<ClusterId>) -> Hello {
         Hello {
@@ -151,23 +149,22 @@ impl Hello {
     }
 }
 
-/// What the listening end says about itself.
+/// The listener's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The protocol it speaks.
+    /// Its protocol version.
     pub protocol: u16,
-    /// The optional parts that both ends speak.
+    /// The optional features that both ends support.
     pub features: u64,
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Its name for people.
+    /// Its name for display.
     pub name: String,
     /// A chunk server's number, once it has one.
     #[serde(default)]
     pub server: Option<ServerNum>,
-    /// Which incarnation of its process it is.
+    /// The incarnation of its process.
     pub boot: BootId,
-    /// The path of a Unix socket at which it listens too.
+    /// The path of a Unix socket at which it also listens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unix: Option<String>,
     /// It accepts [`Hello::plain`]. The handshake sets this.
@@ -179,7 +176,7 @@ pub struct Welcome {
 }
 
 impl Welcome {
-    /// A WELCOME of this build.
+    /// Returns a WELCOME with this build's protocol version and features.
     #[must_use]
     pub fn new(name: impl Into<String>, cluster: ClusterId, boot: BootId) -> Welcome {
         Welcome {

@@ -1,7 +1,7 @@
-//! Listening and accepting.
+//! Binds addresses and accepts connections.
 //!
-//! A Unix socket's file outlives its process. Whoever listens holds a lock on a file beside it, `NAME.lock`,
-//! so that of two processes that start at once only one removes a dead one's file and takes its place.
+//! A Unix socket's file outlives its process. The listener therefore holds a lock on the adjacent file `NAME.lock`. If
+//! two processes start at once, only one removes the stale socket file and binds a new one.
 
 use std::fs::File;
 use std::io;
@@ -60,7 +60,7 @@ enum Socket {
 #[derive(Debug)]
 struct SocketFile {
     path: PathBuf,
-    /// Held as long as the socket is ours.
+    /// Held for as long as this process owns the socket.
     _lock: File,
 }
 
@@ -73,7 +73,7 @@ impl Drop for SocketFile {
 }
 
 impl Listener {
-    /// Binds. The socket file of a dead process is replaced, that of a live one is left alone.
+    /// Binds the address. It replaces the socket file of a dead process, but not that of a live one.
     pub async fn bind(addr: &PeerAddr) -> Result<Listener, BindError> {
         match addr {
             PeerAddr::Tcp(ip) => {
@@ -106,20 +106,20 @@ impl Listener {
         endpoint.bind().map_err(explain)?.into_iter().map(register).collect()
     }
 
-    /// Where it listens, with the port that the system chose for port 0.
+    /// Returns the bound address, including the port that the system chose for port 0.
     #[must_use]
     pub fn local_addr(&self) -> &PeerAddr {
         &self.addr
     }
 
-    /// Accepts until dropped. Each connection runs in tasks of its own and outlives the listener.
+    /// Accepts connections until the future is dropped. Each connection has its own tasks and outlives the listener.
     pub async fn serve(self, acceptor: Acceptor) {
         let acceptor = Arc::new(acceptor);
         let mut failing = false;
         loop {
             let stream = match self.accept().await {
                 Ok(stream) => stream,
-                // The peer gave up while it stood in the queue.
+                // The peer aborted the connection while it was in the backlog.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
                     if !std::mem::replace(&mut failing, true) {
@@ -188,7 +188,7 @@ fn bind_error(addr: &PeerAddr, source: io::Error) -> BindError {
     }
 }
 
-/// Fails with `WouldBlock` when another process has it.
+/// Locks the socket's lock file. Fails with `WouldBlock` if another process holds the lock.
 fn lock_beside(socket: &Path) -> io::Result<File> {
     let mut name = socket.as_os_str().to_owned();
     name.push(".lock");
@@ -197,8 +197,8 @@ fn lock_beside(socket: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Removes the socket's file if nobody listens behind it. The lock alone does not tell: a process that
-/// listens may not know of it.
+/// Removes the socket file if no process listens on it. Holding the lock does not prove that, because a listener may
+/// not use the lock.
 fn remove_dead(addr: &PeerAddr, path: &Path) -> Result<(), BindError> {
     let meta = match std::fs::symlink_metadata(path) {
         Ok(meta) => meta,

@@ -88,7 +88,7 @@ impl fmt::Debug for LeaderDial {
     }
 }
 
-/// The configured addresses of the masters, and those learned from a leader. Clones share what they learn.
+/// The configured addresses of the masters, and those learned from a leader. Clones share the learned addresses.
 #[derive(Clone, Debug)]
 pub struct Masters {
     configured: MasterList,

@@ -1,9 +1,10 @@
-//! What leaves a connection: written at once by whoever sends, as long as the socket takes it.
+//! A connection's send queue. The sending thread writes directly, for as long as the socket accepts data.
 //!
-//! One thread writes at a time. While it does, and while the socket is full, others only queue; the writer
-//! takes along what they left. A full socket hands the queue to the connection's flusher task. While the
-//! reader works through the frames of one read, its own sends are corked: they queue and leave together. So are
-//! those of whoever has much to say at once.
+//! One thread writes at a time. During its write, and while the socket is full, other threads only queue their frames,
+//! and the writer sends those too. When the socket is full, the connection's flusher task takes over.
+//!
+//! While the reader handles the frames of one read, its sends are corked: they are queued and written together. Other
+//! senders can cork a batch in the same way.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -18,26 +19,26 @@ use crate::conn::stream::WriteHalf;
 use crate::frame::wire::WireFrame;
 use crate::planted;
 
-/// Queued bytes from which on new calls wait.
+/// The queue size in bytes at which new calls wait.
 const CALLS_WAIT_AT: usize = 32 << 20;
-/// Queued bytes from which on no more requests are read. Higher than [`CALLS_WAIT_AT`], so that calls alone
-/// never keep replies from being read, which could leave both ends waiting for each other.
+/// The queue size in bytes at which the reader pauses. It exceeds [`CALLS_WAIT_AT`], so that calls alone never prevent
+/// replies from being read, which could deadlock the two ends.
 const READING_STOPS_AT: usize = 64 << 20;
-/// Queued bytes below which those who wait go on.
+/// The queue size in bytes below which waiters resume.
 const GO_ON_BELOW: usize = 16 << 20;
-/// Corked bytes that leave without waiting for the end of the batch.
+/// The queue size in bytes at which corked frames are written without waiting for the end of the batch.
 const CORK_MAX: usize = 256 << 10;
-/// Pieces given to one system call: some twenty small frames.
+/// The most buffers in one system call, enough for about twenty small frames.
 const SLICES: usize = 64;
-/// Batches that a sender writes on behalf of others before the flusher takes over.
+/// The most batches that a sender writes before the flusher takes over.
 const BATCHES: usize = 16;
 
 thread_local! {
-    /// The connection whose sends from this thread queue; 0 when none.
+    /// The ID of the connection that this thread has corked; 0 if none.
     static CORKED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Corks a connection for sends of this thread, until dropped.
+/// Corks this thread's sends on one connection until it is dropped.
 pub(crate) struct Cork {
     before: u64,
 }
@@ -54,24 +55,24 @@ impl Drop for Cork {
     }
 }
 
-/// Why something waits for the queue to drain.
+/// A task that waits for the queue to drain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waiter {
-    /// It wants to send a request.
+    /// It waits to send a request.
     Caller,
-    /// It wants to read from the peer.
+    /// It waits to read from the peer.
     Reader,
 }
 
-/// How a send or a flush left the queue.
+/// The outcome of a send or a flush.
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum Left {
-    /// Written, or in the hands of another writer.
+    /// The frames were written, or left to another writer.
     Done,
-    /// The socket is full: the flusher has to be told.
+    /// The socket is full, and the flusher must be woken.
     Blocked,
-    /// The connection is over already; the frame was dropped.
+    /// The connection is already closed, and the frame was dropped.
     Closed,
     /// The socket failed.
     Broken(io::Error),
@@ -83,9 +84,9 @@ pub(crate) struct Outbox {
     write: WriteHalf,
     /// Never held during a system call. No other lock is taken under it.
     state: Mutex<State>,
-    /// Bytes of all frames not yet written whole.
+    /// The total size of the frames that are not completely written.
     bytes: AtomicUsize,
-    /// Bytes that sockets took, of this connection and others.
+    /// Counts the bytes written. Other connections may share it.
     sent: Option<Arc<AtomicU64>>,
     room: Notify,
     blocked: Notify,
@@ -94,29 +95,29 @@ pub(crate) struct Outbox {
 #[derive(Debug)]
 struct State {
     phase: Phase,
-    /// Nothing more is accepted, and the socket is shut for writing once all is written.
+    /// No more frames are accepted. The socket is shut down for writing once the queue is empty.
     ending: bool,
     queue: Batch,
-    /// An empty queue with its memory, for the next exchange.
+    /// An empty queue whose allocation the next swap reuses.
     spare: VecDeque<WireFrame>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Nobody writes. The queue is empty, or corked.
+    /// No thread is writing. The queue is empty or corked.
     Idle,
-    /// A thread writes and will take the queue along.
+    /// A thread is writing, and will also send the queued frames.
     Writing,
     /// The flusher waits for the socket.
     Blocked,
     Closed,
 }
 
-/// Frames in order, the first of them perhaps begun.
+/// Frames in send order. The first may be partly written.
 #[derive(Debug, Default)]
 struct Batch {
     frames: VecDeque<WireFrame>,
-    /// Bytes of the first frame that are written.
+    /// The bytes of the first frame that are already written.
     begun: usize,
 }
 
@@ -143,7 +144,7 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a frame and writes, unless another does or the connection is corked.
+    /// Queues a frame. Also writes the queue, unless another thread is writing or the connection is corked.
     pub(crate) fn send(&self, frame: WireFrame) -> Left {
         let batch = {
             let mut state = self.state();
@@ -161,7 +162,7 @@ impl Outbox {
         self.write_out(batch)
     }
 
-    /// Writes what was corked.
+    /// Writes the corked frames.
     pub(crate) fn flush(&self) -> Left {
         let batch = {
             let mut state = self.state();
@@ -173,7 +174,7 @@ impl Outbox {
         self.write_out(batch)
     }
 
-    /// The flusher's turn: the socket takes bytes again.
+    /// Continues writing once the socket is writable again. The flusher calls this.
     pub(crate) fn resume(&self) -> Left {
         let batch = {
             let mut state = self.state();
@@ -185,7 +186,7 @@ impl Outbox {
         self.write_out(batch)
     }
 
-    /// Accepts nothing more, and shuts the socket for writing once the queue is out.
+    /// Stops accepting frames, and shuts the socket down for writing once the queue is empty.
     pub(crate) fn end(&self) -> Left {
         let shut = {
             let mut state = self.state();
@@ -198,7 +199,7 @@ impl Outbox {
         self.flush()
     }
 
-    /// Drops the queue and shuts the socket both ways.
+    /// Drops the queue and shuts the socket down in both directions.
     pub(crate) fn close(&self) {
         let queue = {
             let mut state = self.state();
@@ -211,22 +212,21 @@ impl Outbox {
         self.blocked.notify_one();
     }
 
-    /// Returns once the flusher is needed or the connection is closed.
+    /// Waits until the flusher is needed or the connection is closed.
     pub(crate) async fn flusher_wanted(&self) {
         self.blocked.notified().await;
     }
 
-    /// Tells the flusher.
     pub(crate) fn wake_flusher(&self) {
         self.blocked.notify_one();
     }
 
-    /// Waits until the socket takes bytes.
+    /// Waits until the socket is writable.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         self.write.writable().await
     }
 
-    /// Whether so much is queued that `waiter` has to wait.
+    /// Returns whether the queue is so long that `waiter` must wait.
     pub(crate) fn is_full(&self, waiter: Waiter) -> bool {
         let limit = match waiter {
             Waiter::Caller => CALLS_WAIT_AT,
@@ -235,7 +235,7 @@ impl Outbox {
         self.bytes.load(Ordering::Relaxed) >= limit
     }
 
-    /// Waits until there is room or the connection is closed.
+    /// Waits until the queue has space or the connection is closed.
     pub(crate) async fn wait_room(&self, waiter: Waiter) {
         loop {
             let mut room = std::pin::pin!(self.room.notified());
@@ -247,7 +247,7 @@ impl Outbox {
         }
     }
 
-    /// Writes `batch` and whatever is queued meanwhile.
+    /// Writes `batch` and any frames that are queued meanwhile.
     fn write_out(&self, mut batch: Batch) -> Left {
         for _ in 0..BATCHES {
             match self.write_batch(&mut batch) {
@@ -338,7 +338,7 @@ impl Batch {
         used
     }
 
-    /// Removes the frames that `written` more bytes complete, and returns their bytes.
+    /// Advances by `written` bytes. Removes the completed frames and returns their total size.
     fn advance(&mut self, written: usize) -> usize {
         let mut out = 0;
         self.begun += written;

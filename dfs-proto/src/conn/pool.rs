@@ -1,8 +1,7 @@
-//! One live connection per chunk server address.
+//! Keeps one live connection per chunk server address.
 //!
-//! Who asks for an address at the same time shares one dial. After a failed dial the address rests for a
-//! while, longer each time, and who asks meanwhile is told so at once instead of waiting: it may have
-//! another address to try.
+//! Concurrent callers for an address share one dial. After a failed dial, the address has an exponential backoff.
+//! Callers fail at once during the backoff, because they may have another address to try.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,17 +12,17 @@ use tokio::time::Instant;
 
 use crate::conn::{Conn, ConnError, Handler, Hello, PeerAddr, Target};
 
-/// Rest after the first failed dial.
+/// The backoff after the first failed dial.
 const REST_MIN: Duration = Duration::from_millis(20);
-/// Longest rest: a server that came back is found within it.
+/// The longest backoff. A restarted server is found within this time.
 const REST_MAX: Duration = Duration::from_secs(1);
 
-/// Dials on demand and keeps what lives.
+/// Dials on demand and caches live connections.
 pub struct Pool {
     handler: Arc<dyn Handler>,
     limit: Duration,
     hello: Mutex<Hello>,
-    /// As many entries as the cluster has addresses. Held for look-ups only, never together with another.
+    /// One entry per address in the cluster. Locked only for lookups, and never together with another lock.
     peers: Mutex<HashMap<PeerAddr, Arc<Peer>>>,
 }
 
@@ -35,13 +34,13 @@ struct Peer {
 
 enum Link {
     None,
-    /// Perhaps broken by now.
+    /// The connection may have broken since.
     Made(Conn),
-    /// The pool has dropped the address: a dial that still runs is in vain.
+    /// The pool has removed the address. A dial in progress must discard its connection.
     Forgotten,
 }
 
-/// What dialling an address came to lately.
+/// The recent failed dials of an address.
 #[derive(Default)]
 struct Failures {
     in_a_row: u32,
@@ -55,19 +54,19 @@ struct Failure {
 }
 
 impl Pool {
-    /// A pool whose connections introduce themselves with `hello` and serve with `handler`; each dial may
-    /// take `limit`.
+    /// Creates a pool whose connections send `hello` and serve requests with `handler`. `limit` is the timeout of each
+    /// dial.
     #[must_use]
     pub fn new(hello: Hello, handler: Arc<dyn Handler>, limit: Duration) -> Pool {
         Pool { handler, limit, hello: Mutex::new(hello), peers: Mutex::new(HashMap::new()) }
     }
 
-    /// Says something else from the next dial on.
+    /// Replaces the HELLO for future dials.
     pub fn set_hello(&self, hello: Hello) {
         *lock(&self.hello) = hello;
     }
 
-    /// The live connection to `addr`, or a new one.
+    /// Returns the live connection to `addr`, or dials a new one.
     pub async fn get(&self, addr: &PeerAddr) -> Result<Conn, ConnError> {
         let peer = self.peer(addr);
         if let Some(conn) = peer.live() {
@@ -81,8 +80,8 @@ impl Pool {
         if let Some(error) = failures.stands(asked) {
             return Err(error);
         }
-        // In a task of its own: a caller that gives up must not take the dial, and what it would teach the
-        // next caller, with it.
+        // Dial in a separate task, so that a cancelled caller does not cancel the dial. The next caller can use its
+        // result.
         let dialling = tokio::spawn(peer.dial(failures, addr.clone(), self.introduction(), self.limit));
         dialling.await.unwrap_or_else(|_ended| Err(ConnError::Closed { addr: addr.clone() }))
     }
@@ -91,14 +90,14 @@ impl Pool {
         (lock(&self.hello).clone().with_target(Target::DataPath), Arc::clone(&self.handler))
     }
 
-    /// The live connection to `addr`, without dialling.
+    /// Returns the live connection to `addr`, without dialling.
     #[must_use]
     pub fn live(&self, addr: &PeerAddr) -> Option<Conn> {
         let peer = lock(&self.peers).get(addr).map(Arc::clone);
         peer.and_then(|peer| peer.live())
     }
 
-    /// Closes and forgets the connection to `addr`, and its failures.
+    /// Closes and removes the connection to `addr`, and resets its backoff.
     pub fn forget(&self, addr: &PeerAddr) {
         let peer = lock(&self.peers).remove(addr);
         if let Some(peer) = peer {
@@ -106,7 +105,7 @@ impl Pool {
         }
     }
 
-    /// Closes and forgets all connections.
+    /// Closes and removes all connections.
     pub fn close_all(&self) {
         let peers = std::mem::take(&mut *lock(&self.peers));
         for peer in peers.values() {
@@ -140,7 +139,7 @@ impl Peer {
         }
     }
 
-    /// Dials and keeps the outcome.
+    /// Dials and records the outcome.
     async fn dial(
         self: Arc<Self>,
         mut failures: OwnedMutexGuard<Failures>,
@@ -160,7 +159,7 @@ impl Peer {
         }
     }
 
-    /// Keeps the connection, or closes it if nobody is going to ask for it any more.
+    /// Stores the connection, or closes it if the address was removed from the pool.
     fn made(&self, conn: Conn) -> Option<()> {
         let mut link = lock(&self.link);
         match &*link {
@@ -184,8 +183,8 @@ impl Failures {
         self.last = Some(Failure { at: Instant::now(), rest, error });
     }
 
-    /// The error of one who asked at `asked`, if no new dial is due: the last failure itself where it came
-    /// after the question.
+    /// Returns the error for a caller that arrived at `arrived`, or `None` if a new dial is due. A failure after the
+    /// caller's arrival is returned unwrapped.
     fn stands(&self, asked: Instant) -> Option<ConnError> {
         let last = self.last.as_ref()?;
         if last.at >= asked {

@@ -1,5 +1,7 @@
-//! The tasks of a connection: the reader, which takes frames in and hands them on, the flusher, which
-//! writes what a full socket left over, and the sweeper, which ends overdue calls.
+//! The tasks of a connection:
+//! - the reader receives frames and dispatches them;
+//! - the flusher writes the frames that remained queued when the socket was full;
+//! - the sweeper fails overdue calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +21,18 @@ use crate::security::{self, Authn};
 use crate::status::Status;
 use crate::trace;
 
-/// A peer that takes no byte for so long is gone, or waits for us as we wait for it.
+/// A peer that reads nothing for this long is dead, or deadlocked with this process.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// How long a refused peer has to read why, before the socket is closed under it.
+/// The time that a refused peer has to read the reason before the socket is closed.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
-/// Bytes of a refused peer that are read and thrown away, so that closing does not reset the connection
-/// before the peer has read why.
+/// The most bytes to discard from a refused peer. Closing with unread input would reset the connection before the peer
+/// has read the reason.
 const LINGER_BYTES: usize = 4 << 20;
 
 /// Frames that a peer without a credential may send. A join takes two.
 const JOINER_FRAMES_MAX: u32 = 8;
 
-/// The reading task's own state.
+/// The state of the reader task.
 pub(crate) struct Reader {
     pub(crate) conn: Conn,
     pub(crate) read: ReadHalf,
@@ -40,16 +42,16 @@ pub(crate) struct Reader {
     pub(crate) joiner_frames: u32,
 }
 
-/// How far the reader got with what it had read.
+/// Why the reader stopped dispatching buffered frames.
 #[derive(PartialEq, Eq)]
 enum Taken {
-    /// The next frame is not whole yet.
+    /// The next frame is incomplete.
     All,
-    /// The peer has to take replies first.
+    /// The send queue is full, so the peer must read replies first.
     UntilFull,
 }
 
-/// Ends the connection however the reader ends: by return, panic of a handler, or end of the runtime.
+/// Closes the connection when the reader ends: by returning, by a handler's panic, or by the runtime's shutdown.
 struct Over {
     conn: Conn,
     handler: Arc<dyn Handler>,
@@ -73,7 +75,7 @@ impl Reader {
         drop(over);
     }
 
-    /// Until the stream ends or breaks. An error is the peer's, and it should be told.
+    /// Reads until the stream ends or breaks. An error is a protocol violation, which should be reported to the peer.
     async fn read_all(&mut self) -> Result<(), FrameError> {
         loop {
             while self.take_frames()? == Taken::UntilFull {
@@ -90,12 +92,12 @@ impl Reader {
         }
     }
 
-    /// Hands on the whole frames that are here. What is answered meanwhile leaves together at the end.
+    /// Dispatches the complete buffered frames. Replies produced meanwhile are written together at the end.
     fn take_frames(&mut self) -> Result<Taken, FrameError> {
         let inner = Arc::clone(&self.conn.inner);
         let cork = Cork::new(inner.id);
         let result = loop {
-            // One read may hold a thousand requests for a megabyte each: asking once a read is too late.
+            // One read can hold a thousand requests for a megabyte each, so checking once per read is not enough.
             if inner.outbox.is_full(Waiter::Reader) && !inner.is_closed() {
                 break Ok(Taken::UntilFull);
             }
@@ -154,7 +156,7 @@ impl Reader {
         }
     }
 
-    /// Tells the peer what was wrong with its bytes, and gives it time to read that.
+    /// Reports a framing error to the peer, and gives it time to read the report.
     async fn refuse(&mut self, error: &FrameError) {
         let mut out = Outgoing::failure(Op::Hello, error.status(), &error.to_string());
         out.flags = out.flags.with(Flags::CLOSING);
@@ -180,7 +182,7 @@ fn denial(peer: Authn, op: Op) -> String {
     }
 }
 
-/// Reads and throws away until the peer closes, but not for long.
+/// Discards input until the peer closes, for at most [`LINGER`] and [`LINGER_BYTES`].
 pub(super) async fn linger(read: &mut ReadHalf) {
     let drain = async {
         let mut sink = [0u8; 16 << 10];
@@ -192,11 +194,11 @@ pub(super) async fn linger(read: &mut ReadHalf) {
             }
         }
     };
-    // Either way the socket is closed now.
+    // The socket is closed next, whether or not this times out.
     drop(timeout(LINGER, drain).await);
 }
 
-/// A time in which bytes wait for the socket, told to the handler when it begins and however it ends.
+/// A guard for a period in which the socket is full. It notifies the handler on creation and on drop.
 struct Blocked<'a> {
     conn: &'a Conn,
     handler: &'a dyn Handler,
@@ -215,7 +217,8 @@ impl Drop for Blocked<'_> {
     }
 }
 
-/// Writes what a full socket left over. A peer that takes nothing for [`STALL_MAX`] loses its connection.
+/// Writes the frames that remained queued when the socket was full. Closes the connection if the peer reads nothing for
+/// [`STALL_MAX`].
 pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
     let inner = &conn.inner;
     loop {
@@ -246,7 +249,7 @@ pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
     }
 }
 
-/// Ends overdue calls until the connection is closed.
+/// Fails overdue calls until the connection is closed.
 pub(crate) async fn sweep(inner: Arc<Inner>) {
     loop {
         match inner.calls.sweep(Instant::now()) {

@@ -1,4 +1,4 @@
-//! The right, and the duty, to answer one request once.
+//! The handle that sends exactly one reply to a request.
 
 use tokio::time::Instant;
 
@@ -10,8 +10,8 @@ use crate::header::{CallId, Flags};
 use crate::request::Op;
 use crate::status::Status;
 
-/// Answers one request, from any thread. Dropped without an answer it sends [`Status::Io`], so that no
-/// caller waits for nothing. For a one-way request it sends nothing.
+/// Replies to one request, from any thread. If it is dropped unused, it sends [`Status::Io`], so that the caller does
+/// not wait in vain. For a one-way request it sends nothing.
 #[must_use]
 #[derive(Debug)]
 pub struct Responder {
@@ -23,10 +23,10 @@ struct Open {
     conn: Conn,
     op: Op,
     call: CallId,
-    /// What the request counts as against the connection's bound on bytes being served.
+    /// The request's share of the connection's limit on bytes being served.
     bytes: usize,
     one_way: bool,
-    /// Its place in the connection's table.
+    /// The request's slot in the connection's table.
     slot: usize,
 }
 
@@ -39,8 +39,8 @@ impl Responder {
         Responder { open: Some(Open { conn, op: header.op, call: header.call, bytes, one_way, slot }) }
     }
 
-    /// Sends the answer. It does not block: what the socket does not take now is queued. On a broken
-    /// connection the answer is dropped.
+    /// Sends the reply without blocking. The reply is queued if the socket is full, and dropped if the connection is
+    /// broken.
     pub fn send(mut self, out: Outgoing) {
         if let Some(open) = self.open.take() {
             open.answer(out);

@@ -1,7 +1,7 @@
-//! The byte streams a connection runs over, split into a reading and a writing half.
+//! The byte streams under a connection, split into a read half and a write half.
 //!
-//! The writing half writes from any thread through a shared reference and never blocks; the reading half
-//! belongs to one task.
+//! Any thread can use the write half through a shared reference, and it never blocks. The read half belongs to one
+//! task.
 
 use std::io::{self, IoSlice, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,9 +20,9 @@ use tokio::net::{TcpStream, UnixStream, tcp};
 use crate::conn::PeerAddr;
 use crate::conn::tls::session::{TlsReader, TlsWriter};
 
-/// A silent TCP peer is probed after this long, and then as often.
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-/// Unanswered probes after which the connection is broken; with [`UNACKED_MAX_MS`] the first of them is enough.
+/// The unanswered probes that break a connection. With [`UNACKED_MAX_MS`] set, the first one is enough.
 const KEEPALIVE_PROBES: u32 = 3;
 /// `TCP_USER_TIMEOUT`: the kernel aborts a connection whose data stays unacknowledged for this long, so callers
 /// reconnect without waiting for their deadlines. It also aborts when the peer's receive window stays zero for this long.
@@ -30,25 +30,23 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// prove that the peer is dead.
 const UNACKED_MAX_MS: u32 = 2_000;
 
-/// How long a full Unix socket is left alone where there is no descriptor to wait with.
+/// The pause before a full Unix socket is retried, if no descriptor is available to poll it.
 const NO_DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
 
 /// A connected stream without any framing yet.
 #[derive(Debug)]
 pub enum Stream {
-    /// Over TCP.
     Tcp(TcpStream),
-    /// Over a Unix socket.
     Unix(UnixStream),
 }
 
 impl Stream {
-    /// Dials. The system's own time limit applies; callers set a shorter one.
+    /// Dials the address. The system's timeout applies, so callers set a shorter one.
     pub async fn connect(addr: &PeerAddr) -> io::Result<Stream> {
         match addr {
             PeerAddr::Tcp(addr) => {
                 let stream = TcpStream::connect(addr).await?;
-                // Dialling a free port of our own may pick that port as the source: then we reached ourselves.
+                // A dial to a free local port can get that same port as its source, and thus connect to itself.
                 if stream.local_addr()? == stream.peer_addr()? {
                     return Err(io::ErrorKind::ConnectionRefused.into());
                 }
@@ -58,7 +56,7 @@ impl Stream {
         }
     }
 
-    /// Small replies leave at once, and a peer that vanished without a word is noticed.
+    /// Disables Nagle's algorithm, so that small replies are sent at once, and enables the detection of vanished peers.
     pub(crate) fn set_options(&self) -> io::Result<()> {
         match self {
             Stream::Tcp(stream) => {
@@ -75,11 +73,11 @@ impl Stream {
         }
     }
 
-    /// Where the other end is.
+    /// Returns the peer's address.
     #[must_use]
     pub fn peer_addr(&self) -> PeerAddr {
         match self {
-            // Only a stream that is already broken has no peer address; its first read will say so.
+            // Only a broken stream has no peer address, and its first read reports the error.
             Stream::Tcp(stream) => {
                 stream.peer_addr().map_or_else(|_| PeerAddr::Unix("".into()), PeerAddr::Tcp)
             }
@@ -123,8 +121,8 @@ impl From<UnixStream> for Stream {
     }
 }
 
-/// A Unix socket tells its sender of every message that was read, since there is room again. Who waited for that as well
-/// would be woken once a message for nothing: so only what comes is waited for.
+/// A Unix socket that is registered only for reading. It signals writability whenever the peer reads a message, so
+/// write interest would cause a useless wake-up per message.
 type Near = Arc<AsyncFd<StdUnixStream>>;
 
 fn register(socket: StdUnixStream, interest: Interest) -> io::Result<AsyncFd<StdUnixStream>> {
@@ -132,7 +130,7 @@ fn register(socket: StdUnixStream, interest: Interest) -> io::Result<AsyncFd<Std
     unsafe { Ok(AsyncFd::register_with_interest(socket, interest)?) }
 }
 
-/// The half that one task reads from.
+/// The read half, owned by one task.
 #[derive(Debug)]
 pub(crate) enum ReadHalf {
     Tcp(tcp::OwnedReadHalf),
@@ -157,17 +155,17 @@ fn poll_read_near(
 ) -> Poll<io::Result<()>> {
     loop {
         let mut ready = ready!(socket.poll_read_ready(cx))?;
-        // SAFETY: nothing is written to it but what the kernel reads into it.
+        // SAFETY: only the kernel writes to the buffer, and it writes only initialized bytes.
         let space = unsafe { buf.unfilled_mut() };
         let room = space.len();
         match rustix::io::read(socket.get_ref(), space) {
             Ok((bytes, _rest)) => {
                 let count = bytes.len();
-                // That was all: what comes later tells so, and asking now would cost a call.
+                // A short read has drained the socket. New data signals readiness again, so this saves a system call.
                 if 0 < count && count < room {
                     ready.clear_ready();
                 }
-                // SAFETY: the kernel has written so many.
+                // SAFETY: the kernel has initialized `count` bytes.
                 unsafe { buf.assume_init(count) };
                 buf.advance(count);
                 return Poll::Ready(Ok(()));
@@ -179,7 +177,7 @@ fn poll_read_near(
     }
 }
 
-/// The half that anyone writes to.
+/// The write half, shared by all threads.
 #[derive(Debug)]
 pub(crate) enum WriteHalf {
     Tcp(tcp::OwnedWriteHalf),
@@ -196,7 +194,8 @@ impl WriteHalf {
         }
     }
 
-    /// Writes what the socket takes now. With TLS, some may stay buffered until [`WriteHalf::try_flush`] succeeds.
+    /// Writes as much as the socket accepts now. With TLS, some may stay buffered until [`WriteHalf::try_flush`]
+    /// succeeds.
     pub(crate) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             WriteHalf::Tcp(half) => half.try_write_vectored(slices),
@@ -213,16 +212,16 @@ impl WriteHalf {
         }
     }
 
-    /// Waits until the socket takes something.
+    /// Waits until the socket is writable.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         match self {
             WriteHalf::Tcp(half) => half.writable().await,
             WriteHalf::Tls(tls) => Box::pin(tls.socket.writable()).await,
             WriteHalf::Unix(socket) => {
-                // Under a number of its own, which is known to the runtime for this wait alone.
+                // Use a duplicate descriptor, which is registered with the runtime only for this wait.
                 match socket.get_ref().try_clone() {
                     Ok(full) => register(full, Interest::WRITABLE)?.writable().await.map(drop),
-                    // No descriptor is left. The connection does not break for that: it is tried again.
+                    // No descriptor is available. Retry later instead of breaking the connection.
                     Err(error) => {
                         log::debug!("cannot poll a full socket: {error}");
                         tokio::time::sleep(NO_DESCRIPTOR_PAUSE).await;
@@ -233,18 +232,18 @@ impl WriteHalf {
         }
     }
 
-    /// Says to the peer that nothing more comes.
+    /// Signals the end of the stream to the peer.
     pub(crate) fn shutdown_write(&self) {
         self.shutdown(Shutdown::Write);
     }
 
-    /// Ends both directions: a waiting read at our end returns.
+    /// Shuts down both directions, which also ends a pending local read.
     pub(crate) fn shutdown_both(&self) {
         self.shutdown(Shutdown::Both);
     }
 
     fn shutdown(&self, how: Shutdown) {
-        // It fails only when the peer was first, and then there is nothing left to end.
+        // This fails only if the peer has already closed the connection.
         if let Err(error) = rustix::net::shutdown(self.socket(), how) {
             log::trace!("shutdown: {error}");
         }

@@ -1,4 +1,4 @@
-//! Many calls at once: one system call for each connection, and one wake-up of its peer.
+//! Batches calls, so that each connection needs one system call and its peer one wake-up.
 
 use std::cell::RefCell;
 
@@ -7,11 +7,11 @@ use super::{CallError, Conn};
 use crate::frame::wire::WireFrame;
 
 thread_local! {
-    /// Within [`together`]: the connections that were called on.
+    /// Inside [`together`], the connections that have corked requests.
     static CALLED: RefCell<Option<Vec<Conn>>> = const { RefCell::new(None) };
 }
 
-/// Sends what waits, also after a panic.
+/// Flushes the corked requests on drop, even after a panic.
 struct Gathering {
     outer: Option<Vec<Conn>>,
 }
@@ -24,13 +24,14 @@ impl Drop for Gathering {
     }
 }
 
-/// Does all of `calls`; the requests that it begins on this thread leave at its end, those of one connection together.
+/// Runs `calls`, and holds back the requests that it starts on this thread until it returns. Each connection's requests
+/// are then written together.
 pub fn together(calls: impl FnOnce()) {
     let _gathering = Gathering { outer: CALLED.replace(Some(Vec::new())) };
     calls();
 }
 
-/// Sends a call's request: at once, unless that is within [`together`].
+/// Sends a call's request, or corks it inside [`together`].
 pub(super) fn send(conn: &Conn, frame: WireFrame) -> Result<(), CallError> {
     let _cork = CALLED.with_borrow_mut(|called| {
         let called = called.as_mut()?;

@@ -1,8 +1,8 @@
-//! From a stream of bytes to frames.
+//! Splits a byte stream into frames.
 //!
-//! Small frames are cut out of one shared buffer without copying. A payload of [`DIRECT_MIN`] bytes or more
-//! gets a buffer of its own, which the reader fills straight from the socket. Nothing is allocated on a
-//! peer's word but the lengths that the limits in force allow.
+//! Small frames are slices of one shared buffer. A payload of at least [`DIRECT_MIN`] bytes gets its own buffer, which
+//! the reader fills directly from the socket. A length from the peer causes an allocation only if it is within the
+//! current limits.
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -10,30 +10,30 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::frame::Frame;
 use crate::header::{FrameError, HEADER_LEN, Header, Limits, RawHeader};
 
-/// A payload from this length on is read into its own buffer: below it a copy costs less than a system call.
+/// The smallest payload that is read into its own buffer. Below it, a copy is cheaper than a system call.
 pub const DIRECT_MIN: usize = 16 << 10;
-/// How much is read at once while small frames come: some hundred of them.
+/// The read size for small frames. It holds a few hundred of them.
 const READ_SMALL: usize = 64 << 10;
-/// With less room than this left the shared buffer is replaced: reading less at once wastes system calls.
+/// The shared buffer is replaced when it has less free space than this, because smaller reads waste system calls.
 const READ_MIN: usize = 4 << 10;
-/// How much is read at once after a large payload: likely the next large frame's header and meta, and
-/// little of its payload, since that part has to be copied.
+/// The read size after a large payload. It likely covers the header and metadata of the next large frame, but little of
+/// the payload, which would have to be copied.
 const READ_BETWEEN_LARGE: usize = 4 << 10;
 
-/// Turns bytes into frames: read into [`Decoder::space`], then take frames with [`Decoder::next_frame`]
-/// until there is none.
+/// Splits a byte stream into frames. Read into [`Decoder::space`], then call [`Decoder::next_frame`] until it returns
+/// `None`.
 #[derive(Debug)]
 pub struct Decoder {
     limits: Limits,
     buf: BytesMut,
     large: Option<Large>,
-    /// Most bytes to read at once into `buf`.
+    /// The most bytes to read into `buf` at once.
     read_next: usize,
-    /// Bytes that the frame at the start of `buf` still lacks, as far as they belong into `buf`.
+    /// The bytes that the first frame in `buf` still lacks, excluding a payload that gets its own buffer.
     missing: usize,
 }
 
-/// A large frame whose payload is still coming.
+/// A large frame whose payload is incomplete.
 #[derive(Debug)]
 struct Large {
     header: Header,
@@ -43,24 +43,24 @@ struct Large {
 }
 
 impl Decoder {
-    /// A decoder at the start of a stream.
+    /// Creates a decoder for the start of a stream.
     #[must_use]
     pub fn new(limits: Limits) -> Decoder {
         Decoder { limits, buf: BytesMut::new(), large: None, read_next: READ_SMALL, missing: 0 }
     }
 
-    /// Changes what is accepted from the next frame on.
+    /// Sets the limits, starting with the next frame.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// Whether the stream stands between two frames.
+    /// Returns whether the stream is at a frame boundary.
     #[must_use]
     pub fn is_at_border(&self) -> bool {
         self.buf.is_empty() && self.large.is_none()
     }
 
-    /// Where the next bytes of the stream belong. Never empty.
+    /// Returns the buffer for the next read. It always has free space.
     pub fn space(&mut self) -> Limit<&mut BytesMut> {
         match &mut self.large {
             Some(large) => (&mut large.payload).limit(large.missing),
@@ -75,7 +75,7 @@ impl Decoder {
         }
     }
 
-    /// The next frame, if all its bytes are here.
+    /// Returns the next frame if it is complete.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         if self.large.is_none() {
             self.missing = 0;
@@ -93,7 +93,7 @@ impl Decoder {
         Ok(self.finished_large())
     }
 
-    /// Whether the next `len` bytes are in the shared buffer; notes how many are not.
+    /// Returns whether the shared buffer has at least `len` bytes, and records how many are missing.
     fn holds(&mut self, len: usize) -> bool {
         self.missing = len.saturating_sub(self.buf.len());
         self.missing == 0
@@ -131,7 +131,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Removes header and meta from the buffer, which holds both, once their checksum holds.
+    /// Verifies the checksum, then removes the header and metadata from the buffer, which must hold both.
     fn take_meta(&mut self, raw: &RawHeader, meta_len: usize) -> Result<Bytes, FrameError> {
         raw.check_crc(&self.buf[HEADER_LEN..HEADER_LEN + meta_len])?;
         self.buf.advance(HEADER_LEN);
@@ -151,7 +151,7 @@ impl Decoder {
     }
 }
 
-/// A length that the limits have bounded, as an index.
+/// Converts a length that was checked against the limits.
 fn length(len: u32) -> usize {
     usize::try_from(len).unwrap_or(usize::MAX)
 }

@@ -1,4 +1,4 @@
-//! An [`Outgoing`] frame with its header filled in, ready to be written piece by piece.
+//! An [`Outgoing`] frame with its encoded header, ready for vectored writes.
 
 use std::io::IoSlice;
 
@@ -8,7 +8,7 @@ use zerocopy::IntoBytes;
 use crate::frame::{Outgoing, Payload, TooLong};
 use crate::header::{CallId, HEADER_LEN, Header, RawHeader};
 
-/// A frame on its way out.
+/// An encoded frame that is ready to send.
 #[derive(Debug)]
 pub struct WireFrame {
     head: RawHeader,
@@ -18,7 +18,7 @@ pub struct WireFrame {
 }
 
 impl WireFrame {
-    /// Fills in the header. `deadline_ms` is 0 where it says nothing.
+    /// Encodes the header. A `deadline_ms` of 0 means no deadline.
     pub fn new(out: Outgoing, call: CallId, deadline_ms: u32) -> Result<WireFrame, TooLong> {
         out.check_len()?;
         let payload_len = out.payload.len();
@@ -38,20 +38,20 @@ impl WireFrame {
         Ok(WireFrame { head, meta: out.meta, payload: out.payload, len })
     }
 
-    /// Bytes of the whole frame.
+    /// Returns the length of the whole frame in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Never: a frame has at least a header.
+    /// Always returns false, because a frame has at least a header.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Fills `slices` with what comes after the first `skip` bytes and returns how many slices it used.
-    /// Stops early when they run out.
+    /// Fills `slices` with the frame's bytes after the first `skip`, and returns the number of slices used. Stops early
+    /// if `slices` is too short.
     pub fn slices_after<'a>(&'a self, mut skip: usize, slices: &mut [IoSlice<'a>]) -> usize {
         let mut used = 0;
         let pieces = [self.head.as_bytes(), &self.meta]
@@ -70,7 +70,7 @@ impl WireFrame {
         used
     }
 
-    /// All its bytes in one piece: for handshakes and tests, where copying does not count.
+    /// Copies the frame into one buffer, for handshakes and tests, where the cost does not matter.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.len);
@@ -83,7 +83,7 @@ impl WireFrame {
     }
 }
 
-/// [`Outgoing::check_len`] has seen that both lengths are far below `u32::MAX`.
+/// Converts a length that [`Outgoing::check_len`] has accepted, which is far below `u32::MAX`.
 fn within_limit(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

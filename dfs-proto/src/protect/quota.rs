@@ -40,7 +40,7 @@ pub struct UsageReport {
     pub next: Option<u64>,
 }
 
-/// What a quota applies to. The master's log stores this type, so variants are append-only.
+/// The subject of a quota. The master's log stores this type, so variants are append-only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Subject {
     /// Everything below the directory.
@@ -139,10 +139,10 @@ pub struct PoolId {
     pub gid: Option<u32>,
 }
 
-/// What an open for writing tells the client about quotas. Older masters send the default.
+/// Quota information in the reply to an open for writing. Older masters send the default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaHints {
-    /// `None` if no byte quota applies, or if the file has no name and so counts against nobody.
+    /// `None` if no byte quota applies, or if the file has no name and so counts against no quota.
     pub pool: Option<PoolId>,
     /// The file is under a byte quota, and its block count contains no estimate.
     pub is_counted: bool,

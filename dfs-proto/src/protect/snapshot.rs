@@ -130,7 +130,7 @@ pub struct SnapshotCharges {
     pub users: Vec<SnapshotCharge>,
 }
 
-/// What the snapshots of one user hold beyond the live files.
+/// The usage of one user's snapshots beyond the live files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SnapshotCharge {
     pub uid: u32,

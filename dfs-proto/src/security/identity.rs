@@ -76,7 +76,7 @@ impl FromStr for PrincipalRole {
     }
 }
 
-/// What a certificate of the cluster's CA states.
+/// The identity in a certificate of the cluster's CA.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Identity {
     pub cluster: ClusterId,

@@ -51,7 +51,7 @@ pub struct Issued {
 pub struct WatchTrust {}
 request!(WatchTrust => Entitlement);
 
-/// What the leader has logged about the caller.
+/// The caller's entitlement, as logged by the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entitlement {
     pub export: Export,
@@ -86,7 +86,7 @@ request!(CreateToken => TokenCreated);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TokenCreated {
-    /// Why there is no token, and what would work.
+    /// Why no token was created, and how to proceed.
     pub refused: Option<String>,
     /// The number of inodes that were marked so far, if the token is not created yet.
     pub marking: Option<u64>,
@@ -190,7 +190,7 @@ pub struct SecurityReport {
 pub struct ExportAuthority {}
 request!(ExportAuthority => Option<AuthorityKey>);
 
-/// What a ticket for the admin ports is good for.
+/// The purpose of a ticket for the admin ports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TicketKind {
     /// One browser login to the status page.

@@ -29,7 +29,7 @@ pub enum DataPath {
     AuthenticateOnly,
 }
 
-/// What a process must know to accept or refuse a peer that has a valid certificate.
+/// The settings by which a process accepts or refuses a peer that has a valid certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Trust {
     pub mode: Mode,

@@ -1,4 +1,4 @@
-//! Calls: many at once in both directions, and every way in which one ends without a reply.
+//! Tests concurrent calls in both directions, and every way in which a call can end without a reply.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -90,7 +90,7 @@ async fn a_deadline_ends_the_call_and_frees_its_slot() {
         assert!(started.elapsed() >= Duration::from_millis(50));
         assert!(started.elapsed() < Duration::from_secs(5));
     }
-    // Late replies reach nobody, least of all the slot's next user.
+    // Late replies are dropped, and never reach the slot's next user.
     let held = std::mem::take(&mut *served.echo.held.lock().unwrap());
     let next = conn.call_frame(ask(act::ECHO).with_meta(Bytes::from_static(b"mine")), SOON);
     for reply in held {
@@ -108,7 +108,7 @@ async fn a_call_given_up_frees_its_slot() {
         tokio::pin!(call);
         assert!(futures_poll_once(call).await.is_none());
     }
-    // 1024 are held over there by now, so that this one is refused there, not here.
+    // The peer now holds 1024 requests, so this refusal comes from the peer, not from the local call table.
     assert_eq!(status_of(conn.call_frame(ask(act::ECHO), SOON).await), Status::Overloaded);
 }
 
@@ -165,7 +165,7 @@ async fn a_panicking_handler_ends_its_connection_alone() {
     let served = serve().await;
     let (one, other) = (served.dial().await, served.dial().await);
     let result = one.call_frame(ask(act::PANIC), Duration::from_secs(600)).await;
-    // The responder is dropped by the panic, and that answer may still get out.
+    // The panic drops the responder, whose error reply may still be sent.
     assert!(matches!(result, Err(CallError::Closed | CallError::Status(Status::Io, _))), "{result:?}");
     one.wait_closed().await;
     other.call_frame(ask(act::ECHO), SOON).await.unwrap();

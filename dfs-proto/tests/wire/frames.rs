@@ -1,4 +1,5 @@
-//! The decoder: every split of a stream gives the same frames, and no bytes make it panic or allocate.
+//! Tests the decoder: every split of a stream gives the same frames, and no input makes it panic or allocate beyond its
+//! limits.
 
 use bytes::{BufMut, Bytes};
 use dfs_proto::frame::decoder::DIRECT_MIN;
@@ -11,7 +12,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use proptest::prelude::*;
 
-/// Puts bytes where a reader would.
+/// Copies bytes into the decoder, as a reader would.
 pub(crate) fn feed(decoder: &mut Decoder, mut bytes: &[u8]) {
     while !bytes.is_empty() {
         let mut space = decoder.space();
@@ -25,7 +26,7 @@ pub(crate) fn feed(decoder: &mut Decoder, mut bytes: &[u8]) {
     }
 }
 
-/// All frames of a stream that arrives in pieces of these lengths, over and over.
+/// Decodes a stream that arrives in pieces whose lengths cycle through `pieces`.
 fn decode_in_pieces(mut stream: &[u8], pieces: &[usize]) -> Result<Vec<Frame>, FrameError> {
     let mut decoder = Decoder::new(Limits::NORMAL);
     let mut frames = Vec::new();
@@ -117,7 +118,7 @@ proptest! {
         bytes[bit / 8] ^= 1 << (bit % 8);
         let mut decoder = Decoder::new(Limits::NORMAL);
         decoder.space().put_slice(&bytes);
-        // A flip in a length may make the decoder wait for bytes that never come; it never gives a frame.
+        // A flipped length may make the decoder wait for more bytes, but it never yields a frame.
         prop_assert!(!matches!(decoder.next_frame(), Ok(Some(_))));
     }
 
@@ -127,7 +128,7 @@ proptest! {
     }
 }
 
-/// A header of a correct frame with one field overwritten; its checksum no longer holds.
+/// Returns a valid header with one field overwritten, which invalidates its checksum.
 fn header_with(at: usize, bytes: &[u8]) -> RawHeader {
     let mut frame = wire(out(0, 0));
     frame[at..at + bytes.len()].copy_from_slice(bytes);

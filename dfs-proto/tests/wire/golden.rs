@@ -1,4 +1,4 @@
-//! The bytes of version 1, fixed for ever.
+//! Golden encodings of protocol version 1, which must never change.
 
 use bytes::Bytes;
 use dfs_proto::checksum::Crc;
@@ -34,7 +34,7 @@ fn decode(bytes: &[u8]) -> Frame {
     frame
 }
 
-/// The frame encodes to the fixture, which decodes to what is returned.
+/// Asserts that the frame encodes to the fixture, and returns the decoded fixture.
 fn check(name: &str, frame: &WireFrame, fixture: &str) -> Frame {
     let hex: Vec<String> =
         frame.to_vec().chunks(16).map(|row| row.iter().map(|b| format!("{b:02x}")).collect()).collect();
@@ -185,7 +185,7 @@ fn a_write_of_zeros() {
     let wire = WireFrame::new(out, CallId(1), 0).unwrap();
     let frame = check("punch", &wire, include_str!("../fixtures/punch.hex"));
     assert_eq!(WriteMeta::from_bytes(&frame.meta, 0), Ok(meta.clone()));
-    assert_eq!(WriteMeta::from_bytes(&frame.meta, 1), Err(BadMeta::Payload), "zeros bring no bytes");
+    assert_eq!(WriteMeta::from_bytes(&frame.meta, 1), Err(BadMeta::Payload), "a write of zeros has no payload");
     let bytes = WriteMeta { zeros: false, ..meta };
     assert_eq!(WriteMeta::from_bytes(&bytes.to_bytes(), 0), Err(BadMeta::Checksums));
 }

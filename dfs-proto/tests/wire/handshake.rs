@@ -1,4 +1,4 @@
-//! Who is let in, and what the others are told.
+//! Tests which peers the handshake admits, and the errors that the others receive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +74,7 @@ async fn strangers_are_told_why() {
     assert_eq!(refusal(Hello { role: Role::Tool, ..hello() }).await.0, Status::WrongRole);
 }
 
-/// Sends raw bytes and returns what is answered before the connection is closed.
+/// Sends raw bytes and returns the reply that arrives before the connection is closed.
 async fn answer_to(served: &Served, bytes: &[u8]) -> Frame {
     let PeerAddr::Tcp(addr) = served.addr else { panic!("not TCP") };
     let mut stream = TcpStream::connect(addr).await.unwrap();

@@ -1,4 +1,5 @@
-//! What the wire promises: golden bytes, refusal of everything malformed, and the behaviour of connections.
+//! Tests the wire protocol's guarantees: golden encodings, rejection of malformed input, and the behaviour of
+//! connections.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

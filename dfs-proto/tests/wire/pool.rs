@@ -1,4 +1,4 @@
-//! The pool: one connection per address, one dial at a time, and rest after failures.
+//! Tests the pool: one connection per address, one dial at a time, and backoff after failures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,7 @@ async fn a_failing_address_rests_and_is_tried_again() {
     assert!(pool.get(&addr).await.unwrap_err().proves_death());
     let error = pool.get(&addr).await.unwrap_err();
     assert!(matches!(error, ConnError::BackedOff { .. }), "{error}");
-    assert!(!error.proves_death(), "what was true a moment ago proves nothing now");
+    assert!(!error.proves_death(), "a cached failure does not prove death");
 
     let served = serve_at(&addr).await;
     for _ in 0..100 {

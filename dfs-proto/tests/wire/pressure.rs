@@ -1,4 +1,4 @@
-//! Back pressure: what a peer does not read is bounded here, and nobody else suffers.
+//! Tests backpressure: the data queued for a slow peer is bounded, and other peers are unaffected.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn fill() -> Outgoing {
     ask(0).with_words(Words { word0: act::FILL, word2: MIB, ..Words::default() })
 }
 
-/// A peer that shakes hands and then only does what the test does.
+/// Connects a raw socket and sends HELLO. The test controls all further I/O.
 async fn raw_peer(addr: &PeerAddr) -> TcpStream {
     let PeerAddr::Tcp(addr) = addr else { panic!("not TCP") };
     let mut stream = TcpStream::connect(addr).await.unwrap();
@@ -40,7 +40,7 @@ async fn requests_are_not_read_while_replies_are_not_taken() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let served_now = served.echo.served.load(Ordering::Relaxed);
     // 64 MiB queued and up to 10 MiB in the buffers of both sockets.
-    assert!(served_now < 100, "{served_now} replies of 1 MiB were made for nobody");
+    assert!(served_now < 100, "{served_now} replies of 1 MiB were queued for a stalled peer");
     served.dial().await.call_frame(ask(act::ECHO), SOON).await.unwrap();
 
     let mut decoder = Decoder::new(Limits::NORMAL);
@@ -56,7 +56,7 @@ async fn requests_are_not_read_while_replies_are_not_taken() {
     }
 }
 
-/// Asked for more than the buffers of both sockets hold.
+/// Requests more data than the buffers of both sockets hold.
 async fn asks_for_much(stream: &mut TcpStream) {
     for call in 1..=20 {
         stream.write_all(&WireFrame::new(fill(), CallId(call), 0).unwrap().to_vec()).await.unwrap();
@@ -80,18 +80,18 @@ async fn the_handler_is_told_while_a_peer_does_not_take_what_is_sent() {
     let waits = || served.echo.waits().0 == served.echo.waits().1 + 1;
     until(waits).await;
     let sent = || served.echo.sent.load(Ordering::Relaxed);
-    assert!((1..16 << 20).contains(&sent()), "{} bytes left, of 20 MiB", sent());
+    assert!((1..16 << 20).contains(&sent()), "{} bytes sent, of 20 MiB", sent());
     let mut sink = vec![0; 1 << 20];
     let mut taken = 0;
     while taken < 20 << 20 {
         taken += slow.read(&mut sink).await.unwrap();
     }
-    // The peer can have bytes before their sender has counted them.
+    // The peer can receive bytes before the sender has counted them.
     until(|| sent() > 20 << 20 && served.echo.waits().0 == served.echo.waits().1).await;
     let before = served.echo.waits().0;
     served.dial().await.call_frame(ask(act::ECHO), SOON).await.unwrap();
     assert_eq!(served.echo.waits(), (before, before), "a small reply does not wait");
-    // A peer that goes away waits for nothing any more.
+    // A disconnect also ends the blocked period.
     asks_for_much(&mut slow).await;
     until(waits).await;
     drop(slow);
@@ -112,7 +112,7 @@ async fn calls_wait_for_room_until_their_deadline() {
         }
     };
     assert!(matches!(refused, CallError::Status(Status::Overloaded, _)), "{refused}");
-    assert!(sent < 64, "{sent} MiB went out to nobody");
+    assert!(sent < 64, "{sent} MiB were queued for a stalled peer");
     let error = conn.call_frame(ask(act::ECHO), Duration::from_millis(100)).await.unwrap_err();
     assert!(matches!(error, CallError::Deadline), "{error}");
 

@@ -1,4 +1,4 @@
-//! A served address and a handler that does what the request's words ask for.
+//! A test server, whose handler performs the action in each request's header words.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
 pub(crate) const SOON: Duration = Duration::from_secs(10);
 
-/// What [`Echo`] does with a request: the request's `word0`.
+/// The actions of [`Echo`], selected by the request's `word0`.
 pub(crate) mod act {
     /// Sends meta and payload back.
     pub(crate) const ECHO: u64 = 0;
@@ -26,15 +26,15 @@ pub(crate) mod act {
     pub(crate) const ECHO_LATER: u64 = 1;
     /// Drops the responder.
     pub(crate) const DROP: u64 = 2;
-    /// Never answers.
+    /// Holds the responder without replying.
     pub(crate) const HOLD: u64 = 3;
     /// Closes the connection.
     pub(crate) const CLOSE: u64 = 4;
     /// Panics.
     pub(crate) const PANIC: u64 = 5;
-    /// Answers with `word2` bytes of payload.
+    /// Replies with `word2` bytes of payload.
     pub(crate) const FILL: u64 = 6;
-    /// Fails.
+    /// Replies with `NotFound`.
     pub(crate) const FAIL: u64 = 7;
 }
 
@@ -95,7 +95,7 @@ impl Handler for Echo {
 }
 
 impl Echo {
-    /// How often a socket was full, and how often that was over.
+    /// Returns how often a socket became blocked, and how often it became unblocked.
     pub(crate) fn waits(&self) -> (usize, usize) {
         (self.blocked.load(Ordering::Relaxed), self.unblocked.load(Ordering::Relaxed))
     }
@@ -143,14 +143,14 @@ impl Served {
         self.dial_with(Arc::new(Echo::default())).await
     }
 
-    /// The server's end of the only connection.
+    /// Returns the server's end of the only connection.
     pub(crate) async fn their_end(&self) -> Conn {
         until(|| !self.echo.opened.lock().unwrap().is_empty()).await;
         self.echo.opened.lock().unwrap()[0].clone()
     }
 }
 
-/// A request that makes [`Echo`] do `act`.
+/// Returns a request that makes [`Echo`] perform `act`.
 pub(crate) fn ask(act: u64) -> Outgoing {
     Outgoing::new(Op::Read).with_words(Words { word0: act, ..Words::default() })
 }
@@ -162,5 +162,5 @@ pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("waited 10 s for nothing");
+    panic!("the condition did not hold within 10 s");
 }
