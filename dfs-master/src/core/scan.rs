@@ -150,7 +150,9 @@ impl Core {
             self.scan.full.busy |= !matches!(need, Need::Close);
             match need {
                 Need::Recovery => self.recover_in_background(chunk, &meta),
-                Need::Repair { urgent } => self.replication.request_repair(chunk, meta.members.len(), urgent),
+                Need::Repair { urgent } => {
+                    self.replication.request_repair(chunk, meta.layout.replicas().len(), urgent)
+                }
                 Need::Close => {
                     let due = self.now.mono.plus_ms(self.config.close_after_ms);
                     // Of those for which there was no room a pass has to come by again.
@@ -199,7 +201,7 @@ impl Core {
         self.count_chunk(chunk, meta, bytes, &mut scan.counting);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
         let serving = serving.len();
-        scan.counting.below_goal += u64::from(meta.members.len() - gone < goal);
+        scan.counting.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
         scan.counting.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
         self.look_at_goal(chunk, meta, scan);
         if needs_recovery {
@@ -207,7 +209,7 @@ impl Core {
         }
         if let Some(learner) = meta.learners.first() {
             let is_lower = self.balancing.goals().is_lower(meta.ino);
-            if is_lower && meta.members.len() >= goal && !self.balancing.load().is_raising(chunk) {
+            if is_lower && !meta.layout.is_below(goal) && !self.balancing.load().is_raising(chunk) {
                 return Some(Need::NoLearner(*learner));
             }
             let is_untracked =
@@ -217,11 +219,11 @@ impl Core {
         if meta.leaving.is_some() {
             return (!self.replication.removals().is_running(chunk)).then_some(Need::Departure);
         }
-        if meta.members.len() > goal && self.state.for_load.contains(&chunk) {
+        if meta.layout.is_above(goal) && self.state.for_load.contains(&chunk) {
             scan.above.insert(chunk);
         }
-        let urgent = meta.members.len() < self.state.min_write(meta);
-        let complete = serving == meta.members.len();
+        let urgent = meta.layout.is_below(self.state.min_write(meta));
+        let complete = serving == meta.layout.replicas().len();
         if complete && self.should_hand_over(chunk, meta) {
             return Some(Need::HandOver);
         }
@@ -242,7 +244,7 @@ impl Core {
         if self.has_old_note(meta) {
             scan.noted_wrong.push(chunk);
         }
-        let is_above = meta.members.len() > self.state.goal_of(meta);
+        let is_above = meta.layout.is_above(self.state.goal_of(meta));
         if is_above && (self.balancing.goals().is_lower(meta.ino) || self.is_left_over(chunk, meta)) {
             scan.left_over.push(chunk);
         }
@@ -250,7 +252,7 @@ impl Core {
 
     /// Adds the chunk to the cluster's totals.
     fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) {
-        let (ns, replicas) = (&self.state.ns, meta.members.len() as u64);
+        let (ns, replicas) = (&self.state.ns, meta.layout.replicas().len() as u64);
         counts.open += u64::from(meta.open && self.may_hold_bytes(chunk, meta));
         counts.recovering += u64::from(!meta.is_active());
         counts.all.chunks += 1;
@@ -273,7 +275,7 @@ impl Core {
 
     /// Records how much depends on each of the chunk's members.
     fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut FullPass) {
-        for server in meta.members.iter() {
+        for server in meta.layout.holders() {
             // What is away itself is no help.
             let others =
                 serve.iter().filter(|other| **other != server && !self.is_maintained(**other)).count();
@@ -282,9 +284,9 @@ impl Core {
             stake.sole += u64::from(others == 0);
             stake.thin += u64::from(others > 0 && others < self.state.min_write(meta));
         }
-        let primary = meta.members.primary();
+        let primary = meta.layout.replicas().primary();
         let ready = meta.is_active() && primary.is_some_and(|primary| serve.contains(&primary));
-        for server in meta.members.iter().filter(|server| self.state.servers.is_draining(*server)) {
+        for server in meta.layout.holders().filter(|server| self.state.servers.is_draining(*server)) {
             self.note_what_stays(meta, ready, scan.stake_mut(server));
         }
         for server in meta.learners.iter().filter(|server| self.state.servers.is_draining(**server)) {
@@ -329,13 +331,13 @@ impl Core {
 
     /// Notes of a chunk on a server that is drained what keeps it there.
     fn note_what_stays(&self, meta: &ChunkMeta, ready: bool, stake: &mut ServerStake) {
-        let holders: Vec<ServerNum> = meta.members.iter().collect();
+        let holders: Vec<ServerNum> = meta.layout.holders().collect();
         if !ready {
             stake.unready += 1;
         } else if meta.learners.is_empty() && meta.leaving.is_none() {
             match placement::has_place(self.cluster.candidates(), &holders) {
                 // As many as the goal stay without it.
-                _ if meta.members.len() > self.state.goal_of(meta) => {}
+                _ if meta.layout.is_above(self.state.goal_of(meta)) => {}
                 Ok(()) => {}
                 Err(NoPlace::Servers) => stake.no_server += 1,
                 Err(NoPlace::Space) => stake.no_space += 1,

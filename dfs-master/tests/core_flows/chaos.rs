@@ -241,8 +241,8 @@ impl Chaos {
         self.cluster.core.state().check().unwrap();
         for (chunk, file) in &self.files {
             let meta = self.cluster.meta(*chunk);
-            assert!(meta.is_active() && meta.members.len() == 3, "{chunk}: {meta:?}");
-            for server in meta.members.iter() {
+            assert!(meta.is_active() && meta.layout.replicas().len() == 3, "{chunk}: {meta:?}");
+            for server in meta.layout.replicas().iter() {
                 let fake = self.cluster.server(server);
                 // A chunk that nobody ever wrote has no file.
                 let Some(replica) = fake.replicas.get(chunk) else {

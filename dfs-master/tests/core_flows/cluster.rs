@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use dfs_master::core::state::checkpoint::ImageReader;
+use dfs_master::core::state::chunks::{ChunkMeta, Members};
 use dfs_master::core::state::command::{Command, Record};
 use dfs_master::core::{
     After, ConnId, Core, CoreConfig, Effect, Input, LoadSecond, Now, Peer, Recovered, RecoveredCheckpoint,
@@ -720,8 +721,12 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn meta(&self, chunk: ChunkId) -> dfs_master::core::state::chunks::ChunkMeta {
+    pub(crate) fn meta(&self, chunk: ChunkId) -> ChunkMeta {
         self.core.state().chunks.get(chunk).unwrap()
+    }
+
+    pub(crate) fn members(&self, chunk: ChunkId) -> Members {
+        *self.meta(chunk).layout.replicas()
     }
 
     pub(crate) fn epoch(&self, ino: Ino) -> dfs_proto::ids::SizeEpoch {

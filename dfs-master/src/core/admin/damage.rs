@@ -151,7 +151,7 @@ impl Core {
         };
         let mut members: Vec<ServerNum> = faults.iter().filter(bare).map(|fault| fault.server).collect();
         let mut holders = kept;
-        holders.extend(meta.members.iter().chain(meta.learners.iter().copied()));
+        holders.extend(meta.layout.holders().chain(meta.learners.iter().copied()));
         holders.extend(self.replication.gc().stale_holders(chunk));
         let want = self.state.goal_of(meta).saturating_sub(members.len());
         match self.cluster.choose(&holders, want, 1) {
@@ -167,7 +167,7 @@ impl Core {
         let chunk = give_up.chunk;
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
         log::warn!(
-            chunk:%, members:? = meta.members;
+            chunk:%, members:? = meta.layout.replicas();
             "discarded the chunk's unavailable replicas at an operator's request"
         );
         self.forget_chunk(chunk);

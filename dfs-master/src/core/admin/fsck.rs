@@ -110,7 +110,7 @@ impl Core {
         let blocks = self.cluster.servers().get(held.server).into_iter().flat_map(|live| &live.scrub.blocks);
         let chunks: BTreeSet<ChunkId> = blocks.map(|(chunk, _)| *chunk).collect();
         let finding = |chunk: ChunkId| {
-            let meta = self.state.chunks.get(chunk).filter(|meta| meta.members.contains(held.server))?;
+            let meta = self.state.chunks.get(chunk).filter(|meta| meta.layout.is_held_by(held.server))?;
             Some(Finding {
                 kind: FindingKind::Replica,
                 object: format!("chunk {chunk} on {}", held.server),

@@ -164,7 +164,7 @@ impl Core {
                 open_num: meta.open_num,
                 open: meta.open,
                 recovering: !meta.is_active(),
-                members: meta.members.iter().map(member).collect(),
+                members: meta.layout.holders().map(member).collect(),
                 learners: meta.learners.iter().map(|server| self.replica_report(*server)).collect(),
                 places: u32::try_from(meta.refs()).unwrap_or(u32::MAX),
             })

@@ -248,8 +248,13 @@ impl Core {
         let capacities: BTreeMap<ServerNum, CostRate> =
             capacities.filter(|(_, capacity)| capacity.0 > 0).collect();
         let holders = |meta: &ChunkMeta| Holders {
-            count: meta.members.len(),
-            capacity: meta.members.iter().filter_map(|server| capacities.get(&server).copied()).min(),
+            count: meta.layout.replicas().len(),
+            capacity: meta
+                .layout
+                .replicas()
+                .iter()
+                .filter_map(|server| capacities.get(&server).copied())
+                .min(),
         };
         let load = &mut self.balancing.load;
         for chunk in &load.above {
@@ -283,7 +288,7 @@ impl Core {
         let state = &self.state;
         let chunks = &state.chunks;
         let load = &mut self.balancing.load;
-        let is_above = |meta: ChunkMeta| meta.members.len() > state.goal_of(&meta);
+        let is_above = |meta: ChunkMeta| meta.layout.is_above(state.goal_of(&meta));
         load.above.retain(|chunk| chunks.get(*chunk).is_some_and(is_above));
         self.replication.expire_lowers(now, LOWER_MS);
         self.replication.limit_shed_to(&load.above);
@@ -292,11 +297,13 @@ impl Core {
     /// Who should leave of the members that a chunk has for its load.
     fn leaves_for_load(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
         let decided = self.replication.intents().lowering(chunk);
-        let member =
-            |server: &ServerNum| meta.members.contains(*server) && meta.members.primary() != Some(*server);
+        let member = |server: &ServerNum| {
+            meta.layout.replicas().contains(*server) && meta.layout.replicas().primary() != Some(*server)
+        };
         let shed = || {
             let sheds = self.replication.intents().is_shed(chunk);
-            let goes = || placement::least_useful(self.cluster.candidates(), meta.members.as_slice());
+            let goes =
+                || placement::least_useful(self.cluster.candidates(), meta.layout.replicas().as_slice());
             sheds.then(goes).flatten()
         };
         decided.filter(member).or_else(shed)

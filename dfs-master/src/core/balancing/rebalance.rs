@@ -126,8 +126,8 @@ impl Core {
     pub(crate) fn note_space(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
         let moving = self.balancing.rebalance.moves.get(&chunk).map(|moving| &moving.what);
         let stays = |server: &ServerNum| moving.is_none_or(|what| what.from != *server);
-        meta.members.iter().filter(stays).for_each(|server| offers.use_more(server, bytes));
-        let coming = moving.map(|what| what.to).filter(|to| !meta.members.contains(*to));
+        meta.layout.holders().filter(stays).for_each(|server| offers.use_more(server, bytes));
+        let coming = moving.map(|what| what.to).filter(|to| !meta.layout.is_held_by(*to));
         let learners = meta.learners.iter().copied().filter(|learner| Some(*learner) != coming);
         learners.chain(coming).for_each(|server| offers.use_more(server, bytes));
     }
@@ -138,9 +138,15 @@ impl Core {
         if balance.sources.is_empty() || balance.moves.contains_key(&chunk) || !self.may_move(chunk, meta) {
             return;
         }
-        for from in meta.members.iter().filter(|server| balance.sources.contains(server)) {
+        for from in meta.layout.holders().filter(|server| balance.sources.contains(server)) {
             let read_milli = self.balancing.load.read_milli(chunk);
-            offers.offer(Movable { chunk, bytes, members: meta.members.iter().collect(), read_milli, from });
+            offers.offer(Movable {
+                chunk,
+                bytes,
+                members: meta.layout.holders().collect(),
+                read_milli,
+                from,
+            });
         }
     }
 
@@ -149,7 +155,7 @@ impl Core {
             && meta.is_active()
             && meta.learners.is_empty()
             && meta.leaving.is_none()
-            && meta.members.len() == self.state.goal_of(meta)
+            && meta.layout.replicas().len() == self.state.goal_of(meta)
             && !self.replication.recovery().is_running(chunk)
             && !self.replication.backfills().is_running(chunk)
             && self.all_serve(chunk, meta, None)
@@ -214,7 +220,7 @@ impl Core {
                 self.forget_move(chunk);
                 continue;
             };
-            let (has_old, has_new) = (meta.members.contains(what.from), meta.members.contains(what.to));
+            let (has_old, has_new) = (meta.layout.is_held_by(what.from), meta.layout.is_held_by(what.to));
             match stage {
                 Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.forget_move(chunk),
                 Stage::Planned(_) => {}
@@ -272,7 +278,9 @@ impl Core {
                 self.forget_move(what.chunk);
                 continue;
             }
-            let Some(source) = meta.members.primary().filter(|source| self.has_turn(*source, what.to)) else {
+            let Some(source) =
+                meta.layout.replicas().primary().filter(|source| self.has_turn(*source, what.to))
+            else {
                 continue;
             };
             if !self.balancing.load.pay(what.bytes) {
@@ -296,7 +304,7 @@ impl Core {
 
     /// Whether the move still has its two ends.
     fn takes_now(&self, what: &Move, meta: &ChunkMeta) -> bool {
-        self.can_get(what.to, what.chunk, meta) && meta.members.contains(what.from)
+        self.can_get(what.to, what.chunk, meta) && meta.layout.is_held_by(what.from)
     }
 
     /// Whether both have time for another copy.

@@ -74,7 +74,7 @@ impl Core {
             }
             chunks.push((index, chunk));
             // Every member has to sync.
-            if self.serving(chunk, &meta).len() < meta.members.len() {
+            if self.serving(chunk, &meta).len() < meta.layout.replicas().len() {
                 self.recover_on_demand(chunk, &meta);
             }
         }
@@ -173,7 +173,7 @@ impl Core {
         let count = index.0.min(SPREAD_CHUNKS);
         let chunks = self.state.ns.chunks(ino, ChunkIndex(index.0 - count), count)?;
         let metas = chunks.into_iter().rev().filter_map(|(_, chunk)| self.state.chunks.get(chunk));
-        Ok(metas.flat_map(|meta| meta.members.as_slice().to_vec()).collect())
+        Ok(metas.flat_map(|meta| meta.layout.replicas().as_slice().to_vec()).collect())
     }
 
     /// Whether a new chunk of the file would find a place.
@@ -196,7 +196,7 @@ impl Core {
         let can_take = |server: ServerNum| {
             self.cluster.servers().is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
         };
-        let gone = !meta.members.iter().any(can_take);
+        let gone = !meta.layout.holders().any(can_take);
         // A mount that has not come back since this master began may have written there.
         let heard = !self.is_in_grace(ino);
         let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
@@ -206,7 +206,7 @@ impl Core {
         }
         let dropped = self.propose_own(Command::DropUnused { chunks: vec![unused] });
         if dropped {
-            let members = meta.members;
+            let members = *meta.layout.replicas();
             log::warn!(chunk:%, members:?; "the servers of an unwritten chunk are down; allocating a replacement");
             self.fs.dropping.extend([chunk]);
         }
@@ -290,7 +290,7 @@ impl Core {
         self.check_unfrozen(meta.ino)?;
         self.replication.note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
-        if !meta.is_active() || members.len() < meta.members.len() {
+        if !meta.is_active() || members.len() < meta.layout.replicas().len() {
             self.recover_on_demand(chunk, &meta);
             return Err(Status::Recovering);
         }
@@ -315,7 +315,7 @@ impl Core {
 
     /// The members that serve now, each with the boot it is confirmed for; the primary first if it does.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
-        let standing = meta.members.iter().enumerate().map(|(at, server)| {
+        let standing = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
             let standing = self.member_standing(chunk, meta, at, server);
             (server, standing)
         });

@@ -27,7 +27,7 @@ impl Core {
             self.state.servers.get(server).is_some_and(|server| server.info.version == self.config.version)
         };
         let meta = self.state.chunks.get(chunk).filter(|meta| meta.can_be_shared());
-        if !meta.is_some_and(|meta| meta.members.iter().all(knows)) {
+        if !meta.is_some_and(|meta| meta.layout.replicas().iter().all(knows)) {
             return Err(Status::Busy);
         }
         let now = self.now.wall;

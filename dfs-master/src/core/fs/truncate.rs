@@ -112,7 +112,12 @@ impl Core {
         {
             // Once it is in the log, nothing can be done with the file until the chunk was zeroed.
             self.check_disks(chunk, &meta)?;
-            if !meta.members.iter().any(|server| self.cluster.servers().is_up(server, self.now.mono)) {
+            if !meta
+                .layout
+                .replicas()
+                .iter()
+                .any(|server| self.cluster.servers().is_up(server, self.now.mono))
+            {
                 return Err(Status::Recovering);
             }
             if self.is_unrecoverable(chunk, &meta, from) {
@@ -217,7 +222,7 @@ impl Core {
             return self.end_cut(ino, size_epoch);
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return self.cut_is_void(ino) };
-        let primary = meta.members.primary().filter(|server| {
+        let primary = meta.layout.replicas().primary().filter(|server| {
             meta.is_active()
                 && matches!(self.member_standing(chunk, &meta, 0, *server), MemberStanding::Serving(_))
         });
@@ -258,12 +263,13 @@ impl Core {
         let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { AGAIN_MS };
         *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
         let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
-        let is_stuck = match (meta.members.primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
-            (Some(primary), Some(full_disk::Delay::Since(since))) => {
-                self.is_stuck(boundary.chunk, &meta, primary, *since)
-            }
-            _ => false,
-        };
+        let is_stuck =
+            match (meta.layout.replicas().primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
+                (Some(primary), Some(full_disk::Delay::Since(since))) => {
+                    self.is_stuck(boundary.chunk, &meta, primary, *since)
+                }
+                _ => false,
+            };
         match result {
             Ok(Done {}) => self.end_cut(ino, size_epoch),
             // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an

@@ -179,7 +179,7 @@ impl Core {
                 job.phase = Phase::Allocating { own, digest: meta.digest };
             }
             Plan::Move { from, to } => {
-                let (chunk, primary) = (job.source, meta.members.primary().unwrap_or(from));
+                let (chunk, primary) = (job.source, meta.layout.replicas().primary().unwrap_or(from));
                 self.replication.track_backfill(chunk, primary, to, self.now.mono);
                 if !self.add_learners(&[LearnerChange { chunk, server: to }]) {
                     return Ok(());
@@ -231,7 +231,8 @@ impl Core {
         match &mut job.phase {
             &mut Phase::Moving(to) if self.replication.backfills().is_copying_to(job.source, to) => {}
             &mut Phase::Moving(to) => {
-                job.faults.extend((!source.members.contains(to)).then_some((to, Fault::TakesNoReplica)));
+                job.faults
+                    .extend((!source.layout.replicas().contains(to)).then_some((to, Fault::TakesNoReplica)));
                 job.phase = Phase::Planning;
             }
             Phase::Cloning(attempt) => match self.advance_attempt(slot, attempt, (job.source, &source)) {
@@ -253,7 +254,7 @@ impl Core {
         let (now, own, digest) = (self.now.mono, attempt.own, attempt.digest);
         let is_lost = |(server, wait): (&ServerNum, &Wait)| {
             !self.cluster.servers().is_up(*server, now)
-                || (wait.due.is_some() && !source.members.contains(*server))
+                || (wait.due.is_some() && !source.layout.replicas().contains(*server))
         };
         let Some(meta) = self.state.chunks.get(own).filter(|_| !attempt.waits.iter().any(is_lost)) else {
             return Progress::Failed;
@@ -309,8 +310,12 @@ impl Core {
             }
             let since = core.now.mono;
             // The members of an empty chunk may have no file to copy, and the slot becomes a hole anyway.
-            let members =
-                core.state.chunks.get(own).filter(|_| !is_of_nothing(digest)).map(|meta| meta.members);
+            let members = core
+                .state
+                .chunks
+                .get(own)
+                .filter(|_| !is_of_nothing(digest))
+                .map(|meta| *meta.layout.replicas());
             let wait = Wait { due: Some(since), first_refusal: None };
             let waits = members.unwrap_or_default().iter().map(|server| (server, wait)).collect();
             job.phase = Phase::Cloning(Attempt { own, digest, since, waits, slow_at: None });
@@ -380,9 +385,9 @@ impl Core {
             _ => core.discard_attempt(slot, job),
         });
         if let Some(meta) = self.state.chunks.get(own).filter(|_| *answer == Answer::Done)
-            && meta.members.len() < self.state.goal_of(&meta)
+            && meta.layout.is_below(self.state.goal_of(&meta))
         {
-            let members = meta.members.len();
+            let members = meta.layout.replicas().len();
             self.replication.request_repair(own, members, members < self.state.min_write(&meta));
         }
     }
@@ -392,7 +397,7 @@ impl Core {
         let Some(own) = job.own() else { return };
         job.phase = Phase::Planning;
         let Some(meta) = self.state.chunks.get(own) else { return };
-        for server in meta.members.iter().filter(|server| !job.faults.contains_key(server)) {
+        for server in meta.layout.replicas().iter().filter(|server| !job.faults.contains_key(server)) {
             self.expect_deletion(server, own, job.bytes);
         }
         self.drop_spare(slot, own);

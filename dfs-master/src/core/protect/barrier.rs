@@ -169,7 +169,7 @@ impl Core {
         let unresponsive: Vec<ServerNum> = unresponsive.map(|(server, _)| server).collect();
         !unresponsive.is_empty()
             && self.state.chunks.open().any(|(chunk, meta)| {
-                unresponsive.iter().any(|server| meta.members.contains(*server))
+                unresponsive.iter().any(|server| meta.layout.is_held_by(*server))
                     && self.is_writable_below(root, chunk, &meta)
             })
     }

@@ -194,9 +194,9 @@ impl Core {
             }
             let mut is_useful = false;
             budget -= 1;
-            for (members, bytes) in self.chunks_freed_with(entry.ino) {
+            for (layout, bytes) in self.chunks_freed_with(entry.ino) {
                 budget = budget.saturating_sub(1);
-                for server in members.iter() {
+                for server in layout.holders() {
                     let Some(wanted) = demand.get_mut(&server) else { continue };
                     (*wanted, is_useful) = (wanted.saturating_sub(bytes), true);
                 }

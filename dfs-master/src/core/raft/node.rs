@@ -325,15 +325,15 @@ impl RaftNode {
         self.waiting.push_back(number);
     }
 
-    /// Does this node lead? It may serve only once [`RaftNode::leads_safely`].
+    /// Returns whether this node leads. Its state may be old until it has applied an entry of its own term.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
     /// Does this node lead, with an entry of its own term committed, so that its state is the newest?
-    #[must_use]
-    pub fn leads_safely(&self) -> bool {
+    #[cfg(test)]
+    pub(super) fn leads_safely(&self) -> bool {
         self.leads() && self.raw.raft.commit_to_current_term()
     }
 

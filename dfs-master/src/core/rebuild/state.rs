@@ -13,7 +13,7 @@ use super::names::Path;
 use super::{Disk, Frame, RebuildError};
 use crate::core::config::CoreConfig;
 use crate::core::state::checkpoint::StateImage;
-use crate::core::state::chunks::{ChunkMeta, ChunkState, Members};
+use crate::core::state::chunks::{ChunkMeta, ChunkState, Layout, Members};
 use crate::core::state::namespace::{INO_END, Inode, Namespace, RootSpec};
 use crate::core::state::servers::{Server, ServerInfo};
 use crate::core::state::sessions::session_base;
@@ -94,7 +94,7 @@ fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
         config: chunk.config,
         open_num: chunk.open_num,
         state: ChunkState::Active,
-        members: Members::of(&chunk.members),
+        layout: Layout::replicated(Members::of(&chunk.members)),
         learners: Vec::new(),
         leaving: None,
         open: chunk.digest.is_none(),

@@ -130,7 +130,7 @@ fn files_are_where_they_were_and_nobody_gains_access() {
     assert_eq!((cluster.generation, cluster.goal, cluster.ids_below), (Generation(2), 2, 4));
     assert_eq!(made.state.applied, LogIndex(501));
     let meta = made.state.chunks.get(chunk_id(2)).unwrap();
-    assert!(!meta.open && meta.digest == 2 && meta.members.len() == 2, "{meta:?}");
+    assert!(!meta.open && meta.digest == 2 && meta.layout.replicas().len() == 2, "{meta:?}");
     assert_eq!(made.report.remarks, []);
     assert_eq!((made.report.files, made.report.bytes, made.report.chunks), (2, 100_010, 3));
 }
@@ -248,7 +248,7 @@ fn replicas_of_older_configurations_are_no_members() {
     let old = ListedReplica { version: ChunkVersion(9), ..open(replica(1, 5, 0, "/f", 4000)) };
     let made = Made::of(&disks(&[vec![old], vec![new]]));
     let meta = made.state.chunks.get(chunk_id(1)).unwrap();
-    assert_eq!(meta.members.as_slice(), [ServerNum(2)]);
+    assert_eq!(meta.layout.replicas().as_slice(), [ServerNum(2)]);
     assert_eq!((meta.version, meta.config), (ChunkVersion(9), ConfigNum(3)), "nobody is met by less");
     assert!(meta.open && meta.open_num > OpenNum(1));
     assert_eq!(made.size("/f"), 10);
@@ -265,7 +265,7 @@ fn of_two_disks_of_a_server_the_newer_replica_counts() {
         both[1].disk.server = both[0].disk.server;
         let made = Made::of(&both);
         let meta = made.state.chunks.get(chunk_id(1)).unwrap();
-        assert_eq!((made.size("/f"), meta.members.as_slice()), (20, &[ServerNum(1)][..]));
+        assert_eq!((made.size("/f"), meta.layout.replicas().as_slice()), (20, &[ServerNum(1)][..]));
         assert_eq!((made.report.count(RemarkKind::Aside), made.report.count(RemarkKind::Missing)), (1, 0));
     }
 }
@@ -280,7 +280,7 @@ fn members_that_were_not_closed_together_are_compared_by_a_recovery() {
     ] {
         let made = Made::of(&disks(&[vec![replica(1, 5, 0, "/f", 10)], vec![other]]));
         let meta = made.state.chunks.get(chunk_id(1)).unwrap();
-        assert!(meta.open && meta.digest == 0 && meta.members.len() == 2, "{meta:?}");
+        assert!(meta.open && meta.digest == 0 && meta.layout.replicas().len() == 2, "{meta:?}");
     }
 }
 

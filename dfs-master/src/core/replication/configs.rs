@@ -28,7 +28,12 @@ impl Core {
             config: meta.config,
             open_num: meta.open_num,
             size_epoch: self.state.ns.getattr(ino).map(|attr| attr.size_epoch).unwrap_or_default(),
-            members: meta.members.iter().map(|server| Member { server, boot: boot(server) }).collect(),
+            members: meta
+                .layout
+                .replicas()
+                .iter()
+                .map(|server| Member { server, boot: boot(server) })
+                .collect(),
             ino,
             index,
             ops,
@@ -61,7 +66,7 @@ impl Core {
         let chunk = replica.chunk;
 
         self.replication.seen.insert(chunk.0, ());
-        if let Some(at) = meta.members.iter().position(|member| member == server) {
+        if let Some(at) = meta.layout.replicas().iter().position(|member| member == server) {
             // One that was fenced has lost the event that said where to go on from: only a recovery knows that.
             // Of a config that this log has lost: a server goes back to none, so that only a recovery is above both.
             let lost = replica.config > meta.config;
@@ -103,6 +108,6 @@ impl Core {
     /// The other members are told which process of `server` is in the config now: a message of theirs names it.
     fn tell_new_boot(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
         let config = self.active_config(chunk, meta, Vec::new(), Seq(0));
-        self.tell_confirmed(self.state.applied, &config, &meta.members, Some(server));
+        self.tell_confirmed(self.state.applied, &config, meta.layout.replicas(), Some(server));
     }
 }

@@ -54,7 +54,7 @@ impl Core {
     /// A server says that a replica of its own failed, or is gone.
     pub(crate) fn lost_at(&mut self, chunk: ChunkId, server: ServerNum) {
         let live = self.cluster.servers().get(server).map(|live| live.incarnation);
-        if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.members.contains(server))
+        if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.layout.is_held_by(server))
             && let Some(incarnation) = live
         {
             self.replication.damage.note(chunk, server, (meta.version, incarnation));
@@ -76,7 +76,7 @@ impl Core {
             DamagedReplica { server, name: name.unwrap_or_default(), why }
         };
         // A server says so of blocks that no member has.
-        let hopeless = meta.members.iter().filter_map(|server| {
+        let hopeless = meta.layout.holders().filter_map(|server| {
             let blocks = self.hopeless(chunk, server);
             (!blocks.is_empty()).then(|| fault(server, ReplicaFault::Corrupt { blocks }))
         });
@@ -84,13 +84,13 @@ impl Core {
         if !hopeless.is_empty() {
             return Some(hopeless);
         }
-        let members = meta.members.iter().enumerate();
+        let members = meta.layout.replicas().iter().enumerate();
         members.map(|(at, server)| Some(fault(server, self.fault(chunk, meta, at, server)?))).collect()
     }
 
     /// Returns whether a member's replica is unreadable or missing, or has unrecoverable blocks.
     pub(crate) fn is_damaged(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
-        let at = meta.members.iter().position(|member| member == server);
+        let at = meta.layout.replicas().iter().position(|member| member == server);
         match at.and_then(|at| self.fault(chunk, meta, at, server)) {
             Some(ReplicaFault::Failed) => true,
             Some(ReplicaFault::Missing) => meta.written,

@@ -147,7 +147,7 @@ impl Core {
     /// every kernel. A recovery finds out, and the chunk begins empty; or goes on with those that have it.
     pub(super) fn missing(&mut self, chunk: ChunkId, server: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        if meta.is_active() && meta.members.contains(server) {
+        if meta.is_active() && meta.layout.replicas().contains(server) {
             self.recover_anyway(chunk, &meta);
         }
     }
@@ -175,10 +175,10 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk) else { return false };
         let now = self.now.mono;
         // Who leaves refuses what comes to it.
-        if !meta.members.contains(server) || meta.leaving == Some(server) {
+        if !meta.layout.replicas().contains(server) || meta.leaving == Some(server) {
             return false;
         }
-        let all_up = meta.members.iter().all(|member| self.cluster.servers().is_up(member, now));
+        let all_up = meta.layout.replicas().iter().all(|member| self.cluster.servers().is_up(member, now));
         if !all_up {
             // A member's lease is running out, and recovery follows by itself.
             self.recover_on_demand(chunk, &meta);
@@ -195,14 +195,14 @@ impl Core {
         let doubted_ms = self.replication.suspicions.add(chunk, server, now);
         // A primary waits for its secondaries, so its own word about one of them counts for more.
         let blame_elsewhere = yields && self.replication.suspicions.other(chunk, server, now);
-        let excludes = doubted_ms >= enough_ms && !blame_elsewhere && meta.members.len() > 1;
+        let excludes = doubted_ms >= enough_ms && !blame_elsewhere && meta.layout.replicas().len() > 1;
         if excludes {
             let is_full = self.is_full(server);
             let why = if is_full { "out of space" } else { "unresponsive" };
             log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \
              {doubted_ms} ms ago)");
             self.replication.suspicions.forget(chunk);
-            if is_full && meta.members.len() > self.state.min_write(&meta) {
+            if is_full && meta.layout.is_above(self.state.min_write(&meta)) {
                 self.exclude_full(chunk, server);
             } else {
                 self.exclude(chunk, server);

@@ -70,7 +70,7 @@ impl Core {
         unrepaired.retain(|&(chunk, server)| {
             self.state.chunks.get(chunk).is_some_and(|meta| {
                 !meta.is_active()
-                    || meta.members.len() < self.state.goal_of(&meta)
+                    || meta.layout.is_below(self.state.goal_of(&meta))
                     || self.has_failed(chunk, &meta, server)
             })
         });

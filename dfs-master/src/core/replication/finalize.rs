@@ -336,12 +336,12 @@ impl Core {
 
     /// The primary, which is to be asked first, if all members are there to be asked.
     pub(crate) fn begin_close(&mut self, chunk: ChunkId, meta: &ChunkMeta, why: Why) -> Option<ServerNum> {
-        let primary = meta.members.primary().filter(|_| self.all_serve(chunk, meta, None))?;
+        let primary = meta.layout.replicas().primary().filter(|_| self.all_serve(chunk, meta, None))?;
         let of = Opening { version: meta.version, open_num: meta.open_num };
         let job = Job {
             of,
             since: self.now.mono,
-            waits: meta.members.iter().collect(),
+            waits: meta.layout.replicas().iter().collect(),
             spread: false,
             held: None,
             why,

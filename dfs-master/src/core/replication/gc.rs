@@ -421,7 +421,7 @@ impl Core {
     /// D5: whether a replica that is no member's can go. Until every member has all of it on its disk, and the log what it
     /// hashes to, an old replica may be the last that holds something; and so it may while members are away.
     fn is_spare(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        let holds = meta.members.contains(server) || meta.learners.contains(&server);
+        let holds = meta.layout.is_held_by(server) || meta.learners.contains(&server);
         // A learner whose record is on its way to the log may be this server.
         let holds = holds || self.replication.backfills.is_running(chunk);
 
@@ -432,7 +432,7 @@ impl Core {
             && meta.is_active()
             && !meta.open
             && self.faults(chunk, meta).is_none()
-            && meta.members.iter().enumerate().filter(|member| serves(*member)).count()
+            && meta.layout.replicas().iter().enumerate().filter(|member| serves(*member)).count()
                 >= self.state.goal_of(meta)
     }
 

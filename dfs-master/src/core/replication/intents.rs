@@ -104,6 +104,6 @@ impl Core {
     /// Returns the old server of a move whose new server has become a member.
     pub(crate) fn moved_off(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
         let (from, to) = *self.replication.intents.moves.get(&chunk)?;
-        (meta.members.contains(to) && meta.members.contains(from)).then_some(from)
+        (meta.layout.replicas().contains(to) && meta.layout.replicas().contains(from)).then_some(from)
     }
 }

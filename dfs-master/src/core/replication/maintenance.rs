@@ -31,7 +31,7 @@ impl Core {
     /// Replicas of a chunk that count towards its goal: those that stay, and those that servers in maintenance will have
     /// again. Where too few are elsewhere, a server in maintenance counts for nothing.
     pub(crate) fn counting(&self, chunk: ChunkId, meta: &ChunkMeta) -> usize {
-        let staying = meta.members.iter().filter(|server| !self.should_leave(chunk, *server));
+        let staying = meta.layout.holders().filter(|server| !self.should_leave(chunk, *server));
         if self.nobody_is_maintained() {
             return staying.count();
         }
@@ -42,7 +42,7 @@ impl Core {
         }
         let without = self.replication.maintenance.without.get(&chunk);
         let back =
-            without.map_or(0, |without| without.iter().filter(|s| !meta.members.contains(**s)).count());
+            without.map_or(0, |without| without.iter().filter(|s| !meta.layout.is_held_by(**s)).count());
         here.len() + away.len() + back
     }
 
@@ -53,7 +53,7 @@ impl Core {
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         let goes = |server: &ServerNum| !members.contains(server) && self.is_maintained(*server);
-        let gone: Vec<ServerNum> = meta.members.iter().filter(goes).collect();
+        let gone: Vec<ServerNum> = meta.layout.holders().filter(goes).collect();
         if !gone.is_empty() {
             self.replication.maintenance.without.entry(chunk).or_default().extend(gone);
         }
@@ -67,9 +67,10 @@ impl Core {
         }
         let stay = |server: &ServerNum| !self.is_maintained(*server) && !self.should_leave(chunk, *server);
         let goes = |server: &ServerNum| self.is_maintained(*server);
-        let stays = meta.members.iter().filter(stay).count();
-        let led = meta.members.primary().is_some_and(|server| goes(&server));
-        meta.members.iter().any(|server| goes(&server)) && (self.is_enough(meta, stays) || (led && stays > 0))
+        let stays = meta.layout.holders().filter(stay).count();
+        let led = meta.layout.replicas().primary().is_some_and(|server| goes(&server));
+        meta.layout.holders().any(|server| goes(&server))
+            && (self.is_enough(meta, stays) || (led && stays > 0))
     }
 
     /// Of members that are chosen: those in maintenance lead nothing, and are no members of what is written, where that

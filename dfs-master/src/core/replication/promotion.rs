@@ -33,7 +33,10 @@ impl Core {
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         let current = meta.is_active() && meta.version == version && meta.config == config;
         let live = self.cluster.servers().get(learner.server).map(|live| (live.boot, live.incarnation));
-        if !current || meta.members.primary() != Some(server) || !meta.learners.contains(&learner.server) {
+        if !current
+            || meta.layout.replicas().primary() != Some(server)
+            || !meta.learners.contains(&learner.server)
+        {
             return Err(Status::NoChunk);
         }
         let process =
@@ -59,7 +62,7 @@ impl Core {
         meta.is_some_and(|meta| {
             meta.version == request.version
                 && meta.config > request.config
-                && meta.members.contains(request.learner.server)
+                && meta.layout.replicas().contains(request.learner.server)
         })
     }
 

@@ -19,7 +19,7 @@ impl Core {
     }
 
     pub(super) fn is_member(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.state.chunks.get(chunk).is_some_and(|meta| meta.members.contains(server))
+        self.state.chunks.get(chunk).is_some_and(|meta| meta.layout.is_held_by(server))
     }
 
     /// Whether no file of the chunk is known anywhere.

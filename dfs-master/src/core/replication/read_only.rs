@@ -73,7 +73,9 @@ impl Core {
         if meta.learners.contains(&server) {
             return self.drop_learner(chunk, server);
         }
-        let Some(live) = self.cluster.servers().get(server).filter(|_| meta.members.contains(server)) else {
+        let Some(live) =
+            self.cluster.servers().get(server).filter(|_| meta.layout.replicas().contains(server))
+        else {
             return;
         };
         let incarnation = live.incarnation;
@@ -93,9 +95,9 @@ impl Core {
             self.cluster.request_scan();
             // The copy does not wait for the scan to reach the chunk.
             if let Some(meta) = self.state.chunks.get(chunk)
-                && self.cluster.candidates().iter().any(|candidate| !meta.members.contains(candidate.server))
+                && self.cluster.candidates().iter().any(|candidate| !meta.layout.is_held_by(candidate.server))
             {
-                self.replication.request_repair(chunk, meta.members.len(), false);
+                self.replication.request_repair(chunk, meta.layout.replicas().len(), false);
             }
         }
     }
@@ -139,22 +141,22 @@ impl Core {
     /// from, if there is a server to copy to.
     fn leave_read_only(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Writable {
         let can_be_read = |server: &ServerNum| !self.has_failed(chunk, meta, *server);
-        let (stuck, rest): (Vec<ServerNum>, Vec<ServerNum>) = meta
-            .members
-            .iter()
-            .partition(|server| self.is_read_only(chunk, *server) || self.has_failed(chunk, meta, *server));
+        let (stuck, rest): (Vec<ServerNum>, Vec<ServerNum>) =
+            meta.layout.replicas().iter().partition(|server| {
+                self.is_read_only(chunk, *server) || self.has_failed(chunk, meta, *server)
+            });
         let Some(source) = stuck.iter().copied().find(can_be_read).or(stuck.first().copied()) else {
             return Writable::Yes;
         };
         if rest.is_empty() {
-            let holders: Vec<ServerNum> = meta.members.iter().collect();
+            let holders: Vec<ServerNum> = meta.layout.holders().collect();
             if self.has_failed(chunk, meta, source) || self.cluster.choose(&holders, 1, 1).is_err() {
                 return Writable::No;
             }
         }
         let others = stuck.into_iter().filter(|server| !rest.is_empty() || *server != source);
         others.collect::<Vec<_>>().into_iter().for_each(|server| self.exclude(chunk, server));
-        if rest.is_empty() && meta.members.len() == 1 {
+        if rest.is_empty() && meta.layout.replicas().len() == 1 {
             self.replication.backfills.want(chunk, 1, true);
         }
         Writable::Soon
@@ -168,7 +170,9 @@ impl Core {
         let FailedPlace { chunk, version, server, .. } = *failed;
         let meta = self.state.chunks.get(chunk).filter(|meta| meta.is_active() && meta.version == version);
         // Else it has other members by now, or soon.
-        let Some(meta) = meta.filter(|meta| meta.members.primary() == Some(server)) else { return Ok(()) };
+        let Some(meta) = meta.filter(|meta| meta.layout.replicas().primary() == Some(server)) else {
+            return Ok(());
+        };
         if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(&meta, server)? {
             return Ok(());
         }
@@ -181,7 +185,8 @@ impl Core {
     /// Excludes a full primary if other servers or disks have spare space, and returns the writer's status.
     /// If fewer than two replicas would remain, the replica is copied first.
     fn replace_full_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> Status {
-        let others: Vec<ServerNum> = meta.members.iter().filter(|member| *member != server).collect();
+        let others: Vec<ServerNum> =
+            meta.layout.replicas().iter().filter(|member| *member != server).collect();
         let roomy = placement::roomy(self.cluster.candidates());
         let is_replaced = roomy.iter().any(|server| !others.contains(server));
         if !is_replaced && !others.iter().all(|other| roomy.contains(other)) {
@@ -192,7 +197,7 @@ impl Core {
             self.exclude_full(chunk, server);
             return Status::Recovering;
         }
-        if roomy.iter().any(|server| !meta.members.contains(*server))
+        if roomy.iter().any(|server| !meta.layout.replicas().contains(*server))
             && !self.is_read_only(chunk, server)
             && let Some(incarnation) = self.cluster.servers().get(server).map(|live| live.incarnation)
         {
@@ -214,7 +219,7 @@ impl Core {
     /// # Errors
     /// `Recovering` while members that take writes are sought, `DiskFailed` when there are none to be found.
     pub(crate) fn check_disks(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
-        let read_only = meta.members.iter().any(|server| self.is_read_only(chunk, server));
+        let read_only = meta.layout.replicas().iter().any(|server| self.is_read_only(chunk, server));
         if !read_only && self.replication.damage.is_empty() && meta.is_active() {
             return Ok(());
         }
@@ -229,12 +234,14 @@ impl Core {
     pub(crate) fn is_failed_everywhere(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let known = !self.replication.damage.is_empty() || !meta.is_active();
         known
-            && !meta.members.is_empty()
-            && meta.members.iter().all(|server| self.has_failed(chunk, meta, server))
+            && !meta.layout.replicas().is_empty()
+            && meta.layout.replicas().iter().all(|server| self.has_failed(chunk, meta, server))
     }
 
     pub(crate) fn has_failed(&self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> bool {
-        let Some(at) = meta.members.iter().position(|member| member == server) else { return false };
+        let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else {
+            return false;
+        };
         self.fault(chunk, meta, at, server) == Some(ReplicaFault::Failed)
     }
 }

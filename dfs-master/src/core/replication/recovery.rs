@@ -229,11 +229,11 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         if meta.learners.contains(&server) {
             self.drop_learner(chunk, server);
-        } else if meta.members.contains(server) && meta.members.len() > 1 {
+        } else if meta.layout.replicas().contains(server) && meta.layout.replicas().len() > 1 {
             let excluded = self.replication.recovery.excluded.entry(chunk).or_default();
             *excluded.entry(server).or_insert(is_full) &= is_full;
             self.recover_on_demand(chunk, &meta);
-        } else if meta.members.contains(server) {
+        } else if meta.layout.replicas().contains(server) {
             log::error!(chunk:%, server:%; "the only replica is lost or corrupt; see `dfs damaged`");
         }
     }
@@ -301,7 +301,7 @@ impl Core {
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(*chunk) else { continue };
             let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get_mut(chunk) else { continue };
-            for server in meta.members.iter() {
+            for server in meta.layout.replicas().iter() {
                 let live = self.cluster.servers().get(server);
                 let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());
                 if reachable && !asking.answers.contains_key(&server) && asking.asked.insert(server) {

@@ -77,7 +77,7 @@ impl Leaving {
     /// Follows the departure that the log names.
     fn begin(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
         let Some(server) = meta.leaving else { return };
-        let Some(at) = meta.members.iter().position(|member| member == server) else { return };
+        let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else { return };
         let job = Job { server, at, since, asked: None, withdrawn: None, ending: false };
         self.jobs.insert(chunk, job);
     }
@@ -86,7 +86,7 @@ impl Leaving {
 impl Core {
     /// A scan found that this member should leave. All members serve.
     pub(crate) fn let_go(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
-        if meta.members.primary() == Some(server) {
+        if meta.layout.replicas().primary() == Some(server) {
             // Writes that it has numbered are known to it alone; the recovery goes on without it.
             self.recover_in_background(chunk, meta);
         } else {
@@ -133,7 +133,7 @@ impl Core {
     fn departure(&self, chunk: ChunkId, server: ServerNum) -> Option<Departure> {
         let meta = self.state.chunks.get(chunk).filter(ChunkMeta::is_active)?;
         let well =
-            meta.members.len() > self.state.goal_of(&meta) && self.all_serve(chunk, &meta, Some(server));
+            meta.layout.is_above(self.state.goal_of(&meta)) && self.all_serve(chunk, &meta, Some(server));
         let ChunkMeta { version, config, .. } = meta;
         well.then_some(Departure { chunk, version, config, server })
     }
@@ -249,13 +249,13 @@ impl Core {
             let meta = self.state.chunks.get(*chunk);
             // Passed over, if a recovery came first.
             let Some(meta) = meta.filter(|meta| {
-                meta.is_active() && meta.config.0 == config.0 + 1 && !meta.members.contains(*server)
+                meta.is_active() && meta.config.0 == config.0 + 1 && !meta.layout.replicas().contains(*server)
             }) else {
                 continue;
             };
-            self.replication.confirmed.leave(*chunk, &meta.members, job.at);
+            self.replication.confirmed.leave(*chunk, meta.layout.replicas(), job.at);
             let active = self.active_config(*chunk, &meta, Vec::new(), Seq(0));
-            self.tell_confirmed(index, &active, &meta.members, None);
+            self.tell_confirmed(index, &active, meta.layout.replicas(), None);
             let (chunk, version, config) = (*chunk, meta.version, meta.config);
             self.cluster.tell(*server, index, ServerEvent::NotMember { chunk, version, config });
             self.replication.gc.left(*server, chunk, index, self.now.mono);

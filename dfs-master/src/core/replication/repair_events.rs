@@ -23,7 +23,7 @@ impl Core {
     /// Notes the copies that repair has started. Those that only move a replica do not count.
     pub(super) fn observe_repair_copies(&mut self, learners: &[LearnerChange]) {
         let mut metas = learners.iter().filter_map(|learner| self.state.chunks.get(learner.chunk));
-        if !metas.any(|meta| meta.members.len() < self.state.goal_of(&meta)) {
+        if !metas.any(|meta| meta.layout.is_below(self.state.goal_of(&meta))) {
             return;
         }
         let now = self.now.mono;

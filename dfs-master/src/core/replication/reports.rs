@@ -41,7 +41,7 @@ impl Reports {
 impl Core {
     /// Queues requests to the members that only their inventory keeps from serving the chunk.
     pub(super) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        for (at, server) in meta.members.iter().enumerate() {
+        for (at, server) in meta.layout.replicas().iter().enumerate() {
             let live = self.cluster.servers().get(server);
             if live.is_some_and(|live| live.reports_on_demand && live.inventory == Inventory::Awaited)
                 && self.member_standing(chunk, meta, at, server) == MemberStanding::Waiting

@@ -171,8 +171,8 @@ impl Repair {
 impl Core {
     /// A writer waits for the chunk to have members enough. What it is told.
     pub(crate) fn repair_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Status {
-        self.replication.backfills.want(chunk, meta.members.len(), true);
-        let holders: Vec<ServerNum> = meta.members.iter().collect();
+        self.replication.backfills.want(chunk, meta.layout.replicas().len(), true);
+        let holders: Vec<ServerNum> = meta.layout.holders().collect();
         match self.cluster.choose(&holders, 1, 1) {
             Ok(_) => Status::Recovering,
             Err(Status::NoSpace) if self.awaits_space(Need::Write, |server| !holders.contains(&server)) => {
@@ -224,11 +224,11 @@ impl Core {
         {
             return Step::Later;
         }
-        let Some(source) = meta.members.primary() else { return Step::Done };
+        let Some(source) = meta.layout.replicas().primary() else { return Step::Done };
         let serving = matches!(self.member_standing(chunk, &meta, 0, source), MemberStanding::Serving(_));
         let is_awaited = self.lacks_room(chunk, source);
         let whole = !is_awaited
-            && meta.members.len() >= self.state.goal_of(&meta)
+            && !meta.layout.is_below(self.state.goal_of(&meta))
             && self.all_serve(chunk, &meta, None);
         let most = if whole { COPIES_OF_DRAINED } else { COPIES_PER_SERVER };
         let has_enough =
@@ -236,7 +236,7 @@ impl Core {
         if !serving || has_enough(source) {
             return Step::Later;
         }
-        let mut holders: Vec<ServerNum> = meta.members.iter().collect();
+        let mut holders: Vec<ServerNum> = meta.layout.holders().collect();
         let busy = self.cluster.candidates().iter().map(|candidate| candidate.server);
         // An order to delete an old replica that is under way would hit the new one.
         let unfit =
@@ -279,7 +279,7 @@ impl Core {
     /// the new one.
     pub(crate) fn can_get(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         self.cluster.candidates().iter().any(|candidate| candidate.server == server)
-            && !meta.members.contains(server)
+            && !meta.layout.is_held_by(server)
             && !self.replication.gc.is_deleting(server, chunk)
     }
 
@@ -335,7 +335,7 @@ impl Core {
 
     fn begin_copy(&mut self, index: LogIndex, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
         let boot = self.cluster.servers().get(target).and_then(|live| live.boot);
-        let (Some(boot), Some(source)) = (boot, meta.members.primary()) else {
+        let (Some(boot), Some(source)) = (boot, meta.layout.replicas().primary()) else {
             return self.drop_learner(chunk, target);
         };
         let learner = Member { server: target, boot };
@@ -400,7 +400,7 @@ impl Core {
         let (version, config, index) = (meta.version, meta.config, self.state.applied);
         self.cluster.tell(copy.target, index, ServerEvent::NotMember { chunk, version, config });
         self.replication.gc.stale(copy.target, chunk, index, self.now.mono);
-        if meta.members.len() >= self.state.goal_of(&meta) {
+        if !meta.layout.is_below(self.state.goal_of(&meta)) {
             self.replication.gc.surplus(copy.target, chunk);
         } else if copy.ending {
             self.replication.backfills.came_to_nothing(chunk, copy.target);
@@ -422,29 +422,30 @@ impl Core {
         // Another process may have registered since this was proposed: what it has is for a recovery to find.
         match self.cluster.servers().get(target).map(|live| live.incarnation) {
             Some(now) if filled == Some(now) => {
-                self.replication.confirmed.set(chunk, meta.members.len() - 1, now);
+                self.replication.confirmed.set(chunk, meta.layout.replicas().len() - 1, now);
             }
             Some(_) | None => self.cluster.request_scan(),
         }
         let config = self.active_config(chunk, &meta, Vec::new(), Seq(0));
-        self.tell_confirmed(index, &config, &meta.members, None);
+        self.tell_confirmed(index, &config, meta.layout.replicas(), None);
         self.replication.gc.not_stale(target, chunk);
         self.replica_event(chunk, ReplicaEvent::Added { meta: &meta, server: target });
         let goal = self.state.goal_of(&meta);
-        if meta.members.len() > goal {
+        if meta.layout.is_above(goal) {
             self.cluster.request_scan();
         } else {
             self.observe_repaired_replica();
         }
-        if meta.members.len() < goal {
-            let (members, urgent) = (meta.members.len(), meta.members.len() < self.state.min_write(&meta));
+        if meta.layout.is_below(goal) {
+            let (members, urgent) =
+                (meta.layout.replicas().len(), meta.layout.is_below(self.state.min_write(&meta)));
             self.replication.backfills.want(chunk, members, urgent);
         }
     }
 
     /// Takes over a learner that a previous leader added.
     pub(crate) fn adopt_learner(&mut self, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
-        let Some(source) = meta.members.primary() else { return };
+        let Some(source) = meta.layout.replicas().primary() else { return };
         let now = self.now.mono;
         let serving = matches!(self.member_standing(chunk, meta, 0, source), MemberStanding::Serving(_));
         if serving && self.cluster.servers().is_up(target, now) {

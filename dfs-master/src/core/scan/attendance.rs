@@ -19,7 +19,7 @@ impl Core {
     pub(super) fn attendance(&self, chunk: ChunkId, meta: &ChunkMeta) -> Attendance {
         let mut found = Attendance { needs_recovery: !meta.is_active(), ..Attendance::default() };
         let mut in_maintenance = false;
-        for (at, server) in meta.members.iter().enumerate() {
+        for (at, server) in meta.layout.replicas().iter().enumerate() {
             match self.member_standing(chunk, meta, at, server) {
                 MemberStanding::Serving(_) => found.serving.push(server),
                 MemberStanding::Waiting => found.unsettled.push(server),
@@ -39,7 +39,7 @@ impl Core {
         }
         // A server in maintenance is awaited as long as enough replicas are elsewhere.
         found.needs_recovery |=
-            in_maintenance && meta.members.len() - found.gone < self.state.min_write(meta);
+            in_maintenance && meta.layout.replicas().len() - found.gone < self.state.min_write(meta);
         found
     }
 

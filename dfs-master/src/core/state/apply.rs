@@ -422,7 +422,7 @@ impl State {
             let meta = self.chunks.remove(*chunk);
             let meta = meta.unwrap_or_else(|| panic!("I18: a file pointed to {chunk}, which is not there"));
             self.serves_no_load(*chunk);
-            let servers = meta.members.iter().chain(meta.learners.iter().copied()).collect();
+            let servers = meta.layout.holders().chain(meta.learners.iter().copied()).collect();
             let (index, sec, version) = (at.index, at.wall.sec, meta.fence());
             self.tombstones.insert(*chunk, Tombstone { index, sec, version, servers, done: false });
         }

@@ -15,7 +15,7 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, MEMBERS_MAX, Pointer};
+use super::chunks::{ChunkMeta, Chunks, Layout, MEMBERS_MAX, Members, Pointer};
 use super::command::Origin;
 use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
@@ -396,7 +396,7 @@ impl From<&ChunkMeta> for ChunkEntry {
             config: meta.config,
             open_num: meta.open_num,
             state: meta.state,
-            members: meta.members.iter().collect(),
+            members: meta.layout.replicas().iter().collect(),
             learners: meta.learners.clone(),
             open: meta.open,
             synced: meta.synced,
@@ -418,7 +418,7 @@ impl From<ChunkEntry> for ChunkMeta {
             config: entry.config,
             open_num: entry.open_num,
             state: entry.state,
-            members: super::chunks::Members::of(&entry.members),
+            layout: Layout::replicated(Members::of(&entry.members)),
             learners: entry.learners,
             leaving: entry.leaving,
             open: entry.open,

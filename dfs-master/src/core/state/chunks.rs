@@ -6,6 +6,7 @@
 //! - I3: a configuration's members are fixed; every membership change increments `c`.
 //! - The floor of I15 and I16.
 
+mod layout;
 mod packed;
 
 use std::collections::BTreeMap;
@@ -16,77 +17,11 @@ use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::layout::{Layout, Members};
 use self::packed::{Packed, Rest};
 use super::table::CowTable;
 
 pub use crate::core::placement::MEMBERS_MAX;
-
-/// A configuration's members; the first is the primary.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct Members {
-    len: u8,
-    list: [ServerNum; MEMBERS_MAX],
-}
-
-impl Members {
-    /// The members of `list`.
-    ///
-    /// # Panics
-    /// When there are more than [`MEMBERS_MAX`]: placement and repair never ask for so many.
-    #[must_use]
-    pub fn of(list: &[ServerNum]) -> Members {
-        let mut members = Members::default();
-        for server in list {
-            members.push(*server);
-        }
-        members
-    }
-
-    /// Appends a member.
-    ///
-    /// # Panics
-    /// As [`Members::of`].
-    pub fn push(&mut self, server: ServerNum) {
-        assert!(self.len() < MEMBERS_MAX, "a configuration of more than {MEMBERS_MAX} members");
-        self.list[self.len()] = server;
-        self.len += 1;
-    }
-
-    #[must_use]
-    pub fn as_slice(&self) -> &[ServerNum] {
-        &self.list[..self.len()]
-    }
-
-    #[must_use]
-    pub fn len(&self) -> usize {
-        usize::from(self.len)
-    }
-
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    #[must_use]
-    pub fn contains(&self, server: ServerNum) -> bool {
-        self.as_slice().contains(&server)
-    }
-
-    #[must_use]
-    pub fn primary(&self) -> Option<ServerNum> {
-        self.as_slice().first().copied()
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = ServerNum> + '_ {
-        self.as_slice().iter().copied()
-    }
-}
-
-impl std::fmt::Debug for Members {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.as_slice()).finish()
-    }
-}
 
 /// A place of a file that has a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -114,7 +49,7 @@ pub struct ChunkMeta {
     pub config: ConfigNum,
     pub open_num: OpenNum,
     pub state: ChunkState,
-    pub members: Members,
+    pub layout: Layout,
     pub learners: Vec<ServerNum>,
     /// A member that is chosen to leave, and may serve nothing any more.
     pub leaving: Option<ServerNum>,
@@ -146,7 +81,7 @@ impl ChunkMeta {
             config: ConfigNum(1),
             open_num: OpenNum(1),
             state: ChunkState::Active,
-            members,
+            layout: Layout::replicated(members),
             learners: Vec::new(),
             leaving: None,
             open: true,
@@ -237,7 +172,7 @@ impl ChunkMeta {
         }
         bytes[48..].copy_from_slice(&self.digest.to_le_bytes());
         let others = self.learners.iter().copied().chain(self.leaving.map(|server| ServerNum(!server.0)));
-        let servers = self.members.iter().chain([ServerNum(0)]).chain(others);
+        let servers = self.layout.replicas().iter().chain([ServerNum(0)]).chain(others);
         let places = self.others.iter().chain(&self.made_for).flat_map(|place| [place.ino.0, place.index.0]);
         let words = servers.map(|server| u64::from(server.0)).chain(places);
         words.fold(xxh3_64(&bytes), |hash, word| {
@@ -347,7 +282,7 @@ impl Chunks {
     /// When the id is taken (I1).
     pub fn insert(&mut self, id: ChunkId, meta: &ChunkMeta) {
         assert!(!self.contains(id), "I1: chunk {id} allocated twice");
-        self.count(&meta.members, 1);
+        self.count(meta.layout.replicas(), 1);
         self.sum = self.sum.wrapping_add(meta.hash(id));
         self.put(id, meta);
     }
@@ -370,11 +305,11 @@ impl Chunks {
             old.open || !new.open || new.open_num > old.open_num,
             "I10: {id} is written again under the opening that was closed"
         );
-        let same = new.members == old.members;
+        let same = new.layout == old.layout;
         assert!(same || new.config.0 == old.config.0 + 1, "I3: {id} has other members under the same config");
         if !same {
-            self.count(&old.members, -1);
-            self.count(&new.members, 1);
+            self.count(old.layout.replicas(), -1);
+            self.count(new.layout.replicas(), 1);
         }
         self.sum = self.sum.wrapping_sub(old.hash(id)).wrapping_add(new.hash(id));
         self.put(id, &new);
@@ -386,7 +321,7 @@ impl Chunks {
         self.table.remove(id.0);
         self.rest.remove(id.0);
         self.open.remove(id.0);
-        self.count(&meta.members, -1);
+        self.count(meta.layout.replicas(), -1);
         self.sum = self.sum.wrapping_sub(meta.hash(id));
         Some(meta)
     }
@@ -438,7 +373,7 @@ mod tests {
         let mut meta = ChunkMeta::new(Ino(1 << 40), ChunkIndex(7), servers(&[1, 2, 3]));
         chunks.insert(ChunkId(9), &meta);
         assert_eq!(chunks.get(ChunkId(9)), Some(meta.clone()));
-        meta.members = servers(&[9, 8, 7, 6, 5, 4]);
+        meta.layout = Layout::replicated(servers(&[9, 8, 7, 6, 5, 4]));
         meta.config = ConfigNum(2);
         meta.learners = vec![ServerNum(3)];
         meta.leaving = Some(ServerNum(8));
@@ -498,6 +433,6 @@ mod tests {
     fn members_change_with_the_config() {
         let mut chunks = Chunks::default();
         chunks.insert(ChunkId(1), &ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1, 2])));
-        chunks.update(ChunkId(1), |m| m.members = servers(&[1]));
+        chunks.update(ChunkId(1), |m| m.layout = Layout::replicated(servers(&[1])));
     }
 }

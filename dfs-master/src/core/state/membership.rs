@@ -15,7 +15,7 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use super::State;
-use super::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX, Members};
+use super::chunks::{ChunkMeta, ChunkState, Layout, MEMBERS_MAX, Members};
 use super::command::{Activation, Answer, CloseDone, Departure, GiveUp, LearnerChange};
 
 impl State {
@@ -45,13 +45,13 @@ impl State {
             let chunk = new.chunk;
             assert_eq!(new.config.0, meta.config.0 + 1, "I3: {chunk} skips a configuration");
             assert!(!new.members.is_empty(), "I14: {chunk} is left without a member");
-            let last_active = new.members.iter().all(|server| meta.members.contains(*server));
-            assert!(last_active, "I14: {chunk} gets {:?} out of {:?}", new.members, meta.members);
+            let last_active = new.members.iter().all(|server| meta.layout.replicas().contains(*server));
+            assert!(last_active, "I14: {chunk} gets {:?} out of {:?}", new.members, meta.layout.replicas());
             self.chunks.update(chunk, |meta| {
                 meta.version = new.version;
                 meta.config = new.config;
                 meta.state = ChunkState::Active;
-                meta.members = Members::of(&new.members);
+                meta.layout = Layout::replicated(Members::of(&new.members));
                 if new.lossy {
                     meta.lossy = new.version;
                 }
@@ -107,7 +107,7 @@ impl State {
         self.chunks.update(chunk, |meta| {
             meta.state = ChunkState::Recovering(version);
             meta.config = ConfigNum(meta.config.0 + 1);
-            meta.members = Members::of(&give_up.members);
+            meta.layout = Layout::replicated(Members::of(&give_up.members));
             meta.learners.clear();
             meta.leaving = None;
             meta.reopen();
@@ -117,7 +117,7 @@ impl State {
                 (meta.synced, meta.written) = (false, false);
             }
         });
-        let before = old.members.iter().chain(old.learners);
+        let before = old.layout.holders().chain(old.learners);
         let kept = Arc::make_mut(&mut self.given_up).entry(chunk).or_default();
         kept.extend(before.filter(|server| !give_up.members.contains(server)));
         kept.sort_unstable();
@@ -129,9 +129,9 @@ impl State {
     pub(super) fn add_learners(&mut self, learners: &[LearnerChange], most: usize) -> Answer {
         for LearnerChange { chunk, server } in learners {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
-            let room = meta.members.len() + meta.learners.len() < MEMBERS_MAX;
+            let room = meta.layout.replicas().len() + meta.learners.len() < MEMBERS_MAX;
             let quiet = meta.is_active() && meta.learners.len() < most && meta.leaving.is_none();
-            if quiet && !meta.members.contains(*server) && !meta.learners.contains(server) && room {
+            if quiet && !meta.layout.replicas().contains(*server) && !meta.learners.contains(server) && room {
                 self.chunks.update(*chunk, |meta| meta.learners.push(*server));
             }
         }
@@ -161,7 +161,8 @@ impl State {
 
     /// A chunk has lost a member or a learner: with no more than its goal it has none for its load.
     pub(super) fn note_what_is_left(&mut self, chunk: ChunkId) {
-        let above = |meta: ChunkMeta| meta.members.len() + meta.learners.len() > self.goal_of(&meta);
+        let above =
+            |meta: ChunkMeta| meta.layout.replicas().len() + meta.learners.len() > self.goal_of(&meta);
         if !self.chunks.get(chunk).is_some_and(above) {
             self.serves_no_load(chunk);
         }
@@ -186,12 +187,12 @@ impl State {
             return Answer::Failed(Status::NoChunk);
         }
         self.chunks.update(chunk, |meta| {
-            let before = meta.members.len();
+            let before = meta.layout.replicas().len();
             meta.learners.retain(|learner| *learner != server);
-            meta.members.push(server);
+            meta.layout.add_replica(server);
             meta.config = ConfigNum(config.0 + 1);
             meta.reopen();
-            assert!(meta.members.len() > before, "I15: {chunk} loses members by a planned change");
+            assert!(meta.layout.replicas().len() > before, "I15: {chunk} loses members by a planned change");
         });
         Answer::Done
     }
@@ -226,7 +227,10 @@ impl State {
         let Some(meta) = self.chunks.get(chunk).filter(as_seen) else {
             return Answer::Failed(Status::WrongChunkVersion);
         };
-        assert!(meta.members.iter().any(|member| member != server), "I14: {chunk} is left without a member");
+        assert!(
+            meta.layout.replicas().iter().any(|member| member != server),
+            "I14: {chunk} is left without a member"
+        );
         self.take_member(departure);
         Answer::Done
     }
@@ -234,8 +238,8 @@ impl State {
     fn take_member(&mut self, departure: &Departure) {
         self.chunks.update(departure.chunk, |meta| {
             let stay: Vec<ServerNum> =
-                meta.members.iter().filter(|server| *server != departure.server).collect();
-            meta.members = Members::of(&stay);
+                meta.layout.replicas().iter().filter(|server| *server != departure.server).collect();
+            meta.layout = Layout::replicated(Members::of(&stay));
             meta.config = ConfigNum(meta.config.0 + 1);
             meta.leaving = None;
         });
@@ -247,8 +251,8 @@ impl State {
         let Departure { version, config, server, .. } = *departure;
         meta.is_active()
             && (meta.version, meta.config) == (version, config)
-            && meta.members.contains(server)
-            && meta.members.primary() != Some(server)
-            && meta.members.len() > self.goal_of(meta)
+            && meta.layout.replicas().contains(server)
+            && meta.layout.replicas().primary() != Some(server)
+            && meta.layout.is_above(self.goal_of(meta))
     }
 }

@@ -37,7 +37,7 @@ fn repair(chunk: &DamagedChunk, way: RepairWay) -> RepairChunk {
 }
 
 fn members(cluster: &Cluster, chunk: ChunkId) -> Vec<ServerNum> {
-    cluster.meta(chunk).members.iter().collect()
+    cluster.members(chunk).iter().collect()
 }
 
 fn read_place(cluster: &mut Cluster, client: Client, attr: &Attr) -> Result<ChunkPlace, Status> {

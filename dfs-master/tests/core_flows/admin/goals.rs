@@ -63,7 +63,7 @@ fn create_in(parent: Ino, name: &str, handle: Handle) -> Create {
 }
 
 fn members(cluster: &Cluster, chunk: ChunkId) -> usize {
-    cluster.meta(chunk).members.len()
+    cluster.members(chunk).len()
 }
 
 /// Learners are filled as fast as they are asked for; no chunk is ever below `least`.
@@ -137,7 +137,7 @@ fn a_raised_goal_brings_replicas_and_a_lowered_one_takes_them_at_once() {
     assert_eq!(ask(&mut cluster, attr.ino, Goal::default()).files, 1);
     run_filling(&mut cluster, SOON_MS, chunk, 1);
     assert_eq!(members(&cluster, chunk), 2);
-    let last: Vec<ServerNum> = cluster.meta(chunk).members.iter().collect();
+    let last: Vec<ServerNum> = cluster.members(chunk).iter().collect();
     cluster.run(10_000);
     for server in &cluster.servers {
         let active = server.replicas.get(&chunk).is_some_and(|replica| replica.active);
@@ -180,7 +180,7 @@ fn a_copy_that_a_lowered_goal_does_not_want_is_given_up() {
     give(&mut cluster, attr.ino, 2);
     cluster.run(3_000);
     let meta = cluster.meta(chunk);
-    assert_eq!((meta.members.len(), meta.learners.len()), (2, 0));
+    assert_eq!((meta.layout.replicas().len(), meta.learners.len()), (2, 0));
 }
 
 #[test]
@@ -212,12 +212,12 @@ fn a_drained_server_is_left_by_what_has_another_goal_too() {
     let (attr, chunk) = file_in(&mut cluster, client, Ino::ROOT, "f");
     give(&mut cluster, attr.ino, 1);
     run_filling(&mut cluster, SOON_MS, chunk, 1);
-    let server = cluster.meta(chunk).members.primary().unwrap();
+    let server = cluster.members(chunk).primary().unwrap();
     let tool = cluster.connect(Role::Tool);
     cluster.ask(tool, &DrainServer { server, drain: true, force: false }).unwrap();
     run_filling(&mut cluster, 20_000, chunk, 1);
     let meta = cluster.meta(chunk);
-    assert!(meta.members.len() == 1 && !meta.members.contains(server), "{meta:?}");
+    assert!(meta.layout.replicas().len() == 1 && !meta.layout.replicas().contains(server), "{meta:?}");
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn an_old_replica_stays_until_the_chunk_has_the_goal_of_its_file() {
     give(&mut cluster, Ino::ROOT, 3);
     let (attr, chunk) = file_in(&mut cluster, client, Ino::ROOT, "f");
     assert_eq!(members(&cluster, chunk), 3);
-    let gone = cluster.meta(chunk).members.iter().last().unwrap();
+    let gone = cluster.members(chunk).iter().last().unwrap();
     cluster.kill(gone);
     cluster.run(40_000);
     assert_eq!(members(&cluster, chunk), 2, "repaired around");
@@ -265,7 +265,7 @@ fn load_takes_a_chunk_to_the_bound_of_its_file() {
 
 /// What the headers of the chunk's members say.
 fn noted(cluster: &Cluster, chunk: ChunkId) -> Vec<NotedGoals> {
-    let members: Vec<ServerNum> = cluster.meta(chunk).members.iter().collect();
+    let members: Vec<ServerNum> = cluster.members(chunk).iter().collect();
     members.into_iter().map(|server| cluster.server(server).noted[&chunk]).collect()
 }
 

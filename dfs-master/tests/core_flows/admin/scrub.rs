@@ -27,7 +27,7 @@ fn a_damaged_block_is_the_servers_business() {
     let (cluster, chunk, server) = reported(Suspicion::Corrupt { block: 3 });
     let meta = cluster.meta(chunk);
     assert_eq!(meta.version, ChunkVersion(1), "no config changes for one block");
-    assert!(meta.members.contains(server));
+    assert!(meta.layout.replicas().contains(server));
 }
 
 #[test]
@@ -35,12 +35,12 @@ fn a_replica_that_differs_is_left_out_and_filled_anew() {
     let (mut cluster, chunk, server) = reported(Suspicion::Diverged);
     let meta = cluster.meta(chunk);
     assert_eq!(meta.version, ChunkVersion(2));
-    assert!(!meta.members.contains(server));
-    let primary = meta.members.primary().unwrap();
+    assert!(!meta.layout.replicas().contains(server));
+    let primary = meta.layout.replicas().primary().unwrap();
     cluster.until(20_000, |cluster| {
         let filled = cluster.finish_learners(primary);
-        filled.iter().for_each(|filled| assert!(cluster.meta(chunk).members.contains(*filled)));
-        cluster.meta(chunk).members.len() == 3
+        filled.iter().for_each(|filled| assert!(cluster.members(chunk).contains(*filled)));
+        cluster.members(chunk).len() == 3
     });
 }
 

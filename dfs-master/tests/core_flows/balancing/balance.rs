@@ -52,14 +52,14 @@ impl Full {
             let all: Vec<ServerNum> = self.cluster.servers.iter().map(|server| server.num).collect();
             all.into_iter().for_each(|server| self.cluster.fill_some(server));
             for chunk in &self.chunks {
-                assert!(self.cluster.meta(*chunk).members.len() >= 2, "I15");
+                assert!(self.cluster.members(*chunk).len() >= 2, "I15");
             }
         }
     }
 
     /// All chunks are read, so that the policy looks at them.
     fn read_a_little(&mut self) {
-        let members = |chunk: &ChunkId| (*chunk, self.cluster.meta(*chunk).members);
+        let members = |chunk: &ChunkId| (*chunk, self.cluster.members(*chunk));
         let held: Vec<_> = self.chunks.iter().map(members).collect();
         for server in &mut self.cluster.servers {
             let heat = |chunk| ChunkHeat { chunk, read_milli: 10, write_milli: 0 };
@@ -95,14 +95,10 @@ fn an_empty_server_gets_its_share_and_then_nothing_moves() {
     assert!(full.on(new) >= 18, "{}", full.on(new));
     assert!(full.spread() <= 5, "{}", full.spread());
     for chunk in &full.chunks {
-        assert_eq!(full.cluster.meta(*chunk).members.len(), 2);
+        assert_eq!(full.cluster.members(*chunk).len(), 2);
     }
-    let moved: Vec<ChunkId> = full
-        .chunks
-        .iter()
-        .filter(|chunk| full.cluster.meta(**chunk).members.contains(new))
-        .copied()
-        .collect();
+    let moved: Vec<ChunkId> =
+        full.chunks.iter().filter(|chunk| full.cluster.members(**chunk).contains(new)).copied().collect();
     let after = full.configs();
     full.run(60_000);
     assert_eq!(full.configs(), after, "and then nothing moves any more");
@@ -151,10 +147,10 @@ fn what_is_written_or_would_be_less_apart_stays() {
     let ino = full.cluster.meta(full.chunks[0]).ino;
     full.cluster.open(full.client, ino, 900, RW).unwrap();
     assert!(full.cluster.map_write(full.client, ino, 0).is_ok());
-    let before = full.cluster.meta(full.chunks[0]).members;
+    let before = full.cluster.members(full.chunks[0]);
     full.add_empty(&[]);
     full.run(60_000);
-    assert_eq!(full.cluster.meta(full.chunks[0]).members, before);
+    assert_eq!(full.cluster.members(full.chunks[0]), before);
 }
 
 #[test]
@@ -167,7 +163,7 @@ fn a_server_that_dies_ends_what_was_to_come_to_it_and_repairs_go_first() {
     full.run(60_000);
     assert_eq!(full.on(new), 0);
     for chunk in &full.chunks {
-        assert_eq!(full.cluster.meta(*chunk).members.len(), 2);
+        assert_eq!(full.cluster.members(*chunk).len(), 2);
     }
     full.cluster.core.state().check().unwrap();
 }

@@ -43,7 +43,7 @@ fn second_of(servers: usize, load_log: bool) -> Cost {
             cluster.run(1000);
         }
         let place = cluster.create(client, &format!("f{n}"), n).unwrap().opened.first.unwrap();
-        for server in cluster.meta(place.chunk()).members.iter() {
+        for server in cluster.members(place.chunk()).iter() {
             hot.entry(server).or_default().push(place.chunk());
         }
     }

@@ -35,7 +35,7 @@ fn fill(cluster: &mut Cluster) {
 }
 
 fn members(cluster: &Cluster, chunk: ChunkId) -> usize {
-    cluster.meta(chunk).members.len()
+    cluster.members(chunk).len()
 }
 
 fn give(cluster: &mut Cluster, ino: Ino, goal: u8) {

@@ -72,7 +72,7 @@ impl Hot {
     /// Like `read`, for a chunk that may fall below its goal.
     fn read_degraded(&mut self, units: u64, ms: u64) {
         for _ in 0..ms / 100 {
-            let members: Vec<ServerNum> = self.cluster.meta(self.chunk).members.iter().collect();
+            let members: Vec<ServerNum> = self.cluster.members(self.chunk).iter().collect();
             for server in &mut self.cluster.servers {
                 let holds = members.contains(&server.num) && units > 0;
                 let read_milli = units * 1000 / members.len() as u64;
@@ -97,7 +97,7 @@ impl Hot {
     }
 
     pub(crate) fn replicas(&self) -> usize {
-        self.cluster.meta(self.chunk).members.len()
+        self.cluster.members(self.chunk).len()
     }
 
     pub(crate) fn explained(&mut self) -> ChunkExplained {
@@ -125,7 +125,7 @@ fn a_hot_chunk_gets_the_replicas_that_its_load_needs_and_gives_them_back() {
     assert_eq!(hot.replicas(), 2);
     assert!(hot.explained().past.iter().any(|(_, what)| what.starts_with("lower, on ")));
     // The servers that gave theirs back have nothing left of it.
-    let members: Vec<ServerNum> = hot.cluster.meta(hot.chunk).members.iter().collect();
+    let members: Vec<ServerNum> = hot.cluster.members(hot.chunk).iter().collect();
     hot.cluster.run(5_000);
     for server in &hot.cluster.servers {
         assert_eq!(server.replicas.contains_key(&hot.chunk), members.contains(&server.num), "{}", server.num);
@@ -191,12 +191,12 @@ fn whoever_has_the_file_open_is_told_of_new_replicas() {
 fn a_drained_holder_is_replaced_and_what_the_load_needs_stays() {
     let mut hot = hot();
     hot.read(800, RAISED_MS);
-    let server = hot.cluster.meta(hot.chunk).members.iter().last().unwrap();
+    let server = hot.cluster.members(hot.chunk).iter().last().unwrap();
     let tool = hot.cluster.connect(Role::Tool);
     hot.cluster.ask(tool, &DrainServer { server, drain: true, force: true }).unwrap();
     hot.read(800, 10_000);
     let meta = hot.cluster.meta(hot.chunk);
-    assert!(!meta.members.contains(server) && meta.members.len() >= 3, "{meta:?}");
+    assert!(!meta.layout.replicas().contains(server) && meta.layout.replicas().len() >= 3, "{meta:?}");
 }
 
 #[test]
@@ -217,13 +217,13 @@ fn a_killed_target_ends_the_raise_and_the_policy_goes_on() {
 #[test]
 fn a_copy_that_fails_leaves_nothing_and_is_planned_anew() {
     let mut hot = hot();
-    let members: Vec<ServerNum> = hot.cluster.meta(hot.chunk).members.iter().collect();
+    let members: Vec<ServerNum> = hot.cluster.members(hot.chunk).iter().collect();
     for server in hot.cluster.servers.iter_mut().filter(|server| !members.contains(&server.num)) {
         server.takes_no_copy = true;
     }
     hot.read(800, 20_000);
     let meta = hot.cluster.meta(hot.chunk);
-    assert_eq!((meta.members.len(), hot.explained().heat.replicas.len()), (2, 2));
+    assert_eq!((meta.layout.replicas().len(), hot.explained().heat.replicas.len()), (2, 2));
     let given_up = |hot: &mut Hot| {
         let past = hot.explained().past;
         past.iter().filter(|(_, what)| what.contains("abandoned")).count()
@@ -298,7 +298,7 @@ fn the_space_of_a_surplus_replica_comes_back_at_once() {
     assert_eq!(hot.replicas(), 4);
     hot.read(0, 30_000);
     assert_eq!(hot.replicas(), 2);
-    let members: Vec<ServerNum> = hot.cluster.meta(hot.chunk).members.iter().collect();
+    let members: Vec<ServerNum> = hot.cluster.members(hot.chunk).iter().collect();
     for server in &hot.cluster.servers {
         assert_eq!(server.replicas.contains_key(&hot.chunk), members.contains(&server.num), "{}", server.num);
     }
@@ -335,11 +335,11 @@ fn explanation_predicts_the_removal() {
 fn hot_chunk_does_not_wait_for_the_repair_delay() {
     for holder in 0..2 {
         let mut hot = hot_in(Cluster::with(6, 2, |config| config.repair_delay_ms = 3_600_000));
-        let dead = hot.cluster.meta(hot.chunk).members.as_slice()[holder];
+        let dead = hot.cluster.members(hot.chunk).as_slice()[holder];
         hot.cluster.kill(dead);
         hot.cluster.run(8_000);
         hot.read_degraded(2_000, 12_000);
-        let members = hot.cluster.meta(hot.chunk).members;
+        let members = hot.cluster.members(hot.chunk);
         assert!(members.len() == 5 && !members.contains(dead), "{members:?}");
     }
 }

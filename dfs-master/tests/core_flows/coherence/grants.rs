@@ -182,15 +182,14 @@ fn a_file_whose_chunk_cannot_be_closed_is_not_cached() {
     let mut cluster = Cluster::new(3, 3);
     let (a, b) = (cluster.client(), cluster.client());
     let (ino, chunk) = left_file(&mut cluster, a, true);
-    let away = cluster.meta(chunk).members.as_slice()[2];
+    let away = cluster.members(chunk).as_slice()[2];
     cluster.kill(away);
     let began = cluster.now_ms;
     assert_eq!(open_when_settled(&mut cluster, b, ino, 1), GrantKind::None);
     assert!(cluster.now_ms - began < 2_000);
     // A recovery without that member ends what was under way as well.
-    cluster.until(60_000, |cluster| {
-        cluster.meta(chunk).is_active() && !cluster.meta(chunk).members.contains(away)
-    });
+    cluster
+        .until(60_000, |cluster| cluster.meta(chunk).is_active() && !cluster.members(chunk).contains(away));
     assert_eq!(open_when_settled(&mut cluster, b, ino, 2), GrantKind::Read);
 }
 

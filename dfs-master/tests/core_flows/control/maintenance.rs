@@ -31,7 +31,7 @@ fn run_filling(cluster: &mut Cluster, ms: u64) {
 }
 
 fn members(cluster: &Cluster, chunk: ChunkId) -> Vec<ServerNum> {
-    cluster.meta(chunk).members.iter().collect()
+    cluster.members(chunk).iter().collect()
 }
 
 /// Files of a goal of three in a cluster of five, nobody has them open.
@@ -167,7 +167,10 @@ fn what_is_made_meanwhile_waits_for_nothing() {
         .unwrap();
     cluster.run(60_000);
     let meta = cluster.meta(place.chunk());
-    assert!(meta.members.len() == 2 && !meta.open, "it is closed with the two that there are: {meta:?}");
+    assert!(
+        meta.layout.replicas().len() == 2 && !meta.open,
+        "it is closed with the two that there are: {meta:?}"
+    );
     assert!(order(&mut cluster, ServerNum(3), None, false).refused.is_none());
     run_filling(&mut cluster, 10_000);
     assert_eq!(members(&cluster, place.chunk()).len(), 3);

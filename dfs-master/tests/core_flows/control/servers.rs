@@ -223,7 +223,7 @@ fn an_operator_leads_out_of_hold_into_a_new_generation() {
 
 /// Both members serve the configuration of the map, and a reader is told of them.
 fn assert_served(cluster: &mut Cluster, attr: &Attr, meta: &ChunkMeta, chunk: ChunkId) {
-    for server in meta.members.iter() {
+    for server in meta.layout.replicas().iter() {
         let replica = &cluster.server(server).replicas[&chunk];
         assert_eq!(
             (replica.active, replica.version, replica.config),

@@ -160,7 +160,7 @@ fn a_new_leader_waits_for_leases_of_the_old_one() {
     cluster.until(10_000, |cluster| cluster.map_write(client, place.capability.ino, 0).is_ok());
     // D * 1.02 + 100 ms after the election (L4).
     assert!(cluster.now_ms - began >= 6_220);
-    assert_eq!(cluster.meta(place.chunk()).members.len(), 2);
+    assert_eq!(cluster.members(place.chunk()).len(), 2);
 }
 
 #[test]

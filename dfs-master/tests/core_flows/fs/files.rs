@@ -284,7 +284,7 @@ fn status_tells_of_a_dead_servers_replicas_before_its_lease_is_over() {
         (status.servers_up, status.replicas_away)
     };
     assert_eq!(told(&mut cluster), (3, 0));
-    cluster.kill(cluster.meta(place.chunk()).members.primary().unwrap());
+    cluster.kill(cluster.members(place.chunk()).primary().unwrap());
     assert_eq!(told(&mut cluster), (2, 2));
 }
 

@@ -121,7 +121,7 @@ fn nothing_is_given_out_between_the_records() {
     assert_eq!(answered.status, Status::Ok);
     let cut: Attr = rmp_serde::from_slice(&answered.body).unwrap();
     assert_eq!(cut.size, CHUNK + 100);
-    let next = cluster.meta(places[1].chunk()).members.primary().unwrap();
+    let next = cluster.members(places[1].chunk()).primary().unwrap();
     assert_ne!(next, primary);
     assert!(cluster.server(next).replicas[&places[1].chunk()].zeroed.is_some());
 }

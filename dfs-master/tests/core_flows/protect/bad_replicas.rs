@@ -94,7 +94,7 @@ fn leftovers(cluster: &Cluster) -> Vec<ChunkId> {
 fn assert_restored(site: &mut Site, chunks: [ChunkId; 2], goal: u8, case: &str) {
     run(&mut site.cluster, 10_000);
     for chunk in chunks {
-        let members = site.cluster.meta(chunk).members;
+        let members = site.cluster.members(chunk);
         assert_eq!(members.len(), usize::from(goal), "{case}");
         for server in members.iter().map(|server| site.cluster.server(server)) {
             let replica = &server.replicas[&chunk];
@@ -169,7 +169,7 @@ fn a_write_fails_if_every_replica_is_unreadable_or_no_target_takes_a_move() {
         inject(&mut site.cluster, source.members[0].server, source.chunk(), fault);
         site.cluster.servers.iter_mut().for_each(|server| server.takes_no_copy = true);
         assert_eq!(locate(&mut site, attr.ino, 15_000), Err(expected));
-        assert_eq!(site.cluster.meta(source.chunk()).members.as_slice(), [source.members[0].server]);
+        assert_eq!(site.cluster.members(source.chunk()).as_slice(), [source.members[0].server]);
     }
 }
 
@@ -226,7 +226,10 @@ fn a_snapshot_continues_without_a_member_that_cannot_finalize() {
         let took_ms = site.cluster.now_ms - began;
         let expected_ms = if status == Status::Recovering { 2_000..3_500 } else { 0..3_000 };
         assert!(expected_ms.contains(&took_ms), "{status}: {took_ms}");
-        assert_eq!((meta.open, meta.members.as_slice()), (false, &[place.members[1 - at].server][..]));
+        assert_eq!(
+            (meta.open, meta.layout.replicas().as_slice()),
+            (false, &[place.members[1 - at].server][..])
+        );
     }
 }
 
@@ -327,7 +330,7 @@ fn a_truncation_continues_without_a_primary_that_does_not_answer() {
         let req = site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
         site.cluster.run(if stalled { 3_500 } else { 1_000 });
         assert_eq!(site.cluster.answer(site.client.conn, req).unwrap().status, Status::Ok);
-        assert_eq!(site.cluster.meta(place.chunk()).members.primary(), Some(place.members[1].server));
+        assert_eq!(site.cluster.members(place.chunk()).primary(), Some(place.members[1].server));
     }
 }
 

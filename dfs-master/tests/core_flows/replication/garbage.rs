@@ -203,10 +203,10 @@ fn a_stale_replica_goes_when_the_chunk_is_whole_again() {
     cluster.run(10_000);
     // Below its goal, every copy is precious.
     assert!(cluster.server(away).replicas.contains_key(&place.chunk()));
-    let primary = cluster.meta(place.chunk()).members.primary().unwrap();
+    let primary = cluster.members(place.chunk()).primary().unwrap();
     cluster.finish_learners(primary);
     cluster.run(10_000);
-    assert_eq!(cluster.meta(place.chunk()).members.len(), 3);
+    assert_eq!(cluster.members(place.chunk()).len(), 3);
     // While it is open for writing, nobody knows that all members have the same on their disks.
     assert!(cluster.server(away).deleted.is_empty());
     cluster
@@ -214,7 +214,7 @@ fn a_stale_replica_goes_when_the_chunk_is_whole_again() {
         .unwrap();
     cluster.run(60_000);
     assert_eq!(cluster.server(away).deleted, [place.chunk()]);
-    for member in cluster.meta(place.chunk()).members.iter() {
+    for member in cluster.members(place.chunk()).iter() {
         assert!(cluster.server(member).replicas.contains_key(&place.chunk()));
     }
 }
@@ -230,14 +230,14 @@ fn with_an_old_replica(cluster: &mut Cluster, files: u64) -> (Vec<ChunkId>, Serv
     let away = made[0].1.members[2].server;
     cluster.kill(away);
     let count = |cluster: &Cluster| {
-        made.iter().filter(|(_, place)| cluster.meta(place.chunk()).members.contains(away)).count()
+        made.iter().filter(|(_, place)| cluster.members(place.chunk()).contains(away)).count()
     };
     let fill = |cluster: &mut Cluster| {
         let all: Vec<ServerNum> = cluster.servers.iter().map(|server| server.num).collect();
         all.into_iter()
             .filter(|server| *server != away)
             .for_each(|server| drop(cluster.finish_learners(server)));
-        made.iter().all(|(_, place)| cluster.meta(place.chunk()).members.len() == 3)
+        made.iter().all(|(_, place)| cluster.members(place.chunk()).len() == 3)
     };
     cluster.until(120_000, |cluster| fill(cluster) && count(cluster) == 0);
     cluster.revive(away, true);
@@ -254,7 +254,7 @@ fn an_old_replica_stays_while_a_member_is_away() {
     });
     let began = cluster.now_ms;
     let (chunks, away) = with_an_old_replica(&mut cluster, 1);
-    let member = cluster.meta(chunks[0]).members.as_slice()[1];
+    let member = cluster.members(chunks[0]).as_slice()[1];
     cluster.run(began + 205_000 - cluster.now_ms);
     assert!(cluster.server(away).deleted.is_empty(), "it is not old enough");
     cluster.kill(member);

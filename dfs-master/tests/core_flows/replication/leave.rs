@@ -82,14 +82,19 @@ fn a_drained_server_is_left_by_all_chunks_and_none_is_below_its_goal() {
         run_filling(&mut cluster, 100);
         for chunk in &files {
             let meta = cluster.meta(*chunk);
-            assert!(meta.members.len() >= 3, "I15: {meta:?}");
+            assert!(meta.layout.replicas().len() >= 3, "I15: {meta:?}");
         }
     }
     for chunk in &files {
         let meta = cluster.meta(*chunk);
-        assert!(meta.is_active() && meta.members.len() == 3 && !meta.members.contains(drained), "{meta:?}");
+        assert!(
+            meta.is_active()
+                && meta.layout.replicas().len() == 3
+                && !meta.layout.replicas().contains(drained),
+            "{meta:?}"
+        );
         assert!(!cluster.server(drained).replicas.get(chunk).is_some_and(|replica| replica.active));
-        for server in meta.members.iter() {
+        for server in meta.layout.replicas().iter() {
             assert!(cluster.server(server).replicas[chunk].active);
         }
     }
@@ -137,7 +142,11 @@ fn a_drain_makes_way_where_programs_read_and_write() {
 fn nobody_is_left_out_before_it_said_that_it_serves_nothing() {
     let Departing { mut cluster, client, ino, chunk, leaver } = departing(8_000);
     let meta = cluster.meta(chunk);
-    assert_eq!((meta.leaving, meta.members.len()), (Some(leaver), 4), "the choice is in the log: {meta:?}");
+    assert_eq!(
+        (meta.leaving, meta.layout.replicas().len()),
+        (Some(leaver), 4),
+        "the choice is in the log: {meta:?}"
+    );
     assert!(!nums(&read_place(&mut cluster, client, ino)).contains(&leaver), "nobody is sent there");
     // Writes go on: what it refuses, the primary holds.
     let write = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };
@@ -145,7 +154,12 @@ fn nobody_is_left_out_before_it_said_that_it_serves_nothing() {
     cluster.server_mut(leaver).deaf_to_withdraw = false;
     cluster.run(6_000);
     let meta = cluster.meta(chunk);
-    assert!(meta.leaving.is_none() && meta.members.len() == 3 && !meta.members.contains(leaver), "{meta:?}");
+    assert!(
+        meta.leaving.is_none()
+            && meta.layout.replicas().len() == 3
+            && !meta.layout.replicas().contains(leaver),
+        "{meta:?}"
+    );
 }
 
 #[test]
@@ -172,7 +186,12 @@ fn the_next_leader_goes_on_with_the_same_leaver() {
     cluster.rejoin_all();
     run_filling(&mut cluster, 30_000);
     let meta = cluster.meta(chunk);
-    assert!(meta.leaving.is_none() && meta.members.len() == 3 && !meta.members.contains(leaver), "{meta:?}");
+    assert!(
+        meta.leaving.is_none()
+            && meta.layout.replicas().len() == 3
+            && !meta.layout.replicas().contains(leaver),
+        "{meta:?}"
+    );
 }
 
 #[test]
@@ -184,7 +203,10 @@ fn a_drained_primary_hands_over() {
     drain(&mut cluster, primary, true).unwrap();
     run_filling(&mut cluster, 15_000);
     let meta = cluster.meta(chunk);
-    assert!(meta.is_active() && meta.members.len() == 3 && !meta.members.contains(primary), "{meta:?}");
+    assert!(
+        meta.is_active() && meta.layout.replicas().len() == 3 && !meta.layout.replicas().contains(primary),
+        "{meta:?}"
+    );
     assert!(meta.config > ConfigNum(1));
 }
 
@@ -198,8 +220,8 @@ fn a_server_whose_disks_take_no_writes_is_emptied() {
         cluster.server_mut(failed).read_only = true;
         run_filling(&mut cluster, 20_000);
         let meta = cluster.meta(place.chunk());
-        assert!(meta.is_active() && !meta.members.contains(failed), "{meta:?}");
-        assert_eq!(meta.members.len(), 3);
+        assert!(meta.is_active() && !meta.layout.replicas().contains(failed), "{meta:?}");
+        assert_eq!(meta.layout.replicas().len(), 3);
         cluster.server_mut(failed).read_only = false;
     }
 }
@@ -212,7 +234,7 @@ fn what_has_no_other_place_stays() {
     let drained = place.members[2].server;
     drain(&mut cluster, drained, true).unwrap();
     run_filling(&mut cluster, 20_000);
-    assert_eq!(cluster.meta(place.chunk()).members.len(), 3, "never below the goal by our own act");
+    assert_eq!(cluster.members(place.chunk()).len(), 3, "never below the goal by our own act");
     assert_eq!(drain(&mut cluster, ServerNum(99), true), Err(Status::NotFound));
     // Two of three servers are left: the goal of new chunks needs two at least.
     let other = place.members[0].server;
@@ -300,23 +322,23 @@ fn what_a_drained_server_has_that_is_gone_is_made_anew_at_once() {
     cluster.kill(gone);
     // Its lease is over, and it might come back.
     run_filling(&mut cluster, 12_000);
-    assert!(cluster.meta(chunk).members.contains(gone));
+    assert!(cluster.members(chunk).contains(gone));
     drain(&mut cluster, gone, true).unwrap();
     run_filling(&mut cluster, 6_000);
-    assert!(!cluster.meta(chunk).members.contains(gone));
-    assert_eq!(cluster.meta(chunk).members.len(), 3);
+    assert!(!cluster.members(chunk).contains(gone));
+    assert_eq!(cluster.members(chunk).len(), 3);
     assert!(report(&mut cluster, gone).is_gone());
 }
 
 #[test]
 fn a_replica_above_the_goal_leaves() {
     let Departing { mut cluster, chunk, leaver, .. } = departing(3_000);
-    assert_eq!(cluster.meta(chunk).members.len(), 4);
+    assert_eq!(cluster.members(chunk).len(), 4);
     // The operator thinks again, and a master that begins anew finds one too many.
     drain(&mut cluster, leaver, false).unwrap();
     cluster.server_mut(leaver).deaf_to_withdraw = false;
     run_filling(&mut cluster, 20_000);
-    assert_eq!(cluster.meta(chunk).members.len(), 3);
+    assert_eq!(cluster.members(chunk).len(), 3);
 }
 
 #[test]
@@ -334,11 +356,11 @@ fn one_without_a_file_leaves_too() {
     run_filling(&mut cluster, 3_000);
     drain(&mut cluster, leaver, false).unwrap();
     // Whoever is asked to leave now has nothing, and nobody is drained.
-    let primary = cluster.meta(chunk).members.primary();
+    let primary = cluster.members(chunk).primary();
     for server in cluster.servers.iter_mut().filter(|server| Some(server.num) != primary) {
         server.replicas.remove(&chunk);
         server.deaf_to_withdraw = false;
     }
     run_filling(&mut cluster, 20_000);
-    assert_eq!(cluster.meta(chunk).members.len(), 3);
+    assert_eq!(cluster.members(chunk).len(), 3);
 }

@@ -24,7 +24,7 @@ fn cluster_in_a_long_pass() -> (Cluster, ChunkId, ServerNum) {
     cluster.servers[0].free_bytes = Some(0);
     cluster.run(1_100);
     let chunk = cluster.idle_files("new", 1)[0];
-    assert!(cluster.meta(chunk).members.contains(added));
+    assert!(cluster.members(chunk).contains(added));
     cluster.servers[0].free_bytes = None;
     (cluster, chunk, added)
 }
@@ -40,7 +40,7 @@ fn new_chunk_is_finalized_and_repaired_after_a_death_within_one_pass() {
     cluster.until(delay_ms + delay_ms / 3 + 2_000, |cluster| !cluster.meta(chunk).open);
     cluster.kill(server);
     cluster.run(5_000);
-    assert!(cluster.meta(chunk).members.contains(server), "the repair delay is not over");
+    assert!(cluster.members(chunk).contains(server), "the repair delay is not over");
     cluster.until(4_500, |cluster| is_being_copied(cluster, chunk));
 }
 

@@ -23,7 +23,7 @@ fn goes_on_with(cluster: &mut Cluster, chunk: ChunkId) -> Vec<ServerNum> {
         let meta = cluster.meta(chunk);
         meta.is_active() && meta.config > ConfigNum(1)
     });
-    cluster.meta(chunk).members.iter().collect()
+    cluster.members(chunk).iter().collect()
 }
 
 #[test]
@@ -83,5 +83,5 @@ fn nor_does_it_take_the_place_of_a_replica_whose_disk_fails() {
     cluster.server_mut(failing).replicas.get_mut(&chunk).unwrap().failed = true;
     cluster.revive(old, true);
     cluster.run(60_000);
-    assert_eq!(cluster.meta(chunk).members.as_slice(), [failing]);
+    assert_eq!(cluster.members(chunk).as_slice(), [failing]);
 }

@@ -28,7 +28,7 @@ fn failed(cluster: &mut Cluster, place: &ChunkPlace, server: ServerNum) {
 }
 
 fn members(cluster: &Cluster, place: &ChunkPlace) -> Vec<ServerNum> {
-    cluster.meta(place.chunk()).members.iter().collect()
+    cluster.members(place.chunk()).iter().collect()
 }
 
 fn read(cluster: &mut Cluster, client: Client, attr: &Attr) -> Result<usize, Status> {

@@ -77,7 +77,7 @@ fn steady_deletions_do_not_keep_a_writer_on_a_refusing_primary_that_reports_spac
         deleted_file(cluster);
         assert_ne!(is_refused(cluster, client, &place), Err(Status::NoSpace));
         cluster.run(400);
-        !cluster.meta(place.chunk()).members.contains(place.members[0].server)
+        !cluster.members(place.chunk()).contains(place.members[0].server)
     });
     assert!((15_000..17_000).contains(&(cluster.now_ms - began)), "{}", cluster.now_ms - began);
 }
@@ -129,7 +129,7 @@ fn deletions_that_free_nothing_delay_a_writer_briefly_if_other_servers_have_spac
         is_refused(&mut cluster, client, &place) != Err(Status::Recovering)
     });
     assert!(matches!(waited_s, Some(10..=12)), "{waited_s:?}");
-    assert!(!cluster.meta(place.chunk()).members.contains(primary));
+    assert!(!cluster.members(place.chunk()).contains(primary));
 }
 
 #[test]

@@ -170,7 +170,7 @@ fn a_restarted_member_whose_disk_hangs_is_excluded_if_another_is_intact() {
     // To a new leader, the process is neither new nor confirmed.
     cluster.restart(0);
     cluster.rejoin_all();
-    let is_member = |cluster: &mut Cluster| cluster.meta(place.chunk()).members.contains(hung);
+    let is_member = |cluster: &mut Cluster| cluster.members(place.chunk()).contains(hung);
     cluster.run(25_000);
     assert!(is_member(&mut cluster), "it may be verifying its replica");
     cluster.until(20_000, |cluster| !is_member(cluster));
@@ -217,7 +217,7 @@ fn a_member_that_differs_is_refilled() {
     let primary = next.members[0].server;
     assert_eq!(cluster.finish_learners(primary), [back]);
     let meta = cluster.meta(place.chunk());
-    assert_eq!((meta.members.len(), meta.config, meta.version), (3, ConfigNum(3), ChunkVersion(2)));
+    assert_eq!((meta.layout.replicas().len(), meta.config, meta.version), (3, ConfigNum(3), ChunkVersion(2)));
     let whole = write_place(&mut cluster, client, &place).unwrap();
     assert!(whole.members.contains(&cluster.member(back)));
     assert!(cluster.server(back).replicas[&place.chunk()].active);
@@ -271,7 +271,7 @@ fn what_a_reboot_may_have_lost_is_waited_for_and_not_for_ever() {
     assert_eq!(cluster.meta(place.chunk()).config, ConfigNum(1));
     cluster.run(15_000);
     let meta = cluster.meta(place.chunk());
-    assert_eq!((meta.members.as_slice(), meta.lossy), (&[rebooted][..], ChunkVersion(2)));
+    assert_eq!((meta.layout.replicas().as_slice(), meta.lossy), (&[rebooted][..], ChunkVersion(2)));
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn a_member_that_was_only_away_is_the_base_when_it_is_back() {
     cluster.revive(away, false);
     cluster.until(5_000, |cluster| cluster.meta(place.chunk()).is_active());
     let meta = cluster.meta(place.chunk());
-    assert_eq!((meta.members.as_slice(), meta.lossy), (&[away][..], ChunkVersion(0)));
+    assert_eq!((meta.layout.replicas().as_slice(), meta.lossy), (&[away][..], ChunkVersion(0)));
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn torn_everywhere_is_settled_at_the_base() {
     all.iter().for_each(|num| cluster.revive(*num, true));
     cluster.until(5_000, |cluster| cluster.meta(place.chunk()).version == ChunkVersion(2));
     let meta = cluster.meta(place.chunk());
-    assert_eq!(meta.members.as_slice(), [all[1]]);
+    assert_eq!(meta.layout.replicas().as_slice(), [all[1]]);
     assert_eq!(cluster.server(all[1]).replicas[&place.chunk()].bad_blocks, 0);
     // One member is too few to be written; a second comes first.
     assert_eq!(write_place(&mut cluster, client, &place).unwrap_err(), Status::Recovering);
@@ -328,7 +328,7 @@ fn a_replica_that_goes_on_alone_is_synced_first() {
     cluster.kill(all[2]);
     cluster.until(20_000, |cluster| {
         let _ = write_place(cluster, client, &place);
-        cluster.meta(place.chunk()).members.len() == 1
+        cluster.members(place.chunk()).len() == 1
     });
     assert_eq!(reconciled(&cluster, all[1]), [Settle::Keep]);
 }
@@ -349,7 +349,7 @@ fn a_chunk_waits_for_the_only_ones_that_may_have_it() {
     assert_eq!(cluster.meta(place.chunk()).config, ConfigNum(1));
     cluster.revive(all[1], true);
     cluster.until(10_000, |cluster| cluster.meta(place.chunk()).is_active());
-    assert_eq!(cluster.meta(place.chunk()).members.as_slice(), [all[1]]);
+    assert_eq!(cluster.members(place.chunk()).as_slice(), [all[1]]);
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn who_has_no_file_is_equal_to_one_that_is_empty_and_was_never_synced() {
         if synced {
             cluster.commit_synced(client, &attr, &place, 10_000);
         }
-        let primary = cluster.meta(chunk).members.primary().unwrap();
+        let primary = cluster.members(chunk).primary().unwrap();
         for server in &mut cluster.servers {
             if server.num == primary {
                 server.replicas.get_mut(&chunk).unwrap().digest = digest;
@@ -413,7 +413,7 @@ fn who_has_no_file_is_equal_to_one_that_is_empty_and_was_never_synced() {
             let meta = cluster.meta(chunk);
             meta.is_active() && meta.config > before
         });
-        let members = cluster.meta(chunk).members;
+        let members = cluster.members(chunk);
         assert_eq!(members.len(), stay, "its bytes hash to {digest}, synced {synced}");
     }
 }
@@ -431,7 +431,7 @@ fn a_chunk_that_nobody_wrote_reaches_its_goal() {
     let primary = place.members[0].server;
     cluster.until(10_000, |cluster| !cluster.server(primary).learners_asked.is_empty());
     assert_eq!(cluster.finish_learners(primary), [late]);
-    assert_eq!(cluster.meta(place.chunk()).members.len(), 3);
+    assert_eq!(cluster.members(place.chunk()).len(), 3);
 }
 
 #[test]
@@ -444,11 +444,11 @@ fn idle_chunks_keep_a_dead_member_until_the_repair_delay() {
     assert_eq!(cluster.meta(place.chunk()).config, ConfigNum(1));
     cluster.run(10_000);
     let meta = cluster.meta(place.chunk());
-    assert_eq!((meta.members.len(), meta.version), (2, ChunkVersion(2)));
+    assert_eq!((meta.layout.replicas().len(), meta.version), (2, ChunkVersion(2)));
     assert_eq!(meta.learners.len(), 1);
-    let primary = meta.members.primary().unwrap();
+    let primary = meta.layout.replicas().primary().unwrap();
     assert_eq!(cluster.finish_learners(primary).len(), 1);
-    assert_eq!(cluster.meta(place.chunk()).members.len(), 3);
+    assert_eq!(cluster.members(place.chunk()).len(), 3);
     cluster.core.state().check().unwrap();
 }
 
@@ -490,7 +490,7 @@ fn a_lost_replica_is_replaced() {
     assert!(cluster.ask(conn, &heartbeat).unwrap().granted);
     cluster.run(200);
     let meta = cluster.meta(place.chunk());
-    assert_eq!(meta.members.as_slice(), &nums(&place)[..2]);
+    assert_eq!(meta.layout.replicas().as_slice(), &nums(&place)[..2]);
     assert_eq!(meta.learners.len(), 1);
 }
 
@@ -514,7 +514,7 @@ fn who_comes_back_as_a_recovery_ends_without_it_hears_that() {
     cluster.log_held = false;
     cluster.write_log();
     let meta = cluster.meta(chunk);
-    assert_eq!(meta.members.as_slice(), &nums(&place)[1..]);
+    assert_eq!(meta.layout.replicas().as_slice(), &nums(&place)[1..]);
     cluster.run(1_000);
     assert!(!cluster.server(first).replicas[&chunk].active);
 }
@@ -533,7 +533,7 @@ fn a_new_member_confirms_no_other() {
     let chunk = place.chunk();
     cluster.revive(other, true);
     cluster.finish_learners(primary);
-    assert_eq!(cluster.meta(chunk).members.len(), 3);
+    assert_eq!(cluster.members(chunk).len(), 3);
     let replica = &cluster.server(other).replicas[&chunk];
     assert!(!replica.active, "its process was never confirmed: {replica:?}");
 }
@@ -555,7 +555,7 @@ fn a_learner_that_reboots_as_it_becomes_a_member_is_recovered() {
     cluster.servers[at].restart(true);
     let conn = cluster.server(primary).conn;
     cluster.join_while(at, conn, &LearnerReady { chunk, version, config, learner, ready: true });
-    assert_eq!(cluster.meta(chunk).members.as_slice(), [primary, learner.server]);
+    assert_eq!(cluster.members(chunk).as_slice(), [primary, learner.server]);
     let replica = &cluster.server(learner.server).replicas[&chunk];
     assert!(!replica.active, "it may lack what its kernel had not written: {replica:?}");
     cluster.run(2_000);
@@ -583,7 +583,7 @@ fn a_failed_fill_is_given_up_and_tried_again() {
     assert_eq!(cluster.ask(conn, &ready).unwrap_err(), Status::NoChunk);
     cluster.run(5_000);
     assert_eq!(cluster.finish_learners(primary), [learner.server]);
-    assert_eq!(cluster.meta(chunk).members.len(), 3);
+    assert_eq!(cluster.members(chunk).len(), 3);
 }
 
 #[test]

@@ -23,12 +23,12 @@ fn a_server_that_can_not_take_a_copy_is_passed_over_in_the_end() {
     let report = SuspectReport { server, boot, chunk: Some(chunk), what: Suspicion::Diverged };
     let conn = cluster.server(primary).conn;
     cluster.ask(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
-    cluster.until(5_000, |cluster| cluster.meta(chunk).members.len() == 2);
+    cluster.until(5_000, |cluster| cluster.members(chunk).len() == 2);
     cluster.until(30_000, |cluster| {
         fill(cluster);
-        cluster.meta(chunk).members.len() == 3
+        cluster.members(chunk).len() == 3
     });
-    assert!(!cluster.meta(chunk).members.contains(old.server));
+    assert!(!cluster.members(chunk).contains(old.server));
 }
 
 #[test]
@@ -45,10 +45,10 @@ fn a_replica_on_another_disk_of_the_same_server_takes_writes() {
     };
     let conn = cluster.server(broken.server).conn;
     cluster.ask(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
-    cluster.until(5_000, |cluster| cluster.meta(chunk).members.len() == 2);
+    cluster.until(5_000, |cluster| cluster.members(chunk).len() == 2);
     cluster.until(30_000, |cluster| {
         fill(cluster);
-        cluster.meta(chunk).members.len() == 3
+        cluster.members(chunk).len() == 3
     });
     assert!(cluster.map_write(client, attr.ino, 0).is_ok(), "it is left out again");
 }

@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use crate::cluster::{Client, Cluster};
 
 fn members(cluster: &Cluster, place: &ChunkPlace) -> Vec<ServerNum> {
-    cluster.meta(place.chunk()).members.iter().collect()
+    cluster.members(place.chunk()).iter().collect()
 }
 
 /// So much is left of what they take.

@@ -46,7 +46,7 @@ fn a_member_silent_to_its_primary_is_excluded_in_the_end() {
     }
     let meta = cluster.meta(place.chunk());
     assert_eq!(meta.version, ChunkVersion(2));
-    assert_eq!(meta.members.as_slice(), &members(&place)[..2]);
+    assert_eq!(meta.layout.replicas().as_slice(), &members(&place)[..2]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_new_chunk_whose_servers_are_gone_makes_room_for_another() {
     for _ in 0..3 {
         assert_eq!(cluster.ask(client.conn, &ask(none)), Err(Status::Recovering));
     }
-    assert_eq!(cluster.meta(other.chunk()).members.as_slice(), [server]);
+    assert_eq!(cluster.members(other.chunk()).as_slice(), [server]);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_chunk_goes_on_without_a_member_whose_disk_hangs() {
         cluster.run(500);
         cluster.map_write(client, attr.ino, 0).is_ok_and(|next| next.capability.version > ChunkVersion(1))
     });
-    assert_eq!(cluster.meta(place.chunk()).members.as_slice(), &members(&place)[..2]);
+    assert_eq!(cluster.members(place.chunk()).as_slice(), &members(&place)[..2]);
     assert!(!cluster.server(hangs.server).replicas[&place.chunk()].active);
 }
 
@@ -141,7 +141,7 @@ fn a_disk_that_only_may_hang_is_given_time_and_a_server_that_says_nothing_all_of
         assert_eq!(cluster.map_write(client, attr.ino, 0), Err(Status::Recovering));
     }
     let chunk = place.chunk();
-    assert_eq!(cluster.meta(chunk).members.len(), 3, "it may serve the old version for all that is known");
+    assert_eq!(cluster.members(chunk).len(), 3, "it may serve the old version for all that is known");
     // Another recovery, of which it says that it has fenced the chunk.
     cluster.server_mut(slow).deaf = 0;
     cluster.server_mut(slow).hangs = true;
@@ -150,5 +150,5 @@ fn a_disk_that_only_may_hang_is_given_time_and_a_server_that_says_nothing_all_of
     cluster.run(25_000);
     assert!(!cluster.meta(chunk).is_active());
     cluster.until(20_000, |cluster| cluster.meta(chunk).is_active());
-    assert_eq!(cluster.meta(chunk).members.as_slice(), [stays]);
+    assert_eq!(cluster.members(chunk).as_slice(), [stays]);
 }

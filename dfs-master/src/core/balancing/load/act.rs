@@ -19,8 +19,11 @@ impl Core {
             load.next = self.now.mono;
         }
         if decided || self.replication.intents().is_shed(chunk) {
-            let what =
-                format!("removed the replica on {}, now {}", self.server_name(server), meta.members.len());
+            let what = format!(
+                "removed the replica on {}, now {}",
+                self.server_name(server),
+                meta.layout.replicas().len()
+            );
             self.balancing.load.past.add(chunk, self.now.wall, what);
             self.replication.mark_surplus(server, chunk);
         }
@@ -34,7 +37,7 @@ impl Core {
     /// are therefore removed by one recovery.
     pub(crate) fn shed(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let load = &mut self.balancing.load;
-        let is_first = meta.members.len() > self.state.goal_of(meta) && self.replication.begin_shed(chunk);
+        let is_first = meta.layout.is_above(self.state.goal_of(meta)) && self.replication.begin_shed(chunk);
         let is_new = is_first || load.is_raising(chunk);
         if is_new {
             let writes = &mut load.chunks.entry(chunk).or_default().writes;
@@ -46,7 +49,7 @@ impl Core {
             load.past.add(chunk, self.now.wall, "written: removing the replicas above its goal".to_owned());
         }
         self.cancel_raise(chunk, "the chunk was written");
-        let has_several = meta.members.len() + meta.learners.len() > self.state.goal_of(meta) + 1;
+        let has_several = meta.layout.replicas().len() + meta.learners.len() > self.state.goal_of(meta) + 1;
         let recovers =
             is_new && has_several && meta.is_active() && !self.replication.recovery().is_running(chunk);
         if recovers {
@@ -59,11 +62,11 @@ impl Core {
 
     /// Ends a shed whose recovery has excluded the servers `left`.
     pub(crate) fn shed_by_recovery(&mut self, chunk: ChunkId, meta: &ChunkMeta, left: &[ServerNum]) {
-        if meta.members.len() != self.state.goal_of(meta) || !self.replication.end_shed(chunk) {
+        if meta.layout.replicas().len() != self.state.goal_of(meta) || !self.replication.end_shed(chunk) {
             return;
         }
         left.iter().for_each(|server| self.replication.mark_surplus(*server, chunk));
-        let what = format!("removed the surplus replicas, now {}", meta.members.len());
+        let what = format!("removed the surplus replicas, now {}", meta.layout.replicas().len());
         self.balancing.load.past.add(chunk, self.now.wall, what);
         self.push_location(chunk, meta);
     }
@@ -84,7 +87,7 @@ impl Core {
     pub(crate) fn is_left_over(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let goes_on = || {
             self.moved_off(chunk, meta).is_some()
-                || meta.members.iter().any(|member| self.should_leave(chunk, member))
+                || meta.layout.replicas().iter().any(|member| self.should_leave(chunk, member))
         };
         let for_load = self.state.for_load.contains(&chunk);
         !for_load && !self.replication.intents().is_shed(chunk) && !goes_on()
@@ -119,7 +122,7 @@ impl Core {
                 continue;
             }
             self.balancing.load.above.insert(*chunk);
-            let members = meta.members.len();
+            let members = meta.layout.replicas().len();
             let what = if self.balancing.goals.is_lower(meta.ino) {
                 format!("its goal is {goal} now and it has {members} replicas; removing the surplus")
             } else {
@@ -139,7 +142,7 @@ impl Core {
         if !self.replication.intents().is_shed(chunk) {
             return;
         }
-        if meta.members.len() <= self.state.goal_of(meta) {
+        if !meta.layout.is_above(self.state.goal_of(meta)) {
             self.replication.end_shed(chunk);
         } else if let Some(server) = self.leaves_for_load(chunk, meta) {
             self.replication.request_removal(chunk, server);
@@ -162,10 +165,10 @@ impl Core {
     /// Who should leave a chunk that has more members than its goal: whoever is drained, then whose place
     /// another has taken, then whom the load does not need.
     pub(crate) fn surplus(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
-        if meta.members.len() <= self.state.goal_of(meta) {
+        if !meta.layout.is_above(self.state.goal_of(meta)) {
             return None;
         }
-        let drained = meta.members.iter().filter(|server| self.should_leave(chunk, *server)).last();
+        let drained = meta.layout.replicas().iter().filter(|server| self.should_leave(chunk, *server)).last();
         let moved = || self.moved_off(chunk, meta);
         drained.or_else(moved).or_else(|| self.leaves_for_load(chunk, meta))
     }

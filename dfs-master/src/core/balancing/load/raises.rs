@@ -63,7 +63,7 @@ impl Core {
     ) -> Result<(), &'static str> {
         let now = self.now.mono;
         let meta = self.state.chunks.get(chunk).ok_or("the chunk was deleted")?;
-        let allowed = self.most_replicas(meta.ino).saturating_sub(meta.members.len());
+        let allowed = self.most_replicas(meta.ino).saturating_sub(meta.layout.replicas().len());
         if allowed == 0 {
             return Err("the replica limit was reached");
         }
@@ -107,7 +107,7 @@ impl Core {
         let serves = |primary: &ServerNum| {
             matches!(self.member_standing(chunk, meta, 0, *primary), MemberStanding::Serving(_))
         };
-        meta.members.primary().filter(|primary| is_stable && serves(primary))
+        meta.layout.replicas().primary().filter(|primary| is_stable && serves(primary))
     }
 
     /// Recovers a hot chunk without holders whose lease has expired. Its readers cannot wait for the repair delay.
@@ -115,7 +115,7 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         let is_gone =
             |(at, server)| matches!(self.member_standing(chunk, &meta, at, server), MemberStanding::Gone);
-        if meta.members.iter().enumerate().any(is_gone) {
+        if meta.layout.replicas().iter().enumerate().any(is_gone) {
             self.recover_in_background(chunk, &meta);
         }
     }
@@ -127,7 +127,7 @@ impl Core {
         log::info!("chunk {chunk}: {what}");
         self.balancing.load.past.add(chunk, self.now.wall, what);
         let has_goal =
-            self.state.chunks.get(chunk).is_some_and(|meta| meta.members.len() >= self.state.goal_of(&meta));
+            self.state.chunks.get(chunk).is_some_and(|meta| !meta.layout.is_below(self.state.goal_of(&meta)));
         for step in raise.steps() {
             if has_goal && self.replication.backfills().is_copying_to(chunk, step.target) {
                 self.drop_learner(chunk, step.target);
@@ -137,13 +137,13 @@ impl Core {
 
     /// Records that a learner has become a member.
     pub(crate) fn raised(&mut self, chunk: ChunkId, meta: &ChunkMeta, target: ServerNum) {
-        if meta.members.len() > self.state.goal_of(meta) {
+        if meta.layout.is_above(self.state.goal_of(meta)) {
             self.balancing.load.above.insert(chunk);
         }
         self.end_copy(
             chunk,
             target,
-            format!("added a replica on {}, now {}", self.server_name(target), meta.members.len()),
+            format!("added a replica on {}, now {}", self.server_name(target), meta.layout.replicas().len()),
         );
         self.push_location(chunk, meta);
     }

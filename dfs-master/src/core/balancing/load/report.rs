@@ -102,11 +102,11 @@ impl Core {
             recent_milli: load.0,
             read_bytes_per_s: profile.request_size.bytes_per_s(load),
             read_requests_per_s: profile.request_size.requests_milli(load) / 1000,
-            hot: load.exceeds(limits.for_chunk(profile).max, meta.members.len()),
+            hot: load.exceeds(limits.for_chunk(profile).max, meta.layout.replicas().len()),
             write_milli: watched.map_or(0, |watched| watched.write.0),
             goal: u8::try_from(self.state.goal_of(&meta)).unwrap_or(u8::MAX),
             to_come: u8::try_from(to_come).unwrap_or(u8::MAX),
-            replicas: meta.members.iter().map(|server| self.server_name(server)).collect(),
+            replicas: meta.layout.replicas().iter().map(|server| self.server_name(server)).collect(),
         })
     }
 
@@ -127,12 +127,17 @@ impl Core {
         let (read, scale) =
             (watched.map(Watched::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
         let [total, per_replica, max, min] =
-            [read, read.spread_over(meta.members.len()), limits.max, limits.min]
+            [read, read.spread_over(meta.layout.replicas().len()), limits.max, limits.min]
                 .map(|rate| scale.format(rate));
         Ok(ChunkExplained {
             heat,
-            utilisation: meta.members.iter().map(|server| load(server).utilisation_permille).collect(),
-            utilisation_unknown: meta.members.iter().map(is_unknown).collect(),
+            utilisation: meta
+                .layout
+                .replicas()
+                .iter()
+                .map(|server| load(server).utilisation_permille)
+                .collect(),
+            utilisation_unknown: meta.layout.replicas().iter().map(is_unknown).collect(),
             rates: Some(ExplainedRates { total, per_replica, max, min }),
             lower_in_ms: watched.and_then(|watched| watched.held.as_ref()?.lower_in_ms()),
             max_milli: limits.max.0,
@@ -160,8 +165,12 @@ impl Core {
         let unwatched = Watched::default();
         let watched = self.balancing.load.chunks.get(&chunk).unwrap_or(&unwatched);
         let (wording, replicas, goal) =
-            (self.wording(chunk, limits), meta.members.len(), self.state.goal_of(meta));
-        let down = meta.members.iter().find(|server| !self.cluster.servers().is_up(*server, self.now.mono));
+            (self.wording(chunk, limits), meta.layout.replicas().len(), self.state.goal_of(meta));
+        let down = meta
+            .layout
+            .replicas()
+            .iter()
+            .find(|server| !self.cluster.servers().is_up(*server, self.now.mono));
         match (
             self.under_way(chunk, meta),
             watched.held.as_ref().filter(|held| **held != Held::UnderWay),

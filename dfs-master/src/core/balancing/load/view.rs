@@ -50,7 +50,7 @@ impl Core {
         let mut busy = Vec::new();
         for (chunk, watched) in &load.chunks {
             let (read, write) = (watched.read, watched.write);
-            let replicas = || self.state.chunks.get(*chunk).map_or(0, |meta| meta.members.len());
+            let replicas = || self.state.chunks.get(*chunk).map_or(0, |meta| meta.layout.replicas().len());
             // One that is below it is hot with no number of replicas.
             let now = watched.memory.load().max(read);
             let max = limits.for_chunk(watched.profile).max;
@@ -77,7 +77,7 @@ impl Core {
             bytes,
             read: watched.map(|watched| watched.read).unwrap_or_default(),
             write: watched.map(|watched| watched.write).unwrap_or_default(),
-            replicas: meta.members.iter().collect(),
+            replicas: meta.layout.replicas().iter().collect(),
             goal: self.state.goal_of(&meta),
             max_replicas: self.state.max_at(meta.ino),
             written: self.is_written(chunk),

@@ -86,8 +86,8 @@ impl Core {
                 let meta = self.state.chunks.get(boundary.chunk);
                 let is_unusable = |server| self.is_full(server) || !self.cluster.servers().is_up(server, now);
                 meta.is_some_and(|meta| {
-                    meta.members.iter().all(is_unusable)
-                        && meta.members.iter().any(|server| self.is_full(server))
+                    meta.layout.replicas().iter().all(is_unusable)
+                        && meta.layout.replicas().iter().any(|server| self.is_full(server))
                 })
             };
             if matches!(delay, Delay::Since(began) if now.ms_since(began) >= WAIT_MAX_MS && is_full()) {

@@ -67,7 +67,8 @@ impl Core {
             return Ok(Plan::Wait);
         };
         // A server that has lost its broken replica can take a new one.
-        job.faults.retain(|server, fault| *fault != Fault::Broken || meta.members.contains(*server));
+        job.faults
+            .retain(|server, fault| *fault != Fault::Broken || meta.layout.replicas().contains(*server));
         let retries_soon = self.retry_full_holders(job, &holders);
         let untried = select(&holders, |server| !job.faults.contains_key(&server));
         let roomy = select(&untried, |server| self.fits(server, job.bytes));
@@ -116,7 +117,7 @@ impl Core {
     fn serving_holders(&self, source: ChunkId, meta: &ChunkMeta) -> Option<Vec<ServerNum>> {
         let mut holders = Vec::new();
         for (at, server) in
-            meta.members.iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
+            meta.layout.replicas().iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
         {
             match self.member_standing(source, meta, at, server) {
                 MemberStanding::Serving(_) => holders.push(server),
@@ -169,7 +170,8 @@ impl Core {
         let candidates = self.cluster.candidates().iter().map(|candidate| candidate.server);
         let is_unfit =
             |server: &ServerNum| job.faults.contains_key(server) || !self.fits(*server, 2 * job.bytes);
-        let unfit: Vec<ServerNum> = candidates.filter(is_unfit).chain(meta.members.iter()).collect();
+        let unfit: Vec<ServerNum> =
+            candidates.filter(is_unfit).chain(meta.layout.replicas().iter()).collect();
         let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;
         let is_busy =
             self.replication.backfills().copies_to().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);

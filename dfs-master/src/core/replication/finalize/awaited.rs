@@ -72,10 +72,11 @@ impl Core {
             let job = closing.jobs.get(&chunk).filter(|job| now.ms_since(job.since) >= PATIENCE_MS);
             let is_asked = |server: &ServerNum| {
                 job.is_some_and(|job| {
-                    job.waits.contains(server) && (job.spread || meta.members.primary() == Some(*server))
+                    job.waits.contains(server)
+                        && (job.spread || meta.layout.replicas().primary() == Some(*server))
                 })
             };
-            let asked: Vec<ServerNum> = meta.members.iter().filter(is_asked).collect();
+            let asked: Vec<ServerNum> = meta.layout.replicas().iter().filter(is_asked).collect();
             if let Some(server) = asked.into_iter().find(|server| self.is_stalled(*server)) {
                 self.member_failed_to_finalize(chunk, server, Status::Deadline);
             }
@@ -107,7 +108,7 @@ impl Core {
         };
         self.is_stalled(server)
             && self.now.mono.ms_since(since) >= PATIENCE_MS
-            && meta.members.iter().enumerate().filter(|(_, other)| *other != server).all(is_sound)
+            && meta.layout.replicas().iter().enumerate().filter(|(_, other)| *other != server).all(is_sound)
     }
 
     /// Excludes a member that failed to finalize an awaited chunk, if a healthier one remains.
@@ -129,7 +130,7 @@ impl Core {
                 && !self.is_stalled(other)
                 && self.cluster.servers().get(other).is_some_and(|live| !live.is_read_only())
         };
-        if meta.members.iter().enumerate().any(is_healthy) {
+        if meta.layout.replicas().iter().enumerate().any(is_healthy) {
             log::warn!(chunk:%, server:%; "excluding a replica that cannot be finalized: {status}");
             self.exclude(chunk, server);
         } else if let Some(entry) = self.replication.finalizer.awaited.0.get_mut(&chunk) {
@@ -141,7 +142,7 @@ impl Core {
     pub(crate) fn replace_slow_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         // A full secondary stays while it deletes, and the primary waits for it.
         let can_take_over = |server| !self.is_full(server) && !self.is_stalled(server);
-        match meta.members.as_slice() {
+        match meta.layout.replicas().as_slice() {
             [primary, others @ ..] if !others.is_empty() && others.iter().copied().all(can_take_over) => {
                 log::warn!(chunk:%, server:% = primary; "excluding a primary that does not respond");
                 self.exclude(chunk, *primary);
@@ -160,7 +161,11 @@ impl Core {
     pub(crate) fn is_unavailable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let entry = self.replication.finalizer.awaited.0.get(&chunk);
         let is_overdue = entry.is_some_and(|entry| self.now.mono.ms_since(entry.since) >= RECOVERY_MAX_MS);
-        meta.members.iter().enumerate().all(|(at, server)| self.fault(chunk, meta, at, server).is_some())
+        meta.layout
+            .replicas()
+            .iter()
+            .enumerate()
+            .all(|(at, server)| self.fault(chunk, meta, at, server).is_some())
             || (is_overdue && !meta.is_active())
             || self.finalization_obstacle(chunk).is_some()
     }
@@ -184,7 +189,7 @@ impl Core {
     /// and reaches a paused server before its next lease does (L5).
     pub(crate) fn suspend_members(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         assert!(!meta.is_active(), "{chunk} is suspended while it is active");
-        for server in meta.members.iter() {
+        for server in meta.layout.replicas().iter() {
             let event = ServerEvent::NotMember { chunk, version: meta.fence(), config: meta.config };
             self.cluster.tell(server, self.state.applied, event);
         }
@@ -192,7 +197,7 @@ impl Core {
 
     /// Returns whether each member has applied all its events, or cannot serve before it has.
     pub(crate) fn members_are_informed(&self, meta: &ChunkMeta) -> bool {
-        meta.members.iter().filter_map(|server| self.cluster.servers().get(server)).all(|live| {
+        meta.layout.replicas().iter().filter_map(|server| self.cluster.servers().get(server)).all(|live| {
             live.lease.is_over(self.now.mono) || (live.boot.is_some() && live.events.backlog() == 0)
         })
     }

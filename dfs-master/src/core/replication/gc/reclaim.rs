@@ -211,7 +211,7 @@ impl Core {
             else {
                 continue;
             };
-            meta.members.iter().for_each(|server| *totals.entry(server).or_default() += u64::from(bytes));
+            meta.layout.holders().for_each(|server| *totals.entry(server).or_default() += u64::from(bytes));
         }
         totals
     }
@@ -315,8 +315,8 @@ impl Core {
     fn can_continue_without(&self, meta: &ChunkMeta, server: ServerNum) -> bool {
         let mut roomy = placement::roomy(self.cluster.candidates());
         roomy.retain(|other| *other != server);
-        let is_replaceable = roomy.iter().any(|other| !meta.members.contains(*other));
-        let others: Vec<ServerNum> = meta.members.iter().filter(|member| *member != server).collect();
+        let is_replaceable = roomy.iter().any(|other| !meta.layout.is_held_by(*other));
+        let others: Vec<ServerNum> = meta.layout.holders().filter(|member| *member != server).collect();
         let is_dispensable = others.len() >= 2 && others.iter().all(|other| roomy.contains(other));
         is_replaceable || is_dispensable
     }

@@ -7,7 +7,7 @@ use dfs_proto::units::{ChunkIndex, Micros};
 
 use super::{ChunkSizes, Gc};
 use crate::core::Core;
-use crate::core::state::chunks::{ChunkMeta, Members};
+use crate::core::state::chunks::{ChunkMeta, Layout};
 use crate::core::state::command::Command;
 
 /// A search that found nothing for a server is repeated after this long, or when the trash has grown or may have
@@ -80,11 +80,11 @@ impl Core {
         meta.pointers().all(|slot| is_doomed(slot.ino) && !ns.is_saved_chunk(slot.ino, slot.index, chunk))
     }
 
-    /// Returns the members and the replica size of each chunk of a trashed file that nothing outside the trash uses.
-    pub(crate) fn chunks_freed_with(&self, ino: Ino) -> impl Iterator<Item = (Members, u64)> {
+    /// Returns the layout and the replica size of each chunk of a trashed file that nothing outside the trash uses.
+    pub(crate) fn chunks_freed_with(&self, ino: Ino) -> impl Iterator<Item = (Layout, u64)> {
         self.replica_sizes(ino, ChunkIndex(0)).filter_map(|(chunk, bytes)| {
             let meta = self.state.chunks.get(chunk).filter(|meta| self.is_only_in_trash(chunk, meta))?;
-            Some((meta.members, u64::from(bytes)))
+            Some((meta.layout, u64::from(bytes)))
         })
     }
 

@@ -74,7 +74,11 @@ enum Verdict {
 /// See [`Plan::left`].
 fn left_behind(meta: &ChunkMeta, members: &[Process], tally: &Tally<'_>) -> Vec<ServerNum> {
     let is_in = |of: &[Process], server| of.iter().any(|process| process.server == server);
-    meta.members.iter().filter(|server| !is_in(members, *server) && !is_in(&tally.missing, *server)).collect()
+    meta.layout
+        .replicas()
+        .iter()
+        .filter(|server| !is_in(members, *server) && !is_in(&tally.missing, *server))
+        .collect()
 }
 
 impl Core {
@@ -105,7 +109,7 @@ impl Core {
 
     fn tally<'a>(&self, chunk: ChunkId, meta: &ChunkMeta, asking: &'a Asking) -> Tally<'a> {
         let mut tally = Tally::default();
-        for (at, server) in meta.members.iter().enumerate() {
+        for (at, server) in meta.layout.replicas().iter().enumerate() {
             match asking.answers.get(&server) {
                 Some((process, FenceAnswer::Holds(state))) => tally.holders.push((*process, state)),
                 Some((process, FenceAnswer::Missing)) => {
@@ -377,9 +381,9 @@ impl Core {
             }
             self.tell_activated(index, chunk, &meta, &plan);
             self.replica_event(chunk, ReplicaEvent::Recovered { meta: &meta, excluded: &plan.left });
-            if meta.members.len() < self.state.goal_of(&meta) {
+            if meta.layout.is_below(self.state.goal_of(&meta)) {
                 let (members, urgent) =
-                    (meta.members.len(), meta.members.len() < self.state.min_write(&meta));
+                    (meta.layout.replicas().len(), meta.layout.is_below(self.state.min_write(&meta)));
                 self.replication.backfills.want(chunk, members, urgent);
             }
         }
@@ -389,7 +393,7 @@ impl Core {
         let of = |server| plan.members.iter().find(|process| process.server == server).copied();
         self.replication
             .confirmed
-            .set_all(chunk, &meta.members, |server| of(server).map(|process| process.incarnation));
+            .set_all(chunk, meta.layout.replicas(), |server| of(server).map(|process| process.incarnation));
         let mut config = self.active_config(chunk, meta, plan.ops.clone(), plan.seq);
         // The processes that answered, even if one of them has ended since.
         config.members = plan
@@ -420,7 +424,7 @@ impl Core {
     pub(crate) fn allocated(&mut self, chunk: ChunkId) {
         self.replication.finalizer.all_is_synced(chunk);
         // Without an entry, the place was taken by another chunk first, and this one is nowhere.
-        let Some(members) = self.state.chunks.get(chunk).map(|meta| meta.members) else { return };
+        let Some(members) = self.state.chunks.get(chunk).map(|meta| *meta.layout.replicas()) else { return };
         let servers = self.cluster.servers();
         let incarnation = |server| servers.get(server).map(|live| live.incarnation);
         self.replication.confirmed.set_all(chunk, &members, incarnation);

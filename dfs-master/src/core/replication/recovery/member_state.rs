@@ -69,7 +69,7 @@ impl Core {
 
     /// Whether all members serve, or all but one.
     pub(crate) fn all_serve(&self, chunk: ChunkId, meta: &ChunkMeta, except: Option<ServerNum>) -> bool {
-        meta.members.iter().enumerate().all(|(at, server)| {
+        meta.layout.replicas().iter().enumerate().all(|(at, server)| {
             except == Some(server)
                 || matches!(self.member_standing(chunk, meta, at, server), MemberStanding::Serving(_))
         })
@@ -108,15 +108,15 @@ impl Core {
         };
         !meta.is_active()
             || self.replication.recovery.excluded.contains_key(&chunk)
-            || meta.members.iter().enumerate().any(lost)
+            || meta.layout.replicas().iter().enumerate().any(lost)
     }
 
     /// Whether a recovery could get through: somebody is there, and whoever is not is fenced.
     pub(super) fn can_recover(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let reachable =
             |server: ServerNum| self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
-        let mut members = meta.members.iter().enumerate();
-        meta.members.iter().any(reachable)
+        let mut members = meta.layout.replicas().iter().enumerate();
+        meta.layout.is_readable_from(reachable)
             && members.all(|(at, server)| reachable(server) || self.is_fenced(chunk, at, server))
     }
 }

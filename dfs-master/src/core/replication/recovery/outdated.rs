@@ -22,7 +22,7 @@ impl Core {
         server: ServerNum,
         state: &ReplicaState,
     ) -> bool {
-        let at = meta.members.iter().position(|member| member == server);
+        let at = meta.layout.replicas().iter().position(|member| member == server);
         let Some((at, live)) = at.zip(self.cluster.servers().get(server)) else { return false };
         let is_known = state.class == ReplicaClass::Intact || self.held_all_along(chunk, at, server);
         // A disk that takes no writes has its fences in memory alone.
@@ -32,7 +32,7 @@ impl Core {
 
     /// The member has answered the fence (I7), and is not the only one.
     pub(super) fn dismiss(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
-        let Some(at) = meta.members.iter().position(|member| member == server) else { return };
+        let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else { return };
         let departure = Departure { chunk, version: meta.fence(), config: meta.config, server };
         if self.propose_own(Command::Dismiss(departure)) {
             self.replication.recovery.jobs.insert(chunk, Phase::Dismissing(at));
@@ -48,7 +48,7 @@ impl Core {
             chunk:%, server:%;
             "a replica comes from an older disk image; waiting for the chunk's other replicas; see `dfs damaged`"
         );
-        self.replication.confirmed.leave(chunk, &meta.members, at);
+        self.replication.confirmed.leave(chunk, meta.layout.replicas(), at);
         let (version, config) = (meta.version, meta.config);
         self.cluster.tell(server, index, ServerEvent::NotMember { chunk, version, config });
         self.replication.gc.stale(server, chunk, index, self.now.mono);

@@ -18,7 +18,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usiz
         }
         *left -= 1;
         book.looked.chunks += 1;
-        for server in meta.members.iter() {
+        for server in meta.layout.holders() {
             *book.replicas.entry(server).or_default() += 1;
         }
         one(state, book, chunk, &meta);
@@ -51,9 +51,13 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     for what in versions(meta).into_iter().chain(holders(state, meta)) {
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
-    if !meta.members.is_empty() && meta.members.len() < state.goal_of(meta) {
-        let what =
-            format!("has {} of {} replicas; inode {}", meta.members.len(), state.goal_of(meta), meta.ino);
+    if !meta.layout.replicas().is_empty() && meta.layout.is_below(state.goal_of(meta)) {
+        let what = format!(
+            "has {} of {} replicas; inode {}",
+            meta.layout.replicas().len(),
+            state.goal_of(meta),
+            meta.ino
+        );
         book.find_chunk(FindingKind::BelowGoal, chunk, what);
     }
 }
@@ -89,15 +93,15 @@ fn versions(meta: &ChunkMeta) -> Vec<String> {
 /// A configuration and what is being filled for it.
 fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
     let mut wrong = Vec::new();
-    if meta.members.is_empty() {
+    if meta.layout.replicas().is_empty() {
         wrong.push("has no replicas".to_owned());
     }
-    if meta.members.len() + meta.learners.len() > MEMBERS_MAX {
+    if meta.layout.replicas().len() + meta.learners.len() > MEMBERS_MAX {
         wrong.push(format!("has more than {MEMBERS_MAX} replicas and backfills"));
     }
     let mut all = BTreeSet::new();
     let unknown = |server: &ServerNum| server.0 == 0 || state.servers.get(*server).is_none();
-    for server in meta.members.iter() {
+    for server in meta.layout.holders() {
         if !all.insert(server) {
             wrong.push(format!("lists {server} twice as a replica"));
         }
@@ -114,7 +118,7 @@ fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
         wrong.push("has a backfill during recovery (I16)".to_owned());
     }
     if let Some(server) = meta.leaving {
-        if !meta.members.contains(server) || meta.members.primary() == Some(server) {
+        if !meta.layout.is_held_by(server) || meta.layout.replicas().primary() == Some(server) {
             wrong.push(format!("is removing {server}, which is not a secondary"));
         }
         if !meta.is_active() || !meta.learners.is_empty() {

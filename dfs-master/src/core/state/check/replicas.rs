@@ -60,7 +60,7 @@ impl Held<'_> {
         for (chunk, meta) in state.chunks.iter_from(self.from).take_while(|(chunk, _)| within(*chunk)) {
             // A chunk that was never written has no file anywhere.
             let expected =
-                (meta.is_active() || meta.synced) && meta.written && meta.members.contains(self.server);
+                (meta.is_active() || meta.synced) && meta.written && meta.layout.is_held_by(self.server);
             if expected && !here.contains_key(&chunk) {
                 let what = format!("the replica is missing from the server{}", of(&meta));
                 find(FindingKind::Replica, chunk, what);
@@ -75,7 +75,7 @@ impl Held<'_> {
         if v > meta.fence() || (meta.is_active() && v == meta.version && c > meta.config) {
             return Some(format!("is at {v} {c}, above the map's {} {}", meta.fence(), meta.config));
         }
-        if !meta.members.contains(self.server) {
+        if !meta.layout.is_held_by(self.server) {
             // Being filled, or left behind and on its way to the trash.
             return None;
         }

@@ -11,6 +11,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
 use super::Checker;
 use crate::core::state::State;
+use crate::core::state::chunks::{Layout, Members};
 use crate::core::state::command::{Answer, Command, CommitFile, NewChunk, Origin, Record};
 use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{self, NsCommand};
@@ -193,7 +194,7 @@ fn what_records_made_is_whole() {
 fn a_chunk_below_its_goal_is_named_and_no_defect() {
     let mut sample = sample();
     let mut meta = sample.state.chunks.get(chunk(1)).unwrap();
-    meta.members = crate::core::state::chunks::Members::of(&[ServerNum(1)]);
+    meta.layout = Layout::replicated(Members::of(&[ServerNum(1)]));
     meta.config.0 += 1;
     sample.state.chunks.update(chunk(1), |at| *at = meta);
     let found = findings(&sample.state, 1 << 20);

@@ -4,7 +4,7 @@
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
-use super::{ChunkMeta, ChunkState, Members, Pointer};
+use super::{ChunkMeta, ChunkState, Layout, Members, Pointer};
 
 /// Members in the entry itself: goals above 4 are rare.
 const INLINE: usize = 4;
@@ -73,7 +73,7 @@ fn whole(low: u32, high: u32) -> u64 {
 impl Packed {
     pub(super) fn pack(meta: &ChunkMeta) -> (Packed, Option<Rest>) {
         let [index, index_high] = halves(meta.index.0);
-        let list = meta.members.as_slice();
+        let list = meta.layout.replicas().as_slice();
         let (near, far) = list.split_at(list.len().min(INLINE));
         let mut members = [ServerNum(0); INLINE];
         members[..near.len()].copy_from_slice(near);
@@ -127,7 +127,7 @@ impl Packed {
                 None => ChunkState::Active,
                 Some(version) => ChunkState::Recovering(version),
             },
-            members,
+            layout: Layout::replicated(members),
             learners: rest.map(|rest| rest.learners.clone()).unwrap_or_default(),
             leaving: rest.and_then(|rest| rest.leaving),
             open: self.flags & OPEN != 0,

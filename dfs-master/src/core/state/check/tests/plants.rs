@@ -9,7 +9,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use super::{Sample, chunk, findings, sample, server};
 use crate::core::state::State;
-use crate::core::state::chunks::{ChunkMeta, ChunkState, Members, Pointer};
+use crate::core::state::chunks::{ChunkMeta, ChunkState, Layout, Members, Pointer};
 use crate::core::state::namespace::{Directory, Payload};
 use crate::core::state::ops::{Boundary, Intent};
 use crate::core::state::servers::Server;
@@ -295,19 +295,23 @@ const CHUNKS: &[Plant] = &[
     },
     Plant {
         what: "the same member twice",
-        plant: |s| meta(s, 1, |meta| meta.members = Members::of(&[ServerNum(1), ServerNum(1)])),
+        plant: |s| {
+            meta(s, 1, |meta| meta.layout = Layout::replicated(Members::of(&[ServerNum(1), ServerNum(1)])))
+        },
         kind: FindingKind::Chunk,
         says: &["lists s1 twice"],
     },
     Plant {
         what: "a member that never registered",
-        plant: |s| meta(s, 1, |meta| meta.members = Members::of(&[ServerNum(1), ServerNum(9)])),
+        plant: |s| {
+            meta(s, 1, |meta| meta.layout = Layout::replicated(Members::of(&[ServerNum(1), ServerNum(9)])))
+        },
         kind: FindingKind::Chunk,
         says: &["is on s9, which never registered"],
     },
     Plant {
         what: "no members",
-        plant: |s| meta(s, 1, |meta| meta.members = Members::default()),
+        plant: |s| meta(s, 1, |meta| meta.layout = Layout::replicated(Members::default())),
         kind: FindingKind::Chunk,
         says: &["has no replicas"],
     },
