@@ -21,6 +21,7 @@ mod stats;
 mod sync;
 mod tool;
 pub(crate) mod clock;
+pub(crate) mod log_reader;
 pub(crate) mod memory;
 pub(crate) mod start;
 

@@ -16,12 +16,10 @@ use dfs_auth::{Authority, MasterFiles};
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_master::wal::{self, RecordNum, checkpoint, segment};
-use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, Conn, GROUPS, Hello, LeaderDial, Masters, PeerAddr, Reply, Role, Welcome};
-use dfs_proto::control::{LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
+use dfs_proto::conn::{CallError, Conn, GROUPS, Hello, LeaderDial, Masters, PeerAddr, Role, Welcome};
+use dfs_proto::control::{LOG_READ_MAX, ListLog, LogFile, LogListing, ReadLog};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::listing::{BACKUP, Backup, CopyAbout, ListedCopy};
-use dfs_proto::request::Request;
 use dfs_proto::security::{Authn, ExportAuthority, PrincipalRole};
 use dfs_proto::status::Status;
 use serde::Serialize;
@@ -30,14 +28,12 @@ use super::output::print_escaped;
 use super::rebuild::check_empty;
 use super::restore::checked;
 use crate::config::Backup as Args;
-use crate::driver::clock;
+use crate::driver::{clock, log_reader};
 
 const FORMAT: u32 = 1;
 const UNVERIFIED: &str = "the backup failed verification";
 /// For a master that reads its disk beside other work.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The master gives so many bytes a second to all who copy its log, chunk servers first of all.
-const OVERLOADED: Duration = Duration::from_millis(100);
 /// Attempts at a copy that is interrupted by pruning or a failover. Either is rare, so this many indicate another fault.
 const TIMES: usize = 5;
 
@@ -176,7 +172,7 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<Copied> {
 }
 
 async fn copy_once(conn: &Conn, welcome: &Welcome, disk: &RealDisk) -> Result<Copied, Failed> {
-    let listing = ask(conn, &ListLog {}).await?.body;
+    let listing = log_reader::call(conn, &ListLog {}, PATIENCE).await?.body;
     let bytes = fetch_all(conn, disk, &listing).await?;
     let copy = CopyAbout {
         cluster: welcome.cluster,
@@ -198,7 +194,7 @@ async fn fetch_authority(conn: &Conn, welcome: &Welcome) -> Result<Option<Author
     if conn.peer().authn == Authn::Plaintext && !is_local {
         return Ok(None);
     }
-    match ask(conn, &ExportAuthority {}).await {
+    match log_reader::call(conn, &ExportAuthority {}, PATIENCE).await {
         Err(CallError::Status(Status::Access | Status::Io, _)) => Ok(None),
         reply => Ok(reply?.body.map(Authority)),
     }
@@ -221,11 +217,9 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result
         while offset < len {
             let most = u32::try_from(len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
             let read = ReadLog { generation: listing.generation, file, offset, len: most, before: None };
-            let reply: Reply<LogBytes> = ask(conn, &read).await?;
+            let reply = log_reader::read_part(conn, &read, PATIENCE).await?;
+            let reply = reply.with_context(|| format!("{path}: checksum mismatch in transfer"))?;
             let bytes = &reply.payload;
-            if crc32c(bytes) != reply.body.crc {
-                return Err(anyhow!("{path}: checksum mismatch in transfer").into());
-            }
             if !reply.body.same || bytes.is_empty() {
                 return Err(anyhow!("{path} was truncated during the backup").into());
             }
@@ -239,15 +233,6 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result
         disk.sync_dir(dir).context(dir)?;
     }
     Ok(written)
-}
-
-async fn ask<R: Request>(conn: &Conn, request: &R) -> Result<Reply<R::Reply>, CallError> {
-    loop {
-        match conn.call(request, PATIENCE).await {
-            Err(CallError::Status(Status::Overloaded, _)) => tokio::time::sleep(OVERLOADED).await,
-            reply => return reply,
-        }
-    }
 }
 
 /// Removes all segments and checkpoints.

@@ -3,20 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use dfs_master::core::Input;
 use dfs_master::core::state::checkpoint::StateImage;
 use dfs_master::wal::{CheckpointStore, EntryId};
-use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, Conn};
+use dfs_proto::conn::Conn;
 use dfs_proto::control::{LOG_READ_MAX, LogFile, ReadLog};
-use dfs_proto::status::Status;
 use dfs_proto::words::in_words;
 
-use crate::driver::{Driver, Inner};
+use crate::driver::{Driver, Inner, log_reader};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-const OVERLOADED_PAUSE: Duration = Duration::from_millis(20);
 /// The leader repeats its offer as soon as a fetch has failed, for example on a full disk.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -56,15 +53,7 @@ impl Driver {
     async fn read_part(&self, conn: &Conn, id: EntryId, offset: u64) -> anyhow::Result<bytes::Bytes> {
         let (generation, file) = (self.identity.generation, LogFile::Snapshot(id.index));
         let read = ReadLog { generation, file, offset, len: LOG_READ_MAX, before: None };
-        loop {
-            match conn.call(&read, READ_TIMEOUT).await {
-                Err(CallError::Status(Status::Overloaded, _)) => tokio::time::sleep(OVERLOADED_PAUSE).await,
-                reply => {
-                    let reply = reply.context("cannot read it")?;
-                    ensure!(crc32c(&reply.payload) == reply.body.crc, "checksum mismatch in transfer");
-                    return Ok(reply.payload);
-                }
-            }
-        }
+        let reply = log_reader::read_part(conn, &read, READ_TIMEOUT).await.context("cannot read it")?;
+        Ok(reply.context("checksum mismatch in transfer")?.payload)
     }
 }

@@ -1,5 +1,7 @@
 //! Prints the findings of a restore, as text or JSON.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use dfs_proto::ids::Generation;
 
 use super::{CaState, Found, Report, State};
@@ -67,20 +69,11 @@ fn lacks(report: &Report) -> String {
     }
 }
 
-/// `YYYY-MM-DD HH:MM:SS UTC` of seconds since 1970.
+/// Formats seconds since 1970 as `YYYY-MM-DD HH:MM:SS UTC`. Times outside the years 1970 to 9999 are clamped.
 fn utc(seconds: i64) -> String {
-    let (days, of_day) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    // Days are counted from 1 March of the year 0, so that the leap day is a year's last.
-    let days = days + 719_468;
-    let (era, of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    const END_OF_9999: i64 = 253_402_300_799;
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.clamp(0, END_OF_9999).unsigned_abs());
+    humantime::format_rfc3339_seconds(time).to_string().replace('T', " ").replace('Z', " UTC")
 }
 
 #[cfg(test)]
@@ -88,7 +81,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn days_are_days() {
+    fn utc_formats_leap_days_and_clamps_extreme_times() {
+        assert_eq!((utc(i64::MIN), utc(i64::MAX)), (utc(0), "9999-12-31 23:59:59 UTC".to_owned()));
         assert_eq!(utc(0), "1970-01-01 00:00:00 UTC");
         assert_eq!(utc(951_827_696), "2000-02-29 12:34:56 UTC");
         assert_eq!(utc(1_767_225_599), "2025-12-31 23:59:59 UTC");
