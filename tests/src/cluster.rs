@@ -1,15 +1,13 @@
 //! A cluster of real processes with a mount, for tests: `dfs dev` under a temporary directory, taken down
 //! when dropped. Each uses free ports and a directory of its own, so copies run side by side.
-//!
-//! The binaries come from `DFS_BIN`, else from this workspace's release or debug build; without them a
-//! test fails, it doesn't skip.
 
 mod group;
 mod secure;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
+use std::sync::LazyLock;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
@@ -32,16 +30,21 @@ pub struct Cluster {
     _over: Sender<()>,
 }
 
-/// Where the daemons' binaries are.
+/// Returns the directory of the programs under test: `DFS_BIN`, or else that of a build of the current sources.
 #[must_use]
 pub fn binaries() -> PathBuf {
-    if let Some(dir) = std::env::var_os("DFS_BIN") {
-        return PathBuf::from(dir);
-    }
-    let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
-    let found =
-        ["release", "debug"].iter().map(|kind| target.join(kind)).find(|dir| dir.join("dfs-fuse").exists());
-    found.expect("no binaries: run `cargo build --release` first, or set DFS_BIN")
+    static BUILT: LazyLock<PathBuf> = LazyLock::new(build_programs);
+    std::env::var_os("DFS_BIN").map_or_else(|| BUILT.clone(), PathBuf::from)
+}
+
+/// Builds the programs as `scripts/test.sh` does, because `cargo test` does not rebuild those of other packages.
+fn build_programs() -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut build = Command::new("bash");
+    build.args(["-c", r#". scripts/lib.sh && build_for_tests >&2 && printf %s "$bin""#, "scripts/test.sh"]);
+    let output = build.current_dir(root).stderr(Stdio::inherit()).output().expect("bash runs");
+    assert!(output.status.success(), "cannot build the programs; set DFS_BIN to use an existing build");
+    PathBuf::from(String::from_utf8(output.stdout).expect("a UTF-8 path"))
 }
 
 impl Cluster {

@@ -324,7 +324,7 @@ fn an_open_that_is_refused_cuts_nothing() {
 
 /// A program that only writes makes the kernel ask for nothing, so that it does not hear of a capability.
 #[test]
-fn a_capability_that_another_mount_gave_goes_with_the_next_writes() {
+fn a_capability_that_another_mount_gave_goes_with_the_next_write() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let mut file = fs::File::create(cluster.path("program")).unwrap();
@@ -332,14 +332,8 @@ fn a_capability_that_another_mount_gave_goes_with_the_next_writes() {
     sh(&second.0, "setfattr -n security.capability -v 0sAQAAAgAgAAAAAAAAAAAAAAAAAAA= program");
     let has = "getfattr --only-values -n security.capability program > /dev/null 2>&1 && echo yes || echo no";
     assert_eq!(sh(&second.0, has).trim(), "yes");
-    for _ in 0..100 {
-        file.write_all(b"more").unwrap();
-        if sh(&second.0, has).trim() == "no" {
-            return;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
-    panic!("it has it after 5 s of writes");
+    file.write_all(b"more").unwrap();
+    assert_eq!(sh(&second.0, has).trim(), "no");
 }
 
 #[test]
