@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Installs what the tests need and runs them. As root, with /dev/fuse, /dev/net/tun, loop devices, network namespaces and a cgroup hierarchy.
-# Usage: scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
+# Usage: scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
+#        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
+#        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
 #                                 power cuts and network faults; the POSIX suites, databases, the gateway and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the quickstart in
 #                                 a fresh clone, rustdoc, the longest fault tests, load, and the oldest kernel
 # scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
-[[ $* =~ ^(|system)$ ]] || die "usage: scripts/test.sh [system]"
+[[ $* =~ ^(|system|quick|quick\ [[:alnum:]_:-]+)$ ]] || die "usage: scripts/test.sh [quick [CRATE | NAME] | system]"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
 need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup
 need_fuse
@@ -76,8 +78,8 @@ simulate() {
 }
 mounted() { scripts/posix.sh && scripts/databases.sh 6; }
 examples() { test_cargo test --profile dev --workspace --locked --quiet --doc; }
-# rust_tests PROFILE: from the lists that were made before, so that it does not wait for cargo's lock.
-rust_tests() { cargo nextest run --profile "$1" --cargo-metadata "$said/packages.json" --binaries-metadata "$said/programs.json"; }
+# rust_tests PROFILE [NEXTEST OPTION...]: from the lists that were made before, so that it does not wait for cargo's lock.
+rust_tests() { cargo nextest run --profile "$1" --cargo-metadata "$said/packages.json" --binaries-metadata "$said/programs.json" "${@:2}"; }
 # With the programs of the tests. The system tests build them, as a user does.
 quickstart() {
   local dir code=0
@@ -89,6 +91,21 @@ quickstart() {
 }
 hear_of_all() { for name in "${!beside[@]}"; do hear_of "$name"; done; }
 heavy_clients=(test_spark.py test_browser.py)
+
+quick_tests() {
+  local filter='default() & (not package(dfs-tests) | binary(faults) & test(/^sim::/))'
+  if [ $# = 1 ]; then
+    filter="test($1)"
+    if jq -e --arg name "$1" '.packages | any(.name == $name and .source == null)' "$said/packages.json" >/dev/null; then
+      filter="package($1)"
+    elif jq -e --arg name "$1" '."rust-binaries" | any(."binary-name" == $name)' "$said/programs.json" >/dev/null; then
+      filter="binary($1)"
+    fi
+  fi
+  beside quick-checks scripts/check.sh quick
+  stage tests rust_tests default --ignore-default-filter --filterset "$filter"
+  hear_of_all
+}
 
 main_tests() {
   stage quick-checks scripts/check.sh quick
@@ -112,7 +129,7 @@ main_tests() {
 system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
-  stage long-tests rust_tests system
+  stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
   beside automount scripts/test-automount.sh
@@ -132,6 +149,6 @@ system_tests() {
 cargo metadata --locked --format-version 1 >"$said/packages.json"
 test_cargo nextest list --cargo-profile dev --workspace --bins --tests --locked --cargo-quiet --list-type binaries-only \
   --message-format json >"$said/programs.json"
-"${1:-main}_tests"
+"${1:-main}_tests" "${@:2}"
 [ ${#failures[@]} = 0 ] || die "failed: ${failures[*]}"
 say "all passed"
