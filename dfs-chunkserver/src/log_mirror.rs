@@ -27,20 +27,20 @@ use dfs_proto::units::Micros;
 
 pub(crate) use mirror_set::{MirrorSet, files, is_file, name, survey};
 pub(crate) use source::Sources;
-pub(crate) use task::keep;
+pub(crate) use task::run_mirroring;
 
 /// The mirroring task's interface to its server. Disks are numbered as in the [`MirrorSet`].
-pub(crate) trait Around: Send + Sync + 'static {
+pub(crate) trait MirrorHost: Send + Sync + 'static {
     /// Returns the scrub period.
     fn scrub_period_ms(&self) -> u64;
 
     /// Returns whether the disk is idle.
-    fn is_idle(&self, on: usize) -> bool;
+    fn is_idle(&self, disk_index: usize) -> bool;
 
     /// Records that the mirror on this disk holds the log up to the durable `index`. A master that returns with less
     /// has lost records. No record has a term above `term`, which is 0 for a single master. Called on a thread that may
     /// block on the disk.
-    fn heard(&self, on: usize, generation: Generation, term: Term, index: LogIndex);
+    fn record_durable(&self, disk_index: usize, generation: Generation, term: Term, index: LogIndex);
 }
 
 /// The directory on a disk.
@@ -56,36 +56,36 @@ fn source_of(listing: &LogListing) -> NodeId {
 
 /// The mirror's status, which heartbeats report.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Said(Arc<Mutex<Known>>);
+pub(crate) struct MirrorStatus(Arc<Mutex<StatusFields>>);
 
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct StatusFields {
     generation: Generation,
     index: LogIndex,
-    whole: Option<Micros>,
+    caught_up_at: Option<Micros>,
     trouble: Option<String>,
 }
 
-impl Said {
+impl MirrorStatus {
     pub(crate) fn report(&self, now: Micros) -> CopyReport {
-        let Known { generation, index, whole, trouble } = self.with(|known| known.clone());
-        let whole_ms = whole.map(|at| now.0.saturating_sub(at.0) / 1000);
+        let StatusFields { generation, index, caught_up_at, trouble } = self.with(|fields| fields.clone());
+        let whole_ms = caught_up_at.map(|at| now.0.saturating_sub(at.0) / 1000);
         CopyReport { generation, index, whole_ms, trouble }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Known) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut StatusFields) -> T) -> T {
         work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Records that the mirror has caught up with the master.
-    fn whole(&self, generation: Generation, index: LogIndex, now: Micros) {
-        self.with(|known| *known = Known { generation, index, whole: Some(now), trouble: None });
+    fn caught_up(&self, generation: Generation, index: LogIndex, now: Micros) {
+        self.with(|fields| *fields = StatusFields { generation, index, caught_up_at: Some(now), trouble: None });
     }
 
     /// Records why the mirror cannot be updated. Logs the reason only when it changes.
     fn trouble(&self, why: &str) {
-        let news = self.with(|known| known.trouble.replace(why.to_owned()).as_deref() != Some(why));
-        if news {
+        let changed = self.with(|fields| fields.trouble.replace(why.to_owned()).as_deref() != Some(why));
+        if changed {
             log::warn!("cannot update the metadata log mirror: {why}");
         }
     }

@@ -60,12 +60,12 @@ use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::ChunkSize;
 
 pub use self::block_ops::Durability;
-pub use self::close::{Contents, ToClose};
-pub use self::disk_set::{Fleet, load_all};
+pub use self::close::{Contents, ToFinalize};
+pub use self::disk_set::{LoadedDisks, load_all};
 pub use self::error::{Damage, OpenError, StoreError};
 pub use self::evidence::{BadPart, Evidence};
 pub use self::header::{Header, HeaderChange};
-pub use self::header_scan::{Survey, Whose, survey, survey_label};
+pub use self::header_scan::{Survey, DiskIdentity, survey, survey_label};
 pub(crate) use self::layout::LABEL;
 pub use self::layout::chunk_path as chunk_file;
 pub use self::metrics::Metrics;
@@ -75,14 +75,14 @@ pub use self::progress::Progress;
 pub use self::read::{ReadBlocks, ReadMode, TableCopy, Verified};
 pub use self::record::{Label, Mhwm};
 pub use self::recover::{Expect, Opened};
-pub use self::repair::{Mended, Stock};
-pub use self::scan::{Pace, Unfit};
+pub use self::repair::{RepairOutcome, RepairData};
+pub use self::scan::{ScanOptions, Unfit};
 pub use self::scrub::Scrubbed;
 pub(crate) use self::space::{SHORT_RESERVES, reserve_of};
 pub use self::trash::StoreSpace;
 
-use self::chunk::{Chunk, Place, locked};
-pub(crate) use self::error::is_ours;
+use self::chunk::{Chunk, Lifecycle, locked};
+pub(crate) use self::error::is_resource_exhaustion;
 use self::evidence::Ring;
 use self::fence::Fences;
 use self::header::Slots;
@@ -93,7 +93,7 @@ use self::pack::Packs;
 use self::packed::Removals;
 use self::pool::Pool;
 use self::replicas::Replicas;
-use self::space::Room;
+use self::space::SpaceBudget;
 use self::syncfs::WholeSync;
 use self::trash::Trash;
 
@@ -140,7 +140,7 @@ pub struct Store<D: Disk> {
     fences: Mutex<Fences<D::File>>,
     mhwm: Mutex<Mhwm>,
     hb_ctr: Mutex<u64>,
-    room: Room,
+    space_budget: SpaceBudget,
     pool: Arc<Pool>,
     counters: Counters,
     trash: Trash,
@@ -149,7 +149,7 @@ pub struct Store<D: Disk> {
     suspect: AtomicBool,
     /// A sync failed before this process started. The kernel reports an error only once, so no later sync can be
     /// trusted.
-    cache_alone: bool,
+    suspect_at_start: bool,
     os_boot: OsBootId,
     whole_sync: WholeSync,
 }
@@ -177,7 +177,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// After any error the disk is not in use, and no chunk has changed.
     pub fn open(disk: D, expect: Expect, config: StoreConfig) -> Result<(Store<D>, Opened), OpenError> {
-        let (store, opened) = Store::load(disk, expect, config, Pace::ALONE)?;
+        let (store, opened) = Store::load(disk, expect, config, ScanOptions::SERIAL)?;
         store.begin(0)?;
         Ok((store, opened))
     }
@@ -193,9 +193,9 @@ impl<D: Disk> Store<D> {
         disk: D,
         expect: Expect,
         config: StoreConfig,
-        pace: Pace<'_>,
+        scan_options: ScanOptions<'_>,
     ) -> Result<(Store<D>, Opened), OpenError> {
-        recover::load(disk, expect, config, pace)
+        recover::load(disk, expect, config, scan_options)
     }
 
     /// Increments the start counter, or raises it to `at_least` if that is higher. From now on, an exit without
@@ -209,7 +209,7 @@ impl<D: Disk> Store<D> {
         record::write_hb_ctr(&self.disk, next).map_err(OpenError::io("cannot write the start counter"))?;
         *hb_ctr = next;
         drop(hb_ctr);
-        locked(&self.fences).keep_room();
+        locked(&self.fences).preallocate();
         Ok(())
     }
 
@@ -228,7 +228,7 @@ impl<D: Disk> Store<D> {
         if entries.contains(id) {
             return Err(StoreError::Exists(id));
         }
-        entries.active.insert(id, Arc::new(Chunk::new(header, Place::Unborn, Slots::NONE, 0)));
+        entries.active.insert(id, Arc::new(Chunk::new(header, Lifecycle::Uncreated, Slots::NONE, 0)));
         Ok(())
     }
 
@@ -246,7 +246,7 @@ impl<D: Disk> Store<D> {
         let chunk = self.find(id)?;
         let state = chunk.read();
         state.usable()?;
-        Ok(state.place == Place::Here)
+        Ok(state.lifecycle == Lifecycle::Present)
     }
 
     /// Checks with the filesystem that the replica's file exists. An open descriptor of an unlinked file does not
@@ -257,8 +257,8 @@ impl<D: Disk> Store<D> {
         let location = match self.replicas.active(id) {
             Some(chunk) => {
                 let state = chunk.read();
-                if state.place != Place::Here {
-                    return state.place == Place::Unborn;
+                if state.lifecycle != Lifecycle::Present {
+                    return state.lifecycle == Lifecycle::Uncreated;
                 }
                 state.location()
             }
@@ -340,7 +340,7 @@ impl<D: Disk> Store<D> {
             let source = std::io::ErrorKind::ReadOnlyFilesystem.into();
             return Err(StoreError::Io { what: "cannot mark a clean shutdown after a failed sync", source });
         }
-        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))?;
+        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))?;
         self.sync_open_files()?;
         self.prepare_next_start()?;
         record::mark_clean(&self.disk, self.hb_ctr())
@@ -355,7 +355,7 @@ impl<D: Disk> Store<D> {
 
     /// Marks the disk as suspect, after a failed sync or too many other errors. A marker file passes this on to later
     /// processes under the same kernel.
-    pub fn distrust(&self) {
+    pub fn mark_suspect(&self) {
         if self.suspect.swap(true, Ordering::Relaxed) {
             return;
         }

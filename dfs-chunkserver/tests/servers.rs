@@ -40,11 +40,11 @@ fn key() -> IssuedKey {
 
 /// A master that accepts every server and grants every lease.
 #[derive(Default)]
-struct YesMaster {
+struct StubMaster {
     known: Mutex<BTreeMap<ServerId, (ServerNum, Register)>>,
 }
 
-impl YesMaster {
+impl StubMaster {
     fn register(&self, body: Register) -> Registered {
         let mut known = self.known.lock().unwrap();
         let next = ServerNum(u16::try_from(known.len()).unwrap() + 1);
@@ -77,7 +77,7 @@ impl YesMaster {
     }
 }
 
-impl Handler for YesMaster {
+impl Handler for StubMaster {
     fn handle(&self, _conn: &Conn, frame: Frame, reply: Responder) {
         let header = &frame.header;
         match header.op {
@@ -102,7 +102,7 @@ impl Handler for YesMaster {
 }
 
 struct Cluster {
-    master: Arc<YesMaster>,
+    master: Arc<StubMaster>,
     members: Vec<Member>,
     conns: Vec<Conn>,
     _dir: tempfile::TempDir,
@@ -110,7 +110,7 @@ struct Cluster {
 
 impl Cluster {
     async fn up(servers: usize) -> Cluster {
-        let master = Arc::new(YesMaster::default());
+        let master = Arc::new(StubMaster::default());
         let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).await.unwrap();
         let at = listener.local_addr().to_string();
         let acceptor = Acceptor {
@@ -242,10 +242,10 @@ async fn three_servers_write_sync_and_read() {
         assert_eq!(data, first);
         assert_eq!(cluster.read(at, 1 << 20, 1 << 20).await.unwrap(), one_mib);
         assert_eq!(cluster.read(at, 100 << 10, 4096).await.unwrap(), vec![0; 4096], "a hole");
-        assert!(cluster.read(at, 4 << 20, 4096).await.unwrap().is_empty(), "behind the end");
+        assert!(cluster.read(at, 4 << 20, 4096).await.unwrap().is_empty(), "beyond the end");
     }
     let Synced { results } = cluster.conns[1].call(&sync, LIMIT).await.unwrap().body;
-    assert_eq!(results, [Status::Redirect], "syncs are the primary's");
+    assert_eq!(results, [Status::Redirect], "only the primary serves syncs");
 }
 
 /// A benchmark, not a test: `cargo test --release -p dfs-chunkserver --test servers -- --ignored --nocapture`.

@@ -97,7 +97,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
 /// An open file. All calls may be made from several threads at once.
 #[expect(
     clippy::len_without_is_empty,
-    reason = "a file's length costs a system call; nobody asks only for emptiness"
+    reason = "a file's length costs a system call; no caller needs only its emptiness"
 )]
 pub trait DiskFile: Send + Sync + 'static {
     /// Reads up to `buf.len()` bytes at `offset`; fewer only at the end of the file.

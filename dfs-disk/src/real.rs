@@ -522,7 +522,7 @@ mod tests {
     #[test]
     fn free_space_is_limited_by_free_inodes() {
         let space = Space { total: 1000, free: 800 };
-        assert_eq!(with_inodes(space, 0, 0), space, "made as it goes");
+        assert_eq!(with_inodes(space, 0, 0), space, "inodes are allocated dynamically");
         assert_eq!(with_inodes(space, 50, 45), space);
         assert_eq!(with_inodes(space, 50, 5).free, 100);
         assert_eq!(with_inodes(space, 50, 0).free, 0);

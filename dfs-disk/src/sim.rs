@@ -22,7 +22,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use self::faults::{EVERYTHING, Faults, gone};
+use self::faults::{EVERYTHING, Faults, disconnected};
 use self::image::Image;
 use self::names::{Names, Node, Path, Target};
 use crate::{Disk, DiskFile, Entry, Open, Space};
@@ -55,7 +55,7 @@ struct State {
     capacity: u64,
     used: u64,
     /// Incremented when all processes die. Calls on older handles fail.
-    life: u64,
+    incarnation: u64,
     processes: u64,
     lock: Option<u64>,
 }
@@ -67,7 +67,7 @@ pub struct SimFile {
     node: Node,
     /// The path at the time of opening, against which faults are matched.
     path: String,
-    life: u64,
+    incarnation: u64,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -88,7 +88,7 @@ impl SimDisk {
             rng: Rng::new(seed),
             capacity,
             used: 0,
-            life: 0,
+            incarnation: 0,
             processes: 0,
             lock: None,
         })
@@ -138,7 +138,7 @@ impl SimDisk {
             state.used += image.space();
         }
         state.faults.power_on();
-        state.life += 1;
+        state.incarnation += 1;
         state.lock = None;
     }
 
@@ -146,7 +146,7 @@ impl SimDisk {
     pub fn crash_process(&self) {
         let mut state = self.state();
         state.faults.power_on();
-        state.life += 1;
+        state.incarnation += 1;
         state.lock = None;
     }
 
@@ -273,7 +273,7 @@ impl Disk for SimDisk {
     fn open(&self, path: &str, how: Open) -> io::Result<SimFile> {
         let mut state = self.state();
         if state.faults.stopped() {
-            return Err(gone());
+            return Err(disconnected());
         }
         let name = Path::new(path);
         let node = match (state.file(&name), how) {
@@ -284,7 +284,7 @@ impl Disk for SimDisk {
             }
             (Err(err), Open::New | Open::OrNew | Open::Existing) => return Err(err),
         };
-        Ok(SimFile { machine: self.machine.clone(), node, path: path.to_owned(), life: state.life })
+        Ok(SimFile { machine: self.machine.clone(), node, path: path.to_owned(), incarnation: state.incarnation })
     }
 
     fn create_dir_all(&self, path: &str) -> io::Result<()> {
@@ -390,7 +390,7 @@ impl Disk for SimDisk {
     fn space(&self) -> io::Result<Space> {
         let state = self.state();
         if state.faults.stopped() {
-            return Err(gone());
+            return Err(disconnected());
         }
         Ok(Space { total: state.capacity, free: state.capacity.saturating_sub(state.used) })
     }
@@ -418,8 +418,8 @@ impl SimFile {
         act: impl FnOnce(&mut State, &mut Image) -> io::Result<R>,
     ) -> io::Result<R> {
         let mut state = locked(&self.machine.state);
-        if state.life != self.life {
-            return Err(gone());
+        if state.incarnation != self.incarnation {
+            return Err(disconnected());
         }
         let checked = state.faults.check(call, &self.path, range);
         let mut image = locked(&self.node);

@@ -22,21 +22,21 @@ use super::{DIR, source_of};
 use crate::store::reserve_of;
 
 /// The names of the two slots on a disk.
-const PLACES: [&str; 2] = ["a", "b"];
+const SLOT_NAMES: [&str; 2] = ["a", "b"];
 /// The subdirectories of a mirror that a master reads.
 const READ_BY_MASTERS: [&str; 2] = ["log", "snapshot"];
 /// The most mirrors kept: the current one, and one that was set aside.
-const COPIES_MAX: usize = 2;
+const MIRRORS_MAX: usize = 2;
 
 /// Why mirroring cannot continue.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CopyError {
+pub(crate) enum MirrorError {
     #[error("no disk has {0} bytes free for the mirror")]
     Full(u64),
     #[error("no usable disk for the mirror")]
     NoDisk,
     #[error("{dir}: {source}")]
-    Io { on: usize, dir: String, source: io::Error },
+    Io { disk_index: usize, dir: String, source: io::Error },
     #[error("{dir}: {what}")]
     ReadBack { dir: String, what: String },
     #[error("data was corrupted in transit")]
@@ -48,7 +48,7 @@ pub(crate) enum CopyError {
 pub(crate) enum Next {
     Read(ReadLog),
     /// The mirror has all listed files.
-    Whole,
+    UpToDate,
 }
 
 /// The mirrors on all of a server's disks.
@@ -63,8 +63,8 @@ pub(crate) struct MirrorSet<D: Disk> {
     fetch: Option<Fetch>,
 }
 
-fn dir_of(place: &str) -> String {
-    format!("{DIR}/{place}")
+fn dir_of(slot_name: &str) -> String {
+    format!("{DIR}/{slot_name}")
 }
 
 /// Returns the directory and the description of each mirror on a disk.
@@ -73,7 +73,7 @@ fn dir_of(place: &str) -> String {
 /// The first failed read. A corrupt `copy.json` counts as one.
 pub(crate) fn survey<D: Disk>(disk: &D) -> io::Result<Vec<(String, CopyAbout)>> {
     let mut found = Vec::new();
-    for dir in PLACES.map(dir_of) {
+    for dir in SLOT_NAMES.map(dir_of) {
         if let Some(about) = read_about(disk, &dir)? {
             found.push((dir, about));
         }
@@ -105,7 +105,7 @@ pub(crate) fn is_file(name: &CopyName) -> bool {
         let file = below.and_then(|rest| rest.split_once('/'));
         file.is_some_and(|(sub, file)| READ_BY_MASTERS.contains(&sub) && !file.contains('/'))
     };
-    PLACES.iter().any(|place| is_in(&dir_of(place)))
+    SLOT_NAMES.iter().any(|slot_name| is_in(&dir_of(slot_name)))
 }
 
 /// Converts a path to its wire form.
@@ -128,9 +128,9 @@ impl<D: Disk> MirrorSet<D> {
     /// Reloads the mirrors from the disks, after an error.
     pub(crate) fn reopen(&mut self) {
         (self.slots, self.current, self.fetch) = (Vec::new(), None, None);
-        for (on, disk) in self.disks.iter().enumerate().filter(|(on, _)| !self.failed[*on]) {
-            for dir in PLACES.map(dir_of) {
-                match Slot::open(disk, on, &dir) {
+        for (disk_index, disk) in self.disks.iter().enumerate().filter(|(disk_index, _)| !self.failed[*disk_index]) {
+            for dir in SLOT_NAMES.map(dir_of) {
+                match Slot::open(disk, disk_index, &dir) {
                     Ok(slot) => self.slots.extend(slot.filter(|slot| slot.about.cluster == self.cluster)),
                     // Its slot is reused when a new mirror needs one.
                     Err(error) => log::warn!(dir; "ignoring an unusable metadata log mirror: {error}"),
@@ -140,8 +140,8 @@ impl<D: Disk> MirrorSet<D> {
     }
 
     /// Returns whether the mirror has the whole listed log, and the next request to the master.
-    pub(crate) fn next(&mut self, listing: &LogListing) -> Result<(bool, Next), CopyError> {
-        let at = match self.following(listing) {
+    pub(crate) fn next(&mut self, listing: &LogListing) -> Result<(bool, Next), MirrorError> {
+        let at = match self.select_current(listing) {
             Some(at) => at,
             None => {
                 if let Some(previous) = self.source(listing) {
@@ -151,39 +151,39 @@ impl<D: Disk> MirrorSet<D> {
                 self.begin(listing, None)?
             }
         };
-        let plan = self.slots[at].held().plan(listing);
-        let (log_is_here, step) = match plan.step {
+        let plan = self.slots[at].contents().plan(listing);
+        let (has_log, step) = match plan.step {
             Step::Differs(why) => {
                 let at = self.set_aside(at, &why, listing)?;
-                let plan = self.slots[at].held().plan(listing);
-                (plan.log_is_here, plan.step)
+                let plan = self.slots[at].contents().plan(listing);
+                (plan.has_log, plan.step)
             }
-            step @ (Step::Fetch(_) | Step::Whole) => (plan.log_is_here, step),
+            step @ (Step::Fetch(_) | Step::UpToDate) => (plan.has_log, step),
         };
         let at = self.current.unwrap_or(at);
-        if log_is_here {
+        if has_log {
             self.slots[at].cover(listing.durable);
         }
         match step {
             Step::Fetch(fetch) => {
-                if log_is_here && self.slots[at].held().has_more_than_needed(listing) {
+                if has_log && self.slots[at].contents().has_more_than_needed(listing) {
                     self.prune(at, listing)?;
                 }
-                let at = self.with_room(at, &fetch, listing)?;
-                let fetch = match self.slots[at].held().plan(listing).step {
+                let at = self.with_space(at, &fetch, listing)?;
+                let fetch = match self.slots[at].contents().plan(listing).step {
                     Step::Fetch(fetch) => fetch,
-                    Step::Whole | Step::Differs(_) => return Ok((log_is_here, Next::Whole)),
+                    Step::UpToDate | Step::Differs(_) => return Ok((has_log, Next::UpToDate)),
                 };
                 let slot = &self.slots[at];
                 let before = slot.before(&fetch).map_err(|source| io_error(slot, source))?;
                 let Fetch { file, offset, len, .. } = fetch;
                 self.fetch = Some(fetch);
                 let read = ReadLog { generation: listing.generation, file, offset, len, before };
-                Ok((log_is_here, Next::Read(read)))
+                Ok((has_log, Next::Read(read)))
             }
-            Step::Whole => self.whole(at, listing).map(|()| (log_is_here, Next::Whole)),
+            Step::UpToDate => self.complete(at, listing).map(|()| (has_log, Next::UpToDate)),
             // Unreachable in practice: a new mirror has no data that could differ.
-            Step::Differs(_) => Err(CopyError::NoDisk),
+            Step::Differs(_) => Err(MirrorError::NoDisk),
         }
     }
 
@@ -191,18 +191,18 @@ impl<D: Disk> MirrorSet<D> {
     pub(crate) fn take(
         &mut self,
         listing: &LogListing,
-        answer: LogBytes,
+        reply: LogBytes,
         bytes: &[u8],
-    ) -> Result<(), CopyError> {
+    ) -> Result<(), MirrorError> {
         let (Some(fetch), Some(at)) = (self.fetch.take(), self.current) else {
-            return Err(CopyError::Transit);
+            return Err(MirrorError::Transit);
         };
-        if !answer.same {
+        if !reply.same {
             let why = format!("{:?} differs from the master's file", fetch.file);
             return self.set_aside(at, &why, listing).map(drop);
         }
-        if crc32c(bytes) != answer.crc || bytes.len() > fetch.len as usize {
-            return Err(CopyError::Transit);
+        if crc32c(bytes) != reply.crc || bytes.len() > fetch.len as usize {
+            return Err(MirrorError::Transit);
         }
         let slot = &mut self.slots[at];
         match slot.take(&fetch, bytes) {
@@ -210,14 +210,14 @@ impl<D: Disk> MirrorSet<D> {
             Err(SlotError::Io(source)) => Err(io_error(slot, source)),
             Err(SlotError::Differs(why)) => self.set_aside(at, &why, listing).map(drop),
             Err(error @ SlotError::ReadBack(_)) => {
-                Err(CopyError::ReadBack { dir: slot.dir.clone(), what: error.to_string() })
+                Err(MirrorError::ReadBack { dir: slot.dir.clone(), what: error.to_string() })
             }
         }
     }
 
     /// Stops using a failed disk until the server restarts.
-    pub(crate) fn give_up_disk(&mut self, on: usize) {
-        self.failed[on] = true;
+    pub(crate) fn abandon_disk(&mut self, disk_index: usize) {
+        self.failed[disk_index] = true;
         self.reopen();
     }
 
@@ -233,14 +233,14 @@ impl<D: Disk> MirrorSet<D> {
     }
 
     /// Makes the newest mirror the current one if it mirrors the listed log, and returns its index.
-    fn following(&mut self, listing: &LogListing) -> Option<usize> {
+    fn select_current(&mut self, listing: &LogListing) -> Option<usize> {
         self.current = self.newest(listing).filter(|at| self.slots[*at].source == Some(source_of(listing)));
         self.current
     }
 
     /// Returns the disk of the current mirror.
     pub(super) fn current_disk(&self) -> Option<usize> {
-        self.current_slot().map(|slot| slot.on)
+        self.current_slot().map(|slot| slot.disk_index)
     }
 
     pub(super) fn current_slot(&self) -> Option<&Slot<D>> {
@@ -248,33 +248,33 @@ impl<D: Disk> MirrorSet<D> {
     }
 
     /// Marks the current mirror as corrupt and starts a new one.
-    pub(super) fn replace_damaged(&mut self, why: &str, listing: &LogListing) -> Result<(), CopyError> {
+    pub(super) fn replace_damaged(&mut self, why: &str, listing: &LogListing) -> Result<(), MirrorError> {
         let Some(at) = self.current else { return Ok(()) };
         self.slots[at].damaged = true;
         self.fetch = None;
         self.set_aside(at, why, listing).map(drop)
     }
 
-    fn set_aside(&mut self, at: usize, why: &str, listing: &LogListing) -> Result<usize, CopyError> {
-        let kept = &self.slots[at];
-        log::warn!("archived the metadata log mirror in {} and started a new one: {why}", kept.dir);
+    fn set_aside(&mut self, at: usize, why: &str, listing: &LogListing) -> Result<usize, MirrorError> {
+        let previous_slot = &self.slots[at];
+        log::warn!("archived the metadata log mirror in {} and started a new one: {why}", previous_slot.dir);
         self.begin(listing, None)
     }
 
-    /// Starts a new current mirror on the disk with the most free space, other than disk `not`.
-    fn begin(&mut self, listing: &LogListing, not: Option<usize>) -> Result<usize, CopyError> {
+    /// Starts a new current mirror on the disk with the most free space, other than disk `excluded`.
+    fn begin(&mut self, listing: &LogListing, excluded: Option<usize>) -> Result<usize, MirrorError> {
         let lens = listing.snapshots.iter().map(|s| s.len).chain(listing.segments.iter().map(|s| s.len));
         let need = lens.sum();
-        let usable = (0..self.disks.len()).filter(|on| !self.failed[*on] && Some(*on) != not);
-        let room = usable.filter_map(|on| Some((room(&self.disks[on])?, on))).max();
-        let (room, on) = room.ok_or(CopyError::NoDisk)?;
-        if room < need {
-            return Err(CopyError::Full(need));
+        let usable = (0..self.disks.len()).filter(|disk_index| !self.failed[*disk_index] && Some(*disk_index) != excluded);
+        let free_space = usable.filter_map(|disk_index| Some((free_space(&self.disks[disk_index])?, disk_index))).max();
+        let (free_space, disk_index) = free_space.ok_or(MirrorError::NoDisk)?;
+        if free_space < need {
+            return Err(MirrorError::Full(need));
         }
-        self.make_place()?;
-        let taken: Vec<&str> = self.slots.iter().filter(|s| s.on == on).map(|s| s.dir.as_str()).collect();
-        let dir = PLACES.map(dir_of).into_iter().find(|dir| !taken.contains(&dir.as_str()));
-        let dir = dir.ok_or(CopyError::NoDisk)?;
+        self.remove_all_but_best()?;
+        let taken: Vec<&str> = self.slots.iter().filter(|s| s.disk_index == disk_index).map(|s| s.dir.as_str()).collect();
+        let dir = SLOT_NAMES.map(dir_of).into_iter().find(|dir| !taken.contains(&dir.as_str()));
+        let dir = dir.ok_or(MirrorError::NoDisk)?;
         let about = CopyAbout {
             cluster: self.cluster,
             generation: listing.generation,
@@ -283,8 +283,8 @@ impl<D: Disk> MirrorSet<D> {
             began: listing.durable,
             whole: false,
         };
-        let slot = Slot::begin(&self.disks[on], on, &dir, about, source_of(listing))
-            .map_err(|source| CopyError::Io { on, dir, source })?;
+        let slot = Slot::begin(&self.disks[disk_index], disk_index, &dir, about, source_of(listing))
+            .map_err(|source| MirrorError::Io { disk_index, dir, source })?;
         self.slots.push(slot);
         self.current = Some(self.slots.len() - 1);
         Ok(self.slots.len() - 1)
@@ -296,50 +296,50 @@ impl<D: Disk> MirrorSet<D> {
     /// 3. not superseded by another member's mirror;
     /// 4. the newest one that has its own checkpoints. If none has them it is the oldest, which the later ones have not
     /// yet displaced.
-    fn make_place(&mut self) -> Result<(), CopyError> {
+    fn remove_all_but_best(&mut self) -> Result<(), MirrorError> {
         let superseded =
             self.slots.iter().filter(|slot| self.slots.iter().any(|other| slot.is_superseded_by(other)));
         let superseded: Vec<u64> = superseded.map(|slot| slot.about.serial).collect();
         self.slots.sort_by_key(|slot| {
-            let (serial, settled) = (slot.about.serial, slot.has_own_checkpoints());
-            let age = if settled { serial } else { u64::MAX - serial };
-            (!slot.damaged, slot.about.whole, !superseded.contains(&serial), settled, age)
+            let (serial, is_established) = (slot.about.serial, slot.has_own_checkpoints());
+            let age = if is_established { serial } else { u64::MAX - serial };
+            (!slot.damaged, slot.about.whole, !superseded.contains(&serial), is_established, age)
         });
-        while self.slots.len() >= COPIES_MAX {
+        while self.slots.len() >= MIRRORS_MAX {
             let slot = self.slots.remove(0);
             self.remove(&slot)?;
         }
         Ok(())
     }
 
-    fn remove(&self, slot: &Slot<D>) -> Result<(), CopyError> {
+    fn remove(&self, slot: &Slot<D>) -> Result<(), MirrorError> {
         log::info!("removing the metadata log mirror in {} (generation {})", slot.dir, slot.about.generation);
-        clear(&self.disks[slot.on], &slot.dir).map_err(|source| io_error(slot, source))
+        clear(&self.disks[slot.disk_index], &slot.dir).map_err(|source| io_error(slot, source))
     }
 
     /// Returns a mirror with space for `fetch`: the one at `at`, or a new one on another disk.
-    fn with_room(&mut self, at: usize, fetch: &Fetch, listing: &LogListing) -> Result<usize, CopyError> {
+    fn with_space(&mut self, at: usize, fetch: &Fetch, listing: &LogListing) -> Result<usize, MirrorError> {
         let slot = &self.slots[at];
-        let need = fetch.whole.saturating_sub(fetch.offset);
-        if room(&self.disks[slot.on]).is_some_and(|room| room >= need) {
+        let need = fetch.file_len.saturating_sub(fetch.offset);
+        if free_space(&self.disks[slot.disk_index]).is_some_and(|free_space| free_space >= need) {
             return Ok(at);
         }
-        let (on, full) = (slot.on, CopyError::Full(need));
-        match self.begin(listing, Some(on)) {
+        let (disk_index, full) = (slot.disk_index, MirrorError::Full(need));
+        match self.begin(listing, Some(disk_index)) {
             Ok(at) => Ok(at),
-            Err(CopyError::Full(_) | CopyError::NoDisk) => Err(full),
+            Err(MirrorError::Full(_) | MirrorError::NoDisk) => Err(full),
             Err(error) => Err(error),
         }
     }
 
     /// Marks the mirror as able to replace the master's directory, and removes the files that the master no longer has.
-    fn prune(&mut self, at: usize, listing: &LogListing) -> Result<(), CopyError> {
+    fn prune(&mut self, at: usize, listing: &LogListing) -> Result<(), MirrorError> {
         let slot = &mut self.slots[at];
-        let done = slot.mark_whole().and_then(|()| slot.prune(listing));
+        let done = slot.mark_complete().and_then(|()| slot.prune(listing));
         done.map_err(|source| io_error(slot, source))
     }
 
-    fn whole(&mut self, at: usize, listing: &LogListing) -> Result<(), CopyError> {
+    fn complete(&mut self, at: usize, listing: &LogListing) -> Result<(), MirrorError> {
         self.prune(at, listing)?;
         if self.slots[at].has_own_checkpoints() && self.slots.len() > 1 {
             let slot = self.slots.swap_remove(at);
@@ -352,12 +352,12 @@ impl<D: Disk> MirrorSet<D> {
     }
 }
 
-fn io_error<D: Disk>(slot: &Slot<D>, source: io::Error) -> CopyError {
-    CopyError::Io { on: slot.on, dir: slot.dir.clone(), source }
+fn io_error<D: Disk>(slot: &Slot<D>, source: io::Error) -> MirrorError {
+    MirrorError::Io { disk_index: slot.disk_index, dir: slot.dir.clone(), source }
 }
 
 /// Returns the bytes that a disk has free above the store's reserve.
-fn room<D: Disk>(disk: &D) -> Option<u64> {
+fn free_space<D: Disk>(disk: &D) -> Option<u64> {
     let space: Space = disk.space().ok()?;
     Some(space.free.saturating_sub(reserve_of(space)))
 }

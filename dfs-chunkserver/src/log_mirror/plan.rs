@@ -20,7 +20,7 @@ pub(super) const CHECKPOINTS: usize = 2;
 
 /// The contents of a mirror.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct Contents {
     /// The length of each segment, by its first record.
     pub(super) segments: BTreeMap<u64, u64>,
     /// The length of each complete checkpoint.
@@ -38,7 +38,7 @@ pub(super) struct Held {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Plan {
     /// The mirror has the whole listed log.
-    pub(super) log_is_here: bool,
+    pub(super) has_log: bool,
     pub(super) step: Step,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Plan {
 pub(super) enum Step {
     Fetch(Fetch),
     /// The mirror has all listed files.
-    Whole,
+    UpToDate,
     /// The mirror belongs to a different log.
     Differs(String),
 }
@@ -57,24 +57,24 @@ pub(super) struct Fetch {
     pub(super) offset: u64,
     pub(super) len: u32,
     /// The file's length, as listed.
-    pub(super) whole: u64,
+    pub(super) file_len: u64,
 }
 
-impl Held {
+impl Contents {
     pub(super) fn plan(&self, listing: &LogListing) -> Plan {
         if let Some(why) = self.differs(listing) {
-            return Plan { log_is_here: false, step: Step::Differs(why) };
+            return Plan { has_log: false, step: Step::Differs(why) };
         }
         if (self.needs_checkpoint_first(listing) || self.may_have_gap(listing))
             && let Some(fetch) = self.checkpoint(listing)
         {
-            return Plan { log_is_here: false, step: Step::Fetch(fetch) };
+            return Plan { has_log: false, step: Step::Fetch(fetch) };
         }
         if let Some(fetch) = self.segment(listing) {
-            return Plan { log_is_here: false, step: Step::Fetch(fetch) };
+            return Plan { has_log: false, step: Step::Fetch(fetch) };
         }
-        let step = self.checkpoint(listing).map_or(Step::Whole, Step::Fetch);
-        Plan { log_is_here: true, step }
+        let step = self.checkpoint(listing).map_or(Step::UpToDate, Step::Fetch);
+        Plan { has_log: true, step }
     }
 
     /// Returns why the master's log has diverged: the mirror has data that the master cannot have dropped.
@@ -100,11 +100,11 @@ impl Held {
     }
 
     fn needs_checkpoint_first(&self, listing: &LogListing) -> bool {
-        let goes_on = self
+        let continues = self
             .segments
             .last_key_value()
             .is_some_and(|(last, _)| listing.segments.iter().any(|segment| segment.first == *last));
-        !goes_on
+        !continues
             && !listing.snapshots.iter().any(|checkpoint| self.checkpoints.contains_key(&checkpoint.index))
     }
 
@@ -137,22 +137,22 @@ impl Held {
     /// Returns the first missing piece of the log, or the mirror's tail if that has not been compared yet.
     fn segment(&self, listing: &LogListing) -> Option<Fetch> {
         if !self.compared
-            && let Some((first, here)) = self.segments.last_key_value()
+            && let Some((first, local_len)) = self.segments.last_key_value()
             && let Some(segment) = listing.segments.iter().find(|segment| segment.first == *first)
         {
-            let offset = here.saturating_sub(u64::from(LOG_READ_MAX));
+            let offset = local_len.saturating_sub(u64::from(LOG_READ_MAX));
             return Some(fetch(LogFile::Segment(*first), offset, segment.len));
         }
-        let here = |first| self.segments.get(first).copied();
+        let local_len = |first| self.segments.get(first).copied();
         let lacks = listing
             .segments
             .iter()
-            .find(|segment| here(&segment.first).is_none_or(|len| len < segment.len))?;
-        Some(fetch(LogFile::Segment(lacks.first), here(&lacks.first).unwrap_or(0), lacks.len))
+            .find(|segment| local_len(&segment.first).is_none_or(|len| len < segment.len))?;
+        Some(fetch(LogFile::Segment(lacks.first), local_len(&lacks.first).unwrap_or(0), lacks.len))
     }
 }
 
-fn fetch(file: LogFile, offset: u64, whole: u64) -> Fetch {
-    let left = whole.saturating_sub(offset).min(u64::from(LOG_READ_MAX));
-    Fetch { file, offset, len: u32::try_from(left).unwrap_or(LOG_READ_MAX), whole }
+fn fetch(file: LogFile, offset: u64, file_len: u64) -> Fetch {
+    let left = file_len.saturating_sub(offset).min(u64::from(LOG_READ_MAX));
+    Fetch { file, offset, len: u32::try_from(left).unwrap_or(LOG_READ_MAX), file_len }
 }

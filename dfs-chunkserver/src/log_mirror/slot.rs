@@ -16,7 +16,7 @@ use dfs_proto::listing::CopyAbout;
 use serde::{Deserialize, Serialize};
 
 use super::FIRST_MASTER;
-use super::plan::{CHECKPOINTS, Fetch, Held};
+use super::plan::{CHECKPOINTS, Fetch, Contents};
 
 const ABOUT: &str = "copy.json";
 const SOURCE: &str = "source.json";
@@ -100,42 +100,42 @@ struct Arriving<F> {
 pub(super) struct Slot<D: Disk> {
     disk: D,
     /// The index of `disk` among the server's disks.
-    pub(super) on: usize,
+    pub(super) disk_index: usize,
     pub(super) dir: String,
     pub(super) about: CopyAbout,
     /// The master whose files these are, if that is known.
     pub(super) source: Option<NodeId>,
     /// Verification found that it no longer matches the master's files.
     pub(super) damaged: bool,
-    held: Held,
+    contents: Contents,
     arriving: Option<Arriving<D::File>>,
 }
 
 impl<D: Disk> Slot<D> {
     /// Opens the mirror in `dir`, if there is one.
-    pub(super) fn open(disk: &D, on: usize, dir: &str) -> io::Result<Option<Slot<D>>> {
+    pub(super) fn open(disk: &D, disk_index: usize, dir: &str) -> io::Result<Option<Slot<D>>> {
         let Some(about) = read_about(disk, dir)? else { return Ok(None) };
-        let mut held = Held::default();
+        let mut contents = Contents::default();
         for entry in disk.list(&format!("{dir}/log"))? {
             if let Some(first) = hex_name(&entry.name, ".seg") {
-                held.segments.insert(first, entry.len);
+                contents.segments.insert(first, entry.len);
             }
         }
         for entry in disk.list(&format!("{dir}/snapshot"))? {
             if let Some(index) = hex_name(&entry.name, ".snap") {
-                held.checkpoints.insert(LogIndex(index), entry.len);
+                contents.checkpoints.insert(LogIndex(index), entry.len);
             }
         }
-        held.covered = held.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
+        contents.covered = contents.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
         let source = read_source(disk, dir);
         let slot = Slot {
             disk: disk.clone(),
-            on,
+            disk_index,
             dir: dir.to_owned(),
             about,
             source,
             damaged: false,
-            held,
+            contents,
             arriving: None,
         };
         Ok(Some(slot))
@@ -144,7 +144,7 @@ impl<D: Disk> Slot<D> {
     /// Starts a new mirror in `dir`, and deletes any previous one there.
     pub(super) fn begin(
         disk: &D,
-        on: usize,
+        disk_index: usize,
         dir: &str,
         about: CopyAbout,
         master: NodeId,
@@ -163,32 +163,32 @@ impl<D: Disk> Slot<D> {
         }
         replace_file(disk, &format!("{dir}/{ABOUT}"), &render(&about)?)?;
         // An empty mirror has no tail that a power cut could have damaged.
-        let held = Held { compared: true, ..Held::default() };
+        let contents = Contents { compared: true, ..Contents::default() };
         let source = Some(master);
         Ok(Slot {
             disk: disk.clone(),
-            on,
+            disk_index,
             dir: dir.to_owned(),
             about,
             source,
             damaged: false,
-            held,
+            contents,
             arriving: None,
         })
     }
 
-    pub(super) fn held(&self) -> &Held {
-        &self.held
+    pub(super) fn contents(&self) -> &Contents {
+        &self.contents
     }
 
     /// Returns whether the mirror has a full set of checkpoints that were written since it began.
     pub(super) fn has_own_checkpoints(&self) -> bool {
-        self.held.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
+        self.contents.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
     }
 
     /// Records that the log is here up to `index`.
     pub(super) fn cover(&mut self, index: LogIndex) {
-        self.held.covered = index;
+        self.contents.covered = index;
     }
 
     /// Returns whether `other` is a later, complete mirror of the same history, copied from another master.
@@ -197,13 +197,13 @@ impl<D: Disk> Slot<D> {
         other.source != self.source
             && theirs.generation == ours.generation
             && theirs.serial > ours.serial
-            && theirs.began >= ours.began.max(self.held.covered)
+            && theirs.began >= ours.began.max(self.contents.covered)
             && theirs.whole
             && !other.damaged
     }
 
     /// Records durably, the first time only, that the mirror has been complete.
-    pub(super) fn mark_whole(&mut self) -> io::Result<()> {
+    pub(super) fn mark_complete(&mut self) -> io::Result<()> {
         if !self.about.whole {
             let about = CopyAbout { whole: true, ..self.about };
             replace_file(&self.disk, &self.path(ABOUT), &render(&about)?)?;
@@ -247,10 +247,10 @@ impl<D: Disk> Slot<D> {
     }
 
     fn take_segment(&mut self, first: u64, offset: u64, bytes: &[u8]) -> Result<(), SlotError> {
-        let here = self.held.segments.get(&first).copied();
+        let local_len = self.contents.segments.get(&first).copied();
         let path = self.path(&segment(first));
-        let file = self.disk.open(&path, if here.is_some() { Open::Existing } else { Open::OrNew })?;
-        let overlap = here.unwrap_or(0).saturating_sub(offset);
+        let file = self.disk.open(&path, if local_len.is_some() { Open::Existing } else { Open::OrNew })?;
+        let overlap = local_len.unwrap_or(0).saturating_sub(offset);
         let ours = read(&file, offset, overlap)?;
         if bytes.len() < ours.len() {
             return Err(SlotError::Differs(format!("{path} is longer than the master's file")));
@@ -265,18 +265,18 @@ impl<D: Disk> Slot<D> {
             return Err(SlotError::Differs(format!("the end of {path} differs from the master's file")));
         }
         file.sync_data()?;
-        if here.is_none() {
+        if local_len.is_none() {
             self.disk.sync_dir(&self.path("log"))?;
         }
-        self.held.segments.insert(first, offset + bytes.len() as u64);
-        self.held.compared = true;
+        self.contents.segments.insert(first, offset + bytes.len() as u64);
+        self.contents.compared = true;
         Ok(())
     }
 
     fn take_checkpoint(&mut self, index: LogIndex, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
         let temp = self.path(ARRIVING);
         if fetch.offset == 0 {
-            (self.held.arriving, self.arriving) = (None, None);
+            (self.contents.arriving, self.arriving) = (None, None);
             if self.disk.exists(&temp)? {
                 self.disk.remove(&temp)?;
             }
@@ -288,19 +288,19 @@ impl<D: Disk> Slot<D> {
         arriving.file.write_at(&[IoSlice::new(bytes)], fetch.offset)?;
         arriving.crc = arriving.crc.followed_by(bytes);
         let at = fetch.offset + bytes.len() as u64;
-        self.held.arriving = Some((index, at));
-        if at < fetch.whole {
+        self.contents.arriving = Some((index, at));
+        if at < fetch.file_len {
             return Ok(());
         }
         arriving.file.sync_data()?;
         let crc = arriving.crc;
-        (self.held.arriving, self.arriving) = (None, None);
+        (self.contents.arriving, self.arriving) = (None, None);
         if checksum_of(&self.disk, &temp, at)? != crc {
             return Err(SlotError::ReadBack(index));
         }
         self.disk.rename(&temp, &self.path(&checkpoint(index)))?;
         self.disk.sync_dir(&self.path("snapshot"))?;
-        self.held.checkpoints.insert(index, at);
+        self.contents.checkpoints.insert(index, at);
         Ok(())
     }
 
@@ -308,17 +308,17 @@ impl<D: Disk> Slot<D> {
     /// checkpoints.
     pub(super) fn prune(&mut self, listing: &LogListing) -> io::Result<()> {
         let oldest = listing.segments.first().map_or(0, |segment| segment.first);
-        let segments: Vec<u64> = self.held.segments.range(..oldest).map(|(first, _)| *first).collect();
+        let segments: Vec<u64> = self.contents.segments.range(..oldest).map(|(first, _)| *first).collect();
         let oldest = listing.snapshots.first().map(|checkpoint| checkpoint.index).unwrap_or_default();
         let checkpoints: Vec<LogIndex> =
-            self.held.checkpoints.range(..oldest).map(|(index, _)| *index).collect();
+            self.contents.checkpoints.range(..oldest).map(|(index, _)| *index).collect();
         for first in segments {
             self.disk.remove(&self.path(&segment(first)))?;
-            self.held.segments.remove(&first);
+            self.contents.segments.remove(&first);
         }
         for index in checkpoints {
             self.disk.remove(&self.path(&checkpoint(index)))?;
-            self.held.checkpoints.remove(&index);
+            self.contents.checkpoints.remove(&index);
         }
         Ok(())
     }

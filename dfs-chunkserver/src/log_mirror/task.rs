@@ -14,16 +14,16 @@ use dfs_proto::ids::Term;
 use dfs_proto::status::Status;
 use tokio::sync::watch;
 
-use super::mirror_set::{CopyError, MirrorSet, Next};
+use super::mirror_set::{MirrorError, MirrorSet, Next};
 use super::source::Sources;
 use super::verify::Pass;
-use super::{Around, Said};
+use super::{MirrorHost, MirrorStatus};
 use crate::clock;
 
 /// The pause between two listings while nothing is missing. This is the lag of a healthy mirror.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a mirror error. It is longer, because disks seldom recover within a second.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 /// The most pieces fetched for one listing. The log grows meanwhile, and takes priority over checkpoints.
 const PIECES: usize = 16;
@@ -36,19 +36,19 @@ enum Stopped {
     #[error("request to the master failed: {0}")]
     Call(#[from] CallError),
     #[error("{0}")]
-    Copy(#[from] CopyError),
+    Mirror(#[from] MirrorError),
 }
 
 /// Keeps the mirror up to date, using each registered connection to the master in turn.
-pub(crate) async fn keep<D: Disk, A: Around>(
+pub(crate) async fn run_mirroring<D: Disk, A: MirrorHost>(
     mirrors: MirrorSet<D>,
     mut master: watch::Receiver<Option<Conn>>,
     mut sources: Sources,
-    said: Said,
-    around: Arc<A>,
+    mirror_status: MirrorStatus,
+    host: Arc<A>,
 ) {
     let mirrors = Arc::new(Mutex::new(mirrors));
-    let mut pass = Pass::new(around.scrub_period_ms(), clock::now());
+    let mut pass = Pass::new(host.scrub_period_ms(), clock::now());
     loop {
         if master.borrow().is_none() {
             sources.leader_lost();
@@ -58,7 +58,7 @@ pub(crate) async fn keep<D: Disk, A: Around>(
         let Some(conn) = conn else { continue };
         let done = match conn.call(&ListLog {}, CALL_LIMIT).await {
             Ok(led) => {
-                let done = update(&mirrors, (&conn, led.body), &mut sources, &said, &around, &mut pass).await;
+                let done = update(&mirrors, (&conn, led.body), &mut sources, &mirror_status, &host, &mut pass).await;
                 if matches!(&done, Err(Stopped::Call(error)) if !is_routine(error)) {
                     sources.failed();
                 }
@@ -73,26 +73,26 @@ pub(crate) async fn keep<D: Disk, A: Around>(
         };
         let pause = match done {
             Ok(pause) => pause,
-            Err(stopped) => after(&mirrors, &said, &stopped).await,
+            Err(stopped) => handle_error(&mirrors, &mirror_status, &stopped).await,
         };
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Runs one round with the mirror's source, given the leader's listing. Returns the pause before the next round.
-async fn update<D: Disk, A: Around>(
+async fn update<D: Disk, A: MirrorHost>(
     mirrors: &Shared<D>,
     (leader, led): (&Conn, LogListing),
     sources: &mut Sources,
-    said: &Said,
-    around: &Arc<A>,
+    mirror_status: &MirrorStatus,
+    host: &Arc<A>,
     pass: &mut Pass,
 ) -> Result<Duration, Stopped> {
     let pinned = mirrors.lock().unwrap_or_else(PoisonError::into_inner).source(&led);
     let (conn, listing) = sources.select((leader, &led), pinned).await?;
     let listing = Arc::new(listing);
-    let pause = match round(mirrors, &conn, &listing, said, around).await? {
-        Round::Done => verify(mirrors, &conn, said, around, pass, &listing).await.map(|()| EVERY)?,
+    let pause = match round(mirrors, &conn, &listing, mirror_status, host).await? {
+        Round::Done => verify(mirrors, &conn, mirror_status, host, pass, &listing).await.map(|()| POLL_INTERVAL)?,
         Round::MoreToCome => Duration::ZERO,
     };
     sources.served(listing.durable, led.durable);
@@ -104,27 +104,27 @@ enum Round {
     MoreToCome,
 }
 
-async fn round<D: Disk, A: Around>(
+async fn round<D: Disk, A: MirrorHost>(
     mirrors: &Shared<D>,
     conn: &Conn,
     listing: &Arc<LogListing>,
-    said: &Said,
-    around: &Arc<A>,
+    mirror_status: &MirrorStatus,
+    host: &Arc<A>,
 ) -> Result<Round, Stopped> {
-    let asked = clock::now();
+    let started = clock::now();
     for _ in 0..PIECES {
-        let around = Arc::clone(around);
-        let look = move |mirrors: &mut MirrorSet<D>, listing: &LogListing| {
-            let (log_is_here, next) = mirrors.next(listing)?;
-            if let (true, Some(on)) = (log_is_here, mirrors.current_disk()) {
+        let host = Arc::clone(host);
+        let plan_next = move |mirrors: &mut MirrorSet<D>, listing: &LogListing| {
+            let (has_log, next) = mirrors.next(listing)?;
+            if let (true, Some(disk_index)) = (has_log, mirrors.current_disk()) {
                 let term = listing.source.map_or(Term(0), |source| source.term);
-                around.heard(on, listing.generation, term, listing.durable);
+                host.record_durable(disk_index, listing.generation, term, listing.durable);
             }
-            Ok((log_is_here, next))
+            Ok((has_log, next))
         };
-        let (log_is_here, next) = on_disk(mirrors, listing, look).await?;
-        if log_is_here {
-            said.whole(listing.generation, listing.durable, asked);
+        let (has_log, next) = on_disk(mirrors, listing, plan_next).await?;
+        if has_log {
+            mirror_status.caught_up(listing.generation, listing.durable, started);
         }
         let Next::Read(read) = next else { return Ok(Round::Done) };
         let reply = conn.call(&read, CALL_LIMIT).await?;
@@ -135,40 +135,40 @@ async fn round<D: Disk, A: Around>(
 }
 
 /// Verifies one piece of the mirror, if one is due and the disk is idle.
-async fn verify<D: Disk, A: Around>(
+async fn verify<D: Disk, A: MirrorHost>(
     mirrors: &Shared<D>,
     conn: &Conn,
-    said: &Said,
-    around: &Arc<A>,
+    mirror_status: &MirrorStatus,
+    host: &Arc<A>,
     pass: &mut Pass,
     listing: &Arc<LogListing>,
 ) -> Result<(), Stopped> {
     let now = clock::now();
-    let (on, (piece, pieces)) = {
+    let (disk_index, (piece, pieces)) = {
         let mirrors = mirrors.lock().unwrap_or_else(PoisonError::into_inner);
         (mirrors.current_disk(), mirrors.next_to_verify(pass, listing))
     };
-    if !pass.is_due(now) || !on.is_some_and(|on| around.is_idle(on)) {
+    if !pass.is_due(now) || !disk_index.is_some_and(|disk_index| host.is_idle(disk_index)) {
         return Ok(());
     }
     let Some(piece) = piece else {
         log::debug!("verified the metadata log mirror ({pieces} ranges)");
-        pass.begin_anew(now);
+        pass.restart(now);
         return Ok(());
     };
     let reply = conn.call(&piece, CALL_LIMIT).await?;
-    let whole = reply.payload.len() == piece.len as usize && crc32c(&reply.payload) == reply.body.crc;
-    if !reply.body.same || !whole {
-        return Err(CopyError::Transit.into());
+    let is_intact = reply.payload.len() == piece.len as usize && crc32c(&reply.payload) == reply.body.crc;
+    if !reply.body.same || !is_intact {
+        return Err(MirrorError::Transit.into());
     }
     let replaced =
         on_disk(mirrors, listing, move |mirrors, listing| mirrors.verify(&piece, &reply.payload, listing))
             .await?;
     if replaced {
-        said.trouble("the mirror was corrupt on disk and is being rebuilt");
-        pass.begin_anew(now);
+        mirror_status.trouble("the mirror was corrupt on disk and is being rebuilt");
+        pass.restart(now);
     } else {
-        pass.looked_at(&piece, pieces, now);
+        pass.mark_verified(&piece, pieces, now);
     }
     Ok(())
 }
@@ -176,52 +176,52 @@ async fn verify<D: Disk, A: Around>(
 async fn on_disk<D: Disk, T: Send + 'static>(
     mirrors: &Shared<D>,
     listing: &Arc<LogListing>,
-    work: impl FnOnce(&mut MirrorSet<D>, &LogListing) -> Result<T, CopyError> + Send + 'static,
-) -> Result<T, CopyError> {
+    work: impl FnOnce(&mut MirrorSet<D>, &LogListing) -> Result<T, MirrorError> + Send + 'static,
+) -> Result<T, MirrorError> {
     let (mirrors, listing) = (Arc::clone(mirrors), Arc::clone(listing));
     let done = tokio::task::spawn_blocking(move || {
         work(&mut mirrors.lock().unwrap_or_else(PoisonError::into_inner), &listing)
     });
-    done.await.unwrap_or(Err(CopyError::NoDisk))
+    done.await.unwrap_or(Err(MirrorError::NoDisk))
 }
 
 /// Handles the error that ended a round. Returns the pause before the next round.
-async fn after<D: Disk>(mirrors: &Shared<D>, said: &Said, stopped: &Stopped) -> Duration {
+async fn handle_error<D: Disk>(mirrors: &Shared<D>, mirror_status: &MirrorStatus, stopped: &Stopped) -> Duration {
     match stopped {
         Stopped::Call(CallError::Status(Status::Hold, why)) => {
-            said.trouble(&format!("the master is on hold: {why}"));
-            EVERY
+            mirror_status.trouble(&format!("the master is on hold: {why}"));
+            POLL_INTERVAL
         }
         Stopped::Call(error @ CallError::Status(status, why))
             if !is_routine(error) && *status != Status::NotLeader =>
         {
-            said.trouble(&format!("{status}: {why}"));
-            EVERY
+            mirror_status.trouble(&format!("{status}: {why}"));
+            POLL_INTERVAL
         }
         Stopped::Call(error) => {
             log::debug!("metadata log mirroring is paused: {error}");
-            EVERY
+            POLL_INTERVAL
         }
-        Stopped::Copy(error) => {
-            said.trouble(&error.to_string());
+        Stopped::Mirror(error) => {
+            mirror_status.trouble(&error.to_string());
             let failed = match error {
-                CopyError::Io { on, source, .. } if !is_of_the_moment(source) => Some(*on),
-                CopyError::Io { .. }
-                | CopyError::Full(_)
-                | CopyError::NoDisk
-                | CopyError::ReadBack { .. }
-                | CopyError::Transit => None,
+                MirrorError::Io { disk_index, source, .. } if !is_transient(source) => Some(*disk_index),
+                MirrorError::Io { .. }
+                | MirrorError::Full(_)
+                | MirrorError::NoDisk
+                | MirrorError::ReadBack { .. }
+                | MirrorError::Transit => None,
             };
             let mirrors = Arc::clone(mirrors);
             let reopened = tokio::task::spawn_blocking(move || {
                 let mut mirrors = mirrors.lock().unwrap_or_else(PoisonError::into_inner);
                 match failed {
-                    Some(on) => mirrors.give_up_disk(on),
+                    Some(disk_index) => mirrors.abandon_disk(disk_index),
                     None => mirrors.reopen(),
                 }
             });
             drop(reopened.await);
-            AGAIN
+            RETRY_PAUSE
         }
     }
 }
@@ -232,7 +232,7 @@ fn is_routine(error: &CallError) -> bool {
 }
 
 /// Returns whether the error is a full disk or a missing file, neither of which means that the disk is failing.
-fn is_of_the_moment(error: &std::io::Error) -> bool {
+fn is_transient(error: &std::io::Error) -> bool {
     matches!(
         error.kind(),
         std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded | std::io::ErrorKind::NotFound

@@ -11,7 +11,7 @@ use dfs_proto::control::{
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, NodeId, Term};
 use dfs_proto::units::{ChunkSize, Micros};
 
-use super::mirror_set::{CopyError, Next};
+use super::mirror_set::{MirrorError, Next};
 use super::verify::Pass;
 use super::{MirrorSet, is_file, name, survey};
 
@@ -114,12 +114,12 @@ fn mirrors(disks: &[&SimDisk]) -> MirrorSet<SimDisk> {
 }
 
 /// Fetches until the mirror is up to date, for at most `steps` steps.
-fn follow(mirrors: &mut MirrorSet<SimDisk>, master: &Master, steps: usize) -> Result<usize, CopyError> {
+fn follow(mirrors: &mut MirrorSet<SimDisk>, master: &Master, steps: usize) -> Result<usize, MirrorError> {
     let listing = master.listing();
     for step in 0..steps {
         let Next::Read(read) = mirrors.next(&listing)?.1 else { return Ok(step) };
-        let (answer, bytes) = master.read(&read);
-        mirrors.take(&listing, answer, &bytes)?;
+        let (reply, bytes) = master.read(&read);
+        mirrors.take(&listing, reply, &bytes)?;
     }
     Ok(steps)
 }
@@ -165,7 +165,7 @@ fn mirror_keeps_two_checkpoints_and_the_log_since_the_older() {
         }
         follow(&mut mirrors, &master, 99).unwrap();
         assert_is(&disk, A, &master);
-        // Longer than one piece.
+        // The checkpoint is longer than one piece.
         master.checkpoint((2 << 20) + round);
         follow(&mut mirrors, &master, 99).unwrap();
         assert_is(&disk, A, &master);
@@ -215,7 +215,7 @@ fn mirror_resumes_after_any_power_cut_and_keeps_reported_progress() {
         assert!(kept.starts_with(&older.segments[&1]), "stop {stop}");
         follow(&mut mirrors(&[&disk]), &master, 99).unwrap();
         assert_is(&disk, A, &master);
-        assert_eq!(dirs(&disk).len(), 1, "stop {stop}: a torn tail is no other log");
+        assert_eq!(dirs(&disk).len(), 1, "stop {stop}: a torn tail must not start a new mirror");
     }
 }
 
@@ -239,7 +239,7 @@ fn zeroed_tail_is_repaired_but_a_different_tail_starts_a_new_mirror() {
             assert_eq!(
                 file(&disk, &path)[4096],
                 0xff,
-                "what is damaged, or of another log, stays for a look"
+                "a corrupt or diverged mirror is kept for inspection"
             );
         }
     }
@@ -251,27 +251,27 @@ fn old_generation_is_kept_until_the_new_mirror_has_two_checkpoints() {
     let mut old = Master::new(1);
     old.append(6000);
     old.checkpoint(500);
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &old, 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &old, 99).unwrap();
     // The master's log is rolled back, and the rollback is accepted.
     let mut new = Master { generation: 2, ..Master::new(1) };
     new.checkpoint(300);
     new.append(100);
     new.checkpoint(300);
     new.append(100);
-    follow(&mut on, &new, 99).unwrap();
+    follow(&mut set, &new, 99).unwrap();
     assert_is(&disk, A, &old);
     assert_is(&disk, B, &new);
     // One new checkpoint is not enough to remove the old mirror.
     new.append(1);
     new.checkpoint(300);
-    follow(&mut on, &new, 99).unwrap();
+    follow(&mut set, &new, 99).unwrap();
     assert_eq!(dirs(&disk), [(A.to_owned(), 1, true), (B.to_owned(), 2, true)]);
     // A restart changes nothing.
-    let mut on = mirrors(&[&disk]);
+    let mut set = mirrors(&[&disk]);
     new.append(1);
     new.checkpoint(300);
-    follow(&mut on, &new, 99).unwrap();
+    follow(&mut set, &new, 99).unwrap();
     assert_eq!(dirs(&disk), [(B.to_owned(), 2, true)]);
     assert_is(&disk, B, &new);
     assert!(disk.list(&format!("{A}/log")).unwrap().is_empty());
@@ -293,16 +293,16 @@ fn shorter_or_diverged_log_gets_a_new_mirror_and_leaves_the_old_intact() {
         [(shorter.clone(), false), (shorter, true), (other.clone(), false), (other, true)]
     {
         let disk = SimDisk::new(1, 64 << 20);
-        let mut on = mirrors(&[&disk]);
-        follow(&mut on, &good, 99).unwrap();
+        let mut set = mirrors(&[&disk]);
+        follow(&mut set, &good, 99).unwrap();
         if restarted {
-            on = mirrors(&[&disk]);
+            set = mirrors(&[&disk]);
         }
-        follow(&mut on, &wrong, 99).unwrap();
+        follow(&mut set, &wrong, 99).unwrap();
         assert_is(&disk, A, &good);
         assert_is(&disk, B, &wrong);
         // The right log returns. Its new mirror replaces that of the wrong log, so there are still two.
-        follow(&mut on, &good, 99).unwrap();
+        follow(&mut set, &good, 99).unwrap();
         assert_is(&disk, A, &good);
         assert_eq!(dirs(&disk).len(), 2);
     }
@@ -313,20 +313,20 @@ fn successive_wrong_logs_do_not_displace_the_right_mirror() {
     for checkpoints in [0, 2] {
         let disk = SimDisk::new(1, 64 << 20);
         let mut right = Master::new(1);
-        let mut on = mirrors(&[&disk]);
-        follow(&mut on, &right, 99).unwrap();
+        let mut set = mirrors(&[&disk]);
+        follow(&mut set, &right, 99).unwrap();
         for _ in 0..checkpoints {
             right.append(6000);
             right.checkpoint(300);
-            follow(&mut on, &right, 99).unwrap();
+            follow(&mut set, &right, 99).unwrap();
         }
         for generation in 2..5 {
             let mut wrong = Master { generation, ..Master::new(7) };
             wrong.checkpoint(200);
-            follow(&mut on, &wrong, 99).unwrap();
+            follow(&mut set, &wrong, 99).unwrap();
             assert_is(&disk, A, &right);
             assert_is(&disk, B, &wrong);
-            on = mirrors(&[&disk]);
+            set = mirrors(&[&disk]);
         }
     }
 }
@@ -335,14 +335,14 @@ fn successive_wrong_logs_do_not_displace_the_right_mirror() {
 fn checkpoint_fetch_completes_while_the_master_writes_newer_ones() {
     let disk = SimDisk::new(1, 1 << 30);
     let mut master = Master::new(1);
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &master, 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &master, 99).unwrap();
     for round in 0..20 {
         master.append(500);
         master.roll();
         // The checkpoint has six pieces and the log comes first, so no round can fetch all of it.
         master.checkpoint((5 << 20) + 1 + round);
-        assert_eq!(follow(&mut on, &master, 6).unwrap(), 6);
+        assert_eq!(follow(&mut set, &master, 6).unwrap(), 6);
         let here = |sub: &str, ends: &str| {
             let files = disk.list(&format!("{A}/{sub}")).unwrap();
             files.iter().filter(|entry| entry.name.ends_with(ends)).count()
@@ -351,7 +351,7 @@ fn checkpoint_fetch_completes_while_the_master_writes_newer_ones() {
         assert!(round == 0 || checkpoints > 0, "round {round}");
         assert!(checkpoints <= 3 && segments <= 8, "round {round}: {checkpoints} and {segments} are kept");
     }
-    follow(&mut on, &master, 99).unwrap();
+    follow(&mut set, &master, 99).unwrap();
     assert_is(&disk, A, &master);
     assert_eq!(dirs(&disk), [(A.to_owned(), 1, true)]);
 }
@@ -360,26 +360,26 @@ fn checkpoint_fetch_completes_while_the_master_writes_newer_ones() {
 fn mirroring_stops_at_the_reserve_and_resumes_with_free_space() {
     let disk = SimDisk::new(1, 20 << 20);
     let mut master = Master::new(1);
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &master, 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &master, 99).unwrap();
     master.append(18 << 20);
-    follow(&mut on, &master, 99).unwrap();
+    follow(&mut set, &master, 99).unwrap();
     master.roll();
     master.append((2 << 20) - 100);
-    assert!(matches!(follow(&mut on, &master, 99), Err(CopyError::Full(_))));
+    assert!(matches!(follow(&mut set, &master, 99), Err(MirrorError::Full(_))));
     let space = disk.space().unwrap();
-    assert!(space.free >= space.total / 20, "what is kept for repair is left: {space:?}");
+    assert!(space.free >= space.total / 20, "the reserve stays free: {space:?}");
     disk.set_capacity(64 << 20);
-    on.reopen();
-    follow(&mut on, &master, 99).unwrap();
+    set.reopen();
+    follow(&mut set, &master, 99).unwrap();
     assert_is(&disk, A, &master);
     // Another disk has space. The mirror moves there, and the old one is kept for now.
     disk.set_capacity(24 << 20);
     master.append(3 << 20);
-    let roomy = SimDisk::new(2, 64 << 20);
-    let mut on = mirrors(&[&disk, &roomy]);
-    follow(&mut on, &master, 99).unwrap();
-    assert_is(&roomy, A, &master);
+    let larger = SimDisk::new(2, 64 << 20);
+    let mut set = mirrors(&[&disk, &larger]);
+    follow(&mut set, &master, 99).unwrap();
+    assert_is(&larger, A, &master);
     assert_eq!(dirs(&disk).len(), 1);
 }
 
@@ -387,40 +387,40 @@ fn mirroring_stops_at_the_reserve_and_resumes_with_free_space() {
 fn mirror_moves_off_a_failed_disk() {
     let (bad, good) = (SimDisk::new(1, 64 << 20), SimDisk::new(2, 32 << 20));
     let mut master = Master::new(1);
-    let mut on = mirrors(&[&bad, &good]);
-    follow(&mut on, &master, 99).unwrap();
+    let mut set = mirrors(&[&bad, &good]);
+    follow(&mut set, &master, 99).unwrap();
     bad.fail(Call::Write, "master-copy");
     master.append(10);
-    let failed = follow(&mut on, &master, 99);
-    assert!(matches!(failed, Err(CopyError::Io { on: 0, .. })), "{failed:?}");
-    on.give_up_disk(0);
-    follow(&mut on, &master, 99).unwrap();
+    let failed = follow(&mut set, &master, 99);
+    assert!(matches!(failed, Err(MirrorError::Io { disk_index: 0, .. })), "{failed:?}");
+    set.abandon_disk(0);
+    follow(&mut set, &master, 99).unwrap();
     assert_is(&good, A, &master);
-    on.give_up_disk(1);
-    assert!(matches!(follow(&mut on, &master, 99), Err(CopyError::NoDisk)));
+    set.abandon_disk(1);
+    assert!(matches!(follow(&mut set, &master, 99), Err(MirrorError::NoDisk)));
 }
 
 #[test]
 fn data_corrupted_in_transit_or_on_disk_is_rejected() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut master = Master::new(1);
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &master, 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &master, 99).unwrap();
     master.append(50);
     let listing = master.listing();
-    let Next::Read(read) = on.next(&listing).unwrap().1 else { panic!("nothing to read") };
-    let (answer, mut bytes) = master.read(&read);
+    let Next::Read(read) = set.next(&listing).unwrap().1 else { panic!("nothing to read") };
+    let (reply, mut bytes) = master.read(&read);
     bytes[3] ^= 1;
-    assert!(matches!(on.take(&listing, answer, &bytes), Err(CopyError::Transit)));
-    follow(&mut on, &master, 99).unwrap();
+    assert!(matches!(set.take(&listing, reply, &bytes), Err(MirrorError::Transit)));
+    follow(&mut set, &master, 99).unwrap();
     // A checkpoint is corrupted on disk while it is being fetched.
     master.checkpoint(3 << 20);
-    follow(&mut on, &master, 2).unwrap();
+    follow(&mut set, &master, 2).unwrap();
     assert!(disk.flip_bit(&format!("{A}/snapshot/arriving.tmp"), 12_345, 3));
-    assert!(matches!(follow(&mut on, &master, 99), Err(CopyError::ReadBack { .. })));
+    assert!(matches!(follow(&mut set, &master, 99), Err(MirrorError::ReadBack { .. })));
     assert!(!disk.list(&format!("{A}/snapshot")).unwrap().iter().any(|entry| entry.name.ends_with(".snap")));
-    on.reopen();
-    follow(&mut on, &master, 99).unwrap();
+    set.reopen();
+    follow(&mut set, &master, 99).unwrap();
     assert_is(&disk, A, &master);
 }
 
@@ -440,21 +440,21 @@ fn copy_json_has_a_stable_format_and_its_corruption_is_detected() {
 }
 
 /// Verifies all pieces. Returns their number, and whether the mirror was replaced.
-fn look_at_all(mirrors: &mut MirrorSet<SimDisk>, master: &Master) -> (u64, bool) {
+fn verify_all(mirrors: &mut MirrorSet<SimDisk>, master: &Master) -> (u64, bool) {
     let listing = master.listing();
     let mut pass = Pass::new(1_000, Micros(0));
-    let mut looked = 0;
+    let mut verified = 0;
     while let (Some(piece), pieces) = mirrors.next_to_verify(&pass, &listing) {
-        let (answer, bytes) = master.read(&piece);
-        assert!(answer.same);
-        looked += 1;
+        let (reply, bytes) = master.read(&piece);
+        assert!(reply.same);
+        verified += 1;
         if mirrors.verify(&piece, &bytes, &listing).unwrap() {
-            return (looked, true);
+            return (verified, true);
         }
-        pass.looked_at(&piece, pieces, Micros(looked));
-        assert!(looked <= pieces, "a piece twice");
+        pass.mark_verified(&piece, pieces, Micros(verified));
+        assert!(verified <= pieces, "a piece was verified twice");
     }
-    (looked, false)
+    (verified, false)
 }
 
 #[test]
@@ -469,7 +469,7 @@ fn flipped_bit_in_any_file_rebuilds_the_mirror() {
         master.checkpoint(2_000_000);
         let mut mirrors = mirrors(&[&disk]);
         follow(&mut mirrors, &master, 1000).unwrap();
-        assert_eq!(look_at_all(&mut mirrors, &master), (4 + 1 + 1 + 2, false));
+        assert_eq!(verify_all(&mut mirrors, &master), (4 + 1 + 1 + 2, false));
         // The oldest and the newest segment and checkpoint.
         let files = [
             format!("log/{:016x}.seg", master.segments.first_key_value().unwrap().0),
@@ -480,11 +480,11 @@ fn flipped_bit_in_any_file_rebuilds_the_mirror() {
         let path = format!("master-copy/a/{}", files[which]);
         let len = file(&disk, &path).len() as u64;
         assert!(disk.flip_bit(&path, len - 2, 3));
-        assert!(look_at_all(&mut mirrors, &master).1, "{path}");
+        assert!(verify_all(&mut mirrors, &master).1, "{path}");
         follow(&mut mirrors, &master, 1000).unwrap();
         assert_is(&disk, "master-copy/b", &master);
-        assert_eq!(dirs(&disk).len(), 2, "it stays until the master wrote its state anew");
-        assert!(!look_at_all(&mut mirrors, &master).1);
+        assert_eq!(dirs(&disk).len(), 2, "the corrupt mirror stays until the new one has its own checkpoints");
+        assert!(!verify_all(&mut mirrors, &master).1);
         for _ in 0..2 {
             master.append(50);
             master.checkpoint(1_000);
@@ -494,7 +494,7 @@ fn flipped_bit_in_any_file_rebuilds_the_mirror() {
         // The replacement is verified too.
         let last = format!("master-copy/b/log/{:016x}.seg", master.segments.keys().last().unwrap());
         assert!(disk.flip_bit(&last, 1, 1));
-        assert!(look_at_all(&mut mirrors, &master).1);
+        assert!(verify_all(&mut mirrors, &master).1);
     }
 }
 
@@ -505,9 +505,9 @@ fn verification_is_spread_over_the_scrub_period_up_to_a_day() {
     let piece =
         ReadLog { generation: Generation(1), file: LogFile::Segment(1), offset: 0, len: 1, before: None };
     assert!(!pass.is_due(now.plus_ms(899_000)) && pass.is_due(now.plus_ms(900_000)));
-    pass.looked_at(&piece, 9, now);
+    pass.mark_verified(&piece, 9, now);
     assert!(!pass.is_due(now.plus_ms(99_000)) && pass.is_due(now.plus_ms(100_000)));
-    // Fourteen days are for the chunks.
+    // A scrub period of 14 days is capped at one day.
     let day = Pass::new(14 * 24 * 3600 * 1000, now);
     assert!(day.is_due(now.plus_ms(24 * 3600 * 1000)));
 }

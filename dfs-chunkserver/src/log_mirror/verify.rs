@@ -12,15 +12,15 @@ use dfs_disk::Disk;
 use dfs_proto::control::{LOG_READ_MAX, LogFile, LogListing, ReadLog};
 use dfs_proto::units::Micros;
 
-use super::mirror_set::{CopyError, MirrorSet};
-use super::plan::Held;
+use super::mirror_set::{MirrorError, MirrorSet};
+use super::plan::Contents;
 use super::slot::Slot;
 
 /// The longest duration of a verification pass.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The fraction of the period over which a pass is spread, as in the chunk scrub. The rest allows for waiting until the
 /// disk is idle.
-const PART: (u64, u64) = (9, 10);
+const PERIOD_FRACTION: (u64, u64) = (9, 10);
 /// The shortest pause between two pieces, because the master serves its log to all servers.
 const PAUSE_MIN_MS: u64 = 100;
 
@@ -45,26 +45,26 @@ impl Pass {
     }
 
     /// Records that `piece`, one of `pieces` in total, was verified.
-    pub(super) fn looked_at(&mut self, piece: &ReadLog, pieces: u64, now: Micros) {
+    pub(super) fn mark_verified(&mut self, piece: &ReadLog, pieces: u64, now: Micros) {
         self.after = Some((piece.file, piece.offset));
         self.wait(now, pieces);
     }
 
     /// Starts a new pass, after the previous one ended or the mirror was replaced.
-    pub(super) fn begin_anew(&mut self, now: Micros) {
+    pub(super) fn restart(&mut self, now: Micros) {
         self.after = None;
         self.wait(now, 1);
     }
 
     fn wait(&mut self, now: Micros, pieces: u64) {
-        let pause_ms = self.period_ms * PART.0 / PART.1 / pieces.max(1);
+        let pause_ms = self.period_ms * PERIOD_FRACTION.0 / PERIOD_FRACTION.1 / pieces.max(1);
         self.due = now.plus_ms(pause_ms.max(PAUSE_MIN_MS));
     }
 
     /// Returns the next piece that both the mirror and the master have, and the number of such pieces.
-    pub(super) fn next(&self, held: &Held, listing: &LogListing) -> (Option<ReadLog>, u64) {
-        let checkpoints = held.checkpoints.iter().map(|(index, len)| (LogFile::Snapshot(*index), *len));
-        let segments = held.segments.iter().map(|(first, len)| (LogFile::Segment(*first), *len));
+    pub(super) fn next(&self, contents: &Contents, listing: &LogListing) -> (Option<ReadLog>, u64) {
+        let checkpoints = contents.checkpoints.iter().map(|(index, len)| (LogFile::Snapshot(*index), *len));
+        let segments = contents.segments.iter().map(|(first, len)| (LogFile::Segment(*first), *len));
         let listed = |file: &LogFile| match file {
             LogFile::Snapshot(index) => listing.snapshots.iter().any(|there| there.index == *index),
             LogFile::Segment(first) => listing.segments.iter().any(|there| there.first == *first),
@@ -88,7 +88,7 @@ impl Pass {
 impl<D: Disk> MirrorSet<D> {
     /// Returns the next piece of the current mirror to verify, and the number of pieces.
     pub(super) fn next_to_verify(&self, pass: &Pass, listing: &LogListing) -> (Option<ReadLog>, u64) {
-        self.current_slot().map_or((None, 0), |slot| pass.next(slot.held(), listing))
+        self.current_slot().map_or((None, 0), |slot| pass.next(slot.contents(), listing))
     }
 
     /// Compares a piece of the mirror with the master's. Returns true if the mirror had to be replaced.
@@ -100,7 +100,7 @@ impl<D: Disk> MirrorSet<D> {
         piece: &ReadLog,
         theirs: &[u8],
         listing: &LogListing,
-    ) -> Result<bool, CopyError> {
+    ) -> Result<bool, MirrorError> {
         let Some(slot) = self.current_slot() else { return Ok(false) };
         let why = match read_piece(slot, piece) {
             Ok(ours) if ours == theirs => return Ok(false),

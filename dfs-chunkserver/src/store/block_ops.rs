@@ -14,7 +14,7 @@ use super::finalized::may_be_torn;
 use super::header::{Header, HeaderChange};
 use super::layout::BLOCK;
 use super::packed::Cause;
-use super::read::{ReadMode, fill, matches};
+use super::read::{ReadMode, read_unverified, matches};
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
 
@@ -73,7 +73,7 @@ impl<D: Disk> Store<D> {
         self.open_body(&chunk, &mut state)?;
         let Some(body) = state.body.as_ref().filter(|_| may_be_torn(&state)) else { return Ok(false) };
         let mut bytes = [0; BLOCK];
-        if !fill(body, block, &mut bytes, ReadMode::MayBlock)? {
+        if !read_unverified(body, block, &mut bytes, ReadMode::MayBlock)? {
             return Err(StoreError::Corrupt { chunk: id, block, damage: Damage::Unreadable });
         }
         if matches(body.table.get(block), &bytes).is_ok() {

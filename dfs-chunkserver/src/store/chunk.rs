@@ -22,16 +22,16 @@ use super::table::Table;
 
 /// The stage of a replica's life on this disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Place {
+pub(super) enum Lifecycle {
     /// Registered. The first write creates its file.
-    Unborn,
-    Here,
+    Uncreated,
+    Present,
     /// A write or sync has failed. This is permanent.
     Failed,
     /// Its file has no readable header, so its state is unknown. It counts as failed until this process exits.
-    Unread,
+    Unreadable,
     /// Moved to the trash or to quarantine. Only threads that already held a reference see this.
-    Gone,
+    Removed,
 }
 
 /// A replica. Lock order: `syncing`, then `state`.
@@ -71,13 +71,13 @@ pub(super) struct Packed {
 #[derive(Debug)]
 pub(super) struct State<F> {
     pub(super) header: Header,
-    pub(super) place: Place,
+    pub(super) lifecycle: Lifecycle,
     pub(super) slots: Slots,
     /// The number of data blocks that the file's length covers.
     pub(super) blocks: u32,
     pub(super) holes: Holes,
     /// Space may be preallocated beyond the end of the file.
-    pub(super) ahead: bool,
+    pub(super) has_preallocation: bool,
     /// The number of changes to the file, and how many of them a sync has covered.
     pub(super) writes: u64,
     pub(super) synced: u64,
@@ -88,7 +88,7 @@ pub(super) struct State<F> {
     /// The version in the newest header that a sync covered.
     pub(super) durable_version: ChunkVersion,
     /// The corrupt sectors of its table have been saved as evidence.
-    pub(super) sectors_kept: bool,
+    pub(super) sectors_saved: bool,
     /// `None` if it has its own file, or no bytes yet.
     pub(super) packed: Option<Packed>,
     /// The index has the summary of its own file.
@@ -114,7 +114,7 @@ pub(super) struct Stream {
     /// Space is preallocated from `next` up to here.
     pub(super) allocated: u32,
     /// Preallocation was attempted up to here. A failed attempt is not repeated for every write.
-    pub(super) tried: u32,
+    pub(super) attempted: u32,
     pub(super) step: u32,
     /// Writeback was started up to here.
     pub(super) started: u32,
@@ -127,20 +127,20 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<F> Chunk<F> {
-    pub(super) fn new(header: Header, place: Place, slots: Slots, blocks: u32) -> Chunk<F> {
+    pub(super) fn new(header: Header, lifecycle: Lifecycle, slots: Slots, blocks: u32) -> Chunk<F> {
         let state = State {
-            place,
+            lifecycle,
             slots,
             blocks,
             holes: Holes::Clean,
             // Finalization releases preallocated space.
-            ahead: place == Place::Here && header.open,
+            has_preallocation: lifecycle == Lifecycle::Present && header.open,
             writes: 0,
             synced: 0,
-            named: place != Place::Unborn,
-            slot_version: if place == Place::Unborn { ChunkVersion(0) } else { header.version },
-            durable_version: if place == Place::Unborn { ChunkVersion(0) } else { header.version },
-            sectors_kept: false,
+            named: lifecycle != Lifecycle::Uncreated,
+            slot_version: if lifecycle == Lifecycle::Uncreated { ChunkVersion(0) } else { header.version },
+            durable_version: if lifecycle == Lifecycle::Uncreated { ChunkVersion(0) } else { header.version },
+            sectors_saved: false,
             packed: None,
             indexed: false,
             unwritten: None,
@@ -157,18 +157,18 @@ impl<F> Chunk<F> {
 
     /// Builds a packed replica from its record's header.
     pub(super) fn packed(header: Header, location: Location) -> Chunk<F> {
-        let place = if header.failed { Place::Failed } else { Place::Here };
-        let chunk = Chunk::new(header, place, Slots::NONE, 0);
+        let lifecycle = if header.failed { Lifecycle::Failed } else { Lifecycle::Present };
+        let chunk = Chunk::new(header, lifecycle, Slots::NONE, 0);
         let mut state = chunk.write();
-        (state.packed, state.ahead) = (Some(Packed { location: Some(location), ..Packed::default() }), false);
+        (state.packed, state.has_preallocation) = (Some(Packed { location: Some(location), ..Packed::default() }), false);
         drop(state);
         chunk
     }
 
     /// Builds a replica whose header cannot be read.
-    pub(super) fn unread(id: ChunkId, location: Option<Location>) -> Chunk<F> {
+    pub(super) fn unreadable(id: ChunkId, location: Option<Location>) -> Chunk<F> {
         let header = Header { failed: true, ..Header::new(id, ChunkVersion(0), ConfigNum(0), OpenNum(0)) };
-        let chunk = Chunk::new(header, Place::Unread, Slots::NONE, 0);
+        let chunk = Chunk::new(header, Lifecycle::Unreadable, Slots::NONE, 0);
         chunk.write().packed = location.map(|_| Packed { location, ..Packed::default() });
         chunk
     }
@@ -185,10 +185,10 @@ impl<F> Chunk<F> {
 impl<F> State<F> {
     /// Returns an error if the replica has failed or was removed.
     pub(super) fn usable(&self) -> Result<(), StoreError> {
-        match self.place {
-            Place::Unborn | Place::Here => Ok(()),
-            Place::Failed | Place::Unread => Err(StoreError::Failed(self.header.chunk)),
-            Place::Gone => Err(StoreError::NoChunk(self.header.chunk)),
+        match self.lifecycle {
+            Lifecycle::Uncreated | Lifecycle::Present => Ok(()),
+            Lifecycle::Failed | Lifecycle::Unreadable => Err(StoreError::Failed(self.header.chunk)),
+            Lifecycle::Removed => Err(StoreError::NoChunk(self.header.chunk)),
         }
     }
 
@@ -247,7 +247,7 @@ impl<D: Disk> Store<D> {
         state: &mut State<D::File>,
     ) -> Result<(), StoreError> {
         chunk.used.store(true, Ordering::Relaxed);
-        if state.body.is_some() || state.place == Place::Unborn {
+        if state.body.is_some() || state.lifecycle == Lifecycle::Uncreated {
             return Ok(());
         }
         if let Some(location) = state.location() {
@@ -270,7 +270,7 @@ impl<D: Disk> Store<D> {
                 file:% = path, sectors = damaged;
                 "the checksum table is corrupt; its blocks will be repaired from other replicas"
             );
-            self.keep_sectors(state, &bytes);
+            self.save_corrupt_sectors(state, &bytes);
         }
         state.header.extent = extent_of(&state.header, &table);
         state.body = Some(Body { file: Arc::new(ChunkFile::Own(file)), table, stream: Stream::default() });
@@ -284,8 +284,8 @@ impl<D: Disk> Store<D> {
     ///
     /// Runs once per replica and process, since reopening the file finds nothing new. An all-zero sector was never
     /// written and is skipped.
-    fn keep_sectors(&self, state: &mut State<D::File>, bytes: &[u8]) {
-        if std::mem::replace(&mut state.sectors_kept, true) {
+    fn save_corrupt_sectors(&self, state: &mut State<D::File>, bytes: &[u8]) {
+        if std::mem::replace(&mut state.sectors_saved, true) {
             return;
         }
         let mut evidence = Vec::new();
@@ -297,7 +297,7 @@ impl<D: Disk> Store<D> {
             }
         }
         // Reads can continue without the evidence: the sector's entries are already marked as lost.
-        if let Err(err) = self.keep_evidence(&mut evidence) {
+        if let Err(err) = self.save_evidence(&mut evidence) {
             log::error!(chunk:% = state.header.chunk; "{err}");
         }
     }
@@ -314,9 +314,9 @@ impl<D: Disk> Store<D> {
         source: io::Error,
     ) -> StoreError {
         log::error!(chunk:% = state.header.chunk; "{what}: {source}; the replica has failed");
-        if state.place != Place::Failed {
+        if state.lifecycle != Lifecycle::Failed {
             self.counters.failed.add(1);
-            state.place = Place::Failed;
+            state.lifecycle = Lifecycle::Failed;
             state.header.failed = true;
             state.header.os_boot = self.os_boot;
             let body = state.body.take();
@@ -335,8 +335,8 @@ impl<D: Disk> Store<D> {
 /// Returns the end of the replica's data. This is the header's extent, or the end of the table's last block if blocks
 /// were written after the header and a crash prevented the next header.
 pub(super) fn extent_of(header: &Header, table: &Table) -> u32 {
-    let ahead = table.extent() > header.extent.div_ceil(BLOCK_SIZE);
-    if header.open && ahead { table.extent().saturating_mul(BLOCK_SIZE) } else { header.extent }
+    let table_is_ahead = table.extent() > header.extent.div_ceil(BLOCK_SIZE);
+    if header.open && table_is_ahead { table.extent().saturating_mul(BLOCK_SIZE) } else { header.extent }
 }
 
 /// Reads the table's bytes. A sector that is unreadable or beyond the end of the file reads as zeros.

@@ -34,7 +34,7 @@ impl<D: Disk> Store<D> {
         };
         let blocks = table.used().iter().filter(|entry| **entry != HOLE).count();
         let bytes = (blocks as u64) * u64::from(BLOCK_SIZE);
-        self.room.take(&self.disk, bytes).inspect_err(|_| self.counters.no_space.add(1))?;
+        self.space_budget.take(&self.disk, bytes).inspect_err(|_| self.counters.no_space.add(1))?;
         let id = header.chunk;
         self.create(Header { extent, ..header })?;
         let chunk = self.find(id)?;
@@ -49,7 +49,7 @@ impl<D: Disk> Store<D> {
             if let Some(body) = &mut state.body {
                 body.table = table;
             }
-            match copied.and_then(|()| self.write_birth(&mut state, &to)) {
+            match copied.and_then(|()| self.write_initial_head(&mut state, &to)) {
                 Ok(()) => state.blocks = end,
                 Err(err) if err.kind() == io::ErrorKind::StorageFull => {
                     return Err(self.no_space(&chunk, &mut state, true));

@@ -10,9 +10,9 @@ use dfs_proto::note::FileNote;
 use super::Store;
 use super::error::StoreError;
 
-/// One chunk for [`Store::close_many`].
+/// One chunk for [`Store::finalize_many`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ToClose {
+pub struct ToFinalize {
     pub chunk: ChunkId,
     pub open_num: OpenNum,
     /// The last write that the chunk contains.
@@ -32,22 +32,22 @@ pub struct Contents {
 impl<D: Disk> Store<D> {
     /// Finalizes chunks, each in the given write epoch and with the given last write. A large batch costs two syncs of
     /// the disk. Returns `None` for a chunk that was written or reopened meanwhile.
-    pub fn close_many(&self, chunks: &[ToClose]) -> Vec<Result<Option<Contents>, StoreError>> {
-        let named: Vec<(ChunkId, Option<Seq>)> = chunks.iter().map(|close| (close.chunk, None)).collect();
-        let synced = self.sync_each(&named);
+    pub fn finalize_many(&self, chunks: &[ToFinalize]) -> Vec<Result<Option<Contents>, StoreError>> {
+        let batch: Vec<(ChunkId, Option<Seq>)> = chunks.iter().map(|request| (request.chunk, None)).collect();
+        let synced = self.sync_each(&batch);
         let mut results: Vec<Result<Option<Contents>, StoreError>> = Vec::with_capacity(chunks.len());
-        let mut headed = Vec::new();
-        for (at, (close, synced)) in chunks.iter().zip(synced).enumerate() {
-            let result = synced.and_then(|()| self.close_header(close));
+        let mut written = Vec::new();
+        for (at, (request, synced)) in chunks.iter().zip(synced).enumerate() {
+            let result = synced.and_then(|()| self.write_finalized_header(request));
             if let Ok(Some(_)) = result {
-                headed.push((at, (close.chunk, Some(close.seq))));
+                written.push((at, (request.chunk, Some(request.seq))));
             }
             results.push(result);
         }
-        let named: Vec<(ChunkId, Option<Seq>)> = headed.iter().map(|(_, named)| *named).collect();
-        for ((at, (id, _)), synced) in headed.into_iter().zip(self.sync_each(&named)) {
-            let still = synced.and_then(|()| self.is_closed(id, chunks[at].open_num));
-            match still {
+        let batch: Vec<(ChunkId, Option<Seq>)> = written.iter().map(|(_, batch)| *batch).collect();
+        for ((at, (id, _)), synced) in written.into_iter().zip(self.sync_each(&batch)) {
+            let is_still_finalized = synced.and_then(|()| self.is_finalized(id, chunks[at].open_num));
+            match is_still_finalized {
                 Ok(true) => {}
                 Ok(false) => results[at] = Ok(None),
                 Err(error) => results[at] = Err(error),
@@ -58,8 +58,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes the finalized header of a chunk whose data has been synced.
-    fn close_header(&self, close: &ToClose) -> Result<Option<Contents>, StoreError> {
-        let (id, open_num) = (close.chunk, close.open_num);
+    fn write_finalized_header(&self, request: &ToFinalize) -> Result<Option<Contents>, StoreError> {
+        let (id, open_num) = (request.chunk, request.open_num);
         if let Err(error) = self.trim(id) {
             log::debug!("chunk {id}: cannot release preallocated space: {error}");
         }
@@ -74,8 +74,8 @@ impl<D: Disk> Store<D> {
         let digest = state.body.as_ref().map_or_else(|| digest_of(&[]), |body| body.table.digest());
         let header = &mut state.header;
         (header.open_num, header.open, header.digest) = (open_num, false, digest);
-        header.seq_synced = close.seq;
-        if let Some(note) = &close.note {
+        header.seq_synced = request.seq;
+        if let Some(note) = &request.note {
             let old = header.note.replace(note.clone());
             // An unlinked file keeps its last path, which helps a rescue.
             if let (true, Some(new), Some(old)) = (note.path.is_empty(), &mut header.note, old) {
@@ -83,10 +83,10 @@ impl<D: Disk> Store<D> {
             }
         }
         self.header_to_file(&mut state)?;
-        Ok(Some(Contents { digest, blocks: state.body.as_ref().map_or(0, |body| body.table.filled()) }))
+        Ok(Some(Contents { digest, blocks: state.body.as_ref().map_or(0, |body| body.table.data_blocks()) }))
     }
 
-    fn is_closed(&self, id: ChunkId, open_num: OpenNum) -> Result<bool, StoreError> {
+    fn is_finalized(&self, id: ChunkId, open_num: OpenNum) -> Result<bool, StoreError> {
         let header = self.header(id)?;
         Ok(!header.open && header.open_num == open_num)
     }

@@ -94,7 +94,7 @@ impl<D: Disk> Store<D> {
     /// Makes the disk read-only if a sync of its packs has failed.
     pub(super) fn check_packs(&self) {
         if self.packs.has_failed() {
-            self.distrust();
+            self.mark_suspect();
         }
     }
 
@@ -148,7 +148,7 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         self.packs.sync().map_err(&cannot)?;
-        self.verify_copies(&copies).inspect_err(|_| self.distrust()).map_err(&cannot)?;
+        self.verify_copies(&copies).inspect_err(|_| self.mark_suspect()).map_err(&cannot)?;
         let name = format!("{TRASH}/{}", trashed_pack_name(now_s, victim, self.next_trash_number()));
         // A series of compactions would fill a short disk before its trash is next emptied.
         let in_trash = (pressure == Pressure::None).then_some(name.as_str());

@@ -5,10 +5,10 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::Place;
+use super::chunk::Lifecycle;
 use super::error::StoreError;
 use super::layout::{BLOCK, index, small};
-use super::read::{ReadMode, fill, matches};
+use super::read::{ReadMode, read_unverified, matches};
 use super::table::HOLE;
 
 impl<D: Disk> Store<D> {
@@ -29,10 +29,10 @@ impl<D: Disk> Store<D> {
             return Err(StoreError::Invalid);
         }
         let chunk = self.find(id)?;
-        if chunk.read().place == Place::Unborn {
+        if chunk.read().lifecycle == Lifecycle::Uncreated {
             let mut state = chunk.write();
-            if state.place == Place::Unborn {
-                self.bear_empty(&chunk, &mut state)?;
+            if state.lifecycle == Lifecycle::Uncreated {
+                self.create_empty_file(&chunk, &mut state)?;
             }
         }
         let mut differ: Vec<bool> = entries.iter().map(|entry| *entry != HOLE).collect();
@@ -41,14 +41,14 @@ impl<D: Disk> Store<D> {
         if let Some(body) = &state.body {
             let end = blocks.end.min(body.table.extent()).max(first);
             let mut buffer = self.pool.take(index(end - first) * BLOCK);
-            let whole = fill(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
+            let whole = read_unverified(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
             let here = (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK));
             for ((block, bytes), (entry, differs)) in here.zip(entries.iter().zip(&mut differ)) {
                 let own = body.table.get(block);
                 if *entry == HOLE && own != HOLE {
                     holes.push(block);
                 } else if own == *entry && own != HOLE {
-                    let read = whole || fill(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
+                    let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
                     *differs = !read || matches(own, bytes).is_err();
                 }
             }

@@ -8,11 +8,11 @@ use dfs_proto::ids::{ClusterId, OsBootId};
 
 use super::layout::{CHUNKS, PACKS};
 use super::record::read_label;
-use super::{Expect, OpenError, Opened, Pace, Store, StoreConfig};
+use super::{Expect, OpenError, Opened, ScanOptions, Store, StoreConfig};
 
 /// The outcome for each disk, identified by its position in the list.
 #[derive(Debug)]
-pub struct Fleet<D: Disk> {
+pub struct LoadedDisks<D: Disk> {
     /// Not empty, unless all disks are new. Call [`Store::begin`] on each.
     pub loaded: Vec<(usize, Store<D>, Opened)>,
     /// Disks without a label.
@@ -30,33 +30,33 @@ pub fn load_all<D: Disk>(
     disks: &[D],
     (cluster, os_boot): (ClusterId, OsBootId),
     config: StoreConfig,
-    pace: Pace<'_>,
-) -> Result<Fleet<D>, (usize, OpenError)> {
+    scan_options: ScanOptions<'_>,
+) -> Result<LoadedDisks<D>, (usize, OpenError)> {
     let server = disks.iter().find_map(|disk| read_label(disk).ok()).map(|label| label.server);
     let expect = Expect { cluster, server, os_boot };
     let results: Vec<_> = std::thread::scope(|scope| {
-        let load = |disk: &D| Store::load(disk.clone(), expect, config, pace);
+        let load = |disk: &D| Store::load(disk.clone(), expect, config, scan_options);
         let threads: Vec<_> = disks.iter().map(|disk| scope.spawn(move || load(disk))).collect();
         let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         };
         threads.into_iter().map(join).collect()
     });
-    let mut fleet = Fleet { loaded: Vec::new(), new: Vec::new(), failed: Vec::new() };
+    let mut outcome = LoadedDisks { loaded: Vec::new(), new: Vec::new(), failed: Vec::new() };
     for (at, result) in results.into_iter().enumerate() {
         match result {
-            Ok((store, opened)) => fleet.loaded.push((at, store, opened)),
+            Ok((store, opened)) => outcome.loaded.push((at, store, opened)),
             Err(OpenError::NoLabel) if has_chunks(&disks[at]) => {
-                fleet.failed.push((at, OpenError::ChunksWithoutLabel));
+                outcome.failed.push((at, OpenError::ChunksWithoutLabel));
             }
-            Err(OpenError::NoLabel) => fleet.new.push(at),
-            Err(error) if error.is_of_disk() => fleet.failed.push((at, error)),
+            Err(OpenError::NoLabel) => outcome.new.push(at),
+            Err(error) if error.is_disk_fault() => outcome.failed.push((at, error)),
             Err(error) => return Err((at, error)),
         }
     }
-    match fleet.failed.first() {
-        Some(_) if fleet.loaded.is_empty() => Err(fleet.failed.swap_remove(0)),
-        Some(_) | None => Ok(fleet),
+    match outcome.failed.first() {
+        Some(_) if outcome.loaded.is_empty() => Err(outcome.failed.swap_remove(0)),
+        Some(_) | None => Ok(outcome),
     }
 }
 

@@ -45,7 +45,7 @@ pub enum StoreError {
     Failed(ChunkId),
     /// Corrupt bytes could not be saved as evidence. They are unchanged, as is the rest of the replica.
     #[error("block repair postponed: cannot save the corrupt data as evidence: {0}")]
-    NotKept(io::Error),
+    EvidenceNotSaved(io::Error),
     /// An I/O error. If the operation changed a replica, that replica has failed.
     #[error("{what}: {source}")]
     Io { what: &'static str, source: io::Error },
@@ -74,7 +74,7 @@ impl StoreError {
             StoreError::BadChecksum { .. } => Status::BadChecksum,
             StoreError::Corrupt { .. } => Status::Corrupt,
             StoreError::WouldBlock => Status::Overloaded,
-            StoreError::NoSpace | StoreError::NotKept(_) => Status::NoSpace,
+            StoreError::NoSpace | StoreError::EvidenceNotSaved(_) => Status::NoSpace,
             StoreError::Invalid => Status::Invalid,
             StoreError::Older { .. } => Status::WrongChunkVersion,
             StoreError::Failed(_) | StoreError::Io { .. } => Status::DiskFailed,
@@ -84,7 +84,7 @@ impl StoreError {
 
 /// Returns whether the process or the machine has run out of descriptors or memory. Treating that as a disk failure
 /// would cost all replicas on the disk.
-pub(crate) fn is_ours(error: &io::Error) -> bool {
+pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
@@ -119,9 +119,9 @@ impl OpenError {
 
     /// Returns whether the disk itself is at fault, as opposed to the configuration or the process.
     #[must_use]
-    pub fn is_of_disk(&self) -> bool {
+    pub fn is_disk_fault(&self) -> bool {
         match self {
-            OpenError::Io { source, .. } => !is_ours(source),
+            OpenError::Io { source, .. } => !is_resource_exhaustion(source),
             OpenError::ChunksWithoutLabel | OpenError::Damaged { .. } => true,
             OpenError::Locked
             | OpenError::NoLabel

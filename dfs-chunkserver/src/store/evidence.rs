@@ -23,7 +23,7 @@ const RECORD: usize = SECTOR + BLOCK;
 const RECORDS: u64 = 1024;
 /// The most consecutive slots that a write skips. An unreadable page also rejects partial writes, and can span two
 /// slots.
-const PASSED_OVER: u64 = 4;
+const SKIPS_MAX: u64 = 4;
 /// The offset of the record's own checksum.
 const CRC_AT: usize = 508;
 
@@ -88,18 +88,18 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the records are not durable. The caller must then replace nothing.
-    pub(super) fn keep_evidence(&self, records: &mut [Evidence]) -> Result<(), StoreError> {
+    pub(super) fn save_evidence(&self, records: &mut [Evidence]) -> Result<(), StoreError> {
         if records.is_empty() {
             return Ok(());
         }
         let mut ring = locked(&self.evidence);
-        self.open_ring(&mut ring).map_err(not_kept)?;
+        self.open_ring(&mut ring).map_err(evidence_error)?;
         let mut next = ring.next;
         let Some(file) = &ring.file else { return Ok(()) };
         for record in records.iter_mut() {
-            next = put(file, next, record).map_err(not_kept)?;
+            next = put(file, next, record).map_err(evidence_error)?;
         }
-        file.sync_data().map_err(not_kept)?;
+        file.sync_data().map_err(evidence_error)?;
         ring.next = next;
         self.counters.evidence.add(records.len() as u64);
         Ok(())
@@ -130,11 +130,11 @@ impl<D: Disk> Store<D> {
     }
 }
 
-fn not_kept(source: io::Error) -> StoreError {
+fn evidence_error(source: io::Error) -> StoreError {
     if source.kind() == io::ErrorKind::StorageFull {
         StoreError::NoSpace
     } else {
-        StoreError::NotKept(source)
+        StoreError::EvidenceNotSaved(source)
     }
 }
 
@@ -142,9 +142,9 @@ fn not_kept(source: io::Error) -> StoreError {
 fn put<F: DiskFile>(file: &F, number: u64, record: &mut Evidence) -> io::Result<u64> {
     record.number = number;
     loop {
-        match file.write_at(&[IoSlice::new(&encode(record))], place_of(record.number)) {
+        match file.write_at(&[IoSlice::new(&encode(record))], slot_offset(record.number)) {
             Ok(()) => return Ok(record.number + 1),
-            Err(err) if err.kind() == io::ErrorKind::StorageFull || record.number - number == PASSED_OVER => {
+            Err(err) if err.kind() == io::ErrorKind::StorageFull || record.number - number == SKIPS_MAX => {
                 return Err(err);
             }
             Err(_) => record.number += 1,
@@ -152,7 +152,7 @@ fn put<F: DiskFile>(file: &F, number: u64, record: &mut Evidence) -> io::Result<
     }
 }
 
-fn place_of(number: u64) -> u64 {
+fn slot_offset(number: u64) -> u64 {
     number.wrapping_sub(1) % RECORDS * RECORD as u64
 }
 
@@ -250,6 +250,6 @@ mod tests {
 
     #[test]
     fn full_ring_wraps_around() {
-        assert_eq!((place_of(1), place_of(2), place_of(RECORDS + 1)), (0, RECORD as u64, 0));
+        assert_eq!((slot_offset(1), slot_offset(2), slot_offset(RECORDS + 1)), (0, RECORD as u64, 0));
     }
 }

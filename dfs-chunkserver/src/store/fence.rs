@@ -38,7 +38,7 @@ pub(super) struct Fences<F> {
     len: u64,
     number: u64,
     /// The logged fences that headers on disk may not have yet.
-    kept: BTreeMap<ChunkId, ChunkVersion>,
+    pending: BTreeMap<ChunkId, ChunkVersion>,
     limit: u64,
     /// A write or sync of the log failed, so a later success would prove nothing (I22).
     failed: bool,
@@ -94,23 +94,23 @@ fn decode(bytes: &[u8]) -> Option<Record> {
 
 /// Returns the highest version of each chunk in a log. Fails if the log is corrupt.
 fn replay(bytes: &[u8]) -> Result<BTreeMap<ChunkId, ChunkVersion>, OpenError> {
-    let mut kept = BTreeMap::new();
+    let mut pending = BTreeMap::new();
     let (mut at, mut number) = (0, 1);
     while let Some(record) = decode(&bytes[at..]).filter(|record| record.number == number) {
         for (chunk, version) in record.entries {
-            let kept = kept.entry(chunk).or_insert(version);
-            *kept = version.max(*kept);
+            let pending = pending.entry(chunk).or_insert(version);
+            *pending = version.max(*pending);
         }
         at += record.len;
         number += 1;
     }
-    let behind = bytes[at..].chunks(SECTOR).enumerate().skip(1);
-    for (sector, _) in behind {
+    let rest = bytes[at..].chunks(SECTOR).enumerate().skip(1);
+    for (sector, _) in rest {
         if decode(&bytes[at + sector * SECTOR..]).is_some_and(|record| record.number > number) {
             return Err(OpenError::Damaged { file: FENCES });
         }
     }
-    Ok(kept)
+    Ok(pending)
 }
 
 impl<F: DiskFile> Fences<F> {
@@ -124,19 +124,19 @@ impl<F: DiskFile> Fences<F> {
 
     /// Releases the space preallocated for fences. On a full disk, a start has no other space for the small files that
     /// it replaces.
-    pub(super) fn lend_room<D: Disk<File = F>>(disk: &D) {
+    pub(super) fn release_preallocation<D: Disk<File = F>>(disk: &D) {
         let lent = disk.open(FENCES, Open::Existing).and_then(|file| file.set_len(file.len()?));
         if let Err(error) = lent {
             log::debug!("cannot use the space reserved for the fence log: {error}");
         }
     }
 
-    /// Replaces the log with one that holds `kept`. Call [`Fences::keep_room`] next.
+    /// Replaces the log with one that holds `pending`. Call [`Fences::preallocate`] next.
     pub(super) fn start<D: Disk<File = F>>(
         disk: &D,
-        kept: BTreeMap<ChunkId, ChunkVersion>,
+        pending: BTreeMap<ChunkId, ChunkVersion>,
     ) -> io::Result<Fences<F>> {
-        let entries: Vec<_> = kept.iter().map(|(chunk, version)| (*chunk, *version)).collect();
+        let entries: Vec<_> = pending.iter().map(|(chunk, version)| (*chunk, *version)).collect();
         let (mut bytes, mut number) = (Vec::new(), 0);
         for part in entries.chunks(RECORD_MAX) {
             number += 1;
@@ -146,11 +146,11 @@ impl<F: DiskFile> Fences<F> {
         let file = disk.open(FENCES, Open::Existing)?;
         let len = bytes.len() as u64;
         let limit = LIMIT.max(2 * len);
-        Ok(Fences { file, len, number, kept, limit, failed: false })
+        Ok(Fences { file, len, number, pending, limit, failed: false })
     }
 
     /// Preallocates space, because chunks must be fenced on a full disk too. If this fails, a full disk refuses fences.
-    pub(super) fn keep_room(&self) {
+    pub(super) fn preallocate(&self) {
         if let Err(error) = self.file.allocate(self.len, self.limit.saturating_sub(self.len)) {
             log::debug!("cannot reserve space for the fence log: {error}");
         }
@@ -167,7 +167,7 @@ impl<F: DiskFile> Fences<F> {
             self.number += 1;
             self.len += bytes.len() as u64;
         }
-        self.kept.extend(entries.iter().copied());
+        self.pending.extend(entries.iter().copied());
         Ok(())
     }
 }
@@ -198,13 +198,13 @@ impl<D: Disk> Store<D> {
         if log.failed || self.suspect() {
             return Ok(results);
         }
-        match log.append(&entries).and_then(|()| self.shorten(&mut log)) {
+        match log.append(&entries).and_then(|()| self.compact_fences(&mut log)) {
             Ok(()) => Ok(results),
             Err(StoreError::NoSpace) => Err(StoreError::NoSpace),
             Err(error) => {
                 log::error!("{error}; the disk is now read-only");
                 log.failed = true;
-                self.distrust();
+                self.mark_suspect();
                 Ok(results)
             }
         }
@@ -223,18 +223,18 @@ impl<D: Disk> Store<D> {
     }
 
     /// Compacts the log if it exceeds its limit, by dropping fences that durable headers already have.
-    fn shorten(&self, log: &mut Fences<D::File>) -> Result<(), StoreError> {
+    fn compact_fences(&self, log: &mut Fences<D::File>) -> Result<(), StoreError> {
         if log.len <= log.limit {
             return Ok(());
         }
-        let mut kept = log.kept.clone();
-        kept.retain(|id, version| {
+        let mut pending = log.pending.clone();
+        pending.retain(|id, version| {
             self.replicas.active(*id).is_some_and(|chunk| chunk.read().durable_version < *version)
         });
-        match Fences::start(&self.disk, kept).map_err(StoreError::full_or_io(WRITE)) {
-            Ok(short) => {
-                short.keep_room();
-                *log = short;
+        match Fences::start(&self.disk, pending).map_err(StoreError::full_or_io(WRITE)) {
+            Ok(compacted) => {
+                compacted.preallocate();
+                *log = compacted;
             }
             // The log stays long until there is space for a new one.
             Err(StoreError::NoSpace) => log.limit += LIMIT,
@@ -260,9 +260,9 @@ mod tests {
 
     #[test]
     fn fence_log_round_trips() {
-        let kept = replay(&log()).unwrap();
+        let pending = replay(&log()).unwrap();
         assert_eq!(
-            (kept.len(), kept[&ChunkId(5)], kept[&ChunkId(4)]),
+            (pending.len(), pending[&ChunkId(5)], pending[&ChunkId(4)]),
             (100, ChunkVersion(9), ChunkVersion(7))
         );
         assert!(replay(&[]).unwrap().is_empty());

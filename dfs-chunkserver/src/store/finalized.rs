@@ -13,7 +13,7 @@ use super::chunk::{Body, State, read_table};
 use super::error::StoreError;
 use super::header::Header;
 use super::layout::{BLOCK, SECTOR_ENTRIES, SECTORS_MAX, small};
-use super::read::{ReadMode, fill};
+use super::read::{ReadMode, read_unverified};
 use super::table::{HOLE, Table, UNKNOWN, entry_of};
 use super::write::write_sectors;
 
@@ -59,7 +59,7 @@ fn recomputed<F: DiskFile>(body: &Body<F>, digest: Digest) -> Option<Table> {
     let (mut dense, mut sparse) = (body.table.clone(), body.table.clone());
     let mut bytes = [0; BLOCK];
     for block in (0..body.table.extent()).filter(|block| body.table.get(*block) == UNKNOWN) {
-        fill(body, block, &mut bytes, ReadMode::MayBlock).ok().filter(|read| *read)?;
+        read_unverified(body, block, &mut bytes, ReadMode::MayBlock).ok().filter(|read| *read)?;
         let entry = entry_of(crc32c(&bytes));
         dense.set(block, entry);
         sparse.set(block, if bytes == [0; BLOCK] { HOLE } else { entry });

@@ -50,7 +50,7 @@ pub struct Header {
     pub os_boot: OsBootId,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// The table's digest at the last finalization. It is erased before the data changes: see [`super::finalized`].
+    /// The table's digest at the last finalization. An own file erases it before its data changes.
     pub digest: Digest,
     /// The end of the written bytes, as of this header. Rounded up to a block if the blocks came from another replica.
     pub extent: u32,
@@ -129,9 +129,9 @@ impl HeaderChange {
         }
         // A slow disk can apply changes out of order. An earlier write epoch must not return, and a finalized one must
         // not reopen.
-        let overtaken = |opening| opening < header.open_num || (opening == header.open_num && !header.open);
+        let is_stale = |write_epoch| write_epoch < header.open_num || (write_epoch == header.open_num && !header.open);
         let same_version = self.version.is_none_or(|version| version == header.version);
-        if !(same_version && self.open_num.is_some_and(overtaken)) {
+        if !(same_version && self.open_num.is_some_and(is_stale)) {
             header.open_num = self.open_num.unwrap_or(header.open_num);
             header.open = self.open.unwrap_or(header.open);
             header.digest = self.digest.unwrap_or(header.digest);
@@ -244,13 +244,13 @@ pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -
     }
     let raw: RawHeader = zerocopy::transmute!(*bytes);
     let path_len = usize::from(raw.path_len.get());
-    let ours = raw.magic == MAGIC
+    let is_valid = raw.magic == MAGIC
         && raw.format.get() == FORMAT
         && raw.crc.get() == crc32c(&bytes[..SECTOR - 4]).0
         && raw.cluster.get() == cluster.0
         && raw.chunk.get() == chunk.0
         && path_len <= NOTE_PATH_MAX;
-    if !ours {
+    if !is_valid {
         return SlotContent::Damaged;
     }
     let flags = raw.flags.get();

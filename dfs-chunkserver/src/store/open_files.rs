@@ -104,7 +104,7 @@ impl<D: Disk> Store<D> {
     /// Closes files while too many are open. The caller holds no lock. A failure here concerns other chunks, which
     /// report it at their next use.
     ///
-    /// Up to twice the limit, only synced files are closed, and [`Store::tidy`] syncs the rest in the background: a
+    /// Up to twice the limit, only synced files are closed, and [`Store::sync_and_evict`] syncs the rest in the background: a
     /// sync of the whole disk can take seconds, and the caller is serving a connection. Above that, the caller waits
     /// for the sync.
     pub(super) fn limit_open_files(&self) {
@@ -112,7 +112,7 @@ impl<D: Disk> Store<D> {
             return;
         }
         if self.open.over(2) {
-            return self.tidy();
+            return self.sync_and_evict();
         }
         if let Ok(_closing) = self.open.closing.try_lock()
             && !self.open.must_sync.load(Ordering::Relaxed)
@@ -127,15 +127,15 @@ impl<D: Disk> Store<D> {
         self.counters.closed.add(self.open.close_some(0));
     }
 
-    /// Returns whether [`Store::tidy`] is due.
+    /// Returns whether [`Store::sync_and_evict`] is due.
     #[must_use]
-    pub fn wants_tidying(&self) -> bool {
+    pub fn needs_sync_and_evict(&self) -> bool {
         self.open.must_sync.load(Ordering::Relaxed)
     }
 
     /// Syncs the open files and closes enough of them to meet the limit. May block until the disk has written all its
     /// dirty data.
-    pub fn tidy(&self) {
+    pub fn sync_and_evict(&self) {
         let _closing = locked(&self.open.closing);
         if self.open.over(1) {
             if let Err(err) = self.sync_open_files() {

@@ -25,7 +25,7 @@ pub(super) use self::reserve::{Reserve, is_full};
 
 use self::format::{ALIGN, ENTRY, Entry};
 use super::chunk::locked;
-use super::error::is_ours;
+use super::error::is_resource_exhaustion;
 use super::layout::{PACKS, index, pack_path, small};
 use super::record::{self, Label};
 
@@ -136,8 +136,8 @@ impl<F: DiskFile> Pack<F> {
         let bufs: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
         let written = unsealed.file.write_at(&bufs, self.len.into());
         if let Err(error) = &written {
-            let cut = unsealed.file.set_len(self.len.into());
-            if cut.is_ok() && error.kind() == io::ErrorKind::StorageFull {
+            let truncated = unsealed.file.set_len(self.len.into());
+            if truncated.is_ok() && error.kind() == io::ErrorKind::StorageFull {
                 return written;
             }
             unsealed.torn = true;
@@ -334,7 +334,7 @@ impl<D: Disk> Packs<D> {
         }
         let opened = self.disk.open(&pack_path(number), Open::Existing);
         let file = Arc::new(opened.inspect_err(|error| {
-            if !is_ours(error) {
+            if !is_resource_exhaustion(error) {
                 self.note_damage(number);
             }
         })?);

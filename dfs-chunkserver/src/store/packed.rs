@@ -12,13 +12,13 @@ use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Body, Holes, Packed, Place, State, Stream, locked};
-use super::error::{Damage, StoreError, is_ours};
+use super::chunk::{Body, Holes, Packed, Lifecycle, State, Stream, locked};
+use super::error::{Damage, StoreError, is_resource_exhaustion};
 use super::file::{ChunkFile, View};
 use super::header::{Header, Slots};
 use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, chunk_dir, chunk_path, data_at, index, pack_path, small};
 use super::pack::{ChunkRecord, DATA_MAX, Location, Reserve};
-use super::read::{ReadMode, fill};
+use super::read::{ReadMode, read_unverified};
 use super::table::{HOLE, Table};
 
 /// Every write copies the whole replica, so one that is written more often moves to its own file.
@@ -74,11 +74,11 @@ impl Removals {
 /// Returns all blocks up to the table's extent, unverified: they keep their checksums wherever they go.
 fn image<F: DiskFile>(chunk: ChunkId, body: &Body<F>, cause: Cause) -> Result<Vec<u8>, StoreError> {
     let mut bytes = vec![0; index(body.table.extent()) * BLOCK];
-    if fill(body, 0, &mut bytes, ReadMode::MayBlock)? {
+    if read_unverified(body, 0, &mut bytes, ReadMode::MayBlock)? {
         return Ok(bytes);
     }
     for (block, bytes) in (0..).zip(bytes.chunks_exact_mut(BLOCK)) {
-        if !fill(body, block, bytes, ReadMode::MayBlock)? {
+        if !read_unverified(body, block, bytes, ReadMode::MayBlock)? {
             if cause != Cause::Repair {
                 return Err(StoreError::Corrupt { chunk, block, damage: Damage::Unreadable });
             }
@@ -109,7 +109,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn commit(&self, state: &mut State<D::File>, cause: Cause) -> Result<(), StoreError> {
         match self.append_record(state, cause) {
             Ok(()) => Ok(()),
-            Err(StoreError::Io { what, source }) if !is_ours(&source) => Err(self.fail(state, what, source)),
+            Err(StoreError::Io { what, source }) if !is_resource_exhaustion(&source) => Err(self.fail(state, what, source)),
             Err(error) => {
                 self.counters.no_space.add(matches!(error, StoreError::NoSpace).into());
                 self.roll_back(state).and(Err(error))
@@ -153,7 +153,7 @@ impl<D: Disk> Store<D> {
 
     fn roll_back(&self, state: &mut State<D::File>) -> Result<(), StoreError> {
         let Some(location) = state.location() else {
-            (state.body, state.packed, state.place) = (None, None, Place::Unborn);
+            (state.body, state.packed, state.lifecycle) = (None, None, Lifecycle::Uncreated);
             state.writes = state.synced;
             return Ok(());
         };
@@ -194,11 +194,11 @@ impl<D: Disk> Store<D> {
             let (removed, durable) = self.removals.of(id);
             let count = removed.load(Ordering::SeqCst);
             if !named && durable.load(Ordering::SeqCst) < count {
-                self.sync_moves(id).inspect_err(|_| self.distrust())?;
+                self.sync_moves(id).inspect_err(|_| self.mark_suspect())?;
                 durable.fetch_max(count, Ordering::SeqCst);
             }
         }
-        if any { self.packs.sync().inspect_err(|_| self.distrust()) } else { Ok(()) }
+        if any { self.packs.sync().inspect_err(|_| self.mark_suspect()) } else { Ok(()) }
     }
 
     /// Returns where a replica's bytes are on the disk, for tools that inspect or damage them.
@@ -238,7 +238,7 @@ impl<D: Disk> Store<D> {
             return self.unpack(state);
         }
         // Optional, so it takes nothing from a full disk.
-        if writes >= WRITES_MAX && self.room.take(&self.disk, data_at(state.blocks)).is_ok() {
+        if writes >= WRITES_MAX && self.space_budget.take(&self.disk, data_at(state.blocks)).is_ok() {
             return self.unpack(state);
         }
         Ok(())
@@ -259,7 +259,7 @@ impl<D: Disk> Store<D> {
         self.index.before_create(&self.packs, id).map_err(&cannot)?;
         let file = ChunkFile::Own(self.disk.open(&path, Open::New).map_err(&cannot)?);
         let mut written =
-            write_blocks(&file, &body.table, &bytes).and_then(|()| self.write_birth(state, &file));
+            write_blocks(&file, &body.table, &bytes).and_then(|()| self.write_initial_head(state, &file));
         if durable {
             written = written
                 .and_then(|()| self.sync_file(&file))
@@ -283,7 +283,7 @@ impl<D: Disk> Store<D> {
         if durable {
             if let Err(error) = self.disk.sync_dir(&chunk_dir(id)) {
                 // The records stay: they may be all that a power cut leaves.
-                self.distrust();
+                self.mark_suspect();
                 return Err(self.fail(state, "cannot sync a chunk directory", error));
             }
             state.named = true;

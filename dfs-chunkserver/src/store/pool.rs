@@ -31,10 +31,10 @@ impl Pool {
     /// Returns a buffer of exactly `len` bytes with arbitrary contents.
     pub(super) fn take(self: &Arc<Pool>, len: usize) -> Buffer {
         let class = CLASSES.iter().position(|(size, _)| len <= *size);
-        let kept =
+        let pooled =
             class.and_then(|class| self.free[class].lock().unwrap_or_else(PoisonError::into_inner).pop());
         let size = class.map_or(len, |class| CLASSES[class].0);
-        let bytes = kept.unwrap_or_else(|| vec![0; size].into_boxed_slice());
+        let bytes = pooled.unwrap_or_else(|| vec![0; size].into_boxed_slice());
         Buffer { bytes, used: 0..len, class, pool: self.clone() }
     }
 }

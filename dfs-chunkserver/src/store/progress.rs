@@ -36,7 +36,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the file cannot be written. The previous progress remains.
-    pub fn keep_progress(&self, progress: &Progress, now_s: u64) -> Result<(), StoreError> {
+    pub fn save_progress(&self, progress: &Progress, now_s: u64) -> Result<(), StoreError> {
         replace_file(&self.disk, SCRUB, &encode(progress, now_s))
             .map_err(StoreError::full_or_io("cannot save the scrub progress"))
     }
@@ -46,9 +46,9 @@ impl<D: Disk> Store<D> {
     pub fn progress(&self, now_s: u64) -> Progress {
         let Ok(bytes) = read_file(&self.disk, SCRUB, LEN_MAX) else { return Progress::default() };
         match decode(&bytes) {
-            Some((progress, kept_s)) => {
-                let away_ms = now_s.saturating_sub(kept_s).saturating_mul(1000);
-                Progress { elapsed_ms: progress.elapsed_ms.saturating_add(away_ms), ..progress }
+            Some((progress, saved_s)) => {
+                let downtime_ms = now_s.saturating_sub(saved_s).saturating_mul(1000);
+                Progress { elapsed_ms: progress.elapsed_ms.saturating_add(downtime_ms), ..progress }
             }
             None => {
                 log::error!("the progress file {SCRUB} is corrupt; restarting the scrub");

@@ -16,12 +16,12 @@ use dfs_proto::chunk::Range;
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Place, Shared, State};
+use super::chunk::{Lifecycle, Shared, State};
 use super::error::StoreError;
 use super::layout::BLOCK;
 use super::packed::Cause;
 use super::table::HOLE;
-use super::zero::{holes_within, punch, ragged_ends, write_zeros};
+use super::zero::{holes_within, punch, partial_ends, write_zeros};
 
 impl<D: Disk> Store<D> {
     /// Zeroes ascending, disjoint ranges. Durable only after [`Store::sync`].
@@ -37,9 +37,9 @@ impl<D: Disk> Store<D> {
             let mut state = chunk.write();
             state.usable()?;
             self.open_body(&chunk, &mut state)?;
-            if state.place == Place::Unborn {
+            if state.lifecycle == Lifecycle::Uncreated {
                 // From a chunk's first write on, its members are checked for their files.
-                self.bear_empty(&chunk, &mut state)?;
+                self.create_empty_file(&chunk, &mut state)?;
             } else {
                 self.punch_ranges(&chunk, &mut state, ranges)?;
             }
@@ -58,7 +58,7 @@ impl<D: Disk> Store<D> {
         self.before_data_change(state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         let mut merged: Vec<(u32, Box<[u8; BLOCK]>)> = Vec::new();
-        for (block, start, end) in ranges.iter().flat_map(|range| ragged_ends(range.offset, range.end())) {
+        for (block, start, end) in ranges.iter().flat_map(|range| partial_ends(range.offset, range.end())) {
             if body.table.get(block) == HOLE {
                 continue;
             }
@@ -84,7 +84,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Creates the file of a chunk that has only holes.
-    pub(super) fn bear_empty(
+    pub(super) fn create_empty_file(
         &self,
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
@@ -92,7 +92,7 @@ impl<D: Disk> Store<D> {
         self.create_file(chunk, state, self.fits_pack(state.header.extent))?;
         let Some(file) = state.body.as_ref().map(|body| body.file.clone()) else { return Ok(()) };
         state.writes += 1;
-        match self.write_birth(state, &file) {
+        match self.write_initial_head(state, &file) {
             Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(self.no_space(chunk, state, true)),
             Err(err) => Err(self.fail(state, "cannot write a header", err)),
             Ok(()) => self.commit(state, Cause::Write),

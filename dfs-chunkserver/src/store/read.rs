@@ -12,7 +12,7 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Place, Shared, State};
+use super::chunk::{Body, Lifecycle, Shared, State};
 use super::error::{Damage, StoreError};
 use super::layout::{BLOCK, data_at, index, small};
 use super::pool::Buffer;
@@ -109,7 +109,7 @@ impl<D: Disk> Store<D> {
         }
         let (mut buffer, used) = self.aligned_buffer(index(end - first) * BLOCK);
         let bytes = &mut buffer.as_mut()[used.clone()];
-        if !fill(body, first, bytes, mode)? {
+        if !read_unverified(body, first, bytes, mode)? {
             if mode == ReadMode::CachedOnly {
                 return Err(StoreError::WouldBlock);
             }
@@ -163,7 +163,7 @@ impl<D: Disk> Store<D> {
             },
         };
         state.usable()?;
-        if state.body.is_some() || state.place == Place::Unborn {
+        if state.body.is_some() || state.lifecycle == Lifecycle::Uncreated {
             if !chunk.used.load(Ordering::Relaxed) {
                 chunk.used.store(true, Ordering::Relaxed);
             }
@@ -198,7 +198,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<R, StoreError> {
         let mut bytes = [0; BLOCK];
         let hit = (first..end)
-            .find(|block| !matches!(fill(body, *block, &mut bytes, ReadMode::MayBlock), Ok(true)));
+            .find(|block| !matches!(read_unverified(body, *block, &mut bytes, ReadMode::MayBlock), Ok(true)));
         let block = hit.unwrap_or(first);
         self.counters.corrupt_blocks.add(1);
         log::error!(
@@ -259,9 +259,9 @@ impl<D: Disk> Store<D> {
             let Some(body) = state.body.as_ref().filter(|body| first < body.table.extent()) else { break };
             let end = (first + VERIFY_STEP).min(body.table.extent());
             let mut buffer = self.pool.take(index(end - first) * BLOCK);
-            let whole = fill(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
+            let whole = read_unverified(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
             for (block, bytes) in (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK)) {
-                let read = whole || fill(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
+                let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
                 if read && matches(body.table.get(block), bytes).is_ok() {
                     good += 1;
                 } else {
@@ -280,7 +280,7 @@ impl<D: Disk> Store<D> {
 ///
 /// Holes read as zeros, regardless of the file's contents. Bytes beyond the end of the file also read as zeros, so lost
 /// data fails its checksum.
-pub(super) fn fill<F: DiskFile>(
+pub(super) fn read_unverified<F: DiskFile>(
     body: &Body<F>,
     first: u32,
     buf: &mut [u8],

@@ -244,13 +244,13 @@ mod tests {
             for at in 0..len {
                 for bit in 0..8 {
                     assert!(disk.flip_bit(file, at, bit));
-                    let noticed = match file {
+                    let detected = match file {
                         LABEL => read_label(&disk).is_err(),
                         MHWM => read_mhwm(&disk).is_err(),
                         BOOT => read_hb_ctr(&disk).is_err(),
                         _ => !was_clean(&disk, 9),
                     };
-                    assert!(noticed, "{file} byte {at} bit {bit}");
+                    assert!(detected, "{file} byte {at} bit {bit}");
                     disk.flip_bit(file, at, bit);
                 }
             }

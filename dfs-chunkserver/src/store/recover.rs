@@ -13,7 +13,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, OsBootId, ServerId};
 use dfs_proto::planted;
 
 use super::chunk::{Chunk, Holes, Shared};
-use super::error::{OpenError, is_ours};
+use super::error::{OpenError, is_resource_exhaustion};
 use super::fence::Fences;
 use super::header::Header;
 use super::index::Index;
@@ -24,7 +24,7 @@ use super::pack::{Listed, Packs};
 use super::record::{self, Label, Mhwm};
 use super::replicas::Replicas;
 use super::resting::Home;
-use super::scan::{Found, Pace, Scan, Stray, Unfit};
+use super::scan::{Found, ScanOptions, Scan, Stray, Unfit};
 use super::summary::Summary;
 use super::trash::trashed_bytes;
 use super::{Store, StoreConfig};
@@ -95,7 +95,7 @@ pub(super) fn take_lock<D: Disk>(disk: &D) -> Result<(), OpenError> {
 }
 
 /// The disk's label, and the state in which the previous process left it.
-struct Left {
+struct PreviousState {
     label: Label,
     mhwm: Mhwm,
     hb_ctr: u64,
@@ -103,7 +103,7 @@ struct Left {
     suspect: bool,
 }
 
-fn look_whose<D: Disk>(disk: &D, expect: Expect) -> Result<Left, OpenError> {
+fn read_previous_state<D: Disk>(disk: &D, expect: Expect) -> Result<PreviousState, OpenError> {
     let label = record::read_label(disk)?;
     if label.cluster != expect.cluster {
         return Err(OpenError::ForeignCluster { found: label.cluster, expected: expect.cluster });
@@ -114,9 +114,9 @@ fn look_whose<D: Disk>(disk: &D, expect: Expect) -> Result<Left, OpenError> {
     let mhwm = Mhwm { generation: label.generation, ..Mhwm::default() }.raised_to(record::read_mhwm(disk)?);
     let hb_ctr = record::read_hb_ctr(disk)?;
     let clean = record::was_clean(disk, hb_ctr);
-    let noted = record::is_suspect(disk, expect.os_boot)
+    let has_marker = record::is_suspect(disk, expect.os_boot)
         .map_err(OpenError::io("cannot read the disk state markers"))?;
-    Ok(Left { label, mhwm, hb_ctr, clean, suspect: noted && !planted!(SuspectForgotten) })
+    Ok(PreviousState { label, mhwm, hb_ctr, clean, suspect: has_marker && !planted!(SuspectForgotten) })
 }
 
 /// Opens the disk without raising the start counter. Until that is raised, the clean-shutdown marker stays valid, so no
@@ -125,10 +125,10 @@ pub(super) fn load<D: Disk>(
     disk: D,
     expect: Expect,
     config: StoreConfig,
-    pace: Pace<'_>,
+    scan_options: ScanOptions<'_>,
 ) -> Result<(Store<D>, Opened), OpenError> {
     take_lock(&disk)?;
-    let Left { label, mhwm, hb_ctr, clean, mut suspect } = look_whose(&disk, expect)?;
+    let PreviousState { label, mhwm, hb_ctr, clean, mut suspect } = read_previous_state(&disk, expect)?;
     if !clean {
         // A killed process may have left dirty pages, which this process would otherwise take for synced.
         if let Err(error) = disk.sync_all() {
@@ -143,28 +143,28 @@ pub(super) fn load<D: Disk>(
     let mut fences = Fences::read(&disk)?;
     let (index, mut summaries) = Index::load(&disk, label.disk)?;
     let scan = Scan { disk: &disk, cluster: label.cluster, os_boot: Some(expect.os_boot) };
-    let Found { replicas: mut chunks, idle, strays, damaged_slots } = scan.run(&summaries, pace)?;
+    let Found { replicas: mut chunks, idle, strays, damaged_slots } = scan.run(&summaries, scan_options)?;
     for summary in &idle {
         summaries.remove(&summary.chunk());
     }
     summaries.into_keys().for_each(|removed| index.forget(removed));
-    let Apart { quarantined, left, failed, ill } = set_apart(&disk, strays);
+    let StrayOutcome { quarantined, left, failed, dir_failed } = quarantine_strays(&disk, strays);
     chunks.extend(failed);
     if !clean {
         // An interrupted write may have left data where a table has holes.
         chunks.iter().for_each(|chunk| chunk.write().holes = Holes::Dirty);
     }
-    let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, pace.step)?;
+    let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, scan_options.step)?;
     let (table, mut replicas) = gather(chunks, &idle, &packs, &packed, expect.os_boot)?;
     let has_lost_packs = !packs.lost().is_empty();
     // Drops the fences that headers have caught up with. Keeps those of replicas that may exist but cannot be listed
     // now.
     let lags = |id: &ChunkId, version: &ChunkVersion| {
         let found = replicas.binary_search_by_key(id, |header| header.chunk);
-        found.map_or(ill || has_lost_packs, |at| replicas[at].version < *version)
+        found.map_or(dir_failed || has_lost_packs, |at| replicas[at].version < *version)
     };
     fences.retain(|id, version| lags(id, version));
-    Fences::lend_room(&disk);
+    Fences::release_preallocation(&disk);
     let log = Fences::start(&disk, fences.clone()).map_err(OpenError::io("cannot write the fence log"))?;
     let store = Store {
         replicas: table,
@@ -178,13 +178,13 @@ pub(super) fn load<D: Disk>(
         hb_ctr: Mutex::new(hb_ctr),
         open: OpenFiles::new(config.open_files),
         fences: Mutex::new(log),
-        room: Default::default(),
+        space_budget: Default::default(),
         pool: Default::default(),
         counters: Counters::default(),
         trash: Default::default(),
         evidence: Mutex::default(),
         suspect: AtomicBool::new(suspect),
-        cache_alone: suspect,
+        suspect_at_start: suspect,
         os_boot: expect.os_boot,
         whole_sync: Default::default(),
         config,
@@ -192,11 +192,11 @@ pub(super) fn load<D: Disk>(
     };
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
     store.apply_fences(&fences, &mut replicas);
-    if ill {
+    if dir_failed {
         // The disk still serves reads, but takes no new data.
-        store.distrust();
+        store.mark_suspect();
     }
-    let unlisted = ill || has_lost_packs;
+    let unlisted = dir_failed || has_lost_packs;
     Ok((store, Opened { replicas, clean, suspect, quarantined, left, unlisted, damaged_slots }))
 }
 
@@ -245,10 +245,10 @@ fn gather<D: Disk>(
                 }
                 Chunk::packed(record.header, location)
             }
-            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+            Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot read a pack")(error)),
             Err(error) => {
                 log::error!(chunk:% = id; "{error}; the replica has failed");
-                Chunk::unread(id, Some(location))
+                Chunk::unreadable(id, Some(location))
             }
         };
         headers.push(activate(Arc::new(chunk)));
@@ -269,41 +269,41 @@ fn trash_bytes<D: Disk>(disk: &D) -> u64 {
 }
 
 /// The outcome for the files that are not replicas.
-struct Apart<F> {
+struct StrayOutcome<F> {
     quarantined: Vec<(String, Unfit)>,
     left: Vec<(String, Unfit)>,
     /// Files that stay under a chunk's name, which a new replica therefore cannot use.
     failed: Vec<Shared<F>>,
     /// A directory could not be listed or synced.
-    ill: bool,
+    dir_failed: bool,
 }
 
 /// Moves stray files to `strays`. An unreadable file keeps its name, because it may become readable again.
-fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
-    let mut apart = Apart { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), ill: false };
-    let goes = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
-    let made = !strays.iter().any(goes)
+fn quarantine_strays<D: Disk>(disk: &D, strays: Vec<Stray>) -> StrayOutcome<D::File> {
+    let mut outcome = StrayOutcome { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), dir_failed: false };
+    let is_movable = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
+    let has_dir = !strays.iter().any(is_movable)
         || make_strays(disk).inspect_err(|error| log::error!("cannot create {STRAYS}: {error}")).is_ok();
     for stray in strays {
-        let moved = made && goes(&stray) && quarantine(disk, &stray.path);
+        let moved = has_dir && is_movable(&stray) && quarantine(disk, &stray.path);
         let Stray { path, is_dir, chunk, unfit } = stray;
         if moved {
-            apart.quarantined.push((path, unfit));
+            outcome.quarantined.push((path, unfit));
             continue;
         }
         if let Some(id) = chunk.filter(|_| !is_dir) {
-            apart.failed.push(Arc::new(Chunk::unread(id, None)));
+            outcome.failed.push(Arc::new(Chunk::unreadable(id, None)));
         }
-        apart.ill |= is_dir && unfit == Unfit::Unreadable;
-        apart.left.push((path, unfit));
+        outcome.dir_failed |= is_dir && unfit == Unfit::Unreadable;
+        outcome.left.push((path, unfit));
     }
-    if !apart.quarantined.is_empty()
+    if !outcome.quarantined.is_empty()
         && let Err(error) = disk.sync_dir(STRAYS)
     {
         log::error!("cannot sync {STRAYS}: {error}");
-        apart.ill = true;
+        outcome.dir_failed = true;
     }
-    apart
+    outcome
 }
 
 /// Moves a file to `strays` under an unused name. Returns whether it succeeded.

@@ -18,7 +18,7 @@ use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
 use super::layout::{BLOCK, data_at, index, small};
 use super::packed::Cause;
-use super::read::{ReadMode, fill, matches};
+use super::read::{ReadMode, read_unverified, matches};
 use super::table::{HOLE, UNKNOWN, entry_of, sector_of};
 use super::write::write_sectors;
 
@@ -26,7 +26,7 @@ const _: () = assert!(LOST == UNKNOWN);
 
 /// A replica's checksums and data for a range of blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stock {
+pub struct RepairData {
     /// The table entry of each block, or 1 for a corrupt block.
     pub entries: Vec<u32>,
     /// The data of the blocks that are neither corrupt nor holes, in order.
@@ -35,8 +35,8 @@ pub struct Stock {
 
 /// The result of a block repair.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Mended {
-    pub mended: u32,
+pub struct RepairOutcome {
+    pub repaired: u32,
     /// Corrupt blocks for which the other member supplied no intact copy.
     pub bad: Vec<u32>,
     /// Corrupt blocks for which the other member's checksum differs from the local one.
@@ -56,7 +56,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// If the replica is missing or its table is unreadable. Corrupt blocks are not an error.
-    pub fn stock(&self, id: ChunkId, first: u32, blocks: u32) -> Result<Stock, StoreError> {
+    pub fn repair_data(&self, id: ChunkId, first: u32, blocks: u32) -> Result<RepairData, StoreError> {
         let end = first.checked_add(blocks).filter(|end| *end <= self.config.chunk_size.blocks());
         let end = end.ok_or(StoreError::Invalid)?;
         let chunk = self.find(id)?;
@@ -66,11 +66,11 @@ impl<D: Disk> Store<D> {
         if let Some(body) = &state.body {
             let end = end.min(body.table.extent()).max(first);
             let mut buffer = self.pool.take(index(end - first) * BLOCK);
-            let whole = fill(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
+            let whole = read_unverified(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
             let here = (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK));
             for ((block, bytes), entry) in here.zip(&mut entries) {
                 let own = body.table.get(block);
-                let read = whole || fill(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
+                let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
                 *entry = if read && matches(own, bytes).is_ok() { own } else { UNKNOWN };
                 if has_bytes(*entry) {
                     data.extend_from_slice(bytes);
@@ -79,7 +79,7 @@ impl<D: Disk> Store<D> {
         }
         drop(state);
         self.limit_open_files();
-        Ok(Stock { entries, data: data.into() })
+        Ok(RepairData { entries, data: data.into() })
     }
 
     /// Replaces the corrupt blocks from `first` on with another member's, and syncs. A block whose local checksum is
@@ -87,29 +87,29 @@ impl<D: Disk> Store<D> {
     ///
     /// # Errors
     /// - `BadChecksum` if the supplied data does not match its checksums. Nothing has changed.
-    /// - `NoSpace` or `NotKept` if the evidence cannot be saved. Nothing has changed.
+    /// - `NoSpace` or `EvidenceNotSaved` if the evidence cannot be saved. Nothing has changed.
     /// - `Io` if the replica has failed permanently.
-    pub fn mend(&self, id: ChunkId, first: u32, given: &Stock, insist: bool) -> Result<Mended, StoreError> {
-        let blocks = small(given.entries.len());
+    pub fn repair_blocks(&self, id: ChunkId, first: u32, supplied: &RepairData, insist: bool) -> Result<RepairOutcome, StoreError> {
+        let blocks = small(supplied.entries.len());
         if first.checked_add(blocks).is_none_or(|end| end > self.config.chunk_size.blocks()) {
             return Err(StoreError::Invalid);
         }
-        let good = good_blocks(id, first, given)?;
+        let good = good_blocks(id, first, supplied)?;
         let chunk = self.find(id)?;
         let mut state = chunk.write();
         state.usable()?;
         self.open_body(&chunk, &mut state)?;
-        let mut mended = Mended::default();
-        let Some(body) = &state.body else { return Ok(mended) };
+        let mut outcome = RepairOutcome::default();
+        let Some(body) = &state.body else { return Ok(outcome) };
         let mut patches: Vec<Patch<'_>> = Vec::new();
         let mut evidence = Vec::new();
-        for ((block, entry), bytes) in (first..).zip(&given.entries).zip(good) {
+        for ((block, entry), bytes) in (first..).zip(&supplied.entries).zip(good) {
             let Some(found) = damaged(body, block) else { continue };
             let own = body.table.get(block);
             if *entry == UNKNOWN {
-                mended.bad.push(block);
+                outcome.bad.push(block);
             } else if own != UNKNOWN && own != *entry && !insist {
-                mended.differ.push(block);
+                outcome.differ.push(block);
             } else {
                 if own != UNKNOWN && own != *entry {
                     log::error!(
@@ -117,30 +117,30 @@ impl<D: Disk> Store<D> {
                         "replacing a block with one from a replica that has a different checksum"
                     );
                 }
-                let right = has_bytes(*entry) && matches(*entry, &found).is_ok();
-                if !right {
+                let local_is_intact = has_bytes(*entry) && matches(*entry, &found).is_ok();
+                if !local_is_intact {
                     evidence.push(evidence_of(&state, BadPart::Block, data_at(block), own, found));
                 }
-                patches.push(Patch { block, entry: *entry, bytes: bytes.filter(|_| !right) });
+                patches.push(Patch { block, entry: *entry, bytes: bytes.filter(|_| !local_is_intact) });
             }
         }
-        self.keep_evidence(&mut evidence)?;
+        self.save_evidence(&mut evidence)?;
         self.apply_patches(&mut state, &patches)?;
-        mended.mended = small(patches.len());
+        outcome.repaired = small(patches.len());
         let seq = state.header.seq_synced;
         drop(state);
-        if mended.mended > 0 {
-            self.counters.repaired_blocks.add(u64::from(mended.mended));
-            let kept = evidence.first().zip(evidence.last());
-            let kept = kept.map(|(first, last)| format!(", evidence {} to {}", first.number, last.number));
+        if outcome.repaired > 0 {
+            self.counters.repaired_blocks.add(u64::from(outcome.repaired));
+            let saved = evidence.first().zip(evidence.last());
+            let saved = saved.map(|(first, last)| format!(", evidence {} to {}", first.number, last.number));
             log::warn!(
-                chunk:% = id, blocks = mended.mended, block = patches.first().map_or(first, |patch| patch.block);
-                "repaired corrupt blocks from another replica{}", kept.unwrap_or_default()
+                chunk:% = id, blocks = outcome.repaired, block = patches.first().map_or(first, |patch| patch.block);
+                "repaired corrupt blocks from another replica{}", saved.unwrap_or_default()
             );
             self.sync(id, seq)?;
         }
         self.limit_open_files();
-        Ok(mended)
+        Ok(outcome)
     }
 
     fn apply_patches(&self, state: &mut State<D::File>, patches: &[Patch<'_>]) -> Result<(), StoreError> {
@@ -183,7 +183,7 @@ fn damaged<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
         return None;
     }
     let mut bytes = vec![0; BLOCK];
-    if !fill(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false) {
+    if !read_unverified(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false) {
         return Some(Vec::new());
     }
     matches(entry, &bytes).is_err().then_some(bytes)
@@ -203,10 +203,10 @@ pub(super) fn evidence_of<F>(
 
 /// Verifies the supplied data and returns the bytes of each block. `None` stands for a hole, or for a block that is
 /// corrupt on the other member too.
-fn good_blocks(id: ChunkId, first: u32, given: &Stock) -> Result<Vec<Option<&[u8]>>, StoreError> {
-    let mut data = given.data.chunks_exact(BLOCK);
-    let mut good = Vec::with_capacity(given.entries.len());
-    for (block, entry) in (first..).zip(&given.entries) {
+fn good_blocks(id: ChunkId, first: u32, supplied: &RepairData) -> Result<Vec<Option<&[u8]>>, StoreError> {
+    let mut data = supplied.data.chunks_exact(BLOCK);
+    let mut good = Vec::with_capacity(supplied.entries.len());
+    for (block, entry) in (first..).zip(&supplied.entries) {
         let bytes = if has_bytes(*entry) { Some(data.next().ok_or(StoreError::Invalid)?) } else { None };
         if bytes.is_some_and(|bytes| entry_of(crc32c(bytes)) != *entry) {
             return Err(StoreError::BadChecksum { chunk: id, offset: block.saturating_mul(BLOCK_SIZE) });

@@ -9,8 +9,8 @@ use dfs_disk::Disk;
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Chunk, Holes, Place, Shared, State, locked};
-use super::error::{StoreError, is_ours};
+use super::chunk::{Chunk, Holes, Lifecycle, Shared, State, locked};
+use super::error::{StoreError, is_resource_exhaustion};
 use super::header::Header;
 use super::pack::Location;
 use super::resting::{Home, Resting};
@@ -105,7 +105,7 @@ impl Location {
 /// Returns whether the disk has all that is known of a replica.
 fn can_rest<F>(state: &State<F>) -> bool {
     let durable = state.named && !state.dirty() && state.durable_version == state.header.version;
-    state.place == Place::Here && summary::is_idle(&state.header) && durable && state.unwritten.is_none()
+    state.lifecycle == Lifecycle::Present && summary::is_idle(&state.header) && durable && state.unwritten.is_none()
 }
 
 impl<D: Disk> Store<D> {
@@ -122,8 +122,8 @@ impl<D: Disk> Store<D> {
     /// Like [`Store::find`], but a replica with an unreadable header is returned as failed.
     pub(super) fn find_to_remove(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
         self.find_with(id, true, |home| match (self.read_resting(id, home), home) {
-            (Err(error), Home::Pack(location)) if !is_ours(&error) => Ok(Chunk::unread(id, Some(location))),
-            (Err(error), Home::File { .. }) if !is_ours(&error) => Ok(Chunk::unread(id, None)),
+            (Err(error), Home::Pack(location)) if !is_resource_exhaustion(&error) => Ok(Chunk::unreadable(id, Some(location))),
+            (Err(error), Home::File { .. }) if !is_resource_exhaustion(&error) => Ok(Chunk::unreadable(id, None)),
             (read, _) => read,
         })
     }
@@ -168,7 +168,7 @@ impl<D: Disk> Store<D> {
             Home::File { fingerprint } => fingerprint,
         };
         let scan = Scan { disk: &self.disk, cluster: self.label.cluster, os_boot: Some(self.os_boot) };
-        let problem = match scan.look(id, &mut 0)? {
+        let problem = match scan.read_header(id, &mut 0)? {
             Ok(chunk) => {
                 let mut state = chunk.write();
                 if summary::is_idle(&state.header) && Summary::of(&state.header).fingerprint() == fingerprint
@@ -222,7 +222,7 @@ impl<D: Disk> Store<D> {
         let (mut unsynced, mut headers) = (Vec::new(), 0);
         for chunk in self.replicas.0.iter().flat_map(Shard::active) {
             let Ok(mut state) = chunk.state.try_write() else { continue };
-            if state.place != Place::Here || !summary::is_idle(&state.header) || can_rest(&state) {
+            if state.lifecycle != Lifecycle::Present || !summary::is_idle(&state.header) || can_rest(&state) {
                 continue;
             }
             // A new record would make one that may be outdated look current to the next start.

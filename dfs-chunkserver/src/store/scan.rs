@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use dfs_disk::{Disk, DiskFile, Entry, Open};
 use dfs_proto::ids::{ChunkId, ClusterId, OsBootId};
 
-use super::chunk::{Chunk, Place, Shared, blocks_of_len};
-use super::error::{OpenError, is_ours};
+use super::chunk::{Chunk, Lifecycle, Shared, blocks_of_len};
+use super::error::{OpenError, is_resource_exhaustion};
 use super::header::{self, SlotContent, Slots};
 use super::index::Summaries;
 use super::layout::{CHUNKS, SECTOR, SLOTS, chunk_of, chunk_path};
@@ -35,19 +35,19 @@ pub enum Unfit {
 
 /// The parallelism and the progress callback of a scan.
 #[derive(Clone, Copy)]
-pub struct Pace<'a> {
+pub struct ScanOptions<'a> {
     /// The number of directories scanned concurrently. A rotating disk can reorder concurrent requests to seek less.
     pub threads: usize,
     /// Called after each of the 256 directories, on any thread.
     pub step: &'a (dyn Fn() + Sync),
 }
 
-impl Pace<'_> {
+impl ScanOptions<'_> {
     /// Scans the directories in order on one thread.
-    pub(super) const ALONE: Pace<'static> = Pace { threads: 1, step: &|| {} };
+    pub(super) const SERIAL: ScanOptions<'static> = ScanOptions { threads: 1, step: &|| {} };
 }
 
-impl std::fmt::Debug for Pace<'_> {
+impl std::fmt::Debug for ScanOptions<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Pace").field("threads", &self.threads).finish_non_exhaustive()
     }
@@ -102,14 +102,14 @@ impl<D: Disk> Scan<'_, D> {
     /// # Errors
     /// Only for failures that concern no single file: `chunks/` cannot be listed, or the process is out of descriptors
     /// or memory.
-    pub(super) fn run(&self, index: &Summaries, pace: Pace<'_>) -> Result<Found<D::File>, OpenError> {
+    pub(super) fn run(&self, index: &Summaries, scan_options: ScanOptions<'_>) -> Result<Found<D::File>, OpenError> {
         self.disk.list(CHUNKS).map_err(OpenError::io("cannot list the chunks"))?;
         let next = AtomicU16::new(0);
         let work = || -> Result<Found<D::File>, OpenError> {
             let mut found = Found::default();
             while let Ok(low) = u8::try_from(next.fetch_add(1, Ordering::Relaxed)) {
-                self.look_through(low, index, &mut found)?;
-                (pace.step)();
+                self.scan_dir(low, index, &mut found)?;
+                (scan_options.step)();
             }
             Ok(found)
         };
@@ -117,7 +117,7 @@ impl<D: Disk> Scan<'_, D> {
             // A thread that cannot be spawned only makes the scan slower.
             let spawn =
                 |_| std::thread::Builder::new().name("scan".to_owned()).spawn_scoped(scope, work).ok();
-            let others: Vec<_> = (1..pace.threads).filter_map(spawn).collect();
+            let others: Vec<_> = (1..scan_options.threads).filter_map(spawn).collect();
             let mut found = work();
             for other in others {
                 let other = other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -130,11 +130,11 @@ impl<D: Disk> Scan<'_, D> {
         })
     }
 
-    fn look_through(&self, low: u8, index: &Summaries, found: &mut Found<D::File>) -> Result<(), OpenError> {
+    fn scan_dir(&self, low: u8, index: &Summaries, found: &mut Found<D::File>) -> Result<(), OpenError> {
         let dir = format!("{CHUNKS}/{low:02x}");
         let entries = match self.disk.names(&dir) {
             Ok(entries) => entries,
-            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot list a directory")(error)),
+            Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot list a directory")(error)),
             Err(error) => {
                 log::error!("cannot list {dir}: {error}");
                 found.strays.push(Stray { path: dir, is_dir: true, chunk: None, unfit: Unfit::Unreadable });
@@ -147,13 +147,13 @@ impl<D: Disk> Scan<'_, D> {
                 found.idle.push(*summary);
                 continue;
             }
-            let looked = match chunk {
+            let scanned = match chunk {
                 Some(id) if !is_dir => {
-                    self.look(id, &mut found.damaged_slots).map_err(OpenError::io("cannot open a chunk"))?
+                    self.read_header(id, &mut found.damaged_slots).map_err(OpenError::io("cannot open a chunk"))?
                 }
                 Some(_) | None => Err(Unfit::Name),
             };
-            match looked {
+            match scanned {
                 Ok(replica) => found.replicas.push(Arc::new(replica)),
                 Err(unfit) => {
                     found.strays.push(Stray { path: format!("{dir}/{name}"), is_dir, chunk, unfit });
@@ -164,7 +164,7 @@ impl<D: Disk> Scan<'_, D> {
     }
 
     /// Reads a chunk file's header slots.
-    pub(super) fn look(
+    pub(super) fn read_header(
         &self,
         id: ChunkId,
         damaged_slots: &mut u32,
@@ -173,7 +173,7 @@ impl<D: Disk> Scan<'_, D> {
         let opened = self.disk.open(&path, Open::Existing).and_then(|file| Ok((file.len()?, file)));
         let (len, file) = match opened {
             Ok(opened) => opened,
-            Err(error) if is_ours(&error) => return Err(error),
+            Err(error) if is_resource_exhaustion(&error) => return Err(error),
             Err(error) => {
                 log::error!(file:% = path; "{error}");
                 return Ok(Err(Unfit::Unreadable));
@@ -198,8 +198,8 @@ impl<D: Disk> Scan<'_, D> {
         Ok(match header {
             Some((mut header, slots)) => {
                 header.failed &= self.os_boot.is_none_or(|now| now == header.os_boot);
-                let place = if header.failed { Place::Failed } else { Place::Here };
-                Ok(Chunk::new(header, place, slots, blocks_of_len(len)))
+                let lifecycle = if header.failed { Lifecycle::Failed } else { Lifecycle::Present };
+                Ok(Chunk::new(header, lifecycle, slots, blocks_of_len(len)))
             }
             None if unreadable => Err(Unfit::Unreadable),
             None if empty => Err(Unfit::NoHeader),

@@ -15,14 +15,14 @@ use dfs_proto::ids::ChunkId;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Place, Shared, State, locked};
+use super::chunk::{Body, Lifecycle, Shared, State, locked};
 use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
 use super::file::ChunkFile;
 use super::header::{self, SlotContent};
 use super::layout::{BLOCK, SECTOR, SECTOR_ENTRIES, SLOTS, TABLE_AT, chunk_path, data_at, index, pack_path};
 use super::packed::Cause;
-use super::read::{ReadMode, fill, matches};
+use super::read::{ReadMode, read_unverified, matches};
 use super::repair::evidence_of;
 use super::table::{HOLE, UNKNOWN};
 use super::write::write_sectors;
@@ -135,7 +135,7 @@ impl<D: Disk> Store<D> {
             let at = TABLE_AT + (number * SECTOR) as u64;
             evidence.push(evidence_of(&state, BadPart::TableSector, at, 0, bytes.clone()));
         }
-        self.keep_evidence(&mut evidence)?;
+        self.save_evidence(&mut evidence)?;
         self.counters.damaged_sectors.add(bad.sectors.len() as u64);
         let numbers: Vec<usize> = bad.sectors.iter().map(|(number, _)| *number).collect();
         if let Err(err) = write_sectors(&*body.file, chunk.id, &body.table, &numbers) {
@@ -179,7 +179,7 @@ impl<D: Disk> Store<D> {
         };
         let mut buffer = self.pool.take(index(end - first) * BLOCK);
         let whole = read_full(&file, data_at(first), buffer.as_mut());
-        let mut only_on_disk = Vec::new();
+        let mut intact_in_cache = Vec::new();
         for (block, bytes) in (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK)) {
             let entry = body.table.get(block);
             if entry == HOLE {
@@ -190,8 +190,8 @@ impl<D: Disk> Store<D> {
             if read && matches(entry, bytes).is_ok() {
                 continue;
             }
-            if is_good(body, block).is_some() {
-                only_on_disk.push((block, if read { bytes.to_vec() } else { Vec::new() }));
+            if cached_if_intact(body, block).is_some() {
+                intact_in_cache.push((block, if read { bytes.to_vec() } else { Vec::new() }));
             } else {
                 self.counters.corrupt_blocks.add(1);
                 scrubbed.bad.push(block);
@@ -199,7 +199,7 @@ impl<D: Disk> Store<D> {
         }
         scrubbed.next = (end < body.table.extent()).then_some(end);
         drop(state);
-        scrubbed.rewritten = self.rewrite_blocks(&chunk, only_on_disk)?;
+        scrubbed.rewritten = self.rewrite_blocks(&chunk, intact_in_cache)?;
         self.limit_open_files();
         Ok(scrubbed)
     }
@@ -215,12 +215,12 @@ impl<D: Disk> Store<D> {
         for (block, on_disk) in blocks {
             let mut state = chunk.write();
             state.usable()?;
-            let Some(body) = state.body.as_ref().filter(|_| state.place == Place::Here) else { break };
+            let Some(body) = state.body.as_ref().filter(|_| state.lifecycle == Lifecycle::Present) else { break };
             // Skips the block if its cached copy is no longer intact.
-            let Some(good) = is_good(body, block) else { continue };
+            let Some(good) = cached_if_intact(body, block) else { continue };
             let entry = body.table.get(block);
-            let kept = evidence_of(&state, BadPart::Block, data_at(block), entry, on_disk);
-            self.keep_evidence(&mut [kept])?;
+            let saved = evidence_of(&state, BadPart::Block, data_at(block), entry, on_disk);
+            self.save_evidence(&mut [saved])?;
             let written = body.file.write_at(&[io::IoSlice::new(&good)], data_at(block));
             if let Err(err) = written {
                 return Err(self.fail(&mut state, "cannot rewrite a block", err));
@@ -250,9 +250,9 @@ impl<D: Disk> Store<D> {
 }
 
 /// Reads a block through the page cache, and returns it if it matches its checksum.
-fn is_good<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
+fn cached_if_intact<F: DiskFile>(body: &Body<F>, block: u32) -> Option<Vec<u8>> {
     let mut bytes = vec![0; BLOCK];
-    let read = fill(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false);
+    let read = read_unverified(body, block, &mut bytes, ReadMode::MayBlock).unwrap_or(false);
     (read && matches(body.table.get(block), &bytes).is_ok()).then_some(bytes)
 }
 

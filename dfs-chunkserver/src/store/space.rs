@@ -12,17 +12,17 @@ const RESERVE_DIVISOR: u64 = 20;
 pub(crate) const SHORT_RESERVES: u64 = 2;
 /// The most bytes written between two queries of the free space. This bounds how late the store notices that another
 /// process has filled the disk.
-const UNASKED_MAX: u64 = 256 << 20;
+const BUDGET_MAX: u64 = 256 << 20;
 
 /// The bytes that may be written before the free space must be queried again.
 #[derive(Debug, Default)]
-pub(super) struct Room(AtomicU64);
+pub(super) struct SpaceBudget(AtomicU64);
 
 pub(crate) fn reserve_of(space: Space) -> u64 {
     space.total / RESERVE_DIVISOR
 }
 
-impl Room {
+impl SpaceBudget {
     /// Accounts for `bytes` that are about to be written, or returns `NoSpace`.
     pub(super) fn take<D: Disk>(&self, disk: &D, bytes: u64) -> Result<(), StoreError> {
         if bytes == 0 {
@@ -38,7 +38,7 @@ impl Room {
             return Err(StoreError::NoSpace);
         }
         // Grants only an eighth, so that queries become more frequent as the disk fills.
-        self.0.store((above / 8).min(UNASKED_MAX).saturating_sub(bytes), Ordering::Relaxed);
+        self.0.store((above / 8).min(BUDGET_MAX).saturating_sub(bytes), Ordering::Relaxed);
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, Seq};
 use dfs_proto::planted;
 
 use super::Store;
-use super::chunk::{Place, Shared, State, locked};
+use super::chunk::{Lifecycle, Shared, State, locked};
 use super::error::StoreError;
 use super::file::ChunkFile;
 use super::layout::chunk_dir;
@@ -68,7 +68,7 @@ impl<D: Disk> Store<D> {
                 Ok(())
             }
             Err(err) => {
-                self.distrust();
+                self.mark_suspect();
                 if planted!(SyncErrorForgotten) {
                     self.finish_sync(&mut state, mark);
                     return Err(StoreError::Io { what: "cannot sync a chunk", source: err });
@@ -93,7 +93,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<Option<Begun<D::File>>, StoreError> {
         let mut state = chunk.write();
         state.usable()?;
-        if state.place == Place::Unborn {
+        if state.lifecycle == Lifecycle::Uncreated {
             return Ok(None);
         }
         let clean = !state.dirty() && state.named;
@@ -101,7 +101,7 @@ impl<D: Disk> Store<D> {
         if clean && !state.header.open {
             return Ok(None);
         }
-        if self.cache_alone {
+        if self.suspect_at_start {
             let source = io::ErrorKind::ReadOnlyFilesystem.into();
             return Err(StoreError::Io { what: "cannot sync a chunk after an earlier sync failure", source });
         }
@@ -131,7 +131,7 @@ impl<D: Disk> Store<D> {
     }
 
     fn finish_sync(&self, state: &mut State<D::File>, mark: Mark) {
-        if state.place != Place::Here {
+        if state.lifecycle != Lifecycle::Present {
             return;
         }
         state.named = true;
@@ -178,7 +178,7 @@ impl<D: Disk> Store<D> {
 
     /// Syncs one chunk's file. Any failure marks the disk as suspect.
     pub(super) fn sync_file(&self, file: &ChunkFile<D::File>) -> io::Result<()> {
-        file.sync_data().inspect_err(|_| self.distrust())
+        file.sync_data().inspect_err(|_| self.mark_suspect())
     }
 
     fn sync_disk(&self) -> io::Result<()> {
@@ -186,7 +186,7 @@ impl<D: Disk> Store<D> {
             self.counters.batch_syncs.add(1);
             self.disk.sync_all().inspect_err(|_| {
                 self.packs.fail();
-                self.distrust();
+                self.mark_suspect();
             })
         })
     }
@@ -215,7 +215,7 @@ impl<D: Disk> Store<D> {
         let mut dirty = Vec::new();
         for chunk in self.open.all() {
             let state = chunk.read();
-            if state.place == Place::Here && state.dirty() && state.packed.is_none() {
+            if state.lifecycle == Lifecycle::Present && state.dirty() && state.packed.is_none() {
                 let mark = mark(&state);
                 drop(state);
                 dirty.push((chunk, mark));

@@ -12,7 +12,7 @@ use super::sync::copy;
 pub(super) struct WholeSync {
     /// Held briefly, and never during a sync.
     turns: Mutex<Turns>,
-    over: Condvar,
+    finished: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -32,10 +32,10 @@ impl WholeSync {
     pub(super) fn after_now(&self, sync: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let mut turns = locked(&self.turns);
         // A sync that is already running may have missed the caller's writes.
-        let mine = turns.begun + 1;
-        while turns.ended < mine {
+        let needed = turns.begun + 1;
+        while turns.ended < needed {
             if turns.begun > turns.ended {
-                turns = self.over.wait(turns).unwrap_or_else(PoisonError::into_inner);
+                turns = self.finished.wait(turns).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
             turns.begun += 1;
@@ -47,10 +47,10 @@ impl WholeSync {
                 let turn = turns.ended;
                 turns.failed.get_or_insert((turn, error));
             }
-            self.over.notify_all();
+            self.finished.notify_all();
         }
         match &turns.failed {
-            Some((turn, error)) if *turn <= mine => Err(copy(error)),
+            Some((turn, error)) if *turn <= needed => Err(copy(error)),
             Some(_) | None => Ok(()),
         }
     }

@@ -78,7 +78,7 @@ impl Table {
     }
 
     /// Returns the number of blocks that are not holes.
-    pub(super) fn filled(&self) -> u32 {
+    pub(super) fn data_blocks(&self) -> u32 {
         small(self.entries.iter().filter(|entry| **entry != HOLE).count())
     }
 

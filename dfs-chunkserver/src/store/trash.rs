@@ -9,7 +9,7 @@ use dfs_disk::{Disk, Entry, Space};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Place, blocks_of_len, locked};
+use super::chunk::{Lifecycle, blocks_of_len, locked};
 use super::error::StoreError;
 use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::recover::make_strays;
@@ -51,7 +51,7 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
-        let blocks = self.take_away(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
+        let blocks = self.remove_replica(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
         self.trash
             .bytes
             .fetch_add(u64::from(blocks) * u64::from(dfs_proto::units::BLOCK_SIZE), Ordering::Relaxed);
@@ -65,7 +65,7 @@ impl<D: Disk> Store<D> {
     /// unlinked is removed with the trash.
     pub fn discard(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{TRASH}/{}", self.new_name(0, id));
-        if self.take_away(id, &name, false)?.is_none() {
+        if self.remove_replica(id, &name, false)?.is_none() {
             return Ok(());
         }
         // The move must be durable before the unlink, as in `empty_trash`.
@@ -88,8 +88,8 @@ impl<D: Disk> Store<D> {
             self.unpack(&mut state)?;
         }
         drop(state);
-        self.take_away(id, &name, true)?;
-        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))?;
+        self.remove_replica(id, &name, true)?;
+        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))?;
         log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
         self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
@@ -112,11 +112,11 @@ impl<D: Disk> Store<D> {
 
     /// Removes a replica, and moves its own file to `to`. Returns the file's block count, or `None` if it had no own
     /// file, as after an aborted backfill that wrote nothing.
-    fn take_away(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
+    fn remove_replica(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
         let chunk = self.find_to_remove(id)?;
         let _one = locked(&chunk.syncing);
         let mut state = chunk.write();
-        if state.place == Place::Gone {
+        if state.lifecycle == Lifecycle::Removed {
             return Err(StoreError::NoChunk(id));
         }
         if let Some(location) = state.location() {
@@ -124,7 +124,7 @@ impl<D: Disk> Store<D> {
                 .delete(id, location, keep)
                 .map_err(StoreError::full_or_io("cannot delete a packed chunk"))?;
         }
-        let mut moved = state.packed.take().is_none() && state.place != Place::Unborn;
+        let mut moved = state.packed.take().is_none() && state.lifecycle != Lifecycle::Uncreated;
         if moved {
             // A failing disk must still delete. If a record comes back, the deletion is ordered again.
             if let Err(error) = self.packs.sync_deferred() {
@@ -141,7 +141,7 @@ impl<D: Disk> Store<D> {
                 self.index.forget(id);
             }
         }
-        state.place = Place::Gone;
+        state.lifecycle = Lifecycle::Removed;
         state.body = None;
         state.synced = state.writes;
         self.replicas.shard(id).write().active.remove(&id);
@@ -162,7 +162,7 @@ impl<D: Disk> Store<D> {
         }
         // The moves must be durable first, or a power cut could bring an unlinked file back under its old name.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
-        let mut gone = 0;
+        let mut unlinked = 0;
         for entry in self.disk.list(TRASH).map_err(StoreError::io("cannot list the trash"))? {
             if trash_number(&entry.name).is_some_and(|number| number < mark) {
                 self.disk
@@ -171,10 +171,10 @@ impl<D: Disk> Store<D> {
                 let data = trashed_bytes(&entry);
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
                 let _ = self.trash.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
-                gone += 1;
+                unlinked += 1;
             }
         }
-        Ok(gone)
+        Ok(unlinked)
     }
 
     /// Returns the disk's space.
@@ -201,7 +201,7 @@ impl<D: Disk> Store<D> {
         let deferred = self.packs.sync_deferred();
         self.check_packs();
         deferred.map_err(StoreError::full_or_io("cannot sync a pack"))?;
-        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))
+        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))
     }
 
     /// Makes the removal of files from a chunk's directory durable.

@@ -15,7 +15,7 @@ use dfs_proto::planted;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Holes, Packed, Place, Shared, State, Stream};
+use super::chunk::{Body, Holes, Packed, Lifecycle, Shared, State, Stream};
 use super::error::{Damage, StoreError};
 use super::file::ChunkFile;
 use super::header::{self, Slots};
@@ -23,7 +23,7 @@ use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, data_at
 use super::pack::Data;
 use super::packed::Cause;
 use super::pieces::{Piece, Write};
-use super::read::{ReadMode, fill, matches};
+use super::read::{ReadMode, read_unverified, matches};
 use super::table::{HOLE, Table, entry_of, sector_of};
 
 /// The largest preallocation step for a sequential writer: an eighth of a 64 MiB chunk.
@@ -84,39 +84,39 @@ impl<D: Disk> Store<D> {
         let merged = self.merge(chunk.id, old, pieces)?;
         let (new, overwritten) = count(old.map(|body| &body.table), pieces);
         let new_bytes = u64::from(new) * u64::from(BLOCK_SIZE);
-        self.room.take(&self.disk, new_bytes).inspect_err(|_| self.counters.no_space.add(1))?;
+        self.space_budget.take(&self.disk, new_bytes).inspect_err(|_| self.counters.no_space.add(1))?;
         self.before_data_change(state)?;
-        let born = state.place == Place::Unborn;
-        if born {
+        let is_new = state.lifecycle == Lifecycle::Uncreated;
+        if is_new {
             self.create_file(chunk, state, self.fits_pack(state.header.extent))?;
         } else if state.holes != Holes::Clean && fills_hole(state, pieces) {
             self.clean_holes(state)?;
         }
         if let Some(body) = &state.body
-            && !born
+            && !is_new
             && new > 0
         {
-            hold_space(body, pieces, overwritten > 0).inspect_err(|_| self.counters.no_space.add(1))?;
+            preallocate_for_write(body, pieces, overwritten > 0).inspect_err(|_| self.counters.no_space.add(1))?;
         }
         let Some(body) = &mut state.body else { return Err(StoreError::NoChunk(chunk.id)) };
         state.writes += 1;
         if let Err(err) = write_data(&*body.file, pieces, &merged) {
             // Holes are never read from the file, so data that reached only holes is invisible.
             if err.kind() == io::ErrorKind::StorageFull && overwritten == 0 {
-                return Err(self.no_space(chunk, state, born));
+                return Err(self.no_space(chunk, state, is_new));
             }
             return Err(self.fail(state, "cannot write a chunk's data", err));
         }
         let changed = set_entries(&mut body.table, pieces, &merged);
         let file = body.file.clone();
-        let written = if born {
-            self.write_birth(state, &file)
+        let written = if is_new {
+            self.write_initial_head(state, &file)
         } else {
             write_sectors(&*file, chunk.id, &body.table, &changed)
         };
         if let Err(err) = written {
-            if err.kind() == io::ErrorKind::StorageFull && born {
-                return Err(self.no_space(chunk, state, born));
+            if err.kind() == io::ErrorKind::StorageFull && is_new {
+                return Err(self.no_space(chunk, state, is_new));
             }
             return Err(self.fail(state, "cannot write a chunk's checksums", err));
         }
@@ -155,7 +155,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<Box<[u8; BLOCK]>, StoreError> {
         let mut bytes = Box::new([0; BLOCK]);
         let Some(body) = body else { return Ok(bytes) };
-        let damage = if !fill(body, block, &mut bytes[..], ReadMode::MayBlock)? {
+        let damage = if !read_unverified(body, block, &mut bytes[..], ReadMode::MayBlock)? {
             Damage::Unreadable
         } else if matches(body.table.get(block), &bytes[..]).is_err() && !planted!(MergeUnverified) {
             Damage::Checksum
@@ -189,7 +189,7 @@ impl<D: Disk> Store<D> {
             ChunkFile::Own(created.map_err(StoreError::full_or_io("cannot create a chunk"))?)
         };
         state.body = Some(Body { file: Arc::new(file), table: Table::default(), stream: Stream::default() });
-        state.place = Place::Here;
+        state.lifecycle = Lifecycle::Present;
         state.named = false;
         self.counters.chunks_created.add(1);
         self.open.add(chunk);
@@ -201,26 +201,26 @@ impl<D: Disk> Store<D> {
         &self,
         chunk: &Shared<D::File>,
         state: &mut State<D::File>,
-        born: bool,
+        is_new: bool,
     ) -> StoreError {
         self.counters.no_space.add(1);
-        if born {
-            self.uncreate(chunk, state);
+        if is_new {
+            self.remove_new_file(chunk, state);
         } else {
             state.holes = Holes::Dirty;
             // Space preallocated for the write may extend beyond the end of the file.
-            state.ahead = true;
-            cut_back(state);
+            state.has_preallocation = true;
+            truncate_partial_write(state);
         }
         StoreError::NoSpace
     }
 
-    fn uncreate(&self, chunk: &Shared<D::File>, state: &mut State<D::File>) {
+    fn remove_new_file(&self, chunk: &Shared<D::File>, state: &mut State<D::File>) {
         state.body = None;
         match self.disk.remove(&chunk_path(chunk.id)) {
             Ok(()) => {
                 self.removals.add(chunk.id);
-                state.place = Place::Unborn;
+                state.lifecycle = Lifecycle::Uncreated;
                 state.writes = state.synced;
             }
             Err(err) => log::error!(chunk:% = chunk.id; "{err}; an empty chunk file remains"),
@@ -228,7 +228,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes both header slots and the table of a new file in one call, so that a small file costs three calls in all.
-    pub(super) fn write_birth(
+    pub(super) fn write_initial_head(
         &self,
         state: &mut State<D::File>,
         file: &ChunkFile<D::File>,
@@ -267,18 +267,18 @@ impl<D: Disk> Store<D> {
         if range.offset != stream.next || stream.next == 0 {
             // This may start a stream. A file that takes only one write gets no preallocation.
             let end = range.end();
-            *stream = Stream { next: end, allocated: end, tried: end, step: range.len, ..*stream };
+            *stream = Stream { next: end, allocated: end, attempted: end, step: range.len, ..*stream };
             return;
         }
         stream.next = range.end();
-        if stream.next > stream.tried {
+        if stream.next > stream.attempted {
             stream.step = stream.step.saturating_mul(2).min(STEP_MAX);
             let upto = stream.next.saturating_add(stream.step).min(self.config.chunk_size.bytes());
             let len = u64::from(upto - stream.next);
-            let roomy = len > 0 && self.room.take(&self.disk, len).is_ok();
-            stream.tried = upto;
-            if roomy {
-                state.ahead = true;
+            let has_space = len > 0 && self.space_budget.take(&self.disk, len).is_ok();
+            stream.attempted = upto;
+            if has_space {
+                state.has_preallocation = true;
                 match body.file.allocate(DATA_AT + u64::from(stream.next), len) {
                     Ok(()) => stream.allocated = upto,
                     Err(err) => log::debug!("chunk {}: cannot preallocate space: {err}", state.header.chunk),
@@ -303,7 +303,7 @@ fn write_behind(stream: &mut Stream, range: Range, chunk_bytes: u32) -> Option<(
 
 /// Truncates the file after a partial write extended it. The next process would otherwise expect checksums up to the
 /// new length.
-fn cut_back<F: DiskFile>(state: &mut State<F>) {
+fn truncate_partial_write<F: DiskFile>(state: &mut State<F>) {
     let Some(body) = &mut state.body else { return };
     let end = data_at(state.blocks.max(body.table.extent()));
     if body.file.len().is_ok_and(|len| len > end) {
@@ -339,13 +339,13 @@ fn count(table: Option<&Table>, pieces: &[Piece<'_>]) -> (u32, u32) {
 /// Preallocates the space whose lack could not be rolled back in the middle of a write:
 /// - new table sectors, which are written after the data;
 /// - new blocks, if the write also overwrites existing ones.
-fn hold_space<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: bool) -> Result<(), StoreError> {
+fn preallocate_for_write<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: bool) -> Result<(), StoreError> {
     let page = u64::from(BLOCK_SIZE);
     let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
     let pages = |table_bytes: usize| (TABLE_AT + table_bytes as u64).next_multiple_of(page);
     let (has, needs) = (pages(body.table.sectors() * SECTOR), pages(Table::bytes_for(end)));
     if needs > has {
-        set_aside(&*body.file, has, needs - has)?;
+        try_preallocate(&*body.file, has, needs - has)?;
     }
     if !overwrites {
         return Ok(());
@@ -357,14 +357,14 @@ fn hold_space<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: boo
     for run in holes.chunk_by(|left, right| *right <= left + 1) {
         let (first, after) = (run[0], run[run.len() - 1] + 1);
         if first * BLOCK_SIZE < next || after * BLOCK_SIZE > allocated {
-            set_aside(&*body.file, data_at(first), u64::from(after - first) * page)?;
+            try_preallocate(&*body.file, data_at(first), u64::from(after - first) * page)?;
         }
     }
     Ok(())
 }
 
 /// Preallocates a range. Reports only a full disk: the write itself meets any other error.
-fn set_aside<F: DiskFile>(file: &F, offset: u64, len: u64) -> Result<(), StoreError> {
+fn try_preallocate<F: DiskFile>(file: &F, offset: u64, len: u64) -> Result<(), StoreError> {
     match file.allocate(offset, len) {
         Err(err) if err.kind() == io::ErrorKind::StorageFull => Err(StoreError::NoSpace),
         Ok(()) | Err(_) => Ok(()),
@@ -409,7 +409,7 @@ fn write_data<F: DiskFile>(file: &F, pieces: &[Piece<'_>], merged: &[Merged]) ->
 fn set_entries(table: &mut Table, pieces: &[Piece<'_>], merged: &[Merged]) -> Vec<usize> {
     let had = table.sectors();
     let mut changed = Vec::new();
-    let mut note = |block| {
+    let mut mark_changed = |block| {
         let sector = sector_of(block);
         if sector < had && changed.last() != Some(&sector) {
             changed.push(sector);
@@ -419,13 +419,13 @@ fn set_entries(table: &mut Table, pieces: &[Piece<'_>], merged: &[Merged]) -> Ve
         if let Piece::Whole { block, crcs, .. } = *piece {
             for (block, crc) in (block..).zip(crcs) {
                 table.set(block, entry_of(Crc(*crc)));
-                note(block);
+                mark_changed(block);
             }
         }
     }
     for merged in merged {
         table.set(merged.block, entry_of(crc32c(&merged.bytes[..])));
-        note(merged.block);
+        mark_changed(merged.block);
     }
     changed.sort_unstable();
     changed.dedup();
@@ -477,17 +477,17 @@ impl<D: Disk> Store<D> {
         let chunk = self.find(id)?;
         let mut state = chunk.write();
         // A full chunk has no preallocation beyond its end.
-        if !state.ahead || state.blocks >= self.config.chunk_size.blocks() {
+        if !state.has_preallocation || state.blocks >= self.config.chunk_size.blocks() {
             return Ok(());
         }
         state.usable()?;
         self.open_body(&chunk, &mut state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         // Punching has no effect beyond the end of a file. Only truncation releases that space.
-        let cut = body.file.len().and_then(|len| body.file.set_len(len));
+        let truncated = body.file.len().and_then(|len| body.file.set_len(len));
         body.stream = Stream::default();
-        cut.map_err(StoreError::io("cannot truncate a chunk"))?;
-        state.ahead = false;
+        truncated.map_err(StoreError::io("cannot truncate a chunk"))?;
+        state.has_preallocation = false;
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use dfs_proto::ids::{ChunkId, SizeEpoch};
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Holes, Place, Shared, State, locked};
+use super::chunk::{Body, Holes, Lifecycle, Shared, State, locked};
 use super::error::StoreError;
 use super::layout::{BLOCK, chunk_dir, data_at, index};
 use super::pack::is_full;
@@ -41,7 +41,7 @@ impl<D: Disk> Store<D> {
             return Ok(false);
         }
         self.open_body(&chunk, &mut state)?;
-        if state.place == Place::Here {
+        if state.lifecycle == Lifecycle::Present {
             self.zero_blocks(&chunk, &mut state, from, to)?;
         }
         state.header.size_epoch = epoch;
@@ -69,7 +69,7 @@ impl<D: Disk> Store<D> {
         self.before_data_change(state)?;
         let Some(body) = &mut state.body else { return Ok(()) };
         let mut merged = Vec::new();
-        for (block, start, end) in ragged_ends(from, to) {
+        for (block, start, end) in partial_ends(from, to) {
             if body.table.get(block) != HOLE {
                 let mut bytes = self.old_block(chunk.id, Some(body), block)?;
                 bytes[start..end].fill(0);
@@ -89,7 +89,7 @@ impl<D: Disk> Store<D> {
         if is_full(&moved) {
             // Without space for the deletion record, the directory entry is made durable instead.
             let named = self.sync_file(&body.file).and_then(|()| self.disk.sync_dir(&chunk_dir(chunk.id)));
-            moved = named.inspect_err(|_| self.distrust());
+            moved = named.inspect_err(|_| self.mark_suspect());
         }
         self.check_packs();
         if let Err(err) = written.and(moved).and_then(|()| self.sync_file(&body.file)) {
@@ -191,7 +191,7 @@ fn whole_blocks(from: u32, to: u32) -> Range<u32> {
 }
 
 /// Returns the partial blocks at the ends of `from..to`, each as its number and the start and end within it.
-pub(super) fn ragged_ends(from: u32, to: u32) -> Vec<(u32, usize, usize)> {
+pub(super) fn partial_ends(from: u32, to: u32) -> Vec<(u32, usize, usize)> {
     let whole = whole_blocks(from, to);
     let mut ends = Vec::with_capacity(2);
     if from < to && !from.is_multiple_of(BLOCK_SIZE) {
@@ -211,11 +211,11 @@ mod tests {
 
     #[test]
     fn range_splits_into_whole_blocks_and_partial_ends() {
-        assert_eq!((whole_blocks(0, 8192), ragged_ends(0, 8192)), (0..2, vec![]));
-        assert_eq!((whole_blocks(1, 8193), ragged_ends(1, 8193)), (1..2, vec![(0, 1, 4096), (2, 0, 1)]));
-        assert_eq!((whole_blocks(5, 10), ragged_ends(5, 10)), (1..1, vec![(0, 5, 10)]));
-        assert_eq!((whole_blocks(4096, 4100), ragged_ends(4096, 4100)), (1..1, vec![(1, 0, 4)]));
-        assert_eq!((whole_blocks(4000, 4096), ragged_ends(4000, 4096)), (1..1, vec![(0, 4000, 4096)]));
-        assert_eq!((whole_blocks(7, 7), ragged_ends(7, 7)), (1..1, vec![]));
+        assert_eq!((whole_blocks(0, 8192), partial_ends(0, 8192)), (0..2, vec![]));
+        assert_eq!((whole_blocks(1, 8193), partial_ends(1, 8193)), (1..2, vec![(0, 1, 4096), (2, 0, 1)]));
+        assert_eq!((whole_blocks(5, 10), partial_ends(5, 10)), (1..1, vec![(0, 5, 10)]));
+        assert_eq!((whole_blocks(4096, 4100), partial_ends(4096, 4100)), (1..1, vec![(1, 0, 4)]));
+        assert_eq!((whole_blocks(4000, 4096), partial_ends(4000, 4096)), (1..1, vec![(0, 4000, 4096)]));
+        assert_eq!((whole_blocks(7, 7), partial_ends(7, 7)), (1..1, vec![]));
     }
 }

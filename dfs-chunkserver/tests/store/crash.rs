@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use dfs_chunkserver::store::{
-    Damage, Durability, Header, HeaderChange, Mhwm, Store, StoreConfig, StoreError, ToClose,
+    Damage, Durability, Header, HeaderChange, Mhwm, Store, StoreConfig, StoreError, ToFinalize,
 };
 use dfs_disk::sim::{Rng, SimDisk};
 use dfs_proto::chunk::Range;
@@ -39,7 +39,7 @@ struct Oracle {
     open_num: u32,
     /// Set if the chunk was finalized in `open_num` since the last change. The value says whether that was
     /// acknowledged.
-    closed: Option<bool>,
+    finalized: Option<bool>,
 }
 
 impl Oracle {
@@ -56,7 +56,7 @@ impl Oracle {
             durable_version: 0,
             epoch: 0,
             open_num: 1,
-            closed: None,
+            finalized: None,
         }
     }
 
@@ -157,13 +157,13 @@ impl World {
         Ok(())
     }
 
-    fn close(&mut self, chunk: ChunkId) -> Outcome {
+    fn finalize(&mut self, chunk: ChunkId) -> Outcome {
         let oracle = self.chunks.get_mut(&chunk).unwrap();
-        oracle.closed = Some(false);
-        let closing = [ToClose { chunk, open_num: OpenNum(oracle.open_num), seq: Seq(5), note: None }];
-        let digest = self.store.as_ref().unwrap().close_many(&closing).pop().unwrap()?;
-        assert!(digest.is_some(), "nobody writes meanwhile");
-        oracle.closed = Some(true);
+        oracle.finalized = Some(false);
+        let requests = [ToFinalize { chunk, open_num: OpenNum(oracle.open_num), seq: Seq(5), note: None }];
+        let digest = self.store.as_ref().unwrap().finalize_many(&requests).pop().unwrap()?;
+        assert!(digest.is_some(), "no write runs concurrently");
+        oracle.finalized = Some(true);
         oracle.synced(oracle.version);
         Ok(())
     }
@@ -171,7 +171,7 @@ impl World {
     /// Reopens a finalized chunk for writing.
     fn reopen(&mut self, chunk: ChunkId) -> Outcome {
         let oracle = self.chunks.get_mut(&chunk).unwrap();
-        if oracle.closed.take().is_none() {
+        if oracle.finalized.take().is_none() {
             return Ok(());
         }
         oracle.open_num += 1;
@@ -225,7 +225,7 @@ impl World {
             }
             match self.rng.below(10) {
                 0..3 => self.sync(chunk)?,
-                7 | 8 => self.close(chunk)?,
+                7 | 8 => self.finalize(chunk)?,
                 3 => self.zero(chunk)?,
                 4 => {
                     let oracle = self.chunks.get_mut(&chunk).unwrap();
@@ -271,7 +271,7 @@ impl World {
     }
 
     /// Opens the disk after a crash and checks it against the oracle.
-    fn judge(&self, disk: &SimDisk, power: bool, what: &str) {
+    fn check(&self, disk: &SimDisk, power: bool, what: &str) {
         let (store, opened) = open(disk, config(SIZE, 100));
         assert_eq!(opened.damaged_slots, 0, "{what}");
         assert!(store.hb_ctr() > self.hb_ctr, "{what}");
@@ -291,12 +291,12 @@ impl World {
                 "{what}: {header:?}"
             );
             if power {
-                assert!(header.version.0 >= oracle.durable_version, "{what}: a fence was forgotten");
+                assert!(header.version.0 >= oracle.durable_version, "{what}: a fence was lost");
             }
-            self.judge_bytes(&store, *chunk, oracle, power, what);
-            match oracle.closed {
+            self.check_bytes(&store, *chunk, oracle, power, what);
+            match oracle.finalized {
                 Some(acked) if header.open || header.open_num.0 < oracle.open_num => {
-                    assert!(!acked, "{what}: {chunk} was closed");
+                    assert!(!acked, "{what}: {chunk} was finalized");
                 }
                 Some(_) => {
                     assert_eq!(store.table(*chunk).unwrap().digest, header.digest, "{what}: {chunk}");
@@ -307,27 +307,27 @@ impl World {
         }
     }
 
-    fn judge_bytes(&self, store: &Store<SimDisk>, chunk: ChunkId, oracle: &Oracle, power: bool, what: &str) {
+    fn check_bytes(&self, store: &Store<SimDisk>, chunk: ChunkId, oracle: &Oracle, power: bool, what: &str) {
         let last = oracle.snaps.last().unwrap();
         for (block, range) in
             (0..SIZE as usize / BLOCK).map(|block| (block, block * BLOCK..(block + 1) * BLOCK))
         {
             let at = u32::try_from(range.start).unwrap();
             let number = u32::try_from(block).unwrap();
-            let unsettled = if power {
+            let may_be_torn = if power {
                 oracle.touched[block] || !oracle.table
             } else {
                 !oracle.acked && oracle.last_touched[block]
             };
             let mut result = read(store, chunk, at, 4096);
             if let Err(StoreError::Corrupt { damage: Damage::Checksum, .. }) = result {
-                assert!(unsettled, "{what}: {chunk} block {block} is called corrupt");
+                assert!(may_be_torn, "{what}: {chunk} block {block} is called corrupt");
                 assert!(store.resolve_torn(chunk, number).unwrap());
                 result = read(store, chunk, at, 4096);
             }
             let mut found = result.unwrap().data.to_vec();
             found.resize(BLOCK, 0);
-            if !unsettled {
+            if !may_be_torn {
                 assert!(found == last[range], "{what}: {chunk} block {block} has changed");
                 continue;
             }
@@ -341,7 +341,7 @@ impl World {
 }
 
 /// Builds the world after a crash. The recovered state is synced, so it must survive the next crash.
-fn next_life(world: &World, disk: SimDisk, seed: u64) -> World {
+fn next_incarnation(world: &World, disk: SimDisk, seed: u64) -> World {
     let mut next = World {
         rng: Rng::new(seed),
         disk,
@@ -358,17 +358,17 @@ fn next_life(world: &World, disk: SimDisk, seed: u64) -> World {
         };
         let version = header.version.0;
         let epoch = header.size_epoch.0;
-        let closed = oracle.closed.filter(|_| !header.open && header.open_num.0 == oracle.open_num);
+        let finalized = oracle.finalized.filter(|_| !header.open && header.open_num.0 == oracle.open_num);
         let open_num =
-            if closed.is_some() { header.open_num.0 } else { oracle.open_num.max(header.open_num.0) };
-        if closed.is_none() {
+            if finalized.is_some() { header.open_num.0 } else { oracle.open_num.max(header.open_num.0) };
+        if finalized.is_none() {
             // Leaves the chunk open, as a recovery does.
             let open_num = Some(OpenNum(open_num));
             let change = HeaderChange { open: Some(true), open_num, ..HeaderChange::default() };
             store.set_header(*chunk, &change, Durability::Later).unwrap();
         }
         store.sync(*chunk, Seq(0)).unwrap();
-        let mut found = Oracle { version, epoch, open_num, closed, ..Oracle::new() };
+        let mut found = Oracle { version, epoch, open_num, finalized, ..Oracle::new() };
         found.snaps = vec![read_whole(&store, *chunk, SIZE).unwrap()];
         found.synced(version);
         // A file without a block has no table yet.
@@ -386,21 +386,21 @@ fn stop_at(seed: u64, stop: u64, cuts: u64) -> bool {
     world.store = None;
     let killed = world.disk.fork(seed);
     killed.crash_process();
-    world.judge(&killed, false, &format!("seed {seed}, killed after {stop}"));
+    world.check(&killed, false, &format!("seed {seed}, killed after {stop}"));
     for cut in 0..cuts {
         let disk = world.disk.fork(seed ^ cut << 32 ^ stop);
         disk.power_cut();
-        world.judge(&disk, true, &format!("seed {seed}, power cut {cut} after {stop}"));
+        world.check(&disk, true, &format!("seed {seed}, power cut {cut} after {stop}"));
         // The state must survive a second power cut, because recovery itself can be interrupted.
         disk.power_cut();
-        world.judge(&disk, true, &format!("seed {seed}, power cut {cut} after {stop}, and again"));
+        world.check(&disk, true, &format!("seed {seed}, power cut {cut} after {stop}, and again"));
         let seed = seed ^ cut << 40 ^ stop << 8;
-        let mut next = next_life(&world, disk, seed);
+        let mut next = next_incarnation(&world, disk, seed);
         next.disk.stop_after(Rng::new(seed).below(60));
         let _ = next.run();
         next.store = None;
         next.disk.power_cut();
-        next.judge(&next.disk, true, &format!("in the life after, seed {seed}"));
+        next.check(&next.disk, true, &format!("after the second crash, seed {seed}"));
     }
     finished
 }
@@ -438,7 +438,7 @@ fn punch_interrupted_by_a_kill_leaves_old_data_or_zeros() {
             assert!(!done || zeros == (1..4).contains(&number));
         }
         if done {
-            assert!(stop > 1, "there is nothing to be cut short");
+            assert!(stop > 1, "the punch has too few operations to interrupt");
             return;
         }
     }

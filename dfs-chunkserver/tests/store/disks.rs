@@ -4,7 +4,7 @@ use std::io::IoSlice;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use dfs_chunkserver::store::{
-    Expect, Fleet, Label, Mhwm, OpenError, Pace, Store, StoreError, Unfit, load_all, survey,
+    Expect, LoadedDisks, Label, Mhwm, OpenError, ScanOptions, Store, StoreError, Unfit, load_all, survey,
 };
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
@@ -111,7 +111,7 @@ fn counters_only_increase_and_survive_a_power_cut() {
     disk.power_cut();
     assert!(open(&disk, small()).1.clean);
     disk.power_cut();
-    assert!(!open(&disk, small()).1.clean, "the marker serves once");
+    assert!(!open(&disk, small()).1.clean, "the marker is valid for one start");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn full_disk_opens_and_accepts_fences() {
         store.fence(&[(id(1), ChunkVersion(version))]).unwrap()[0].as_ref().unwrap();
         let marks =
             Mhwm { generation: Generation(1), max_term: Term(version.into()), max_meta_index: LogIndex(1) };
-        assert!(matches!(store.set_mhwm(marks), Err(StoreError::NoSpace)), "that is no fault of the disk");
+        assert!(matches!(store.set_mhwm(marks), Err(StoreError::NoSpace)), "a full disk is not an I/O error");
     }
 }
 
@@ -270,8 +270,8 @@ fn kill_during_the_startup_scan_leaves_a_clean_disk_clean() {
         steps.fetch_add(1, Ordering::Relaxed);
     };
     let (store, opened) =
-        Store::load(disk.clone(), EXPECT, small(), Pace { threads: 3, step: &count }).unwrap();
-    assert_eq!((opened.replicas.len(), steps.into_inner()), (300, 256), "whoever waits hears of each step");
+        Store::load(disk.clone(), EXPECT, small(), ScanOptions { threads: 3, step: &count }).unwrap();
+    assert_eq!((opened.replicas.len(), steps.into_inner()), (300, 256), "the callback runs for each directory");
     assert!(opened.replicas.is_sorted_by_key(|header| header.chunk));
     drop(store);
     disk.crash_process();
@@ -282,25 +282,25 @@ fn kill_during_the_startup_scan_leaves_a_clean_disk_clean() {
 
 #[test]
 fn load_all_skips_failed_disks_and_refuses_foreign_ones() {
-    let pace = Pace { threads: 1, step: &|| {} };
-    let load = |disks: &[&SimDisk]| -> Result<Fleet<SimDisk>, (usize, OpenError)> {
+    let scan_options = ScanOptions { threads: 1, step: &|| {} };
+    let load = |disks: &[&SimDisk]| -> Result<LoadedDisks<SimDisk>, (usize, OpenError)> {
         let disks: Vec<SimDisk> = disks.iter().map(|disk| disk.reopen()).collect();
-        load_all(&disks, (CLUSTER, EXPECT.os_boot), small(), pace)
+        load_all(&disks, (CLUSTER, EXPECT.os_boot), small(), scan_options)
     };
     let (good, new) = (sim(1), SimDisk::new(2, CAPACITY));
-    let (rotten, dead, nameless) = (sim(3), sim(4), sim(5));
-    rotten.flip_bit("boot", 15, 0);
+    let (corrupt, dead, nameless) = (sim(3), sim(4), sim(5));
+    corrupt.flip_bit("boot", 15, 0);
     dead.fail(Call::Read, "");
     nameless.flip_bit("disk.json", 15, 0);
     // Releases the locks that initialization took.
-    [&good, &rotten, &dead, &nameless].into_iter().for_each(SimDisk::crash_process);
-    let fleet = load(&[&rotten, &new, &dead, &good, &nameless]).unwrap();
-    assert_eq!(fleet.loaded.iter().map(|(at, ..)| *at).collect::<Vec<_>>(), [3]);
-    assert_eq!(fleet.new, [1]);
-    assert_eq!(fleet.failed.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [0, 2, 4]);
-    drop(fleet);
+    [&good, &corrupt, &dead, &nameless].into_iter().for_each(SimDisk::crash_process);
+    let outcome = load(&[&corrupt, &new, &dead, &good, &nameless]).unwrap();
+    assert_eq!(outcome.loaded.iter().map(|(at, ..)| *at).collect::<Vec<_>>(), [3]);
+    assert_eq!(outcome.new, [1]);
+    assert_eq!(outcome.failed.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [0, 2, 4]);
+    drop(outcome);
     // Without a good disk the server's identity is unknown, and using the empty disk would give it a new one.
-    assert!(matches!(load(&[&new, &rotten]), Err((1, OpenError::Damaged { file: "boot" }))));
+    assert!(matches!(load(&[&new, &corrupt]), Err((1, OpenError::Damaged { file: "boot" }))));
     let other = SimDisk::new(6, CAPACITY);
     Store::init(&other, &Label { server: ServerId(9), ..LABEL }).unwrap();
     other.crash_process();
@@ -342,7 +342,7 @@ fn trashed_replica_can_be_created_again() {
     assert!(opened.replicas.is_empty());
     assert_eq!(disk.list("trash").unwrap().len(), 3);
     assert!(store.space().unwrap().trash > 0);
-    assert_eq!(store.empty_trash(store.trash_mark()).unwrap(), 3, "of a process before");
+    assert_eq!(store.empty_trash(store.trash_mark()).unwrap(), 3, "files trashed by an earlier process");
 }
 
 #[test]
@@ -365,15 +365,15 @@ fn survey_reports_headers_fences_and_extents_and_changes_nothing() {
     disk.crash_process();
     let before = disk.list("chunks/01").unwrap();
     let found = survey(disk.clone()).unwrap();
-    assert_eq!((found.whose.label, found.whose.starts), (LABEL, 1));
-    assert_eq!((found.whose.mhwm.generation, found.whose.mhwm.max_meta_index), (Generation(2), LogIndex(99)));
+    assert_eq!((found.identity.label, found.identity.starts), (LABEL, 1));
+    assert_eq!((found.identity.mhwm.generation, found.identity.mhwm.max_meta_index), (Generation(2), LogIndex(99)));
     let extents: Vec<u32> = found.replicas.iter().map(|header| header.extent).collect();
-    assert_eq!(extents, [10, 4100, 8192], "the last one is known to the block");
-    assert_eq!(found.replicas[0].version, ChunkVersion(8), "the fence log's word counts");
+    assert_eq!(extents, [10, 4100, 8192], "the last extent is rounded up to a block");
+    assert_eq!(found.replicas[0].version, ChunkVersion(8), "the fence log takes precedence");
     assert!(found.unfit.is_empty());
     assert_eq!(disk.list("chunks/01").unwrap(), before);
     let (store, _) = open(&disk, small());
-    assert_eq!(store.hb_ctr(), 2, "a look is no start");
+    assert_eq!(store.hb_ctr(), 2, "a survey does not raise the start counter");
     // The next header keeps the extent that was recovered after the crash.
     write(&store, id(3), 0, &[8; 10]).unwrap();
     assert_eq!(store.header(id(3)).unwrap().extent, 8192);

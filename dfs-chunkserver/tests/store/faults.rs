@@ -1,7 +1,7 @@
 //! Tests each fault of the model separately: failed syncs and writes, flipped bits, bad sectors and a full disk.
 
 use dfs_chunkserver::store::{
-    Damage, Durability, Expect, HeaderChange, ReadMode, Stock, Store, StoreConfig, StoreError, ToClose, Unfit,
+    Damage, Durability, Expect, HeaderChange, ReadMode, RepairData, Store, StoreConfig, StoreError, ToFinalize, Unfit,
 };
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
@@ -55,7 +55,7 @@ fn failed_sync_fails_the_replica_permanently() {
         assert!(store.suspect() && store.header(id(1)).unwrap().failed);
         assert!(store.mark_clean_shutdown().is_err());
         let store = reopen(&disk, store);
-        assert!(matches!(read(&store, id(1), 0, 10), Err(StoreError::Failed(_))), "for good");
+        assert!(matches!(read(&store, id(1), 0, 10), Err(StoreError::Failed(_))), "the failure survives a restart");
         store.quarantine(id(1)).unwrap();
         store.create(header(id(1))).unwrap();
     }
@@ -64,21 +64,21 @@ fn failed_sync_fails_the_replica_permanently() {
 /// Data that a failed sync lost stays in the page cache, and a sync by another process reports no error.
 #[test]
 fn failed_sync_is_remembered_until_a_reboot() {
-    let notes = |disk: &SimDisk| {
+    let markers = |disk: &SimDisk| {
         let names = disk.list("").unwrap().into_iter().map(|entry| entry.name);
         names.filter(|name| name.starts_with("suspect-")).count()
     };
     // The error goes either to the process that then exits, or to the sync at the next start.
-    for told in [true, false] {
+    for is_reported in [true, false] {
         let (disk, store) = with_chunk(1);
         write(&store, id(1), 0, &[8; 100]).unwrap();
         disk.fail(Call::Sync, "chunks/01/");
-        if told {
+        if is_reported {
             store.sync(id(1), Seq(2)).unwrap_err();
         }
         drop(store);
         disk.crash_process();
-        if told {
+        if is_reported {
             disk.heal();
         }
         let (store, opened) = open(&disk, small());
@@ -86,13 +86,13 @@ fn failed_sync_is_remembered_until_a_reboot() {
         disk.heal();
         assert!(matches!(store.sync(id(1), Seq(2)), Err(StoreError::Io { .. } | StoreError::Failed(_))));
         assert!(store.mark_clean_shutdown().is_err());
-        assert_eq!(notes(&disk), 1);
+        assert_eq!(markers(&disk), 1);
         drop(store);
         disk.power_cut();
         let other = Expect { os_boot: OsBootId(8), ..EXPECT };
         let (store, opened) = Store::open(disk.clone(), other, small()).unwrap();
         assert!(!opened.suspect && !store.suspect());
-        assert_eq!(notes(&disk), 0);
+        assert_eq!(markers(&disk), 0);
         // Synced data is intact. Unsynced data is as after a crash.
         assert_eq!(&read(&store, id(1), 5000, 4000).unwrap().data[..4000], [7; 4000]);
         match read(&store, id(1), 0, 100) {
@@ -126,8 +126,8 @@ fn sync_of_a_finalized_chunk_succeeds_on_a_suspect_disk() {
     let (disk, store) = with_chunk(1);
     store.create(header(id(2))).unwrap();
     write(&store, id(2), 0, &[7; 10]).unwrap();
-    let close = ToClose { chunk: id(1), open_num: OpenNum(1), seq: Seq(1), note: None };
-    assert!(matches!(store.close_many(&[close])[..], [Ok(Some(_))]));
+    let request = ToFinalize { chunk: id(1), open_num: OpenNum(1), seq: Seq(1), note: None };
+    assert!(matches!(store.finalize_many(&[request])[..], [Ok(Some(_))]));
     disk.fail(Call::Sync, &path(id(2)));
     store.sync(id(2), Seq(1)).unwrap_err();
     disk.heal();
@@ -234,9 +234,9 @@ fn corrupt_block_is_repaired_from_another_member() {
     let (disk, store) = with_chunk(1);
     disk.flip_bit(&path(id(1)), DATA_AT + 5000, 0);
     let good = [7; BLOCK];
-    let given = |bytes: &[u8]| Stock { entries: vec![crc32c(&good).0], data: bytes.to_vec().into() };
-    assert!(matches!(store.mend(id(1), 1, &given(&[8; BLOCK]), true), Err(StoreError::BadChecksum { .. })));
-    store.mend(id(1), 1, &given(&good), true).unwrap();
+    let supplied = |bytes: &[u8]| RepairData { entries: vec![crc32c(&good).0], data: bytes.to_vec().into() };
+    assert!(matches!(store.repair_blocks(id(1), 1, &supplied(&[8; BLOCK]), true), Err(StoreError::BadChecksum { .. })));
+    store.repair_blocks(id(1), 1, &supplied(&good), true).unwrap();
     write(&store, id(1), 5000, &[9; 10]).unwrap();
     let store = reopen(&disk, store);
     assert_eq!(read(&store, id(1), 4096, 4096).unwrap().data[904..914], [9; 10]);
@@ -244,9 +244,9 @@ fn corrupt_block_is_repaired_from_another_member() {
     // The blocks of a corrupt table sector are repaired too, one by one.
     disk.flip_bit(&path(id(1)), TABLE_AT, 0);
     let store = reopen(&disk, store);
-    store.mend(id(1), 0, &given(&good), true).unwrap();
+    store.repair_blocks(id(1), 0, &supplied(&good), true).unwrap();
     let store = reopen(&disk, store);
-    assert_eq!(store.verify(id(1)).unwrap().bad, [1, 2], "what is not repaired stays unknown");
+    assert_eq!(store.verify(id(1)).unwrap().bad, [1, 2], "unrepaired entries stay lost");
     store.repair_hole(id(1), 1).unwrap();
     assert!(store.resolve_torn(id(1), 2).unwrap());
     assert!(!store.resolve_torn(id(1), 2).unwrap());
@@ -271,7 +271,7 @@ fn unreadable_sector_is_reported_and_never_resolved_as_torn() {
     disk.heal();
     disk.fail_range(Call::Read, &path(id(1)), 0..512);
     let store = reopen(&disk, store);
-    read(&store, id(1), 0, 4096).expect("the other slot serves");
+    read(&store, id(1), 0, 4096).expect("the other slot is intact");
 }
 
 #[test]
@@ -313,15 +313,15 @@ fn full_disk_refuses_only_writes_that_need_space() {
         )
         .unwrap();
     assert!(disk.flip_bit(&path(id(2)), DATA_AT, 0));
-    let given = Stock { entries: vec![crc32c(&[3; BLOCK]).0], data: vec![3; BLOCK].into() };
-    assert_eq!(store.mend(id(2), 0, &given, true).unwrap().mended, 1);
+    let supplied = RepairData { entries: vec![crc32c(&[3; BLOCK]).0], data: vec![3; BLOCK].into() };
+    assert_eq!(store.repair_blocks(id(2), 0, &supplied, true).unwrap().repaired, 1);
     assert!(read_whole(&store, id(2), 65_536).is_ok());
 
     let before = store.trash_mark();
     // The timestamp comes from a clock that is years behind.
     store.trash(id(3), 0).unwrap();
     assert!(store.space().unwrap().trash >= 65_536);
-    assert_eq!(store.empty_trash(before).unwrap(), 0, "not before its time");
+    assert_eq!(store.empty_trash(before).unwrap(), 0, "files trashed after the mark stay");
     assert_eq!(store.empty_trash(store.trash_mark()).unwrap(), 1);
     assert_eq!(store.space().unwrap().trash, 0);
     write(&store, id(n), 0, &[5; 4096]).unwrap();
@@ -367,8 +367,8 @@ fn finalization_releases_preallocated_space_even_after_a_restart() {
             store = reopen_with(&disk, store, config(1 << 20, 100));
         }
         let before = store.space().unwrap().free;
-        let close = ToClose { chunk: id(1), open_num: OpenNum(1), seq: Seq(1), note: None };
-        assert!(matches!(store.close_many(std::slice::from_ref(&close))[..], [Ok(Some(_))]));
+        let request = ToFinalize { chunk: id(1), open_num: OpenNum(1), seq: Seq(1), note: None };
+        assert!(matches!(store.finalize_many(std::slice::from_ref(&request))[..], [Ok(Some(_))]));
         assert_eq!(store.space().unwrap().free, before + 65_536, "killed: {killed}");
         assert_eq!(read(&store, id(1), 131_072, 65_536).unwrap().data[..], [7; 65_536]);
         // With no space to release, a trim does no I/O.
@@ -537,7 +537,7 @@ fn versions_never_decrease_and_fences_are_durable() {
     assert!(store.fence(&[(id(1), ChunkVersion(7))]).unwrap()[0].is_ok());
     assert_eq!(store.header(id(1)).unwrap().version, ChunkVersion(7));
     assert!(store.fence(&[(id(1), ChunkVersion(6))]).unwrap()[0].is_err());
-    assert!(store.suspect(), "it stays so");
+    assert!(store.suspect(), "the disk stays suspect");
 }
 
 #[test]

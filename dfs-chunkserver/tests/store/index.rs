@@ -20,7 +20,7 @@ fn len_of(n: u64) -> usize {
 fn idle(disk: &SimDisk) -> Store<SimDisk> {
     let (store, _) = open(disk, mixed());
     (0..40).for_each(|n| put(&store, n, len_of(n)));
-    close(&store, &store.ids());
+    finalize(&store, &store.ids());
     store.close_synced_files();
     maintain(&store, 2);
     assert_eq!(store.resting(), 40);
@@ -160,7 +160,7 @@ fn disk_keeps_format_1_until_its_first_pack_or_index() {
         maintain(&store, 1);
         assert_eq!(format(), 1);
         put(&store, n, len_of(n));
-        close(&store, &[id(n)]);
+        finalize(&store, &[id(n)]);
         maintain(&store, 1);
         assert_eq!(format(), 2);
     }

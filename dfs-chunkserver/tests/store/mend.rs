@@ -2,7 +2,7 @@
 //! after they are saved as evidence.
 
 use bytes::Bytes;
-use dfs_chunkserver::store::{BadPart, Evidence, Mended, Stock, Store, StoreError};
+use dfs_chunkserver::store::{BadPart, Evidence, RepairOutcome, RepairData, Store, StoreError};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::ids::Seq;
@@ -38,29 +38,29 @@ fn reopen(disk: &SimDisk, store: Store<SimDisk>) -> Store<SimDisk> {
     open(disk, small()).0
 }
 
-fn places(kept: &[Evidence]) -> Vec<(u64, BadPart, u64)> {
-    kept.iter().map(|evidence| (evidence.number, evidence.part, evidence.at)).collect()
+fn locations(saved: &[Evidence]) -> Vec<(u64, BadPart, u64)> {
+    saved.iter().map(|evidence| (evidence.number, evidence.part, evidence.at)).collect()
 }
 
 #[test]
 fn repair_replaces_only_corrupt_blocks() {
     let (disk, store, other) = two();
-    let good = other.stock(id(1), 0, BLOCKS).unwrap();
+    let good = other.repair_data(id(1), 0, BLOCKS).unwrap();
     assert_eq!((good.entries[2], good.data.len()), (0, 3 * BLOCK));
     flip(&disk, DATA_AT + 4096 + 10);
-    let mine = store.stock(id(1), 0, BLOCKS).unwrap();
+    let mine = store.repair_data(id(1), 0, BLOCKS).unwrap();
     assert_eq!(mine.entries, [good.entries[0], 1, 0, good.entries[3]]);
     assert_eq!(mine.data.len(), 2 * BLOCK);
 
     write(&other, id(1), 0, &[9; 4096]).unwrap();
-    let newer = other.stock(id(1), 0, BLOCKS).unwrap();
-    assert_eq!(store.mend(id(1), 0, &newer, true).unwrap(), Mended { mended: 1, ..Mended::default() });
+    let newer = other.repair_data(id(1), 0, BLOCKS).unwrap();
+    assert_eq!(store.repair_blocks(id(1), 0, &newer, true).unwrap(), RepairOutcome { repaired: 1, ..RepairOutcome::default() });
     let bytes = read(&store, id(1), 0, 16_384).unwrap().data;
-    assert!(bytes[..8192].iter().all(|byte| *byte == 7), "block 0 was good, block 1 is again");
-    let kept = store.evidence().unwrap();
-    assert_eq!(places(&kept), [(1, BadPart::Block, DATA_AT + 4096)]);
-    assert_eq!((kept[0].bytes[10], kept[0].bytes[11], kept[0].stored), (6, 7, good.entries[1]));
-    assert_eq!(store.mend(id(1), 0, &newer, true).unwrap(), Mended::default(), "nothing is bad");
+    assert!(bytes[..8192].iter().all(|byte| *byte == 7), "block 0 is unchanged and block 1 is repaired");
+    let saved = store.evidence().unwrap();
+    assert_eq!(locations(&saved), [(1, BadPart::Block, DATA_AT + 4096)]);
+    assert_eq!((saved[0].bytes[10], saved[0].bytes[11], saved[0].stored), (6, 7, good.entries[1]));
+    assert_eq!(store.repair_blocks(id(1), 0, &newer, true).unwrap(), RepairOutcome::default(), "nothing is bad");
 }
 
 #[test]
@@ -68,13 +68,13 @@ fn block_with_a_different_checksum_is_accepted_only_on_insist() {
     let (disk, store, other) = two();
     flip(&disk, DATA_AT + 10);
     write(&other, id(1), 0, &[9; 4096]).unwrap();
-    let given = other.stock(id(1), 0, 1).unwrap();
-    let left = store.mend(id(1), 0, &given, false).unwrap();
-    assert_eq!(left, Mended { differ: vec![0], ..Mended::default() });
+    let supplied = other.repair_data(id(1), 0, 1).unwrap();
+    let left = store.repair_blocks(id(1), 0, &supplied, false).unwrap();
+    assert_eq!(left, RepairOutcome { differ: vec![0], ..RepairOutcome::default() });
     assert_eq!(store.verify(id(1)).unwrap().bad, [0]);
-    let none = Stock { entries: vec![1], data: Bytes::new() };
-    assert_eq!(store.mend(id(1), 0, &none, true).unwrap().bad, [0], "the other's is damaged, too");
-    assert_eq!(store.mend(id(1), 0, &given, true).unwrap().mended, 1);
+    let none = RepairData { entries: vec![1], data: Bytes::new() };
+    assert_eq!(store.repair_blocks(id(1), 0, &none, true).unwrap().bad, [0], "the peer's block is corrupt too");
+    assert_eq!(store.repair_blocks(id(1), 0, &supplied, true).unwrap().repaired, 1);
     assert_eq!(read(&store, id(1), 0, 1).unwrap().data[0], 9);
 }
 
@@ -82,12 +82,12 @@ fn block_with_a_different_checksum_is_accepted_only_on_insist() {
 fn corrupt_or_malformed_repair_data_is_refused() {
     let (disk, store, other) = two();
     flip(&disk, DATA_AT + 10);
-    let good = other.stock(id(1), 0, 1).unwrap();
-    let wrong = Stock { data: vec![3; BLOCK].into(), ..good.clone() };
-    assert!(matches!(store.mend(id(1), 0, &wrong, true), Err(StoreError::BadChecksum { offset: 0, .. })));
-    let short = Stock { data: Bytes::new(), ..good.clone() };
-    assert!(matches!(store.mend(id(1), 0, &short, true), Err(StoreError::Invalid)));
-    assert!(matches!(store.mend(id(1), 16, &good, true), Err(StoreError::Invalid)));
+    let good = other.repair_data(id(1), 0, 1).unwrap();
+    let wrong = RepairData { data: vec![3; BLOCK].into(), ..good.clone() };
+    assert!(matches!(store.repair_blocks(id(1), 0, &wrong, true), Err(StoreError::BadChecksum { offset: 0, .. })));
+    let short = RepairData { data: Bytes::new(), ..good.clone() };
+    assert!(matches!(store.repair_blocks(id(1), 0, &short, true), Err(StoreError::Invalid)));
+    assert!(matches!(store.repair_blocks(id(1), 16, &good, true), Err(StoreError::Invalid)));
     assert_eq!(store.verify(id(1)).unwrap().bad, [0]);
 }
 
@@ -97,12 +97,12 @@ fn repair_changes_nothing_until_the_evidence_is_saved() {
         let (disk, store, other) = two();
         flip(&disk, DATA_AT + 10);
         disk.fail(call, "evidence.log");
-        let given = other.stock(id(1), 0, 1).unwrap();
+        let supplied = other.repair_data(id(1), 0, 1).unwrap();
         // The error does not fail the replica.
-        assert!(matches!(store.mend(id(1), 0, &given, true), Err(StoreError::NotKept(_))));
+        assert!(matches!(store.repair_blocks(id(1), 0, &supplied, true), Err(StoreError::EvidenceNotSaved(_))));
         assert_eq!(store.verify(id(1)).unwrap().bad, [0]);
         disk.heal();
-        assert_eq!(store.mend(id(1), 0, &given, true).unwrap().mended, 1);
+        assert_eq!(store.repair_blocks(id(1), 0, &supplied, true).unwrap().repaired, 1);
         assert!(store.verify(id(1)).unwrap().bad.is_empty());
     }
 }
@@ -111,25 +111,25 @@ fn repair_changes_nothing_until_the_evidence_is_saved() {
 fn bad_sectors_in_the_evidence_log_do_not_prevent_repair() {
     const RECORD: u64 = 4608;
     let (disk, store, other) = two();
-    let given = other.stock(id(1), 0, 1).unwrap();
-    let mend = |store: &Store<SimDisk>| {
+    let supplied = other.repair_data(id(1), 0, 1).unwrap();
+    let repair_blocks = |store: &Store<SimDisk>| {
         flip(&disk, DATA_AT + 10);
-        assert_eq!(store.mend(id(1), 0, &given, true).unwrap().mended, 1);
+        assert_eq!(store.repair_blocks(id(1), 0, &supplied, true).unwrap().repaired, 1);
     };
-    mend(&store);
-    mend(&store);
+    repair_blocks(&store);
+    repair_blocks(&store);
     // The first record becomes unreadable, and the slot of the third becomes unwritable.
     disk.fail_range(Call::Read, "evidence.log", 512..1024);
     disk.fail_range(Call::Write, "evidence.log", 2 * RECORD + 512..2 * RECORD + 1024);
     let store = reopen(&disk, store);
-    mend(&store);
-    let kept: Vec<u64> = store.evidence().unwrap().iter().map(|evidence| evidence.number).collect();
-    assert_eq!(kept, [2, 4]);
+    repair_blocks(&store);
+    let saved: Vec<u64> = store.evidence().unwrap().iter().map(|evidence| evidence.number).collect();
+    assert_eq!(saved, [2, 4]);
     assert!(store.verify(id(1)).unwrap().bad.is_empty());
 }
 
 /// Stops the disk after each operation of `work` in turn, and checks it after a power cut.
-fn stopped_anywhere(flips: &[u64], work: impl Fn(&Store<SimDisk>)) {
+fn stop_at_every_operation(flips: &[u64], work: impl Fn(&Store<SimDisk>)) {
     for after in 0.. {
         let (disk, store, _) = two();
         flips.iter().for_each(|at| flip(&disk, *at));
@@ -143,11 +143,11 @@ fn stopped_anywhere(flips: &[u64], work: impl Fn(&Store<SimDisk>)) {
         let changed = flips.iter().zip(&before).filter(|(at, byte)| byte_of(&disk, **at) != **byte);
         let changed: Vec<u64> = changed.map(|(at, _)| *at).collect();
         let store = open(&disk, small()).0;
-        let kept = store.evidence().unwrap();
+        let saved = store.evidence().unwrap();
         for at in changed {
             let holds =
                 |evidence: &Evidence| (evidence.at..evidence.at + evidence.bytes.len() as u64).contains(&at);
-            assert!(kept.iter().any(holds), "byte {at} was replaced and not kept, after {after} operations");
+            assert!(saved.iter().any(holds), "byte {at} was replaced without evidence, after {after} operations");
         }
         // Any remaining corruption still fails the read.
         let bytes = read(&store, id(1), 0, 8192);
@@ -168,17 +168,17 @@ fn byte_of(disk: &SimDisk, at: u64) -> u8 {
 
 #[test]
 fn block_repair_survives_a_power_cut_at_every_operation() {
-    let given = two().2.stock(id(1), 0, BLOCKS).unwrap();
-    stopped_anywhere(&[DATA_AT + 10, DATA_AT + 4096 + 700], |store| {
-        let _cut = store.mend(id(1), 0, &given, true);
+    let supplied = two().2.repair_data(id(1), 0, BLOCKS).unwrap();
+    stop_at_every_operation(&[DATA_AT + 10, DATA_AT + 4096 + 700], |store| {
+        let _interrupted = store.repair_blocks(id(1), 0, &supplied, true);
     });
 }
 
 #[test]
 fn head_scrub_survives_a_power_cut_at_every_operation() {
     for slot in [0, 4096] {
-        stopped_anywhere(&[slot + 50, TABLE_AT + 9], |store| {
-            let _cut = store.scrub_head(id(1));
+        stop_at_every_operation(&[slot + 50, TABLE_AT + 9], |store| {
+            let _interrupted = store.scrub_head(id(1));
         });
     }
 }
@@ -194,10 +194,10 @@ fn scrub_reports_bad_blocks_and_rewrites_the_head() {
     }
     assert_eq!(store.scrub_head(id(1)).unwrap().rewritten, 3, "both slots are in memory, too");
     assert_eq!(store.scrub_blocks(id(1), 0).unwrap().bad, [3]);
-    let kept = places(&store.evidence().unwrap());
+    let saved = locations(&store.evidence().unwrap());
     let expected =
         [(1, BadPart::HeaderSlot, 0), (2, BadPart::HeaderSlot, 4096), (3, BadPart::TableSector, TABLE_AT)];
-    assert_eq!(kept, expected);
+    assert_eq!(saved, expected);
     let store = reopen(&disk, store);
     assert_eq!(store.scrub_head(id(1)).unwrap().rewritten, 0);
     assert_eq!(store.header(id(1)).unwrap().seq_synced, Seq(1));

@@ -28,7 +28,7 @@ enum Step {
     Fence { chunk: u64 },
     Header { chunk: u64 },
     Trash { chunk: u64 },
-    Close { chunk: u64 },
+    Finalize { chunk: u64 },
     Maintain,
     Kill,
     Stop,
@@ -98,7 +98,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => chunk.clone().prop_map(|chunk| Step::Trim { chunk }),
         1 => chunk.clone().prop_map(|chunk| Step::Fence { chunk }),
         1 => chunk.clone().prop_map(|chunk| Step::Header { chunk }),
-        3 => chunk.clone().prop_map(|chunk| Step::Close { chunk }),
+        3 => chunk.clone().prop_map(|chunk| Step::Finalize { chunk }),
         4 => Just(Step::Maintain),
         1 => chunk.prop_map(|chunk| Step::Trash { chunk }),
         1 => Just(Step::Kill),
@@ -112,7 +112,7 @@ struct World {
     store: Option<Store<SimDisk>>,
     models: BTreeMap<ChunkId, Model>,
     /// The versions of removed replicas. A re-created replica is never older, because fences may outlive a replica.
-    gone: BTreeMap<ChunkId, u32>,
+    removed_versions: BTreeMap<ChunkId, u32>,
 }
 
 impl World {
@@ -123,7 +123,7 @@ impl World {
     fn model(&mut self, chunk: u64) -> &mut Model {
         let id = id(chunk);
         if !self.models.contains_key(&id) {
-            let version = self.gone.get(&id).copied().unwrap_or(1);
+            let version = self.removed_versions.get(&id).copied().unwrap_or(1);
             self.store().create(Header { version: ChunkVersion(version), ..header(id) }).unwrap();
             self.models.insert(id, Model { version, ..Model::default() });
         }
@@ -141,7 +141,7 @@ impl World {
         assert!(opened.quarantined.is_empty() && opened.damaged_slots == 0);
         // A replica that was never written existed only in the previous process.
         for (id, model) in &self.models {
-            self.gone.insert(*id, model.version);
+            self.removed_versions.insert(*id, model.version);
         }
         self.models.retain(|id, _| store.contains(*id));
         for header in &opened.replicas {
@@ -191,12 +191,12 @@ impl World {
                 self.model(*chunk);
                 self.store().trash(id(*chunk), 100).unwrap();
                 let model = self.models.remove(&id(*chunk)).unwrap();
-                self.gone.insert(id(*chunk), model.version);
+                self.removed_versions.insert(id(*chunk), model.version);
                 assert!(!self.store().contains(id(*chunk)));
             }
-            Step::Close { chunk } => {
+            Step::Finalize { chunk } => {
                 self.model(*chunk);
-                close(self.store(), &[id(*chunk)]);
+                finalize(self.store(), &[id(*chunk)]);
             }
             Step::Maintain => maintain(self.store(), 4),
             Step::Kill => self.reopen(false),
@@ -297,7 +297,7 @@ proptest! {
         let disk = sim(seed);
         let (store, opened) = open(&disk, config);
         assert!(opened.clean && opened.replicas.is_empty());
-        let mut world = World { disk, config, store: Some(store), models: BTreeMap::new(), gone: BTreeMap::new() };
+        let mut world = World { disk, config, store: Some(store), models: BTreeMap::new(), removed_versions: BTreeMap::new() };
         for step in &steps {
             world.apply(step);
         }

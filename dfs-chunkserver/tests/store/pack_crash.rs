@@ -83,7 +83,7 @@ fn run(disk: &SimDisk, seed: u64, histories: &mut Histories) -> Option<(u64, u64
 }
 
 /// Checks the disk, and returns its state as the histories for the next process.
-fn judge(disk: &SimDisk, histories: &Histories, power: bool, what: &str) -> Histories {
+fn check(disk: &SimDisk, histories: &Histories, power: bool, what: &str) -> Histories {
     let (store, _) = open(disk, packing());
     let padded = |bytes: &Vec<u8>| {
         [&bytes[..LIMIT.min(bytes.len())], &vec![0; LIMIT.saturating_sub(bytes.len())]].concat()
@@ -120,12 +120,12 @@ fn packs_and_compaction_survive_a_crash_at_every_operation() {
                 } else {
                     after.power_cut()
                 }
-                let mut next = judge(&after, &histories, cut > 0, &what);
+                let mut next = check(&after, &histories, cut > 0, &what);
                 // The state that a start found is durable, and the next process builds on it.
                 after.stop_after(Rng::new(stop ^ cut).below(60));
                 run(&after, stop, &mut next);
                 after.power_cut();
-                judge(&after, &next, true, &format!("{what}, second crash"));
+                check(&after, &next, true, &format!("{what}, second crash"));
             }
             if let Some(counts) = finished {
                 (compactions, moves) = (compactions + counts.0, moves + counts.1);

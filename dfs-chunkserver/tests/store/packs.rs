@@ -28,7 +28,7 @@ pub(crate) fn filled(disk: &SimDisk, count: u64) -> Store<SimDisk> {
     for n in 0..count {
         put(&store, n, 1024);
     }
-    close(&store, &ids);
+    finalize(&store, &ids);
     store
 }
 
@@ -89,7 +89,7 @@ fn idle_replicas_of_one_kib_take_under_two_even_if_each_was_synced() {
                 store.sync(id(n), Seq(1)).unwrap();
             }
         }
-        close(&store, &store.ids());
+        finalize(&store, &store.ids());
         maintain(&store, 200);
         assert!(packed_bytes(&disk) < 1000 * 2048, "{} bytes", packed_bytes(&disk));
         assert_eq!((store.resting(), store.space().unwrap().trash), (1000, 0));
@@ -138,7 +138,7 @@ fn no_flipped_bit_hides_a_replica_or_revives_an_old_one() {
         (0..3).for_each(|n| put(&store, n, 40));
         write(&store, id(1), 0, &pattern(7, 40)).unwrap();
         store.discard(id(2)).unwrap();
-        close(&store, &[id(0), id(1)]);
+        finalize(&store, &[id(0), id(1)]);
         let stored = [0, 1].map(|n| store.stored(id(n)).unwrap());
         if sealed {
             store.mark_clean_shutdown().unwrap();
@@ -190,7 +190,7 @@ fn corruption_survives_compaction_until_the_scrub_and_block_repair_fix_it() {
     let found = read(&store, id(0), 0, 1);
     assert!(matches!(found, Err(StoreError::Corrupt { block: 0, damage: Damage::Checksum, .. })));
     assert_eq!(store.scrub_blocks(id(0), 0).unwrap().bad, [0]);
-    assert_eq!(store.mend(id(0), 0, &peer.stock(id(0), 0, 1).unwrap(), false).unwrap().mended, 1);
+    assert_eq!(store.repair_blocks(id(0), 0, &peer.repair_data(id(0), 0, 1).unwrap(), false).unwrap().repaired, 1);
     let stored = store.stored(id(0)).unwrap();
     assert!(disk.flip_bit(&stored.head_file, stored.heads[0].start + 30, 0));
     assert_eq!([0, 1].map(|_| store.scrub_head(id(0)).unwrap().rewritten), [1, 0]);
@@ -258,7 +258,7 @@ fn packed_replicas_are_cloned_truncated_surveyed_and_quarantined() {
         (store.stored(id(2)).unwrap().packed, contents(&store, id(2), 5000)),
         (true, pattern(1, 5000))
     );
-    close(&store, &store.ids());
+    finalize(&store, &store.ids());
     maintain(&store, 3);
     let (live, _) = store.headers_from(ChunkId(0), 10).unwrap();
     assert_eq!(

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_chunkserver::store::{
-    Expect, Header, Label, Opened, ReadBlocks, ReadMode, Store, StoreConfig, StoreError, ToClose, Write,
+    Expect, Header, Label, Opened, ReadBlocks, ReadMode, Store, StoreConfig, StoreError, ToFinalize, Write,
 };
 use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
@@ -120,10 +120,10 @@ pub(crate) fn put<D: Disk>(store: &Store<D>, n: u64, len: usize) {
 }
 
 /// Finalizes replicas.
-pub(crate) fn close<D: Disk>(store: &Store<D>, ids: &[ChunkId]) {
-    let one = |chunk: &ChunkId| ToClose { chunk: *chunk, open_num: OpenNum(1), seq: Seq(1), note: None };
-    for closed in store.close_many(&ids.iter().map(one).collect::<Vec<_>>()) {
-        assert!(closed.unwrap().is_some());
+pub(crate) fn finalize<D: Disk>(store: &Store<D>, ids: &[ChunkId]) {
+    let one = |chunk: &ChunkId| ToFinalize { chunk: *chunk, open_num: OpenNum(1), seq: Seq(1), note: None };
+    for finalized in store.finalize_many(&ids.iter().map(one).collect::<Vec<_>>()) {
+        assert!(finalized.unwrap().is_some());
     }
 }
 

@@ -36,7 +36,7 @@ fn truncated_finalized_file_is_corrupt_and_not_shorter() {
         let disk = sim(1);
         let (store, _) = open(&disk, config(2 << 20, 10));
         put(&store, 1, 300 * BLOCK);
-        close(&store, &[id(1)]);
+        finalize(&store, &[id(1)]);
         drop(store);
         disk.open(&path(id(1)), Open::Existing).unwrap().set_len(DATA_AT + u64::from(blocks) * 4096).unwrap();
         let (store, _) = open(&disk, config(2 << 20, 10));
@@ -53,7 +53,7 @@ fn only_a_write_since_finalization_makes_a_mismatch_torn() {
         let disk = sim(1);
         let (store, _) = open(&disk, config);
         put(&store, 1, 2 * BLOCK);
-        close(&store, &[id(1)]);
+        finalize(&store, &[id(1)]);
         store.set_header(id(1), &reopening(), Durability::Synced).unwrap();
         if is_written {
             write(&store, id(1), 0, &pattern(1, BLOCK)).unwrap();
@@ -75,7 +75,7 @@ fn first_write_after_finalization_is_resolvable_after_any_power_cut() {
         let disk = sim(seed);
         let (store, _) = open(&disk, small());
         put(&store, 1, BLOCK);
-        close(&store, &[id(1)]);
+        finalize(&store, &[id(1)]);
         store.set_header(id(1), &reopening(), Durability::Later).unwrap();
         write(&store, id(1), 0, &pattern(2, BLOCK)).unwrap();
         let store = restart(&disk, store);
@@ -92,7 +92,7 @@ fn lost_checksums_are_restored_only_from_intact_data() {
         let (store, _) = open(&disk, small());
         put(&store, 1, 2 * BLOCK);
         write(&store, id(1), 5 * 4096, b"after a hole").unwrap();
-        close(&store, &[id(1)]);
+        finalize(&store, &[id(1)]);
         assert!(disk.flip_bit(&path(id(1)), TABLE_AT, 0));
         assert!(is_intact || disk.flip_bit(&path(id(1)), DATA_AT, 0));
         let store = restart(&disk, store);
@@ -119,7 +119,7 @@ fn unreadable_pack_costs_only_its_replicas_at_a_start() {
     // Each start begins a new pack.
     let store = restart(&disk, filled(&disk, 3));
     put(&store, 3, 1024);
-    close(&store, &[id(3)]);
+    finalize(&store, &[id(3)]);
     store.mark_clean_shutdown().unwrap();
     let lost = store.stored(id(3)).unwrap().head_file;
     drop(store);

@@ -27,7 +27,7 @@ pub enum FsFailure {
 pub(super) const EVERYTHING: Range<u64> = 0..u64::MAX;
 
 #[derive(Clone, Debug)]
-struct Bad {
+struct Fault {
     call: Call,
     prefix: String,
     range: Range<u64>,
@@ -35,7 +35,7 @@ struct Bad {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Faults {
-    bad: Vec<Bad>,
+    injected: Vec<Fault>,
     /// Mutating operations so far.
     pub(super) ops: u64,
     fail_at: Option<u64>,
@@ -49,7 +49,7 @@ pub(super) fn eio() -> io::Error {
 }
 
 /// Returns the error for a call while the power is off, or on a handle from before a crash.
-pub(super) fn gone() -> io::Error {
+pub(super) fn disconnected() -> io::Error {
     io::Error::from_raw_os_error(libc::ENODEV)
 }
 
@@ -57,7 +57,7 @@ impl Faults {
     /// Counts the call, and returns an error if it must fail. `range` is empty for calls without one.
     pub(super) fn check(&mut self, call: Call, path: &str, range: Range<u64>) -> io::Result<()> {
         if self.stop_at.is_some_and(|stop| self.ops >= stop) {
-            return Err(gone());
+            return Err(disconnected());
         }
         match call {
             Call::Read => {}
@@ -78,19 +78,19 @@ impl Faults {
 
     /// Returns whether a persistent fault matches the call.
     pub(super) fn hits(&self, call: Call, path: &str, range: &Range<u64>) -> bool {
-        self.bad.iter().any(|bad| {
-            bad.call == call
-                && path.starts_with(&bad.prefix)
+        self.injected.iter().any(|injected| {
+            injected.call == call
+                && path.starts_with(&injected.prefix)
                 && if range.is_empty() {
-                    bad.range == EVERYTHING
+                    injected.range == EVERYTHING
                 } else {
-                    bad.range.start < range.end && range.start < bad.range.end
+                    injected.range.start < range.end && range.start < injected.range.end
                 }
         })
     }
 
     pub(super) fn fail(&mut self, call: Call, prefix: &str, range: Range<u64>) {
-        self.bad.push(Bad { call, prefix: prefix.to_owned(), range });
+        self.injected.push(Fault { call, prefix: prefix.to_owned(), range });
     }
 
     pub(super) fn fail_nth(&mut self, n: u64) {

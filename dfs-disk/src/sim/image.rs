@@ -122,7 +122,7 @@ impl Image {
 
     fn write_part(&mut self, at: u64, bytes: &[u8], rng: &mut Rng) {
         let (page, start) = (index(at), within(at));
-        self.set_aside(page, start..start + bytes.len(), rng);
+        self.save_durable(page, start..start + bytes.len(), rng);
         if !matches!(self.slots[page], Slot::Data(_)) {
             self.fill_slot(page, Slot::Data(zeros()));
         }
@@ -132,7 +132,7 @@ impl Image {
     }
 
     /// Saves the durable contents of `page` before its bytes in `which` change in memory.
-    fn set_aside(&mut self, page: usize, which: Range<usize>, rng: &mut Rng) {
+    fn save_durable(&mut self, page: usize, which: Range<usize>, rng: &mut Rng) {
         if self.slots.len() <= page {
             self.slots.resize(page + 1, Slot::Hole);
         }
@@ -191,7 +191,7 @@ impl Image {
             let (page, start) = (index(at), within(at));
             let take = (PAGE - start).min(usize::try_from(end - at).unwrap_or(PAGE));
             if matches!(self.slots[page], Slot::Data(_)) {
-                self.set_aside(page, start..start + take, rng);
+                self.save_durable(page, start..start + take, rng);
             }
             if take == PAGE {
                 self.fill_slot(page, Slot::Hole);
@@ -281,8 +281,8 @@ impl Image {
     /// Flips one bit, both in memory and on the device. Returns false if there is no data at `offset`.
     pub(super) fn flip_bit(&mut self, offset: u64, bit: u32) -> bool {
         let (page, at) = (index(offset), within(offset));
-        for kept in [self.undo.get_mut(&page), self.lost.get_mut(&page)].into_iter().flatten().flatten() {
-            kept[at] ^= 1 << (bit % 8);
+        for saved in [self.undo.get_mut(&page), self.lost.get_mut(&page)].into_iter().flatten().flatten() {
+            saved[at] ^= 1 << (bit % 8);
         }
         match self.slots.get_mut(page) {
             Some(Slot::Data(data)) if offset < self.len => {
@@ -355,9 +355,9 @@ mod tests {
         assert_eq!(image.space(), 4096);
         image.allocate(8192, 8192);
         image.punch(8192, 8192, &mut rng);
-        assert_eq!(image.space(), 12_288, "what lies behind the end stays");
+        assert_eq!(image.space(), 12_288, "a punch keeps space beyond the end");
         image.set_len(5000, &mut rng);
-        assert_eq!((image.space(), image.len()), (4096, 5000), "until the file is cut there");
+        assert_eq!((image.space(), image.len()), (4096, 5000), "a truncation releases it");
         image.set_len(10, &mut rng);
         image.set_len(5000, &mut rng);
         assert_eq!((image.space(), read_all(&image)), (0, vec![0; 5000]));

@@ -134,11 +134,11 @@ impl Names {
 
     /// Keeps a random prefix of each directory's pending changes, and drops the rest.
     pub(super) fn power_cut(&mut self, rng: &mut Rng) {
-        let mut cut = BTreeSet::new();
+        let mut truncated_dirs = BTreeSet::new();
         for change in std::mem::take(&mut self.pending) {
-            let lost = change.touches().iter().any(|dir| cut.contains(*dir)) || rng.coin();
+            let lost = change.touches().iter().any(|dir| truncated_dirs.contains(*dir)) || rng.coin();
             if lost {
-                cut.extend(change.touches().map(str::to_owned));
+                truncated_dirs.extend(change.touches().map(str::to_owned));
             } else {
                 change.apply(&mut self.durable);
             }

@@ -54,9 +54,9 @@ fn files_of_two_members_are_not_mixed_even_if_they_begin_alike() {
     let disk = SimDisk::new(1, 64 << 20);
     let first = member(2, 5);
     let second = Master { member: Some(3), ..member(2, 9) };
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &first, 99).unwrap();
-    follow(&mut on, &second, 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &first, 99).unwrap();
+    follow(&mut set, &second, 99).unwrap();
     assert_is(&disk, A, &first);
     assert_is(&disk, B, &second);
 }
@@ -64,14 +64,14 @@ fn files_of_two_members_are_not_mixed_even_if_they_begin_alike() {
 #[test]
 fn each_move_keeps_the_newest_complete_mirror() {
     let disk = SimDisk::new(1, 64 << 20);
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &member(2, 5), 99).unwrap();
-    follow(&mut on, &member(3, 10), 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &member(2, 5), 99).unwrap();
+    follow(&mut set, &member(3, 10), 99).unwrap();
     // Neither of these mirrors is completed.
     for id in [4, 1] {
         let mut next = member(id, 15);
         next.append(3 << 20);
-        follow(&mut on, &next, 1).unwrap();
+        follow(&mut set, &next, 1).unwrap();
         assert_is(&disk, B, &member(3, 10));
         assert_eq!(pinned(&disk), Some(u64::from(id)));
     }
@@ -80,14 +80,14 @@ fn each_move_keeps_the_newest_complete_mirror() {
 #[test]
 fn power_cut_during_a_move_leaves_the_previous_mirror() {
     let before = SimDisk::new(3, 64 << 20);
-    let mut on = mirrors(&[&before]);
-    follow(&mut on, &member(2, 5), 99).unwrap();
-    follow(&mut on, &member(3, 10), 99).unwrap();
+    let mut set = mirrors(&[&before]);
+    follow(&mut set, &member(2, 5), 99).unwrap();
+    follow(&mut set, &member(3, 10), 99).unwrap();
     for stop in 0.. {
         let disk = before.fork(100 + stop);
-        let mut on = mirrors(&[&disk]);
+        let mut set = mirrors(&[&disk]);
         disk.stop_after(stop);
-        if follow(&mut on, &member(4, 15), 99).is_ok() {
+        if follow(&mut set, &member(4, 15), 99).is_ok() {
             assert!(stop > 10, "{stop}");
             break;
         }
@@ -104,14 +104,14 @@ fn power_cut_during_a_move_leaves_the_previous_mirror() {
 fn checkpoint_from_the_leader_is_fetched_before_the_log_that_depends_on_it() {
     let disk = SimDisk::new(1, 64 << 20);
     let mut follower = member(2, 5);
-    let mut on = mirrors(&[&disk]);
-    follow(&mut on, &follower, 99).unwrap();
+    let mut set = mirrors(&[&disk]);
+    follow(&mut set, &follower, 99).unwrap();
     follower.durable += 1000;
     follower.checkpoint(500);
     follower.append(100);
-    let (log_is_here, next) = on.next(&follower.listing()).unwrap();
-    assert!(!log_is_here);
+    let (has_log, next) = set.next(&follower.listing()).unwrap();
+    assert!(!has_log);
     assert!(matches!(next, Next::Read(read) if read.file == LogFile::Snapshot(LogIndex(1005))), "{next:?}");
-    follow(&mut on, &follower, 99).unwrap();
+    follow(&mut set, &follower, 99).unwrap();
     assert_is(&disk, A, &follower);
 }

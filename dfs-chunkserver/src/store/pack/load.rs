@@ -15,7 +15,7 @@ use zerocopy::FromBytes;
 use super::format::{ALIGN, Data, Entry, Location, Record, Salt, TRAILER, decode_trailer};
 use super::{DISK_PARTS, Log, Pack, Packs, SIZE_MAX, SIZE_MIN, Unsealed, head_bytes};
 use crate::store::chunk::locked;
-use crate::store::error::{OpenError, is_ours};
+use crate::store::error::{OpenError, is_resource_exhaustion};
 use crate::store::layout::{BLOCK, PACKS, index, pack_number, pack_path, small};
 use crate::store::record::{self, Label};
 use crate::store::summary::Summary;
@@ -148,7 +148,7 @@ impl<D: Disk> Packs<D> {
         for number in numbers {
             match packs.load_one(number, &mut listed, &mut torn) {
                 Ok(()) => {}
-                Err(error) if is_ours(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+                Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot read a pack")(error)),
                 Err(error) => {
                     log::error!(
                         file:% = pack_path(number);
@@ -240,7 +240,7 @@ impl<D: Disk> Packs<D> {
         let mut bytes = vec![0; index(data.len)];
         match self.file(data.pack).and_then(|file| file.read_at(&mut bytes, data.at.into())) {
             Ok(len) => Ok(Data { at: 0, ..data }.is_in(&bytes[..len])),
-            Err(error) if is_ours(&error) => Err(error),
+            Err(error) if is_resource_exhaustion(&error) => Err(error),
             Err(_) => Ok(false),
         }
     }
