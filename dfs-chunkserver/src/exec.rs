@@ -84,8 +84,8 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::Clone { from, header, seq } => or_fault(clone(store, context, *from, header, *seq)),
         DiskOp::ReadRepairData { chunk, range } => read_repair_data(store, *chunk, *range),
         DiskOp::Repair { chunk, offset, entries, data, insist } => {
-            let given = RepairData { entries: entries.clone(), data: data.clone() };
-            match store.repair_blocks(*chunk, offset / BLOCK_SIZE, &given, *insist) {
+            let repair_data = RepairData { entries: entries.clone(), data: data.clone() };
+            match store.repair_blocks(*chunk, offset / BLOCK_SIZE, &repair_data, *insist) {
                 Ok(RepairOutcome { repaired, bad, differ }) => DiskDone::Repaired(RepairDone { repaired, bad, differ }),
                 Err(error) => DiskDone::Failed(fault_of(&error)),
             }

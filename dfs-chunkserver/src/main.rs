@@ -1,4 +1,4 @@
-//! The `dfs-chunkserver` program: reads its arguments, starts a runtime, and runs the server in it.
+//! The `dfs-chunkserver` binary: parses its arguments, starts a runtime, and runs the server in it.
 
 use std::io::Write;
 use std::num::NonZero;

@@ -1,7 +1,7 @@
 //! Copies a chunk to a new replica, the *learner*, while writes continue.
 //!
-//! The state is per replica: `Backfill` at the primary and `LearnerState` at the learner. May use `data` and the layers below
-//! it. A backfill holds block locks, so it calls `dispatch` to resume the requests that waited for it.
+//! The state is per replica: `Backfill` at the primary and `LearnerState` at the learner. May use `data` and the layers
+//! below it. A backfill holds block locks, so it calls `dispatch` to resume the requests that waited for it.
 
 mod source;
 mod target;

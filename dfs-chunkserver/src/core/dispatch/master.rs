@@ -45,8 +45,7 @@ impl Core {
         for (number, event) in &body.events {
             self.take_event(now, *number, event, out);
         }
-        // A full batch may leave some for the next reply, and the lease must not be used before all are
-        // applied.
+        // A full batch may leave events for the next reply. The lease must not be used before all are applied.
         if body.events.len() < COMMAND_BATCH {
             self.node.renew_lease(body);
         }

@@ -272,9 +272,9 @@ impl Core {
                 pass.skipped.insert(chunk);
             }
         }
-        let again = pass.skipped.iter().find(|chunk| serves(chunk)).copied()?;
-        pass.skipped.remove(&again);
-        Some((again, None))
+        let skipped = pass.skipped.iter().find(|chunk| serves(chunk)).copied()?;
+        pass.skipped.remove(&skipped);
+        Some((skipped, None))
     }
 
     /// Returns whether a forced pass should keep waiting for replicas that are not serving yet.
@@ -336,7 +336,7 @@ impl Core {
         self.timers.add(now.plus_ms(if forced { 0 } else { PAUSE_MS }), Timer::Scrub { disk });
     }
 
-    /// Counts what a scrub outside the disk's pass has rewritten.
+    /// Counts the rewrites of a scrub outside the disk's pass.
     pub(crate) fn head_scrubbed(&mut self, disk: DiskIx, done: &DiskDone) {
         if let (Some(pass), DiskDone::Scrubbed(done)) = (self.scrubs.disks.get_mut(usize::from(disk.0)), done)
         {

@@ -56,7 +56,7 @@ enum Stage {
     Syncing,
     /// Waits until no other learner is being promoted.
     Synced,
-    /// Waits for all blocks.
+    /// Waits for the lock of all blocks.
     Locking,
     /// Everything is locked; the op table is sent and digests are fetched.
     Comparing { ours: Option<u128>, theirs: Option<u128> },

@@ -57,10 +57,10 @@ impl Replicas {
     /// if another disk took its place. A failed replica still wins over an older one, which lacks the writes synced since.
     fn add_found(&mut self, found: Replica) {
         let age = |replica: &Replica| (replica.version, replica.config, replica.state != MemberState::Failed);
-        match self.replicas.get(found.chunk).map(|kept| (kept.disk, age(&kept))) {
+        match self.replicas.get(found.chunk).map(|existing| (existing.disk, age(&existing))) {
             None => self.replicas.insert_packed(&found),
             Some((disk, _)) if disk == found.disk => {}
-            Some((disk, kept)) if age(&found) > kept => {
+            Some((disk, existing)) if age(&found) > existing => {
                 self.older.insert((found.chunk, disk));
                 self.replicas.insert(found);
                 self.replicas.pack_queued(0);
