@@ -17,7 +17,7 @@ pub const VALUE_MAX: usize = 4096;
 /// The format version in the attribute's header.
 const VERSION: u32 = 2;
 /// The ID of an entry that names no user or group.
-const NOBODY: u32 = u32::MAX;
+const UNDEFINED_ID: u32 = u32::MAX;
 /// All permission bits of an entry, as in one octal digit of a mode.
 pub const ALL: u16 = 0o7;
 /// The bits of a mode that an ACL replaces.
@@ -84,7 +84,7 @@ impl Acl {
         let mut named = users.iter().chain(&groups);
         let unmasked = mask.is_none() && named.clone().next().is_some();
         let all = [owner, group, other].into_iter().chain(mask).chain(named.clone().copied());
-        if unmasked || named.any(|entry| entry.id == NOBODY) || all.into_iter().any(|e| e.rights & !ALL != 0)
+        if unmasked || named.any(|entry| entry.id == UNDEFINED_ID) || all.into_iter().any(|e| e.rights & !ALL != 0)
         {
             return Err(Status::Invalid);
         }
@@ -95,7 +95,7 @@ impl Acl {
     /// Encodes the ACL as the attribute's value.
     #[must_use]
     pub fn to_value(&self) -> Vec<u8> {
-        let one = |tag, rights| (tag, Named { id: NOBODY, rights });
+        let one = |tag, rights| (tag, Named { id: UNDEFINED_ID, rights });
         let entries = [one(USER_OBJ, self.owner)]
             .into_iter()
             .chain(self.users.iter().map(|user| (USER, *user)))
@@ -152,15 +152,15 @@ mod tests {
     }
 
     #[test]
-    fn what_setfacl_writes_is_read_and_written_alike() {
+    fn setfacl_value_round_trips() {
         // `setfacl -m u:5:rw,g:7:r` on a file of mode 640.
         let bytes = value(&[
-            (USER_OBJ, 6, NOBODY),
+            (USER_OBJ, 6, UNDEFINED_ID),
             (USER, 6, 5),
-            (GROUP_OBJ, 4, NOBODY),
+            (GROUP_OBJ, 4, UNDEFINED_ID),
             (GROUP, 4, 7),
-            (MASK, 6, NOBODY),
-            (OTHER, 0, NOBODY),
+            (MASK, 6, UNDEFINED_ID),
+            (OTHER, 0, UNDEFINED_ID),
         ]);
         let acl = Acl {
             owner: 6,
@@ -178,7 +178,7 @@ mod tests {
 
     /// Compares the parser with the rules of acl(5), on every sequence of up to five tags.
     #[test]
-    fn what_the_kernel_takes_for_valid_is() {
+    fn validation_matches_kernel_rules() {
         fn valid(tags: &[u16]) -> bool {
             let count = |tag| tags.iter().filter(|other| **other == tag).count();
             let named = count(USER) + count(GROUP);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_refused() {
+    fn malformed_values_are_refused() {
         let entries = [(USER_OBJ, 7, 0), (GROUP_OBJ, 5, 0), (OTHER, 5, 0)];
         let good = value(&entries);
         assert!(Acl::read(&good).is_ok());
@@ -214,14 +214,14 @@ mod tests {
         assert_eq!(Acl::read(&[]), Err(Status::Invalid));
         assert_eq!(Acl::read(&[&[1], &good[1..]].concat()), Err(Status::NotSupported));
         assert_eq!(Acl::read(&value(&[(USER_OBJ, 8, 0), entries[1], entries[2]])), Err(Status::Invalid));
-        let nobody = [entries[0], (USER, 7, NOBODY), entries[1], (MASK, 7, 0), entries[2]];
-        assert_eq!(Acl::read(&value(&nobody)), Err(Status::Invalid));
+        let undefined = [entries[0], (USER, 7, UNDEFINED_ID), entries[1], (MASK, 7, 0), entries[2]];
+        assert_eq!(Acl::read(&value(&undefined)), Err(Status::Invalid));
         let many: Vec<_> = [entries[0]].into_iter().chain((0..600).map(|id| (USER, 7, id))).collect();
         assert_eq!(Acl::read(&value(&many)), Err(Status::ValueTooBig));
     }
 
     #[test]
-    fn a_mode_changes_the_mask_and_not_the_group() {
+    fn chmod_changes_mask_instead_of_group() {
         let minimal = Acl { owner: 7, users: Vec::new(), group: 5, groups: Vec::new(), mask: None, other: 1 };
         assert_eq!((minimal.mode(), minimal.is_mode()), (0o751, true));
         let masked = Acl { mask: Some(4), ..minimal.clone() };

@@ -127,25 +127,25 @@ pub fn entry_of(crc: Crc) -> u32 {
 pub fn part_crcs(offset: u32, parts: &[Bytes], out: &mut Vec<u32>) {
     let block = usize::try_from(BLOCK_SIZE).unwrap_or(4096);
     // Bytes until the next block begins.
-    let mut room = block - usize::try_from(offset % BLOCK_SIZE).unwrap_or(0);
-    let mut open: Option<Crc> = None;
+    let mut remaining = block - usize::try_from(offset % BLOCK_SIZE).unwrap_or(0);
+    let mut partial: Option<Crc> = None;
     for part in parts {
         let mut rest = part.as_ref();
         while !rest.is_empty() {
-            let (head, tail) = rest.split_at(rest.len().min(room));
-            let sum = open.map_or_else(|| crc32c(head), |before| before.followed_by(head));
-            room -= head.len();
-            if room == 0 {
+            let (head, tail) = rest.split_at(rest.len().min(remaining));
+            let sum = partial.map_or_else(|| crc32c(head), |before| before.followed_by(head));
+            remaining -= head.len();
+            if remaining == 0 {
                 out.push(sum.0);
-                open = None;
-                room = block;
+                partial = None;
+                remaining = block;
             } else {
-                open = Some(sum);
+                partial = Some(sum);
             }
             rest = tail;
         }
     }
-    out.extend(open.map(|crc| crc.0));
+    out.extend(partial.map(|crc| crc.0));
 }
 
 #[cfg(test)]
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_standard_check_value() {
+    fn crc32c_matches_standard_check_value() {
         assert_eq!(crc32c(b"123456789"), Crc(0xe306_9283));
         assert_eq!(crc32c_of_two(b"1234", b"56789"), Crc(0xe306_9283));
         assert_eq!(crc32c(b"1234").followed_by(b"56789"), Crc(0xe306_9283));
@@ -161,12 +161,12 @@ mod tests {
     }
 
     #[test]
-    fn a_zero_block() {
+    fn zero_block_crc_constant_is_correct() {
         assert_eq!(crc32c(&[0; BLOCK_SIZE as usize]), Crc::of_zero_block());
     }
 
     #[test]
-    fn a_digest_is_that_of_the_little_endian_bytes() {
+    fn digest_hashes_little_endian_entries() {
         let table: Vec<u32> = (0..1000u32).map(|i| i.wrapping_mul(0x9e37_79b9)).collect();
         let bytes: Vec<u8> = table.iter().flat_map(|crc| crc.to_le_bytes()).collect();
         assert_eq!(digest_of(&table).0, xxhash_rust::xxh3::xxh3_128(&bytes));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn checksums_do_not_depend_on_the_parts() {
+    fn block_crcs_are_independent_of_buffer_splits() {
         let data: Vec<u8> = (0..20_000u32).map(|i| (i % 251) as u8).collect();
         for offset in [0u32, 1, 4095, 4096, 5000] {
             let mut whole = Vec::new();
@@ -182,9 +182,9 @@ mod tests {
             let range = crate::chunk::Range { offset, len: 20_000 };
             assert_eq!(whole.len(), usize::try_from(range.blocks()).unwrap());
             let parts: Vec<Bytes> = data.chunks(777).map(Bytes::copy_from_slice).collect();
-            let mut cut = Vec::new();
-            part_crcs(offset, &parts, &mut cut);
-            assert_eq!(whole, cut);
+            let mut split = Vec::new();
+            part_crcs(offset, &parts, &mut split);
+            assert_eq!(whole, split);
         }
     }
 }

@@ -510,14 +510,14 @@ pub struct Committed {
 }
 request!(Committed => crate::meta::Done);
 
-/// Returns the header words of a WRITE reply. See [`cut_of`] for `cut`.
+/// Returns the header words of a WRITE reply. See [`cut_of`] for `truncated_epoch`.
 #[must_use]
-pub fn written_words(chunk: ChunkId, seq: Seq, cut: Option<SizeEpoch>) -> Words {
+pub fn written_words(chunk: ChunkId, seq: Seq, truncated_epoch: Option<SizeEpoch>) -> Words {
     Words {
         word0: chunk.0,
         word1: seq.0,
-        word2: cut.map_or(0, |epoch| epoch.0),
-        word3: u32::from(cut.is_some()),
+        word2: truncated_epoch.map_or(0, |epoch| epoch.0),
+        word3: u32::from(truncated_epoch.is_some()),
     }
 }
 

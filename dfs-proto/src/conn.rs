@@ -59,9 +59,9 @@ pub use together::together;
 
 use crate::admin::Side;
 use crate::conn::calls::Calls;
-use crate::conn::channel::Shaken;
+use crate::conn::channel::Established;
 use crate::conn::flight::{Entry, Serving};
-use crate::conn::outbox::{Left, Outbox, Waiter};
+use crate::conn::outbox::{SendOutcome, Outbox, Waiter};
 use crate::conn::reader::Reader;
 use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};
@@ -129,7 +129,7 @@ struct Inner {
     /// Present if a [`Listener`] accepted the connection.
     activity: Option<Arc<Activity>>,
     closed: AtomicBool,
-    over: Notify,
+    on_close: Notify,
 }
 
 /// The other end of a connection.
@@ -178,7 +178,7 @@ pub struct Reply<T> {
 
 /// The timeout for switching to the Unix socket of a peer that is already connected. It is short because another, hung
 /// process may be listening there.
-const NEAR_MAX: Duration = Duration::from_millis(200);
+const UNIX_DIAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Conn {
     /// Dials, completes the handshake within `limit`, and starts serving the peer's requests with `handler`.
@@ -188,8 +188,8 @@ impl Conn {
         handler: Arc<dyn Handler>,
         limit: Duration,
     ) -> Result<(Conn, Welcome), ConnError> {
-        let (shaken, peer, welcome) = handshake::dial_within(limit, addr, &hello).await?;
-        Ok((Conn::start(shaken, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
+        let (established, peer, welcome) = handshake::dial_within(limit, addr, &hello).await?;
+        Ok((Conn::start(established, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
     }
 
     /// Connects to any address of `endpoint`, for a caller that serves no requests. `limit` applies to each address.
@@ -211,20 +211,20 @@ impl Conn {
         handler: Arc<dyn Handler>,
         limit: Duration,
     ) -> Result<(Conn, Welcome), ConnError> {
-        let (mut shaken, mut peer, welcome) = handshake::dial_within(limit, addr, &hello).await?;
+        let (mut established, mut peer, welcome) = handshake::dial_within(limit, addr, &hello).await?;
         if let Some(path) = &welcome.unix {
             let near = PeerAddr::Unix(path.into());
             hello.cluster = Some(welcome.cluster);
-            match handshake::dial_within(limit.min(NEAR_MAX), &near, &hello).await {
-                Ok((other, same, said)) if said.boot == welcome.boot && same.authn == peer.authn => {
-                    (shaken, peer) = (other, same)
+            match handshake::dial_within(limit.min(UNIX_DIAL_TIMEOUT), &near, &hello).await {
+                Ok((other, same, reply)) if reply.boot == welcome.boot && same.authn == peer.authn => {
+                    (established, peer) = (other, same)
                 }
                 Ok(_) => log::debug!("{near} and {addr} belong to different processes"),
                 // The socket is on another machine, or this process may not open it.
                 Err(error) => log::debug!("{error}"),
             }
         }
-        Ok((Conn::start(shaken, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
+        Ok((Conn::start(established, peer, handler, None, (&hello.keyring, Some(hello.target))), welcome))
     }
 
     /// Runs the listener's side of the handshake on a newly accepted stream.
@@ -237,9 +237,9 @@ impl Conn {
         acceptor: &Acceptor,
         activity: Option<Arc<Activity>>,
     ) -> Result<Conn, ConnError> {
-        let (shaken, peer) = handshake::receive(stream, acceptor).await?;
+        let (established, peer) = handshake::receive(stream, acceptor).await?;
         Ok(Conn::start(
-            shaken,
+            established,
             peer,
             Arc::clone(&acceptor.handler),
             activity,
@@ -248,7 +248,7 @@ impl Conn {
     }
 
     fn start(
-        shaken: Shaken,
+        established: Established,
         peer: PeerInfo,
         handler: Arc<dyn Handler>,
         activity: Option<Arc<Activity>>,
@@ -258,24 +258,24 @@ impl Conn {
         let inner = Arc::new(Inner {
             id,
             peer,
-            outbox: Outbox::new(id, shaken.write, handler.count_sent()),
+            outbox: Outbox::new(id, established.write, handler.count_sent()),
             calls: Calls::new(),
             serving: AtomicUsize::new(0),
             serving_bytes: AtomicUsize::new(0),
             serving_now: Serving::default(),
             activity,
             closed: AtomicBool::new(false),
-            over: Notify::new(),
+            on_close: Notify::new(),
         });
-        flight::enter(Arc::downgrade(&inner));
+        flight::register(Arc::downgrade(&inner));
         let conn = Conn { inner };
         guard::watch(&conn, keyring, target);
         tokio::spawn(reader::flush(conn.clone(), Arc::clone(&handler)));
         tokio::spawn(reader::sweep(Arc::clone(&conn.inner)));
         let reader = Reader {
             conn: conn.clone(),
-            read: shaken.read,
-            decoder: shaken.decoder,
+            read: established.read,
+            decoder: established.decoder,
             handler,
             joiner_frames: 0,
         };
@@ -313,16 +313,16 @@ impl Conn {
         out.load = Load::of_trace(trace);
         let (began, until, deadline_ms) = calls::deadline_after(deadline);
         if inner.outbox.is_full(Waiter::Caller) {
-            let room = tokio::time::timeout_at(until, inner.outbox.wait_room(Waiter::Caller));
-            room.await.map_err(|_elapsed| CallError::Deadline)?;
+            let space = tokio::time::timeout_at(until, inner.outbox.wait_for_space(Waiter::Caller));
+            space.await.map_err(|_elapsed| CallError::Deadline)?;
         }
         let entry = Entry::new(out.op, &out.meta, began, trace);
         let call = inner.calls.start(until, entry)?;
         let frame = WireFrame::new(out, call.id, deadline_ms)?;
         together::send(self, frame)?;
-        let answer = call.reply().await;
-        entry.over(Side::Calls, &inner.peer);
-        let frame = answer?;
+        let result = call.reply().await;
+        entry.complete(Side::Calls, &inner.peer);
+        let frame = result?;
         let status = frame.header.status;
         if status == Status::Ok { Ok(frame) } else { Err(CallError::Status(status, frame.detail())) }
     }
@@ -366,10 +366,10 @@ impl Conn {
 
     /// Waits until the connection is closed.
     pub async fn wait_closed(&self) {
-        let mut over = std::pin::pin!(self.inner.over.notified());
-        over.as_mut().enable();
+        let mut on_close = std::pin::pin!(self.inner.on_close.notified());
+        on_close.as_mut().enable();
         if !self.is_closed() {
-            over.await;
+            on_close.await;
         }
     }
 }
@@ -383,7 +383,7 @@ impl Inner {
         if !self.closed.swap(true, Ordering::AcqRel) {
             self.outbox.close();
             self.calls.close();
-            self.over.notify_waiters();
+            self.on_close.notify_waiters();
         }
     }
 
@@ -393,19 +393,19 @@ impl Inner {
     }
 
     fn send(&self, frame: WireFrame) -> Result<(), CallError> {
-        if self.after(self.outbox.send(frame)) { Ok(()) } else { Err(CallError::Closed) }
+        if self.handle_outcome(self.outbox.send(frame)) { Ok(()) } else { Err(CallError::Closed) }
     }
 
     /// Acts on the outcome of a send or a flush. Returns whether the connection is still open.
-    fn after(&self, left: Left) -> bool {
-        match left {
-            Left::Done => true,
-            Left::Blocked => {
+    fn handle_outcome(&self, outcome: SendOutcome) -> bool {
+        match outcome {
+            SendOutcome::Done => true,
+            SendOutcome::Blocked => {
                 self.outbox.wake_flusher();
                 true
             }
-            Left::Closed => false,
-            Left::Broken(error) => {
+            SendOutcome::Closed => false,
+            SendOutcome::Broken(error) => {
                 self.broken(&error);
                 false
             }
@@ -432,8 +432,8 @@ impl Inner {
             activity.begin_request();
         }
         let requests = self.serving.fetch_add(1, Ordering::Relaxed);
-        let in_all = self.serving_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        requests < SERVING_MAX && in_all <= SERVING_BYTES_MAX
+        let total = self.serving_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        requests < SERVING_MAX && total <= SERVING_BYTES_MAX
     }
 
     fn done_serving(&self, bytes: usize) {

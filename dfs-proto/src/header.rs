@@ -72,7 +72,7 @@ const _: () = assert!(size_of::<RawHeader>() == HEADER_LEN);
 pub struct Header {
     /// The operation; a reply carries its request's.
     pub op: Op,
-    /// What kind of frame it is.
+    /// The kind of frame.
     pub flags: Flags,
     /// The request's outcome; `Ok` in requests.
     pub status: Status,

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_prints_as_hex_is_a_string_in_json_and_a_number_on_the_wire() {
+    fn hex_ids_are_json_strings_and_wire_numbers() {
         let ids = (ClusterId(u128::MAX - 1), ChunkId(1 << 48 | 7), Ino(9));
         let json = serde_json::to_string(&ids).unwrap();
         assert_eq!(json, "[\"fffffffffffffffffffffffffffffffe\",\"0001000000000007\",9]");

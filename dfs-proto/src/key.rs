@@ -58,12 +58,12 @@ impl IssuedKey {
     /// Computes a capability's MAC for the server that has this key.
     #[must_use]
     pub fn seal(&self, capability: &Capability) -> Seal {
-        let bare = Capability { key: self.id, mac: [0; 16], ..*capability };
-        let mac = SipHasher24::new_with_key(&self.key.0).hash(&bare.to_bytes()).as_bytes();
+        let unsigned = Capability { key: self.id, mac: [0; 16], ..*capability };
+        let mac = SipHasher24::new_with_key(&self.key.0).hash(&unsigned.to_bytes()).as_bytes();
         Seal { key: self.id, mac }
     }
 
-    /// Binds a capability with a MAC to the principal that will present it, or undoes that: the operation is its own inverse.
+    /// Binds a capability's MAC to the principal that will present it, or undoes that: the operation is its own inverse.
     /// A bound capability verifies only after the server has unbound it for the authenticated caller.
     #[must_use]
     pub fn bind(&self, capability: &Capability, holder: PrincipalId) -> Capability {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_of_a_sealed_capability_can_change() {
+    fn mac_covers_every_capability_bit() {
         let key = IssuedKey::derive(&[9; 16], ServerNum(1), KeyId(4));
         let sealed = capability().sealed(key.seal(&capability()));
         assert!(key.verifies(&sealed));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn each_server_and_each_number_has_a_key_of_its_own() {
+    fn keys_differ_per_server_and_key_id() {
         let key = |server, id| IssuedKey::derive(&[9; 16], ServerNum(server), KeyId(id));
         let sealed = capability().sealed(key(1, 4).seal(&capability()));
         assert!(!key(2, 4).verifies(&sealed));
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_capability_verifies_only_for_its_holder() {
+    fn bound_capability_verifies_only_for_its_holder() {
         let key = IssuedKey::derive(&[9; 16], ServerNum(1), KeyId(4));
         let bound = key.bind(&capability().sealed(key.seal(&capability())), PrincipalId(5));
         assert!(key.verifies(&key.bind(&bound, PrincipalId(5))));

@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_any_bytes_reads_back() {
+    fn replica_line_round_trips_with_any_path_bytes() {
         for path in [b"/a/b".to_vec(), b"/\xff\x00".to_vec(), Vec::new()] {
             let note = FileNote::new(&path, u64::MAX, SizeEpoch(3), ChunkSize::DEFAULT);
             let replica = ListedReplica {

@@ -235,18 +235,18 @@ impl<O: Copy + Eq> RecordLocks<O> {
             return;
         }
         self.unlock(owner, range);
-        let mut whole = range;
+        let mut merged = range;
         self.held.retain(|held| {
             let same = held.owner == owner && held.kind == kind;
-            let touches = held.range.end.checked_add(1) == Some(whole.start)
-                || whole.end.checked_add(1) == Some(held.range.start);
+            let touches = held.range.end.checked_add(1) == Some(merged.start)
+                || merged.end.checked_add(1) == Some(held.range.start);
             if same && touches {
-                whole =
-                    Range { start: whole.start.min(held.range.start), end: whole.end.max(held.range.end) };
+                merged =
+                    Range { start: merged.start.min(held.range.start), end: merged.end.max(held.range.end) };
             }
             !(same && touches)
         });
-        self.held.push(Locked { owner, pid, range: whole, kind });
+        self.held.push(Locked { owner, pid, range: merged, kind });
     }
 
     /// Releases the owner's locks in the range. Returns whether there were any.
@@ -268,14 +268,14 @@ impl<O: Copy + Eq> RecordLocks<O> {
         if !self.held.iter().any(hit) {
             return false;
         }
-        let (cut, mut rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held).into_iter().partition(hit);
-        let mut again = Vec::new();
-        for held in cut {
+        let (affected, mut rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held).into_iter().partition(hit);
+        let mut relocked = Vec::new();
+        for held in affected {
             rest.extend(held.range.without(range).map(|range| Locked { range, ..held }));
-            again.extend(to(held.kind).map(|kind| Locked { range: held.range.within(range), kind, ..held }));
+            relocked.extend(to(held.kind).map(|kind| Locked { range: held.range.within(range), kind, ..held }));
         }
         self.held = rest;
-        for held in again {
+        for held in relocked {
             self.lock(held.owner, held.pid, held.range, held.kind);
         }
         true
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_come_to_what_a_model_of_bytes_comes_to() {
+    fn range_locks_match_per_byte_model() {
         let mut below = random();
         for _ in 0..300 {
             let mut locks = RecordLocks::default();
@@ -389,7 +389,7 @@ mod tests {
                         bytes().for_each(|byte| model[byte][owner] = model[byte][owner].map(|k| k.min(kind)));
                     }
                     _ => {
-                        let kept_out = bytes().any(|byte| {
+                        let is_blocked = bytes().any(|byte| {
                             (0..3).any(|other| {
                                 other != owner
                                     && model[byte][other].is_some()
@@ -397,8 +397,8 @@ mod tests {
                                         || model[byte][other] == Some(LockKind::Write))
                             })
                         });
-                        assert_eq!(locks.conflicts(owner, range, kind).next().is_some(), kept_out);
-                        if !kept_out {
+                        assert_eq!(locks.conflicts(owner, range, kind).next().is_some(), is_blocked);
+                        if !is_blocked {
                             let (before, replaces) =
                                 (locks.iter().count(), locks.would_replace(owner, range, kind));
                             locks.lock(owner, 1, range, kind);
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_a_file() {
+    fn locks_split_and_merge_at_offset_limits() {
         assert_eq!(Range::new(0, u64::MAX), None);
         assert_eq!(Range::new(3, 2), None);
         let mut locks = RecordLocks::default();

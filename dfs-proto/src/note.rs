@@ -67,10 +67,10 @@ impl NotedGoals {
             let [low, ..] = (bits >> (at * NUMBER_BITS)).to_le_bytes();
             Some(low & ((1 << NUMBER_BITS) - 1)).filter(|number| *number != 0)
         };
-        let sound = |goal: Goal| if goal.is_sound() { goal } else { Goal::default() };
+        let validated = |goal: Goal| if goal.is_sound() { goal } else { Goal::default() };
         NotedGoals {
-            file: sound(Goal { goal: number(0), max: number(1) }),
-            dir: sound(Goal { goal: number(2), max: number(3) }),
+            file: validated(Goal { goal: number(0), max: number(1) }),
+            dir: validated(Goal { goal: number(2), max: number(3) }),
         }
     }
 }
@@ -89,8 +89,8 @@ impl FileNote {
     pub fn new(path: &[u8], size: u64, epoch: SizeEpoch, chunk_size: ChunkSize) -> FileNote {
         let end = &path[path.len().saturating_sub(NOTE_PATH_MAX)..];
         // A truncated path must not look like an absolute one.
-        let cut = end.len() < path.len();
-        let end = end.strip_prefix(b"/").filter(|_| cut).unwrap_or(end);
+        let is_truncated = end.len() < path.len();
+        let end = end.strip_prefix(b"/").filter(|_| is_truncated).unwrap_or(end);
         let path = serde_bytes::ByteBuf::from(end.to_vec());
         FileNote { path, size, epoch, chunk_size, goals: NotedGoals::default() }
     }
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_path_keeps_its_end_and_does_not_look_whole() {
+    fn long_path_is_truncated_to_a_relative_suffix() {
         let long = [b"/abcdefg".as_slice(); 60].concat();
         let note = FileNote::new(&long, 1, SizeEpoch(2), ChunkSize::DEFAULT);
         assert!(note.path.len() < NOTE_PATH_MAX && !note.path.starts_with(b"/"));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_comes_back_and_nothing_longer() {
+    fn back_reference_round_trips_and_rejects_bad_lengths() {
         let note = FileNote::new(b"/a", u64::MAX, SizeEpoch(7), ChunkSize::DEFAULT);
         let mut bytes = Vec::new();
         note.put(&mut bytes);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn goals_travel_behind_the_longest_path_and_cost_nothing_where_there_are_none() {
+    fn goals_fit_after_longest_path_and_take_no_space_if_unset() {
         let path = [b'p'; NOTE_PATH_MAX];
         let plain = FileNote::new(&path, 9, SizeEpoch(7), ChunkSize::DEFAULT);
         let goals = NotedGoals {

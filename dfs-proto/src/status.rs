@@ -174,8 +174,8 @@ impl Status {
         }
     }
 
-    /// Returns whether the failure is transient, so that the same request may be sent to the master again after a short
-    /// wait.
+    /// Returns whether the failure is transient, so that the same request may be sent to the master again after a
+    /// short wait. The request has changed nothing, except that its outcome after [`Status::Deadline`] is unknown.
     #[must_use]
     pub fn passes(self) -> bool {
         matches!(
@@ -223,7 +223,7 @@ mod tests {
     use crate::conn::CallError;
 
     #[test]
-    fn a_status_is_printed_once() {
+    fn status_text_is_printed_once() {
         let text = |detail: &str| CallError::Status(Status::Disconnected, detail.to_owned()).to_string();
         assert_eq!(text(""), "connection lost");
         assert_eq!(text("connection lost"), "connection lost");

@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub struct Trace(std::num::NonZeroU32);
 
 thread_local! {
-    static AT: Cell<Option<Trace>> = const { Cell::new(None) };
+    static CURRENT: Cell<Option<Trace>> = const { Cell::new(None) };
     /// The last ID that this thread issued.
-    static GIVEN: Cell<u32> = const { Cell::new(0) };
+    static LAST_ISSUED: Cell<u32> = const { Cell::new(0) };
 }
 
 /// The IDs that a thread reserves at once, to avoid contention on the counter.
@@ -36,12 +36,12 @@ impl Trace {
     /// Issues the ID for a new application request.
     #[must_use]
     pub fn new() -> Trace {
-        let mut number = GIVEN.get().wrapping_add(1);
+        let mut number = LAST_ISSUED.get().wrapping_add(1);
         // The first ID of each block is never issued, which excludes 0.
         if number % BLOCK <= 1 {
             number = NEXT_BLOCK.fetch_add(BLOCK, Ordering::Relaxed) + 1;
         }
-        GIVEN.set(number);
+        LAST_ISSUED.set(number);
         Trace(std::num::NonZeroU32::new(number).unwrap_or(std::num::NonZeroU32::MIN))
     }
 
@@ -74,7 +74,7 @@ impl fmt::Display for Trace {
 /// Returns this thread's current trace.
 #[must_use]
 pub fn current() -> Option<Trace> {
-    AT.get()
+    CURRENT.get()
 }
 
 /// A guard that restores the thread's previous trace when it is dropped.
@@ -85,23 +85,23 @@ pub struct Entered {
 }
 
 /// Sets this thread's current trace until the guard is dropped.
-pub fn enter(whom: Option<Trace>) -> Entered {
-    Entered { before: AT.replace(whom) }
+pub fn enter(trace: Option<Trace>) -> Entered {
+    Entered { before: CURRENT.replace(trace) }
 }
 
 impl Drop for Entered {
     fn drop(&mut self) {
-        AT.set(self.before);
+        CURRENT.set(self.before);
     }
 }
 
 /// Attaches this thread's current trace to `future`, on whichever thread it is polled.
 pub fn carry<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let whom = current();
+    let trace = current();
     async move {
         let mut future = pin!(future);
         std::future::poll_fn(|context| {
-            let _at = enter(whom);
+            let _guard = enter(trace);
             future.as_mut().poll(context)
         })
         .await
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_give_different_numbers() {
+    fn trace_ids_are_unique_across_threads() {
         let many = || (0..1000).map(|_| Trace::new()).collect::<Vec<_>>();
         let other = std::thread::spawn(many);
         let mut all = many();
@@ -124,17 +124,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_works_for_whom_it_was_made_for() {
-        let whom = Trace::new();
+    async fn carried_task_keeps_its_trace() {
+        let trace = Trace::new();
         let task = {
-            let _at = enter(Some(whom));
+            let _guard = enter(Some(trace));
             carry(async {
                 tokio::task::yield_now().await;
                 current()
             })
         };
         assert_eq!(current(), None);
-        assert_eq!(tokio::spawn(task).await.unwrap(), Some(whom));
+        assert_eq!(tokio::spawn(task).await.unwrap(), Some(trace));
         assert_eq!(current(), None);
     }
 }

@@ -64,9 +64,9 @@ pub fn wrong_usage(program: &str, wrong: &dyn Display) -> ExitCode {
 }
 
 /// Reduces a parser's message to its first paragraph. The rest is usage and hints, which `--help` also shows.
-fn usage(program: &str, said: &str) -> String {
+fn usage(program: &str, message: &str) -> String {
     // A call without arguments produces the help text, which is shown in full.
-    let Some(wrong) = said.strip_prefix("error: ") else { return said.to_owned() };
+    let Some(wrong) = message.strip_prefix("error: ") else { return message.to_owned() };
     let lines: Vec<&str> = wrong.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
     format!("{program}: {}; see --help", printable(&lines.join(" ")))
 }
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cause_is_said_once() {
+    fn each_error_cause_is_printed_once() {
         let cause = || io::Error::from_raw_os_error(ENOENT);
         let words = cause().to_string();
         assert_eq!(in_words(&Outer::Names { source: cause() }), format!("disk d: {words}"));
@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn wrong_usage_is_one_line() {
-        let said = "error: these were not provided:\n  --data <DATA>\n\nUsage: x --data <DATA>\n\nFor more, try '--help'.\n";
-        assert_eq!(usage("x", said), "x: these were not provided: --data <DATA>; see --help");
+        let message = "error: these were not provided:\n  --data <DATA>\n\nUsage: x --data <DATA>\n\nFor more, try '--help'.\n";
+        assert_eq!(usage("x", message), "x: these were not provided: --data <DATA>; see --help");
         assert_eq!(usage("x", "What it is\n\nUsage: x\n"), "What it is\n\nUsage: x\n");
     }
 }

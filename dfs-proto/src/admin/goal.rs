@@ -28,8 +28,8 @@ impl Goal {
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let fits = |number: Option<u8>| number.is_none_or(|number| (1..=GOAL_MAX).contains(&number));
-        let apart = self.goal.zip(self.max).is_some_and(|(goal, max)| max < goal);
-        fits(self.goal) && fits(self.max) && !apart
+        let contradicts = self.goal.zip(self.max).is_some_and(|(goal, max)| max < goal);
+        fits(self.goal) && fits(self.max) && !contradicts
     }
 
     /// Returns whether neither number is set.
@@ -92,12 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_numbers_can_be() {
-        let sound = |goal, max| Goal { goal, max }.is_sound();
+    fn goal_and_max_are_validated() {
+        let is_valid = |goal, max| Goal { goal, max }.is_sound();
         assert!(
-            sound(None, None) && sound(Some(1), None) && sound(None, Some(16)) && sound(Some(3), Some(3))
+            is_valid(None, None) && is_valid(Some(1), None) && is_valid(None, Some(16)) && is_valid(Some(3), Some(3))
         );
-        assert!(!sound(Some(0), None) && !sound(None, Some(0)) && !sound(Some(17), None));
-        assert!(!sound(Some(3), Some(2)));
+        assert!(!is_valid(Some(0), None) && !is_valid(None, Some(0)) && !is_valid(Some(17), None));
+        assert!(!is_valid(Some(3), Some(2)));
     }
 }

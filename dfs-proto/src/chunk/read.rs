@@ -85,7 +85,7 @@ impl Stamp {
 /// mismatch.
 #[must_use]
 pub fn bytes_read(reply: &Frame, range: Range) -> Option<Bytes> {
-    blocks_match(&reply.payload, &reply.meta).then(|| cut_out(&reply.payload, range))
+    blocks_match(&reply.payload, &reply.meta).then(|| extract_range(&reply.payload, range))
 }
 
 /// Returns `len` zeros without allocating. `len` must not exceed [`IO_MAX`].
@@ -108,7 +108,7 @@ fn blocks_match(data: &[u8], crcs: &[u8]) -> bool {
         && blocks.next().is_none()
 }
 
-fn cut_out(blocks: &Bytes, range: Range) -> Bytes {
+fn extract_range(blocks: &Bytes, range: Range) -> Bytes {
     let skip = usize_of(range.offset % BLOCK_SIZE);
     let len = usize_of(range.len);
     let have = blocks.slice(skip.min(blocks.len())..(skip + len).min(blocks.len()));
@@ -129,15 +129,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_answers_are_filled_with_zeros() {
+    fn short_replies_are_padded_with_zeros() {
         let range = |offset, len| Range { offset, len };
         let blocks = Bytes::from((0..4200u32).map(|i| (i % 200) as u8).collect::<Vec<u8>>());
-        assert_eq!(cut_out(&blocks, range(8192 + 10, 20)), blocks.slice(10..30));
-        let over = cut_out(&blocks, range(4090, 300));
+        assert_eq!(extract_range(&blocks, range(8192 + 10, 20)), blocks.slice(10..30));
+        let over = extract_range(&blocks, range(4090, 300));
         assert_eq!((over.len(), over[0], over[105], over[106]), (300, 90, 195, 196));
-        let short = cut_out(&blocks, range(100, 4200));
+        let short = extract_range(&blocks, range(100, 4200));
         assert_eq!((short.len(), short[4099], short[4100]), (4200, 199, 0));
-        assert_eq!(cut_out(&Bytes::new(), range(0, 5)), Bytes::from_static(&[0; 5]));
+        assert_eq!(extract_range(&Bytes::new(), range(0, 5)), Bytes::from_static(&[0; 5]));
     }
 
     #[test]

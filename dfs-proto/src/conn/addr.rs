@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_back() {
+    fn address_round_trips_through_text() {
         for text in ["127.0.0.1:9000", "[::1]:7", "unix:/run/dfs/cs 1"] {
             assert_eq!(text.parse::<PeerAddr>().unwrap().to_string(), text);
         }

@@ -62,7 +62,7 @@ pub(crate) enum Sweep {
     /// Sleep until woken.
     Idle,
     /// The connection is closed.
-    Over,
+    Closed,
 }
 
 /// A call in flight. Dropping it early frees its slot, and its reply is then discarded.
@@ -179,7 +179,7 @@ impl Table {
 
     fn sweep(&mut self, now: Instant) -> (Vec<Waiting>, Sweep) {
         if self.closed {
-            return (Vec::new(), Sweep::Over);
+            return (Vec::new(), Sweep::Closed);
         }
         let mut overdue = Vec::new();
         let mut next: Option<Instant> = None;

@@ -55,7 +55,7 @@ pub(super) struct Channel {
 }
 
 /// A stream after its handshake. The decoder holds any bytes that the peer has sent since.
-pub(crate) struct Shaken {
+pub(crate) struct Established {
     pub(crate) read: ReadHalf,
     pub(crate) write: WriteHalf,
     pub(crate) decoder: Decoder,
@@ -185,14 +185,14 @@ impl Channel {
     }
 
     /// Ends the handshake. Later frames are subject to `limits`, and are encrypted unless `plain` is set.
-    pub(super) fn finish(self, limits: Limits, plain: bool) -> Shaken {
+    pub(super) fn finish(self, limits: Limits, plain: bool) -> Established {
         let Channel { read, write, mut decoder, tls, .. } = self;
         decoder.set_limits(limits);
         let (read, write) = match tls.filter(|_| !plain) {
             Some(tls) => session::wrap(*tls, read, write),
             None => (read, write),
         };
-        Shaken { read, write, decoder }
+        Established { read, write, decoder }
     }
 }
 

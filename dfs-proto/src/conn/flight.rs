@@ -19,7 +19,7 @@ use crate::trace::Trace;
 /// The duration from which a request counts as slow. A read may stall this long when a server dies.
 const SLOW: Duration = Duration::from_secs(1);
 /// The number of recent slow requests that are remembered.
-const SLOW_KEPT: usize = 64;
+const RECENT_SLOW_MAX: usize = 64;
 /// The most entries in each list of a reply, regardless of the request.
 const REPORT_MAX: usize = 1000;
 
@@ -27,9 +27,9 @@ const REPORT_MAX: usize = 1000;
 /// lock.
 static CONNS: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
 /// The most recent slow requests. Never locked together with another lock.
-static LATE: Mutex<VecDeque<Late>> = Mutex::new(VecDeque::new());
+static RECENT_SLOW: Mutex<VecDeque<SlowRequest>> = Mutex::new(VecDeque::new());
 /// An additional source of requests in flight; see [`tell_more`].
-static MORE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
+static EXTRA_SOURCE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -82,7 +82,7 @@ fn first_number(meta: &[u8]) -> Option<u64> {
 }
 
 /// Returns whether the operation lists requests in flight. It is then left out, because it would always list itself.
-fn is_question(op: Op) -> bool {
+fn is_introspection(op: Op) -> bool {
     matches!(op, Op::InFlight | Op::Ops)
 }
 
@@ -114,23 +114,23 @@ impl Entry {
     }
 
     /// Records the completed request if it was slow.
-    pub(crate) fn over(&self, side: Side, peer: &PeerInfo) {
+    pub(crate) fn complete(&self, side: Side, peer: &PeerInfo) {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
-        if took < SLOW || is_question(self.op) {
+        if took < SLOW || is_introspection(self.op) {
             return;
         }
         let flight = self.flight(side, peer, took);
-        let mut late = lock(&LATE);
-        if late.len() >= SLOW_KEPT {
-            late.pop_front();
+        let mut recent = lock(&RECENT_SLOW);
+        if recent.len() >= RECENT_SLOW_MAX {
+            recent.pop_front();
         }
-        late.push_back(Late { flight, at: now });
+        recent.push_back(SlowRequest { flight, at: now });
     }
 }
 
 #[derive(Debug)]
-struct Late {
+struct SlowRequest {
     flight: Flight,
     at: Instant,
 }
@@ -193,13 +193,13 @@ impl Book {
     pub fn request(&self, op: Op, meta: &[u8]) {
         let slot = self.serving.begin(Entry::new(op, meta, Instant::now(), Some(Trace::new())));
         if let Some(entry) = self.serving.end(slot) {
-            entry.over(Side::Serves, &self.peer);
+            entry.complete(Side::Serves, &self.peer);
         }
     }
 }
 
 /// Registers a new connection.
-pub(crate) fn enter(inner: Weak<Inner>) {
+pub(crate) fn register(inner: Weak<Inner>) {
     let mut conns = lock(&CONNS);
     if conns.len() == conns.capacity() {
         conns.retain(|conn| conn.strong_count() > 0);
@@ -209,36 +209,36 @@ pub(crate) fn enter(inner: Weak<Inner>) {
 
 /// Registers an additional source of requests for [`in_flight`] to report. Only the first call has an effect.
 pub fn tell_more(more: impl Fn() -> Vec<Flight> + Send + Sync + 'static) {
-    drop(MORE.set(Box::new(more)));
+    drop(EXTRA_SOURCE.set(Box::new(more)));
 }
 
 /// Returns this process's requests in flight that have the minimum age, oldest first, and its recent slow requests.
 #[must_use]
-pub fn in_flight(asked: &InFlight) -> Flights {
-    let most = usize::try_from(asked.most).unwrap_or(REPORT_MAX).min(REPORT_MAX);
+pub fn in_flight(request: &InFlight) -> Flights {
+    let most = usize::try_from(request.most).unwrap_or(REPORT_MAX).min(REPORT_MAX);
     let conns: Vec<_> = lock(&CONNS).iter().filter_map(Weak::upgrade).collect();
     let now = Instant::now();
-    let mut flights = MORE.get().map_or_else(Vec::new, |more| more());
+    let mut flights = EXTRA_SOURCE.get().map_or_else(Vec::new, |more| more());
     for inner in conns {
         let age = |entry: &Entry| now.saturating_duration_since(entry.began);
         let served = inner.serving_now.entries();
-        let served = served.iter().filter(|entry| !is_question(entry.op));
+        let served = served.iter().filter(|entry| !is_introspection(entry.op));
         flights.extend(served.map(|entry| entry.flight(Side::Serves, &inner.peer, age(entry))));
         let called = inner.calls.entries();
-        let called = called.iter().filter(|entry| !is_question(entry.op));
+        let called = called.iter().filter(|entry| !is_introspection(entry.op));
         flights.extend(called.map(|entry| entry.flight(Side::Calls, &inner.peer, age(entry))));
     }
-    flights.retain(|flight| flight.age_us >= asked.min_us);
+    flights.retain(|flight| flight.age_us >= request.min_us);
     flights.sort_by_key(|flight| std::cmp::Reverse(flight.age_us));
     let count = u64::try_from(flights.len()).unwrap_or(u64::MAX);
     flights.truncate(most);
     let ended_ms =
         |at: Instant| u64::try_from(now.saturating_duration_since(at).as_millis()).unwrap_or(u64::MAX);
-    let slow = lock(&LATE)
+    let slow = lock(&RECENT_SLOW)
         .iter()
         .rev()
         .take(most)
-        .map(|late| Flight { ended_ms: Some(ended_ms(late.at)), ..late.flight.clone() })
+        .map(|recent| Flight { ended_ms: Some(ended_ms(recent.at)), ..recent.flight.clone() })
         .collect();
     Flights { count, flights, slow }
 }
@@ -266,7 +266,7 @@ mod tests {
     use crate::units::ChunkIndex;
 
     #[test]
-    fn the_first_number_of_a_message_is_found() {
+    fn inode_is_parsed_from_first_field() {
         for ino in [1, 127, 128, 255, 256, 70_000, u64::MAX] {
             let out = Outgoing::request(&Getattr { ino: Ino(ino) }).unwrap();
             assert_eq!(Subject::of(out.op, &out.meta).ino, Some(Ino(ino)));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_used_again() {
+    fn freed_slots_are_reused() {
         let serving = Serving::default();
         let entry = Entry::new(Op::Ping, b"", Instant::now(), None);
         let (a, b) = (serving.begin(entry), serving.begin(entry));

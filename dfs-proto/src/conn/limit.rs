@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_in_flight_prevents_expiry() {
+    async fn request_in_flight_prevents_expiry() {
         let open = ConnLimit::new("test", 1, GRACE).admit().await;
         open.activity.begin_request();
         assert!(timeout(GRACE * 4, open.activity.idle_for(GRACE)).await.is_err());

@@ -25,7 +25,7 @@ const CALLS_WAIT_AT: usize = 32 << 20;
 /// replies from being read, which could deadlock the two ends.
 const READING_STOPS_AT: usize = 64 << 20;
 /// The queue size in bytes below which waiters resume.
-const GO_ON_BELOW: usize = 16 << 20;
+const RESUME_BELOW: usize = 16 << 20;
 /// The queue size in bytes at which corked frames are written without waiting for the end of the batch.
 const CORK_MAX: usize = 256 << 10;
 /// The most buffers in one system call, enough for about twenty small frames.
@@ -67,7 +67,7 @@ pub(crate) enum Waiter {
 /// The outcome of a send or a flush.
 #[derive(Debug)]
 #[must_use]
-pub(crate) enum Left {
+pub(crate) enum SendOutcome {
     /// The frames were written, or left to another writer.
     Done,
     /// The socket is full, and the flusher must be woken.
@@ -88,7 +88,7 @@ pub(crate) struct Outbox {
     bytes: AtomicUsize,
     /// Counts the bytes written. Other connections may share it.
     sent: Option<Arc<AtomicU64>>,
-    room: Notify,
+    space: Notify,
     blocked: Notify,
 }
 
@@ -118,7 +118,7 @@ enum Phase {
 struct Batch {
     frames: VecDeque<WireFrame>,
     /// The bytes of the first frame that are already written.
-    begun: usize,
+    offset: usize,
 }
 
 impl Outbox {
@@ -131,7 +131,7 @@ impl Outbox {
             state: Mutex::new(state),
             bytes: AtomicUsize::new(0),
             sent,
-            room: Notify::new(),
+            space: Notify::new(),
             blocked: Notify::new(),
         }
     }
@@ -145,17 +145,17 @@ impl Outbox {
     }
 
     /// Queues a frame. Also writes the queue, unless another thread is writing or the connection is corked.
-    pub(crate) fn send(&self, frame: WireFrame) -> Left {
+    pub(crate) fn send(&self, frame: WireFrame) -> SendOutcome {
         let batch = {
             let mut state = self.state();
             if state.phase == Phase::Closed || state.ending {
-                return Left::Closed;
+                return SendOutcome::Closed;
             }
             let queued = self.bytes.fetch_add(frame.len(), Ordering::Relaxed) + frame.len();
             state.queue.frames.push_back(frame);
             let corked = CORKED.get() == self.conn && queued < CORK_MAX;
             if state.phase != Phase::Idle || corked {
-                return Left::Done;
+                return SendOutcome::Done;
             }
             state.start_writing()
         };
@@ -163,11 +163,11 @@ impl Outbox {
     }
 
     /// Writes the corked frames.
-    pub(crate) fn flush(&self) -> Left {
+    pub(crate) fn flush(&self) -> SendOutcome {
         let batch = {
             let mut state = self.state();
             if state.phase != Phase::Idle || state.queue.frames.is_empty() {
-                return Left::Done;
+                return SendOutcome::Done;
             }
             state.start_writing()
         };
@@ -175,11 +175,11 @@ impl Outbox {
     }
 
     /// Continues writing once the socket is writable again. The flusher calls this.
-    pub(crate) fn resume(&self) -> Left {
+    pub(crate) fn resume(&self) -> SendOutcome {
         let batch = {
             let mut state = self.state();
             if state.phase != Phase::Blocked {
-                return Left::Done;
+                return SendOutcome::Done;
             }
             state.start_writing()
         };
@@ -187,7 +187,7 @@ impl Outbox {
     }
 
     /// Stops accepting frames, and shuts the socket down for writing once the queue is empty.
-    pub(crate) fn end(&self) -> Left {
+    pub(crate) fn end(&self) -> SendOutcome {
         let shut = {
             let mut state = self.state();
             state.ending = true;
@@ -208,7 +208,7 @@ impl Outbox {
         };
         drop(queue);
         self.write.shutdown_both();
-        self.room.notify_waiters();
+        self.space.notify_waiters();
         self.blocked.notify_one();
     }
 
@@ -236,24 +236,24 @@ impl Outbox {
     }
 
     /// Waits until the queue has space or the connection is closed.
-    pub(crate) async fn wait_room(&self, waiter: Waiter) {
+    pub(crate) async fn wait_for_space(&self, waiter: Waiter) {
         loop {
-            let mut room = std::pin::pin!(self.room.notified());
-            room.as_mut().enable();
+            let mut space = std::pin::pin!(self.space.notified());
+            space.as_mut().enable();
             if !self.is_full(waiter) || self.state().phase == Phase::Closed {
                 return;
             }
-            room.await;
+            space.await;
         }
     }
 
     /// Writes `batch` and any frames that are queued meanwhile.
-    fn write_out(&self, mut batch: Batch) -> Left {
+    fn write_out(&self, mut batch: Batch) -> SendOutcome {
         for _ in 0..BATCHES {
             match self.write_batch(&mut batch) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Left::Broken(error),
+                Err(error) => return SendOutcome::Broken(error),
             }
             let mut state = self.state();
             if state.queue.frames.is_empty() {
@@ -263,7 +263,7 @@ impl Outbox {
         }
         let mut state = self.state();
         if state.phase == Phase::Closed {
-            return Left::Closed;
+            return SendOutcome::Closed;
         }
         // An empty batch can still have ciphertext that waits for the socket.
         if batch.frames.is_empty() && state.queue.frames.is_empty() && planted!(CiphertextNotFlushed) {
@@ -272,13 +272,13 @@ impl Outbox {
         batch.frames.append(&mut state.queue.frames);
         state.queue = batch;
         state.phase = Phase::Blocked;
-        Left::Blocked
+        SendOutcome::Blocked
     }
 
-    fn stop_writing(&self, mut state: MutexGuard<'_, State>, batch: Batch) -> Left {
+    fn stop_writing(&self, mut state: MutexGuard<'_, State>, batch: Batch) -> SendOutcome {
         state.spare = batch.frames;
         if state.phase == Phase::Closed {
-            return Left::Closed;
+            return SendOutcome::Closed;
         }
         state.phase = Phase::Idle;
         let ending = state.ending;
@@ -286,7 +286,7 @@ impl Outbox {
         if ending {
             self.write.shutdown_write();
         }
-        Left::Done
+        SendOutcome::Done
     }
 
     /// Writes until the batch is empty or the socket is full.
@@ -310,8 +310,8 @@ impl Outbox {
         }
         let out = batch.advance(written);
         let before = self.bytes.fetch_sub(out, Ordering::Relaxed);
-        if before >= GO_ON_BELOW && before - out < GO_ON_BELOW {
-            self.room.notify_waiters();
+        if before >= RESUME_BELOW && before - out < RESUME_BELOW {
+            self.space.notify_waiters();
         }
     }
 }
@@ -319,7 +319,7 @@ impl Outbox {
 impl State {
     fn start_writing(&mut self) -> Batch {
         self.phase = Phase::Writing;
-        let next = Batch { frames: std::mem::take(&mut self.spare), begun: 0 };
+        let next = Batch { frames: std::mem::take(&mut self.spare), offset: 0 };
         std::mem::replace(&mut self.queue, next)
     }
 }
@@ -327,10 +327,10 @@ impl State {
 impl Batch {
     fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut used = 0;
-        let mut begun = self.begun;
+        let mut offset = self.offset;
         for frame in &self.frames {
-            used += frame.slices_after(begun, &mut slices[used..]);
-            begun = 0;
+            used += frame.slices_after(offset, &mut slices[used..]);
+            offset = 0;
             if used == slices.len() {
                 break;
             }
@@ -341,11 +341,11 @@ impl Batch {
     /// Advances by `written` bytes. Removes the completed frames and returns their total size.
     fn advance(&mut self, written: usize) -> usize {
         let mut out = 0;
-        self.begun += written;
+        self.offset += written;
         while let Some(frame) = self.frames.front()
-            && self.begun >= frame.len()
+            && self.offset >= frame.len()
         {
-            self.begun -= frame.len();
+            self.offset -= frame.len();
             out += frame.len();
             self.frames.pop_front();
         }

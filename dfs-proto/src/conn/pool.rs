@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::conn::{Conn, ConnError, Handler, Hello, PeerAddr, Target};
 
 /// The backoff after the first failed dial.
-const REST_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// The longest backoff. A restarted server is found within this time.
-const REST_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Dials on demand and caches live connections.
 pub struct Pool {
@@ -35,21 +35,21 @@ struct Peer {
 enum Link {
     None,
     /// The connection may have broken since.
-    Made(Conn),
+    Connected(Conn),
     /// The pool has removed the address. A dial in progress must discard its connection.
-    Forgotten,
+    Removed,
 }
 
 /// The recent failed dials of an address.
 #[derive(Default)]
 struct Failures {
-    in_a_row: u32,
+    consecutive: u32,
     last: Option<Failure>,
 }
 
 struct Failure {
     at: Instant,
-    rest: Duration,
+    backoff: Duration,
     error: ConnError,
 }
 
@@ -72,12 +72,12 @@ impl Pool {
         if let Some(conn) = peer.live() {
             return Ok(conn);
         }
-        let asked = Instant::now();
+        let arrived = Instant::now();
         let failures = Arc::clone(&peer.dial).lock_owned().await;
         if let Some(conn) = peer.live() {
             return Ok(conn);
         }
-        if let Some(error) = failures.stands(asked) {
+        if let Some(error) = failures.cached_error(arrived) {
             return Err(error);
         }
         // Dial in a separate task, so that a cancelled caller does not cancel the dial. The next caller can use its
@@ -101,7 +101,7 @@ impl Pool {
     pub fn forget(&self, addr: &PeerAddr) {
         let peer = lock(&self.peers).remove(addr);
         if let Some(peer) = peer {
-            peer.forget();
+            peer.close();
         }
     }
 
@@ -109,7 +109,7 @@ impl Pool {
     pub fn close_all(&self) {
         let peers = std::mem::take(&mut *lock(&self.peers));
         for peer in peers.values() {
-            peer.forget();
+            peer.close();
         }
     }
 
@@ -127,14 +127,14 @@ impl Pool {
 impl Peer {
     fn live(&self) -> Option<Conn> {
         match &*lock(&self.link) {
-            Link::Made(conn) if !conn.is_closed() => Some(conn.clone()),
-            Link::None | Link::Made(_) | Link::Forgotten => None,
+            Link::Connected(conn) if !conn.is_closed() => Some(conn.clone()),
+            Link::None | Link::Connected(_) | Link::Removed => None,
         }
     }
 
-    fn forget(&self) {
-        let link = std::mem::replace(&mut *lock(&self.link), Link::Forgotten);
-        if let Link::Made(conn) = link {
+    fn close(&self) {
+        let link = std::mem::replace(&mut *lock(&self.link), Link::Removed);
+        if let Link::Connected(conn) = link {
             conn.close();
         }
     }
@@ -150,7 +150,7 @@ impl Peer {
         match Conn::connect(&addr, hello, handler, limit).await {
             Ok((conn, _welcome)) => {
                 *failures = Failures::default();
-                self.made(conn.clone()).map(|()| conn).ok_or(ConnError::Closed { addr })
+                self.store(conn.clone()).map(|()| conn).ok_or(ConnError::Closed { addr })
             }
             Err(error) => {
                 failures.add(error.clone());
@@ -160,14 +160,14 @@ impl Peer {
     }
 
     /// Stores the connection, or closes it if the address was removed from the pool.
-    fn made(&self, conn: Conn) -> Option<()> {
+    fn store(&self, conn: Conn) -> Option<()> {
         let mut link = lock(&self.link);
         match &*link {
-            Link::None | Link::Made(_) => {
-                *link = Link::Made(conn);
+            Link::None | Link::Connected(_) => {
+                *link = Link::Connected(conn);
                 Some(())
             }
-            Link::Forgotten => {
+            Link::Removed => {
                 drop(link);
                 conn.close();
                 None
@@ -178,19 +178,19 @@ impl Peer {
 
 impl Failures {
     fn add(&mut self, error: ConnError) {
-        let rest = REST_MIN.saturating_mul(1 << self.in_a_row.min(16)).min(REST_MAX);
-        self.in_a_row = self.in_a_row.saturating_add(1);
-        self.last = Some(Failure { at: Instant::now(), rest, error });
+        let backoff = BACKOFF_MIN.saturating_mul(1 << self.consecutive.min(16)).min(BACKOFF_MAX);
+        self.consecutive = self.consecutive.saturating_add(1);
+        self.last = Some(Failure { at: Instant::now(), backoff, error });
     }
 
     /// Returns the error for a caller that arrived at `arrived`, or `None` if a new dial is due. A failure after the
     /// caller's arrival is returned unwrapped.
-    fn stands(&self, asked: Instant) -> Option<ConnError> {
+    fn cached_error(&self, arrived: Instant) -> Option<ConnError> {
         let last = self.last.as_ref()?;
-        if last.at >= asked {
+        if last.at >= arrived {
             return Some(last.error.clone());
         }
-        let retry_in = last.rest.saturating_sub(last.at.elapsed());
+        let retry_in = last.backoff.saturating_sub(last.at.elapsed());
         (!retry_in.is_zero()).then(|| ConnError::BackedOff { retry_in, last: Box::new(last.error.clone()) })
     }
 }

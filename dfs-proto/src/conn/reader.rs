@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::conn::calls::Sweep;
 use crate::conn::flight::in_flight;
-use crate::conn::outbox::{Cork, Left, Waiter};
+use crate::conn::outbox::{Cork, SendOutcome, Waiter};
 use crate::conn::stream::ReadHalf;
 use crate::conn::{Conn, Handler, Inner, Responder};
 use crate::frame::{Decoder, Frame, Outgoing};
@@ -44,7 +44,7 @@ pub(crate) struct Reader {
 
 /// Why the reader stopped dispatching buffered frames.
 #[derive(PartialEq, Eq)]
-enum Taken {
+enum Dispatched {
     /// The next frame is incomplete.
     All,
     /// The send queue is full, so the peer must read replies first.
@@ -52,12 +52,12 @@ enum Taken {
 }
 
 /// Closes the connection when the reader ends: by returning, by a handler's panic, or by the runtime's shutdown.
-struct Over {
+struct CloseGuard {
     conn: Conn,
     handler: Arc<dyn Handler>,
 }
 
-impl Drop for Over {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         self.conn.close();
         self.handler.closed(&self.conn);
@@ -66,20 +66,20 @@ impl Drop for Over {
 
 impl Reader {
     pub(crate) async fn run(mut self) {
-        let over = Over { conn: self.conn.clone(), handler: Arc::clone(&self.handler) };
+        let guard = CloseGuard { conn: self.conn.clone(), handler: Arc::clone(&self.handler) };
         self.handler.opened(&self.conn);
         if let Err(error) = self.read_all().await {
             log::info!("{}: {error}", self.conn.peer().addr);
             self.refuse(&error).await;
         }
-        drop(over);
+        drop(guard);
     }
 
     /// Reads until the stream ends or breaks. An error is a protocol violation, which should be reported to the peer.
     async fn read_all(&mut self) -> Result<(), FrameError> {
         loop {
-            while self.take_frames()? == Taken::UntilFull {
-                self.conn.inner.outbox.wait_room(Waiter::Reader).await;
+            while self.dispatch_frames()? == Dispatched::UntilFull {
+                self.conn.inner.outbox.wait_for_space(Waiter::Reader).await;
             }
             match self.read.read_buf(&mut self.decoder.space()).await {
                 Ok(0) => return Ok(()),
@@ -93,26 +93,26 @@ impl Reader {
     }
 
     /// Dispatches the complete buffered frames. Replies produced meanwhile are written together at the end.
-    fn take_frames(&mut self) -> Result<Taken, FrameError> {
+    fn dispatch_frames(&mut self) -> Result<Dispatched, FrameError> {
         let inner = Arc::clone(&self.conn.inner);
         let cork = Cork::new(inner.id);
         let result = loop {
             // One read can hold a thousand requests for a megabyte each, so checking once per read is not enough.
             if inner.outbox.is_full(Waiter::Reader) && !inner.is_closed() {
-                break Ok(Taken::UntilFull);
+                break Ok(Dispatched::UntilFull);
             }
             match self.decoder.next_frame() {
-                Ok(Some(frame)) => self.take(frame),
-                Ok(None) => break Ok(Taken::All),
+                Ok(Some(frame)) => self.dispatch(frame),
+                Ok(None) => break Ok(Dispatched::All),
                 Err(error) => break Err(error),
             }
         };
         drop(cork);
-        inner.after(inner.outbox.flush());
+        inner.handle_outcome(inner.outbox.flush());
         result
     }
 
-    fn take(&mut self, frame: Frame) {
+    fn dispatch(&mut self, frame: Frame) {
         let header = &frame.header;
         self.joiner_frames += u32::from(self.conn.peer().authn == Authn::Joiner);
         if self.joiner_frames > JOINER_FRAMES_MAX {
@@ -147,11 +147,11 @@ impl Reader {
             reply.send(Outgoing::reply_to(header));
         } else if header.op == Op::InFlight {
             match frame.decode() {
-                Ok(asked) => reply.send(Outgoing::reply(header, &in_flight(&asked))),
+                Ok(request) => reply.send(Outgoing::reply(header, &in_flight(&request))),
                 Err(error) => reply.fail(Status::Malformed, &error.to_string()),
             }
         } else {
-            let _at = trace::enter(header.trace());
+            let _trace = trace::enter(header.trace());
             self.handler.handle(&self.conn, frame, reply);
         }
     }
@@ -161,7 +161,7 @@ impl Reader {
         let mut out = Outgoing::failure(Op::Hello, error.status(), &error.to_string());
         out.flags = out.flags.with(Flags::CLOSING);
         self.conn.inner.send_reply(Op::Hello, CallId::default(), out);
-        self.conn.inner.after(self.conn.inner.outbox.end());
+        self.conn.inner.handle_outcome(self.conn.inner.outbox.end());
         linger(&mut self.read).await;
     }
 }
@@ -240,10 +240,10 @@ pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
                 }
             }
             match inner.outbox.resume() {
-                Left::Done => break,
-                Left::Blocked => {}
-                Left::Closed => return,
-                Left::Broken(error) => return inner.broken(&error),
+                SendOutcome::Done => break,
+                SendOutcome::Blocked => {}
+                SendOutcome::Closed => return,
+                SendOutcome::Broken(error) => return inner.broken(&error),
             }
         }
     }
@@ -253,7 +253,7 @@ pub(crate) async fn flush(conn: Conn, handler: Arc<dyn Handler>) {
 pub(crate) async fn sweep(inner: Arc<Inner>) {
     loop {
         match inner.calls.sweep(Instant::now()) {
-            Sweep::Over => return,
+            Sweep::Closed => return,
             Sweep::Idle => inner.calls.sweep_wanted().await,
             Sweep::At(next) => {
                 tokio::select! {

@@ -15,11 +15,11 @@ use crate::status::Status;
 #[must_use]
 #[derive(Debug)]
 pub struct Responder {
-    open: Option<Open>,
+    pending: Option<PendingRequest>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct PendingRequest {
     conn: Conn,
     op: Op,
     call: CallId,
@@ -36,47 +36,47 @@ impl Responder {
         let slot =
             conn.inner.serving_now.begin(Entry::new(header.op, &frame.meta, Instant::now(), header.trace()));
         let one_way = header.flags.contains(Flags::ONE_WAY);
-        Responder { open: Some(Open { conn, op: header.op, call: header.call, bytes, one_way, slot }) }
+        Responder { pending: Some(PendingRequest { conn, op: header.op, call: header.call, bytes, one_way, slot }) }
     }
 
     /// Sends the reply without blocking. The reply is queued if the socket is full, and dropped if the connection is
     /// broken.
     pub fn send(mut self, out: Outgoing) {
-        if let Some(open) = self.open.take() {
-            open.answer(out);
+        if let Some(pending) = self.pending.take() {
+            pending.finish(out);
         }
     }
 
     /// Sends an error.
     pub fn fail(mut self, status: Status, detail: &str) {
-        if let Some(open) = self.open.take() {
-            let out = Outgoing::failure(open.op, status, detail);
-            open.answer(out);
+        if let Some(pending) = self.pending.take() {
+            let out = Outgoing::failure(pending.op, status, detail);
+            pending.finish(out);
         }
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        if let Some(open) = self.open.take() {
-            if !open.one_way {
+        if let Some(pending) = self.pending.take() {
+            if !pending.one_way {
                 log::warn!(
-                    op:? = open.op, peer:% = open.conn.peer().addr;
+                    op:? = pending.op, peer:% = pending.conn.peer().addr;
                     "a request was dropped without a reply"
                 );
             }
-            let out = Outgoing::failure(open.op, Status::Io, "the request was dropped without a reply");
-            open.answer(out);
+            let out = Outgoing::failure(pending.op, Status::Io, "the request was dropped without a reply");
+            pending.finish(out);
         }
     }
 }
 
-impl Open {
-    fn answer(self, out: Outgoing) {
+impl PendingRequest {
+    fn finish(self, out: Outgoing) {
         let inner = &self.conn.inner;
         inner.done_serving(self.bytes);
         if let Some(entry) = inner.serving_now.end(self.slot) {
-            entry.over(Side::Serves, &inner.peer);
+            entry.complete(Side::Serves, &inner.peer);
         }
         if !self.one_way {
             self.conn.inner.send_reply(self.op, self.call, out);

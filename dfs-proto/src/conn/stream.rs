@@ -123,7 +123,7 @@ impl From<UnixStream> for Stream {
 
 /// A Unix socket that is registered only for reading. It signals writability whenever the peer reads a message, so
 /// write interest would cause a useless wake-up per message.
-type Near = Arc<AsyncFd<StdUnixStream>>;
+type UnixSocket = Arc<AsyncFd<StdUnixStream>>;
 
 fn register(socket: StdUnixStream, interest: Interest) -> io::Result<AsyncFd<StdUnixStream>> {
     // SAFETY: the stream owns its descriptor, which stays open and the same until it is dropped.
@@ -134,7 +134,7 @@ fn register(socket: StdUnixStream, interest: Interest) -> io::Result<AsyncFd<Std
 #[derive(Debug)]
 pub(crate) enum ReadHalf {
     Tcp(tcp::OwnedReadHalf),
-    Unix(Near),
+    Unix(UnixSocket),
     Tls(Box<TlsReader>),
 }
 
@@ -142,13 +142,13 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             ReadHalf::Tcp(half) => Pin::new(half).poll_read(cx, buf),
-            ReadHalf::Unix(socket) => poll_read_near(socket, cx, buf),
+            ReadHalf::Unix(socket) => poll_read_unix(socket, cx, buf),
             ReadHalf::Tls(tls) => tls.poll_read(cx, buf),
         }
     }
 }
 
-fn poll_read_near(
+fn poll_read_unix(
     socket: &AsyncFd<StdUnixStream>,
     cx: &mut Context<'_>,
     buf: &mut ReadBuf<'_>,
@@ -157,12 +157,12 @@ fn poll_read_near(
         let mut ready = ready!(socket.poll_read_ready(cx))?;
         // SAFETY: only the kernel writes to the buffer, and it writes only initialized bytes.
         let space = unsafe { buf.unfilled_mut() };
-        let room = space.len();
+        let capacity = space.len();
         match rustix::io::read(socket.get_ref(), space) {
             Ok((bytes, _rest)) => {
                 let count = bytes.len();
                 // A short read has drained the socket. New data signals readiness again, so this saves a system call.
-                if 0 < count && count < room {
+                if 0 < count && count < capacity {
                     ready.clear_ready();
                 }
                 // SAFETY: the kernel has initialized `count` bytes.
@@ -181,7 +181,7 @@ fn poll_read_near(
 #[derive(Debug)]
 pub(crate) enum WriteHalf {
     Tcp(tcp::OwnedWriteHalf),
-    Unix(Near),
+    Unix(UnixSocket),
     Tls(Box<TlsWriter>),
 }
 

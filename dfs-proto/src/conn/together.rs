@@ -12,14 +12,14 @@ thread_local! {
 }
 
 /// Flushes the corked requests on drop, even after a panic.
-struct Gathering {
+struct FlushGuard {
     outer: Option<Vec<Conn>>,
 }
 
-impl Drop for Gathering {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         for conn in CALLED.replace(self.outer.take()).into_iter().flatten() {
-            conn.inner.after(conn.inner.outbox.flush());
+            conn.inner.handle_outcome(conn.inner.outbox.flush());
         }
     }
 }
@@ -27,7 +27,7 @@ impl Drop for Gathering {
 /// Runs `calls`, and holds back the requests that it starts on this thread until it returns. Each connection's requests
 /// are then written together.
 pub fn together(calls: impl FnOnce()) {
-    let _gathering = Gathering { outer: CALLED.replace(Some(Vec::new())) };
+    let _guard = FlushGuard { outer: CALLED.replace(Some(Vec::new())) };
     calls();
 }
 

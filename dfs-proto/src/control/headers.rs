@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copys_name_leads_down_only() {
+    fn mirror_file_name_cannot_escape_its_directory() {
         for good in ["master-copy/a/log/00ff.seg", "a"] {
             assert_eq!(CopyName::try_from(good.to_owned()).unwrap().as_str(), good);
         }

@@ -65,12 +65,12 @@ impl Decoder {
         match &mut self.large {
             Some(large) => (&mut large.payload).limit(large.missing),
             None => {
-                let room = self.buf.capacity() - self.buf.len();
-                if room < self.missing.max(READ_MIN) {
+                let free = self.buf.capacity() - self.buf.len();
+                if free < self.missing.max(READ_MIN) {
                     self.buf.reserve(self.missing.max(READ_SMALL));
                 }
-                let room = self.buf.capacity() - self.buf.len();
-                (&mut self.buf).limit(room.min(self.read_next.max(self.missing)))
+                let free = self.buf.capacity() - self.buf.len();
+                (&mut self.buf).limit(free.min(self.read_next.max(self.missing)))
             }
         }
     }
@@ -85,7 +85,7 @@ impl Decoder {
             if payload_len < DIRECT_MIN {
                 return self.small_frame(&raw, header, meta_len, payload_len);
             }
-            if !self.holds(HEADER_LEN + meta_len) {
+            if !self.has_buffered(HEADER_LEN + meta_len) {
                 return Ok(None);
             }
             self.start_large(&raw, header, meta_len, payload_len)?;
@@ -94,7 +94,7 @@ impl Decoder {
     }
 
     /// Returns whether the shared buffer has at least `len` bytes, and records how many are missing.
-    fn holds(&mut self, len: usize) -> bool {
+    fn has_buffered(&mut self, len: usize) -> bool {
         self.missing = len.saturating_sub(self.buf.len());
         self.missing == 0
     }
@@ -106,7 +106,7 @@ impl Decoder {
         meta_len: usize,
         payload_len: usize,
     ) -> Result<Option<Frame>, FrameError> {
-        if !self.holds(HEADER_LEN + meta_len + payload_len) {
+        if !self.has_buffered(HEADER_LEN + meta_len + payload_len) {
             return Ok(None);
         }
         let meta = self.take_meta(raw, meta_len)?;

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_of_any_length_is_encoded_as_bytes_are() {
+    fn name_encodes_like_byte_buf_at_any_length() {
         for len in [0, 1, INLINE, INLINE + 1, 255, 65_536] {
             let bytes: Vec<u8> = (0..=255).rev().cycle().take(len).collect();
             let (name, plain) = (Name::from(&bytes[..]), ByteBuf::from(bytes.clone()));

@@ -8,7 +8,7 @@ use crate::meta::{Access, Attr, Creds, Done, FileKind, NewMode, Opened, SetTime,
 use crate::request::{Op, Request};
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde gives a reference")]
-fn is_nothing(bits: &u16) -> bool {
+fn is_zero(bits: &u16) -> bool {
     *bits == 0
 }
 
@@ -51,7 +51,7 @@ pub struct Create {
     /// Permission bits, with the umask applied.
     pub mode: u16,
     /// The bits that the umask cleared from `mode`. They are restored if the directory has a default ACL.
-    #[serde(default, skip_serializing_if = "is_nothing")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub umasked: u16,
     pub handle: Handle,
     pub access: Access,
@@ -88,7 +88,7 @@ pub struct Mkdir {
     pub name: Name,
     pub mode: u16,
     /// See [`Create::umasked`].
-    #[serde(default, skip_serializing_if = "is_nothing")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub umasked: u16,
     pub creds: Creds,
 }
@@ -113,7 +113,7 @@ pub struct Mknod {
     pub kind: FileKind,
     pub mode: u16,
     /// See [`Create::umasked`].
-    #[serde(default, skip_serializing_if = "is_nothing")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub umasked: u16,
     pub rdev: u32,
     pub creds: Creds,
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn older_builds_read_what_the_umask_has_left() {
+    fn older_builds_decode_the_masked_mode() {
         let (name, creds) = (Name::from(&b"d"[..]), Creds::default());
         let older = Older { parent: Ino(5), name: name.clone(), mode: 0o755, creds: creds.clone() };
         let bytes = rmp_serde::to_vec_named(&older).unwrap();

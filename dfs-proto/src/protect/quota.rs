@@ -40,7 +40,7 @@ pub struct UsageReport {
     pub next: Option<u64>,
 }
 
-/// The subject of a quota. The master's log stores this type, so variants are append-only.
+/// The owner or tree that a quota limits. The master's log stores this type, so variants are append-only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Subject {
     /// Everything below the directory.
@@ -189,7 +189,7 @@ pub struct Reserved {
     pub pool: Option<PoolId>,
 }
 
-/// Tells a client about changed or short quotas. The client answers `recall` and `flush` with [`ReturnAllowances`].
+/// Tells a client about changed or short quotas. The client responds to `recall` and `flush` with [`ReturnAllowances`].
 ///
 /// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation, so that every client can
 /// decode it. Older clients read only `chunks`, and learn of a new quota from the next location.

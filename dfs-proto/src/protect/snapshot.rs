@@ -10,7 +10,7 @@ use crate::units::Timespec;
 
 /// The virtual entry of a directory that has snapshots. A lookup finds it, but no listing shows it.
 pub const SNAPSHOTS_DIR: &[u8] = b".snapshots";
-/// The master answers a [`CreateSnapshot`] within this time.
+/// The master replies to a [`CreateSnapshot`] within this time.
 pub const SNAPSHOT_DEADLINE_MS: u64 = 60_000;
 /// The most snapshots of one directory.
 pub const SNAPSHOTS_PER_DIR_MAX: usize = 1024;
@@ -173,7 +173,7 @@ pub struct CopyProgress {
 }
 
 /// Master to client, one way, repeated every second until [`Unpause`]: block further buffered changes to these files,
-/// then flush and commit them. The client keeps its grants, and answers each message with [`Paused`].
+/// then flush and commit them. The client keeps its grants, and responds to each message with [`Paused`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pause {
     /// Unique on the connection. A repeat has the same number and the same files.
@@ -185,7 +185,7 @@ request!(Pause => Done);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Paused {
     pub number: u64,
-    /// False answers a repeat while the flush is in progress.
+    /// False in the response to a repeat while the flush is in progress.
     pub flushed: bool,
 }
 request!(Paused => Done);

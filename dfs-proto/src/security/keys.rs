@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_is_bound_to_its_key_and_purpose() {
+    fn proof_is_bound_to_its_key_and_purpose() {
         let (key, other) = (PrivateKey::generate().unwrap(), PrivateKey::generate().unwrap());
         let proof = key.prove(b"a").unwrap();
         assert!(proof.verifies(b"a") && !proof.verifies(b"b"));

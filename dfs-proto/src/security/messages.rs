@@ -51,7 +51,7 @@ pub struct Issued {
 pub struct WatchTrust {}
 request!(WatchTrust => Entitlement);
 
-/// The caller's entitlement, as logged by the leader.
+/// The caller's export and renewal time, from the leader's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entitlement {
     pub export: Export,

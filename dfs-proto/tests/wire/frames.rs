@@ -85,7 +85,7 @@ proptest! {
     }
 
     #[test]
-    fn header_fields_come_back(
+    fn header_fields_round_trip(
         op in prop::sample::select(Op::ALL),
         status in prop::sample::select(Status::ALL),
         (call, word0, word1, word2, word3) in any::<(u64, u64, u64, u32, u32)>(),
@@ -112,7 +112,7 @@ proptest! {
     }
 
     #[test]
-    fn one_flipped_bit_is_noticed(meta in 0..200usize, bit in 0..(HEADER_LEN + 200) * 8) {
+    fn single_bit_flip_is_detected(meta in 0..200usize, bit in 0..(HEADER_LEN + 200) * 8) {
         let mut bytes = wire(out(meta, 0));
         let bit = bit % (bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -136,7 +136,7 @@ fn header_with(at: usize, bytes: &[u8]) -> RawHeader {
 }
 
 #[test]
-fn each_wrong_field_has_its_error() {
+fn each_invalid_header_field_has_its_error() {
     let check = |at, bytes: &[u8]| header_with(at, bytes).check(Limits::NORMAL).unwrap_err();
     assert_eq!(check(0, b"HTTP"), FrameError::BadMagic(u32::from_le_bytes(*b"HTTP")));
     assert_eq!(check(4, &[9]), FrameError::WrongVersion(9));
@@ -155,7 +155,7 @@ fn each_wrong_field_has_its_error() {
 }
 
 #[test]
-fn a_truncated_frame_is_no_frame() {
+fn truncated_frame_is_not_decoded() {
     for (meta, payload) in [(0, 0), (100, 50), (10, DIRECT_MIN)] {
         let bytes = wire(out(meta, payload));
         let mut decoder = Decoder::new(Limits::NORMAL);
@@ -170,14 +170,14 @@ fn a_truncated_frame_is_no_frame() {
 }
 
 #[test]
-fn what_a_peer_would_refuse_is_not_sent() {
+fn oversized_frame_is_not_encoded() {
     assert!(WireFrame::new(out(META_MAX as usize, PAYLOAD_MAX as usize), CallId(1), 0).is_ok());
     assert!(WireFrame::new(out(META_MAX as usize + 1, 0), CallId(1), 0).is_err());
     assert!(WireFrame::new(out(0, PAYLOAD_MAX as usize + 1), CallId(1), 0).is_err());
 }
 
 #[test]
-fn a_payload_in_pieces_is_one_payload() {
+fn multi_buffer_payload_decodes_as_one() {
     let whole = pattern(50_000);
     let parts = vec![whole.slice(..10), whole.slice(10..10), whole.slice(10..40_000), whole.slice(40_000..)];
     let bytes = wire(Outgoing::new(Op::Write).with_payload(Payload::Many(parts)));
@@ -186,7 +186,7 @@ fn a_payload_in_pieces_is_one_payload() {
 }
 
 #[test]
-fn slices_go_on_where_the_last_write_ended() {
+fn slices_resume_after_partial_write() {
     let frame = WireFrame::new(out(33, 100), CallId(1), 0).unwrap();
     let whole = frame.to_vec();
     for skip in 0..whole.len() {
@@ -198,7 +198,7 @@ fn slices_go_on_where_the_last_write_ended() {
 }
 
 #[test]
-fn a_long_detail_is_cut_between_characters() {
+fn long_detail_is_truncated_at_char_boundary() {
     let request = decode_in_pieces(&wire(out(0, 0)), &[64]).unwrap().remove(0);
     let bytes = wire(Outgoing::error(&request.header, Status::Io, &"ä".repeat(DETAIL_MAX)));
     let detail = decode_in_pieces(&bytes, &[64]).unwrap()[0].detail();

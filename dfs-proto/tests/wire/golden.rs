@@ -43,7 +43,7 @@ fn check(name: &str, frame: &WireFrame, fixture: &str) -> Frame {
 }
 
 #[test]
-fn a_frame_with_every_field() {
+fn frame_with_every_field_matches_fixture() {
     let out = Outgoing {
         op: Op::Read,
         flags: Flags::REPLY.with(Flags(0x0100)),
@@ -67,22 +67,22 @@ fn a_frame_with_every_field() {
 
 #[test]
 fn hello() {
-    let said = Hello {
+    let message = Hello {
         server: Some(ServerNum(3)),
         boot: Some(BootId(0x1234)),
         ..Hello::new(Role::ChunkServer, "cs-1", Some(CLUSTER))
     };
-    let wire = WireFrame::new(Outgoing::request(&said).unwrap(), CallId(0), 0).unwrap();
+    let wire = WireFrame::new(Outgoing::request(&message).unwrap(), CallId(0), 0).unwrap();
     let frame = check("hello", &wire, include_str!("../fixtures/hello.hex"));
-    assert_eq!(frame.decode::<Hello>().unwrap(), said);
+    assert_eq!(frame.decode::<Hello>().unwrap(), message);
 }
 
 #[test]
-fn hello_of_one_that_joins() {
-    let said = Hello::new(Role::Tool, "dfs", None);
-    let wire = WireFrame::new(Outgoing::request(&said).unwrap(), CallId(0), 0).unwrap();
+fn hello_without_cluster_matches_fixture() {
+    let message = Hello::new(Role::Tool, "dfs", None);
+    let wire = WireFrame::new(Outgoing::request(&message).unwrap(), CallId(0), 0).unwrap();
     let frame = check("hello_joining", &wire, include_str!("../fixtures/hello_joining.hex"));
-    assert_eq!(frame.decode::<Hello>().unwrap(), said);
+    assert_eq!(frame.decode::<Hello>().unwrap(), message);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn welcome_reply() {
 }
 
 #[test]
-fn an_error_reply() {
+fn error_reply_matches_fixture() {
     let request = decode(&unhex(include_str!("../fixtures/hello.hex")));
     let out = Outgoing::error(&request.header, Status::WrongCluster, "not ours");
     let frame =
@@ -103,9 +103,9 @@ fn an_error_reply() {
 }
 
 #[test]
-fn what_a_copy_of_the_log_is_asked_for_with() {
+fn log_mirror_messages_match_fixtures() {
     let wire = WireFrame::new(Outgoing::request(&ListLog {}).unwrap(), CallId(1), 0).unwrap();
-    let asked = check("list_log", &wire, include_str!("../fixtures/list_log.hex"));
+    let request = check("list_log", &wire, include_str!("../fixtures/list_log.hex"));
     let listing = LogListing {
         generation: Generation(2),
         about: ClusterFacts {
@@ -122,7 +122,7 @@ fn what_a_copy_of_the_log_is_asked_for_with() {
         durable: LogIndex(400_123),
         source: None,
     };
-    let wire = WireFrame::new(Outgoing::reply(&asked.header, &listing), CallId(1), 0).unwrap();
+    let wire = WireFrame::new(Outgoing::reply(&request.header, &listing), CallId(1), 0).unwrap();
     let frame = check("log_listing", &wire, include_str!("../fixtures/log_listing.hex"));
     assert_eq!(frame.decode::<LogListing>().unwrap(), listing);
     for (name, fixture, file, before) in [
@@ -141,9 +141,9 @@ fn what_a_copy_of_the_log_is_asked_for_with() {
     ] {
         let read = ReadLog { generation: Generation(2), file, offset: 1 << 20, len: 1 << 20, before };
         let wire = WireFrame::new(Outgoing::request(&read).unwrap(), CallId(2), 0).unwrap();
-        let asked = check(name, &wire, fixture);
-        assert_eq!(asked.decode::<ReadLog>().unwrap(), read);
-        let out = Outgoing::reply(&asked.header, &LogBytes { same: true, crc: Crc(0xa1b2_c3d4) });
+        let request = check(name, &wire, fixture);
+        assert_eq!(request.decode::<ReadLog>().unwrap(), read);
+        let out = Outgoing::reply(&request.header, &LogBytes { same: true, crc: Crc(0xa1b2_c3d4) });
         let out = out.with_payload(Bytes::from_static(b"bytes of the log"));
         let wire = WireFrame::new(out, CallId(2), 0).unwrap();
         let frame = check("log_bytes", &wire, include_str!("../fixtures/log_bytes.hex"));
@@ -170,7 +170,7 @@ fn capability() -> Capability {
 }
 
 #[test]
-fn a_write_of_zeros() {
+fn zeroing_write_matches_fixture() {
     let meta = WriteMeta {
         capability: capability(),
         op: OpId(12),

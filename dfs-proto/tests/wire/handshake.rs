@@ -16,7 +16,7 @@ use dfs_proto::status::Status;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{CLUSTER, SOON, Served, act, ask, hello, serve, serve_at, until, welcome};
+use crate::support::{CLUSTER, SOON, Served, act, request_for, hello, serve, serve_at, until, welcome};
 
 async fn refusal(hello: Hello) -> (Status, String) {
     let served = serve().await;
@@ -27,7 +27,7 @@ async fn refusal(hello: Hello) -> (Status, String) {
 }
 
 #[tokio::test]
-async fn both_ends_know_each_other() {
+async fn handshake_exchanges_hello_and_welcome() {
     let served = serve().await;
     let (conn, said) = Conn::connect(&served.addr, hello(), Arc::new(CallsOnly), SOON).await.unwrap();
     assert_eq!(said, welcome());
@@ -38,7 +38,7 @@ async fn both_ends_know_each_other() {
 }
 
 #[tokio::test]
-async fn one_that_joins_learns_the_cluster() {
+async fn joining_peer_learns_cluster_id() {
     let served = serve().await;
     let joining = Hello::new(Role::ChunkServer, "new", None);
     let (_conn, said) = Conn::connect(&served.addr, joining, Arc::new(CallsOnly), SOON).await.unwrap();
@@ -46,7 +46,7 @@ async fn one_that_joins_learns_the_cluster() {
 }
 
 #[tokio::test]
-async fn the_socket_of_the_same_process_is_taken_and_no_other() {
+async fn unix_socket_is_used_only_for_the_same_process() {
     let dir = tempfile::tempdir().unwrap();
     let listen = async |addr: PeerAddr, boot, path: &str| {
         let listener = Listener::bind(&addr).await.unwrap();
@@ -66,7 +66,7 @@ async fn the_socket_of_the_same_process_is_taken_and_no_other() {
 }
 
 #[tokio::test]
-async fn strangers_are_told_why() {
+async fn refused_hello_gets_specific_status() {
     let (status, detail) = refusal(Hello { cluster: Some(ClusterId(1)), ..hello() }).await;
     assert_eq!(status, Status::WrongCluster);
     assert!(detail.contains(&CLUSTER.to_string()), "{detail}");
@@ -75,7 +75,7 @@ async fn strangers_are_told_why() {
 }
 
 /// Sends raw bytes and returns the reply that arrives before the connection is closed.
-async fn answer_to(served: &Served, bytes: &[u8]) -> Frame {
+async fn reply_to_bytes(served: &Served, bytes: &[u8]) -> Frame {
     let PeerAddr::Tcp(addr) = served.addr else { panic!("not TCP") };
     let mut stream = TcpStream::connect(addr).await.unwrap();
     stream.write_all(bytes).await.unwrap();
@@ -93,41 +93,41 @@ fn hello_bytes() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn another_protocol_version_is_told() {
+async fn wrong_protocol_version_gets_error_reply() {
     let mut bytes = hello_bytes();
     bytes[4] = 2;
-    let frame = answer_to(&serve().await, &bytes).await;
+    let frame = reply_to_bytes(&serve().await, &bytes).await;
     assert_eq!(frame.header.status, Status::WrongVersion);
     assert!(frame.detail().contains("protocol 2"), "{}", frame.detail());
 }
 
 #[tokio::test]
-async fn another_first_frame_is_told() {
-    let bytes = WireFrame::new(ask(act::ECHO), CallId(77), 0).unwrap().to_vec();
-    let frame = answer_to(&serve().await, &bytes).await;
+async fn first_frame_other_than_hello_gets_error_reply() {
+    let bytes = WireFrame::new(request_for(act::ECHO), CallId(77), 0).unwrap().to_vec();
+    let frame = reply_to_bytes(&serve().await, &bytes).await;
     assert_eq!((frame.header.status, frame.header.call), (Status::NoHello, CallId(77)));
 }
 
 #[tokio::test]
-async fn garbage_is_told() {
+async fn malformed_handshake_gets_error_reply() {
     let request = b"GET / HTTP/1.1\r\nHost: localhost\r\nUser-Agent: some browser or other\r\n\r\n";
-    assert_eq!(answer_to(&serve().await, request).await.header.status, Status::Malformed);
+    assert_eq!(reply_to_bytes(&serve().await, request).await.header.status, Status::Malformed);
     let mut flipped = hello_bytes();
     flipped[70] ^= 1;
-    assert_eq!(answer_to(&serve().await, &flipped).await.header.status, Status::Malformed);
+    assert_eq!(reply_to_bytes(&serve().await, &flipped).await.header.status, Status::Malformed);
     let mut large = hello_bytes();
     large[44..48].copy_from_slice(&1_000_000u32.to_le_bytes());
-    assert_eq!(answer_to(&serve().await, &large).await.header.status, Status::TooLarge);
+    assert_eq!(reply_to_bytes(&serve().await, &large).await.header.status, Status::TooLarge);
 }
 
 #[tokio::test]
-async fn silence_is_refused_in_time() {
-    let frame = answer_to(&serve().await, b"").await;
+async fn idle_peer_is_refused_after_handshake_timeout() {
+    let frame = reply_to_bytes(&serve().await, b"").await;
     assert_eq!(frame.header.status, Status::NoHello);
 }
 
 #[tokio::test]
-async fn a_bad_frame_later_ends_that_connection_alone() {
+async fn bad_frame_closes_only_its_connection() {
     let served = serve().await;
     let good = served.dial().await;
     let PeerAddr::Tcp(addr) = served.addr else { panic!("not TCP") };
@@ -142,7 +142,7 @@ async fn a_bad_frame_later_ends_that_connection_alone() {
     let last = decoder.next_frame().unwrap().unwrap();
     assert_eq!(last.header.status, Status::Malformed);
     assert!(last.header.flags.contains(Flags::CLOSING));
-    good.call_frame(ask(act::ECHO), SOON).await.unwrap();
+    good.call_frame(request_for(act::ECHO), SOON).await.unwrap();
     drop(bad);
     until(|| served.echo.closed.load(std::sync::atomic::Ordering::Relaxed) == 1).await;
 }
@@ -167,14 +167,14 @@ async fn refused_on_a_unix_socket_proves_death() {
 }
 
 #[tokio::test]
-async fn a_dead_socket_file_is_replaced_and_a_live_one_is_not() {
+async fn bind_replaces_only_stale_socket_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
     let addr = PeerAddr::Unix(path.clone());
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let served = serve_at(&addr).await;
     assert!(matches!(Listener::bind(&addr).await, Err(BindError::InUse(_))));
-    served.dial().await.call_frame(ask(act::ECHO), SOON).await.unwrap();
+    served.dial().await.call_frame(request_for(act::ECHO), SOON).await.unwrap();
 
     let other = dir.path().join("other");
     let unlocked = std::os::unix::net::UnixListener::bind(&other).unwrap();
@@ -187,15 +187,15 @@ async fn a_dead_socket_file_is_replaced_and_a_live_one_is_not() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_in_use() {
+async fn bind_to_used_port_fails_with_in_use() {
     let served = serve().await;
     assert!(matches!(Listener::bind(&served.addr).await, Err(BindError::InUse(_))));
 }
 
 #[tokio::test]
-async fn a_silent_server_times_out() {
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = PeerAddr::Tcp(silent.local_addr().unwrap());
+async fn handshake_with_unresponsive_server_times_out() {
+    let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = PeerAddr::Tcp(unresponsive.local_addr().unwrap());
     let limit = Duration::from_millis(100);
     let error = Conn::connect(&addr, hello(), Arc::new(CallsOnly), limit).await.unwrap_err();
     assert!(matches!(error, ConnError::TimedOut { .. }), "{error}");

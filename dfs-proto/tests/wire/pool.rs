@@ -13,23 +13,23 @@ fn pool() -> Arc<Pool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_who_ask_share_one_dial() {
+async fn concurrent_callers_share_one_dial() {
     let served = serve().await;
     let pool = pool();
     assert!(pool.live(&served.addr).is_none());
-    let mut asking = JoinSet::new();
+    let mut callers = JoinSet::new();
     for _ in 0..50 {
         let (pool, addr) = (Arc::clone(&pool), served.addr.clone());
-        asking.spawn(async move { pool.get(&addr).await.unwrap().id() });
+        callers.spawn(async move { pool.get(&addr).await.unwrap().id() });
     }
-    let ids: std::collections::BTreeSet<u64> = asking.join_all().await.into_iter().collect();
+    let ids: std::collections::BTreeSet<u64> = callers.join_all().await.into_iter().collect();
     assert_eq!(ids.len(), 1);
     until(|| served.echo.opened.lock().unwrap().len() == 1).await;
     assert!(pool.live(&served.addr).is_some());
 }
 
 #[tokio::test]
-async fn a_dead_connection_is_replaced() {
+async fn closed_connection_is_replaced() {
     let served = serve().await;
     let pool = pool();
     let first = pool.get(&served.addr).await.unwrap();
@@ -45,7 +45,7 @@ async fn a_dead_connection_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_failing_address_rests_and_is_tried_again() {
+async fn failing_address_is_retried_after_backoff() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
     let addr = PeerAddr::Unix(path.clone());
@@ -71,9 +71,9 @@ async fn a_failing_address_rests_and_is_tried_again() {
 }
 
 #[tokio::test]
-async fn a_dial_given_up_still_teaches_the_next_caller() {
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = PeerAddr::Tcp(silent.local_addr().unwrap());
+async fn abandoned_dial_reports_to_next_caller() {
+    let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = PeerAddr::Tcp(unresponsive.local_addr().unwrap());
     let pool = Pool::new(hello(), Arc::new(CallsOnly), Duration::from_millis(100));
     assert!(tokio::time::timeout(Duration::from_millis(20), pool.get(&addr)).await.is_err());
     let error = pool.get(&addr).await.unwrap_err();

@@ -12,12 +12,12 @@ use dfs_proto::status::Status;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{SOON, act, ask, hello, serve};
+use crate::support::{SOON, act, request_for, hello, serve};
 
 const MIB: u32 = 1 << 20;
 
 fn fill() -> Outgoing {
-    ask(0).with_words(Words { word0: act::FILL, word2: MIB, ..Words::default() })
+    request_for(0).with_words(Words { word0: act::FILL, word2: MIB, ..Words::default() })
 }
 
 /// Connects a raw socket and sends HELLO. The test controls all further I/O.
@@ -30,7 +30,7 @@ async fn raw_peer(addr: &PeerAddr) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_not_read_while_replies_are_not_taken() {
+async fn reader_pauses_while_peer_reads_no_replies() {
     const REQUESTS: u64 = 600;
     let served = serve().await;
     let mut slow = raw_peer(&served.addr).await;
@@ -41,7 +41,7 @@ async fn requests_are_not_read_while_replies_are_not_taken() {
     let served_now = served.echo.served.load(Ordering::Relaxed);
     // 64 MiB queued and up to 10 MiB in the buffers of both sockets.
     assert!(served_now < 100, "{served_now} replies of 1 MiB were queued for a stalled peer");
-    served.dial().await.call_frame(ask(act::ECHO), SOON).await.unwrap();
+    served.dial().await.call_frame(request_for(act::ECHO), SOON).await.unwrap();
 
     let mut decoder = Decoder::new(Limits::NORMAL);
     let mut replies = 0;
@@ -57,7 +57,7 @@ async fn requests_are_not_read_while_replies_are_not_taken() {
 }
 
 /// Requests more data than the buffers of both sockets hold.
-async fn asks_for_much(stream: &mut TcpStream) {
+async fn request_large_replies(stream: &mut TcpStream) {
     for call in 1..=20 {
         stream.write_all(&WireFrame::new(fill(), CallId(call), 0).unwrap().to_vec()).await.unwrap();
     }
@@ -73,10 +73,10 @@ async fn until(what: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_handler_is_told_while_a_peer_does_not_take_what_is_sent() {
+async fn handler_is_notified_while_socket_is_full() {
     let served = serve().await;
     let mut slow = raw_peer(&served.addr).await;
-    asks_for_much(&mut slow).await;
+    request_large_replies(&mut slow).await;
     let waits = || served.echo.waits().0 == served.echo.waits().1 + 1;
     until(waits).await;
     let sent = || served.echo.sent.load(Ordering::Relaxed);
@@ -89,36 +89,36 @@ async fn the_handler_is_told_while_a_peer_does_not_take_what_is_sent() {
     // The peer can receive bytes before the sender has counted them.
     until(|| sent() > 20 << 20 && served.echo.waits().0 == served.echo.waits().1).await;
     let before = served.echo.waits().0;
-    served.dial().await.call_frame(ask(act::ECHO), SOON).await.unwrap();
+    served.dial().await.call_frame(request_for(act::ECHO), SOON).await.unwrap();
     assert_eq!(served.echo.waits(), (before, before), "a small reply does not wait");
     // A disconnect also ends the blocked period.
-    asks_for_much(&mut slow).await;
+    request_large_replies(&mut slow).await;
     until(waits).await;
     drop(slow);
     until(|| served.echo.waits().0 == served.echo.waits().1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_wait_for_room_until_their_deadline() {
+async fn calls_wait_for_queue_space_until_deadline() {
     let served = serve().await;
     let mut slow = raw_peer(&served.addr).await;
     let conn = served.their_end().await;
     let payload = Bytes::from(vec![1; 1 << 20]);
     let mut sent = 0;
     let refused = loop {
-        match conn.notify(ask(act::ECHO).with_payload(payload.clone())) {
+        match conn.notify(request_for(act::ECHO).with_payload(payload.clone())) {
             Ok(()) => sent += 1,
             Err(error) => break error,
         }
     };
     assert!(matches!(refused, CallError::Status(Status::Overloaded, _)), "{refused}");
     assert!(sent < 64, "{sent} MiB were queued for a stalled peer");
-    let error = conn.call_frame(ask(act::ECHO), Duration::from_millis(100)).await.unwrap_err();
+    let error = conn.call_frame(request_for(act::ECHO), Duration::from_millis(100)).await.unwrap_err();
     assert!(matches!(error, CallError::Deadline), "{error}");
 
     let waiting = tokio::spawn({
         let conn = conn.clone();
-        async move { conn.call_frame(ask(act::ECHO), SOON).await }
+        async move { conn.call_frame(request_for(act::ECHO), SOON).await }
     });
     let mut decoder = Decoder::new(Limits::NORMAL);
     loop {
@@ -136,14 +136,14 @@ async fn calls_wait_for_room_until_their_deadline() {
 }
 
 #[tokio::test]
-async fn requests_that_hold_many_bytes_are_refused() {
+async fn requests_over_the_byte_limit_are_refused() {
     let served = serve().await;
     let conn = served.dial().await;
     let payload = Bytes::from(vec![1; 1 << 20]);
     let mut held = tokio::task::JoinSet::new();
     for _ in 0..200 {
         let (conn, payload) = (conn.clone(), payload.clone());
-        let call = async move { conn.call_frame(ask(act::HOLD).with_payload(payload), SOON).await };
+        let call = async move { conn.call_frame(request_for(act::HOLD).with_payload(payload), SOON).await };
         held.spawn(call);
     }
     for _ in 0..40 {

@@ -151,7 +151,7 @@ impl Served {
 }
 
 /// Returns a request that makes [`Echo`] perform `act`.
-pub(crate) fn ask(act: u64) -> Outgoing {
+pub(crate) fn request_for(act: u64) -> Outgoing {
     Outgoing::new(Op::Read).with_words(Words { word0: act, ..Words::default() })
 }
 

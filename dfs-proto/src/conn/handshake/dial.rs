@@ -10,7 +10,7 @@ use rustls::pki_types::ServerName;
 use tokio::time::timeout;
 
 use super::{conn_error, wrong_version};
-use crate::conn::channel::{Channel, Failure, Shaken};
+use crate::conn::channel::{Channel, Failure, Established};
 use crate::conn::tls::config::Configs;
 use crate::conn::{ConnError, Hello, PeerAddr, PeerInfo, PeerSaid, Role, Stream, Target, Welcome};
 use crate::frame::{Frame, Outgoing};
@@ -25,7 +25,7 @@ pub(crate) async fn dial_within(
     limit: Duration,
     addr: &PeerAddr,
     hello: &Hello,
-) -> Result<(Shaken, PeerInfo, Welcome), ConnError> {
+) -> Result<(Established, PeerInfo, Welcome), ConnError> {
     // Boxed, because the state of a TLS handshake would enlarge the future of every caller.
     let dialled = timeout(limit, Box::pin(dial_with_newest_key(addr, hello))).await;
     dialled.map_err(|_elapsed| ConnError::TimedOut { addr: addr.clone() })?
@@ -35,7 +35,7 @@ pub(crate) async fn dial_within(
 async fn dial_with_newest_key(
     addr: &PeerAddr,
     hello: &Hello,
-) -> Result<(Shaken, PeerInfo, Welcome), ConnError> {
+) -> Result<(Established, PeerInfo, Welcome), ConnError> {
     loop {
         let (before, result) = (hello.keyring.identity(), dial(addr, hello).await);
         if !matches!(result, Err(ConnError::Handshake { status: Status::Access, .. })) {
@@ -48,7 +48,7 @@ async fn dial_with_newest_key(
     }
 }
 
-async fn dial(addr: &PeerAddr, hello: &Hello) -> Result<(Shaken, PeerInfo, Welcome), ConnError> {
+async fn dial(addr: &PeerAddr, hello: &Hello) -> Result<(Established, PeerInfo, Welcome), ConnError> {
     let mut channel = connect(addr).await?;
     let mut authn = Authn::Plaintext;
     if let Some(configs) = hello.keyring.configs_for(hello.cluster) {

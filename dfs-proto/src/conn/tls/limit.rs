@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_gets_its_burst_and_then_its_rate() {
+    fn source_gets_its_burst_and_then_its_rate() {
         let (mut limiter, now) = (Limiter::default(), Instant::now());
         let [one, same_subnet, other] = ["fd00::1", "fd00::2", "192.0.2.1"].map(|ip| ip.parse().unwrap());
         assert!((0..BURST).all(|_| limiter.admit(one, now)));
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded() {
+    fn table_is_bounded() {
         let (mut limiter, now) = (Limiter::default(), Instant::now());
         assert!((0..100_000).all(|ip| limiter.admit(IpAddr::V4(ip.into()), now)));
         assert!(limiter.0.len() <= SOURCES_MAX);

@@ -78,12 +78,12 @@ fn twice() -> Vec<Item> {
 }
 
 #[test]
-fn a_tree_returns_whole_with_the_newest_entry_per_name() {
+fn tree_returns_whole_with_the_newest_entry_per_name() {
     assert_eq!(planned(&tree(), &[], "d", None, None), ["6 d", "2 d/f", "4 d/s", "3 d/s/g", "5 d/s.link"]);
 }
 
 #[test]
-fn an_older_directory_of_the_same_name_needs_its_id() {
+fn older_directory_of_the_same_name_needs_its_id() {
     assert_eq!(planned(&twice(), &[], "d", None, None), ["5 d", "4 d/f"]);
     assert_eq!(planned(&twice(), &[], "d", Some(3), None), ["3 d", "2 d/f", "1 d/old"]);
 }
@@ -97,13 +97,13 @@ fn existing_directories_are_merged_into_and_files_are_skipped() {
 }
 
 #[test]
-fn a_file_in_place_of_a_directory_skips_its_contents() {
+fn file_in_place_of_a_directory_skips_its_contents() {
     assert_eq!(planned(&tree(), &["d/", "d/s"], "d", None, None), ["2 d/f", "5 d/s.link", "Exists d/s"]);
     assert_eq!(planned(&tree(), &["d"], "d/s/g", None, None), ["NoDirectory d/s/g"]);
 }
 
 #[test]
-fn an_interrupted_restore_continues() {
+fn interrupted_restore_continues() {
     let rest = trash(&[("d/s/g", 6, 3), ("d/s/", 3, 2), ("d/z", 7, 2)]);
     assert_eq!(planned(&rest, &["d/"], "", None, None), ["2 d/s", "1 d/s/g", "3 d/z"]);
 }
@@ -116,7 +116,7 @@ fn missing_ancestors_return_without_their_other_contents() {
 }
 
 #[test]
-fn a_new_name_takes_a_version_or_a_tree_and_no_ancestors() {
+fn new_name_takes_a_version_or_a_tree_and_no_ancestors() {
     assert_eq!(planned(&tree(), &["d/", "d/f"], "d/f", Some(1), Some("new")), ["1 new"]);
     assert_eq!(planned(&tree(), &[], "d/s", None, Some("new")), ["4 new", "3 new/g"]);
     assert_eq!(planned(&tree(), &["new"], "d/f", None, Some("new")), ["Exists new"]);
@@ -131,7 +131,7 @@ fn directories_outside_the_trash_are_created_only_under_a_new_name() {
 }
 
 #[test]
-fn an_id_excludes_the_deletions_of_a_live_successor() {
+fn id_excludes_the_deletions_of_a_live_successor() {
     let items = trash(&[("d/old", 3, 2), ("d/", 2, 1), ("d/later", 6, 5)]);
     assert_eq!(planned(&items, &["d/"], "d", Some(2), Some("new")), ["2 new", "1 new/old"]);
     assert_eq!(planned(&items, &["d/"], "d", None, None), ["3 d/later", "1 d/old"]);

@@ -75,7 +75,7 @@ fn routine_removals_of_the_same_process_are_left_out_unless_requested() {
 }
 
 #[test]
-fn a_recursive_removal_excludes_the_command_before_it() {
+fn recursive_removal_excludes_the_command_before_it() {
     assert_eq!(
         deleted(&history(&[("d/old", 0, rm(1)), ("d/f", 1, rm(2)), ("d/", 2, rm(2))])),
         "d d/f OtherDeletion:d/old"
@@ -83,7 +83,7 @@ fn a_recursive_removal_excludes_the_command_before_it() {
 }
 
 #[test]
-fn a_directory_that_was_emptied_first_returns_with_its_files() {
+fn directory_that_was_emptied_first_returns_with_its_files() {
     let after = |gap| deleted(&history(&[("d/f", 0, by(1, Deliberate)), ("d/", gap, rm(2))]));
     assert_eq!([after(ms(PROCESS_GAP) - 1), after(ms(PROCESS_GAP))], ["d d/f", "d OtherDeletion:d/f"]);
 }
@@ -106,7 +106,7 @@ fn different_programs_form_one_deletion_only_if_they_overlap() {
 }
 
 #[test]
-fn a_later_write_ends_a_deletion_unless_one_run_spans_it() {
+fn later_write_ends_a_deletion_unless_one_run_spans_it() {
     let wrote = Some(Remover { writes: 1, ..rm(1).unwrap() });
     for (first, second, expected) in [
         (rm(1), rm(1), "d/a d/b"),
@@ -124,7 +124,7 @@ fn a_later_write_ends_a_deletion_unless_one_run_spans_it() {
 }
 
 #[test]
-fn an_existing_directory_gets_its_latest_deliberate_deletion() {
+fn existing_directory_gets_its_latest_deliberate_deletion() {
     let items = history(&[("d/old", 0, rm(1)), ("d/notes", 5_000, rm(2)), ("d/j", 9_000, by(3, Routine))]);
     assert_eq!(existing(&items), "d/notes Routine:d/j OtherDeletion:d/old");
     assert_eq!(outcome(&items, &["d/"], "d", Scope::AllDeletions), "d/notes d/old Routine:d/j");
@@ -132,19 +132,19 @@ fn an_existing_directory_gets_its_latest_deliberate_deletion() {
 }
 
 #[test]
-fn a_deletion_whose_names_exist_again_does_not_hide_the_one_before() {
+fn deletion_whose_names_exist_again_does_not_hide_the_one_before() {
     let items = history(&[("d/notes", 0, rm(1)), ("d/out", 1, by(2, Deliberate))]);
     assert_eq!(outcome(&items, &["d/", "d/out"], "d", Scope::LatestDeletion), "d/notes OtherDeletion:d/out");
 }
 
 #[test]
-fn a_remover_with_an_open_file_counts_only_if_it_removes_the_directory() {
+fn remover_with_an_open_file_counts_only_if_it_removes_the_directory() {
     let items = history(&[("d/db", 0, by(1, Unsure)), ("d/", 1, by(1, Deliberate))]);
     assert_eq!([deleted(&items), existing(&items[..1])], ["d d/db", "Routine:d/db"]);
 }
 
 #[test]
-fn a_temporary_directory_returns_only_by_name() {
+fn temporary_directory_returns_only_by_name() {
     let items = history(&[
         ("d/notes", 0, rm(1)),
         ("d/s/t", 5_000, by(2, Deliberate)),
@@ -165,7 +165,7 @@ fn no_journal_lands_beside_an_existing_database() {
 }
 
 #[test]
-fn a_named_database_brings_only_the_journals_that_were_deleted_with_it() {
+fn named_database_brings_only_the_journals_that_were_deleted_with_it() {
     let named = |items: &[Item]| outcome(items, &["d/"], "d/db", Scope::LatestDeletion);
     let mut items = history(&[
         ("d/db-journal", 0, by(1, Routine)),
@@ -184,7 +184,7 @@ fn a_named_database_brings_only_the_journals_that_were_deleted_with_it() {
 }
 
 #[test]
-fn a_journal_does_not_return_with_a_database_of_another_deletion() {
+fn journal_does_not_return_with_a_database_of_another_deletion() {
     let mut items = history(&[("d/db", 0, rm(1)), ("d/db-wal", 1, rm(1)), ("d/db", 5_000, rm(2))]);
     items[2].entry.mtime = at(4_000);
     assert_eq!(outcome(&items, &["d/"], "d", Scope::AllDeletions), "d/db Routine:d/db-wal");
@@ -205,7 +205,7 @@ fn everything_gives_old_journals_harmless_names() {
 }
 
 #[test]
-fn a_journal_of_an_unknown_process_is_left_out() {
+fn journal_of_an_unknown_process_is_left_out() {
     assert_eq!(
         deleted(&history(&[("d/db-journal", 0, None), ("d/db", 1, None), ("d/", 2, None)])),
         "d d/db Routine:d/db-journal"
