@@ -11,7 +11,7 @@ fn cost(criterion: &mut Criterion) {
     criterion.bench_function("count", |bench| bench.iter(|| black_box(&count).add(1)));
     criterion.bench_function("histogram", |bench| bench.iter(|| black_box(&times).took_us(black_box(130))));
     criterion.bench_function("operation", |bench| {
-        bench.iter(|| black_box(&ops).answered(black_box(Op::Read), black_box(130), true));
+        bench.iter(|| black_box(&ops).record(black_box(Op::Read), black_box(130), true));
     });
     criterion.bench_function("clock", |bench| {
         bench.iter(|| black_box(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_purpose_is_accepted_only_in_its_place() {
+    fn each_purpose_is_accepted_only_in_its_header() {
         let (authority, keyring) = cluster();
         let invalid = Err(Denied::Invalid);
         for (purpose, as_bearer, as_cookie) in [
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_follow_the_transport_and_the_current_mode() {
+    fn rules_follow_the_transport_and_the_current_mode() {
         let (_, keyring) = cluster();
         let [local, tls, plain] = [(true, false), (false, true), (false, false)]
             .map(|(is_local, is_tls)| Caller::new(&keyring, &HeaderMap::new(), is_local, is_tls));

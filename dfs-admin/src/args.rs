@@ -85,18 +85,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_is_had_or_refused() {
+    fn only_an_explicit_address_must_be_bindable() {
         assert!(args(Some("off")).bind(None).unwrap().is_none());
         assert!(args(None).bind(None).unwrap().is_none());
         assert!(args(Some("127.0.0.1:0")).bind(None).unwrap().is_some());
         for wrong in ["", "9401", "localhost:", "a b:1"] {
-            let said = args(Some(wrong)).bind(None).unwrap_err().to_string();
-            assert!(said.contains("expected HOST[:PORT]"), "{said}");
+            let message = args(Some(wrong)).bind(None).unwrap_err().to_string();
+            assert!(message.contains("expected HOST[:PORT]"), "{message}");
         }
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = other.local_addr().unwrap();
-        let said = args(Some(&taken.to_string())).bind(None).unwrap_err().to_string();
-        assert!(said.contains("choose another"), "{said}");
-        assert!(args(None).bind(Some(taken)).unwrap().is_none(), "the usual port is not worth a failure");
+        let message = args(Some(&taken.to_string())).bind(None).unwrap_err().to_string();
+        assert!(message.contains("choose another"), "{message}");
+        assert!(args(None).bind(Some(taken)).unwrap().is_none(), "a taken default port is not fatal");
     }
 }

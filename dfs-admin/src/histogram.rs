@@ -52,7 +52,7 @@ impl Tally {
 
 /// A histogram in the form that a scrape needs.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Shown {
+pub(crate) struct Snapshot {
     /// Each bucket's upper bound in seconds, and its count.
     pub(crate) buckets: Vec<(f64, u64)>,
     pub(crate) count: u64,
@@ -89,11 +89,11 @@ impl Histogram {
         self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum()
     }
 
-    pub(crate) fn shown(&self) -> Shown {
+    pub(crate) fn snapshot(&self) -> Snapshot {
         let Tally(counts) = self.tally();
         let bounds = (FIRST_LOG..=LAST_LOG).map(|log| seconds(1 << log)).chain([f64::INFINITY]);
         let sum_s = seconds(self.sum_us.load(Ordering::Relaxed));
-        Shown { count: counts.iter().sum(), buckets: bounds.zip(counts).collect(), sum_s }
+        Snapshot { count: counts.iter().sum(), buckets: bounds.zip(counts).collect(), sum_s }
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_holds_what_is_not_above_its_end() {
+    fn bucket_upper_bounds_are_inclusive() {
         for log in FIRST_LOG..=LAST_LOG {
             let end = 1u64 << log;
             assert_eq!((bucket(end), bucket(end + 1)), (log - FIRST_LOG, log - FIRST_LOG + 1), "{end}");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_what_came_in_between() {
+    fn percentiles_cover_the_interval_between_tallies() {
         let times = Histogram::new();
         (0..100).for_each(|_| times.took_us(5_000));
         let before = times.tally();
@@ -142,10 +142,10 @@ mod tests {
         for us in [3, 16, 17, 1_000_000, 60_000_000] {
             times.took_us(us);
         }
-        let shown = times.shown();
-        assert_eq!((shown.count, times.count(), shown.sum_s), (5, 5, 61.000_036));
-        assert_eq!(shown.buckets[0], (0.000_016, 2));
-        assert_eq!(shown.buckets[1], (0.000_032, 1));
-        assert_eq!(shown.buckets.last(), Some(&(f64::INFINITY, 1)));
+        let snapshot = times.snapshot();
+        assert_eq!((snapshot.count, times.count(), snapshot.sum_s), (5, 5, 61.000_036));
+        assert_eq!(snapshot.buckets[0], (0.000_016, 2));
+        assert_eq!(snapshot.buckets[1], (0.000_032, 1));
+        assert_eq!(snapshot.buckets.last(), Some(&(f64::INFINITY, 1)));
     }
 }

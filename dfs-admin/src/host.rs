@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_this_machine() {
+    fn only_loopback_hosts_are_accepted() {
         for host in ["localhost", "LOCALHOST:9401", "127.0.0.1", "127.0.0.1:9401", "[::1]:9401", "[::1]"] {
             assert!(is_of_this_machine(host), "{host}");
         }

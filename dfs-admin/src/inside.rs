@@ -11,39 +11,39 @@ use tokio::sync::Semaphore;
 /// long.
 const LIMIT: Duration = Duration::from_secs(2);
 /// The most calls in flight. A hung call keeps its permit, so calls cannot pile up in a hung daemon.
-const ASKED_MAX: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 
 /// A handle to the daemon's runtime.
 #[derive(Clone, Debug)]
 pub struct Inside {
     runtime: Handle,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Inside {
     /// Creates a handle for the daemon that runs on `runtime`.
     #[must_use]
     pub fn new(runtime: Handle) -> Inside {
-        Inside { runtime, places: Arc::new(Semaphore::new(ASKED_MAX)) }
+        Inside { runtime, permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
     }
 
     /// Runs `request` on the daemon's runtime.
     ///
     /// # Errors
     /// If it fails or times out. The error is a message for people.
-    pub async fn ask<T: Send + 'static>(
+    pub async fn call<T: Send + 'static>(
         &self,
-        question: impl Future<Output = Result<T, String>> + Send + 'static,
+        request: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, String> {
-        let place = Arc::clone(&self.places).acquire_owned();
-        let asked = async {
-            let place = place.await.map_err(|closed| closed.to_string())?;
-            let answered = self.runtime.spawn(async move {
-                let answer = question.await;
-                drop(place);
-                answer
+        let permit = Arc::clone(&self.permits).acquire_owned();
+        let pending = async {
+            let permit = permit.await.map_err(|closed| closed.to_string())?;
+            let task = self.runtime.spawn(async move {
+                let reply = request.await;
+                drop(permit);
+                reply
             });
-            answered.await.map_err(|ended| format!("the daemon did not reply: {ended}"))?
+            task.await.map_err(|ended| format!("the daemon did not reply: {ended}"))?
         };
         let hangs = |_elapsed| {
             format!(
@@ -51,7 +51,7 @@ impl Inside {
                 LIMIT.as_secs()
             )
         };
-        tokio::time::timeout(LIMIT, asked).await.map_err(hangs)?
+        tokio::time::timeout(LIMIT, pending).await.map_err(hangs)?
     }
 }
 
@@ -60,23 +60,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_daemon_that_hangs_is_not_waited_for() {
+    fn call_to_a_hung_daemon_times_out() {
         let daemon = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let inside = Inside::new(daemon.handle().clone());
         let admin =
             tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         // No thread drives the daemon's runtime.
-        let said = admin.block_on(inside.ask(async { Ok(1) })).unwrap_err();
-        assert!(said.contains("hangs"), "{said}");
+        let message = admin.block_on(inside.call(async { Ok(1) })).unwrap_err();
+        assert!(message.contains("hangs"), "{message}");
     }
 
     #[test]
-    fn what_the_daemon_says_comes_back() {
+    fn call_returns_the_daemons_result() {
         let daemon = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let inside = Inside::new(daemon.handle().clone());
         let admin = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        assert_eq!(admin.block_on(inside.ask(async { Ok(1) })), Ok(1));
+        assert_eq!(admin.block_on(inside.call(async { Ok(1) })), Ok(1));
         let refused: Result<(), String> = Err("on hold".to_owned());
-        assert_eq!(admin.block_on(inside.ask(async { refused })), Err("on hold".to_owned()));
+        assert_eq!(admin.block_on(inside.call(async { refused })), Err("on hold".to_owned()));
     }
 }

@@ -24,7 +24,7 @@ impl Default for OpTimes {
 
 impl OpTimes {
     /// Records a completed operation with its latency in microseconds and its outcome.
-    pub fn answered(&self, op: Op, us: u64, ok: bool) {
+    pub fn record(&self, op: Op, us: u64, ok: bool) {
         let at = usize::from(op.code());
         if let Some(times) = self.times.get(at) {
             times.took_us(us);
@@ -68,10 +68,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_has_a_place_and_a_name_of_its_own() {
+    fn every_operation_has_its_own_histogram_and_label() {
         let all = OpTimes::default();
         for op in Op::ALL {
-            all.answered(*op, 7, false);
+            all.record(*op, 7, false);
         }
         assert_eq!(all.seen().count(), Op::ALL.len());
         assert!(all.seen().all(|(_, times, failed)| times.count() == 1 && failed == 1));

@@ -85,9 +85,9 @@ impl Page<'_> {
     ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (labels, times) in rows {
-            let shown = times.shown();
+            let snapshot = times.snapshot();
             let mut one = family.encode_family(&labels)?;
-            one.encode_histogram::<NoLabelSet>(shown.sum_s, shown.count, &shown.buckets, None)?;
+            one.encode_histogram::<NoLabelSet>(snapshot.sum_s, snapshot.count, &snapshot.buckets, None)?;
         }
         Ok(())
     }
@@ -97,7 +97,7 @@ impl Page<'_> {
 #[must_use]
 #[expect(
     clippy::cast_precision_loss,
-    reason = "it knows floating point only; beyond 2^53 the last digits say nothing"
+    reason = "Prometheus has only floats; rounding beyond 2^53 is harmless"
 )]
 pub fn number(value: u64) -> f64 {
     value as f64
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_are_as_prometheus_reads_them() {
+    fn families_use_the_prometheus_text_format() {
         let figures: Figures = Box::new(|page| {
             page.gauge("dfs_x_bytes", "Of x", 1.5)?;
             let name = "a\"b\\c\nd".to_owned();

@@ -47,14 +47,14 @@ pub struct Bound {
 
 /// The properties of a listener that [`identify`] needs.
 #[derive(Clone)]
-struct Entrance {
+struct ListenerInfo {
     keyring: Keyring,
     name: Option<String>,
     is_loopback: bool,
 }
 
 #[derive(Clone)]
-struct Here {
+struct DaemonState {
     daemon: Arc<dyn Daemon>,
     inside: Inside,
 }
@@ -95,12 +95,12 @@ impl Bound {
         beside: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         let Bound { listeners, name, addr, port_file, keyring, public } = self;
-        let here = Here { daemon, inside };
+        let state = DaemonState { daemon, inside };
         let own = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
-            .with_state(here);
+            .with_state(state);
         let routes = own.merge(public).merge(guarded(more));
         let routes = secured(routes).layer(middleware::from_fn(listen::track));
         let limit = listen::limit();
@@ -110,8 +110,8 @@ impl Bound {
             let mut servers = tokio::task::JoinSet::new();
             for listener in listeners {
                 let is_loopback = listener.local_addr()?.ip().is_loopback();
-                let entrance = Entrance { keyring: keyring.clone(), name: name.clone(), is_loopback };
-                let routes = routes.clone().layer(middleware::from_fn_with_state(entrance, identify));
+                let info = ListenerInfo { keyring: keyring.clone(), name: name.clone(), is_loopback };
+                let routes = routes.clone().layer(middleware::from_fn_with_state(info, identify));
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 let listener = Bounded::start(listener, Arc::clone(&limit), keyring.clone())?;
                 let routes = routes.into_make_service_with_connect_info::<Connection>();
@@ -125,8 +125,8 @@ impl Bound {
             }
         })?;
         if let Some(path) = port_file {
-            let told = replace_file_at(&path, format!("{addr}\n").as_bytes());
-            told.with_context(|| format!("cannot write {}", path.display()))?;
+            let written = replace_file_at(&path, format!("{addr}\n").as_bytes());
+            written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         log::info!("admin port at {addr}");
         Ok(())
@@ -159,7 +159,7 @@ fn guarded(routes: Router) -> Router {
 
 /// Attaches the [`Caller`] to a request. On a loopback listener, refuses DNS rebinding, which TLS rules out by itself.
 async fn identify(
-    State(entrance): State<Entrance>,
+    State(info): State<ListenerInfo>,
     ConnectInfo(connection): ConnectInfo<Connection>,
     mut request: Request,
     next: Next,
@@ -167,15 +167,15 @@ async fn identify(
     // Load balancers probe without the header. Browsers, which this check is for, always send it.
     let host = request.headers().get(HOST).map_or("localhost", |host| host.to_str().unwrap_or_default());
     let is_configured =
-        entrance.name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
+        info.name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
     let is_own_host = is_configured || is_of_this_machine(host);
-    if entrance.is_loopback && !is_own_host && !connection.is_tls {
+    if info.is_loopback && !is_own_host && !connection.is_tls {
         let why =
             "unexpected Host header: connect as localhost, or expose this port to the network with --admin\n";
         return (StatusCode::MISDIRECTED_REQUEST, why).into_response();
     }
     let is_local = connection.is_loopback && is_own_host;
-    let caller = Caller::new(&entrance.keyring, request.headers(), is_local, connection.is_tls);
+    let caller = Caller::new(&info.keyring, request.headers(), is_local, connection.is_tls);
     request.extensions_mut().insert(caller);
     next.run(request).await
 }
@@ -192,19 +192,19 @@ fn verdict(result: Result<(), String>, caller: &Caller) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
 
-async fn healthz(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
-    verdict(here.inside.ask(here.daemon.alive()).await, &caller)
+async fn healthz(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
+    verdict(state.inside.call(state.daemon.alive()).await, &caller)
 }
 
-async fn readyz(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
-    verdict(here.inside.ask(here.daemon.ready()).await, &caller)
+async fn readyz(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
+    verdict(state.inside.call(state.daemon.ready()).await, &caller)
 }
 
-async fn metrics(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
+async fn metrics(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
     if let Err(denied) = caller.check_metrics() {
         return denied.as_text();
     }
-    let text = match here.inside.ask(here.daemon.figures()).await {
+    let text = match state.inside.call(state.daemon.figures()).await {
         Ok(figures) => page::text(figures).map_err(|error| error.to_string()),
         Err(why) => Err(why),
     };

@@ -25,7 +25,7 @@ const CONTEXT: &[u8] = b"dfs admin ticket\0";
 /// The longest ticket, in bytes.
 pub const TICKET_MAX: usize = 256;
 
-/// What a ticket is accepted as. The numbers are part of the format.
+/// The use for which a ticket is accepted. The numbers are part of the format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
     /// The query of a login link, which is exchanged for a cookie.
@@ -36,7 +36,7 @@ pub enum Purpose {
     Metrics = 3,
 }
 
-/// What the CA has signed. This is no secret without the signature.
+/// The fields that the CA has signed. They are not secret without the signature.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Claims {
     pub purpose: Purpose,
@@ -165,7 +165,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_ticket_ends_with_its_lifetime_or_its_credential() {
+    fn ticket_ends_with_its_lifetime_or_its_credential() {
         let claims = Claims::new(Purpose::Bearer, PrincipalId(7), 100, 50).unwrap();
         assert_eq!(claims.check(&Trust::default(), 149), Ok(()));
         assert_eq!(claims.check(&Trust::default(), 150), Err(Denied::Expired));
@@ -175,7 +175,7 @@ pub(crate) mod tests {
 
     /// Bearer tokens outlive upgrades.
     #[test]
-    fn the_format_and_its_size_limit_are_pinned() {
+    fn ticket_format_and_size_limit_are_pinned() {
         let claims = Claims {
             purpose: Purpose::Bearer,
             principal: PrincipalId(1),

@@ -21,7 +21,7 @@ use env_logger::{Builder, Logger, TimestampPrecision};
 use log::kv::{self, Key, Source, Value, VisitSource};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 
-pub use syslog::say as to_syslog;
+pub use syslog::log_line as to_syslog;
 
 /// Overrides all filters.
 const VARIABLE: &str = "RUST_LOG";
@@ -116,7 +116,7 @@ pub(crate) fn check(text: &str) -> Result<String, String> {
 }
 
 fn parse(text: &str) -> Result<Filter, String> {
-    let said = |wrong: &dyn Display| {
+    let message = |wrong: &dyn Display| {
         format!("invalid log filter {text:?} ({wrong}); use a level such as info, or info,dfs_client=debug")
     };
     // The parser would treat a misspelt level as a module name.
@@ -124,10 +124,10 @@ fn parse(text: &str) -> Result<Filter, String> {
         !word.is_empty() && !word.contains(['=', ':', '_']) && word.parse::<LevelFilter>().is_err()
     });
     if let Some(word) = lone {
-        return Err(said(&format!("unknown level {word}")));
+        return Err(message(&format!("unknown level {word}")));
     }
     let mut builder = env_filter::Builder::new();
-    builder.try_parse(text).map_err(|wrong| said(&wrong))?;
+    builder.try_parse(text).map_err(|wrong| message(&wrong))?;
     Ok(builder.build())
 }
 
@@ -211,8 +211,8 @@ mod tests {
             assert!(parse(good).is_ok(), "{good}");
         }
         for bad in ["loud", "info,x=loud", "informative"] {
-            let said = parse(bad).map(|_| ()).unwrap_err();
-            assert!(said.contains(bad) && said.contains("level"), "{said}");
+            let message = parse(bad).map(|_| ()).unwrap_err();
+            assert!(message.contains(bad) && message.contains("level"), "{message}");
         }
     }
 }

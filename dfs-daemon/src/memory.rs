@@ -9,7 +9,7 @@ const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
 /// Registers this thread, and the threads and processes that it starts later, as I/O flushers. A refusal is only
 /// logged.
-pub fn promise_io_flusher() {
+pub fn register_io_flusher() {
     // SAFETY: the call takes plain numbers, and changes a flag of this thread.
     let done = unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) };
     if done != 0 {

@@ -31,7 +31,7 @@ const QUEUE: usize = 64;
 
 /// The time that an exiting daemon waits for its last message to be sent. That is immediate unless the manager does not
 /// read.
-const LAST_WORDS_LIMIT: Duration = Duration::from_secs(1);
+const STOPPING_LIMIT: Duration = Duration::from_secs(1);
 
 /// A queued notification.
 struct Message {
@@ -74,20 +74,20 @@ fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
 }
 
 /// Reports that the daemon is ready to serve.
-pub fn ready(words: &str) {
-    send(&[NotifyState::Ready, NotifyState::Status(words)]);
+pub fn ready(text: &str) {
+    send(&[NotifyState::Ready, NotifyState::Status(text)]);
 }
 
 /// Sets the text that `systemctl status` shows.
-pub fn status(words: &str) {
-    send(&[NotifyState::Status(words)]);
+pub fn status(text: &str) {
+    send(&[NotifyState::Status(text)]);
 }
 
 /// Reports a deliberate shutdown. Waits until that is sent, because the process may exit before the sending thread runs
 /// again.
 pub fn stopping() {
     let left = send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
-    if left.recv_timeout(LAST_WORDS_LIMIT) == Err(RecvTimeoutError::Timeout) {
+    if left.recv_timeout(STOPPING_LIMIT) == Err(RecvTimeoutError::Timeout) {
         log::debug!("timed out notifying the service manager of the shutdown");
     }
 }
@@ -116,7 +116,7 @@ pub struct Startup {
 /// The progress, shared with the thread that extends the timeout.
 #[derive(Debug)]
 struct Steps {
-    words: String,
+    text: String,
     /// The time when the last step completed.
     last: Instant,
     /// The time limit of the current step.
@@ -127,7 +127,7 @@ impl Startup {
     /// Returns a startup that reports nothing.
     #[must_use]
     pub fn silent() -> Startup {
-        let steps = Steps { words: String::new(), last: clock::now(), limit: STEP_LIMIT };
+        let steps = Steps { text: String::new(), last: clock::now(), limit: STEP_LIMIT };
         Startup { steps: Arc::new(Mutex::new(steps)), thread: None }
     }
 
@@ -135,16 +135,16 @@ impl Startup {
     ///
     /// # Errors
     /// If the thread cannot be started.
-    pub fn begin(words: &str) -> io::Result<Startup> {
+    pub fn begin(text: &str) -> io::Result<Startup> {
         if std::env::var_os("NOTIFY_SOCKET").is_none() {
             return Ok(Startup::silent());
         }
-        let steps = Steps { words: words.to_owned(), last: clock::now(), limit: STEP_LIMIT };
+        let steps = Steps { text: text.to_owned(), last: clock::now(), limit: STEP_LIMIT };
         let steps = Arc::new(Mutex::new(steps));
-        status(words);
-        let ((over, wait), of) = (channel(), Arc::clone(&steps));
-        let thread = std::thread::Builder::new().name("startup".into()).spawn(move || tell(&of, &wait))?;
-        Ok(Startup { steps, thread: Some((over, thread)) })
+        status(text);
+        let ((stop, wait), of) = (channel(), Arc::clone(&steps));
+        let thread = std::thread::Builder::new().name("startup".into()).spawn(move || extend_timeout(&of, &wait))?;
+        Ok(Startup { steps, thread: Some((stop, thread)) })
     }
 
     /// Records a completed step.
@@ -155,20 +155,20 @@ impl Startup {
     }
 
     /// Records a completed step, and begins a new stage with this status text.
-    pub fn stage(&self, words: &str) {
-        self.long_stage(words, STEP_LIMIT);
+    pub fn stage(&self, text: &str) {
+        self.long_stage(text, STEP_LIMIT);
     }
 
     /// Like [`Startup::stage`], but one step may take as long as `limit`.
-    pub fn long_stage(&self, words: &str, limit: Duration) {
+    pub fn long_stage(&self, text: &str, limit: Duration) {
         if self.thread.is_none() {
             return;
         }
         let mut steps = self.lock();
         (steps.last, steps.limit) = (clock::now(), limit);
-        if steps.words != words {
-            words.clone_into(&mut steps.words);
-            status(words);
+        if steps.text != text {
+            text.clone_into(&mut steps.text);
+            status(text);
         }
     }
 
@@ -180,15 +180,15 @@ impl Startup {
 
 impl Drop for Startup {
     fn drop(&mut self) {
-        if let Some((over, thread)) = self.thread.take() {
-            drop(over);
+        if let Some((stop, thread)) = self.thread.take() {
+            drop(stop);
             // The thread returns nothing, and any panic in it was already printed.
             let _ = thread.join();
         }
     }
 }
 
-fn tell(steps: &Mutex<Steps>, over: &Receiver<()>) {
+fn extend_timeout(steps: &Mutex<Steps>, stop: &Receiver<()>) {
     loop {
         {
             let steps = steps.lock().unwrap_or_else(PoisonError::into_inner);
@@ -197,7 +197,7 @@ fn tell(steps: &Mutex<Steps>, over: &Receiver<()>) {
                 send(&[NotifyState::ExtendTimeoutUsec(more)]);
             }
         }
-        match over.recv_timeout(EXTEND_EVERY) {
+        match stop.recv_timeout(EXTEND_EVERY) {
             Err(RecvTimeoutError::Timeout) => {}
             Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -248,13 +248,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_that_hangs_gets_no_more_time() {
+    fn hung_startup_gets_no_extension() {
         assert_eq!(extension(Duration::ZERO, STEP_LIMIT), Some(20_000_000));
         assert_eq!(extension(STEP_LIMIT, STEP_LIMIT), None);
     }
 
     #[test]
-    fn without_a_manager_nothing_runs() {
+    fn no_thread_runs_without_a_service_manager() {
         let startup = Startup::begin("x").unwrap();
         assert!(startup.thread.is_none());
         startup.step();

@@ -44,18 +44,18 @@ fn reload<T: Parser>(settings: &mut Settings<T>, level: impl Fn(&str) -> String)
         log::info!("SIGHUP: {path} is unchanged");
     }
     for change in changes {
-        take(settings, &change, &path, &level);
+        apply(settings, &change, &path, &level);
     }
 }
 
-fn take<T: Parser>(settings: &mut Settings<T>, change: &Change, path: &str, level: impl Fn(&str) -> String) {
+fn apply<T: Parser>(settings: &mut Settings<T>, change: &Change, path: &str, level: impl Fn(&str) -> String) {
     let Change { key, from, to } = change;
     if key != LOG_LEVEL {
         return log::warn!("SIGHUP: {path}: {key} = {to} needs a restart; the current value is {from}");
     }
     match logging::change(&level(to.trim_matches('"'))) {
         Ok(true) => {
-            settings.took(change);
+            settings.mark_applied(change);
             log::info!("SIGHUP: {path}: {key} = {to} applied; it was {from}");
         }
         Ok(false) => log::warn!("SIGHUP: {path}: {key} = {to} is overridden by RUST_LOG"),

@@ -106,14 +106,14 @@ impl<T: Parser> Settings<T> {
     pub fn read(argv: Vec<OsString>, sub: Option<&'static str>) -> Result<Read<T>, SettingsError> {
         let typed = relaxed(&T::command()).try_get_matches_from(&argv);
         let path = typed.as_ref().ok().and_then(|typed| chosen(typed, sub)).and_then(config_path);
-        let Some(path) = path else { return take(argv.clone(), argv, sub, None) };
+        let Some(path) = path else { return parse(argv.clone(), argv, sub, None) };
         let entries = file::read(&path, &target(&T::command(), sub))?;
         // The typed arguments parsed, or there would be no path.
         let typed = typed?;
         let missing = |entry: &Entry| !chosen(&typed, sub).is_some_and(|typed| is_given(typed, &entry.id));
         let entries: Vec<Entry> = entries.into_iter().filter(missing).collect();
         let full = with_entries(&argv, sub, &entries);
-        take(argv, full, sub, Some((path, entries)))
+        parse(argv, full, sub, Some((path, entries)))
     }
 
     /// Returns the path of the file that was read.
@@ -144,12 +144,12 @@ impl<T: Parser> Settings<T> {
     }
 
     /// Records that the process has applied this change.
-    pub fn took(&mut self, change: &Change) {
+    pub fn mark_applied(&mut self, change: &Change) {
         self.in_effect.insert(change.key.clone(), change.to.clone());
     }
 }
 
-fn take<T: Parser>(
+fn parse<T: Parser>(
     argv: Vec<OsString>,
     full: Vec<OsString>,
     sub: Option<&'static str>,
@@ -221,11 +221,11 @@ fn attribute(wrong: clap::Error, from: Option<&(PathBuf, Vec<Entry>)>) -> Settin
     let name = named.split_whitespace().next().unwrap_or_default();
     let Some((path, entries)) = from else { return wrong.into() };
     let Some(entry) = entries.iter().find(|entry| entry.shown == name) else { return wrong.into() };
-    let said = wrong.to_string();
+    let message = wrong.to_string();
     // The first paragraph includes the list of possible values.
-    let said = said.lines().map(str::trim).take_while(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
-    let said = said.strip_prefix("error: ").unwrap_or(&said);
-    SettingsError::Value { path: path.clone(), key: entry.key.clone(), wrong: said.to_owned() }
+    let message = message.lines().map(str::trim).take_while(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
+    let message = message.strip_prefix("error: ").unwrap_or(&message);
+    SettingsError::Value { path: path.clone(), key: entry.key.clone(), wrong: message.to_owned() }
 }
 
 /// Returns an option's key in a file.

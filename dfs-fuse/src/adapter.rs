@@ -62,7 +62,7 @@ pub(crate) use recall::Recalls;
 pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
 use busy_poll::BusyPoll;
-use listed::Listed;
+use listed::ReaddirCache;
 use listing::OpenDir;
 use numbers::Numbers;
 use tasks::{Interrupts, Tasks, guarded};
@@ -81,7 +81,7 @@ pub(crate) struct Shared {
     tasks: Tasks,
     files: Handles<files::Opened>,
     dirs: Handles<Arc<OpenDir>>,
-    listed: Listed,
+    readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
     flags: FlagCache,
     max_background: u16,
@@ -123,10 +123,10 @@ impl Shared {
             callbacks: recalls.callbacks.clone(),
             pages: recalls.pages.clone(),
             numbers: Numbers::new(root),
-            tasks: Tasks::new(runtime, options.patience, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
+            tasks: Tasks::new(runtime, options.retry_mode, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
             files: Handles::new(),
             dirs: Handles::new(),
-            listed: Listed::default(),
+            readdir_cache: ReaddirCache::default(),
             appends: Arc::default(),
             flags: FlagCache::default(),
             max_background: options.max_background,
@@ -148,17 +148,17 @@ impl Session {
     /// Performs the FUSE handshake on the device of a new mount.
     pub(crate) fn start(device: OwnedFd, shared: Arc<Shared>) -> io::Result<Session> {
         let clone_fd = init::can_clone(&device);
-        let beside = Device::of(&device)?;
+        let duplicate = Device::of(&device)?;
         let mut config = fuser::Config::default();
         config.n_threads = Some(init::THREADS);
         config.clone_fd = clone_fd;
         // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
         // that another user's process inherited.
         let acl = fuser::SessionACL::All;
-        let poll = BusyPoll::where_possible().filter(|_| shared.busy_poll);
+        let poll = BusyPoll::if_supported().filter(|_| shared.busy_poll);
         let adapter = Adapter { shared, acls: false, poll, device: Device::of(&device)? };
         let fuser = fuser::Session::from_fd(adapter, device, acl, config)?;
-        Ok(Session { fuser, device: beside })
+        Ok(Session { fuser, device: duplicate })
     }
 
     /// Returns a handle for invalidating the kernel's caches.
@@ -216,7 +216,7 @@ impl Shared {
     }
 
     /// Converts attributes for a reply, with the kernel's inode number.
-    fn shown(&self, attr: &Attr) -> fuser::FileAttr {
+    fn kernel_attr(&self, attr: &Attr) -> fuser::FileAttr {
         attr::file_attr(attr, self.numbers.number(attr.ino))
     }
 }

@@ -67,8 +67,8 @@ fn write(page: &mut Page<'_>, shared: &Shared) -> fmt::Result {
     page.counter("dfs_mount_hedged_reads", hedged, counts.hedged_reads)?;
     let won = "Hedged reads that the second replica completed first";
     page.counter("dfs_mount_won_hedged_reads", won, counts.hedges_won)?;
-    let silent = "Reads sent to another replica because a chunk server was unresponsive";
-    page.counter("dfs_mount_silent_reads", silent, counts.silent_reads)?;
+    let unresponsive = "Reads sent to another replica because a chunk server was unresponsive";
+    page.counter("dfs_mount_silent_reads", unresponsive, counts.silent_reads)?;
     page.counter("dfs_mount_retried_requests", "Requests retried after a backoff", counts.retries)?;
     let left = shared.client.session_left().unwrap_or_default();
     let lease = "Minimum time left on the session lease; 0 without a session";

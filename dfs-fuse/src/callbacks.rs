@@ -26,26 +26,26 @@ use tokio::time::Instant;
 use crate::inodes::Inodes;
 
 /// The TTL of names if the kernel cannot invalidate all of them at once.
-const OLD_KERNEL: Duration = Duration::from_secs(1);
+const SHORT_NAME_TTL: Duration = Duration::from_secs(1);
 /// The time to wait for a directory's lock. Most operations hold it for less.
-const LOCKED: Duration = Duration::from_millis(2);
+const LOCK_WAIT: Duration = Duration::from_millis(2);
 /// The time to wait for the lock of a directory that was being listed within this same period. A listing holds the lock
 /// longer, but waits for no other client. Invalidating all names would make its application look up each name that it
 /// has just read.
-const LISTED: Duration = Duration::from_millis(20);
+const LISTING_LOCK_WAIT: Duration = Duration::from_millis(20);
 /// The interval between checks for submounts.
-const MOUNTS_PAUSE: Duration = Duration::from_secs(1);
+const SUBMOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between checks whether the kernel has applied a recent reply.
-const TAKING_IN: Duration = Duration::from_micros(50);
+const APPLY_CHECK_INTERVAL: Duration = Duration::from_micros(50);
 /// The most checks, 100 ms in total. After that, the kernel must have evicted the inode, and its FORGET is in flight.
-const LOOKS: u32 = 2000;
+const APPLY_CHECKS_MAX: u32 = 2000;
 
 /// A name in a directory.
 type DirName = (Ino, Vec<u8>);
 
 /// The cached state of an inode to invalidate.
 #[derive(Clone, Copy, Debug)]
-enum Known {
+enum Target {
     Attributes(Ino),
     /// The attributes and the cached listing.
     Directory(Ino),
@@ -54,19 +54,19 @@ enum Known {
 /// The kernel's caches of names and attributes.
 pub(crate) trait KernelNames: Send + Sync + 'static {
     /// Invalidates an inode's attributes. Returns false if the kernel does not have the inode.
-    fn forget_attributes(&self, ino: Ino) -> io::Result<bool>;
+    fn invalidate_attrs(&self, ino: Ino) -> io::Result<bool>;
     /// Also invalidates the directory's cached listing. Waits for readers of that cache.
-    fn forget_directory(&self, dir: Ino) -> io::Result<bool>;
+    fn invalidate_dir(&self, dir: Ino) -> io::Result<bool>;
     /// Invalidates one name. Waits for the directory's lock.
-    fn forget_name(&self, dir: Ino, name: &[u8]) -> io::Result<()>;
+    fn invalidate_entry(&self, dir: Ino, name: &[u8]) -> io::Result<()>;
     /// Invalidates all names, without taking a lock. Fails if the kernel does not support this.
-    fn forget_names(&self) -> io::Result<()>;
+    fn invalidate_all_entries(&self) -> io::Result<()>;
 }
 
 /// Submits invalidations to the two threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Callbacks {
-    attributes: mpsc::Sender<Job<Known>>,
+    attributes: mpsc::Sender<Job<Target>>,
     names: mpsc::Sender<Job<DirName>>,
     inodes: Arc<Inodes>,
     mounted: Arc<OnceLock<Mounted>>,
@@ -75,7 +75,7 @@ pub(crate) struct Callbacks {
 /// The receiving ends, before [`Jobs::serve`].
 #[derive(Debug)]
 pub(crate) struct Jobs {
-    attributes: mpsc::Receiver<Job<Known>>,
+    attributes: mpsc::Receiver<Job<Target>>,
     names: mpsc::Receiver<Job<DirName>>,
     inodes: Arc<Inodes>,
     mounted: Arc<OnceLock<Mounted>>,
@@ -84,14 +84,14 @@ pub(crate) struct Jobs {
 /// A batch of invalidations, and the channel that reports its completion.
 #[derive(Debug)]
 struct Job<T> {
-    what: Vec<T>,
+    items: Vec<T>,
     done: oneshot::Sender<()>,
 }
 
 struct Mounted {
     kernel: Arc<dyn KernelNames>,
     /// The kernel can invalidate all names at once.
-    is_new: bool,
+    supports_epoch: bool,
     /// Returns whether other filesystems are currently mounted inside this one.
     submounts: Box<dyn Fn() -> bool + Send + Sync>,
     /// No other lock is taken under it.
@@ -102,7 +102,7 @@ struct Mounted {
 #[derive(Debug)]
 struct Names {
     /// At the last check, all names could be invalidated at once. Names are then cached for their full lease.
-    forgets_all: bool,
+    can_invalidate_all: bool,
     /// The time when the last name with a full lease expires.
     until: Instant,
     /// The directory that the kernel listed last, and when.
@@ -115,13 +115,13 @@ impl Mounted {
     }
 
     /// Invalidates all names. Returns false if the kernel cannot, or if that would unmount a submount.
-    fn forget_names(&self) -> bool {
-        self.may_forget_names() && self.kernel.forget_names().is_ok()
+    fn invalidate_all_entries(&self) -> bool {
+        self.check_invalidate_all() && self.kernel.invalidate_all_entries().is_ok()
     }
 
-    fn may_forget_names(&self) -> bool {
-        let may = self.is_new && !(self.submounts)();
-        self.names().forgets_all = may;
+    fn check_invalidate_all(&self) -> bool {
+        let may = self.supports_epoch && !(self.submounts)();
+        self.names().can_invalidate_all = may;
         may
     }
 }
@@ -147,9 +147,9 @@ pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
 }
 
 /// Submits a job to a thread. Resolves when the job is done, or when the thread has ended with the mount.
-async fn ask<T>(thread: &mpsc::Sender<Job<T>>, what: Vec<T>) {
+async fn submit<T>(thread: &mpsc::Sender<Job<T>>, items: Vec<T>) {
     let (done, waiter) = oneshot::channel();
-    if thread.send(Job { what, done }).is_ok() {
+    if thread.send(Job { items, done }).is_ok() {
         let _ = waiter.await;
     }
 }
@@ -158,13 +158,13 @@ impl Callbacks {
     /// Returns how long the kernel may cache a name whose lease lasts for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
         let names = self.mounted.get().map(Mounted::names);
-        let Some(mut names) = names.filter(|names| names.forgets_all) else { return left.min(OLD_KERNEL) };
+        let Some(mut names) = names.filter(|names| names.can_invalidate_all) else { return left.min(SHORT_NAME_TTL) };
         names.until = names.until.max(Instant::now() + left);
         left
     }
 
     /// Records a readdir request. The kernel holds the directory's lock until it has applied the entries.
-    pub(crate) fn lists(&self, dir: Ino) {
+    pub(crate) fn listing_begins(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
             mounted.names().listed = Some((dir, Instant::now()));
         }
@@ -179,8 +179,8 @@ impl Callbacks {
     }
 
     /// Invalidates an inode's attributes. This never waits for a page, so requests may await it.
-    pub(crate) async fn attributes(&self, ino: Ino) {
-        ask(&self.attributes, vec![Known::Attributes(ino)]).await;
+    pub(crate) async fn invalidate_attrs(&self, ino: Ino) {
+        submit(&self.attributes, vec![Target::Attributes(ino)]).await;
     }
 
     /// Implements [`dfs_client::Upcalls::changed`], except for pages and sizes.
@@ -192,10 +192,10 @@ impl Callbacks {
         let this = self.clone();
         runtime.spawn(async move {
             let Changed { inos, names, dirs, files: _ } = changed;
-            let parents = names.iter().map(|(dir, _)| Known::Directory(*dir));
-            let told: Vec<_> = inos.into_iter().map(Known::Attributes).chain(parents).collect();
-            if !told.is_empty() {
-                ask(&this.attributes, told).await;
+            let parents = names.iter().map(|(dir, _)| Target::Directory(*dir));
+            let targets: Vec<_> = inos.into_iter().map(Target::Attributes).chain(parents).collect();
+            if !targets.is_empty() {
+                submit(&this.attributes, targets).await;
             }
             if !names.is_empty() {
                 this.drop_names(names).await;
@@ -214,39 +214,39 @@ impl Callbacks {
         let is_listed = mounted
             .names()
             .listed
-            .is_some_and(|(listed, at)| at.elapsed() < LISTED && names.iter().any(|(dir, _)| *dir == listed));
-        let patience = if is_listed { LISTED } else { LOCKED };
-        let dropped = tokio::time::timeout(patience, ask(&self.names, names)).await;
-        if dropped.is_err() && !mounted.forget_names() {
+            .is_some_and(|(listed, at)| at.elapsed() < LISTING_LOCK_WAIT && names.iter().any(|(dir, _)| *dir == listed));
+        let limit = if is_listed { LISTING_LOCK_WAIT } else { LOCK_WAIT };
+        let dropped = tokio::time::timeout(limit, submit(&self.names, names)).await;
+        if dropped.is_err() && !mounted.invalidate_all_entries() {
             log::debug!("entry invalidation deferred until its directory is unlocked");
         }
     }
 
     /// Invalidates names without waiting, for an operation that holds their directories' locks until its reply.
-    pub(crate) fn doubt(&self, names: Vec<DirName>) {
-        if self.mounted.get().is_some_and(|mounted| !mounted.forget_names()) {
+    pub(crate) fn invalidate_locked_entries(&self, names: Vec<DirName>) {
+        if self.mounted.get().is_some_and(|mounted| !mounted.invalidate_all_entries()) {
             // An old kernel invalidates them shortly after the reply. The thread ends only with the mount.
-            drop(self.names.send(Job { what: names, done: oneshot::channel().0 }));
+            drop(self.names.send(Job { items: names, done: oneshot::channel().0 }));
         }
     }
 
     async fn drop_all_names(&self) {
         let Some(mounted) = self.mounted.get() else { return };
-        if !mounted.forget_names() {
-            let until = mounted.names().until.max(Instant::now() + OLD_KERNEL);
+        if !mounted.invalidate_all_entries() {
+            let until = mounted.names().until.max(Instant::now() + SHORT_NAME_TTL);
             tokio::time::sleep_until(until).await;
         }
     }
 
     /// See [`dfs_client::Upcalls::forget_all`].
-    pub(crate) fn forget_all(&self, runtime: &Handle, done: Ack) {
+    pub(crate) fn invalidate_all(&self, runtime: &Handle, done: Ack) {
         if self.mounted.get().is_none() {
             return done.ack();
         }
         let this = self.clone();
         runtime.spawn(async move {
-            let told = this.inodes.told_lately().into_iter().map(Known::Attributes).collect();
-            ask(&this.attributes, told).await;
+            let targets = this.inodes.recently_reported().into_iter().map(Target::Attributes).collect();
+            submit(&this.attributes, targets).await;
             this.drop_all_names().await;
             done.ack();
         });
@@ -264,39 +264,39 @@ impl Jobs {
         let kernel: Arc<dyn KernelNames> = Arc::new(kernel);
         let Jobs { attributes, names, inodes, mounted } = self;
         let by_attributes = Arc::clone(&kernel);
-        let believed = Mutex::new(Names { forgets_all: false, until: Instant::now(), listed: None });
-        let is_new = kernel.forget_names().is_ok();
-        let new = Mounted { kernel, is_new, submounts: Box::new(submounts), names: believed };
-        new.may_forget_names();
+        let name_state = Mutex::new(Names { can_invalidate_all: false, until: Instant::now(), listed: None });
+        let supports_epoch = kernel.invalidate_all_entries().is_ok();
+        let new = Mounted { kernel, supports_epoch, submounts: Box::new(submounts), names: name_state };
+        new.check_invalidate_all();
         // Only this function sets it, and it runs once.
         let _ = mounted.set(new);
         std::thread::Builder::new().name("attributes".into()).spawn(move || {
             for job in attributes {
-                job.what.iter().for_each(|known| forget(&*by_attributes, &inodes, *known));
+                job.items.iter().for_each(|target| invalidate_inode(&*by_attributes, &inodes, *target));
                 // The waiter may be gone when the mount ends.
                 let _ = job.done.send(());
             }
         })?;
         std::thread::Builder::new().name("names".into()).spawn(move || {
             let mounted = mounted.wait();
-            let mut looked = Instant::now();
+            let mut checked = Instant::now();
             loop {
-                if looked.elapsed() >= MOUNTS_PAUSE {
-                    mounted.may_forget_names();
-                    looked = Instant::now();
+                if checked.elapsed() >= SUBMOUNT_CHECK_INTERVAL {
+                    mounted.check_invalidate_all();
+                    checked = Instant::now();
                 }
-                let job = match names.recv_timeout(MOUNTS_PAUSE.saturating_sub(looked.elapsed())) {
+                let job = match names.recv_timeout(SUBMOUNT_CHECK_INTERVAL.saturating_sub(checked.elapsed())) {
                     Ok(job) => job,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                 };
-                for (dir, name) in &job.what {
-                    complain(*dir, mounted.kernel.forget_name(*dir, name));
+                for (dir, name) in &job.items {
+                    log_failure(*dir, mounted.kernel.invalidate_entry(*dir, name));
                 }
                 if job.done.send(()).is_err() {
                     // The waiter timed out and invalidated all names, but a listing that held the lock may have cached
                     // them again.
-                    mounted.forget_names();
+                    mounted.invalidate_all_entries();
                 }
             }
         })?;
@@ -305,21 +305,21 @@ impl Jobs {
 }
 
 /// Invalidates an inode. Retries while the kernel has yet to apply a reply for it, which would restore the stale state.
-fn forget(kernel: &dyn KernelNames, inodes: &Inodes, known: Known) {
-    for _ in 0..LOOKS {
-        let (ino, forgot) = match known {
-            Known::Attributes(ino) => (ino, kernel.forget_attributes(ino)),
-            Known::Directory(dir) => (dir, kernel.forget_directory(dir)),
+fn invalidate_inode(kernel: &dyn KernelNames, inodes: &Inodes, target: Target) {
+    for _ in 0..APPLY_CHECKS_MAX {
+        let (ino, result) = match target {
+            Target::Attributes(ino) => (ino, kernel.invalidate_attrs(ino)),
+            Target::Directory(dir) => (dir, kernel.invalidate_dir(dir)),
         };
-        match forgot {
-            Ok(false) if inodes.is_known(ino) => std::thread::park_timeout(TAKING_IN),
+        match result {
+            Ok(false) if inodes.is_known(ino) => std::thread::park_timeout(APPLY_CHECK_INTERVAL),
             Ok(_) => return,
-            Err(error) => return complain(ino, Err(error)),
+            Err(error) => return log_failure(ino, Err(error)),
         }
     }
 }
 
-fn complain(ino: Ino, result: io::Result<()>) {
+fn log_failure(ino: Ino, result: io::Result<()>) {
     match result {
         Ok(()) => {}
         // The mount has ended, but this thread has not yet.
@@ -353,25 +353,25 @@ mod tests {
     }
 
     impl KernelNames for Fake {
-        fn forget_attributes(&self, ino: Ino) -> io::Result<bool> {
+        fn invalidate_attrs(&self, ino: Ino) -> io::Result<bool> {
             self.note(format!("attr {ino}"));
             Ok(true)
         }
 
-        fn forget_directory(&self, dir: Ino) -> io::Result<bool> {
+        fn invalidate_dir(&self, dir: Ino) -> io::Result<bool> {
             self.note(format!("dir {dir}"));
             Ok(true)
         }
 
-        fn forget_name(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
+        fn invalidate_entry(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
             while self.locked.load(Ordering::Relaxed) {
-                std::thread::park_timeout(TAKING_IN);
+                std::thread::park_timeout(APPLY_CHECK_INTERVAL);
             }
             self.note(format!("name {dir} {}", String::from_utf8_lossy(name)));
             Ok(())
         }
 
-        fn forget_names(&self) -> io::Result<()> {
+        fn invalidate_all_entries(&self) -> io::Result<()> {
             if self.old {
                 return Err(io::Error::from_raw_os_error(libc::EINVAL));
             }
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_is_forgotten_before_it_is_acknowledged() {
+    async fn change_is_invalidated_before_it_is_acknowledged() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         change(&callbacks).await;
         let kernel = Fake::default();
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_locked_directory_holds_nobody_up() {
+    async fn locked_directory_does_not_block_the_callback() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
         jobs.serve(kernel.clone(), || false).unwrap();
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_listing_is_given_longer_to_let_go_of_its_directory() {
+    async fn lock_wait_is_longer_during_a_listing() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
         jobs.serve(kernel.clone(), || false).unwrap();
@@ -426,28 +426,28 @@ mod tests {
             callbacks.drop_names(vec![(dir, b"x".to_vec())]).await;
             began.elapsed()
         };
-        callbacks.lists(Ino(5));
-        assert_eq!([wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await], [LOCKED, LISTED, LOCKED]);
-        callbacks.lists(Ino(5));
+        callbacks.listing_begins(Ino(5));
+        assert_eq!([wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await], [LOCK_WAIT, LISTING_LOCK_WAIT, LOCK_WAIT]);
+        callbacks.listing_begins(Ino(5));
         callbacks.listing_ends(Ino(5));
-        assert_eq!(wait(Ino(5)).await, LOCKED);
+        assert_eq!(wait(Ino(5)).await, LOCK_WAIT);
         kernel.locked.store(false, Ordering::Relaxed);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_kernel_that_cannot_forget_all_is_told_names_for_a_second() {
+    async fn old_kernel_caches_names_for_one_second() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         jobs.serve(Fake { old: true, ..Fake::default() }, || false).unwrap();
-        assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), OLD_KERNEL);
+        assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), SHORT_NAME_TTL);
         let began = Instant::now();
         let (ack, done) = Ack::new();
-        callbacks.forget_all(&Handle::current(), ack);
+        callbacks.invalidate_all(&Handle::current(), ack);
         done.await.unwrap();
-        assert!(began.elapsed() >= OLD_KERNEL);
+        assert!(began.elapsed() >= SHORT_NAME_TTL);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn with_something_mounted_inside_names_are_left_to_end_by_themselves() {
+    async fn names_expire_instead_of_being_invalidated_with_submounts() {
         const LONG: Duration = Duration::from_secs(5);
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let (kernel, inside) = (Fake::default(), Arc::new(AtomicBool::new(false)));
@@ -455,10 +455,10 @@ mod tests {
         jobs.serve(kernel.clone(), move || seen.load(Ordering::Relaxed)).unwrap();
         assert_eq!((callbacks.name_ttl(LONG), kernel.take().len()), (LONG, 1));
         inside.store(true, Ordering::Relaxed);
-        for wait in [LONG, OLD_KERNEL] {
+        for wait in [LONG, SHORT_NAME_TTL] {
             let began = Instant::now();
             callbacks.drop_all_names().await;
-            assert_eq!((began.elapsed(), callbacks.name_ttl(LONG)), (wait, OLD_KERNEL));
+            assert_eq!((began.elapsed(), callbacks.name_ttl(LONG)), (wait, SHORT_NAME_TTL));
         }
         assert!(kernel.take().is_empty());
         inside.store(false, Ordering::Relaxed);

@@ -21,7 +21,7 @@ use crate::remount::Remount;
 use mount_command::MountCommand;
 
 pub(crate) use flags::{Atime, Flags};
-pub(crate) use options::{Options, OptionsError, Patience, Unknown, escape, split};
+pub(crate) use options::{Options, OptionsError, RetryMode, Unknown, escape, split};
 pub(crate) use spec::{Spec, SpecError};
 
 /// The name under which mount(8) runs this program for `mount -t dfs`.
@@ -58,7 +58,7 @@ pub(crate) type Origin = Settings<DaemonArgs>;
 
 /// The action that the command line requests.
 #[derive(Debug)]
-pub(crate) enum Wish {
+pub(crate) enum Action {
     /// The origin is `None` if there is no configuration file to reload.
     Mount(Box<Config>, Option<Origin>),
     Remount(Remount),
@@ -158,7 +158,7 @@ struct HelperArgs {
 }
 
 /// Parses the process's arguments. Relative paths are resolved here, because a daemon leaves its working directory.
-pub(crate) fn from_command_line(args: impl IntoIterator<Item = OsString>) -> Result<Wish, ConfigError> {
+pub(crate) fn from_command_line(args: impl IntoIterator<Item = OsString>) -> Result<Action, ConfigError> {
     let args: Vec<OsString> = args.into_iter().collect();
     if args.first().is_some_and(is_helper) { helper(args) } else { daemon(args) }
 }
@@ -173,20 +173,20 @@ pub(crate) fn commands() -> Vec<clap::Command> {
     vec![DaemonArgs::command(), HelperArgs::command()]
 }
 
-fn daemon(args: Vec<OsString>) -> Result<Wish, ConfigError> {
+fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let Read { args, settings, printed } = Settings::<DaemonArgs>::read(args, None)?;
     let spec = Spec::parse(&args.master)?;
     let options = Options::parse(&args.options, &spec, Unknown::Refuse)?;
-    let spec = narrowed(spec, &options)?;
+    let spec = with_subdir(spec, &options)?;
     if options.supervise && args.foreground {
         return Err(ConfigError::SuperviseForeground);
     }
     if let Some(text) = printed {
         args.admin.check().map_err(|error| ConfigError::Admin(error.into()))?;
-        return Ok(Wish::Print(text));
+        return Ok(Action::Print(text));
     }
     if options.remount {
-        return Ok(Wish::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
+        return Ok(Action::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
     }
     let origin = settings.path().is_some().then_some(settings);
     let config = Box::new(Config {
@@ -207,10 +207,10 @@ fn daemon(args: Vec<OsString>) -> Result<Wish, ConfigError> {
         dead_device: None,
         dead_session: None,
     });
-    Ok(Wish::Mount(config, origin))
+    Ok(Action::Mount(config, origin))
 }
 
-fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
+fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let args = HelperArgs::try_parse_from(args).map_err(SettingsError::from)?;
     let unknown = if args.sloppy { Unknown::Ignore } else { Unknown::Refuse };
     // Read first: the other namespace may have a different /proc.
@@ -222,15 +222,15 @@ fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
     let lists = [dropped.unwrap_or_default(), args.options].concat();
     if split(&lists).iter().any(|item| item == "remount") {
         let remount = Remount::new(args.mount_point, &lists, unknown)?;
-        return Ok(if args.fake { Wish::Nothing } else { Wish::Remount(remount) });
+        return Ok(if args.fake { Action::Nothing } else { Action::Remount(remount) });
     }
     let spec = Spec::parse(&args.spec)?;
     // No other process would restart the client: systemd does not track the daemon of a mount unit.
     let supervised = std::iter::once(OsString::from("supervise")).chain(lists).collect::<Vec<_>>();
     let options = Options::parse(&supervised, &spec, unknown)?;
-    let spec = narrowed(spec, &options)?;
+    let spec = with_subdir(spec, &options)?;
     if args.fake {
-        return Ok(Wish::Nothing);
+        return Ok(Action::Nothing);
     }
     let config = Box::new(Config {
         spec,
@@ -247,12 +247,12 @@ fn helper(args: Vec<OsString>) -> Result<Wish, ConfigError> {
         dead_device: None,
         dead_session: None,
     });
-    Ok(Wish::Mount(config, None))
+    Ok(Action::Mount(config, None))
 }
 
 /// Applies the option `subdir`. The mount table still shows the source as in fstab, so that mount(8) can match its
 /// entry.
-fn narrowed(spec: Spec, options: &Options) -> Result<Spec, SpecError> {
+fn with_subdir(spec: Spec, options: &Options) -> Result<Spec, SpecError> {
     match &options.sub {
         Some(dir) => spec.within(dir),
         None => Ok(spec),
@@ -271,28 +271,28 @@ fn absolute(path: PathBuf) -> PathBuf {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Wish, ConfigError> {
+    fn parse(line: &str) -> Result<Action, ConfigError> {
         from_command_line(line.split(' ').map(OsString::from))
     }
 
     fn config(line: &str) -> Config {
         match parse(line).unwrap() {
-            Wish::Mount(config, _) => *config,
-            Wish::Print(_) | Wish::Remount(_) | Wish::Nothing => panic!("nothing to mount"),
+            Action::Mount(config, _) => *config,
+            Action::Print(_) | Action::Remount(_) | Action::Nothing => panic!("nothing to mount"),
         }
     }
 
     #[test]
-    fn as_a_daemon() {
+    fn parses_daemon_arguments() {
         let config = config("/usr/bin/dfs-fuse --master m1:9000 /mnt/a -o ro,soft -o timeo=20 --foreground");
         assert_eq!(config.spec.masters, ["m1:9000"]);
         assert_eq!(config.mount_point, Path::new("/mnt/a"));
         assert!(config.options.flags.read_only && config.foreground && !config.options.supervise);
-        assert_eq!(config.options.patience, Patience::Soft { timeo: std::time::Duration::from_secs(2) });
+        assert_eq!(config.options.retry_mode, RetryMode::Soft { timeo: std::time::Duration::from_secs(2) });
     }
 
     #[test]
-    fn as_the_helper_of_mount() {
+    fn parses_mount_helper_arguments() {
         let sub = config("mount.dfs m1:9000 /mnt/a -o subdir=/home");
         assert_eq!(
             (sub.spec.sub_names().next(), sub.options.fs_name.to_str().unwrap()),
@@ -303,8 +303,8 @@ mod tests {
         assert_eq!(config.spec.masters, ["m1:9000", "m2:9000"]);
         assert_eq!(config.spec.sub, b"/home");
         assert!(!config.options.flags.read_only && !config.foreground && config.options.supervise);
-        assert!(matches!(parse("mount.dfs m1:9000 /mnt/a -f"), Ok(Wish::Nothing)));
-        let Ok(Wish::Mount(config, _)) = parse("mount.dfs m1:9000 /mnt/a -o nosupervise") else { panic!() };
+        assert!(matches!(parse("mount.dfs m1:9000 /mnt/a -f"), Ok(Action::Nothing)));
+        let Ok(Action::Mount(config, _)) = parse("mount.dfs m1:9000 /mnt/a -o nosupervise") else { panic!() };
         assert!(!config.options.supervise);
     }
 
@@ -333,13 +333,13 @@ mod tests {
     }
 
     #[test]
-    fn a_master_is_needed() {
+    fn invalid_master_and_missing_mount_point_are_refused() {
         assert!(matches!(parse("dfs-fuse --master m1:x /mnt/a"), Err(ConfigError::Spec(_))));
         assert!(matches!(parse("mount.dfs m1:9000"), Err(ConfigError::Settings(SettingsError::Usage(_)))));
     }
 
     #[test]
-    fn a_supervised_daemon_is_in_the_background() {
+    fn supervise_conflicts_with_foreground() {
         let wrong = parse("dfs-fuse --master m1:9000 /mnt/a -o supervise -f");
         assert!(matches!(wrong, Err(ConfigError::SuperviseForeground)));
     }

@@ -64,7 +64,7 @@ pub(crate) struct Mounted {
 
 /// How a daemon ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum ExitReason {
     Exit(i32),
     Signal(i32),
     /// The exit status is unavailable.
@@ -97,10 +97,10 @@ pub(crate) fn fork() -> io::Result<Side> {
 
 impl Child {
     /// Waits for the report, and turns it into the command's message and exit code.
-    pub(crate) fn pass_on(self) -> ExitCode {
+    pub(crate) fn forward(self) -> ExitCode {
         match self.outcome() {
             Outcome::Live(_) | Outcome::LeftToAutomount => ExitCode::SUCCESS,
-            Outcome::Failed(line) => crate::complain(&line),
+            Outcome::Failed(line) => crate::fail(&line),
         }
     }
 
@@ -116,38 +116,38 @@ impl Child {
             ),
             Some((&LEFT, _)) => Outcome::LeftToAutomount,
             Some(_) => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
-            None => Outcome::Failed(format!("the client {} before the mount was ready", self.fate())),
+            None => Outcome::Failed(format!("the client {} before the mount was ready", self.wait_for_exit())),
         }
     }
 
     /// Waits for the daemon to exit.
-    pub(crate) fn fate(&self) -> Fate {
+    pub(crate) fn wait_for_exit(&self) -> ExitReason {
         use rustix::process::{Pid, WaitOptions, waitpid};
         let wait = || waitpid(Pid::from_raw(self.pid), WaitOptions::empty());
         match rustix::io::retry_on_intr(wait).ok().flatten().map(|(_, status)| status) {
             Some(status) => match (status.exit_status(), status.terminating_signal()) {
-                (_, Some(signal)) => Fate::Signal(signal),
-                (Some(code), None) => Fate::Exit(code),
-                (None, None) => Fate::Unknown,
+                (_, Some(signal)) => ExitReason::Signal(signal),
+                (Some(code), None) => ExitReason::Exit(code),
+                (None, None) => ExitReason::Unknown,
             },
-            None => Fate::Unknown,
+            None => ExitReason::Unknown,
         }
     }
 }
 
-impl fmt::Display for Fate {
+impl fmt::Display for ExitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fate::Exit(code) => write!(f, "exited with code {code}"),
-            Fate::Signal(signal) => write!(f, "was killed by signal {signal}"),
-            Fate::Unknown => f.write_str("exited"),
+            ExitReason::Exit(code) => write!(f, "exited with code {code}"),
+            ExitReason::Signal(signal) => write!(f, "was killed by signal {signal}"),
+            ExitReason::Unknown => f.write_str("exited"),
         }
     }
 }
 
 impl Report {
     /// Returns the report of a process that stays in the foreground.
-    pub(crate) fn to_nobody() -> Report {
+    pub(crate) fn foreground() -> Report {
         Report { pipe: None }
     }
 
@@ -166,7 +166,7 @@ impl Report {
     }
 
     /// Forwards the report of this process's own child.
-    pub(crate) fn pass_on(self, outcome: &Outcome) -> io::Result<()> {
+    pub(crate) fn forward(self, outcome: &Outcome) -> io::Result<()> {
         match outcome {
             Outcome::Live(mounted) => self.live(*mounted),
             Outcome::LeftToAutomount => {

@@ -39,7 +39,7 @@ impl Device {
         poll(&mut device, Some(&Timespec::default())) != Ok(0)
     }
 
-    fn tell(&self, code: i32, body: &[&[u8]]) -> io::Result<()> {
+    fn notify(&self, code: i32, body: &[&[u8]]) -> io::Result<()> {
         let header = header(code, body.iter().map(|part| part.len()).sum());
         let parts: Vec<IoSlice<'_>> =
             std::iter::once(&header[..]).chain(body.iter().copied()).map(IoSlice::new).collect();
@@ -48,23 +48,23 @@ impl Device {
     }
 
     /// Invalidates an inode's attributes. Returns false if the kernel does not have the inode.
-    pub(crate) fn forget_attributes(&self, number: u64) -> io::Result<bool> {
+    pub(crate) fn invalidate_attrs(&self, number: u64) -> io::Result<bool> {
         // A negative offset selects no pages.
-        self.forget_inode(number, -1)
+        self.invalidate_inode(number, -1)
     }
 
     /// Invalidates an inode's attributes and pages, which for a directory hold its listing. Waits for readers of the
     /// pages.
-    pub(crate) fn forget_pages(&self, number: u64) -> io::Result<bool> {
-        self.forget_inode(number, 0)
+    pub(crate) fn invalidate_pages(&self, number: u64) -> io::Result<bool> {
+        self.invalidate_inode(number, 0)
     }
 
-    fn forget_inode(&self, number: u64, offset: i64) -> io::Result<bool> {
+    fn invalidate_inode(&self, number: u64, offset: i64) -> io::Result<bool> {
         // Length 0 extends to the end of the file.
         let len = 0_i64;
-        let told =
-            self.tell(INVAL_INODE, &[&number.to_ne_bytes(), &offset.to_ne_bytes(), &len.to_ne_bytes()]);
-        known(told)
+        let sent =
+            self.notify(INVAL_INODE, &[&number.to_ne_bytes(), &offset.to_ne_bytes(), &len.to_ne_bytes()]);
+        was_cached(sent)
     }
 
     /// Raises the kernel's cached file size to at least `size`, which must not be 0. Waits for any holder of the last
@@ -87,22 +87,22 @@ impl Device {
         }
         match io::Error::last_os_error() {
             error if error.raw_os_error() == Some(libc::EFAULT) => Ok(()),
-            error => known(Err(error)).map(drop),
+            error => was_cached(Err(error)).map(drop),
         }
     }
 
     /// Invalidates one name. Waits for its directory's lock.
-    pub(crate) fn forget_name(&self, dir: u64, name: &[u8]) -> io::Result<()> {
+    pub(crate) fn invalidate_entry(&self, dir: u64, name: &[u8]) -> io::Result<()> {
         let len = u32::try_from(name.len()).unwrap_or(u32::MAX);
         let flags = 0_u32;
-        let told = self
-            .tell(INVAL_ENTRY, &[&dir.to_ne_bytes(), &len.to_ne_bytes(), &flags.to_ne_bytes(), name, &[0]]);
-        known(told).map(drop)
+        let sent = self
+            .notify(INVAL_ENTRY, &[&dir.to_ne_bytes(), &len.to_ne_bytes(), &flags.to_ne_bytes(), name, &[0]]);
+        was_cached(sent).map(drop)
     }
 
     /// Invalidates all names. Kernels before 6.16 return EINVAL.
-    pub(crate) fn forget_names(&self) -> io::Result<()> {
-        self.tell(INC_EPOCH, &[])
+    pub(crate) fn invalidate_all_entries(&self) -> io::Result<()> {
+        self.notify(INC_EPOCH, &[])
     }
 }
 
@@ -114,8 +114,8 @@ fn header(code: i32, body: usize) -> [u8; HEADER] {
     header
 }
 
-fn known(told: io::Result<()>) -> io::Result<bool> {
-    match told {
+fn was_cached(sent: io::Result<()>) -> io::Result<bool> {
+    match sent {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
@@ -131,25 +131,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_have_the_kernels_form() {
+    fn notifications_match_the_kernel_format() {
         let (ours, kernel) = UnixDatagram::pair().unwrap();
         let device = Device::of(&ours).unwrap();
         let mut kernel = File::from(OwnedFd::from(kernel));
-        let mut told = |tell: &dyn Fn()| {
-            tell();
+        let mut sent = |notify: &dyn Fn()| {
+            notify();
             let mut bytes = [0; 64];
             let len = kernel.read(&mut bytes).unwrap();
             bytes[..len].to_vec()
         };
-        let name = told(&|| device.forget_name(0x0102, b"ab").unwrap());
+        let name = sent(&|| device.invalidate_entry(0x0102, b"ab").unwrap());
         assert_eq!(name.len(), 16 + 16 + 3);
         assert_eq!(name[..8], [35, 0, 0, 0, 3, 0, 0, 0]);
         assert_eq!(name[16..], [2, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, b'a', b'b', 0]);
-        let attributes = told(&|| assert!(device.forget_attributes(7).unwrap()));
+        let attributes = sent(&|| assert!(device.invalidate_attrs(7).unwrap()));
         assert_eq!(attributes.len(), 40);
         assert_eq!(attributes[24..32], [0xff; 8]);
-        let pages = told(&|| assert!(device.forget_pages(7).unwrap()));
+        let pages = sent(&|| assert!(device.invalidate_pages(7).unwrap()));
         assert_eq!(pages[24..40], [0; 16]);
-        assert_eq!(told(&|| device.forget_names().unwrap()).len(), 16);
+        assert_eq!(sent(&|| device.invalidate_all_entries().unwrap()).len(), 16);
     }
 }

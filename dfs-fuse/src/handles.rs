@@ -17,9 +17,9 @@ impl<T: Clone> Handles<T> {
     }
 
     /// Stores `value` under a number that was never used before.
-    pub(crate) fn add(&self, what: T) -> u64 {
+    pub(crate) fn add(&self, value: T) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, what);
+        self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, value);
         number
     }
 
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_not_used_again() {
+    fn handle_numbers_are_not_reused() {
         let handles = Handles::new();
         let first = handles.add('a');
         assert_eq!(handles.get(first), Some('a'));

@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dfs_client::{Told as Promised, ToldAttr};
+use dfs_client::{Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use dfs_proto::units::Timespec;
@@ -20,13 +20,13 @@ use tokio::sync::mpsc;
 
 use crate::clock;
 
-pub(crate) use lag::{Forced, Lag, Mark};
+pub(crate) use lag::{ForcedReply, Lag, Mark};
 
 /// An upper bound on the time that the kernel caches attributes: a metadata lease plus a margin.
-const BELIEF_MAX: Duration = Duration::from_secs(60);
+const KERNEL_TTL_MAX: Duration = Duration::from_secs(60);
 
 /// The minimum time for which a change by this client is remembered.
-pub(crate) const CHANGE_MEMORY: Duration = Duration::from_secs(2);
+pub(crate) const CHANGE_RETENTION: Duration = Duration::from_secs(2);
 
 /// The inode table. Its one lock is held only for map operations, and never together with another.
 #[derive(Debug)]
@@ -37,20 +37,20 @@ pub(crate) struct Inodes {
 #[derive(Debug)]
 struct State {
     /// Boxed, because a growing table has capacity for three times its entries and moves them all.
-    known: HashMap<Ino, Box<Known>, BuildHasherDefault<Neighbours>>,
+    known: HashMap<Ino, Box<KernelInode>, BuildHasherDefault<LocalityHasher>>,
     /// Inodes changed since `rotated`.
     changed: HashMap<Ino, Change>,
     /// Inodes changed in the preceding [`CHANGE_RETENTION`].
     changed_before: HashMap<Ino, Change>,
-    turned: Instant,
+    rotated: Instant,
 }
 
 /// Keeps each run of eight inode numbers adjacent in the table, and scatters the runs. A listing visits consecutive
 /// numbers, and would otherwise miss the CPU cache for each. Users cannot choose the numbers, so the hash needs no key.
 #[derive(Default)]
-struct Neighbours(u64);
+struct LocalityHasher(u64);
 
-impl Hasher for Neighbours {
+impl Hasher for LocalityHasher {
     fn write(&mut self, _: &[u8]) {
         unreachable!("an inode number is one u64");
     }
@@ -70,9 +70,9 @@ impl Hasher for Neighbours {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Change {
     /// The cluster had the whole change at this time.
-    Settled(Instant),
+    Committed(Instant),
     /// The data or its mtime may still have been in flight.
-    Unsettled,
+    Uncommitted,
 }
 
 /// A hash of a directory and a name in it.
@@ -106,7 +106,7 @@ pub(crate) enum SharedWrite {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KernelInode {
     lookups: u64,
     /// See [`Inodes::removed`].
     generation: u16,
@@ -123,14 +123,14 @@ struct Known {
     /// The open descriptors that use the page cache.
     cached_opens: u32,
     /// The attributes last reported to the kernel, and when.
-    told: Option<(Told, Instant)>,
+    reported: Option<(AttrVersion, Instant)>,
     /// Differing attributes were reported in quick succession. Of concurrent replies the kernel keeps the one that it
     /// applies first, and this process cannot tell which that is.
-    mixed: bool,
+    ambiguous: bool,
     lag: Lag,
     /// The full attributes last reported, for inodes that applications can hold without the cluster's knowledge:
     /// directories, FIFOs, sockets and devices.
-    held: Option<Box<Attr>>,
+    last_attr: Option<Box<Attr>>,
     /// Each in-flight read into the page cache holds a sender. The first read creates the channel.
     reads: Option<(mpsc::Sender<Infallible>, mpsc::Receiver<Infallible>)>,
 }
@@ -138,41 +138,41 @@ struct Known {
 /// The fields that distinguish versions of the attributes. Every change of an inode updates its ctime, and the kernel
 /// validates its pages by size and mtime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Told {
+struct AttrVersion {
     size: u64,
     mtime: Timespec,
     ctime: Timespec,
 }
 
-impl Known {
-    fn tell(&mut self, attr: &Attr) {
-        let (now, new) = (clock::now(), Told::from(attr));
-        self.mixed |= self.told.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_MEMORY);
-        self.told = Some((new, now));
-        self.lag.told(attr.size);
+impl KernelInode {
+    fn record_reply(&mut self, attr: &Attr) {
+        let (now, new) = (clock::now(), AttrVersion::from(attr));
+        self.ambiguous |= self.reported.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_RETENTION);
+        self.reported = Some((new, now));
+        self.lag.record_reply(attr.size);
         let owner = Owner::Is(attr.uid);
         self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
-            self.held = Some(Box::new(*attr));
+            self.last_attr = Some(Box::new(*attr));
         }
     }
 }
 
-impl From<&Attr> for Told {
-    fn from(attr: &Attr) -> Told {
-        Told { size: attr.size, mtime: attr.mtime, ctime: attr.ctime }
+impl From<&Attr> for AttrVersion {
+    fn from(attr: &Attr) -> AttrVersion {
+        AttrVersion { size: attr.size, mtime: attr.mtime, ctime: attr.ctime }
     }
 }
 
 /// Marks a read into the page cache as in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ReadToken(#[expect(dead_code, reason = "its end is what counts")] mpsc::Sender<Infallible>);
+pub(crate) struct ReadToken(#[expect(dead_code, reason = "only its drop matters")] mpsc::Sender<Infallible>);
 
 /// The reads that were in flight when [`Inodes::reads`] was called.
 #[derive(Debug)]
-pub(crate) struct ReadsOver(mpsc::Receiver<Infallible>);
+pub(crate) struct PendingReads(mpsc::Receiver<Infallible>);
 
-impl ReadsOver {
+impl PendingReads {
     /// Waits until all of them have finished.
     pub(crate) async fn wait(mut self) {
         // Nothing can be sent, so this returns when the last sender is dropped.
@@ -186,7 +186,7 @@ impl Inodes {
             known: HashMap::default(),
             changed: HashMap::new(),
             changed_before: HashMap::new(),
-            turned: clock::now(),
+            rotated: clock::now(),
         };
         Inodes { state: Mutex::new(state) }
     }
@@ -198,7 +198,7 @@ impl Inodes {
         known.lookups += 1;
         known.name = name;
         known.linked |= attr.nlink > 1 && attr.kind != FileKind::Dir;
-        known.tell(attr);
+        known.record_reply(attr);
         known.generation.into()
     }
 
@@ -208,7 +208,7 @@ impl Inodes {
     /// the trash meanwhile, only a new generation makes the kernel replace the dead inode.
     pub(crate) fn removed(&self, ino: Ino) {
         if let Some(known) = self.lock().known.get_mut(&ino)
-            && known.held.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
+            && known.last_attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
         {
             known.generation = known.generation.wrapping_add(1);
         }
@@ -242,7 +242,7 @@ impl Inodes {
     pub(crate) fn attributes_set(&self, attr: &Attr) {
         if let Some(known) = self.lock().known.get_mut(&attr.ino) {
             known.owner = Owner::Unreported;
-            known.tell(attr);
+            known.record_reply(attr);
         }
     }
 
@@ -277,15 +277,15 @@ impl Inodes {
     pub(crate) fn attributes(&self, attr: &Attr) {
         // The root has no entry, because it is never looked up or opened as a file.
         if let Some(known) = self.lock().known.get_mut(&attr.ino) {
-            known.tell(attr);
+            known.record_reply(attr);
         }
     }
 
     /// Records that the kernel's attributes are about to be invalidated, including replies that it has not applied yet.
-    pub(crate) fn forgets_attributes(&self, ino: Ino) {
+    pub(crate) fn attrs_invalidated(&self, ino: Ino) {
         if let Some(known) = self.lock().known.get_mut(&ino) {
-            (known.told, known.mixed) = (None, false);
-            known.lag.forgets_attributes();
+            (known.reported, known.ambiguous) = (None, false);
+            known.lag.attrs_invalidated();
         }
     }
 
@@ -305,12 +305,12 @@ impl Inodes {
     }
 
     /// Returns the inodes whose attributes the kernel may have cached, except the root.
-    pub(crate) fn told_lately(&self) -> Vec<Ino> {
+    pub(crate) fn recently_reported(&self) -> Vec<Ino> {
         let (state, now) = (self.lock(), clock::now());
-        let lately = |known: &Known| {
-            known.mixed || known.told.is_some_and(|(_, at)| now.duration_since(at) < BELIEF_MAX)
+        let is_recent = |known: &KernelInode| {
+            known.ambiguous || known.reported.is_some_and(|(_, at)| now.duration_since(at) < KERNEL_TTL_MAX)
         };
-        state.known.iter().filter(|(_, known)| lately(known)).map(|(ino, _)| *ino).collect()
+        state.known.iter().filter(|(_, known)| is_recent(known)).map(|(ino, _)| *ino).collect()
     }
 
     /// Releases kernel references (FUSE FORGET).
@@ -354,42 +354,42 @@ impl Inodes {
 
     /// Returns whether the kernel's cached attributes, if it has any, equal `fresh`. Pass `None` if the current
     /// attributes are unknown.
-    pub(crate) fn is_belief_right(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
+    pub(crate) fn kernel_attrs_match(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
         let state = self.lock();
         let Some(known) = state.known.get(&ino) else { return true };
-        let Some((told, _)) = known.told else { return !known.mixed };
-        !known.mixed && fresh.is_some_and(|attr| Told::from(attr) == told)
+        let Some((reported, _)) = known.reported else { return !known.ambiguous };
+        !known.ambiguous && fresh.is_some_and(|attr| AttrVersion::from(attr) == reported)
     }
 
     /// Returns the attributes of an inode that has lost its last name but is still open or a working directory.
-    pub(crate) fn without_names(&self, ino: Ino) -> Option<ToldAttr> {
-        let held = *self.lock().known.get(&ino)?.held.as_deref()?;
-        Some(ToldAttr { attr: Attr { nlink: 0, ..held }, told: Promised::default() })
+    pub(crate) fn unlinked_attr(&self, ino: Ino) -> Option<ToldAttr> {
+        let last_attr = *self.lock().known.get(&ino)?.last_attr.as_deref()?;
+        Some(ToldAttr { attr: Attr { nlink: 0, ..last_attr }, told: Told::default() })
     }
 
     /// Records a change by this client, before its reply is sent.
     pub(crate) fn changed(&self, ino: Ino) {
         let mut state = self.lock();
-        let unsettled = state.change_of(ino) == Some(Change::Unsettled);
-        state.note(ino, if unsettled { Change::Unsettled } else { Change::Settled(clock::now()) });
+        let uncommitted = state.change_of(ino) == Some(Change::Uncommitted);
+        state.note(ino, if uncommitted { Change::Uncommitted } else { Change::Committed(clock::now()) });
     }
 
     /// Records that the cluster has all of this client's writes to the inode.
-    pub(crate) fn settled(&self, ino: Ino) {
-        self.lock().note(ino, Change::Settled(clock::now()));
+    pub(crate) fn committed(&self, ino: Ino) {
+        self.lock().note(ino, Change::Committed(clock::now()));
     }
 
     /// Records that writes to the inode will be committed at an unknown later time.
-    pub(crate) fn unsettled(&self, ino: Ino) {
-        self.lock().note(ino, Change::Unsettled);
+    pub(crate) fn uncommitted(&self, ino: Ino) {
+        self.lock().note(ino, Change::Uncommitted);
     }
 
     /// Records an uncommitted write up to `end`. The kernel itself invalidates the attributes that a write changes.
     pub(crate) fn written(&self, ino: Ino, end: u64) {
         let mut state = self.lock();
-        state.note(ino, Change::Unsettled);
+        state.note(ino, Change::Uncommitted);
         if let Some(known) = state.known.get_mut(&ino) {
-            known.told = None;
+            known.reported = None;
             known.lag.touch(end);
         }
     }
@@ -397,13 +397,13 @@ impl Inodes {
     /// Returns whether attributes from a listing may be shown. The listing was requested at `requested`, less than
     /// [`CHANGE_RETENTION`] ago. They may not if this client has changed the inode since, or may hold uncommitted data
     /// for it.
-    pub(crate) fn listing_holds(&self, ino: Ino, asked: Instant) -> bool {
+    pub(crate) fn is_listing_valid(&self, ino: Ino, requested: Instant) -> bool {
         let mut state = self.lock();
-        state.turn();
+        state.rotate();
         let known = match state.change_of(ino) {
             None => true,
-            Some(Change::Settled(at)) => at < asked,
-            Some(Change::Unsettled) => false,
+            Some(Change::Committed(at)) => at < requested,
+            Some(Change::Uncommitted) => false,
         };
         known && state.known.get(&ino).is_none_or(|known| known.opens == 0)
     }
@@ -417,12 +417,12 @@ impl Inodes {
     }
 
     /// Returns the reads started so far, or `None` if none is in flight.
-    pub(crate) fn reads(&self, ino: Ino) -> Option<ReadsOver> {
+    pub(crate) fn reads(&self, ino: Ino) -> Option<PendingReads> {
         let (sender, receiver) = self.lock().known.get_mut(&ino)?.reads.take()?;
         // Later reads use a new channel, so they cannot prolong the wait.
         let others = sender.strong_count() > 1;
         drop(sender);
-        others.then_some(ReadsOver(receiver))
+        others.then_some(PendingReads(receiver))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -438,7 +438,7 @@ impl State {
     }
 
     fn note(&mut self, ino: Ino, change: Change) {
-        self.turn();
+        self.rotate();
         self.changed.insert(ino, change);
     }
 
@@ -448,16 +448,16 @@ impl State {
     }
 
     /// Expires old changes. Each is kept for one to two times [`CHANGE_RETENTION`].
-    fn turn(&mut self) {
-        let age = clock::now().duration_since(self.turned);
-        if age < CHANGE_MEMORY {
+    fn rotate(&mut self) {
+        let age = clock::now().duration_since(self.rotated);
+        if age < CHANGE_RETENTION {
             return;
         }
         self.changed_before = std::mem::take(&mut self.changed);
-        if age >= 2 * CHANGE_MEMORY {
+        if age >= 2 * CHANGE_RETENTION {
             self.changed_before.clear();
         }
-        self.turned += age;
+        self.rotated += age;
     }
 }
 
@@ -481,78 +481,78 @@ mod tests {
     }
 
     #[test]
-    fn an_inode_is_forgotten_when_the_kernel_gave_all_back() {
+    fn inode_is_evicted_after_last_forget_and_release() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         inodes.entry(&attr(1), NameHash::default());
         inodes.opened(INO, true);
         inodes.forget(INO, 2);
-        assert!(!inodes.is_belief_right(INO, None));
+        assert!(!inodes.kernel_attrs_match(INO, None));
         inodes.released(INO, true);
-        assert!(inodes.is_belief_right(INO, None));
+        assert!(inodes.kernel_attrs_match(INO, None));
         assert!(inodes.lock().known.is_empty());
     }
 
     #[test]
-    fn belief_is_compared_until_the_kernel_asks_by_itself() {
+    fn cached_attrs_are_compared_until_a_write_invalidates_them() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
-        assert!(inodes.is_belief_right(INO, Some(&attr(1))));
-        assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(1))));
+        assert!(!inodes.kernel_attrs_match(INO, Some(&attr(2))));
         inodes.written(INO, 1);
-        assert!(inodes.is_belief_right(INO, Some(&attr(2))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(2))));
     }
 
     #[test]
-    fn two_answers_that_differ_leave_it_open_what_is_believed() {
+    fn differing_replies_make_cached_attrs_ambiguous() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         inodes.attributes(&attr(1));
-        assert!(inodes.is_belief_right(INO, Some(&attr(1))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(1))));
         inodes.attributes(&attr(2));
-        assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
+        assert!(!inodes.kernel_attrs_match(INO, Some(&attr(2))));
         inodes.written(INO, 1);
-        assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
-        inodes.forgets_attributes(INO);
+        assert!(!inodes.kernel_attrs_match(INO, Some(&attr(2))));
+        inodes.attrs_invalidated(INO);
         inodes.attributes(&attr(3));
-        assert!(inodes.is_belief_right(INO, Some(&attr(3))));
-        inodes.lock().known.get_mut(&INO).unwrap().told.as_mut().unwrap().1 -= CHANGE_MEMORY;
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(3))));
+        inodes.lock().known.get_mut(&INO).unwrap().reported.as_mut().unwrap().1 -= CHANGE_RETENTION;
         inodes.attributes(&attr(4));
-        assert!(inodes.is_belief_right(INO, Some(&attr(4))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(4))));
     }
 
     #[test]
-    fn a_listing_does_not_hold_against_own_changes() {
+    fn local_changes_invalidate_listed_attrs() {
         let inodes = Inodes::new();
-        let asked = clock::now();
-        assert!(inodes.listing_holds(INO, asked));
+        let requested = clock::now();
+        assert!(inodes.is_listing_valid(INO, requested));
         inodes.changed(INO);
-        assert!(!inodes.listing_holds(INO, asked));
+        assert!(!inodes.is_listing_valid(INO, requested));
         let after = clock::now() + Duration::from_nanos(1);
-        assert!(inodes.listing_holds(INO, after));
+        assert!(inodes.is_listing_valid(INO, after));
         inodes.written(INO, 1);
-        assert!(!inodes.listing_holds(INO, after), "the bytes may not be committed");
+        assert!(!inodes.is_listing_valid(INO, after), "the bytes may not be committed");
         inodes.changed(INO);
-        assert!(!inodes.listing_holds(INO, clock::now() + CHANGE_MEMORY), "nor by another change");
-        inodes.settled(INO);
-        assert!(inodes.listing_holds(INO, clock::now() + CHANGE_MEMORY));
+        assert!(!inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION), "another change does not commit them");
+        inodes.committed(INO);
+        assert!(inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION));
         inodes.written(INO, 1);
-        inodes.lock().turned -= CHANGE_MEMORY;
-        assert!(!inodes.listing_holds(INO, after), "a change is remembered for that long at least");
-        inodes.lock().turned -= CHANGE_MEMORY;
-        assert!(inodes.listing_holds(INO, asked));
+        inodes.lock().rotated -= CHANGE_RETENTION;
+        assert!(!inodes.is_listing_valid(INO, after), "a change is kept at least this long");
+        inodes.lock().rotated -= CHANGE_RETENTION;
+        assert!(inodes.is_listing_valid(INO, requested));
         inodes.opened(INO, true);
-        assert!(!inodes.listing_holds(INO, asked));
+        assert!(!inodes.is_listing_valid(INO, requested));
     }
 
     #[tokio::test]
-    async fn a_recall_waits_for_earlier_reads_only() {
+    async fn recall_waits_for_earlier_reads_only() {
         let inodes = Inodes::new();
         assert!(inodes.reads(INO).is_none());
         let first = inodes.read_begins(INO);
-        let over = inodes.reads(INO).unwrap();
+        let pending = inodes.reads(INO).unwrap();
         let later = inodes.read_begins(INO);
-        let wait = tokio::spawn(over.wait());
+        let wait = tokio::spawn(pending.wait());
         tokio::task::yield_now().await;
         assert!(!wait.is_finished());
         drop(first);
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_file_keeps_no_channel_but_for_a_read_under_way() {
+    fn closed_file_keeps_its_channel_only_for_in_flight_reads() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         for _ in 0..2 {
@@ -572,10 +572,10 @@ mod tests {
         let has_channel = || inodes.lock().known[&INO].reads.is_some();
         inodes.released(INO, true);
         assert!(has_channel());
-        let under_way = inodes.read_begins(INO);
+        let in_flight = inodes.read_begins(INO);
         inodes.released(INO, true);
         assert!(has_channel());
-        drop(under_way);
+        drop(in_flight);
         inodes.opened(INO, true);
         inodes.released(INO, true);
         assert!(!has_channel());

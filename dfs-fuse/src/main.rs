@@ -29,7 +29,7 @@ mod supervise;
 use std::io::Write;
 use std::process::ExitCode;
 
-use config::{Config, ConfigError, Origin, Wish};
+use config::{Config, ConfigError, Origin, Action};
 use daemon::{Report, Side};
 use dfs_daemon::pages;
 use dfs_proto::words::{in_words, printable};
@@ -41,33 +41,33 @@ fn main() -> ExitCode {
     match pages::if_asked(config::commands) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
-        Err(error) => return complain(&error),
+        Err(error) => return fail(&error),
     }
     match config::from_command_line(std::env::args_os()) {
-        Ok(Wish::Mount(config, origin)) => start(*config, origin),
-        Ok(Wish::Print(text)) => {
+        Ok(Action::Mount(config, origin)) => start(*config, origin),
+        Ok(Action::Print(text)) => {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Ok(Wish::Remount(remount)) => match remount.run() {
+        Ok(Action::Remount(remount)) => match remount.run() {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => complain(&in_words(error.as_ref())),
+            Err(error) => fail(&in_words(error.as_ref())),
         },
-        Ok(Wish::Nothing) => ExitCode::SUCCESS,
+        Ok(Action::Nothing) => ExitCode::SUCCESS,
         Err(ConfigError::Settings(wrong)) => wrong.tell(program()),
-        Err(error) => complain(&error),
+        Err(error) => fail(&error),
     }
 }
 
 fn start(config: Config, origin: Option<Origin>) -> ExitCode {
     if config.foreground {
-        return serve::run(&config, origin, Report::to_nobody());
+        return serve::run(&config, origin, Report::foreground());
     }
     match daemon::fork() {
-        Ok(Side::Parent(child)) => child.pass_on(),
+        Ok(Side::Parent(child)) => child.forward(),
         Ok(Side::Child(report)) if config.options.supervise => supervise::run(config, origin, report),
         Ok(Side::Child(report)) => serve::run(&config, origin, report),
-        Err(error) => complain(&format!("cannot start the background process: {error}")),
+        Err(error) => fail(&format!("cannot start the background process: {error}")),
     }
 }
 
@@ -86,7 +86,7 @@ fn print_error(message: &dyn std::fmt::Display) {
 }
 
 /// Prints the error and returns the exit code of a failed mount.
-fn complain(error: &dyn std::fmt::Display) -> ExitCode {
+fn fail(error: &dyn std::fmt::Display) -> ExitCode {
     print_error(error);
     if is_helper() { ExitCode::from(MOUNT_FAILED) } else { ExitCode::FAILURE }
 }

@@ -19,7 +19,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-pub(crate) use inside::Inside;
+pub(crate) use inside::Submounts;
 pub(crate) use live_flags::LiveFlags;
 pub(crate) use point::MountPoint;
 pub(crate) use table::{Device, is_automounted};
@@ -103,7 +103,7 @@ pub(crate) struct Mount {
 
 /// How to unmount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Manner {
+pub(crate) enum UnmountMode {
     /// Fails while the mount is in use.
     Gentle,
     /// Detaches the mount at once. Processes keep their open files.
@@ -139,8 +139,8 @@ impl Mount {
     }
 
     /// Starts to watch for submounts.
-    pub(crate) fn inside(&self) -> io::Result<Inside> {
-        Inside::of(self.device)
+    pub(crate) fn inside(&self) -> io::Result<Submounts> {
+        Submounts::of(self.device)
     }
 
     /// Sets the read-ahead, which needs root.
@@ -152,25 +152,25 @@ impl Mount {
     }
 
     /// Unmounts, if the mount is still there and nothing was mounted over it.
-    pub(crate) fn unmount(&self, manner: Manner) -> io::Result<()> {
+    pub(crate) fn unmount(&self, mode: UnmountMode) -> io::Result<()> {
         if table::top_at(self.point.path())? != Some(self.device) {
             log::debug!("{} is already unmounted", self.point.path().display());
             return Ok(());
         }
         if self.through_helper {
-            return helper::unmount(self.point.path(), manner);
+            return helper::unmount(self.point.path(), mode);
         }
-        unmount(self.point.path(), manner)
+        unmount(self.point.path(), mode)
     }
 
     /// Returns whether this mount is still the visible one at its path.
-    pub(crate) fn is_seen(&self) -> bool {
+    pub(crate) fn is_visible(&self) -> bool {
         Device::at(self.point.path()) == Some(self.device)
     }
 
     /// Returns whether the mount is still in the tree although its connection was aborted.
     pub(crate) fn is_dead(&self) -> bool {
-        self.is_seen() && point::dead_at(self.point.path()) == Some(self.device)
+        self.is_visible() && point::dead_at(self.point.path()) == Some(self.device)
     }
 
     /// Makes the kernel fail all pending and future requests. This is the last resort, after which no thread of an
@@ -187,20 +187,20 @@ impl Mount {
 pub(crate) fn clear_dead(point: &MountPoint) -> Result<(), MountError> {
     let Some(device) = point.dead()? else { return Ok(()) };
     log::warn!(mount:% = point.path().display(); "detaching the stale mount");
-    let away = unmount(point.path(), Manner::Lazy).or_else(|error| match error.raw_os_error() {
-        Some(libc::EPERM) => helper::unmount(point.path(), Manner::Lazy),
+    let detached = unmount(point.path(), UnmountMode::Lazy).or_else(|error| match error.raw_os_error() {
+        Some(libc::EPERM) => helper::unmount(point.path(), UnmountMode::Lazy),
         _ => Err(error),
     });
-    away.map_err(|error| MountError::Refused(point.path().to_owned(), error))?;
+    detached.map_err(|error| MountError::Refused(point.path().to_owned(), error))?;
     log::debug!("detached device {device}");
     Ok(())
 }
 
-fn unmount(path: &Path, manner: Manner) -> io::Result<()> {
+fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    let flags = match manner {
-        Manner::Gentle => rustix::mount::UnmountFlags::empty(),
-        Manner::Lazy => rustix::mount::UnmountFlags::DETACH,
+    let flags = match mode {
+        UnmountMode::Gentle => rustix::mount::UnmountFlags::empty(),
+        UnmountMode::Lazy => rustix::mount::UnmountFlags::DETACH,
     };
     Ok(rustix::mount::unmount(path.as_c_str(), flags | rustix::mount::UnmountFlags::NOFOLLOW)?)
 }

@@ -20,7 +20,7 @@ use dfs_proto::ids::Ino;
 /// The kernel's caches of this mount.
 pub(crate) trait KernelCache: Send + Sync + 'static {
     /// Invalidates the file's pages and attributes. Waits for in-flight requests on the pages.
-    fn forget_pages(&self, ino: Ino) -> io::Result<()>;
+    fn invalidate_pages(&self, ino: Ino) -> io::Result<()>;
     /// Raises the cached file size to at least `size`. Waits for in-flight requests on the last page.
     fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()>;
 }
@@ -42,13 +42,13 @@ pub(crate) struct Jobs(mpsc::Receiver<Job>);
 #[derive(Debug)]
 struct Job {
     ino: Ino,
-    what: What,
+    action: Action,
     done: Ack,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
-    ForgetPages,
+enum Action {
+    InvalidatePages,
     RaiseSize(u64),
 }
 
@@ -60,21 +60,21 @@ pub(crate) fn channel() -> (Notify, Jobs) {
 }
 
 impl Notify {
-    /// See [`KernelCache::forget_pages`].
-    pub(crate) async fn forget_pages(&self, ino: Ino) {
-        self.ask(ino, What::ForgetPages).await;
+    /// See [`KernelCache::invalidate_pages`].
+    pub(crate) async fn invalidate_pages(&self, ino: Ino) {
+        self.submit(ino, Action::InvalidatePages).await;
     }
 
     /// See [`KernelCache::raise_size`].
     pub(crate) async fn raise_size(&self, ino: Ino, size: u64) {
-        self.ask(ino, What::RaiseSize(size)).await;
+        self.submit(ino, Action::RaiseSize(size)).await;
     }
 
-    async fn ask(&self, ino: Ino, what: What) {
-        let (done, told) = Ack::new();
+    async fn submit(&self, ino: Ino, action: Action) {
+        let (done, result) = Ack::new();
         // A job that cannot be sent is dropped, which resolves its Ack.
-        drop(self.jobs.send(Job { ino, what, done }));
-        let _ = told.await;
+        drop(self.jobs.send(Job { ino, action, done }));
+        let _ = result.await;
     }
 }
 
@@ -85,12 +85,12 @@ impl Jobs {
         for _ in 0..THREADS {
             let (jobs, cache) = (Arc::clone(&jobs), Arc::clone(&cache));
             std::thread::Builder::new().name("notify".into()).spawn(move || {
-                while let Some(Job { ino, what, done }) = next(&jobs) {
-                    let told = match what {
-                        What::ForgetPages => cache.forget_pages(ino),
-                        What::RaiseSize(size) => cache.raise_size(ino, size),
+                while let Some(Job { ino, action, done }) = next(&jobs) {
+                    let result = match action {
+                        Action::InvalidatePages => cache.invalidate_pages(ino),
+                        Action::RaiseSize(size) => cache.raise_size(ino, size),
                     };
-                    complain(ino, told);
+                    log_failure(ino, result);
                     done.ack();
                 }
             })?;
@@ -103,7 +103,7 @@ fn next(jobs: &Mutex<mpsc::Receiver<Job>>) -> Option<Job> {
     jobs.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
 }
 
-fn complain(ino: Ino, result: io::Result<()>) {
+fn log_failure(ino: Ino, result: io::Result<()>) {
     match result {
         Ok(()) => {}
         // The mount has ended, but this thread has not yet.
@@ -120,7 +120,7 @@ mod tests {
     struct Fake(Mutex<mpsc::Receiver<()>>);
 
     impl KernelCache for Fake {
-        fn forget_pages(&self, ino: Ino) -> io::Result<()> {
+        fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
             if ino == Ino(7) {
                 self.0.lock().unwrap().recv().unwrap_err();
             }
@@ -133,24 +133,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_whose_pages_stay_holds_up_no_other() {
+    async fn blocked_invalidation_does_not_delay_other_files() {
         let (notify, jobs) = channel();
         let (stuck, waits) = mpsc::channel();
         jobs.serve(Fake(Mutex::new(waits))).unwrap();
-        let mut first = std::pin::pin!(notify.forget_pages(Ino(7)));
+        let mut first = std::pin::pin!(notify.invalidate_pages(Ino(7)));
         tokio::select! {
             biased;
             () = &mut first => panic!("its pages are held"),
-            () = notify.forget_pages(Ino(8)) => {}
+            () = notify.invalidate_pages(Ino(8)) => {}
         }
         drop(stuck);
         first.await;
     }
 
     #[tokio::test]
-    async fn without_a_mount_everything_is_forgotten() {
+    async fn invalidation_completes_without_a_mount() {
         let (notify, jobs) = channel();
         drop(jobs);
-        tokio::time::timeout(std::time::Duration::from_secs(60), notify.forget_pages(Ino(1))).await.unwrap();
+        tokio::time::timeout(std::time::Duration::from_secs(60), notify.invalidate_pages(Ino(1))).await.unwrap();
     }
 }

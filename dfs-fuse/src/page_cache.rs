@@ -16,17 +16,17 @@ use dfs_proto::ids::Ino;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::inodes::{Forced, Inodes, Mark, SharedWrite};
+use crate::inodes::{ForcedReply, Inodes, Mark, SharedWrite};
 use crate::notify::Notify;
 use crate::procfs;
 
 /// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
 /// each other constantly. It exceeds the duration of most writes.
-const BESIDE_MAPPED: Duration = Duration::from_millis(10);
+const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
 /// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
-const TAKING_IN: Duration = Duration::from_millis(1);
+const APPLY_TIME: Duration = Duration::from_millis(1);
 
 /// Coordinates the refreshes of one mount.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ struct Shared {
     inodes: Arc<Inodes>,
     notify: Notify,
     /// Held for map operations only.
-    under_way: Mutex<HashMap<Ino, UnderWay>>,
+    in_progress: Mutex<HashMap<Ino, InProgress>>,
     mapped: MappedWrite,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct MappedWrite(Arc<()>);
 
 /// A file that is being refreshed.
 #[derive(Debug)]
-struct UnderWay {
+struct InProgress {
     since: Instant,
     /// One further refresh, which serves all requests made since.
     next: Option<Refresh>,
@@ -62,8 +62,8 @@ struct Refresh {
 
 impl PageCache {
     pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> PageCache {
-        let (inodes, under_way, mapped) = (Arc::clone(inodes), Mutex::default(), MappedWrite::default());
-        PageCache(Arc::new(Shared { inodes, notify, under_way, mapped }))
+        let (inodes, in_progress, mapped) = (Arc::clone(inodes), Mutex::default(), MappedWrite::default());
+        PageCache(Arc::new(Shared { inodes, notify, in_progress, mapped }))
     }
 
     pub(crate) fn mapped_write_begins(&self) -> MappedWrite {
@@ -71,38 +71,38 @@ impl PageCache {
     }
 
     /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
-    pub(crate) async fn forget(&self, ino: Ino) {
+    pub(crate) async fn invalidate(&self, ino: Ino) {
         if let Some(reads) = self.0.inodes.reads(ino) {
             reads.wait().await;
         }
-        self.0.notify.forget_pages(ino).await;
+        self.0.notify.invalidate_pages(ino).await;
     }
 
     /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.
-    pub(crate) async fn raise_size(&self, ino: Ino, size: u64, asked: Mark, is_shared: bool) {
+    pub(crate) async fn raise_size(&self, ino: Ino, size: u64, requested: Mark, is_shared: bool) {
         let Shared { inodes, notify, .. } = &*self.0;
-        if let Some(answer) = inodes.lag(ino, |lag| lag.will_raise(size, asked)) {
-            drop(timeout(PATIENCE, self.until_taken(ino, answer)).await);
-            inodes.lag(ino, |lag| lag.taken(answer));
+        if let Some(reply) = inodes.lag(ino, |lag| lag.will_raise(size, requested)) {
+            drop(timeout(REFRESH_TIMEOUT, self.until_applied(ino, reply)).await);
+            inodes.lag(ino, |lag| lag.applied(reply));
         }
-        if inodes.lag(ino, |lag| lag.must_raise(size, asked, is_shared)) {
+        if inodes.lag(ino, |lag| lag.must_raise(size, requested, is_shared)) {
             notify.raise_size(ino, size).await;
-            inodes.lag(ino, |lag| lag.raised(size, asked));
+            inodes.lag(ino, |lag| lag.raised(size, requested));
         }
     }
 
     /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it
     /// first, without sleeping.
-    async fn until_taken(&self, ino: Ino, answer: Forced) {
+    async fn until_applied(&self, ino: Ino, reply: ForcedReply) {
         let mut ran_before = None;
-        while let Some(answer) = self.0.inodes.lag(ino, |lag| lag.untaken(answer)) {
-            if answer.is_sent {
-                let Some(ran) = procfs::time_if_running(answer.thread) else { return };
-                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= TAKING_IN {
+        while let Some(reply) = self.0.inodes.lag(ino, |lag| lag.unapplied(reply)) {
+            if reply.is_sent {
+                let Some(ran) = procfs::time_if_running(reply.thread) else { return };
+                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= APPLY_TIME {
                     return;
                 }
             }
-            sleep(TAKING_IN).await;
+            sleep(APPLY_TIME).await;
         }
     }
 
@@ -110,26 +110,26 @@ impl PageCache {
     /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
     /// the kernel has taken too long for this file.
     pub(crate) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
-        let mut all = self.under_way();
+        let mut all = self.in_progress();
         let file = all.entry(ino).or_insert_with(|| {
-            tokio::spawn(self.clone().refresh_while_asked(ino));
-            UnderWay { since: Instant::now(), next: None }
+            tokio::spawn(self.clone().run_refreshes(ino));
+            InProgress { since: Instant::now(), next: None }
         });
         let next = file.next.get_or_insert_with(|| Refresh { size, waiters: watch::Sender::default() });
         next.size = next.size.max(size);
-        let (until, mut over) = (file.since + PATIENCE, next.waiters.subscribe());
-        async move { drop(timeout_at(until, over.changed()).await) }
+        let (until, mut done) = (file.since + REFRESH_TIMEOUT, next.waiters.subscribe());
+        async move { drop(timeout_at(until, done.changed()).await) }
     }
 
     /// Refreshes the files in a callback, whose writers wait for it.
-    pub(crate) async fn called_back(&self, files: &[(Ino, u64)]) {
+    pub(crate) async fn refresh_for_callback(&self, files: &[(Ino, u64)]) {
         for (ino, _) in files {
             self.0.inodes.note_shared_write(*ino, SharedWrite::Remote);
         }
         let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
         for refresh in refreshes {
             let mut refresh = std::pin::pin!(refresh);
-            while timeout(BESIDE_MAPPED, &mut refresh).await.is_err() {
+            while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err() {
                 if Arc::strong_count(&self.0.mapped.0) > 1 {
                     return;
                 }
@@ -137,28 +137,28 @@ impl PageCache {
         }
     }
 
-    async fn refresh_while_asked(self, ino: Ino) {
+    async fn run_refreshes(self, ino: Ino) {
         while let Some(Refresh { size, waiters: _waiters }) = self.take_next(ino) {
-            let asked = self.0.inodes.lag(ino, |lag| {
-                lag.drops_unasked();
+            let requested = self.0.inodes.lag(ino, |lag| {
+                lag.refresh_begins();
                 lag.mark()
             });
             // Drop the pages first, because the last one has zeros where the file has grown.
-            self.forget(ino).await;
-            self.0.inodes.lag(ino, |lag| lag.dropped_unasked(size));
-            self.raise_size(ino, size, asked, true).await;
+            self.invalidate(ino).await;
+            self.0.inodes.lag(ino, |lag| lag.refresh_dropped(size));
+            self.raise_size(ino, size, requested, true).await;
         }
     }
 
     fn take_next(&self, ino: Ino) -> Option<Refresh> {
-        let mut all = self.under_way();
+        let mut all = self.in_progress();
         let next = all.remove(&ino)?.next?;
-        all.insert(ino, UnderWay { since: Instant::now(), next: None });
+        all.insert(ino, InProgress { since: Instant::now(), next: None });
         Some(next)
     }
 
-    fn under_way(&self) -> MutexGuard<'_, HashMap<Ino, UnderWay>> {
-        self.0.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+    fn in_progress(&self) -> MutexGuard<'_, HashMap<Ino, InProgress>> {
+        self.0.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -181,7 +181,7 @@ mod tests {
     struct Fake(Mutex<mpsc::Receiver<()>>, UnboundedSender<(Ino, u64)>);
 
     impl KernelCache for Fake {
-        fn forget_pages(&self, ino: Ino) -> io::Result<()> {
+        fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
             if ino == HELD {
                 self.0.lock().unwrap().recv().unwrap_err();
             }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_that_are_held_keep_writers_waiting_once_and_no_other_file() {
+    async fn locked_pages_delay_writers_once_and_do_not_block_other_files() {
         let (inodes, (notify, jobs)) = (Arc::new(Inodes::new()), notify::channel());
         let ((holder, held), (raised, mut sizes)) = (mpsc::channel(), unbounded_channel());
         jobs.serve(Fake(Mutex::new(held), raised)).unwrap();
@@ -203,10 +203,10 @@ mod tests {
         }
         let (pages, began) = (PageCache::new(&inodes, notify), Instant::now());
         for size in 1..=20 {
-            pages.called_back(&[(HELD, size)]).await;
+            pages.refresh_for_callback(&[(HELD, size)]).await;
         }
-        assert!((PATIENCE..10 * PATIENCE).contains(&began.elapsed()), "{:?}", began.elapsed());
-        pages.called_back(&[(FREE, 5)]).await;
+        assert!((REFRESH_TIMEOUT..10 * REFRESH_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
+        pages.refresh_for_callback(&[(FREE, 5)]).await;
         assert_eq!(sizes.try_recv(), Ok((FREE, 5)));
         drop(holder);
         assert_eq!([sizes.recv().await, sizes.recv().await], [Some((HELD, 1)), Some((HELD, 20))]);

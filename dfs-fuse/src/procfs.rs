@@ -61,7 +61,7 @@ pub(crate) fn process(pid: u32) -> Option<Process> {
 /// table.
 pub(crate) fn killed(pid: u32) -> bool {
     let exiting = || stat(pid).is_some_and(|text| parse_exiting(&text));
-    status(pid).is_some_and(|text| parse_killed(&text) || parse_gives_up_files(&text) && exiting())
+    status(pid).is_some_and(|text| parse_killed(&text) || parse_has_no_file_table(&text) && exiting())
 }
 
 /// Returns the pending signals that the thread does not block. Signal N is bit N - 1.
@@ -136,7 +136,7 @@ fn stat(pid: u32) -> Option<String> {
 }
 
 /// The kernel detaches the file table from an exiting thread before it closes the files.
-fn parse_gives_up_files(text: &str) -> bool {
+fn parse_has_no_file_table(text: &str) -> bool {
     field(text, "FDSize:").is_some_and(|size| size.trim() == "0")
 }
 
@@ -206,8 +206,8 @@ mod tests {
         let blocked = |mask| STATUS.replace("ShdPnd", &format!("SigBlk:\t{mask}\nShdPnd"));
         assert_eq!(parse_deliverable(&blocked("fffffffffffffeff")), 0x100);
         assert_eq!(parse_deliverable(&blocked("0000000000000100")), 0);
-        assert!(!parse_gives_up_files(STATUS));
-        assert!(parse_gives_up_files(&STATUS.replace("64", "0")));
+        assert!(!parse_has_no_file_table(STATUS));
+        assert!(parse_has_no_file_table(&STATUS.replace("64", "0")));
         assert_eq!(parse_groups("Groups:\t \n"), Some(vec![]));
         assert_eq!(parse_groups("Name:\tcat\n"), None);
     }
@@ -216,7 +216,7 @@ mod tests {
     fn reads_a_stat() {
         let stat = |flags, code| format!("7 (a (b) c) D 1 7 7 0 -1 {flags} {}{code}", "5 ".repeat(42));
         assert!(parse_exiting(&stat(4_194_316, 9)));
-        assert!(!parse_exiting(&stat(4_194_316, 256)), "by itself, with 1");
+        assert!(!parse_exiting(&stat(4_194_316, 256)), "a normal exit with code 1");
         assert!(!parse_exiting(&stat(4_194_304, 9)));
         assert!(!parse_exiting(""));
     }

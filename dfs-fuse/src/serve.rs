@@ -28,10 +28,10 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use crate::adapter::{Recalls, Session, Shared};
-use crate::config::{Config, Origin, Patience};
+use crate::config::{Config, Origin, RetryMode};
 use crate::daemon::{Mounted, Report};
 use crate::inodes::Inodes;
-use crate::mount::{self, Manner, Mount, MountPoint};
+use crate::mount::{self, UnmountMode, Mount, MountPoint};
 use crate::page_cache::PageCache;
 use crate::{admin, callbacks, notify};
 use stop::{End, Signals};
@@ -44,7 +44,7 @@ const WORKERS_MAX: usize = 4;
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The timeout for closing the session after a failed mount.
-const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
+const CLOSE_SESSION_LIMIT: Duration = Duration::from_secs(2);
 
 /// The exit code of a daemon that has detached its broken mount, so a restart may mount again. It is `EX_TEMPFAIL` from
 /// sysexits.h.
@@ -100,8 +100,8 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
     let mounted = printable(&mounted);
     log::info!("{mounted}");
     manager::ready(&mounted);
-    runtime.spawn(watch::keep(Arc::clone(&live.mount)));
-    let end = runtime.block_on(stop::serve_until_over(live, &mut signals));
+    runtime.spawn(watch::ping_watchdog(Arc::clone(&live.mount)));
+    let end = runtime.block_on(stop::serve_until_stopped(live, &mut signals));
     // Tasks may hang on an unresponsive cluster, and their results are no longer needed.
     runtime.shutdown_background();
     match end {
@@ -120,7 +120,7 @@ fn workers() -> usize {
 
 fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     mount::check_device()?;
-    if config.options.timeo_in_vain {
+    if config.options.timeo_ignored {
         crate::print_error(&"warning: timeo has no effect without soft; a hard mount retries indefinitely");
     }
     let keyring = open_keyring(config.credential.as_deref())?;
@@ -133,7 +133,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     };
     start_logging(config)?;
     // This must precede the first thread, because threads inherit the flag.
-    memory::promise_io_flusher();
+    memory::register_io_flusher();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers())
         .thread_name("dfs")
@@ -169,7 +169,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     }
     // A second mount would cover the one that the automounter creates for a concurrent access.
     if config.dead_device.is_some() && mount::is_automounted(point.path()) {
-        say_goodbye(&runtime, &client);
+        close_session(&runtime, &client);
         mount::clear_dead(&point)?;
         return Ok(Started::LeftToAutomount);
     }
@@ -184,14 +184,14 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         serve(config, point, shared, (page_jobs, name_jobs))
     });
     if live.is_err() {
-        say_goodbye(&runtime, &client);
+        close_session(&runtime, &client);
     }
     Ok(Started::Live(runtime, signals, live?))
 }
 
 /// Closes the session. Otherwise other clients would wait until its lease expires.
-fn say_goodbye(runtime: &Runtime, client: &Client<TcpNet>) {
-    if let Err(error) = runtime.block_on(client.shutdown(GOODBYE_LIMIT)) {
+fn close_session(runtime: &Runtime, client: &Client<TcpNet>) {
+    if let Err(error) = runtime.block_on(client.shutdown(CLOSE_SESSION_LIMIT)) {
         log::info!("cannot close the session: {error}");
     }
 }
@@ -221,7 +221,7 @@ fn serve(
     (page_jobs, name_jobs): (notify::Jobs, callbacks::Jobs),
 ) -> anyhow::Result<Live> {
     let (mount, device) = Mount::new(point, &config.options, config.options.allows_others())?;
-    let answering = || -> anyhow::Result<_> {
+    let start_serving = || -> anyhow::Result<_> {
         let session =
             Session::start(device, Arc::clone(&shared)).context("the handshake with the kernel failed")?;
         page_jobs.serve(session.kernel(&shared)?).context("cannot start a thread")?;
@@ -232,14 +232,14 @@ fn serve(
         let submounts = move || always || inside.any().unwrap_or(true);
         name_jobs.serve(session.kernel(&shared)?, submounts).context("cannot start a thread")?;
         write_pid_file(config).context("cannot write the pid file")?;
-        answer(session).context("cannot start a thread")
+        start_readers(session).context("cannot start a thread")
     };
-    let session = answering();
+    let session = start_serving();
     let ended = match session {
         Ok(ended) => ended,
         Err(error) => {
             // Do not leave an unserved mount behind.
-            drop(mount.unmount(Manner::Lazy));
+            drop(mount.unmount(UnmountMode::Lazy));
             return Err(error);
         }
     };
@@ -261,9 +261,9 @@ async fn connect(
             .context("cannot read the kernel's boot id")?;
     settings.connect_timeout = CONNECT_LIMIT;
     settings.recover = config.options.recover;
-    settings.patience = match config.options.patience {
-        Patience::Hard => dfs_client::Patience::Hard,
-        Patience::Soft { timeo } => dfs_client::Patience::Soft(timeo),
+    settings.patience = match config.options.retry_mode {
+        RetryMode::Hard => dfs_client::Patience::Hard,
+        RetryMode::Soft { timeo } => dfs_client::Patience::Soft(timeo),
     };
     if let Some(bytes) = config.options.cache_bytes {
         settings.memory_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -317,7 +317,7 @@ fn write_pid_file(config: &Config) -> io::Result<()> {
 }
 
 /// Starts the reader threads.
-fn answer(session: Session) -> io::Result<oneshot::Receiver<io::Result<()>>> {
+fn start_readers(session: Session) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let (done, ended) = oneshot::channel();
     std::thread::Builder::new().name("fuser".into()).spawn(move || {
         // The receiver is gone only if the process is about to exit.

@@ -80,27 +80,27 @@ kinds! {
 pub(crate) struct Stats {
     times: Vec<Histogram>,
     /// Held for one map operation. No other lock is taken under it.
-    waits: Mutex<Waits>,
+    pending: Mutex<Pending>,
 }
 
 /// The deferred requests that have no reply yet.
 #[derive(Debug, Default)]
-struct Waits {
+struct Pending {
     next: u64,
     /// Each request with the ID of its calling thread.
-    table: BTreeMap<u64, (Waiting, u32)>,
+    table: BTreeMap<u64, (RequestInfo, u32)>,
 }
 
 /// A request's entry in the table of pending requests.
 #[derive(Debug)]
-pub(crate) struct Place {
-    waiting: Waiting,
+pub(crate) struct Deferred {
+    waiting: RequestInfo,
     number: u64,
 }
 
 /// A request that has no reply yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct RequestInfo {
     pub(crate) kind: Kind,
     /// The file, or the parent directory of a name.
     pub(crate) ino: Ino,
@@ -110,12 +110,12 @@ pub(crate) struct Waiting {
 
 thread_local! {
     /// The request that this thread is handling.
-    static AT: Cell<Option<Waiting>> = const { Cell::new(None) };
+    static CURRENT: Cell<Option<RequestInfo>> = const { Cell::new(None) };
 }
 
 impl Default for Stats {
     fn default() -> Stats {
-        Stats { times: Kind::ALL.iter().map(|_| Histogram::new()).collect(), waits: Mutex::default() }
+        Stats { times: Kind::ALL.iter().map(|_| Histogram::new()).collect(), pending: Mutex::default() }
     }
 }
 
@@ -123,54 +123,54 @@ impl Stats {
     /// Starts timing a request on this thread. The request's trace stays active until the returned guard is dropped.
     pub(crate) fn begin(&self, kind: Kind, ino: Ino) -> Entered {
         let trace = Trace::new();
-        AT.set(Some(Waiting { kind, ino, began: clock::now(), trace }));
+        CURRENT.set(Some(RequestInfo { kind, ino, began: clock::now(), trace }));
         trace::enter(Some(trace))
     }
 
     /// Returns the request that this thread is handling.
-    pub(crate) fn at() -> Option<Waiting> {
-        AT.get()
+    pub(crate) fn current() -> Option<RequestInfo> {
+        CURRENT.get()
     }
 
     /// Ends this thread's request and records its latency, unless it was deferred.
     pub(crate) fn leave(&self) {
-        if let Some(answered) = AT.take() {
-            self.answered(answered);
+        if let Some(request) = CURRENT.take() {
+            self.record(request);
         }
     }
 
-    fn waits(&self) -> MutexGuard<'_, Waits> {
-        self.waits.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Defers this thread's request, whose caller is the thread `pid`. [`Stats::finish_deferred`] must follow the
     /// reply.
-    pub(crate) fn take_along(&self, pid: u32) -> Option<Place> {
-        let waiting = AT.take()?;
-        let mut waits = self.waits();
-        waits.next += 1;
-        let number = waits.next;
-        waits.table.insert(number, (waiting, pid));
-        Some(Place { waiting, number })
+    pub(crate) fn defer(&self, pid: u32) -> Option<Deferred> {
+        let waiting = CURRENT.take()?;
+        let mut pending = self.pending();
+        pending.next += 1;
+        let number = pending.next;
+        pending.table.insert(number, (waiting, pid));
+        Some(Deferred { waiting, number })
     }
 
     /// Records the reply to a deferred request.
-    pub(crate) fn late_answer(&self, place: Place) {
-        self.waits().table.remove(&place.number);
-        self.answered(place.waiting);
+    pub(crate) fn finish_deferred(&self, deferred: Deferred) {
+        self.pending().table.remove(&deferred.number);
+        self.record(deferred.waiting);
     }
 
     /// Returns each pending request with its age in microseconds and its calling thread.
-    pub(crate) fn waiting(&self) -> Vec<(Waiting, u64, u32)> {
+    pub(crate) fn waiting(&self) -> Vec<(RequestInfo, u64, u32)> {
         let now = clock::now();
         let age = |began| u64::try_from(now.saturating_duration_since(began).as_micros()).unwrap_or(u64::MAX);
-        let waits = self.waits();
-        waits.table.values().map(|(waiting, pid)| (*waiting, age(waiting.began), *pid)).collect()
+        let pending = self.pending();
+        pending.table.values().map(|(waiting, pid)| (*waiting, age(waiting.began), *pid)).collect()
     }
 
     /// Returns the pending requests in the form that `dfs ops` shows.
     pub(crate) fn flights(&self) -> Vec<Flight> {
-        let flight = |(Waiting { kind, ino, trace, .. }, age_us, pid): (Waiting, u64, u32)| Flight {
+        let flight = |(RequestInfo { kind, ino, trace, .. }, age_us, pid): (RequestInfo, u64, u32)| Flight {
             side: Side::Program,
             op: kind.label().to_owned(),
             ino: Some(ino),
@@ -185,7 +185,7 @@ impl Stats {
         self.waiting().into_iter().map(flight).collect()
     }
 
-    fn answered(&self, waiting: Waiting) {
+    fn record(&self, waiting: RequestInfo) {
         let took = clock::now().saturating_duration_since(waiting.began);
         if let Some(times) = self.times.get(waiting.kind as usize) {
             times.took_us(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
@@ -207,18 +207,18 @@ mod tests {
     }
 
     #[test]
-    fn each_request_counts_once_wherever_it_is_answered() {
+    fn immediate_and_deferred_requests_are_counted_once() {
         let stats = Stats::default();
         drop(stats.begin(Kind::Read, Ino(5)));
         stats.leave();
         assert_eq!(seen(&stats), [(Kind::Read, 1)]);
         drop(stats.begin(Kind::Write, Ino(5)));
-        let place = stats.take_along(7).unwrap();
+        let deferred = stats.defer(7).unwrap();
         stats.leave();
         let (waiting, _, pid) = stats.waiting()[0];
         assert_eq!((waiting.kind, pid), (Kind::Write, 7));
         assert_eq!(seen(&stats), [(Kind::Read, 1)]);
-        stats.late_answer(place);
+        stats.finish_deferred(deferred);
         assert!(stats.waiting().is_empty());
         assert_eq!(seen(&stats), [(Kind::Read, 1), (Kind::Write, 1)]);
     }

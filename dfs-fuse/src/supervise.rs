@@ -22,7 +22,7 @@ use log::Level;
 
 use crate::clock;
 use crate::config::{Config, Origin};
-use crate::daemon::{self, Child, Fate, Mounted, Outcome, Report, Side};
+use crate::daemon::{self, Child, ExitReason, Mounted, Outcome, Report, Side};
 use crate::mount::{Device, is_automounted};
 use crate::serve::{self, ABORTED, LOST};
 
@@ -59,14 +59,14 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
             }
             Ok(Side::Parent(child)) => child,
             Err(error) => {
-                say(Level::Error, &format!("cannot start the client: {error}"));
+                log_line(Level::Error, &format!("cannot start the client: {error}"));
                 return ExitCode::FAILURE;
             }
         };
         let outcome = child.outcome();
         if let Some(report) = report.take() {
-            if let Err(error) = report.pass_on(&outcome) {
-                say(Level::Error, &format!("cannot detach from the terminal: {error}"));
+            if let Err(error) = report.forward(&outcome) {
+                log_line(Level::Error, &format!("cannot detach from the terminal: {error}"));
             }
             if matches!(outcome, Outcome::Failed(_)) {
                 return ExitCode::FAILURE;
@@ -75,7 +75,7 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
         let began = clock::now();
         match outcome {
             Outcome::Live(mounted) => match wait(&config, &child, mounted) {
-                Ended::ByItself(code) => return code,
+                Ended::Deliberately(code) => return code,
                 Ended::Crashed { left: device } => {
                     left = device;
                     config.dead_session = Some(mounted.session);
@@ -86,17 +86,17 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
                 }
             },
             Outcome::LeftToAutomount => {
-                child.fate();
-                say(Level::Info, "detached the stale mount; the next access triggers the automounter");
+                child.wait_for_exit();
+                log_line(Level::Info, "detached the stale mount; the next access triggers the automounter");
                 return ExitCode::SUCCESS;
             }
             Outcome::Failed(line) => {
-                child.fate();
-                say(Level::Warn, &format!("{line}; retrying"));
+                child.wait_for_exit();
+                log_line(Level::Warn, &format!("{line}; retrying"));
             }
         }
-        if !is_as_left(&config.mount_point, left) {
-            say(Level::Info, "the mount was removed or replaced; the supervisor is exiting");
+        if !is_unchanged(&config.mount_point, left) {
+            log_line(Level::Info, "the mount was removed or replaced; the supervisor is exiting");
             return ExitCode::SUCCESS;
         }
         let lived = clock::now().saturating_duration_since(began);
@@ -114,37 +114,37 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
 
 /// Returns whether `path` has seen no mount or unmount since the crash. A new mount may reuse the stale one's device
 /// number, but it responds.
-fn is_as_left(path: &Path, left: Option<Device>) -> bool {
+fn is_unchanged(path: &Path, left: Option<Device>) -> bool {
     Device::at(path) == left && (left.is_none() || std::fs::read_dir(path).is_err())
 }
 
 /// How a daemon exited after it had mounted.
 enum Ended {
     /// It got a termination signal, or the filesystem was unmounted.
-    ByItself(ExitCode),
+    Deliberately(ExitCode),
     Crashed {
         left: Option<Device>,
     },
 }
 
 fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
-    let fate = child.fate();
-    let left = match fate {
-        Fate::Exit(code) if code == i32::from(LOST) && mounted.automounted => {
-            return Ended::ByItself(ExitCode::SUCCESS);
+    let reason = child.wait_for_exit();
+    let left = match reason {
+        ExitReason::Exit(code) if code == i32::from(LOST) && mounted.automounted => {
+            return Ended::Deliberately(ExitCode::SUCCESS);
         }
         // The daemon has detached the mount itself.
-        Fate::Exit(code) if code == i32::from(LOST) => None,
-        Fate::Exit(code) if code == i32::from(ABORTED) => Some(mounted.device),
-        Fate::Exit(code) => {
-            return Ended::ByItself(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from));
+        ExitReason::Exit(code) if code == i32::from(LOST) => None,
+        ExitReason::Exit(code) if code == i32::from(ABORTED) => Some(mounted.device),
+        ExitReason::Exit(code) => {
+            return Ended::Deliberately(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from));
         }
-        Fate::Signal(_) | Fate::Unknown => Some(mounted.device),
+        ExitReason::Signal(_) | ExitReason::Unknown => Some(mounted.device),
     };
-    say(Level::Error, &format!("the client for {} {fate}; mounting again", config.mount_point.display()));
+    log_line(Level::Error, &format!("the client for {} {reason}; mounting again", config.mount_point.display()));
     Ended::Crashed { left }
 }
 
-fn say(level: Level, line: &str) {
+fn log_line(level: Level, line: &str) {
     to_syslog(NAME, level, &printable(line));
 }

@@ -23,14 +23,14 @@ fn assert_untrusted(result: Result<Conn, ConnError>, advice: &str) {
 }
 
 #[tokio::test]
-async fn a_dialler_refuses_a_listener_of_another_ca() {
+async fn dialler_refuses_a_listener_of_another_ca() {
     let served = Served::tcp(Ca::new().keyring(PrincipalRole::Master)).await;
     assert_untrusted(served.dial(&Ca::new().client()).await, "dfs join --force");
     assert_eq!(served.admitted(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_refuses_certificates_that_its_ca_did_not_issue() {
+async fn listener_refuses_certificates_that_its_ca_did_not_issue() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let genuine = ca.issue(identity(PrincipalRole::Client));
@@ -46,7 +46,7 @@ async fn a_listener_refuses_certificates_that_its_ca_did_not_issue() {
 }
 
 #[tokio::test]
-async fn a_dialler_checks_the_role_of_the_listener() {
+async fn dialler_checks_the_role_of_the_listener() {
     let ca = Ca::new();
     for role in PrincipalRole::ALL {
         let served = Served::tcp(ca.keyring(role)).await;
@@ -66,7 +66,7 @@ async fn a_dialler_checks_the_role_of_the_listener() {
 }
 
 #[tokio::test]
-async fn a_joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca() {
+async fn joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca() {
     let ca = Ca::new();
     let token = Token {
         role: PrincipalRole::Client,
@@ -92,7 +92,7 @@ async fn a_joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca() {
 }
 
 #[tokio::test]
-async fn a_credential_never_falls_back_to_plaintext() {
+async fn credential_never_falls_back_to_plaintext() {
     let (ca, open) = (Ca::new(), Served::tcp(Keyring::default()).await);
     for dialler in [ca.client(), ca.data_client(), ca.joiner()] {
         assert_untrusted(open.dial(&dialler).await, "does not accept TLS");
@@ -107,7 +107,7 @@ async fn a_credential_never_falls_back_to_plaintext() {
 }
 
 #[tokio::test]
-async fn the_end_of_the_mixed_mode_closes_and_refuses_plaintext() {
+async fn leaving_mixed_mode_closes_and_refuses_plaintext() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     served.keyring.set_trust(Trust { mode: Mode::Mixed, ..Trust::default() });
@@ -155,7 +155,7 @@ async fn revocation_closes_the_principals_connections_at_either_end() {
 }
 
 #[tokio::test]
-async fn a_replaced_key_keeps_its_connections_but_opens_no_more() {
+async fn replaced_key_keeps_its_connections_but_opens_no_more() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let established = served.dial(&ca.client()).await.unwrap();

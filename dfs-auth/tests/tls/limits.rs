@@ -52,7 +52,7 @@ async fn oversized_handshake_input_is_refused_without_waiting_for_its_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_oversized_hello_is_refused_inside_tls() {
+async fn oversized_hello_is_refused_inside_tls() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let credential = ca.issue(identity(PrincipalRole::Client));
@@ -62,7 +62,7 @@ async fn an_oversized_hello_is_refused_inside_tls() {
 }
 
 #[tokio::test]
-async fn a_joiner_may_send_only_small_frames() {
+async fn joiner_may_send_only_small_frames() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let limit = HANDSHAKE_META_MAX as usize;
@@ -76,7 +76,7 @@ async fn a_joiner_may_send_only_small_frames() {
 }
 
 #[tokio::test]
-async fn a_joiner_may_send_only_a_few_requests() {
+async fn joiner_may_send_only_a_few_requests() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let conn = served.dial(&ca.joiner()).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_joiner_may_send_only_a_few_requests() {
 }
 
 #[tokio::test]
-async fn a_joiners_connection_lasts_half_a_minute() {
+async fn joiner_connection_lasts_half_a_minute() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let (joiner, client) =

@@ -63,8 +63,8 @@ impl<S: Read + Write> RawPeer<S> {
                 return Ok(frame);
             }
             let mut space = self.decoder.space();
-            let room = space.remaining_mut().min(buffer.len());
-            match self.tls.read(&mut buffer[..room])? {
+            let capacity = space.remaining_mut().min(buffer.len());
+            match self.tls.read(&mut buffer[..capacity])? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 len => space.put_slice(&buffer[..len]),
             }

@@ -50,7 +50,7 @@ async fn frames_of_all_sizes_cross_in_both_directions_at_once() {
 
 /// rustls accepts the whole reply, so the outbox is empty while ciphertext still waits for the socket.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_ciphertext_of_a_reply_survives_a_full_socket() {
+async fn last_ciphertext_of_a_reply_survives_a_full_socket() {
     let ca = Ca::new();
     let served = Served::start(Socket::Unix, ca.keyring(PrincipalRole::Master), Echo::default()).await;
     let PeerAddr::Unix(path) = &served.addr else { unreachable!() };
@@ -109,7 +109,7 @@ async fn partial_writes_and_a_slow_reader_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_peer_can_update_its_keys_between_and_during_replies() {
+async fn peer_can_update_its_keys_between_and_during_replies() {
     let ca = Ca::new();
     let served = Served::tcp(ca.keyring(PrincipalRole::Master)).await;
     let mut peer = RawPeer::connect(served.tcp_stream(), &ca.issue(identity(PrincipalRole::Client)));
@@ -171,7 +171,7 @@ async fn authenticate_only_needs_both_ends_and_the_data_path() {
 }
 
 #[tokio::test]
-async fn a_change_of_the_data_path_closes_its_connections() {
+async fn data_path_change_closes_its_connections() {
     let ca = Ca::new();
     let (served, client) = (Served::tcp(ca.keyring(PrincipalRole::ChunkServer)).await, ca.data_client());
     let tool = hello(Role::Tool, &ca.keyring(PrincipalRole::Admin)).with_target(Target::ChunkServer);

@@ -22,7 +22,7 @@ fn open(name: &'static CStr) {
 }
 
 /// Logs one line from a process that has no logger.
-pub fn say(name: &'static CStr, level: log::Level, text: &str) {
+pub fn log_line(name: &'static CStr, level: log::Level, text: &str) {
     open(name);
     send(c_int::from(super::severity(level)), dfs_proto::words::printable(text.trim_end()).as_bytes());
 }

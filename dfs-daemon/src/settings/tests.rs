@@ -60,7 +60,7 @@ fn run(read: Read<Cli>) -> Run {
 const ALL: &str = "data = '/d'\nlease-ms = 700\nlabel = ['a=b', 'c=d']\nquiet = true\nplace = '/p'\n";
 
 #[test]
-fn a_file_gives_what_the_command_line_gives() {
+fn file_sets_the_same_options_as_the_command_line() {
     let file = file(ALL);
     let run = run(read_with(file.path(), &[]).unwrap());
     assert_eq!((run.data.as_path(), run.lease_ms, run.quiet), (Path::new("/d"), 700, true));
@@ -69,7 +69,7 @@ fn a_file_gives_what_the_command_line_gives() {
 }
 
 #[test]
-fn the_command_line_wins() {
+fn command_line_overrides_the_file() {
     let file = file(ALL);
     let run = run(read_with(file.path(), &["--lease-ms", "800", "--label", "e=f", "/q"]).unwrap());
     assert_eq!((run.lease_ms, run.labels, run.place), (800, vec!["e=f".to_owned()], Some("/q".into())));
@@ -85,19 +85,19 @@ fn other_subcommands_take_no_file() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_the_known_ones() {
+fn unknown_key_error_lists_the_valid_keys() {
     for text in ["data = '/d'\nlease_ms = 1\n", "config = '/x'\n", "[run]\ndata = '/d'\n"] {
-        let said = read_with(file(text).path(), &[]).unwrap_err().to_string();
+        let message = read_with(file(text).path(), &[]).unwrap_err().to_string();
         assert!(
-            said.contains("unknown key") && said.contains("lease-ms") && said.contains("place"),
-            "{said}"
+            message.contains("unknown key") && message.contains("lease-ms") && message.contains("place"),
+            "{message}"
         );
-        assert!(!said.contains("print-config"), "{said}");
+        assert!(!message.contains("print-config"), "{message}");
     }
 }
 
 #[test]
-fn what_is_wrong_is_said_with_the_file_and_the_key() {
+fn errors_name_the_file_and_the_cause() {
     for (text, word) in [
         ("data = '/d'\nlease-ms = 1\n", "1 is not in 500..=60000"),
         ("data = '/d'\nlease-ms = 'soon'\n", "invalid digit"),
@@ -110,16 +110,16 @@ fn what_is_wrong_is_said_with_the_file_and_the_key() {
         ("data = '/d'\nlog-level = 'loud'\n", "log-level"),
     ] {
         let file = file(text);
-        let said = read_with(file.path(), &[]).unwrap_err().to_string();
-        assert!(said.contains(word) && said.contains(&file.path().display().to_string()), "{said}");
-        assert_eq!(said.lines().count(), 1, "{said}");
+        let message = read_with(file.path(), &[]).unwrap_err().to_string();
+        assert!(message.contains(word) && message.contains(&file.path().display().to_string()), "{message}");
+        assert_eq!(message.lines().count(), 1, "{message}");
     }
-    let said = read_with(Path::new("/nowhere/x.toml"), &[]).unwrap_err().to_string();
-    assert!(said.contains("/nowhere/x.toml") && said.contains("--config"), "{said}");
+    let message = read_with(Path::new("/nowhere/x.toml"), &[]).unwrap_err().to_string();
+    assert!(message.contains("/nowhere/x.toml") && message.contains("--config"), "{message}");
 }
 
 #[test]
-fn what_is_printed_gives_the_same_options() {
+fn printed_config_round_trips() {
     let from = file(ALL);
     let printed = read_with(from.path(), &["--print-config", "--name", "n \"1\""]).unwrap().printed.unwrap();
     assert!(printed.contains("lease-ms = 700 # the file"), "{printed}");
@@ -131,7 +131,7 @@ fn what_is_printed_gives_the_same_options() {
 }
 
 #[test]
-fn a_second_reading_says_what_changed() {
+fn reload_reports_changed_options() {
     let mut file = file("data = '/d'\nlog-level = 'info'\n");
     let mut settings = read_with(file.path(), &["--lease-ms", "900"]).unwrap().settings;
     assert_eq!(settings.read_again().unwrap().1, []);
@@ -140,7 +140,7 @@ fn a_second_reading_says_what_changed() {
     // The command line still wins over the file.
     let name = Change { key: "name".into(), from: "unset".into(), to: "\"n\"".into() };
     assert_eq!(changes, std::slice::from_ref(&name));
-    settings.took(&name);
+    settings.mark_applied(&name);
     assert_eq!(settings.read_again().unwrap().1, []);
 }
 

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_due_after_a_change_and_after_a_day() {
+    fn atime_is_due_after_a_change_or_a_day() {
         let due = |times: [i64; 4]| {
             let [atime, mtime, ctime, now] = times.map(|sec| Timespec { sec, nsec: 0 });
             is_due(&Attr { atime, mtime, ctime, ..Attr::new(Ino(2), FileKind::File) }, to_system_time(now))

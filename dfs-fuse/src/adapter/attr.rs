@@ -42,7 +42,7 @@ pub(crate) fn file_type(kind: FileKind) -> FileType {
 }
 
 /// Returns the file kind that a mknod(2) mode selects, or `None` for a kind that mknod cannot create.
-pub(crate) fn kind_to_make(mode: u32) -> Option<FileKind> {
+pub(crate) fn mknod_kind(mode: u32) -> Option<FileKind> {
     match mode & libc::S_IFMT {
         0 | libc::S_IFREG => Some(FileKind::File),
         libc::S_IFIFO => Some(FileKind::Fifo),
@@ -69,10 +69,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_mknod_makes() {
-        assert_eq!(kind_to_make(libc::S_IFIFO | 0o600), Some(FileKind::Fifo));
-        assert_eq!(kind_to_make(0o600), Some(FileKind::File));
-        assert_eq!(kind_to_make(libc::S_IFDIR | 0o700), None);
+    fn mknod_mode_selects_kind_and_permissions() {
+        assert_eq!(mknod_kind(libc::S_IFIFO | 0o600), Some(FileKind::Fifo));
+        assert_eq!(mknod_kind(0o600), Some(FileKind::File));
+        assert_eq!(mknod_kind(libc::S_IFDIR | 0o700), None);
         assert_eq!(permissions(libc::S_IFREG | 0o4755), 0o4755);
     }
 }

@@ -32,7 +32,7 @@ const GAP_MAX: Duration = Duration::from_micros(400);
 /// The idle time that polling requires, as a share of one CPU.
 const SPARE_PERCENT: u32 = 70;
 /// A check that takes longer was partly another thread's CPU time.
-const LOOK_MAX: Duration = Duration::from_micros(5);
+const CHECK_MAX: Duration = Duration::from_micros(5);
 /// The interval between checks by the standby thread.
 const STAND_BY: Duration = Duration::from_millis(5);
 /// The number of consecutive, already queued requests that wakes the standby thread. One application has up to three
@@ -55,7 +55,7 @@ impl Window {
     }
 
     /// Returns whether to poll in the next window, given the number of requests in this one.
-    fn speaks_for_polling(&self, requests: u32, next: &Window) -> bool {
+    fn favours_polling(&self, requests: u32, next: &Window) -> bool {
         let (Some(before), Some(after)) = (self.idle, next.idle) else { return false };
         let (length, idle) = (next.began - self.began, after.saturating_sub(before));
         // Without any idle time, polling may have displaced other work. The next window, without polling, then shows
@@ -74,12 +74,12 @@ pub(super) struct BusyPoll {
     /// The requests in this window.
     requests: AtomicU32,
     /// Whether polling is worthwhile, as measured in the previous window.
-    pays: AtomicBool,
+    worthwhile: AtomicBool,
     /// The threads that are handling a request.
     serving: AtomicUsize,
     /// No other lock is taken under it.
     state: Mutex<State>,
-    called: Condvar,
+    wake: Condvar,
 }
 
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl State {
 impl BusyPoll {
     /// Returns `None` on a single CPU, or under a CPU affinity mask or quota, where this process may be unable to use
     /// the idle time.
-    pub(super) fn where_possible() -> Option<BusyPoll> {
+    pub(super) fn if_supported() -> Option<BusyPoll> {
         let ours = std::thread::available_parallelism().ok()?.get();
         // SAFETY: the call takes and returns plain integers.
         let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
@@ -114,10 +114,10 @@ impl BusyPoll {
             began,
             window_began_ms: AtomicU64::new(0),
             requests: AtomicU32::new(0),
-            pays: AtomicBool::new(false),
+            worthwhile: AtomicBool::new(false),
             serving: AtomicUsize::new(0),
             state: Mutex::new(State { window, stands_by: false, polls: 0, in_a_row: 0 }),
-            called: Condvar::new(),
+            wake: Condvar::new(),
         }
     }
 
@@ -135,7 +135,7 @@ impl BusyPoll {
         state.in_a_row = if waits { state.in_a_row.saturating_add(1) } else { 0 };
         if waits {
             if state.in_a_row >= BACKLOG && state.stands_by {
-                self.called.notify_one();
+                self.wake.notify_one();
             }
         } else if state.stands_by {
             state.polls += 1;
@@ -157,17 +157,17 @@ impl BusyPoll {
         if self.window_began_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_if_over).is_ok() {
             let (next, mut state) = (Window::new(now, procfs::idle_time()), self.state());
             let requests = self.requests.swap(0, Ordering::Relaxed);
-            self.pays.store(state.window.speaks_for_polling(requests, &next), Ordering::Relaxed);
+            self.worthwhile.store(state.window.favours_polling(requests, &next), Ordering::Relaxed);
             state.window = next;
         }
-        self.pays.load(Ordering::Relaxed)
+        self.worthwhile.load(Ordering::Relaxed)
     }
 
     fn stand_by(&self, mut state: MutexGuard<'_, State>) {
         state.stands_by = true;
         while state.stands_by {
             let polls = state.polls;
-            (state, _) = self.called.wait_timeout(state, STAND_BY).unwrap_or_else(PoisonError::into_inner);
+            (state, _) = self.wake.wait_timeout(state, STAND_BY).unwrap_or_else(PoisonError::into_inner);
             state.stands_by = state.keeps_standing_by(polls);
         }
     }
@@ -180,12 +180,12 @@ impl BusyPoll {
 /// Polls until a request arrives, for at most [`LIMIT`]. Returns the CPU time used.
 fn poll(has_request: impl Fn() -> bool) -> Duration {
     let began = clock::now();
-    let (mut looked, mut took) = (began, Duration::ZERO);
+    let (mut checked, mut took) = (began, Duration::ZERO);
     loop {
         std::thread::yield_now();
         let (found, now) = (has_request(), clock::now());
-        took += (now - looked).min(LOOK_MAX);
-        looked = now;
+        took += (now - checked).min(CHECK_MAX);
+        checked = now;
         if found || now - began >= LIMIT {
             return took;
         }
@@ -197,49 +197,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_pays_with_many_requests_and_a_processor_to_spare() {
-        let pays = |requests, idle_ms: Option<u64>, polled_ms| {
+    fn polling_needs_frequent_requests_and_an_idle_cpu() {
+        let worthwhile = |requests, idle_ms: Option<u64>, polled_ms| {
             let (began, polled) = (clock::now(), Duration::from_millis(polled_ms));
             let window = Window { began, idle: Some(Duration::from_secs(9)), polled };
             let idle = idle_ms.map(|ms| Duration::from_millis(9000 + ms));
-            window.speaks_for_polling(requests, &Window::new(began + WINDOW, idle))
+            window.favours_polling(requests, &Window::new(began + WINDOW, idle))
         };
-        assert!(pays(1000, Some(90), 0));
-        assert!(pays(1000, Some(20), 70), "what polling took would have been idle");
-        assert!(!pays(100, Some(190), 0), "few requests");
-        assert!(!pays(1000, Some(10), 0), "a busy machine");
-        assert!(!pays(1000, Some(10), 50), "half of a processor that somebody else wants");
-        assert!(!pays(1000, Some(0), 90), "most of one, by the weight of its group");
-        assert!(!pays(1000, None, 0));
+        assert!(worthwhile(1000, Some(90), 0));
+        assert!(worthwhile(1000, Some(20), 70), "the polling time would have been idle");
+        assert!(!worthwhile(100, Some(190), 0), "few requests");
+        assert!(!worthwhile(1000, Some(10), 0), "a busy machine");
+        assert!(!worthwhile(1000, Some(10), 50), "half of a contended CPU");
+        assert!(!worthwhile(1000, Some(0), 90), "most of a contended CPU, by group weight");
+        assert!(!worthwhile(1000, None, 0));
     }
 
     /// Returns a poller that is enabled, and whose current window does not end.
-    fn paying() -> BusyPoll {
+    fn enabled() -> BusyPoll {
         let poll = BusyPoll::new(clock::now() + Duration::from_secs(3600));
-        poll.pays.store(true, Ordering::Relaxed);
+        poll.worthwhile.store(true, Ordering::Relaxed);
         poll
     }
 
     /// Returns whether a request that leaves the device empty is followed by polling.
     fn polls(poll: &BusyPoll) -> bool {
-        let looks = AtomicUsize::new(0);
-        poll.serve(|| (), || looks.fetch_add(1, Ordering::Relaxed) > 0);
-        looks.into_inner() > 1
+        let checks = AtomicUsize::new(0);
+        poll.serve(|| (), || checks.fetch_add(1, Ordering::Relaxed) > 0);
+        checks.into_inner() > 1
     }
 
     #[test]
-    fn a_mount_at_rest_does_not_look() {
-        BusyPoll::new(clock::now()).serve(|| (), || panic!("it looks"));
+    fn idle_mount_does_not_poll() {
+        BusyPoll::new(clock::now()).serve(|| (), || panic!("unexpected poll"));
         assert!(procfs::idle_time().is_some());
     }
 
     #[test]
-    fn one_thread_polls_while_the_other_stands_by_and_both_come_back() {
-        let (poll, over) = (paying(), AtomicBool::new(false));
+    fn one_thread_polls_while_the_other_stands_by_and_both_return() {
+        let (poll, over) = (enabled(), AtomicBool::new(false));
         let end = clock::now() + Duration::from_secs(30);
         let thread = || {
             while !over.load(Ordering::Relaxed) {
-                assert!(clock::now() < end, "nobody polls");
+                assert!(clock::now() < end, "no thread polls");
                 over.fetch_or(polls(&poll), Ordering::Relaxed);
             }
         };
@@ -251,22 +251,22 @@ mod tests {
     }
 
     #[test]
-    fn nobody_stands_by_beside_a_thread_that_is_held_up() {
-        let poll = paying();
-        poll.serve(|| poll.serve(|| (), || panic!("it looks")), || true);
+    fn no_standby_while_the_other_thread_is_busy() {
+        let poll = enabled();
+        poll.serve(|| poll.serve(|| (), || panic!("unexpected poll")), || true);
     }
 
     #[test]
-    fn a_backlog_needs_both_threads() {
-        let poll = paying();
+    fn backlog_ends_the_standby() {
+        let poll = enabled();
         let stays = || poll.state().keeps_standing_by(0);
-        assert!(!stays(), "the other does not poll");
+        assert!(!stays(), "the other thread does not poll");
         poll.state().polls = 1;
         (1..BACKLOG).for_each(|_| poll.serve(|| (), || true));
         assert!(stays());
         poll.serve(|| (), || true);
         assert!(!stays());
         poll.state().stands_by = true;
-        assert!(polls(&poll) && stays(), "it is over");
+        assert!(polls(&poll) && stays(), "the backlog has cleared");
     }
 }

@@ -9,7 +9,7 @@ use fuser::{Errno, FileHandle, ReplyWrite};
 use tokio::sync::oneshot;
 
 use super::Shared;
-use super::files::answer_write;
+use super::files::reply_write;
 use super::privileges::DataChange;
 
 /// The most bytes copied per call. It bounds the delay of a signal. The application copies the rest by calling again.
@@ -17,7 +17,7 @@ const COPY_MAX: u64 = 64 << 20;
 
 /// A position in an open file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     pub(crate) fh: FileHandle,
     pub(crate) offset: u64,
 }
@@ -25,32 +25,32 @@ pub(crate) struct Place {
 pub(crate) fn copy(
     shared: &Arc<Shared>,
     caller: Caller,
-    (from, to): (Place, Place),
+    (from, to): (Position, Position),
     len: u64,
     reply: ReplyWrite,
 ) {
     let files = shared.files.get(from.fh.0).zip(shared.files.get(to.fh.0));
     let Some((source, target)) = files else { return reply.error(Errno::EBADF) };
-    let then = Arc::clone(shared);
+    let fs = Arc::clone(shared);
     // A caller that is released early may write to the range again, so the copy must stop and not overwrite that data.
-    let (waits, mut let_go) = oneshot::channel::<Infallible>();
+    let (waits, mut released) = oneshot::channel::<Infallible>();
     let operation = async move {
-        if source.is_access(then.is_strictatime()) {
-            Box::pin(then.access(source.ino())).await;
-            then.callbacks.attributes(source.ino()).await;
+        if source.is_access(fs.is_strictatime()) {
+            Box::pin(fs.access(source.ino())).await;
+            fs.callbacks.invalidate_attrs(source.ino()).await;
         }
         let ino = target.ino();
-        then.before_data_change(ino, caller, DataChange { appends: false, unprivileged: None }).await?;
+        fs.before_data_change(ino, caller, DataChange { appends: false, unprivileged: None }).await?;
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));
-        let copied = then.client.copy(from, to, len.min(COPY_MAX), &mut let_go).await;
-        then.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));
+        let copied = fs.client.copy(from, to, len.min(COPY_MAX), &mut released).await;
+        fs.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));
         let copied = copied?;
-        then.sync_inode(ino, Some(&target)).await?;
+        fs.sync_inode(ino, Some(&target)).await?;
         Ok(usize::try_from(copied).unwrap_or(usize::MAX))
     };
-    let answer = move |result| {
+    let respond = move |result| {
         drop(waits);
-        answer_write(result, reply);
+        reply_write(result, reply);
     };
-    shared.tasks.run(caller.pid, operation, answer);
+    shared.tasks.run(caller.pid, operation, respond);
 }

@@ -11,11 +11,11 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
 
-use super::listed::Cache;
+use super::listed::CacheUse;
 use super::listing::{Fill, Line, Listing, OpenDir, Sink};
 use super::{GENERATION, Shared, empty};
 use crate::clock;
-use crate::inodes::{CHANGE_MEMORY, NameHash};
+use crate::inodes::{CHANGE_RETENTION, NameHash};
 
 /// The size of `struct fuse_direntplus` with the longest name.
 const ENTRY_BYTES_MAX: usize = 152 + 256;
@@ -25,10 +25,10 @@ pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32
     if !shared.is_mapped(caller) {
         return open_permitted(shared, ino, flags, reply);
     }
-    let (checker, then) = (Arc::clone(shared), Arc::clone(shared));
+    let (checker, fs) = (Arc::clone(shared), Arc::clone(shared));
     let check = async move { checker.check_mapped(caller, ino, READ).await };
     shared.tasks.run(caller.pid, check, move |result| match result {
-        Ok(()) => open_permitted(&then, ino, flags, reply),
+        Ok(()) => open_permitted(&fs, ino, flags, reply),
         Err(code) => reply.error(code),
     });
 }
@@ -36,20 +36,20 @@ pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32
 fn open_permitted(shared: &Shared, ino: Ino, flags: i32, reply: ReplyOpen) {
     let notes_access = !shared.mount_flags.get().nodiratime && shared.notes_access(ino, flags);
     let cache = if notes_access && shared.is_strictatime() {
-        Cache::Passed
+        CacheUse::Bypass
     } else {
-        shared.listed.take(ino, |dir, told| shared.name_ttl(dir, told))
+        shared.readdir_cache.take(ino, |dir, stamp| shared.name_ttl(dir, stamp))
     };
     let dir = OpenDir {
         dir: shared.client.opendir(ino),
         listing: Mutex::new(Listing::default()),
         notes_access,
-        caches: cache != Cache::Passed,
+        caches: cache != CacheUse::Bypass,
     };
     let flags = match cache {
-        Cache::Kept => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
-        Cache::Fresh => FopenFlags::FOPEN_CACHE_DIR,
-        Cache::Passed => FopenFlags::FOPEN_KEEP_CACHE,
+        CacheUse::Reuse => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
+        CacheUse::Refill => FopenFlags::FOPEN_CACHE_DIR,
+        CacheUse::Bypass => FopenFlags::FOPEN_KEEP_CACHE,
     };
     reply.opened(FileHandle(shared.dirs.add(Arc::new(dir))), flags);
 }
@@ -58,7 +58,7 @@ pub(crate) fn releasedir(shared: &Shared, fh: FileHandle, reply: ReplyEmpty) {
     if let Some(dir) = shared.dirs.remove(fh.0) {
         shared.callbacks.listing_ends(dir.dir.ino());
         if dir.caches {
-            shared.listed.give_back(dir.dir.ino());
+            shared.readdir_cache.release(dir.dir.ino());
         }
     }
     reply.ok();
@@ -78,15 +78,15 @@ struct Filling<'a> {
 impl Filling<'_> {
     /// Adds `.` or `..`. The kernel uses only their number and kind, and takes no reference.
     fn add_special(&mut self, ino: Ino, name: &str, next: u64) -> bool {
-        let shown = self.shared.shown(&Attr::new(ino, FileKind::Dir));
-        !self.reply.add(shown.ino, next, name, &Duration::ZERO, &shown, GENERATION)
+        let kernel_attr = self.shared.kernel_attr(&Attr::new(ino, FileKind::Dir));
+        !self.reply.add(kernel_attr.ino, next, name, &Duration::ZERO, &kernel_attr, GENERATION)
     }
 }
 
 impl Sink for Filling<'_> {
     fn add(&mut self, line: Line<'_>, next: u64) -> bool {
-        let (entry, told, attr) = match line {
-            Line::Entry { entry, told, attr } => (entry, told, attr),
+        let (entry, stamp, attr) = match line {
+            Line::Entry { entry, stamp, attr } => (entry, stamp, attr),
             Line::This => return self.add_special(self.dir, ".", next),
             // The root of the mount is its own parent.
             Line::Parent(ino) => {
@@ -103,24 +103,24 @@ impl Sink for Filling<'_> {
         shared.numbers.note_entry(*dir, &entry.name, entry.ino);
         // Record the reference first, see [`Shared::attr_ttl`].
         let generation = shared.note_reference(attr, NameHash::of(*dir, &entry.name));
-        let name_ttl = if entry.attr.is_some() && attr.told == told {
-            *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, told)))
+        let name_ttl = if entry.attr.is_some() && attr.told == stamp {
+            *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, stamp)))
         } else {
-            shared.name_ttl(*dir, told)
+            shared.name_ttl(*dir, stamp)
         };
         let ttl = shared.attr_ttl(entry.ino, attr.told).min(name_ttl);
-        let (shown, name) = (shared.shown_to(attr, *viewer), OsStr::from_bytes(&entry.name));
-        let full = reply.add(shown.ino, next, name, &ttl, &shown, generation);
+        let (kernel_attr, name) = (shared.kernel_attr_for(attr, *viewer), OsStr::from_bytes(&entry.name));
+        let full = reply.add(kernel_attr.ino, next, name, &ttl, &kernel_attr, generation);
         if full {
-            shared.drop_references(shown.ino, 1);
+            shared.drop_references(kernel_attr.ino, 1);
         }
         !full
     }
 
-    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, asked: Instant) -> Option<ToldAttr> {
-        let mut listed = listed.filter(|_| self.shared.inodes.listing_holds(ino, asked));
+    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, requested: Instant) -> Option<ToldAttr> {
+        let mut listed = listed.filter(|_| self.shared.inodes.is_listing_valid(ino, requested));
         if let Some(listed) = &mut listed
-            && clock::now().duration_since(asked) >= CHANGE_MEMORY
+            && clock::now().duration_since(requested) >= CHANGE_RETENTION
         {
             // The record of a local change may have expired, so the attributes are shown but not cached.
             listed.told = Told::default();
@@ -144,14 +144,14 @@ pub(crate) fn readdir(
     mut reply: ReplyDirectoryPlus,
 ) {
     let Some(dir) = shared.dirs.get(fh.0) else { return reply.error(Errno::EBADF) };
-    shared.callbacks.lists(dir.dir.ino());
-    let at = At { offset, began: clock::now(), viewer: caller.uid };
-    if fill_at_once(shared, &dir, at, &mut reply) {
+    shared.callbacks.listing_begins(dir.dir.ino());
+    let request = ReaddirRequest { offset, began: clock::now(), viewer: caller.uid };
+    if fill_at_once(shared, &dir, request, &mut reply) {
         return reply.ok();
     }
     let slot: Slot = Arc::new(Mutex::new(Some(reply)));
     let (lister, other) = (Arc::clone(shared), Arc::clone(&slot));
-    shared.tasks.run(caller.pid, async move { list(&lister, &dir, at, &slot).await }, move |result| {
+    shared.tasks.run(caller.pid, async move { list(&lister, &dir, request, &slot).await }, move |result| {
         if let (Err(code), Some(reply)) = (result, lock(&other).take()) {
             reply.error(code);
         }
@@ -160,63 +160,63 @@ pub(crate) fn readdir(
 
 /// The parameters and the arrival time of a readdir request.
 #[derive(Clone, Copy, Debug)]
-struct At {
+struct ReaddirRequest {
     offset: u64,
     began: Instant,
     /// The caller's uid.
     viewer: u32,
 }
 
-fn fill(shared: &Shared, dir: &OpenDir, at: At, restart: bool, reply: &mut ReplyDirectoryPlus) -> Fill {
-    let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: at.viewer, name_ttl: None };
-    lock(&dir.listing).fill(at.offset, restart, at.began, &mut filling)
+fn fill(shared: &Shared, dir: &OpenDir, request: ReaddirRequest, restart: bool, reply: &mut ReplyDirectoryPlus) -> Fill {
+    let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: request.viewer, name_ttl: None };
+    lock(&dir.listing).fill(request.offset, restart, request.began, &mut filling)
 }
 
 /// Fills the reply from entries that are already fetched. Returns whether they sufficed.
-fn fill_at_once(shared: &Shared, dir: &OpenDir, at: At, reply: &mut ReplyDirectoryPlus) -> bool {
+fn fill_at_once(shared: &Shared, dir: &OpenDir, request: ReaddirRequest, reply: &mut ReplyDirectoryPlus) -> bool {
     // A read from the start, as after rewinddir(3), must show the current contents.
-    if at.offset == 0 {
+    if request.offset == 0 {
         return false;
     }
-    match fill(shared, dir, at, false, reply) {
+    match fill(shared, dir, request, false, reply) {
         Fill::Done => true,
         Fill::Verify { .. } => false,
         Fill::Fetch { cookie } => {
             let called = clock::now();
             let Some(page) = shared.client.try_readdir(&dir.dir, cookie) else { return false };
             lock(&dir.listing).fetched(cookie, page, called);
-            fill(shared, dir, at, false, reply) == Fill::Done
+            fill(shared, dir, request, false, reply) == Fill::Done
         }
     }
 }
 
 /// Fetches missing entries and attributes until the reply can be sent.
-async fn list(shared: &Arc<Shared>, dir: &OpenDir, at: At, slot: &Slot) -> Result<(), Error> {
-    let mut restart = at.offset == 0;
+async fn list(shared: &Arc<Shared>, dir: &OpenDir, request: ReaddirRequest, slot: &Slot) -> Result<(), Error> {
+    let mut restart = request.offset == 0;
     if restart && dir.notes_access {
         Box::pin(shared.access(dir.dir.ino())).await;
     }
     loop {
-        let lacking = {
+        let missing = {
             let mut slot = lock(slot);
             let Some(reply) = slot.as_mut() else { return Ok(()) };
-            let lacking = fill(shared, dir, at, restart, reply);
-            if lacking == Fill::Done {
+            let missing = fill(shared, dir, request, restart, reply);
+            if missing == Fill::Done {
                 if let Some(reply) = slot.take() {
                     reply.ok();
                 }
                 return Ok(());
             }
-            lacking
+            missing
         };
-        match lacking {
+        match missing {
             Fill::Done => return Ok(()),
             Fill::Fetch { cookie } => {
                 let called = clock::now();
                 let page = shared.client.readdir(&dir.dir, cookie).await?;
                 if cookie == 0 && dir.caches {
-                    let left = |dir, told| shared.name_ttl(dir, told);
-                    shared.listed.begins(dir.dir.ino(), page.told, left);
+                    let left = |dir, stamp| shared.name_ttl(dir, stamp);
+                    shared.readdir_cache.fill_begins(dir.dir.ino(), page.told, left);
                 }
                 lock(&dir.listing).fetched(cookie, page, called);
                 restart = false;

@@ -87,7 +87,7 @@ impl Filesystem for Adapter {
         reply: ReplyAttr,
     ) {
         self.guarded(req, Kind::Setattr, ino, || {
-            let set = entries::wish(mode, uid, gid, size, atime, mtime);
+            let set = entries::set_attrs(mode, uid, gid, size, atime, mtime);
             entries::setattr(&self.shared, caller(req), self.inode(ino), fh, set, kill_suid_gid, reply);
         });
     }
@@ -110,9 +110,9 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         self.guarded(req, Kind::Mknod, parent, || {
-            let kind = attr::kind_to_make(mode);
-            let what = kind.map(|kind| (kind, new_mode(mode, umask), rdev));
-            entries::mknod(&self.shared, caller(req), self.inode(parent), name, what, reply)
+            let kind = attr::mknod_kind(mode);
+            let node = kind.map(|kind| (kind, new_mode(mode, umask), rdev));
+            entries::mknod(&self.shared, caller(req), self.inode(parent), name, node, reply)
         });
     }
 
@@ -375,8 +375,8 @@ impl Filesystem for Adapter {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let from = copy::Place { fh: fh_in, offset: offset_in };
-        let to = copy::Place { fh: fh_out, offset: offset_out };
+        let from = copy::Position { fh: fh_in, offset: offset_in };
+        let to = copy::Position { fh: fh_out, offset: offset_out };
         self.guarded(req, Kind::Copy, ino_in, || {
             copy::copy(&self.shared, caller(req), (from, to), len, reply)
         });

@@ -56,36 +56,36 @@ impl Shared {
     ///
     /// Call it after the reply is recorded in the inode table: a later callback then waits until the kernel has applied
     /// the reply.
-    pub(super) fn attr_ttl(&self, ino: Ino, told: Told) -> Duration {
+    pub(super) fn attr_ttl(&self, ino: Ino, stamp: Told) -> Duration {
         if !self.default_permissions {
-            // The owner depends on the caller; see `Shared::shown_to`.
+            // The owner depends on the caller; see `Shared::kernel_attr_for`.
             return Duration::ZERO;
         }
         match self.client.cache_state(ino) {
-            CacheState::Granted(left) => left.min(self.client.trust(ino, told)),
-            CacheState::Unopened => self.client.trust(ino, told),
+            CacheState::Granted(left) => left.min(self.client.trust(ino, stamp)),
+            CacheState::Unopened => self.client.trust(ino, stamp),
             CacheState::Shared => Duration::ZERO,
         }
     }
 
     /// Returns how long the kernel may cache the names in a directory.
-    pub(super) fn name_ttl(&self, dir: Ino, told: Told) -> Duration {
-        self.callbacks.name_ttl(self.client.trust(dir, told))
+    pub(super) fn name_ttl(&self, dir: Ino, stamp: Told) -> Duration {
+        self.callbacks.name_ttl(self.client.trust(dir, stamp))
     }
 
     /// Returns how long the kernel may cache one name that was looked up or created.
-    pub(super) fn entry_ttl(&self, dir: Ino, told: Told) -> Duration {
-        self.callbacks.name_ttl(self.client.trust_name(dir, told))
+    pub(super) fn entry_ttl(&self, dir: Ino, stamp: Told) -> Duration {
+        self.callbacks.name_ttl(self.client.trust_name(dir, stamp))
     }
 
     /// Returns a function that invalidates the kernel's negative entry for a name that was created after its caller
     /// had been interrupted.
     pub(super) fn late_entry<T>(&self, parent: Ino, name: &OsStr) -> impl FnOnce(T) + Send + use<T> {
         let (callbacks, name) = (self.callbacks.clone(), owned(name));
-        move |_| callbacks.doubt(vec![(parent, name)])
+        move |_| callbacks.invalidate_locked_entries(vec![(parent, name)])
     }
 
-    pub(super) fn answer_entry(
+    pub(super) fn reply_entry(
         &self,
         parent: Ino,
         name: NameHash,
@@ -96,57 +96,57 @@ impl Shared {
         // Record the reference first: a forget can arrive as soon as the kernel has the reply.
         let generation = self.note_reference(attr, name);
         let (attr_ttl, name_ttl) = (self.attr_ttl(attr.ino, attr.told), self.entry_ttl(parent, attr.told));
-        reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.shown_to(attr, viewer), generation);
+        reply.entry_with_ttls(&attr_ttl, &name_ttl, &self.kernel_attr_for(attr, viewer), generation);
     }
 
     /// Replies that the name does not exist.
-    fn answer_nothing(&self, parent: Ino, told: Told, pid: u32, reply: ReplyEntry) {
+    fn reply_negative(&self, parent: Ino, stamp: Told, pid: u32, reply: ReplyEntry) {
         self.tasks.retries.end(pid, Cause::Moved);
-        let ttl = self.name_ttl(parent, told);
+        let ttl = self.name_ttl(parent, stamp);
         if ttl.is_zero() {
             return reply.error(Errno::ENOENT);
         }
         // Inode 0 makes the kernel cache a negative entry.
-        let nothing = FileAttr { ino: INodeNo(0), ..self.shown(&Attr::new(Ino(0), FileKind::File)) };
-        reply.entry_with_ttls(&Duration::ZERO, &ttl, &nothing, GENERATION);
+        let negative = FileAttr { ino: INodeNo(0), ..self.kernel_attr(&Attr::new(Ino(0), FileKind::File)) };
+        reply.entry_with_ttls(&Duration::ZERO, &ttl, &negative, GENERATION);
     }
 
-    fn answer_attr(&self, attr: &ToldAttr, viewer: u32, reply: AttrReply) {
+    fn reply_attr(&self, attr: &ToldAttr, viewer: u32, reply: AttrReply) {
         self.inodes.attributes(attr);
-        reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.shown_to(attr, viewer));
+        reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
 
     /// Updates the kernel's pages and size to `attr` if other clients may have changed the file. This works even if the
     /// kernel discards the reply.
-    async fn catch_up(&self, attr: &Attr, asked: Mark, through_pages: bool) {
+    async fn catch_up(&self, attr: &Attr, requested: Mark, through_pages: bool) {
         let ino = attr.ino;
         let is_shared = self.client.cache_state(ino) == CacheState::Shared;
-        let is_over = || self.inodes.lag(ino, |lag| lag.is_cut_since(asked));
+        let is_truncated = || self.inodes.lag(ino, |lag| lag.is_truncated_since(requested));
         // Drop the pages first, because the last one has zeros where the file has grown.
-        if through_pages && !is_over() && self.inodes.lag(ino, |lag| lag.must_drop(attr, asked, is_shared)) {
+        if through_pages && !is_truncated() && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared)) {
             self.client.forget_pages(ino).await;
             self.inodes.lag(ino, |lag| lag.dropped(attr));
         }
-        if is_over() {
+        if is_truncated() {
             return;
         }
-        self.pages.raise_size(ino, attr.size, asked, is_shared).await;
+        self.pages.raise_size(ino, attr.size, requested, is_shared).await;
         if !is_shared {
             self.inodes.lag(ino, |lag| lag.granted(attr));
         }
     }
 
     /// Calls `respond` with the size for the reply to a setattr or a link by the thread `pid` (see [`Lag`]).
-    fn force(&self, attr: &Attr, truncates: bool, pid: u32, answer: impl FnOnce(u64)) {
+    fn force(&self, attr: &Attr, truncates: bool, pid: u32, respond: impl FnOnce(u64)) {
         let forced = self.inodes.lag(attr.ino, |lag| Some(lag.force(attr.size, truncates, pid)));
-        answer(forced.map_or(attr.size, |forced| forced.size));
+        respond(forced.map_or(attr.size, |forced| forced.size));
         if let Some(forced) = forced {
             self.inodes.lag(attr.ino, |lag| lag.sent(forced));
         }
     }
 
     /// Replies to a successful setattr.
-    fn answer_setattr(&self, mut attr: Attr, truncates: bool, caller: Caller, reply: ReplyAttr) {
+    fn reply_setattr(&self, mut attr: Attr, truncates: bool, caller: Caller, reply: ReplyAttr) {
         if self.client.cache_state(attr.ino) == CacheState::Shared {
             // Only for this reply does the kernel accept a new mtime and keep its pages, which may predate another
             // client's write. A wrong mtime makes it drop them when it fetches the right one, which it does before it
@@ -157,7 +157,7 @@ impl Shared {
             let attr = Attr { size, ..attr };
             self.inodes.attributes_set(&attr);
             // The kernel applies this reply even over newer attributes, so it must not cache it.
-            reply.attr(&Duration::ZERO, &self.shown_to(&attr, caller.uid));
+            reply.attr(&Duration::ZERO, &self.kernel_attr_for(&attr, caller.uid));
         });
     }
 }
@@ -170,12 +170,12 @@ fn entry(
     operation: impl Future<Output = Result<ToldAttr, Error>> + Send + 'static,
     reply: ReplyEntry,
 ) {
-    let (then, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
-    let answer = move |result| match result {
-        Ok(attr) => then.answer_entry(parent, hash, &attr, caller.uid, reply),
+    let (fs, hash) = (Arc::clone(shared), NameHash::of(parent, name.as_bytes()));
+    let respond = move |result| match result {
+        Ok(attr) => fs.reply_entry(parent, hash, &attr, caller.uid, reply),
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(caller.pid, operation, answer, shared.late_entry(parent, name));
+    shared.tasks.run_or_undo(caller.pid, operation, respond, shared.late_entry(parent, name));
 }
 
 /// Copies a name so that it can outlive the request.
@@ -187,21 +187,21 @@ pub(crate) fn lookup(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &O
     if name == "." || name == ".." {
         return super::export::lookup(shared, caller, parent, name == "..", reply);
     }
-    if let Some(told) = shared.client.told_absent(parent, name.as_bytes()) {
-        return shared.answer_nothing(parent, told, caller.pid, reply);
+    if let Some(stamp) = shared.client.told_absent(parent, name.as_bytes()) {
+        return shared.reply_negative(parent, stamp, caller.pid, reply);
     }
     let hash = NameHash::of(parent, name.as_bytes());
-    let (finder, then, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
+    let (finder, fs, name) = (Arc::clone(shared), Arc::clone(shared), owned(name));
     let operation = async move {
-        let found = finder.look_up(parent, &name, hash, caller).await;
+        let found = finder.lookup_with_retry(parent, &name, hash, caller).await;
         if let Ok(Some(Found::Inode(attr))) = &found {
             finder.numbers.note_entry(parent, &name, attr.ino);
         }
         found
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(Some(Found::Inode(attr))) => then.answer_entry(parent, hash, &attr, caller.uid, reply),
-        Ok(Some(Found::Nothing(told))) => then.answer_nothing(parent, told, caller.pid, reply),
+        Ok(Some(Found::Inode(attr))) => fs.reply_entry(parent, hash, &attr, caller.uid, reply),
+        Ok(Some(Found::Nothing(stamp))) => fs.reply_negative(parent, stamp, caller.pid, reply),
         Ok(None) => reply.error(code(Error::Stale)),
         Err(code) => reply.error(code),
     });
@@ -220,37 +220,37 @@ pub(crate) fn getattr(
     if !(for_pages && shared.inodes.lag(ino, |lag| lag.may_be_behind()))
         && let Some(attr) = shared.client.try_getattr(ino)
     {
-        return shared.answer_attr(&attr, caller.uid, reply);
+        return shared.reply_attr(&attr, caller.uid, reply);
     }
     if let Some(attr) = shared.client.try_dir_attr(ino) {
-        return shared.answer_attr(&attr, caller.uid, reply);
+        return shared.reply_attr(&attr, caller.uid, reply);
     }
     let through = fh
         .and_then(|fh| shared.files.get(fh.0))
         .map(|file| (shared.inodes.lag(ino, |lag| lag.mark()), !file.direct));
-    let (asker, then) = (Arc::clone(shared), Arc::clone(shared));
+    let (fetcher, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
         // The attributes are cached if only the kernel is stale.
-        let found = match asker.client.try_getattr(ino) {
+        let found = match fetcher.client.try_getattr(ino) {
             Some(attr) => Ok(attr),
-            None => asker.client.getattr(ino).await,
+            None => fetcher.client.getattr(ino).await,
         };
         let attr = match found {
             // The inode was removed, but is still open or a working directory.
-            Err(Error::Stale) => asker.inodes.without_names(ino).ok_or(Error::Stale),
-            answer => answer,
+            Err(Error::Stale) => fetcher.inodes.unlinked_attr(ino).ok_or(Error::Stale),
+            found => found,
         }?;
-        if let Some((asked, through_pages)) = through {
-            asker.catch_up(&attr, asked, through_pages).await;
+        if let Some((requested, through_pages)) = through {
+            fetcher.catch_up(&attr, requested, through_pages).await;
         }
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(mut attr) => {
-            if for_pages && then.client.cache_state(ino) == CacheState::Shared {
-                attr.attr.mtime = moved_by_any_change(&attr);
+            if for_pages && fs.client.cache_state(ino) == CacheState::Shared {
+                attr.attr.mtime = revalidation_mtime(&attr);
             }
-            then.answer_attr(&attr, caller.uid, reply);
+            fs.reply_attr(&attr, caller.uid, reply);
         }
         Err(code) => reply.error(code),
     });
@@ -259,7 +259,7 @@ pub(crate) fn getattr(
 /// Returns an mtime that differs after every change, because the kernel drops a file's pages only if the mtime changes.
 /// Another client may have written the file and restored its mtime. Applications never see this value, because the
 /// kernel refetches the attributes for each of their calls.
-fn moved_by_any_change(attr: &Attr) -> Timespec {
+fn revalidation_mtime(attr: &Attr) -> Timespec {
     if attr.mtime == attr.ctime {
         // This is the time of the last write, and any later change gives another value.
         return attr.mtime;
@@ -268,7 +268,7 @@ fn moved_by_any_change(attr: &Attr) -> Timespec {
 }
 
 /// Converts the arguments of a setattr request.
-pub(crate) fn wish(
+pub(crate) fn set_attrs(
     mode: Option<u32>,
     uid: Option<u32>,
     gid: Option<u32>,
@@ -292,21 +292,21 @@ pub(crate) fn setattr(
     kill_suid_gid: bool,
     reply: ReplyAttr,
 ) {
-    shared.inodes.lag(ino, Lag::change_asked);
+    shared.inodes.lag(ino, Lag::change_requested);
     let truncates = set.size.is_some();
     let set = SetAttrs { uid: set.uid.map(|uid| shared.meant_owner(uid, caller)), ..set };
     if !shared.is_sync()
-        && let Some((attr, flight)) = shared.client.try_setattr(ino, &set, caller)
+        && let Some((attr, send_data)) = shared.client.try_setattr(ino, &set, caller)
     {
         shared.inodes.changed(ino);
-        shared.answer_setattr(attr, truncates, caller, reply);
-        if let Some(flight) = flight {
-            shared.tasks.run_on(flight);
+        shared.reply_setattr(attr, truncates, caller, reply);
+        if let Some(send_data) = send_data {
+            shared.tasks.run_after_reply(send_data);
         }
         return;
     }
     let file = fh.and_then(|fh| shared.files.get(fh.0));
-    let (changer, then) = (Arc::clone(shared), Arc::clone(shared));
+    let (changer, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
         let result = changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid).await;
         if truncates {
@@ -318,7 +318,7 @@ pub(crate) fn setattr(
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
-        Ok(attr) => then.answer_setattr(attr, truncates, caller, reply),
+        Ok(attr) => fs.reply_setattr(attr, truncates, caller, reply),
         Err(code) => reply.error(code),
     });
 }
@@ -336,10 +336,10 @@ pub(crate) fn mknod(
     caller: Caller,
     parent: Ino,
     name: &OsStr,
-    what: Option<(FileKind, NewMode, u32)>,
+    node: Option<(FileKind, NewMode, u32)>,
     reply: ReplyEntry,
 ) {
-    let Some((kind, mode, rdev)) = what else { return reply.error(Errno::EINVAL) };
+    let Some((kind, mode, rdev)) = node else { return reply.error(Errno::EINVAL) };
     let (maker, at, name) = (Arc::clone(shared), (parent, name), owned(name));
     let operation = async move {
         let attr = maker.client.mknod(parent, &name, kind, mode, rdev, caller).await?;
@@ -387,8 +387,8 @@ pub(crate) fn symlink(
 pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &OsStr), reply: ReplyEntry) {
     let (parent, name) = (to.0, owned(to.1));
     let hash = NameHash::of(parent, &name);
-    let (linker, then) = (Arc::clone(shared), Arc::clone(shared));
-    shared.inodes.lag(ino, Lag::change_asked);
+    let (linker, fs) = (Arc::clone(shared), Arc::clone(shared));
+    shared.inodes.lag(ino, Lag::change_requested);
     let operation = async move {
         let attr = if linker.inodes.is_unnamed(ino) {
             let attr = Box::pin(linker.client.link_unnamed(ino, parent, &name, caller)).await?;
@@ -403,13 +403,13 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {
         Ok(linked) => {
-            then.force(&linked, false, caller.pid, |size| {
+            fs.force(&linked, false, caller.pid, |size| {
                 // The lease does not cover a size that the master did not report.
-                let told = if size == linked.size { linked.told } else { Told::default() };
-                then.answer_entry(
+                let stamp = if size == linked.size { linked.told } else { Told::default() };
+                fs.reply_entry(
                     parent,
                     hash,
-                    &ToldAttr { attr: Attr { size, ..linked.attr }, told },
+                    &ToldAttr { attr: Attr { size, ..linked.attr }, told: stamp },
                     caller.uid,
                     reply,
                 );
@@ -420,23 +420,23 @@ pub(crate) fn link(shared: &Arc<Shared>, caller: Caller, ino: Ino, to: (Ino, &Os
 }
 
 pub(crate) fn unlink(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
-    let (client, then, name) = (shared.client.clone(), Arc::clone(shared), owned(name));
+    let (client, fs, name) = (shared.client.clone(), Arc::clone(shared), owned(name));
     let operation = async move {
         let removed =
-            then.as_remover(&[(parent, &name)], caller, |by| client.unlink(parent, &name, by)).await?;
-        then.inodes.changed(removed.ino);
-        then.sync_entries(&[(parent, &name)]).await
+            fs.as_remover(&[(parent, &name)], caller, |by| client.unlink(parent, &name, by)).await?;
+        fs.inodes.changed(removed.ino);
+        fs.sync_entries(&[(parent, &name)]).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
 
 pub(crate) fn rmdir(shared: &Arc<Shared>, caller: Caller, parent: Ino, name: &OsStr, reply: ReplyEmpty) {
-    let (then, name) = (Arc::clone(shared), owned(name));
+    let (fs, name) = (Arc::clone(shared), owned(name));
     let operation = async move {
         let removed =
-            then.as_remover(&[(parent, &name)], caller, |by| then.client.rmdir(parent, &name, by)).await?;
-        then.inodes.removed(removed.ino);
-        then.sync_entries(&[(parent, &name)]).await
+            fs.as_remover(&[(parent, &name)], caller, |by| fs.client.rmdir(parent, &name, by)).await?;
+        fs.inodes.removed(removed.ino);
+        fs.sync_entries(&[(parent, &name)]).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -452,7 +452,7 @@ pub(crate) fn rename(
     let Some(mode) = rename_mode(flags - RenameFlags::RENAME_WHITEOUT) else {
         return reply.error(Errno::EINVAL);
     };
-    let (client, then) = (shared.client.clone(), Arc::clone(shared));
+    let (client, fs) = (shared.client.clone(), Arc::clone(shared));
     let (from, to) = ((from.0, owned(from.1)), (to.0, owned(to.1)));
     shared.tasks.retries.end(caller.pid, Cause::Moved);
     let operation = async move {
@@ -464,25 +464,25 @@ pub(crate) fn rename(
                 client.rename(source, target, mode, by).await
             }
         };
-        let renamed = then.as_remover(&[source, target], caller, rename).await?;
-        then.inodes.changed(renamed.ino);
+        let renamed = fs.as_remover(&[source, target], caller, rename).await?;
+        fs.inodes.changed(renamed.ino);
         if let Some(replaced) = renamed.replaced {
-            then.inodes.changed(replaced.ino);
+            fs.inodes.changed(replaced.ino);
             if mode != RenameMode::Exchange {
-                then.inodes.removed(replaced.ino);
+                fs.inodes.removed(replaced.ino);
             }
         }
-        then.sync_entries(&[source, target]).await?;
+        fs.sync_entries(&[source, target]).await?;
         // The kernel moves the inode that it looked up, which another client may have replaced since. The callback for
         // that change waits for the rename's lock, and then invalidates only the old name.
         let (old, new) = (NameHash::of(from.0, &from.1), NameHash::of(to.0, &to.1));
         let other = renamed.replaced.filter(|_| mode == RenameMode::Exchange);
-        let as_found = [
-            then.inodes.moved(renamed.ino, old, new),
-            other.is_none_or(|other| then.inodes.moved(other.ino, new, old)),
+        let as_expected = [
+            fs.inodes.moved(renamed.ino, old, new),
+            other.is_none_or(|other| fs.inodes.moved(other.ino, new, old)),
         ];
-        if as_found.contains(&false) {
-            then.callbacks.doubt(vec![from, to]);
+        if as_expected.contains(&false) {
+            fs.callbacks.invalidate_locked_entries(vec![from, to]);
         }
         Ok(())
     };
@@ -504,12 +504,12 @@ fn rename_mode(flags: RenameFlags) -> Option<RenameMode> {
 pub(crate) fn statfs(shared: &Arc<Shared>, pid: u32, ino: Ino, reply: ReplyStatfs) {
     let client = shared.client.clone();
     shared.tasks.run(pid, async move { client.space_at(ino).await }, |result| match result {
-        Ok(stats) => answer_statfs(stats, reply),
+        Ok(stats) => reply_statfs(stats, reply),
         Err(code) => reply.error(code),
     });
 }
 
-fn answer_statfs(stats: SpaceReport, reply: ReplyStatfs) {
+fn reply_statfs(stats: SpaceReport, reply: ReplyStatfs) {
     let units = |bytes: u64| bytes / u64::from(STATFS_UNIT);
     let free = units(stats.free_bytes);
     let name_max = u32::try_from(NAME_MAX).unwrap_or(u32::MAX);
@@ -525,7 +525,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renames_that_are_not_ours_are_refused() {
+    fn unsupported_rename_flags_are_refused() {
         assert_eq!(rename_mode(RenameFlags::empty()), Some(RenameMode::Replace));
         assert_eq!(rename_mode(RenameFlags::RENAME_NOREPLACE), Some(RenameMode::NoReplace));
         assert_eq!(rename_mode(RenameFlags::RENAME_EXCHANGE), Some(RenameMode::Exchange));
@@ -533,8 +533,8 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_carries_times_as_the_kernel_meant_them() {
-        let set = wish(Some(libc::S_IFREG | 0o640), None, Some(3), Some(9), Some(TimeOrNow::Now), None);
+    fn setattr_arguments_are_converted() {
+        let set = set_attrs(Some(libc::S_IFREG | 0o640), None, Some(3), Some(9), Some(TimeOrNow::Now), None);
         let wanted = SetAttrs {
             mode: Some(0o640),
             gid: Some(3),

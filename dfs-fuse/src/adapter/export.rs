@@ -13,7 +13,7 @@ use super::Shared;
 
 /// Replies with the inode itself, or with its parent directory.
 pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, parent: bool, reply: ReplyEntry) {
-    let (client, root, then) = (shared.client.clone(), shared.numbers.root, Arc::clone(shared));
+    let (client, root, fs) = (shared.client.clone(), shared.numbers.root, Arc::clone(shared));
     let operation = async move {
         let ino = if parent && ino != root { client.parent(ino).await? } else { ino };
         let attr = client.getattr(ino).await?;
@@ -23,7 +23,7 @@ pub(super) fn lookup(shared: &Arc<Shared>, caller: Caller, ino: Ino, parent: boo
     };
     shared.tasks.run(caller.pid, operation, move |result: Result<ToldAttr, _>| match result {
         Ok(attr) => {
-            then.answer_entry(ino, then.inodes.name(attr.ino).unwrap_or_default(), &attr, caller.uid, reply)
+            fs.reply_entry(ino, fs.inodes.name(attr.ino).unwrap_or_default(), &attr, caller.uid, reply)
         }
         Err(code) => reply.error(code),
     });

@@ -52,8 +52,8 @@ impl Deref for Opened {
 }
 
 pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
-    shared.listed.opened();
-    let (then, undo) = (Arc::clone(shared), Arc::clone(shared));
+    shared.readdir_cache.opened();
+    let (fs, undo) = (Arc::clone(shared), Arc::clone(shared));
     let opener = Arc::clone(shared);
     // Executing needs no read permission. The kernel has checked execute permission, which an open request cannot express.
     let caller = if flags & FMODE_EXEC == 0 { caller } else { shared.as_root(caller) };
@@ -61,17 +61,17 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
         // O_TRUNC comes as a request of its own, see [`super::init`].
         let file = opener.client.open(ino, access(flags), false, caller).await?;
         let append_only = opener.check_open(&file, flags).await?;
-        opener.correct_belief(&file).await;
+        opener.invalidate_stale(&file).await;
         Ok((file, append_only))
     };
-    let answer = move |result: Result<(OpenFile, bool), Errno>| match result {
+    let respond = move |result: Result<(OpenFile, bool), Errno>| match result {
         Ok((file, append_only)) => {
-            let (handle, flags) = then.note_open(file, flags, append_only);
+            let (handle, flags) = fs.note_open(file, flags, append_only);
             reply.opened(handle, flags);
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(file, _)| undo.client.release(file));
+    shared.tasks.run_or_undo(caller.pid, operation, respond, move |(file, _)| undo.client.release(file));
 }
 
 impl Shared {
@@ -89,14 +89,14 @@ impl Shared {
     }
 
     /// Invalidates stale attributes and pages in the kernel before the application gets its descriptor.
-    async fn correct_belief(&self, file: &OpenFile) {
+    async fn invalidate_stale(&self, file: &OpenFile) {
         let ino = file.ino();
         // Without a grant no comparison is possible, because other clients may write at any time.
         let fresh = if file.cached() { self.client.try_getattr(ino) } else { None };
-        let is_wrong = !self.inodes.is_belief_right(ino, fresh.as_deref());
+        let is_wrong = !self.inodes.kernel_attrs_match(ino, fresh.as_deref());
         if is_wrong {
-            self.inodes.forgets_attributes(ino);
-            self.callbacks.attributes(ino).await;
+            self.inodes.attrs_invalidated(ino);
+            self.callbacks.invalidate_attrs(ino).await;
         }
         if file.access().read && (!file.cached() || (is_wrong && !file.keeps_pages())) {
             Box::pin(self.pages.refresh(ino, file.known_size())).await;
@@ -125,20 +125,20 @@ impl Shared {
 
 /// Returns the caching mode for an open with these flags of open(2).
 fn open_flags(file: &OpenFile, flags: i32) -> FopenFlags {
-    let mut answer = FopenFlags::empty();
+    let mut mode = FopenFlags::empty();
     // With the page cache, the kernel splits an append at page boundaries, and another client's append could land
     // between the parts. If O_DIRECT goes through the page cache after all, a write that fails beyond the kernel's
     // cached size makes the kernel truncate the file there, which discards other clients' appends.
-    let around_pages = flags & (libc::O_APPEND | libc::O_DIRECT) != 0;
+    let bypasses_cache = flags & (libc::O_APPEND | libc::O_DIRECT) != 0;
     // The pages of a file that is created write-only would be dropped unread at its next mtime change. They cost a
     // copy, a request for each write that starts inside a page, and a request for the file's capabilities.
-    let is_filled = flags & libc::O_CREAT != 0 && !file.access().read;
-    if around_pages || is_filled || !file.cached() {
-        answer |= FopenFlags::FOPEN_DIRECT_IO;
+    let is_write_only_create = flags & libc::O_CREAT != 0 && !file.access().read;
+    if bypasses_cache || is_write_only_create || !file.cached() {
+        mode |= FopenFlags::FOPEN_DIRECT_IO;
     } else if file.keeps_pages() {
-        answer |= FopenFlags::FOPEN_KEEP_CACHE;
+        mode |= FopenFlags::FOPEN_KEEP_CACHE;
     }
-    answer
+    mode
 }
 
 /// Returns the access mode in the flags of open(2).
@@ -158,7 +158,7 @@ pub(crate) fn create(
     (mode, flags): (NewMode, i32),
     reply: ReplyCreate,
 ) {
-    let (then, undo, opener) = (Arc::clone(shared), Arc::clone(shared), Arc::clone(shared));
+    let (fs, undo, opener) = (Arc::clone(shared), Arc::clone(shared), Arc::clone(shared));
     let late_entry = shared.late_entry(parent, name);
     let (hash, name) = (NameHash::of(parent, name.as_bytes()), name.as_bytes().to_vec());
     let operation = async move {
@@ -170,17 +170,17 @@ pub(crate) fn create(
         opener.sync_entries(&[(parent, &name)]).await.inspect_err(|_| opener.client.release(file.clone()))?;
         Ok((attr, file, append_only))
     };
-    let answer = move |result: Result<(ToldAttr, OpenFile, bool), Errno>| match result {
+    let respond = move |result: Result<(ToldAttr, OpenFile, bool), Errno>| match result {
         Ok((attr, file, append_only)) => {
-            then.inodes.changed(attr.ino);
-            then.inodes.entry(&attr, hash);
-            let (handle, flags) = then.note_open(file, flags | libc::O_CREAT, append_only);
+            fs.inodes.changed(attr.ino);
+            fs.inodes.entry(&attr, hash);
+            let (handle, flags) = fs.note_open(file, flags | libc::O_CREAT, append_only);
             let (attr_ttl, name_ttl) =
-                (then.attr_ttl(attr.ino, attr.told), then.entry_ttl(parent, attr.told));
+                (fs.attr_ttl(attr.ino, attr.told), fs.entry_ttl(parent, attr.told));
             reply.created_with_ttls(
                 &attr_ttl,
                 &name_ttl,
-                &then.shown_to(&attr, caller.uid),
+                &fs.kernel_attr_for(&attr, caller.uid),
                 GENERATION,
                 handle,
                 flags,
@@ -188,7 +188,7 @@ pub(crate) fn create(
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(attr, file, _)| {
+    shared.tasks.run_or_undo(caller.pid, operation, respond, move |(attr, file, _)| {
         undo.client.release(file);
         late_entry(attr);
     });
@@ -202,20 +202,20 @@ pub(crate) fn create_unnamed(
     (mode, flags): (NewMode, i32),
     reply: ReplyCreate,
 ) {
-    let (then, undo, client) = (Arc::clone(shared), shared.client.clone(), shared.client.clone());
+    let (fs, undo, client) = (Arc::clone(shared), shared.client.clone(), shared.client.clone());
     let operation = async move { client.create_unnamed(parent, mode, access(flags), caller).await };
-    let answer = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
+    let respond = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
         Ok((attr, file)) => {
-            then.inodes.entry(&attr, NameHash::default());
-            then.inodes.set_unnamed(attr.ino, true);
-            let (handle, flags) = then.note_open(file, flags | libc::O_CREAT, false);
+            fs.inodes.entry(&attr, NameHash::default());
+            fs.inodes.set_unnamed(attr.ino, true);
+            let (handle, flags) = fs.note_open(file, flags | libc::O_CREAT, false);
             // The kernel subtracts one link itself.
-            let shown = then.shown_to(&Attr { nlink: 1, ..attr.attr }, caller.uid);
-            reply.created(&Duration::ZERO, &shown, GENERATION, handle, flags);
+            let kernel_attr = fs.kernel_attr_for(&Attr { nlink: 1, ..attr.attr }, caller.uid);
+            reply.created(&Duration::ZERO, &kernel_attr, GENERATION, handle, flags);
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run_or_undo(caller.pid, operation, answer, move |(_, file)| undo.release(file));
+    shared.tasks.run_or_undo(caller.pid, operation, respond, move |(_, file)| undo.release(file));
 }
 
 pub(crate) fn read(
@@ -229,8 +229,8 @@ pub(crate) fn read(
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let accesses = file.is_access(!fills_pages && shared.is_strictatime());
-    let at_hand = if accesses { None } else { shared.client.try_read(&file, offset, size) };
-    match at_hand {
+    let buffered = if accesses { None } else { shared.client.try_read(&file, offset, size) };
+    match buffered {
         Some(Ok(data)) => return reply.data(&data),
         Some(Err(error)) => return reply.error(code(error)),
         None => {}
@@ -244,7 +244,7 @@ pub(crate) fn read(
         }
         reader.client.read(&file, offset, size).await
     };
-    let answer = move |result: Result<Bytes, Errno>| {
+    let respond = move |result: Result<Bytes, Errno>| {
         match result {
             Ok(data) => reply.data(&data),
             Err(code) => reply.error(code),
@@ -252,7 +252,7 @@ pub(crate) fn read(
         // The kernel now has the pages, so an invalidation may proceed.
         drop(token);
     };
-    shared.tasks.run_read(pid, fills_pages, operation, answer);
+    shared.tasks.run_read(pid, fills_pages, operation, respond);
 }
 
 /// The position and mode of a write.
@@ -261,7 +261,7 @@ pub(crate) struct Write {
     pub(crate) offset: u64,
     /// Write at the end of the file, regardless of the kernel's offset.
     pub(crate) append: bool,
-    /// The writer may not keep setuid and setgid bits.
+    /// The writer lacks CAP_FSETID, so the write clears the setuid and setgid bits.
     pub(crate) drops_privileges: bool,
     /// Writeback of a mapped page. It needs no permission check and clears no privileges.
     pub(crate) mapped: bool,
@@ -290,24 +290,24 @@ pub(crate) fn write(
     // Under a grant the size is exact, so an append at that offset has no earlier request to wait for.
     let in_order =
         !append || offset == file.known_size() && shared.client.cache_state(ino) != CacheState::Shared;
-    let bare = mapped || shared.client.is_bare(ino);
+    let no_privileges = mapped || shared.client.is_bare(ino);
     // For O_SYNC and O_DSYNC, the kernel sends an fsync only after writes through the page cache.
     let syncs = flags & libc::O_DSYNC != 0 && (file.direct || flags & libc::O_DIRECT != 0);
     // Another descriptor or a mapping may use the cached pages that a direct write bypasses. Mapped writeback is
     // exempt: its data is already in the page, and an invalidation would wait for this very write.
-    let below_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
-    if bare
+    let has_cached_pages = !mapped && file.direct && shared.inodes.has_pages(ino);
+    if no_privileges
         && in_order
         && !syncs
-        && !below_pages
+        && !has_cached_pages
         && let Some(result) = shared.client.try_write(&file, offset, data, append)
     {
         shared.inodes.written(ino, end);
-        return answer_write(result.map_err(code), reply);
+        return reply_write(result.map_err(code), reply);
     }
     // The reader thread reuses its buffer as soon as this function returns.
     let data = Bytes::copy_from_slice(data);
-    let then = Arc::clone(shared);
+    let fs = Arc::clone(shared);
     let holds_pages = mapped.then(|| shared.pages.mapped_write_begins());
     let ticket = append.then(|| shared.appends.enqueue(ino, offset));
     let operation = async move {
@@ -316,23 +316,23 @@ pub(crate) fn write(
         }
         if !mapped {
             let change = DataChange { appends: append, unprivileged: Some(drops_privileges) };
-            then.before_data_change(ino, caller, change).await?;
+            fs.before_data_change(ino, caller, change).await?;
         }
-        let result = then.client.write(&file, offset, data, append).await;
+        let result = fs.client.write(&file, offset, data, append).await;
         drop((holds_pages, ticket));
-        then.inodes.written(ino, end);
+        fs.inodes.written(ino, end);
         if append && file.direct && file.known_size() > end {
             // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
-            Box::pin(then.pages.refresh(ino, file.known_size())).await;
-        } else if below_pages {
-            then.client.forget_pages(ino).await;
+            Box::pin(fs.pages.refresh(ino, file.known_size())).await;
+        } else if has_cached_pages {
+            fs.client.forget_pages(ino).await;
         }
         let written = result?;
         if syncs {
             let datasync = flags & libc::O_SYNC != libc::O_SYNC;
             let sync = async move {
-                let synced = then.client.fsync(&file, datasync).await;
-                then.note_sync(&file);
+                let synced = fs.client.fsync(&file, datasync).await;
+                fs.note_sync(&file);
                 synced
             };
             // A separate task completes the sync even if the caller is released early.
@@ -340,10 +340,10 @@ pub(crate) fn write(
         }
         Ok(written)
     };
-    shared.tasks.run_or_stop(caller.pid, operation, move |result| answer_write(result, reply));
+    shared.tasks.run_or_cancel(caller.pid, operation, move |result| reply_write(result, reply));
 }
 
-pub(super) fn answer_write(result: Result<usize, Errno>, reply: ReplyWrite) {
+pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
     match result {
         // The count is at most the request's length, which fits in 32 bits.
         Ok(written) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),
@@ -354,10 +354,10 @@ pub(super) fn answer_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 impl Shared {
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
     pub(super) fn note_sync(&self, file: &OpenFile) {
-        self.inodes.settled(file.ino());
+        self.inodes.committed(file.ino());
         // Check after recording the commit: a concurrent writer then records its write last.
         if !file.is_settled() {
-            self.inodes.unsettled(file.ino());
+            self.inodes.uncommitted(file.ino());
         }
     }
 }
@@ -378,15 +378,15 @@ pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockO
             return empty(reply)(result.map_err(code));
         }
     }
-    let then = Arc::clone(shared);
+    let fs = Arc::clone(shared);
     let operation = async move {
         let mut result = Ok(());
         if writes {
-            result = then.client.flush(&file).await;
-            then.note_sync(&file);
+            result = fs.client.flush(&file).await;
+            fs.note_sync(&file);
         }
-        let unlocked = if locked { then.client.unlock_ended(&file, owner.0).await } else { Ok(()) };
-        then.client.announce_close(&file).await;
+        let unlocked = if locked { fs.client.unlock_ended(&file, owner.0).await } else { Ok(()) };
+        fs.client.announce_close(&file).await;
         result.and(unlocked)
     };
     shared.tasks.run(pid, operation, empty(reply));
@@ -394,10 +394,10 @@ pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockO
 
 pub(crate) fn fsync(shared: &Arc<Shared>, pid: u32, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let then = Arc::clone(shared);
+    let fs = Arc::clone(shared);
     let operation = async move {
-        let result = then.client.fsync(&file, datasync).await;
-        then.note_sync(&file);
+        let result = fs.client.fsync(&file, datasync).await;
+        fs.note_sync(&file);
         result
     };
     shared.tasks.run(pid, operation, empty(reply));
@@ -407,7 +407,7 @@ pub(crate) fn release(shared: &Arc<Shared>, fh: FileHandle, reply: ReplyEmpty) {
     if let Some(Opened { file, direct, .. }) = shared.files.remove(fh.0) {
         // Writes through a mapping are committed in the background.
         if !file.is_settled() {
-            shared.inodes.unsettled(file.ino());
+            shared.inodes.uncommitted(file.ino());
         }
         shared.inodes.released(file.ino(), !direct);
         shared.client.release(file);

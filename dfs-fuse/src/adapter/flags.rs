@@ -56,14 +56,14 @@ fn get(shared: &Arc<Shared>, pid: u32, ino: Ino, encode: fn(InodeFlags) -> Vec<u
 
 fn set(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: Option<InodeFlags>, reply: ReplyIoctl) {
     let Some(value) = flags.map(InodeFlags::to_value) else { return reply.error(Errno::EOPNOTSUPP) };
-    let then = Arc::clone(shared);
+    let fs = Arc::clone(shared);
     let operation = async move {
-        let set = |by| then.client.setxattr(ino, InodeFlags::XATTR, &value, SetxattrMode::Any, by);
-        then.as_owner(ino, caller, Capability::Fowner, set).await?;
-        then.inodes.changed(ino);
+        let set = |by| fs.client.setxattr(ino, InodeFlags::XATTR, &value, SetxattrMode::Any, by);
+        fs.as_owner(ino, caller, Capability::Fowner, set).await?;
+        fs.inodes.changed(ino);
         // The kernel does not expect an ioctl to change the ctime.
-        then.callbacks.attributes(ino).await;
-        then.sync_inode(ino, None).await
+        fs.callbacks.invalidate_attrs(ino).await;
+        fs.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, |result| match result {
         Ok(()) => reply.ioctl(0, &[]),

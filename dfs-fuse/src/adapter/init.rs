@@ -26,7 +26,7 @@ const MAX_WRITE: u32 = dfs_proto::units::IO_MAX;
 /// - WRITEBACK_CACHE: the kernel would ignore the reported sizes and times, and thus all other clients' changes.
 /// - HANDLE_KILLPRIV, which V2 replaces: it does not report the writer's privileges.
 /// - SETXATTR_EXT: fuser does not pass its flag on.
-const WANTED: &[InitFlags] = &[
+const CAPABILITIES: &[InitFlags] = &[
     InitFlags::FUSE_PARALLEL_DIROPS,
     InitFlags::FUSE_DO_READDIRPLUS,
     InitFlags::FUSE_ASYNC_DIO,
@@ -53,7 +53,7 @@ pub(crate) fn negotiate(
     locks: bool,
     default_permissions: bool,
 ) -> bool {
-    for &flag in WANTED.iter().chain(LOCKS.iter().filter(|_| locks)) {
+    for &flag in CAPABILITIES.iter().chain(LOCKS.iter().filter(|_| locks)) {
         if config.add_capabilities(flag).is_err() {
             log::debug!("the kernel does not support {flag:?}");
         }

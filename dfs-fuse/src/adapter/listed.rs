@@ -25,79 +25,79 @@ const OPENS_MAX: u64 = 32;
 
 /// The state at the time when the kernel began to cache a listing.
 #[derive(Clone, Copy, Debug)]
-struct Last {
-    told: Told,
+struct CachedListing {
+    stamp: Told,
     /// The count of file opens at that time.
     opens: u64,
 }
 
 /// How a new descriptor uses the kernel's readdir cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Cache {
+pub(super) enum CacheUse {
     /// Reads from the cache.
-    Kept,
+    Reuse,
     /// Discards the cache and fills it again.
-    Fresh,
+    Refill,
     /// Leaves the cache untouched.
-    Passed,
+    Bypass,
 }
 
 /// The state of the kernel's readdir cache for all directories.
 #[derive(Debug, Default)]
-pub(crate) struct Listed {
+pub(crate) struct ReaddirCache {
     state: Mutex<State>,
     opens: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    last: HashMap<Ino, Last>,
+    cached: HashMap<Ino, CachedListing>,
     /// Directories whose cache a descriptor has claimed, and whether that cache is still empty.
-    taken: HashMap<Ino, bool>,
+    claimed: HashMap<Ino, bool>,
 }
 
-impl Listed {
+impl ReaddirCache {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Claims the cache for a new descriptor. `left` returns the remaining lease of a listing. Unless the result is
     /// `Bypass`, [`ReaddirCache::release`] must follow.
-    pub(super) fn take(&self, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> Cache {
-        let State { last, taken } = &mut *self.lock();
-        if taken.contains_key(&dir) {
-            return Cache::Passed;
+    pub(super) fn take(&self, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> CacheUse {
+        let State { cached, claimed } = &mut *self.lock();
+        if claimed.contains_key(&dir) {
+            return CacheUse::Bypass;
         }
         let opens = self.opens.load(Ordering::Relaxed);
-        let stands = |last: &Last| opens - last.opens <= OPENS_MAX && left(dir, last.told) >= LEFT;
-        let is_kept = last.get(&dir).is_some_and(stands);
-        taken.insert(dir, !is_kept);
-        if is_kept {
-            return Cache::Kept;
+        let is_valid = |cached: &CachedListing| opens - cached.opens <= OPENS_MAX && left(dir, cached.stamp) >= LEFT;
+        let reuses = cached.get(&dir).is_some_and(is_valid);
+        claimed.insert(dir, !reuses);
+        if reuses {
+            return CacheUse::Reuse;
         }
-        last.remove(&dir);
-        Cache::Fresh
+        cached.remove(&dir);
+        CacheUse::Refill
     }
 
     /// Ends the claim of a descriptor that was released.
-    pub(super) fn give_back(&self, dir: Ino) {
-        self.lock().taken.remove(&dir);
+    pub(super) fn release(&self, dir: Ino) {
+        self.lock().claimed.remove(&dir);
     }
 
     /// Records that the claiming descriptor reads from the start.
-    pub(super) fn begins(&self, dir: Ino, told: Told, left: impl Fn(Ino, Told) -> Duration) {
-        let State { last, taken } = &mut *self.lock();
+    pub(super) fn fill_begins(&self, dir: Ino, stamp: Told, left: impl Fn(Ino, Told) -> Duration) {
+        let State { cached, claimed } = &mut *self.lock();
         // The kernel keeps the start of an incomplete listing across a rewind, so a rewind must not renew the stamp.
-        if !taken.get_mut(&dir).is_some_and(std::mem::take) {
+        if !claimed.get_mut(&dir).is_some_and(std::mem::take) {
             return;
         }
-        if last.len() >= DIRS_MAX {
-            last.retain(|dir, last| left(*dir, last.told) >= LEFT);
-            if last.len() >= DIRS_MAX / 2 {
-                last.clear();
+        if cached.len() >= DIRS_MAX {
+            cached.retain(|dir, cached| left(*dir, cached.stamp) >= LEFT);
+            if cached.len() >= DIRS_MAX / 2 {
+                cached.clear();
             }
         }
-        last.insert(dir, Last { told, opens: self.opens.load(Ordering::Relaxed) });
+        cached.insert(dir, CachedListing { stamp, opens: self.opens.load(Ordering::Relaxed) });
     }
 
     /// Counts a file open.
@@ -116,51 +116,51 @@ mod tests {
         LEFT
     }
 
-    fn list(listed: &Listed, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> Cache {
-        let cache = listed.take(dir, &left);
-        listed.begins(dir, Told::default(), left);
-        listed.give_back(dir);
+    fn list(dirs: &ReaddirCache, dir: Ino, left: impl Fn(Ino, Told) -> Duration) -> CacheUse {
+        let cache = dirs.take(dir, &left);
+        dirs.fill_begins(dir, Told::default(), left);
+        dirs.release(dir);
         cache
     }
 
     #[test]
-    fn a_listing_stands_while_it_is_promised() {
-        let listed = Listed::default();
-        let again = || list(&listed, DIR, long);
+    fn cached_listing_is_reused_while_its_lease_lasts() {
+        let dirs = ReaddirCache::default();
+        let again = || list(&dirs, DIR, long);
         assert_eq!(
-            [again(), again(), list(&listed, Ino(3), long)],
-            [Cache::Fresh, Cache::Kept, Cache::Fresh]
+            [again(), again(), list(&dirs, Ino(3), long)],
+            [CacheUse::Refill, CacheUse::Reuse, CacheUse::Refill]
         );
-        assert_eq!(list(&listed, DIR, |_, _| LEFT - Duration::from_millis(1)), Cache::Fresh);
-        (0..OPENS_MAX).for_each(|_| listed.opened());
-        assert_eq!(again(), Cache::Kept);
-        listed.opened();
+        assert_eq!(list(&dirs, DIR, |_, _| LEFT - Duration::from_millis(1)), CacheUse::Refill);
+        (0..OPENS_MAX).for_each(|_| dirs.opened());
+        assert_eq!(again(), CacheUse::Reuse);
+        dirs.opened();
         assert_eq!(
             [again(), again()],
-            [Cache::Fresh, Cache::Kept],
-            "more times of access were to be asked for"
+            [CacheUse::Refill, CacheUse::Reuse],
+            "too many atimes would need a getattr"
         );
     }
 
     #[test]
-    fn one_descriptor_has_the_list_which_a_rewind_makes_no_younger() {
-        let listed = Listed::default();
-        assert_eq!([listed.take(DIR, long), listed.take(DIR, long)], [Cache::Fresh, Cache::Passed]);
-        listed.begins(DIR, Told::default(), long);
-        assert_eq!(listed.take(DIR, long), Cache::Passed);
-        (0..=OPENS_MAX).for_each(|_| listed.opened());
-        listed.begins(DIR, Told::default(), long);
-        listed.give_back(DIR);
-        assert_eq!(listed.take(DIR, long), Cache::Fresh);
+    fn one_descriptor_claims_the_cache_and_rewind_does_not_renew_it() {
+        let dirs = ReaddirCache::default();
+        assert_eq!([dirs.take(DIR, long), dirs.take(DIR, long)], [CacheUse::Refill, CacheUse::Bypass]);
+        dirs.fill_begins(DIR, Told::default(), long);
+        assert_eq!(dirs.take(DIR, long), CacheUse::Bypass);
+        (0..=OPENS_MAX).for_each(|_| dirs.opened());
+        dirs.fill_begins(DIR, Told::default(), long);
+        dirs.release(DIR);
+        assert_eq!(dirs.take(DIR, long), CacheUse::Refill);
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
-        let listed = Listed::default();
+    fn tracked_directories_are_bounded() {
+        let dirs = ReaddirCache::default();
         for ino in 0..=DIRS_MAX as u64 {
-            list(&listed, Ino(ino), |ino, _| if ino.0 < 9 { LEFT } else { Duration::ZERO });
+            list(&dirs, Ino(ino), |ino, _| if ino.0 < 9 { LEFT } else { Duration::ZERO });
         }
-        let state = listed.lock();
-        assert_eq!((state.last.len(), state.taken.len()), (10, 0));
+        let state = dirs.lock();
+        assert_eq!((state.cached.len(), state.claimed.len()), (10, 0));
     }
 }

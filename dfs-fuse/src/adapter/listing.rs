@@ -40,7 +40,7 @@ struct Page {
     from: u64,
     content: DirPage,
     /// The time of the request to the master, or an earlier time.
-    asked: Instant,
+    requested: Instant,
     /// The index of the reader's next entry.
     next: usize,
 }
@@ -53,7 +53,7 @@ pub(crate) enum Line<'a> {
     /// `..`
     Parent(Ino),
     /// `stamp` is the lease stamp of the name. The stamp in `attr` may predate the directory's last change.
-    Entry { entry: &'a DirEntry, told: Told, attr: &'a ToldAttr },
+    Entry { entry: &'a DirEntry, stamp: Told, attr: &'a ToldAttr },
 }
 
 /// A reply being filled.
@@ -62,7 +62,7 @@ pub(crate) trait Sink {
     fn add(&mut self, line: Line<'_>, next: u64) -> bool;
     /// Returns an inode's attributes without I/O: `listed`, which were requested at `requested`, if they may be shown,
     /// or else cached ones.
-    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, asked: Instant) -> Option<ToldAttr>;
+    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, requested: Instant) -> Option<ToldAttr>;
 }
 
 /// The result of [`Listing::fill`].
@@ -87,8 +87,8 @@ const OFFSET_OF_COOKIE_0: u64 = 2;
 impl Listing {
     /// Stores a page that was requested from the library at `called`.
     pub(crate) fn fetched(&mut self, from: u64, content: DirPage, called: Instant) {
-        let asked = called - content.age;
-        self.page = Some(Page { from, content, asked, next: 0 });
+        let requested = called - content.age;
+        self.page = Some(Page { from, content, requested, next: 0 });
     }
 
     /// Stores individually fetched attributes. `None` means that the inode is gone, and removes its entry.
@@ -110,12 +110,12 @@ impl Listing {
         let Some(page) = self.page.as_mut().filter(|_| !restart) else { return Fill::Fetch { cookie } };
         let Some(start) = page.index_after(cookie) else { return Fill::Fetch { cookie } };
         // Reporting the end of the directory needs no fresh attributes.
-        let holds = if start == page.content.entries.len() {
+        let is_valid = if start == page.content.entries.len() {
             page.content.end
         } else {
-            began.duration_since(page.asked) <= FRESH
+            began.duration_since(page.requested) <= FRESH
         };
-        if !holds {
+        if !is_valid {
             return Fill::Fetch { cookie };
         }
         let mut added = false;
@@ -127,13 +127,13 @@ impl Listing {
                 added = true;
             }
         }
-        let (told, asked) = (page.content.told, page.asked);
+        let (stamp, requested) = (page.content.told, page.requested);
         for entry in &page.content.entries[start..] {
-            let listed = || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told }), asked);
+            let listed = || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told: stamp }), requested);
             let Some(attr) = verified.filter(|attr| attr.ino == entry.ino).or_else(listed) else {
                 return if added { Fill::Done } else { Fill::Verify { ino: entry.ino } };
             };
-            let line = Line::Entry { entry, told, attr: &attr };
+            let line = Line::Entry { entry, stamp, attr: &attr };
             if !sink.add(line, entry.cookie.saturating_add(OFFSET_OF_COOKIE_0)) {
                 return Fill::Done;
             }
@@ -184,21 +184,21 @@ mod tests {
             cookie,
             attr: Some(attr(Ino(100 + cookie))),
         };
-        let (told, age) = (Told::default(), std::time::Duration::ZERO);
-        DirPage { parent: Ino(4), entries: cookies.map(entry).collect(), end, told, age }
+        let (stamp, age) = (Told::default(), std::time::Duration::ZERO);
+        DirPage { parent: Ino(4), entries: cookies.map(entry).collect(), end, told: stamp, age }
     }
 
     #[derive(Default)]
     struct Reply {
         lines: Vec<(String, u64)>,
-        room: usize,
-        unsure: Vec<Ino>,
+        capacity: usize,
+        stale: Vec<Ino>,
     }
 
     impl Sink for Reply {
         fn add(&mut self, line: Line<'_>, next: u64) -> bool {
-            let room = self.lines.len() < self.room;
-            if room {
+            let capacity = self.lines.len() < self.capacity;
+            if capacity {
                 let name = match line {
                     Line::This => ".".to_owned(),
                     Line::Parent(_) => "..".to_owned(),
@@ -206,11 +206,11 @@ mod tests {
                 };
                 self.lines.push((name, next));
             }
-            room
+            capacity
         }
 
         fn attr(&self, ino: Ino, listed: Option<ToldAttr>, _asked: Instant) -> Option<ToldAttr> {
-            listed.filter(|_| !self.unsure.contains(&ino))
+            listed.filter(|_| !self.stale.contains(&ino))
         }
     }
 
@@ -219,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_pages_and_small_replies() {
+    fn listing_spans_pages_and_small_replies() {
         let (mut listing, now) = (Listing::default(), clock::now());
         assert_eq!(listing.fill(0, true, now, &mut Reply::default()), Fill::Fetch { cookie: 0 });
         listing.fetched(0, page(1..5, false), now);
         let mut offset = 0;
         let mut seen = Vec::new();
         loop {
-            let mut reply = Reply { room: 3, ..Reply::default() };
+            let mut reply = Reply { capacity: 3, ..Reply::default() };
             match listing.fill(offset, false, now, &mut reply) {
                 Fill::Done if reply.lines.is_empty() => break,
                 Fill::Done => {}
@@ -243,35 +243,35 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_directory_has_its_two_names() {
+    fn empty_directory_lists_dot_and_dotdot() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..1, true), now);
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(0, false, now, &mut reply), Fill::Done);
         assert_eq!(names(&reply), [".", ".."]);
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Done);
         assert!(reply.lines.is_empty());
     }
 
     #[test]
-    fn seeking_back_finds_its_place() {
+    fn backward_seek_resumes_at_the_cookie() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..9, true), now);
         for (offset, wanted) in [(2 + 6, vec!["7", "8"]), (2 + 3, vec!["4", "5", "6", "7", "8"])] {
-            let mut reply = Reply { room: 9, ..Reply::default() };
+            let mut reply = Reply { capacity: 9, ..Reply::default() };
             assert_eq!(listing.fill(offset, false, now, &mut reply), Fill::Done);
             assert_eq!(names(&reply), wanted);
         }
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(2 + 77, false, now, &mut reply), Fill::Fetch { cookie: 77 });
     }
 
     #[test]
-    fn attributes_that_are_not_sure_are_asked_for() {
+    fn stale_attributes_are_fetched_individually() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
-        let reply = || Reply { room: 9, unsure: vec![Ino(102)], ..Reply::default() };
+        let reply = || Reply { capacity: 9, stale: vec![Ino(102)], ..Reply::default() };
         let mut first = reply();
         assert_eq!(listing.fill(2, false, now, &mut first), Fill::Done);
         assert_eq!(names(&first), ["1"]);
@@ -284,10 +284,10 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_whose_inode_is_gone_is_left_out() {
+    fn entry_of_a_removed_inode_is_omitted() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
-        let mut reply = Reply { room: 9, unsure: vec![Ino(101)], ..Reply::default() };
+        let mut reply = Reply { capacity: 9, stale: vec![Ino(101)], ..Reply::default() };
         assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Verify { ino: Ino(101) });
         listing.verified(Ino(101), None);
         assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Done);
@@ -295,10 +295,10 @@ mod tests {
     }
 
     #[test]
-    fn what_the_master_took_long_for_is_shown() {
+    fn page_fetched_for_this_request_is_shown_however_late() {
         let (mut listing, began) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), began + 2 * FRESH);
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(0, false, began, &mut reply), Fill::Done);
         assert_eq!(names(&reply), [".", "..", "1", "2", "3"]);
     }
@@ -308,9 +308,9 @@ mod tests {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
         let late = now + 2 * FRESH;
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(3, false, late, &mut reply), Fill::Fetch { cookie: 1 });
-        let mut end = Reply { room: 9, ..Reply::default() };
+        let mut end = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(5, false, late, &mut end), Fill::Done);
         assert!(end.lines.is_empty());
     }

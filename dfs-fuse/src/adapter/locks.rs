@@ -27,7 +27,7 @@ impl Lock {
         Range::new(self.start, self.end)
     }
 
-    fn ask(&self) -> Option<LockAsk> {
+    fn request(&self) -> Option<LockAsk> {
         let pid = LockClass::Fcntl.tag(self.process);
         Some(LockAsk { owner: self.owner, pid, range: self.range()?, kind: kind_of(self.typ)? })
     }
@@ -58,9 +58,9 @@ pub(crate) fn set(
         shared.tasks.run(thread, async move { client.unlock(&file, lock.owner, range).await }, empty(reply));
         return;
     }
-    let Some(ask) = lock.ask() else { return reply.error(Errno::EINVAL) };
+    let Some(request) = lock.request() else { return reply.error(Errno::EINVAL) };
     let signal = waits.then(|| shared.tasks.interrupts.any_signal());
-    let operation = async move { client.lock(&file, ask, signal).await };
+    let operation = async move { client.lock(&file, request, signal).await };
     acquire(shared, thread, waits, operation, reply);
 }
 
@@ -93,18 +93,18 @@ fn acquire(
     reply: ReplyEmpty,
 ) {
     if waits {
-        shared.tasks.run_patiently(thread, operation, empty(reply));
+        shared.tasks.run_without_timeout(thread, operation, empty(reply));
     } else {
-        shared.tasks.run_or_stop(thread, operation, empty(reply));
+        shared.tasks.run_or_cancel(thread, operation, empty(reply));
     }
 }
 
 pub(crate) fn test(shared: &Arc<Shared>, thread: u32, fh: FileHandle, lock: Lock, reply: ReplyLock) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let Some(ask) = lock.ask() else { return reply.error(Errno::EINVAL) };
+    let Some(request) = lock.request() else { return reply.error(Errno::EINVAL) };
     let client = shared.client.clone();
-    let operation = async move { client.test_lock(&file, ask).await };
-    let answer = move |result: Result<Option<LockHeld>, Errno>| match result {
+    let operation = async move { client.test_lock(&file, request).await };
+    let respond = move |result: Result<Option<LockHeld>, Errno>| match result {
         Ok(None) => reply.locked(lock.start, lock.end, libc::F_UNLCK, 0),
         Ok(Some(LockHeld { range, kind, pid })) => {
             let typ = match kind {
@@ -115,7 +115,7 @@ pub(crate) fn test(shared: &Arc<Shared>, thread: u32, fh: FileHandle, lock: Lock
         }
         Err(code) => reply.error(code),
     };
-    shared.tasks.run(thread, operation, answer);
+    shared.tasks.run(thread, operation, respond);
 }
 
 #[cfg(test)]
@@ -123,16 +123,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_asks_for() {
+    fn kernel_lock_converts_to_a_request() {
         let lock = |typ, end| Lock { owner: 3, start: 5, end, typ, process: 9 };
         let ever = u64::try_from(i64::MAX).unwrap();
-        let ask = lock(libc::F_WRLCK, ever).ask().unwrap();
+        let request = lock(libc::F_WRLCK, ever).request().unwrap();
         assert_eq!(
-            (ask.kind, ask.range.end, ask.owner, ask.pid),
+            (request.kind, request.range.end, request.owner, request.pid),
             (LockKind::Write, Range::EVER, 3, 0xf100_0009)
         );
-        assert_eq!(lock(libc::F_RDLCK, 5).ask().unwrap().kind, LockKind::Read);
-        assert_eq!(lock(libc::F_UNLCK, 5).ask(), None);
-        assert_eq!(lock(libc::F_RDLCK, 4).ask(), None);
+        assert_eq!(lock(libc::F_RDLCK, 5).request().unwrap().kind, LockKind::Read);
+        assert_eq!(lock(libc::F_UNLCK, 5).request(), None);
+        assert_eq!(lock(libc::F_RDLCK, 4).request(), None);
     }
 }

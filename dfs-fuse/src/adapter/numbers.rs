@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_root_of_a_subdirectory_is_number_one() {
+    fn mounted_subdirectory_has_inode_number_one() {
         let numbers = Numbers::new(Ino(40));
         assert_eq!(numbers.inode(INodeNo(1)), Ino(40));
         assert_eq!(numbers.number(Ino(40)), INodeNo(1));

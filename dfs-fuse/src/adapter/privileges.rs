@@ -109,7 +109,7 @@ impl Shared {
             let by = self.client.privileged_caller(attr);
             self.inodes.attributes(&self.client.setattr(attr.ino, None, set, by).await?);
             // The kernel did not request this change and would show the old mode.
-            self.callbacks.attributes(attr.ino).await;
+            self.callbacks.invalidate_attrs(attr.ino).await;
         }
         Ok(())
     }

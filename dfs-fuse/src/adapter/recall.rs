@@ -28,7 +28,7 @@ impl Upcalls for Recalls {
     fn invalidate(&self, ino: Ino, done: Ack) {
         let pages = self.pages.clone();
         self.runtime.spawn(async move {
-            pages.forget(ino).await;
+            pages.invalidate(ino).await;
             done.ack();
         });
     }
@@ -39,13 +39,13 @@ impl Upcalls for Recalls {
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            this.pages.called_back(&changed.files).await;
+            this.pages.refresh_for_callback(&changed.files).await;
             this.callbacks.changed(&this.runtime, changed, done);
         });
     }
 
     fn forget_all(&self, done: Ack) {
-        self.callbacks.forget_all(&self.runtime, done);
+        self.callbacks.invalidate_all(&self.runtime, done);
     }
 
     fn groups(&self, pid: u32) -> Option<Vec<u32>> {
@@ -70,8 +70,8 @@ pub(crate) struct Kernel {
 }
 
 impl KernelCache for Kernel {
-    fn forget_pages(&self, ino: Ino) -> io::Result<()> {
-        self.device.forget_pages(self.numbers.number(ino).0).map(drop)
+    fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
+        self.device.invalidate_pages(self.numbers.number(ino).0).map(drop)
     }
 
     fn raise_size(&self, ino: Ino, size: u64) -> io::Result<()> {
@@ -80,19 +80,19 @@ impl KernelCache for Kernel {
 }
 
 impl KernelNames for Kernel {
-    fn forget_attributes(&self, ino: Ino) -> io::Result<bool> {
-        self.device.forget_attributes(self.numbers.number(ino).0)
+    fn invalidate_attrs(&self, ino: Ino) -> io::Result<bool> {
+        self.device.invalidate_attrs(self.numbers.number(ino).0)
     }
 
-    fn forget_directory(&self, dir: Ino) -> io::Result<bool> {
-        self.device.forget_pages(self.numbers.number(dir).0)
+    fn invalidate_dir(&self, dir: Ino) -> io::Result<bool> {
+        self.device.invalidate_pages(self.numbers.number(dir).0)
     }
 
-    fn forget_name(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
-        self.device.forget_name(self.numbers.number(dir).0, name)
+    fn invalidate_entry(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
+        self.device.invalidate_entry(self.numbers.number(dir).0, name)
     }
 
-    fn forget_names(&self) -> io::Result<()> {
-        self.device.forget_names()
+    fn invalidate_all_entries(&self) -> io::Result<()> {
+        self.device.invalidate_all_entries()
     }
 }

@@ -27,7 +27,7 @@ const NEXT_REQUEST: Duration = Duration::from_secs(2);
 /// unprotected.
 const TRIES: usize = 100;
 /// The interval between checks of a thread that has sent its request but is not asleep yet.
-const FALLING_ASLEEP: Duration = Duration::from_millis(1);
+const RECHECK: Duration = Duration::from_millis(1);
 
 /// The reason why a thread got ESTALE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,23 +85,23 @@ impl Retries {
 
     fn begin(&self, pid: u32, cause: Cause) {
         self.end(pid, cause);
-        self.young().push(Retry { pid, cause, since: clock::now(), found: None });
+        self.recent().push(Retry { pid, cause, since: clock::now(), found: None });
     }
 
     fn has(&self, pid: u32, cause: Cause) -> bool {
-        self.young().iter().any(|retry| retry.is(pid, cause))
+        self.recent().iter().any(|retry| retry.is(pid, cause))
     }
 
     pub(super) fn end(&self, pid: u32, cause: Cause) {
-        self.young().retain(|retry| !retry.is(pid, cause));
+        self.recent().retain(|retry| !retry.is(pid, cause));
     }
 
     /// Records a lookup result of a retried rename, and returns the previous one.
     fn found(&self, pid: u32, entry: Entry) -> Option<Entry> {
-        self.young().iter_mut().find(|retry| retry.is(pid, Cause::Moved))?.found.replace(entry)
+        self.recent().iter_mut().find(|retry| retry.is(pid, Cause::Moved))?.found.replace(entry)
     }
 
-    fn young(&self) -> MutexGuard<'_, Vec<Retry>> {
+    fn recent(&self) -> MutexGuard<'_, Vec<Retry>> {
         let mut retries = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         retries.retain(|retry| clock::now().duration_since(retry.since) < NEXT_REQUEST);
         retries
@@ -112,7 +112,7 @@ async fn renames(pid: u32) -> bool {
     for _ in 0..TRIES {
         match procfs::renames(pid) {
             Some(renames) => return renames,
-            None => tokio::time::sleep(FALLING_ASLEEP).await,
+            None => tokio::time::sleep(RECHECK).await,
         }
     }
     false
@@ -120,7 +120,7 @@ async fn renames(pid: u32) -> bool {
 
 impl Shared {
     /// Looks up a name for the kernel. `None` means that the kernel must retry the call.
-    pub(super) async fn look_up(
+    pub(super) async fn lookup_with_retry(
         &self,
         parent: Ino,
         name: &[u8],

@@ -10,26 +10,26 @@ use super::{Shared, empty};
 
 /// The effects of a fallocate mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Wish {
+struct Effects {
     /// The range reads as zeros afterwards.
     zeros: bool,
     /// The file extends at least to the end of the range afterwards.
     grows: bool,
     /// The call fails now if free space is insufficient.
-    room: bool,
+    checks_space: bool,
 }
 
 /// Returns `None` for unsupported modes, such as those that shift data within the file or unshare it.
-fn wish(mode: i32) -> Option<Wish> {
+fn effects(mode: i32) -> Option<Effects> {
     const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     const ZERO: i32 = libc::FALLOC_FL_ZERO_RANGE;
     const ZERO_WITHIN: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
     match mode {
-        PUNCH => Some(Wish { zeros: true, grows: false, room: false }),
-        ZERO => Some(Wish { zeros: true, grows: true, room: true }),
-        ZERO_WITHIN => Some(Wish { zeros: true, grows: false, room: true }),
-        0 => Some(Wish { zeros: false, grows: true, room: true }),
-        libc::FALLOC_FL_KEEP_SIZE => Some(Wish { zeros: false, grows: false, room: true }),
+        PUNCH => Some(Effects { zeros: true, grows: false, checks_space: false }),
+        ZERO => Some(Effects { zeros: true, grows: true, checks_space: true }),
+        ZERO_WITHIN => Some(Effects { zeros: true, grows: false, checks_space: true }),
+        0 => Some(Effects { zeros: false, grows: true, checks_space: true }),
+        libc::FALLOC_FL_KEEP_SIZE => Some(Effects { zeros: false, grows: false, checks_space: true }),
         _ => None,
     }
 }
@@ -43,23 +43,23 @@ pub(crate) fn fallocate(
     reply: ReplyEmpty,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let Some(wish) = wish(mode) else { return reply.error(Errno::EOPNOTSUPP) };
-    let then = Arc::clone(shared);
+    let Some(effects) = effects(mode) else { return reply.error(Errno::EOPNOTSUPP) };
+    let fs = Arc::clone(shared);
     let operation = async move {
         let ino = file.ino();
-        let client = &then.client;
-        if wish.room {
+        let client = &fs.client;
+        if effects.checks_space {
             client.check_room(&file, offset, len).await?;
         }
-        then.before_data_change(ino, caller, DataChange { appends: !wish.zeros, unprivileged: None }).await?;
-        if wish.zeros {
+        fs.before_data_change(ino, caller, DataChange { appends: !effects.zeros, unprivileged: None }).await?;
+        if effects.zeros {
             client.punch(&file, offset, len).await?;
         }
-        if wish.grows {
+        if effects.grows {
             client.extend(&file, offset.saturating_add(len)).await?;
         }
-        then.inodes.written(ino, if wish.grows { offset.saturating_add(len) } else { 0 });
-        then.sync_inode(ino, Some(&file)).await
+        fs.inodes.written(ino, if effects.grows { offset.saturating_add(len) } else { 0 });
+        fs.sync_inode(ino, Some(&file)).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -72,15 +72,15 @@ pub(crate) fn seek(
     reply: ReplyLseek,
 ) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-    let what = match whence {
+    let target = match whence {
         libc::SEEK_DATA => Seek::Data,
         libc::SEEK_HOLE => Seek::Hole,
         // The kernel handles the other modes itself.
         _ => return reply.error(Errno::EINVAL),
     };
     let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-    let then = Arc::clone(shared);
-    let operation = async move { then.client.seek(&file, offset, what).await };
+    let fs = Arc::clone(shared);
+    let operation = async move { fs.client.seek(&file, offset, target).await };
     shared.tasks.run(pid, operation, |found| match found {
         Ok(Some(at)) => reply.offset(i64::try_from(at).unwrap_or(i64::MAX)),
         Ok(None) => reply.error(Errno::ENXIO),
@@ -93,9 +93,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_stays_in_its_place_is_served() {
+    fn fallocate_supports_only_in_place_modes() {
         let keep = libc::FALLOC_FL_KEEP_SIZE;
-        let zeros = |mode| wish(mode).map(|wish| (wish.zeros, wish.grows));
+        let zeros = |mode| effects(mode).map(|effects| (effects.zeros, effects.grows));
         assert_eq!((zeros(0), zeros(keep)), (Some((false, true)), Some((false, false))));
         assert_eq!(zeros(libc::FALLOC_FL_PUNCH_HOLE | keep), Some((true, false)));
         assert_eq!(zeros(libc::FALLOC_FL_ZERO_RANGE), Some((true, true)));
@@ -107,7 +107,7 @@ mod tests {
             libc::FALLOC_FL_UNSHARE_RANGE,
             libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE | keep,
         ] {
-            assert_eq!(wish(mode), None, "{mode}");
+            assert_eq!(effects(mode), None, "{mode}");
         }
     }
 }

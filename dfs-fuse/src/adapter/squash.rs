@@ -35,12 +35,12 @@ impl Shared {
     }
 
     /// Returns the attributes for a reply to the user `viewer`.
-    pub(super) fn shown_to(&self, attr: &Attr, viewer: u32) -> FileAttr {
-        let shown = self.shown(attr);
-        if self.alias_of(viewer) == Some(attr.uid) { FileAttr { uid: viewer, ..shown } } else { shown }
+    pub(super) fn kernel_attr_for(&self, attr: &Attr, viewer: u32) -> FileAttr {
+        let kernel_attr = self.kernel_attr(attr);
+        if self.alias_of(viewer) == Some(attr.uid) { FileAttr { uid: viewer, ..kernel_attr } } else { kernel_attr }
     }
 
-    /// Returns the owner that a user means in chown(2): the inverse of [`Shared::shown_to`].
+    /// Returns the owner that a user means in chown(2): the inverse of [`Shared::kernel_attr_for`].
     pub(super) fn meant_owner(&self, uid: u32, caller: Caller) -> u32 {
         self.alias_of(caller.uid).filter(|_| uid == caller.uid).unwrap_or(uid)
     }
@@ -60,7 +60,7 @@ impl Shared {
     pub(super) async fn check_mapped(&self, caller: Caller, ino: Ino, rights: u16) -> Result<(), Error> {
         let attr = match current_attr(&self.client, ino).await {
             // A program can still be in a directory that was removed.
-            Err(Error::Stale) => self.inodes.without_names(ino).ok_or(Error::Stale)?,
+            Err(Error::Stale) => self.inodes.unlinked_attr(ino).ok_or(Error::Stale)?,
             attr => attr?,
         };
         let user =
@@ -69,7 +69,7 @@ impl Shared {
     }
 }
 
-/// Answers access(2) and chdir(2), which the kernel sends only to a mount without `default_permissions`.
+/// Serves access(2) and chdir(2), which the kernel sends only to a mount without `default_permissions`.
 pub(super) fn access(shared: &Arc<Shared>, caller: Caller, ino: Ino, mask: i32, reply: ReplyEmpty) {
     let rights = u16::try_from(mask).unwrap_or(0) & (READ | WRITE | SEARCH);
     if rights & WRITE != 0 && ino.is_in_snapshot() {

@@ -28,7 +28,7 @@ use fuser::Errno;
 use tokio::runtime::Handle;
 
 use super::retries::Retries;
-use crate::config::Patience;
+use crate::config::RetryMode;
 use crate::inodes::Inodes;
 use crate::procfs;
 use crate::stats::{Kind, Stats};
@@ -48,7 +48,7 @@ const GRACE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct Tasks {
     runtime: Handle,
-    patience: Patience,
+    retry_mode: RetryMode,
     parked: Arc<Parked>,
     stats: Arc<Stats>,
     pub(super) retries: Arc<Retries>,
@@ -72,18 +72,18 @@ impl From<u32> for Waiter {
 
 /// The reason for releasing a caller before its operation has finished.
 #[derive(Clone, Copy, Debug)]
-enum GaveUp {
+enum ReleaseReason {
     Interrupted,
     TimedOut,
 }
 
 impl Tasks {
     /// Creates a runner whose tasks run on `runtime`.
-    pub(crate) fn new(runtime: Handle, patience: Patience, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
+    pub(crate) fn new(runtime: Handle, retry_mode: RetryMode, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
         let parked = Arc::new(Parked::default());
         // Only a task checks for signals, so parked operations become tasks well before the first check is due.
         runtime.spawn(Arc::clone(&parked).resume_old(CHECK / 4));
-        Tasks { runtime, patience, parked, stats, retries: Retries::new(inodes), interrupts: Arc::default() }
+        Tasks { runtime, retry_mode, parked, stats, retries: Retries::new(inodes), interrupts: Arc::default() }
     }
 
     /// Runs `operation` for the thread `pid` and passes its result to `respond`.
@@ -91,9 +91,9 @@ impl Tasks {
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_or_undo(pid, operation, answer, drop);
+        self.run_or_undo(pid, operation, respond, drop);
     }
 
     /// Like [`Tasks::run`], but passes the result to `undo` if it arrives after the caller was released.
@@ -101,30 +101,30 @@ impl Tasks {
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: impl FnOnce(T) + Send + 'static,
     ) {
-        self.run_for(self.patience, pid.into(), operation, answer, Some(undo));
+        self.run_for(self.retry_mode, pid.into(), operation, respond, Some(undo));
     }
 
     /// Like [`Tasks::run`], but cancels the operation before the caller is released.
-    pub(crate) fn run_or_stop<T: Send + 'static>(
+    pub(crate) fn run_or_cancel<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.patience, pid.into(), operation, answer, None::<fn(T)>);
+        self.run_for(self.retry_mode, pid.into(), operation, respond, None::<fn(T)>);
     }
 
-    /// [`Tasks::run_or_stop`] without the `soft` timeout, for an operation that waits for other applications.
-    pub(crate) fn run_patiently<T: Send + 'static>(
+    /// [`Tasks::run_or_cancel`] without the `soft` timeout, for an operation that waits for other applications.
+    pub(crate) fn run_without_timeout<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(Patience::Hard, pid.into(), operation, answer, None::<fn(T)>);
+        self.run_for(RetryMode::Hard, pid.into(), operation, respond, None::<fn(T)>);
     }
 
     /// [`Tasks::run`] for a read. One that fills the page cache also ends when its reader has exited.
@@ -133,13 +133,13 @@ impl Tasks {
         pid: u32,
         fills_pages: bool,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.patience, Waiter { pid, fills_pages }, operation, answer, Some(drop));
+        self.run_for(self.retry_mode, Waiter { pid, fills_pages }, operation, respond, Some(drop));
     }
 
     /// Runs work that continues after the reply was sent. Like an operation, it starts on this thread.
-    pub(crate) fn run_on(&self, rest: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn run_after_reply(&self, rest: impl Future<Output = ()> + Send + 'static) {
         self.stats.leave();
         let _entered = self.runtime.enter();
         if let Started::Waits(rest, parking) = begin(Box::pin(trace::carry(Box::pin(rest)))) {
@@ -149,40 +149,40 @@ impl Tasks {
 
     fn run_for<T: Send + 'static>(
         &self,
-        patience: Patience,
+        retry_mode: RetryMode,
         waiter: Waiter,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: Option<impl FnOnce(T) + Send + 'static>,
     ) {
         let _entered = self.runtime.enter();
         let pid = waiter.pid;
-        let call = Call { what: Stats::at(), pid };
+        let call = Call { request: Stats::current(), pid };
         let (operation, parking) = match begin(Box::pin(operation)) {
-            Started::Done(result) => return answer(result.map_err(|error| call.told(error, &self.retries))),
+            Started::Done(result) => return respond(result.map_err(|error| call.report(error, &self.retries))),
             Started::Waits(operation, parking) => (operation, parking),
         };
-        let (stats, place) = (Arc::clone(&self.stats), self.stats.take_along(pid));
+        let (stats, deferred) = (Arc::clone(&self.stats), self.stats.defer(pid));
         let registration = self.interrupts.register();
         let retries = Arc::clone(&self.retries);
-        let answered = move || place.into_iter().for_each(|place| stats.late_answer(place));
+        let replied = move || deferred.into_iter().for_each(|deferred| stats.finish_deferred(deferred));
         let rest = async move {
             let mut operation = operation;
             let waited = tokio::select! {
                 // Poll the result first: it causes most wake-ups, and then no timer is created.
                 biased;
                 result = &mut operation => Ok(result),
-                reason = let_go(waiter, call.what.map(|what| what.kind), &registration, patience) => Err(reason),
+                reason = wait_for_release(waiter, call.request.map(|request| request.kind), &registration, retry_mode) => Err(reason),
             };
             match waited {
                 Ok(result) => {
-                    answer(result.map_err(|error| call.told(error, &retries)));
-                    answered();
+                    respond(result.map_err(|error| call.report(error, &retries)));
+                    replied();
                 }
                 Err(reason) => {
                     let rest = undo.map(|undo| (undo, operation));
-                    answer(Err(reason.code()));
-                    answered();
+                    respond(Err(reason.code()));
+                    replied();
                     if let Some((undo, operation)) = rest
                         && let Ok(late) = operation.await
                     {
@@ -216,35 +216,35 @@ impl Waiter {
 }
 
 /// Resolves when the caller must stop waiting.
-async fn let_go(
+async fn wait_for_release(
     waiter: Waiter,
     kind: Option<Kind>,
     registration: &Registration,
-    patience: Patience,
-) -> GaveUp {
+    retry_mode: RetryMode,
+) -> ReleaseReason {
     let released = async {
         let since = tokio::time::Instant::now();
         loop {
             let follows = kind.is_some_and(|kind| registration.follows_signal(waiter.pid, kind));
             tokio::time::sleep(if follows { CHECK / 4 } else { CHECK }).await;
             if waiter.is_released(kind, registration, since.elapsed()) {
-                return GaveUp::Interrupted;
+                return ReleaseReason::Interrupted;
             }
         }
     };
-    match patience {
-        Patience::Hard => released.await,
-        Patience::Soft { timeo } => {
-            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(GaveUp::TimedOut)
+    match retry_mode {
+        RetryMode::Hard => released.await,
+        RetryMode::Soft { timeo } => {
+            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(ReleaseReason::TimedOut)
         }
     }
 }
 
-impl GaveUp {
+impl ReleaseReason {
     fn code(self) -> Errno {
         match self {
-            GaveUp::Interrupted => Errno::EINTR,
-            GaveUp::TimedOut => Errno::ETIMEDOUT,
+            ReleaseReason::Interrupted => Errno::EINTR,
+            ReleaseReason::TimedOut => Errno::ETIMEDOUT,
         }
     }
 }
@@ -267,55 +267,55 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_soft_mount_lets_go_and_undoes_what_came_late() {
-        let patience = Patience::Soft { timeo: Duration::from_secs(2) };
-        let tasks = Tasks::new(Handle::current(), patience, Arc::default(), Arc::new(Inodes::new()));
-        let (answers, answered) = mpsc::channel();
+    async fn soft_mount_times_out_and_undoes_the_late_result() {
+        let retry_mode = RetryMode::Soft { timeo: Duration::from_secs(2) };
+        let tasks = Tasks::new(Handle::current(), retry_mode, Arc::default(), Arc::new(Inodes::new()));
+        let (replies, replied) = mpsc::channel();
         let (undone, undo) = tokio::sync::oneshot::channel();
         let slow = async {
             tokio::time::sleep(Duration::from_secs(60)).await;
             Ok(7)
         };
-        let answer = move |result: Result<i32, Errno>| answers.send(result).unwrap();
-        tasks.run_or_undo(0, slow, answer, move |late| undone.send(late).unwrap());
+        let respond = move |result: Result<i32, Errno>| replies.send(result).unwrap();
+        tasks.run_or_undo(0, slow, respond, move |late| undone.send(late).unwrap());
         assert_eq!(undo.await.unwrap(), 7);
-        assert_eq!(answered.recv().unwrap(), Err(Errno::ETIMEDOUT));
+        assert_eq!(replied.recv().unwrap(), Err(Errno::ETIMEDOUT));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_to_stop_has_stopped_when_the_program_is_let_go() {
-        let patience = Patience::Soft { timeo: Duration::from_secs(2) };
-        let tasks = Tasks::new(Handle::current(), patience, Arc::default(), Arc::new(Inodes::new()));
+    async fn operation_is_cancelled_before_the_caller_is_released() {
+        let retry_mode = RetryMode::Soft { timeo: Duration::from_secs(2) };
+        let tasks = Tasks::new(Handle::current(), retry_mode, Arc::default(), Arc::new(Inodes::new()));
         let alive = Arc::new(());
-        let (answers, answered) = tokio::sync::oneshot::channel();
+        let (replies, replied) = tokio::sync::oneshot::channel();
         let seen = Arc::downgrade(&alive);
         let slow = async move {
             tokio::time::sleep(Duration::from_secs(60)).await;
             drop(alive);
             Ok(())
         };
-        let answer = move |result: Result<(), Errno>| answers.send((result, seen.strong_count())).unwrap();
-        tasks.run_or_stop(0, slow, answer);
-        assert_eq!(answered.await.unwrap(), (Err(Errno::ETIMEDOUT), 0));
+        let respond = move |result: Result<(), Errno>| replies.send((result, seen.strong_count())).unwrap();
+        tasks.run_or_cancel(0, slow, respond);
+        assert_eq!(replied.await.unwrap(), (Err(Errno::ETIMEDOUT), 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hard_mount_waits() {
-        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default(), Arc::new(Inodes::new()));
-        let (answers, answered) = tokio::sync::oneshot::channel();
+    async fn hard_mount_never_times_out() {
+        let tasks = Tasks::new(Handle::current(), RetryMode::Hard, Arc::default(), Arc::new(Inodes::new()));
+        let (replies, replied) = tokio::sync::oneshot::channel();
         let slow = async {
             tokio::time::sleep(Duration::from_secs(86_400)).await;
             Err::<(), Error>(Error::NoSpace)
         };
-        tasks.run(std::process::id(), slow, |result| answers.send(result).unwrap());
-        assert_eq!(answered.await.unwrap(), Err(Errno::ENOSPC));
+        tasks.run(std::process::id(), slow, |result| replies.send(result).unwrap());
+        assert_eq!(replied.await.unwrap(), Err(Errno::ENOSPC));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_goes_on_after_an_answer_comes_to_its_end() {
-        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default(), Arc::new(Inodes::new()));
+    async fn work_after_the_reply_runs_to_completion() {
+        let tasks = Tasks::new(Handle::current(), RetryMode::Hard, Arc::default(), Arc::new(Inodes::new()));
         let (ends, ended) = tokio::sync::oneshot::channel();
-        tasks.run_on(async {
+        tasks.run_after_reply(async {
             tokio::time::sleep(Duration::from_millis(10)).await;
             ends.send(()).unwrap();
         });
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_stays_in_the_handler() {
+    fn handler_panic_is_caught() {
         guarded(|| panic!("expected by this test"));
     }
 }

@@ -56,10 +56,10 @@ pub(crate) fn get(
     }
     if name == OPTIONS_XATTR.as_bytes() && ino == shared.numbers.root {
         shared.mount_flags.refresh();
-        return answer(Ok(shared.published_options.clone()), size, reply);
+        return respond(Ok(shared.published_options.clone()), size, reply);
     }
     if name == MASTER {
-        return answer(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
+        return respond(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
     }
     if name == CREDENTIAL {
         let path = if shared.client.is_authenticated() {
@@ -67,13 +67,13 @@ pub(crate) fn get(
         } else {
             dfs_auth::NONE.as_ref()
         };
-        return answer(Ok(path.as_bytes().to_vec()), size, reply);
+        return respond(Ok(path.as_bytes().to_vec()), size, reply);
     }
     if name == ROOT {
-        return answer(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
+        return respond(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
     }
     if name == INODE {
-        return answer(Ok(ino.0.to_string().into_bytes()), size, reply);
+        return respond(Ok(ino.0.to_string().into_bytes()), size, reply);
     }
     if name == BIRTH {
         let client = shared.client.clone();
@@ -81,36 +81,36 @@ pub(crate) fn get(
             let born = client.getattr(ino).await?.btime;
             Ok(format!("{}.{:09}", born.sec, born.nsec).into_bytes())
         };
-        return shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
+        return shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
     }
     // The kernel reads security.capability before a first write, and the ACL of every inode that a non-owner uses.
     // Almost no file has any attribute.
     if name != USAGE_XATTR && shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
     }
-    let (asker, name) = (Arc::clone(shared), name.to_vec());
+    let (fetcher, name) = (Arc::clone(shared), name.to_vec());
     let operation = async move {
-        if name.starts_with(b"user.") && asker.is_mapped(caller) {
-            Box::pin(asker.check_mapped(caller, ino, READ)).await?;
+        if name.starts_with(b"user.") && fetcher.is_mapped(caller) {
+            Box::pin(fetcher.check_mapped(caller, ino, READ)).await?;
         }
-        match asker.client.getxattr(ino, &name).await {
+        match fetcher.client.getxattr(ino, &name).await {
             // A removed directory may still be a working directory, and the kernel reads its ACL before every operation
             // in it.
             Err(Error::Stale)
-                if asker.inodes.without_names(ino).is_some_and(|attr| attr.kind == FileKind::Dir) =>
+                if fetcher.inodes.unlinked_attr(ino).is_some_and(|attr| attr.kind == FileKind::Dir) =>
             {
                 Err(Error::NoData)
             }
             value => value,
         }
     };
-    shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
+    shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
 }
 
 pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, reply: ReplyXattr) {
     // Tools that copy files send this request twice for each file.
     if let Some(names) = shared.client.try_listxattr(ino) {
-        return answer(Ok(joined(&names)), size, reply);
+        return respond(Ok(joined(&names)), size, reply);
     }
     let client = shared.client.clone();
     let operation = async move {
@@ -123,7 +123,7 @@ pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, re
     };
     shared
         .tasks
-        .run(caller.pid, operation, move |result| answer(result.map(|names| joined(&names)), size, reply));
+        .run(caller.pid, operation, move |result| respond(result.map(|names| joined(&names)), size, reply));
 }
 
 /// Joins the names, each terminated by a NUL.
@@ -131,7 +131,7 @@ fn joined(names: &[Vec<u8>]) -> Vec<u8> {
     names.iter().flat_map(|name| name.iter().copied().chain([0])).collect()
 }
 
-fn answer(result: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
+fn respond(result: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
     let value = match result {
         Ok(value) => value,
         Err(code) => return reply.error(code),
@@ -160,18 +160,18 @@ pub(crate) fn set(
         shared.inodes.changed(ino);
         return reply.ok();
     }
-    let (client, then) = (shared.client.clone(), Arc::clone(shared));
+    let (client, fs) = (shared.client.clone(), Arc::clone(shared));
     let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
     let operation = async move {
         let set = |by| client.setxattr(ino, &name, &value, mode, by);
         if name == acl::ACCESS {
             let before = current_attr(&client, ino).await?;
-            Box::pin(then.change_setgid_inode(&before, caller, Capability::Fowner, set)).await?;
+            Box::pin(fs.change_setgid_inode(&before, caller, Capability::Fowner, set)).await?;
         } else {
-            then.as_owner(ino, caller, Capability::Fowner, set).await?;
+            fs.as_owner(ino, caller, Capability::Fowner, set).await?;
         }
-        then.inodes.changed(ino);
-        then.sync_inode(ino, None).await
+        fs.inodes.changed(ino);
+        fs.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -189,11 +189,11 @@ pub(crate) fn remove(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &OsSt
     if name.as_bytes() == InodeFlags::XATTR {
         return reply.error(Errno::EOPNOTSUPP);
     }
-    let (client, then, name) = (shared.client.clone(), Arc::clone(shared), name.as_bytes().to_vec());
+    let (client, fs, name) = (shared.client.clone(), Arc::clone(shared), name.as_bytes().to_vec());
     let operation = async move {
-        then.as_owner(ino, caller, Capability::Fowner, |by| client.removexattr(ino, &name, by)).await?;
-        then.inodes.changed(ino);
-        then.sync_inode(ino, None).await
+        fs.as_owner(ino, caller, Capability::Fowner, |by| client.removexattr(ino, &name, by)).await?;
+        fs.inodes.changed(ino);
+        fs.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }

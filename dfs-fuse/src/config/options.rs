@@ -16,7 +16,7 @@ pub(super) const HELP: &str = include_str!("options.txt");
 
 /// How long a call may wait for an unresponsive cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Patience {
+pub(crate) enum RetryMode {
     /// Wait indefinitely. A killed caller is still released.
     Hard,
     /// After `timeo`, the call fails with ETIMEDOUT, or with EIO for buffered writes.
@@ -35,9 +35,9 @@ pub(crate) struct Options {
     pub(crate) recover: bool,
     /// `None` allows other users only if root mounts.
     pub(crate) allow_other: Option<bool>,
-    pub(crate) patience: Patience,
+    pub(crate) retry_mode: RetryMode,
     /// `timeo` was given without `soft`. Unlike on NFS, it then has no effect.
-    pub(crate) timeo_in_vain: bool,
+    pub(crate) timeo_ignored: bool,
     /// Bytes that the client may buffer and cache; `None` leaves it to the client.
     pub(crate) cache_bytes: Option<u64>,
     pub(crate) max_background: u16,
@@ -166,10 +166,10 @@ impl Options {
         // The master refuses servers with newer state than its own, so a wait for data that only they have would never
         // end.
         let soft = soft.unwrap_or(options.recover);
-        options.timeo_in_vain = timeo.is_some() && !soft;
+        options.timeo_ignored = timeo.is_some() && !soft;
         let usual = if options.recover { RECOVER_DECISECONDS } else { TIMEO_DECISECONDS };
         let timeo = timeo.unwrap_or(Duration::from_millis(usual * 100));
-        options.patience = if soft { Patience::Soft { timeo } } else { Patience::Hard };
+        options.retry_mode = if soft { RetryMode::Soft { timeo } } else { RetryMode::Hard };
         Ok(options)
     }
 
@@ -180,8 +180,8 @@ impl Options {
             contexts: BTreeMap::new(),
             recover: false,
             allow_other: None,
-            patience: Patience::Hard,
-            timeo_in_vain: false,
+            retry_mode: RetryMode::Hard,
+            timeo_ignored: false,
             cache_bytes: None,
             max_background: MAX_BACKGROUND,
             busy_poll: true,
@@ -395,7 +395,7 @@ mod tests {
     #[test]
     fn defaults() {
         let options = parse("").unwrap();
-        assert_eq!(options.patience, Patience::Hard);
+        assert_eq!(options.retry_mode, RetryMode::Hard);
         assert_eq!(options.flags, Flags::default());
         assert_eq!((options.allow_other, options.max_background), (None, 64));
         assert_eq!((options.fs_name.to_str().unwrap(), options.subtype.as_str()), ("m:1", "dfs"));
@@ -403,23 +403,23 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_wins() {
+    fn later_option_overrides_earlier_one() {
         assert!(!parse("ro,rw").unwrap().flags.read_only);
-        assert_eq!(parse("soft,timeo=5,hard").unwrap().patience, Patience::Hard);
-        let soft = Patience::Soft { timeo: Duration::from_millis(500) };
-        assert_eq!(parse("timeo=5,soft").unwrap().patience, soft);
-        let in_vain = |list| parse(list).unwrap().timeo_in_vain;
-        assert_eq!(["timeo=5", "timeo=5,soft", "hard"].map(in_vain), [true, false, false]);
+        assert_eq!(parse("soft,timeo=5,hard").unwrap().retry_mode, RetryMode::Hard);
+        let soft = RetryMode::Soft { timeo: Duration::from_millis(500) };
+        assert_eq!(parse("timeo=5,soft").unwrap().retry_mode, soft);
+        let ignored = |list| parse(list).unwrap().timeo_ignored;
+        assert_eq!(["timeo=5", "timeo=5,soft", "hard"].map(ignored), [true, false, false]);
     }
 
     #[test]
-    fn recover_reads_and_does_not_wait_for_ever() {
+    fn recover_requires_read_only_and_defaults_to_soft() {
         assert_eq!(parse("recover"), Err(OptionsError::RecoverWrites));
         assert_eq!(parse("ro,recover,rw"), Err(OptionsError::RecoverWrites));
         let options = parse("ro,recover").unwrap();
         let timeo = Duration::from_secs(10);
-        assert_eq!((options.recover, options.patience), (true, Patience::Soft { timeo }));
-        assert_eq!(parse("hard,ro,recover").unwrap().patience, Patience::Hard);
+        assert_eq!((options.recover, options.retry_mode), (true, RetryMode::Soft { timeo }));
+        assert_eq!(parse("hard,ro,recover").unwrap().retry_mode, RetryMode::Hard);
     }
 
     #[test]
@@ -451,13 +451,13 @@ mod tests {
     }
 
     #[test]
-    fn accepts_what_mount_and_fstab_add() {
+    fn accepts_generic_mount_and_fstab_options() {
         parse("defaults,_netdev,nofail,x-systemd.requires=network.target,rw,dev,suid,comment=a b,,user")
             .unwrap();
     }
 
     #[test]
-    fn an_escaped_comma_does_not_split() {
+    fn escaped_comma_does_not_split() {
         assert_eq!(split(&["a\\,b,c".into()]), ["a,b", "c"]);
     }
 

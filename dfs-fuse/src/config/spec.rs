@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subdir_is_within_the_directory() {
+    fn subdir_is_relative_to_the_source_directory() {
         let within = |spec: &str, dir| Spec::parse(spec).unwrap().within(dir);
         let names =
             |spec, dir| within(spec, dir).unwrap().sub_names().map(<[u8]>::to_vec).collect::<Vec<_>>();

@@ -29,19 +29,19 @@ pub(crate) struct Lag {
     /// The largest size reported since the last refresh. Unlike `size_max`, it does not assume that a reply is applied.
     longest: u64,
     /// An open found stale attributes in the kernel.
-    is_corrected: bool,
+    was_stale: bool,
     mark: Mark,
     /// The largest size that was to be raised since the last setattr or link request.
-    reaches: u64,
+    raised_to: u64,
     /// The reply to that request, until the kernel is known to have applied it.
-    forced: Option<Forced>,
-    cut: Option<Cut>,
+    forced: Option<ForcedReply>,
+    truncation: Option<RemoteTruncation>,
 }
 
 /// Another client has truncated the file below the size that the kernel may have, and the pages have been dropped
 /// since.
 #[derive(Clone, Copy, Debug)]
-struct Cut {
+struct RemoteTruncation {
     size: u64,
     /// The ctime in the first reply after the truncation.
     ctime: Option<Timespec>,
@@ -49,7 +49,7 @@ struct Cut {
 
 /// A reply whose size the kernel applies unconditionally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Forced {
+pub(crate) struct ForcedReply {
     /// Distinguishes the reply from others for the same inode.
     number: u32,
     pub(crate) size: u64,
@@ -78,7 +78,7 @@ pub(crate) struct Mark {
     /// Truncations by this client.
     truncations: u32,
     /// Truncations by other clients.
-    cuts: u32,
+    remote_truncations: u32,
 }
 
 impl Lag {
@@ -89,7 +89,7 @@ impl Lag {
 
     /// Returns whether the kernel's cache may be stale even if the file is not shared now.
     pub(crate) fn may_be_behind(&self) -> bool {
-        self.pages != Pages::Granted || self.is_corrected
+        self.pages != Pages::Granted || self.was_stale
     }
 
     /// Records an event after which the kernel may assume that the file extends to `end`.
@@ -100,78 +100,78 @@ impl Lag {
     }
 
     /// Records a reply with this size, which the kernel may apply or discard.
-    pub(super) fn told(&mut self, size: u64) {
+    pub(super) fn record_reply(&mut self, size: u64) {
         self.size_min = self.size_min.min(size);
         self.touch(size);
     }
 
-    pub(super) fn forgets_attributes(&mut self) {
-        self.is_corrected = true;
+    pub(super) fn attrs_invalidated(&mut self) {
+        self.was_stale = true;
         self.touch(0);
     }
 
     /// Records that this client has set the size, before the reply is sent.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
-        (self.cut, self.longest) = (None, 0);
+        (self.truncation, self.longest) = (None, 0);
     }
 
     /// Returns whether attributes fetched after `requested` may predate another client's truncation. If so, the kernel
     /// discards the reply, and no notification must be sent for it.
-    pub(crate) fn is_cut_since(&self, asked: Mark) -> bool {
-        self.mark.cuts != asked.cuts
+    pub(crate) fn is_truncated_since(&self, requested: Mark) -> bool {
+        self.mark.remote_truncations != requested.remote_truncations
     }
 
     /// Records a setattr or link request, which proves that the kernel has applied the reply to the previous one.
-    pub(crate) fn change_asked(&mut self) {
-        (self.reaches, self.forced) = (0, None);
+    pub(crate) fn change_requested(&mut self) {
+        (self.raised_to, self.forced) = (0, None);
     }
 
     /// Records the reply to a setattr or link that found or set this size, before it is sent.
-    pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> Forced {
+    pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> ForcedReply {
         // The order of another client's write and this truncation is unknown here.
-        let size = if truncates { size } else { size.max(self.reaches) };
-        self.told(size);
-        *self.forced.insert(Forced { number: self.mark.touches, size, thread, is_sent: false })
+        let size = if truncates { size } else { size.max(self.raised_to) };
+        self.record_reply(size);
+        *self.forced.insert(ForcedReply { number: self.mark.touches, size, thread, is_sent: false })
     }
 
-    pub(crate) fn sent(&mut self, answer: Forced) {
-        if let Some(forced) = self.forced.as_mut().filter(|forced| forced.number == answer.number) {
+    pub(crate) fn sent(&mut self, reply: ForcedReply) {
+        if let Some(forced) = self.forced.as_mut().filter(|forced| forced.number == reply.number) {
             forced.is_sent = true;
         }
     }
 
     /// Returns the reply's current state, or `None` if the kernel has applied it.
-    pub(crate) fn untaken(&self, answer: Forced) -> Option<Forced> {
-        self.forced.filter(|forced| forced.number == answer.number)
+    pub(crate) fn unapplied(&self, reply: ForcedReply) -> Option<ForcedReply> {
+        self.forced.filter(|forced| forced.number == reply.number)
     }
 
-    pub(crate) fn taken(&mut self, answer: Forced) {
-        self.forced.take_if(|forced| forced.number == answer.number);
+    pub(crate) fn applied(&mut self, reply: ForcedReply) {
+        self.forced.take_if(|forced| forced.number == reply.number);
     }
 
     /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
     /// again.
-    pub(crate) fn will_raise(&mut self, size: u64, asked: Mark) -> Option<Forced> {
-        if self.mark.truncations != asked.truncations {
+    pub(crate) fn will_raise(&mut self, size: u64, requested: Mark) -> Option<ForcedReply> {
+        if self.mark.truncations != requested.truncations {
             return None;
         }
-        self.reaches = self.reaches.max(size);
+        self.raised_to = self.raised_to.max(size);
         self.forced.filter(|forced| forced.size < size)
     }
 
     /// Returns whether pages must be dropped before replying with `attr`.
-    pub(crate) fn must_drop(&mut self, attr: &Attr, asked: Mark, is_shared: bool) -> bool {
+    pub(crate) fn must_drop(&mut self, attr: &Attr, requested: Mark, is_shared: bool) -> bool {
         if self.pages == Pages::Granted && !is_shared {
             return false;
         }
-        self.cut.take_if(|cut| attr.size != cut.size || *cut.ctime.get_or_insert(attr.ctime) != attr.ctime);
-        if self.cut.is_none() && self.pages != Pages::Since(attr.ctime) {
+        self.truncation.take_if(|truncation| attr.size != truncation.size || *truncation.ctime.get_or_insert(attr.ctime) != attr.ctime);
+        if self.truncation.is_none() && self.pages != Pages::Since(attr.ctime) {
             self.pages = Pages::Unknown;
-            if attr.size >= self.size_max || self.mark != asked {
+            if attr.size >= self.size_max || self.mark != requested {
                 // The kernel will discard the reply, and a short read or a late setattr reply may have lowered the size
                 // unnoticed.
-                self.told(0);
+                self.record_reply(0);
                 return true;
             }
         }
@@ -185,24 +185,24 @@ impl Lag {
     }
 
     /// Records that pages are about to be dropped without a request from the kernel.
-    pub(crate) fn drops_unasked(&mut self) {
-        self.cut = None;
-        self.told(0);
+    pub(crate) fn refresh_begins(&mut self) {
+        self.truncation = None;
+        self.record_reply(0);
     }
 
     /// Records that a refresh has dropped the pages of a file that now has this size.
-    pub(crate) fn dropped_unasked(&mut self, size: u64) {
+    pub(crate) fn refresh_dropped(&mut self, size: u64) {
         if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
-            self.mark.cuts = self.mark.cuts.wrapping_add(1);
-            self.cut = Some(Cut { size, ctime: None });
+            self.mark.remote_truncations = self.mark.remote_truncations.wrapping_add(1);
+            self.truncation = Some(RemoteTruncation { size, ctime: None });
         }
     }
 
     /// Returns whether the size must be raised to one that was fetched after `requested`. It is never raised over a
     /// truncation that may be newer.
-    pub(crate) fn must_raise(&mut self, size: u64, asked: Mark, is_shared: bool) -> bool {
+    pub(crate) fn must_raise(&mut self, size: u64, requested: Mark, is_shared: bool) -> bool {
         let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
-        let raises = may_be_short && self.mark.truncations == asked.truncations;
+        let raises = may_be_short && self.mark.truncations == requested.truncations;
         if raises {
             self.touch(size);
         }
@@ -210,17 +210,17 @@ impl Lag {
     }
 
     /// Records that the size was raised.
-    pub(crate) fn raised(&mut self, size: u64, asked: Mark) {
-        if self.mark.truncations == asked.truncations {
+    pub(crate) fn raised(&mut self, size: u64, requested: Mark) {
+        if self.mark.truncations == requested.truncations {
             self.size_min = self.size_min.max(size);
         }
     }
 
     /// Records that the kernel has caught up with `attr`, which was fetched under a grant.
     pub(crate) fn granted(&mut self, attr: &Attr) {
-        self.is_corrected = false;
+        self.was_stale = false;
         // This also lifts the truncation's ban on dropping the pages again.
-        self.cut = None;
+        self.truncation = None;
         if self.pages == Pages::Since(attr.ctime) {
             self.pages = Pages::Granted;
         }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_go_once_for_each_change_until_there_is_a_grant() {
+    fn pages_are_dropped_once_per_change_until_a_grant() {
         let mut lag = Lag::default();
         for changed in [attr(10, 1), attr(10, 2), attr(20, 3)] {
             assert!(lag.must_drop(&changed, lag.mark(), true));
@@ -254,66 +254,66 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_raised_where_another_mount_may_have_added_and_this_one_has_not_cut() {
+    fn size_is_raised_after_remote_growth_unless_truncated_locally() {
         let (mut lag, long) = (Lag::default(), 20);
         assert!(!lag.must_raise(long, lag.mark(), false));
-        lag.forgets_attributes();
+        lag.attrs_invalidated();
         assert!(lag.must_raise(long, lag.mark(), false));
         lag.raised(long, lag.mark());
         assert!(!lag.must_raise(long, lag.mark(), true));
-        let asked = lag.mark();
+        let requested = lag.mark();
         lag.truncated();
-        lag.told(5);
-        assert!(!lag.must_raise(long, asked, true));
+        lag.record_reply(5);
+        assert!(!lag.must_raise(long, requested, true));
         assert!(lag.must_raise(long, lag.mark(), true));
     }
 
     #[test]
-    fn a_forced_answer_has_the_size_that_was_raised_before_it_and_is_waited_for_by_a_later_one() {
+    fn forced_reply_includes_earlier_raises_and_delays_later_ones() {
         let mut lag = Lag::default();
-        lag.change_asked();
+        lag.change_requested();
         assert_eq!(lag.will_raise(20, lag.mark()), None);
         let first = lag.force(10, false, 1);
         assert_eq!(first.size, 20);
         assert_eq!([20, 30].map(|size| lag.will_raise(size, lag.mark())), [None, Some(first)]);
-        lag.change_asked();
+        lag.change_requested();
         assert_eq!(lag.will_raise(40, lag.mark()), None);
         let second = lag.force(5, true, 1);
-        assert_eq!(second.size, 5, "a truncation says its own");
+        assert_eq!(second.size, 5, "a truncation keeps its own size");
         lag.sent(first);
-        lag.taken(first);
-        assert_eq!([lag.untaken(first), lag.untaken(second)], [None, Some(second)]);
+        lag.applied(first);
+        assert_eq!([lag.unapplied(first), lag.unapplied(second)], [None, Some(second)]);
     }
 
     #[test]
-    fn an_answer_that_makes_the_file_shorter_is_not_spoiled() {
+    fn shrinking_reply_is_not_preceded_by_an_invalidation() {
         let mut lag = Lag::default();
         lag.touch(20);
         assert!(!lag.must_drop(&attr(10, 1), lag.mark(), true));
-        assert!(lag.must_drop(&attr(10, 1), lag.mark(), true), "the kernel may not have taken it");
-        let asked = lag.mark();
+        assert!(lag.must_drop(&attr(10, 1), lag.mark(), true), "the kernel may not have applied the reply");
+        let requested = lag.mark();
         lag.touch(0);
-        assert!(lag.must_drop(&attr(5, 2), asked, true), "it is lost anyway");
+        assert!(lag.must_drop(&attr(5, 2), requested, true), "the reply is discarded anyway");
     }
 
     #[test]
-    fn after_the_refresh_for_a_cut_no_answer_is_spoiled_until_the_file_changes_again() {
+    fn no_invalidation_after_remote_truncation_until_the_next_change() {
         let mut lag = Lag::default();
         lag.touch(20);
-        assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may not take it");
+        assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may discard the reply");
         let before = lag.mark();
-        lag.dropped_unasked(10);
-        let asked = lag.mark();
-        assert!(lag.is_cut_since(before) && !lag.is_cut_since(asked));
+        lag.refresh_dropped(10);
+        let requested = lag.mark();
+        assert!(lag.is_truncated_since(before) && !lag.is_truncated_since(requested));
         for _ in 0..2 {
-            assert!(!lag.must_drop(&attr(10, 2), asked, true));
-            lag.told(10);
+            assert!(!lag.must_drop(&attr(10, 2), requested, true));
+            lag.record_reply(10);
         }
         assert!(lag.must_drop(&attr(10, 3), lag.mark(), true));
-        lag.dropped_unasked(10);
-        assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "that was no cut");
-        lag.dropped_unasked(5);
-        lag.drops_unasked();
-        assert!(lag.must_drop(&attr(5, 6), before, true), "they are not gone yet");
+        lag.refresh_dropped(10);
+        assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "the size did not shrink");
+        lag.refresh_dropped(5);
+        lag.refresh_begins();
+        assert!(lag.must_drop(&attr(5, 6), before, true), "the pages are not dropped yet");
     }
 }

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 
-use super::{Manner, MountError, MountPoint};
+use super::{UnmountMode, MountError, MountPoint};
 use crate::config::{Atime, Options, escape};
 
 const PROGRAM: &str = "fusermount3";
@@ -41,22 +41,22 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
         Some(device) if output.status.success() => {
             // It drops suid and dev for unprivileged users, with a warning.
             if !output.stderr.is_empty() {
-                crate::print_error(&format!("warning: {PROGRAM}: {}", complaint(&output)));
+                crate::print_error(&format!("warning: {PROGRAM}: {}", error_output(&output)));
             }
             Ok(device)
         }
-        Some(_) | None => Err(MountError::Helper(complaint(&output))),
+        Some(_) | None => Err(MountError::Helper(error_output(&output))),
     }
 }
 
 /// Unmounts through fusermount3.
-pub(crate) fn unmount(path: &Path, manner: Manner) -> io::Result<()> {
-    let flags = match manner {
-        Manner::Gentle => "-u",
-        Manner::Lazy => "-uz",
+pub(crate) fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
+    let flags = match mode {
+        UnmountMode::Gentle => "-u",
+        UnmountMode::Lazy => "-uz",
     };
     let output = Command::new(PROGRAM).arg(flags).arg("--").arg(path).stdin(Stdio::null()).output()?;
-    if output.status.success() { Ok(()) } else { Err(io::Error::other(complaint(&output))) }
+    if output.status.success() { Ok(()) } else { Err(io::Error::other(error_output(&output))) }
 }
 
 fn missing(error: io::Error) -> MountError {
@@ -68,7 +68,7 @@ fn missing(error: io::Error) -> MountError {
 }
 
 /// Returns the error output of fusermount3 as one line, without the program's name.
-fn complaint(output: &Output) -> String {
+fn error_output(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let line = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     let line = line.strip_prefix("fusermount3: ").unwrap_or(&line);
@@ -126,7 +126,7 @@ mod tests {
     use crate::config::Spec;
 
     #[test]
-    fn a_comma_in_the_source_cannot_become_an_option() {
+    fn comma_in_the_source_cannot_become_an_option() {
         let spec = Spec::parse("a:1,b:2").unwrap();
         let options = Options::parse(&["noatime".into()], &spec, crate::config::Unknown::Refuse).unwrap();
         assert_eq!(

@@ -13,7 +13,7 @@ use super::table::{self, Device};
 
 /// Watches the mount table for submounts.
 #[derive(Debug)]
-pub(crate) struct Inside {
+pub(crate) struct Submounts {
     ours: Device,
     /// Held while the table is read, which touches no filesystem.
     seen: Mutex<Seen>,
@@ -27,9 +27,9 @@ struct Seen {
     any: Option<bool>,
 }
 
-impl Inside {
-    pub(super) fn of(ours: Device) -> io::Result<Inside> {
-        Ok(Inside { ours, seen: Mutex::new(Seen { table: File::open(table::PATH)?, any: None }) })
+impl Submounts {
+    pub(super) fn of(ours: Device) -> io::Result<Submounts> {
+        Ok(Submounts { ours, seen: Mutex::new(Seen { table: File::open(table::PATH)?, any: None }) })
     }
 
     /// Returns whether there is a submount now. This takes one system call, unless the mount table has changed.

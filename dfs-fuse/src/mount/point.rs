@@ -42,10 +42,10 @@ impl MountPoint {
         non_empty_allowed: bool,
         left: Option<Device>,
     ) -> Result<MountPoint, MountError> {
-        let place = beside(path).map_err(|error| refusal(path, error))?;
-        match dead_at(&place) {
-            dead if left.is_some() && dead != left => Err(MountError::Unmounted(place)),
-            Some(device) => Ok(MountPoint { path: place, mode: libc::S_IFDIR, dead: Some(device) }),
+        let target = resolve_parent(path).map_err(|error| refusal(path, error))?;
+        match dead_at(&target) {
+            dead if left.is_some() && dead != left => Err(MountError::Unmounted(target)),
+            Some(device) => Ok(MountPoint { path: target, mode: libc::S_IFDIR, dead: Some(device) }),
             None => MountPoint::check(path, non_empty_allowed),
         }
     }
@@ -74,7 +74,7 @@ impl MountPoint {
 }
 
 /// Resolves the symlinks in a path without accessing the directory that it names.
-fn beside(path: &Path) -> io::Result<PathBuf> {
+fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) if !path.is_symlink() => Ok(parent.canonicalize()?.join(name)),
@@ -83,9 +83,9 @@ fn beside(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Returns the mount at `target` if its daemon is gone.
-pub(super) fn dead_at(place: &Path) -> Option<Device> {
+pub(super) fn dead_at(target: &Path) -> Option<Device> {
     // The kernel still serves the cached attributes of a stale mount's root. Only a call that needs the daemon fails.
-    Device::at(place).filter(|_| std::fs::read_dir(place).is_err_and(|error| is_dead(&error)))
+    Device::at(target).filter(|_| std::fs::read_dir(target).is_err_and(|error| is_dead(&error)))
 }
 
 /// Returns whether the error means that the daemon is gone, during the call or before it.
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_unfit_place_is_named_for_what_it_is() {
+    fn each_unusable_mount_point_has_its_own_error() {
         let dir = std::env::temp_dir().join(format!("dfs-fuse-point-{}", std::process::id()));
         let inner = dir.join("inner");
         std::fs::create_dir_all(&inner).unwrap();

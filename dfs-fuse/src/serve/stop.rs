@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::Live;
-use crate::mount::{Manner, Mount};
+use crate::mount::{UnmountMode, Mount};
 
 const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);
@@ -68,9 +68,9 @@ impl Signals {
 }
 
 /// Serves until the mount is gone or a signal comes, then cleans up.
-pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> End {
+pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -> End {
     let served = tokio::select! {
-            ended = &mut live.ended => gone(&live.mount, live.supervised, ended).await,
+            ended = &mut live.ended => diagnose_exit(&live.mount, live.supervised, ended).await,
             () = signals.any() => {
                 log::info!("received a termination signal; unmounting");
                 manager::stopping();
@@ -101,7 +101,7 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
 }
 
 /// Finds out why the reader threads ended: an unmount, an aborted connection or a device failure.
-async fn gone(
+async fn diagnose_exit(
     mount: &Arc<Mount>,
     supervised: bool,
     ended: Result<io::Result<()>, oneshot::error::RecvError>,
@@ -122,13 +122,13 @@ async fn gone(
         Ok(Err(error)) => log::error!("the FUSE device failed: {error}"),
         Err(_) => log::error!("the FUSE reader threads exited unexpectedly"),
     }
-    let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
+    try_unmount(mount, UnmountMode::Lazy, LAZY_LIMIT).await;
     End::MountLost
 }
 
 /// Tells an abort from an unmount, which fuser reports alike.
 async fn was_aborted(mount: &Arc<Mount>) -> bool {
-    if !mount.is_seen() {
+    if !mount.is_visible() {
         return false;
     }
     tokio::time::sleep(DETACH_WAIT).await;
@@ -139,31 +139,31 @@ async fn was_aborted(mount: &Arc<Mount>) -> bool {
 }
 
 async fn unmount(mount: &Arc<Mount>, ended: &mut oneshot::Receiver<io::Result<()>>) {
-    if let_go(mount, Manner::Gentle, GENTLE_LIMIT).await {
+    if try_unmount(mount, UnmountMode::Gentle, GENTLE_LIMIT).await {
         // Serve the kernel's last requests of the unmount before the cluster session closes.
         let _ = tokio::time::timeout(LAZY_LIMIT, ended).await;
         return;
     }
     log::info!("the mount is busy; detaching it lazily");
-    let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
+    try_unmount(mount, UnmountMode::Lazy, LAZY_LIMIT).await;
 }
 
 /// Unmounts on a separate thread, because the kernel may first need this very process to write back data.
-async fn let_go(mount: &Arc<Mount>, manner: Manner, limit: Duration) -> bool {
+async fn try_unmount(mount: &Arc<Mount>, mode: UnmountMode, limit: Duration) -> bool {
     let mount = Arc::clone(mount);
-    let unmounting = tokio::task::spawn_blocking(move || mount.unmount(manner));
+    let unmounting = tokio::task::spawn_blocking(move || mount.unmount(mode));
     match tokio::time::timeout(limit, unmounting).await {
         Ok(Ok(Ok(()))) => true,
         Ok(Ok(Err(error))) => {
-            log::debug!("unmount ({manner:?}): {error}");
+            log::debug!("unmount ({mode:?}): {error}");
             false
         }
         Ok(Err(panicked)) => {
-            log::error!("unmount ({manner:?}): {panicked}");
+            log::error!("unmount ({mode:?}): {panicked}");
             false
         }
         Err(_elapsed) => {
-            log::debug!("unmount ({manner:?}): timed out after {limit:?}");
+            log::debug!("unmount ({mode:?}): timed out after {limit:?}");
             false
         }
     }

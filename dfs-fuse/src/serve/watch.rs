@@ -12,21 +12,21 @@ use crate::adapter::PROBE;
 use crate::mount::Mount;
 
 /// Pings while the mount responds, until the runtime shuts down.
-pub(super) async fn keep(mount: Arc<Mount>) {
+pub(super) async fn ping_watchdog(mount: Arc<Mount>) {
     let mut watchdog = Watchdog::of_manager();
     loop {
         watchdog.due().await;
         let on = Arc::clone(&mount);
         // The probe may block in the kernel, so it needs its own thread.
-        if tokio::task::spawn_blocking(move || answers(&on)).await.is_ok_and(|answered| answered) {
+        if tokio::task::spawn_blocking(move || responds(&on)).await.is_ok_and(|ok| ok) {
             watchdog.alive();
         }
     }
 }
 
-fn answers(mount: &Mount) -> bool {
+fn responds(mount: &Mount) -> bool {
     // A covered mount cannot be probed. The end of this mount is detected elsewhere.
-    if !mount.is_seen() {
+    if !mount.is_visible() {
         return true;
     }
     let none: &mut [u8] = &mut [];

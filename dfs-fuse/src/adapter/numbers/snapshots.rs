@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_gives_the_same_numbers_on_every_mount_and_in_every_release() {
+    fn snapshot_name_gives_the_same_numbers_on_every_mount_and_release() {
         for tag in [1, 600] {
             assert_eq!(with_snapshot(b"nightly", tag).number(ino(tag, 9)), 6_870_002_741_280_777);
         }
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_means_the_old_inode_until_the_kernel_gets_the_new_one() {
+    fn number_means_the_old_inode_until_the_kernel_gets_the_new_one() {
         let (mut numbers, old, new) = (with_snapshot(b"s", 1), ino(1, 9), ino(2, 9));
         let number = numbers.number(old);
         for _ in 0..2 {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_file_shares_its_number_only_with_equal_files() {
+    fn open_file_shares_its_number_only_with_equal_files() {
         let (mut numbers, open) = (with_snapshot(b"s", 1), ino(1, 9));
         let first = numbers.bind(&file(open, 1), Vec::new());
         let mut next = |tag, size| {
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_tag_takes_the_numbers_of_its_new_name() {
+    fn reused_tag_takes_the_numbers_of_its_new_name() {
         let mut numbers = with_snapshot(b"a", 1);
         let before = numbers.number(ino(1, 9));
         numbers.note_snapshot(b"b", ino(1, DIR));

@@ -25,11 +25,11 @@ pub(super) enum Started<F: Future> {
 /// The slot and waker of one operation.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
-    place: Mutex<Place>,
+    slot: Mutex<Slot>,
 }
 
 #[derive(Default)]
-enum Place {
+enum Slot {
     /// The first poll has not finished.
     #[default]
     Empty,
@@ -64,14 +64,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Parking {
     fn resume(&self) {
         let resumed = {
-            let mut place = lock(&self.place);
-            match std::mem::replace(&mut *place, Place::Gone) {
-                Place::Empty | Place::Woken => {
-                    *place = Place::Woken;
+            let mut slot = lock(&self.slot);
+            match std::mem::replace(&mut *slot, Slot::Gone) {
+                Slot::Empty | Slot::Woken => {
+                    *slot = Slot::Woken;
                     None
                 }
-                Place::Waits(rest, runtime) => Some((rest, runtime)),
-                Place::Gone => None,
+                Slot::Waits(rest, runtime) => Some((rest, runtime)),
+                Slot::Gone => None,
             }
         };
         if let Some((rest, runtime)) = resumed {
@@ -94,9 +94,9 @@ impl Parked {
     /// Parks the remainder of an operation until it is woken.
     pub(super) fn park(&self, parking: Arc<Parking>, rest: Rest, runtime: &Handle) {
         let woken = {
-            let mut place = lock(&parking.place);
-            let woken = matches!(*place, Place::Woken);
-            *place = Place::Waits(rest, runtime.clone());
+            let mut slot = lock(&parking.slot);
+            let woken = matches!(*slot, Slot::Woken);
+            *slot = Slot::Waits(rest, runtime.clone());
             woken
         };
         if woken {
@@ -127,13 +127,13 @@ impl Parked {
     }
 }
 
-impl std::fmt::Debug for Place {
+impl std::fmt::Debug for Slot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Place::Empty => "Empty",
-            Place::Woken => "Woken",
-            Place::Waits(..) => "Waits",
-            Place::Gone => "Gone",
+            Slot::Empty => "Empty",
+            Slot::Woken => "Woken",
+            Slot::Waits(..) => "Waits",
+            Slot::Gone => "Gone",
         })
     }
 }

@@ -9,17 +9,17 @@ use fuser::Errno;
 use crate::adapter::retries::Retries;
 use crate::clock;
 use crate::procfs;
-use crate::stats::{Kind, Waiting};
+use crate::stats::{Kind, RequestInfo};
 
 /// The most log lines per period. An application may retry a thousand times a second.
 const LINES: u32 = 10;
-const WHILE: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(10);
 
 /// Never held together with another lock.
-static PACE: Mutex<Option<Pace>> = Mutex::new(None);
+static RATE_LIMIT: Mutex<Option<RateLimit>> = Mutex::new(None);
 
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct RateLimit {
     since: Instant,
     lines: u32,
 }
@@ -28,20 +28,20 @@ struct Pace {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
     /// `None` in tests.
-    pub(super) what: Option<Waiting>,
+    pub(super) request: Option<RequestInfo>,
     pub(super) pid: u32,
 }
 
 impl Call {
     /// Returns the errno for the application, and logs a fault of the cluster.
-    pub(super) fn told(self, error: Error, retries: &Retries) -> Errno {
-        let error = match self.what {
-            Some(what) if error == Error::Stale => self.gone(what, retries),
+    pub(super) fn report(self, error: Error, retries: &Retries) -> Errno {
+        let error = match self.request {
+            Some(request) if error == Error::Stale => self.gone(request, retries),
             Some(_) | None => error,
         };
         let code = super::code(error);
         let fault = [Errno::EIO, Errno::ETIMEDOUT, Errno::ESTALE, Errno::ENOSPC].contains(&code);
-        if let Some(Waiting { kind, ino, .. }) = self.what
+        if let Some(RequestInfo { kind, ino, .. }) = self.request
             && fault
             && let Some(more) = may_log(clock::now())
         {
@@ -56,12 +56,12 @@ impl Call {
     ///
     /// The master drops a removed directory even while it is a working directory. On a local disk, lookups in it find
     /// nothing.
-    fn gone(self, what: Waiting, retries: &Retries) -> Error {
-        match what.kind {
+    fn gone(self, request: RequestInfo, retries: &Retries) -> Error {
+        match request.kind {
             Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink => Error::NotFound,
             Kind::Link | Kind::Unlink | Kind::Rmdir | Kind::Rename => Error::NotFound,
             kind => {
-                let again = retries.gone(self.pid, what.ino);
+                let again = retries.gone(self.pid, request.ino);
                 // The first time, the missing inode may be the file of that name, and then the retry creates a new one.
                 if again && kind == Kind::Create { Error::NotFound } else { Error::Stale }
             }
@@ -71,10 +71,10 @@ impl Call {
 
 /// Returns the suffix for the next log line, or `None` if the line must be suppressed.
 fn may_log(now: Instant) -> Option<&'static str> {
-    let mut pace = PACE.lock().unwrap_or_else(PoisonError::into_inner);
-    let old = pace.filter(|pace| now.saturating_duration_since(pace.since) < WHILE);
-    let Pace { since, lines } = old.unwrap_or(Pace { since: now, lines: 0 });
-    *pace = Some(Pace { since, lines: lines.saturating_add(1) });
+    let mut limit = RATE_LIMIT.lock().unwrap_or_else(PoisonError::into_inner);
+    let old = limit.filter(|limit| now.saturating_duration_since(limit.since) < PERIOD);
+    let RateLimit { since, lines } = old.unwrap_or(RateLimit { since: now, lines: 0 });
+    *limit = Some(RateLimit { since, lines: lines.saturating_add(1) });
     match lines + 1 {
         ..LINES => Some(""),
         LINES => Some("; suppressing further failures for up to 10 s"),
@@ -87,11 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_cut_and_said_to_be() {
+    fn failure_log_is_rate_limited_with_one_notice() {
         let now = clock::now();
         let lines: Vec<_> = (0..LINES + 5).map(|_| may_log(now)).collect();
         assert_eq!(lines.iter().flatten().count(), 10);
         assert_eq!(lines.iter().flatten().filter(|more| !more.is_empty()).count(), 1);
-        assert_eq!(may_log(now + WHILE), Some(""));
+        assert_eq!(may_log(now + PERIOD), Some(""));
     }
 }
