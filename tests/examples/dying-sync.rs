@@ -19,7 +19,7 @@ const BLOCK: u64 = 8192;
 const BLOCKS: u64 = 4096;
 
 /// Returns the offset of a write. Each write goes to a block that was never written.
-const fn place(number: u64) -> u64 {
+const fn offset_of(number: u64) -> u64 {
     number * 1531 % BLOCKS * BLOCK
 }
 
@@ -30,11 +30,11 @@ fn bytes(number: u64) -> Vec<u8> {
 /// Writes and syncs until a call fails. Returns the number of syncs acknowledged before the shutdown began, and in
 /// total.
 fn work(path: &Path, dying: &AtomicBool) -> (u64, u64) {
-    let made = File::options().write(true).create_new(true).open(path);
-    let Ok(file) = made.and_then(|file| file.sync_all().map(|()| file)) else { return (0, 0) };
+    let created = File::options().write(true).create_new(true).open(path);
+    let Ok(file) = created.and_then(|file| file.sync_all().map(|()| file)) else { return (0, 0) };
     let mut before = 0;
     for number in 0..BLOCKS {
-        if file.write_all_at(&bytes(number), place(number)).and_then(|()| file.sync_data()).is_err() {
+        if file.write_all_at(&bytes(number), offset_of(number)).and_then(|()| file.sync_data()).is_err() {
             return (before, number);
         }
         if !dying.load(Ordering::SeqCst) {
@@ -75,7 +75,7 @@ fn main() -> anyhow::Result<()> {
             let lost = |number: u64| {
                 let mut found = vec![0; usize::try_from(BLOCK).unwrap_or(0)];
                 let read =
-                    file.as_ref().is_ok_and(|file| file.read_exact_at(&mut found, place(number)).is_ok());
+                    file.as_ref().is_ok_and(|file| file.read_exact_at(&mut found, offset_of(number)).is_ok());
                 !read || found != bytes(number)
             };
             early += before;

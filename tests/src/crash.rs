@@ -22,5 +22,5 @@ pub use run::{Options, Report, run};
 pub struct Step<T> {
     pub begin: usize,
     pub end: usize,
-    pub what: T,
+    pub op: T,
 }

@@ -18,14 +18,14 @@ const OPTION: &str = "--report";
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn add(file: Option<&Path>, tool: &str, figures: &Value) -> anyhow::Result<()> {
+pub fn add(file: Option<&Path>, tool: &str, results: &Value) -> anyhow::Result<()> {
     let Some(path) = file else { return Ok(()) };
     let record = json!({
         "tool": tool,
         "date": clock::today(),
         "commit": commit(),
         "command": command(tool, std::env::args().skip(1)),
-        "figures": figures,
+        "figures": results,
     });
     let file = OpenOptions::new().create(true).append(true).open(path);
     // A single write lets several tools append concurrently.
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_what_repeats_the_run() {
+    fn recorded_command_omits_the_report_option() {
         let of = |args: &str| command("powercut", args.split(' ').map(str::to_owned));
         assert_eq!(of("--fs xfs --report /tmp/x --cuts 5"), "powercut --fs xfs --cuts 5");
         assert_eq!(of("--report=/tmp/x --cuts 5"), "powercut --cuts 5");

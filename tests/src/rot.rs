@@ -22,8 +22,8 @@ pub const DATA_AT: u64 = 128 << 10;
 
 /// Returns the test data of a block, which identifies its index.
 #[must_use]
-pub fn block(place: u64) -> Vec<u8> {
-    (0..BLOCK / 8).flat_map(|word| (place.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word).to_le_bytes()).collect()
+pub fn block(index: u64) -> Vec<u8> {
+    (0..BLOCK / 8).flat_map(|word| (index.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word).to_le_bytes()).collect()
 }
 
 /// Creates and syncs a file of `chunks` chunks.
@@ -32,8 +32,8 @@ pub fn block(place: u64) -> Vec<u8> {
 /// When that fails.
 pub fn write_file(path: &Path, chunks: u64) {
     let file = fs::OpenOptions::new().write(true).create_new(true).open(path).expect("a new file");
-    for place in 0..chunks * CHUNK / BLOCK {
-        file.write_all_at(&block(place), place * BLOCK).expect("a write");
+    for index in 0..chunks * CHUNK / BLOCK {
+        file.write_all_at(&block(index), index * BLOCK).expect("a write");
     }
     file.sync_all().expect("a sync");
 }
@@ -100,7 +100,7 @@ pub fn sum(status: &Value, of: &str) -> u64 {
 /// When it takes over a minute.
 pub fn scrub(cluster: &Cluster) -> Value {
     let before = passes(&cluster.json(&["scrub", "status"]));
-    let _said = cluster.dfs(&["scrub", "now"]);
+    let _output = cluster.dfs(&["scrub", "now"]);
     cluster.wait_for("every disk scrubbed", |_| {
         let status = cluster.json(&["scrub", "status"]);
         passes(&status).iter().zip(&before).all(|(now, before)| now > before)

@@ -193,7 +193,7 @@ fn note_panics() {
 pub fn run(seed: u64, options: &Options) -> Outcome {
     note_panics();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("a runtime can be created");
     let world = World::new(seed, options);
     let ended = std::panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(run_world(world))));
     // The clients' tasks must be dropped before the panics are collected.

@@ -53,9 +53,9 @@ fn main() -> ExitCode {
         violations += report.violations.len();
     }
     println!("crashimages: images {images} unmountable {unmountable} violations {violations}");
-    let figures =
+    let results =
         json!({ "images": images, "flushes": flushes, "unmountable": unmountable, "violations": violations });
-    if let Err(error) = record::add(cli.report.as_deref(), "crashimages", &figures) {
+    if let Err(error) = record::add(cli.report.as_deref(), "crashimages", &results) {
         eprintln!("crashimages: {error:#}");
         return ExitCode::from(2);
     }

@@ -31,7 +31,7 @@ fn main() -> anyhow::Result<ExitCode> {
         println!("VIOLATION {violation}");
     }
     println!("flips: seed {}: {report}", cli.seed);
-    let figures = json!({
+    let results = json!({
         "flips": report.flips(),
         "data": report.data,
         "tables": report.tables,
@@ -41,6 +41,6 @@ fn main() -> anyhow::Result<ExitCode> {
         "refused": report.refused,
         "violations": report.violations.len(),
     });
-    record::add(cli.report.as_deref(), "flips", &figures)?;
+    record::add(cli.report.as_deref(), "flips", &results)?;
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -91,7 +91,7 @@ fn main() -> ExitCode {
             for violation in report.violations.iter().take(10) {
                 println!("  VIOLATION {violation}");
             }
-            if let Err(error) = record::add(cli.report.as_deref(), "matrix", &report.figures(row)) {
+            if let Err(error) = record::add(cli.report.as_deref(), "matrix", &report.to_json(row)) {
                 eprintln!("matrix: {error:#}");
                 return ExitCode::from(2);
             }

@@ -71,21 +71,21 @@ fn main() -> ExitCode {
     let Options { fs, spread, masters, seed, .. } = options;
     println!("powercut {fs} {spread:?} masters {masters} seed {seed}: {report}");
     let hosts = if spread == Spread::One { "one" } else { "one per process" };
-    let figures = json!({
+    let results = json!({
         "fs": fs.to_string(),
         "hosts": hosts,
         "masters": masters,
         "cuts": report.cuts,
         "of_all": report.of_all,
         "of_leader": report.of_leader,
-        "in_recovery": report.again,
+        "in_recovery": report.in_recovery,
         "operations": report.operations,
         "fsyncs": report.synced,
         "usable_s": seconds(report.usable_max),
         "readable_s": seconds(report.readable_max),
         "violations": report.violations.len(),
     });
-    if let Err(error) = record::add(cli.report.as_deref(), "powercut", &figures) {
+    if let Err(error) = record::add(cli.report.as_deref(), "powercut", &results) {
         eprintln!("powercut: {error:#}");
         return ExitCode::from(2);
     }

@@ -98,7 +98,7 @@ impl Sums {
         }
     }
 
-    fn figures(&self, first: u64) -> serde_json::Value {
+    fn to_json(&self, first: u64) -> serde_json::Value {
         json!({
             "first": first,
             "seeds": self.seeds,
@@ -173,7 +173,7 @@ fn main() -> ExitCode {
     if let Some(mistake) = dfs_proto::planted::active() {
         println!("planted {mistake:?}: reached {} times", dfs_proto::planted::reached());
     }
-    if let Err(error) = record::add(cli.report.as_deref(), "simulate", &sums.figures(cli.seed)) {
+    if let Err(error) = record::add(cli.report.as_deref(), "simulate", &sums.to_json(cli.seed)) {
         eprintln!("simulate: {error:#}");
         return ExitCode::from(2);
     }

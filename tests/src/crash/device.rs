@@ -37,7 +37,7 @@ pub enum Event {
 
 /// The device's contents and recorded events.
 #[derive(Debug, Default)]
-struct Tape {
+struct DeviceState {
     bytes: Vec<u8>,
     recording: bool,
     events: Vec<Event>,
@@ -46,14 +46,14 @@ struct Tape {
 /// A mounted recording device.
 #[derive(Debug)]
 pub struct Device {
-    tape: Arc<Mutex<Tape>>,
+    state: Arc<Mutex<DeviceState>>,
     // Must be dropped before its mount point.
     session: Option<BackgroundSession>,
     dir: TempDir,
 }
 
-fn locked(tape: &Mutex<Tape>) -> MutexGuard<'_, Tape> {
-    tape.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked(state: &Mutex<DeviceState>) -> MutexGuard<'_, DeviceState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Device {
@@ -63,12 +63,12 @@ impl Device {
     /// When the FUSE mount fails.
     pub fn new(bytes: usize) -> anyhow::Result<Device> {
         let dir = TempDir::with_prefix("dfs-device.")?;
-        let tape = Arc::new(Mutex::new(Tape { bytes: vec![0; bytes], ..Tape::default() }));
+        let state = Arc::new(Mutex::new(DeviceState { bytes: vec![0; bytes], ..DeviceState::default() }));
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("dfs-device".to_owned())];
-        let session = fuser::spawn_mount(Server { tape: Arc::clone(&tape) }, dir.path(), &config);
+        let session = fuser::spawn_mount(Server { state: Arc::clone(&state) }, dir.path(), &config);
         let session = Some(session.context("cannot mount the recording device")?);
-        Ok(Device { tape, session, dir })
+        Ok(Device { state, session, dir })
     }
 
     /// Returns the backing file for a loop device.
@@ -80,23 +80,23 @@ impl Device {
     /// Starts recording, and returns the current contents.
     #[must_use]
     pub fn record(&self) -> Vec<u8> {
-        let mut tape = locked(&self.tape);
-        tape.recording = true;
-        tape.bytes.clone()
+        let mut state = locked(&self.state);
+        state.recording = true;
+        state.bytes.clone()
     }
 
     /// Returns the number of recorded events.
     #[must_use]
     pub fn position(&self) -> usize {
-        locked(&self.tape).events.len()
+        locked(&self.state).events.len()
     }
 
     /// Stops recording, and returns the events.
     #[must_use]
     pub fn take(&self) -> Vec<Event> {
-        let mut tape = locked(&self.tape);
-        tape.recording = false;
-        std::mem::take(&mut tape.events)
+        let mut state = locked(&self.state);
+        state.recording = false;
+        std::mem::take(&mut state.events)
     }
 }
 
@@ -109,12 +109,12 @@ impl Drop for Device {
 }
 
 struct Server {
-    tape: Arc<Mutex<Tape>>,
+    state: Arc<Mutex<DeviceState>>,
 }
 
 impl Server {
     fn attr(&self, ino: INodeNo) -> FileAttr {
-        let size = locked(&self.tape).bytes.len() as u64;
+        let size = locked(&self.state).bytes.len() as u64;
         let dir = ino == INodeNo::ROOT;
         FileAttr {
             ino,
@@ -166,10 +166,10 @@ impl Filesystem for Server {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let tape = locked(&self.tape);
+        let state = locked(&self.state);
         let len = usize::try_from(size).unwrap_or(0);
-        match range(offset, len, tape.bytes.len()) {
-            Some(range) => reply.data(&tape.bytes[range]),
+        match range(offset, len, state.bytes.len()) {
+            Some(range) => reply.data(&state.bytes[range]),
             None => reply.data(&[]),
         }
     }
@@ -186,13 +186,13 @@ impl Filesystem for Server {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let mut tape = locked(&self.tape);
-        match range(offset, data.len(), tape.bytes.len()).filter(|range| range.len() == data.len()) {
+        let mut state = locked(&self.state);
+        match range(offset, data.len(), state.bytes.len()).filter(|range| range.len() == data.len()) {
             Some(range) => {
                 let offset = range.start;
-                tape.bytes[range].copy_from_slice(data);
-                if tape.recording {
-                    tape.events.push(Event::Write { offset, data: data.to_vec() });
+                state.bytes[range].copy_from_slice(data);
+                if state.recording {
+                    state.events.push(Event::Write { offset, data: data.to_vec() });
                 }
                 reply.written(u32::try_from(data.len()).unwrap_or(0));
             }
@@ -201,9 +201,9 @@ impl Filesystem for Server {
     }
 
     fn fsync(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let mut tape = locked(&self.tape);
-        if tape.recording {
-            tape.events.push(Event::Flush);
+        let mut state = locked(&self.state);
+        if state.recording {
+            state.events.push(Event::Flush);
         }
         reply.ok();
     }

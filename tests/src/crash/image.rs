@@ -29,8 +29,8 @@ pub fn cuts(events: &[Event], count: usize, rng: &mut Rng) -> Vec<CutAt> {
         let (start, end) = windows[number % windows.len()];
         let span = u64::try_from(end - start).unwrap_or(0);
         // Cover each whole window first, then random prefixes.
-        let behind = if number < windows.len() { span } else { rng.below(span + 1) };
-        cuts.push(CutAt(start + usize::try_from(behind).unwrap_or(0)));
+        let unflushed = if number < windows.len() { span } else { rng.below(span + 1) };
+        cuts.push(CutAt(start + usize::try_from(unflushed).unwrap_or(0)));
     }
     cuts.sort_unstable();
     cuts
@@ -38,18 +38,18 @@ pub fn cuts(events: &[Event], count: usize, rng: &mut Rng) -> Vec<CutAt> {
 
 /// Builds the images of a recording, for power cuts in ascending order.
 #[derive(Debug)]
-pub struct Maker<'a> {
+pub struct ImageBuilder<'a> {
     events: &'a [Event],
     /// The contents that all later images share, after the first `upto` events.
     durable: Vec<u8>,
     upto: usize,
 }
 
-impl<'a> Maker<'a> {
+impl<'a> ImageBuilder<'a> {
     /// Starts from `base`, the device's contents before the first event.
     #[must_use]
-    pub fn new(base: Vec<u8>, events: &'a [Event]) -> Maker<'a> {
-        Maker { events, durable: base, upto: 0 }
+    pub fn new(base: Vec<u8>, events: &'a [Event]) -> ImageBuilder<'a> {
+        ImageBuilder { events, durable: base, upto: 0 }
     }
 
     /// Draws one of the images that this power cut may leave.
@@ -59,7 +59,7 @@ impl<'a> Maker<'a> {
     pub fn image(&mut self, cut: CutAt, rng: &mut Rng) -> Vec<u8> {
         let before = &self.events[..cut.0];
         let flushed = before.iter().rposition(|event| *event == Event::Flush).map_or(0, |at| at + 1);
-        assert!(flushed >= self.upto, "cuts are asked for in order");
+        assert!(flushed >= self.upto, "cuts must be in ascending order");
         for event in &self.events[self.upto..flushed] {
             if let Event::Write { offset, data } = event {
                 self.durable[*offset..*offset + data.len()].copy_from_slice(data);
@@ -67,10 +67,10 @@ impl<'a> Maker<'a> {
         }
         self.upto = flushed;
         let mut image = self.durable.clone();
-        let how = How::choose(rng, cut.0 - flushed);
+        let survival = Survival::choose(rng, cut.0 - flushed);
         for (number, event) in self.events[flushed..cut.0].iter().enumerate() {
             if let Event::Write { offset, data } = event {
-                how.apply(rng, number, *offset, data, &mut image);
+                survival.apply(rng, number, *offset, data, &mut image);
             }
         }
         image
@@ -79,32 +79,32 @@ impl<'a> Maker<'a> {
 
 /// Selects the unflushed writes that survive.
 #[derive(Clone, Copy, Debug)]
-enum How {
+enum Survival {
     /// Each survives with this chance in 8. Unless that is 0 or 8, each is torn with a chance of 1 in 8.
     Each(u64),
-    /// All but one.
+    /// All survive except this one.
     Without(usize),
-    /// Only one.
+    /// Only this one survives.
     Only(usize),
 }
 
-impl How {
-    fn choose(rng: &mut Rng, count: usize) -> How {
+impl Survival {
+    fn choose(rng: &mut Rng, count: usize) -> Survival {
         let one = usize::try_from(rng.below(u64::try_from(count).unwrap_or(1))).unwrap_or(0);
         match rng.below(8) {
-            0 => How::Each(0),
-            1 => How::Each(8),
-            2 => How::Without(one),
-            3 => How::Only(one),
-            _ => How::Each(1 + rng.below(7)),
+            0 => Survival::Each(0),
+            1 => Survival::Each(8),
+            2 => Survival::Without(one),
+            3 => Survival::Only(one),
+            _ => Survival::Each(1 + rng.below(7)),
         }
     }
 
     fn apply(self, rng: &mut Rng, number: usize, offset: usize, data: &[u8], image: &mut [u8]) {
-        let (kept, torn) = match self {
-            How::Each(chance) => (rng.below(8) < chance, (1..8).contains(&chance) && rng.below(8) == 0),
-            How::Without(one) => (number != one, false),
-            How::Only(one) => (number == one, false),
+        let (survives, torn) = match self {
+            Survival::Each(chance) => (rng.below(8) < chance, (1..8).contains(&chance) && rng.below(8) == 0),
+            Survival::Without(one) => (number != one, false),
+            Survival::Only(one) => (number == one, false),
         };
         if torn && offset >= SUPERBLOCK {
             for (at, sector) in data.chunks(SECTOR).enumerate() {
@@ -113,7 +113,7 @@ impl How {
                     image[first..first + sector.len()].copy_from_slice(sector);
                 }
             }
-        } else if kept {
+        } else if survives {
             image[offset..offset + data.len()].copy_from_slice(data);
         }
     }
@@ -128,15 +128,15 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_before_a_flush_is_there_and_what_follows_in_any_part() {
+    fn flushed_writes_survive_and_later_writes_may_be_lost_or_torn() {
         let events = vec![write(8192, 1), Event::Flush, write(8192, 2), write(16384, 3), Event::Flush];
         let mut rng = Rng::new(1);
         let cuts = cuts(&events, 6000, &mut rng);
         assert_eq!(cuts.len(), 6000);
-        let mut maker = Maker::new(vec![0; 32768], &events);
+        let mut builder = ImageBuilder::new(vec![0; 32768], &events);
         let mut seen = std::collections::BTreeSet::new();
         for cut in cuts {
-            let image = maker.image(cut, &mut rng);
+            let image = builder.image(cut, &mut rng);
             let found = (image[8192], image[8192 + SECTOR], image[16384], image[16384 + SECTOR]);
             match cut.0 {
                 0 => assert_eq!(found, (0, 0, 0, 0)),

@@ -79,12 +79,12 @@ struct Work<'a> {
 impl Work<'_> {
     fn step(
         &mut self,
-        what: LogStep,
+        op: LogStep,
         work: impl FnOnce(&mut Self) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let begin = self.device.position();
         work(self)?;
-        self.steps.push(Step { begin, end: self.device.position(), what });
+        self.steps.push(Step { begin, end: self.device.position(), op });
         Ok(())
     }
 
@@ -161,14 +161,14 @@ pub fn work(
 pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Result<()> {
     let (mut synced, mut checkpoint, mut written) = (0, 0, 0);
     for step in steps {
-        match step.what {
+        match step.op {
             LogStep::Append(last) if step.begin <= at => written = last,
             LogStep::Sync(last) if step.end <= at => synced = last,
             LogStep::Checkpoint(last) if step.end <= at => checkpoint = last,
             LogStep::Append(_) | LogStep::Sync(_) | LogStep::Checkpoint(_) => {}
         }
     }
-    let last = look(disk, synced, checkpoint, written)?;
+    let last = check_recovered(disk, synced, checkpoint, written)?;
     // The log must accept an append, and a second recovery must find the same entries.
     let recovered = recover(disk, Options::default()).context("the log does not open again")?;
     let mut writer = recovered.into_writer(CONFIG).context("the log does not go on")?;
@@ -176,12 +176,12 @@ pub fn judge(disk: &RealDisk, steps: &[Step<LogStep>], at: usize) -> anyhow::Res
     writer.append(&batch).context("the log takes no entry")?;
     writer.sync().context("the log does not sync")?;
     drop(writer);
-    look(disk, last + 1, checkpoint, last + 1).context("the second time")?;
+    check_recovered(disk, last + 1, checkpoint, last + 1).context("the second time")?;
     Ok(())
 }
 
 /// Recovers and checks the log. Returns its last index.
-fn look(disk: &RealDisk, synced: u64, checkpoint: u64, written: u64) -> anyhow::Result<u64> {
+fn check_recovered(disk: &RealDisk, synced: u64, checkpoint: u64, written: u64) -> anyhow::Result<u64> {
     let recovered = recover(disk, Options::default()).context("the log does not open")?;
     let (base, last) = (recovered.base().index.0, recovered.last().entry.index.0);
     ensure!(last.max(base) >= synced, "entries up to {last}, snapshot {base}; synced were {synced}");

@@ -11,7 +11,7 @@ use dfs_disk::sim::Rng;
 use tempfile::TempDir;
 
 use super::device::{Device, Event};
-use super::image::{CutAt, Maker, cuts};
+use super::image::{CutAt, ImageBuilder, cuts};
 use super::log::LogStep;
 use super::store::StoreStep;
 use super::{Step, log, store};
@@ -150,12 +150,12 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         ..Report::default()
     };
     let mut rng = Rng::new(options.seed ^ 0xc4a5);
-    let mut maker = Maker::new(base, &events);
+    let mut builder = ImageBuilder::new(base, &events);
     let every = cuts(&events, options.images, &mut rng);
     // With fewer images than flushes, spread them over the whole recording.
     let picked = (0..options.images).map(|at| every[at * every.len() / options.images]);
     for (number, cut) in picked.enumerate() {
-        let image = maker.image(cut, &mut rng);
+        let image = builder.image(cut, &mut rng);
         match judge(&image, number, cut, &under, (&store, &log)) {
             Ok(Verdict::Holds) => {}
             Ok(Verdict::NoFilesystem(why)) => {

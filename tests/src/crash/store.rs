@@ -105,18 +105,18 @@ struct Work<'a> {
 impl Work<'_> {
     fn step(
         &mut self,
-        what: StoreStep,
+        op: StoreStep,
         work: impl FnOnce(&Store<RealDisk>) -> Result<(), StoreError>,
     ) -> anyhow::Result<()> {
         let Some(store) = &self.store else { anyhow::bail!("the store is closed") };
         let begin = self.device.position();
         work(store)?;
-        self.steps.push(Step { begin, end: self.device.position(), what });
+        self.steps.push(Step { begin, end: self.device.position(), op });
         Ok(())
     }
 
     fn write(&mut self, chunk: ChunkId) -> anyhow::Result<()> {
-        let make = !self.chunks.contains_key(&chunk);
+        let is_new = !self.chunks.contains_key(&chunk);
         self.chunks.entry(chunk).or_insert((1, 0));
         // Odd chunks stay within the pack limit.
         let span = if chunk.0 % 2 == 1 { SIZE / 8 } else { SIZE };
@@ -125,32 +125,32 @@ impl Work<'_> {
         let len = (1 + u32::try_from(self.rng.below(5 * 4096))?).min(SIZE - offset);
         let fill = self.rng.bits();
         let bytes: Vec<u8> = (0..u64::from(len)).map(|at| (fill ^ (at >> 7)).to_le_bytes()[0]).collect();
-        let what = StoreStep::Write { chunk, offset, bytes: bytes.clone() };
-        self.step(what, |store| {
-            if make {
+        let op = StoreStep::Write { chunk, offset, bytes: bytes.clone() };
+        self.step(op, |store| {
+            if is_new {
                 store.create(Header::new(chunk, ChunkVersion(1), ConfigNum(1), OpenNum(1)))?;
             }
             write(store, chunk, offset, &bytes)
         })
     }
 
-    fn raise(&mut self, chunk: ChunkId, fence: bool) -> anyhow::Result<()> {
+    fn bump_version(&mut self, chunk: ChunkId, fence: bool) -> anyhow::Result<()> {
         let Some((version, _)) = self.chunks.get_mut(&chunk) else { return Ok(()) };
         *version += 1;
         let version = ChunkVersion(*version);
         if fence {
             let fence = [(chunk, version)];
-            let what = StoreStep::Fence { chunk, version };
+            let op = StoreStep::Fence { chunk, version };
             return self
-                .step(what, |store| store.fence(&fence)?.into_iter().try_for_each(|one| one.map(drop)));
+                .step(op, |store| store.fence(&fence)?.into_iter().try_for_each(|one| one.map(drop)));
         }
         let change = HeaderChange {
             version: Some(version),
             config: Some(ConfigNum(version.0)),
             ..HeaderChange::default()
         };
-        let what = StoreStep::Version { chunk, version };
-        self.step(what, |store| store.set_header(chunk, &change, Durability::Later).map(drop))
+        let op = StoreStep::Version { chunk, version };
+        self.step(op, |store| store.set_header(chunk, &change, Durability::Later).map(drop))
     }
 
     fn zero(&mut self, chunk: ChunkId) -> anyhow::Result<()> {
@@ -158,8 +158,8 @@ impl Work<'_> {
         let Some((_, epoch)) = self.chunks.get_mut(&chunk) else { return Ok(()) };
         *epoch += 1;
         let epoch = SizeEpoch(*epoch);
-        let what = StoreStep::Zero { chunk, from, epoch };
-        self.step(what, |store| store.zero(chunk, from, SIZE, epoch).map(drop))
+        let op = StoreStep::Zero { chunk, from, epoch };
+        self.step(op, |store| store.zero(chunk, from, SIZE, epoch).map(drop))
     }
 
     fn sync_all(&mut self) -> anyhow::Result<()> {
@@ -174,13 +174,13 @@ impl Work<'_> {
             store.mark_clean_shutdown()?;
         }
         let (store, _) = Store::open(self.disk.clone(), EXPECT, config()?)?;
-        let what = StoreStep::Restart { hb_ctr: store.hb_ctr() };
+        let op = StoreStep::Restart { hb_ctr: store.hb_ctr() };
         self.store = Some(store);
-        self.steps.push(Step { begin, end: self.device.position(), what });
+        self.steps.push(Step { begin, end: self.device.position(), op });
         Ok(())
     }
 
-    fn one(&mut self, round: u64) -> anyhow::Result<()> {
+    fn run_round(&mut self, round: u64) -> anyhow::Result<()> {
         let among = if self.rng.below(4) == 0 { CHUNKS } else { BUSY };
         let chunk = ChunkId(1 << ChunkId::COUNTER_BITS | self.rng.below(among));
         self.write(chunk)?;
@@ -190,8 +190,8 @@ impl Work<'_> {
                 self.step(StoreStep::Sync { chunk }, |store| store.sync(chunk, seq))
             }
             6 | 7 => self.zero(chunk),
-            8 => self.raise(chunk, true),
-            9 => self.raise(chunk, false),
+            8 => self.bump_version(chunk, true),
+            9 => self.bump_version(chunk, false),
             10 => {
                 let marks = Mhwm {
                     generation: Generation(1),
@@ -230,7 +230,7 @@ pub fn work(
     let mut work = Work { disk, device, store: None, chunks: BTreeMap::new(), steps: Vec::new(), rng };
     work.restart()?;
     for round in 0..rounds {
-        work.one(round)?;
+        work.run_round(round)?;
     }
     work.sync_all()?;
     Ok(work.steps)

@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_earlier_steps_may_have_concurrent_ones_and_lacks_later_ones() {
+    fn snapshot_has_earlier_steps_may_have_concurrent_ones_and_lacks_later_ones() {
         let track = track(&[1..2, 3..4, 6..7, 9..10]);
         let fits = |sectors| check(&(Tick(5)..Tick(8)), &[("a", &track, sized(sectors))]).is_none();
         assert_eq!([1, 2, 3, 4, 5].map(fits), [false, true, true, false, false]);
     }
 
     #[test]
-    fn an_effect_needs_its_cause_on_another_client() {
+    fn effect_needs_its_cause_on_another_client() {
         let (cause, effect) = (track(&[1..2, 6..7]), track(&[3..4, 8..9]));
         let fits = |(a, b)| {
             check(&(Tick(5)..Tick(10)), &[("a", &cause, sized(a)), ("b", &effect, sized(b))]).is_none()

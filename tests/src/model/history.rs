@@ -25,7 +25,7 @@ pub struct Returned {
 pub enum Kind {
     Bytes,
     /// A truncation discards them.
-    Cut,
+    Truncate,
     /// They are zeroed in place, ordered like a write. With `grows`, the file is extended to their end.
     Hole {
         grows: bool,
@@ -153,7 +153,7 @@ impl History {
 
     /// Records the start of a write, or of a truncation if `stamp` is [`Stamp::ZERO`].
     pub fn write(&mut self, actor: Actor, file: FileNum, stamp: Stamp, first: u64, end: u64) -> WriteRef {
-        let kind = if stamp == Stamp::ZERO { Kind::Cut } else { Kind::Bytes };
+        let kind = if stamp == Stamp::ZERO { Kind::Truncate } else { Kind::Bytes };
         self.begin(kind, actor, file, stamp, (first, end))
     }
 
@@ -260,19 +260,19 @@ impl History {
 
     /// Formats all events in order, one per line, for debugging.
     #[must_use]
-    pub fn story(&self) -> String {
+    pub fn timeline(&self) -> String {
         let end = |returned: Option<Returned>| match returned {
             Some(Returned { at, outcome }) => format!("until {} {outcome:?}", at.0),
             None => "without an end".to_owned(),
         };
         let mut lines: Vec<(Tick, String)> = Vec::new();
-        for Write { kind, actor, file, stamp, first, end: behind, invoke, returned, .. } in &self.writes {
+        for Write { kind, actor, file, stamp, first, end: end_sector, invoke, returned, .. } in &self.writes {
             let what = match kind {
                 Kind::Bytes => format!("writes {stamp:?}"),
-                Kind::Cut => "cuts".to_owned(),
+                Kind::Truncate => "cuts".to_owned(),
                 Kind::Hole { grows } => format!("punches (grows {grows})"),
             };
-            let what = format!("{file:?} {actor:?} {what} {first}..{behind} {}", end(*returned));
+            let what = format!("{file:?} {actor:?} {what} {first}..{end_sector} {}", end(*returned));
             lines.push((*invoke, what));
         }
         for Flush { actor, file, kind, invoke, returned } in &self.flushes {

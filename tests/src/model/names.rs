@@ -24,7 +24,7 @@ pub enum NameOp {
 
 /// The result of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum NameOutcome {
     /// Success, with the inode that the name refers or referred to, if the result includes it.
     Done(Option<u64>),
     NotFound,
@@ -44,9 +44,9 @@ struct State {
 
 /// The limits on states and on operations in doubt. Beyond either, checking stops.
 const STATES_MAX: usize = 1 << 12;
-const OPEN_MAX: usize = 64;
+const IN_DOUBT_MAX: usize = 64;
 /// The number of recent events that a violation reports.
-const DIARY: usize = 40;
+const RECENT_MAX: usize = 40;
 
 /// One directory.
 #[derive(Clone, Debug)]
@@ -55,15 +55,15 @@ pub struct Directory {
     /// The states before each operation, for a lost tail of the log.
     before: Vec<(Tick, BTreeSet<State>)>,
     /// Operations in doubt. Each may still take effect once, in the states in which it has not yet.
-    open: Vec<NameOp>,
+    in_doubt: Vec<NameOp>,
     /// The operation in flight. If its actor dies, it stays in doubt forever.
     pending: Option<NameOp>,
     /// The master lost its log tail while the pending operation was in flight. The reply may already have been sent,
     /// and may depend on a lost record.
-    overtaken: bool,
+    pending_may_be_lost: bool,
     too_many: bool,
     /// The most recent events, which explain a violation.
-    diary: VecDeque<String>,
+    recent: VecDeque<String>,
 }
 
 impl Default for Directory {
@@ -71,32 +71,32 @@ impl Default for Directory {
         Directory {
             states: BTreeSet::from([State::default()]),
             before: Vec::new(),
-            open: Vec::new(),
+            in_doubt: Vec::new(),
             pending: None,
-            overtaken: false,
+            pending_may_be_lost: false,
             too_many: false,
-            diary: VecDeque::new(),
+            recent: VecDeque::new(),
         }
     }
 }
 
-fn apply(names: &Names, op: NameOp, ino: Option<u64>) -> (Names, Answer) {
+fn apply(names: &Names, op: NameOp, ino: Option<u64>) -> (Names, NameOutcome) {
     let mut next = names.clone();
-    let answer = match op {
+    let outcome = match op {
         NameOp::Create(name) => match next.entry(name) {
-            std::collections::btree_map::Entry::Occupied(_) => Answer::Exists,
+            std::collections::btree_map::Entry::Occupied(_) => NameOutcome::Exists,
             std::collections::btree_map::Entry::Vacant(free) => {
                 free.insert(ino.unwrap_or(0));
-                Answer::Done(ino)
+                NameOutcome::Done(ino)
             }
         },
-        NameOp::Unlink(name) => next.remove(&name).map_or(Answer::NotFound, |_| Answer::Done(None)),
+        NameOp::Unlink(name) => next.remove(&name).map_or(NameOutcome::NotFound, |_| NameOutcome::Done(None)),
         NameOp::Rename(from, to) => match next.remove(&from) {
             Some(ino) => {
                 next.insert(to, ino);
-                Answer::Done(None)
+                NameOutcome::Done(None)
             }
-            None => Answer::NotFound,
+            None => NameOutcome::NotFound,
         },
         NameOp::Lookup(name) => match next.get_mut(&name) {
             // The first lookup after a create whose reply was lost reveals the inode.
@@ -104,59 +104,59 @@ fn apply(names: &Names, op: NameOp, ino: Option<u64>) -> (Names, Answer) {
                 if *known == 0 {
                     *known = ino.unwrap_or(0);
                 }
-                Answer::Done(Some(*known))
+                NameOutcome::Done(Some(*known))
             }
-            None => Answer::NotFound,
+            None => NameOutcome::NotFound,
         },
     };
-    (next, answer)
+    (next, outcome)
 }
 
-fn fits(op: NameOp, got: Answer, expected: Answer) -> bool {
+fn fits(op: NameOp, got: NameOutcome, expected: NameOutcome) -> bool {
     match (got, expected) {
-        (Answer::Done(Some(got)), Answer::Done(Some(known))) => got == known || known == 0,
-        (Answer::Done(_), Answer::Done(_)) => true,
-        (Answer::NotFound, Answer::NotFound) => !matches!(op, NameOp::Create(_)),
-        (Answer::Exists, Answer::Exists) => matches!(op, NameOp::Create(_)),
-        (Answer::Done(_) | Answer::NotFound | Answer::Exists, _) => false,
+        (NameOutcome::Done(Some(got)), NameOutcome::Done(Some(known))) => got == known || known == 0,
+        (NameOutcome::Done(_), NameOutcome::Done(_)) => true,
+        (NameOutcome::NotFound, NameOutcome::NotFound) => !matches!(op, NameOp::Create(_)),
+        (NameOutcome::Exists, NameOutcome::Exists) => matches!(op, NameOp::Create(_)),
+        (NameOutcome::Done(_) | NameOutcome::NotFound | NameOutcome::Exists, _) => false,
     }
 }
 
 impl Directory {
     /// Creates a directory whose names are all known and durable, with no operation in flight.
     #[must_use]
-    pub fn holding(names: BTreeMap<Name, u64>) -> Directory {
+    pub fn with_names(names: BTreeMap<Name, u64>) -> Directory {
         Directory { states: BTreeSet::from([State { names, happened: 0 }]), ..Directory::default() }
     }
 
-    fn write_down(&mut self, what: String) {
-        if self.diary.len() == DIARY {
-            self.diary.pop_front();
+    fn log_event(&mut self, what: String) {
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
         }
-        self.diary.push_back(what);
+        self.recent.push_back(what);
     }
 
     /// Records the start of an operation.
     pub fn begin(&mut self, op: NameOp) {
         self.pending = Some(op);
-        self.overtaken = false;
+        self.pending_may_be_lost = false;
     }
 
     /// Records and checks the result of an operation.
-    pub fn answered(&mut self, at: Tick, op: NameOp, got: Answer) -> Option<Violation> {
+    pub fn check_outcome(&mut self, at: Tick, op: NameOp, got: NameOutcome) -> Option<Violation> {
         match self.pending.take() {
             Some(pending) if pending != op => self.unknown(pending),
             Some(_) | None => {}
         }
-        self.open_may_happen();
-        self.write_down(format!("{at:?} {op:?} answered {got:?}"));
+        self.apply_in_doubt();
+        self.log_event(format!("{at:?} {op:?} answered {got:?}"));
         if self.too_many {
             return None;
         }
         self.before.push((at, self.states.clone()));
         let ino = match got {
-            Answer::Done(ino) => ino,
-            Answer::NotFound | Answer::Exists => None,
+            NameOutcome::Done(ino) => ino,
+            NameOutcome::NotFound | NameOutcome::Exists => None,
         };
         let mut next = BTreeSet::new();
         for state in &self.states {
@@ -166,52 +166,52 @@ impl Directory {
             }
         }
         if next.is_empty() {
-            let led = self.diary.iter().map(|entry| format!("\n    {entry}")).collect::<String>();
-            let what = format!("{op:?} answered {got:?}, possible were {:?}; before that:{led}", self.states);
+            let events = self.recent.iter().map(|entry| format!("\n    {entry}")).collect::<String>();
+            let what = format!("{op:?} answered {got:?}, possible were {:?}; before that:{events}", self.states);
             return Some(Violation::new("names", Some(at), what));
         }
-        if self.overtaken {
+        if self.pending_may_be_lost {
             next.append(&mut self.states);
         }
         self.states = next;
-        self.overtaken = false;
+        self.pending_may_be_lost = false;
         None
     }
 
-    /// Like [`Directory::answered`], for a kernel that may still cache names from before a loss, and so may have
+    /// Like [`Directory::check_outcome`], for a kernel that may still cache names from before a loss, and so may have
     /// returned a stale result without asking the master.
-    pub fn answered_by_belief(&mut self, at: Tick, op: NameOp, got: Answer) -> Option<Violation> {
+    pub fn check_cached_outcome(&mut self, at: Tick, op: NameOp, got: NameOutcome) -> Option<Violation> {
         match (op, got) {
-            (NameOp::Lookup(_), Answer::Done(_)) | (NameOp::Create(_), Answer::Exists) => {
+            (NameOp::Lookup(_), NameOutcome::Done(_)) | (NameOp::Create(_), NameOutcome::Exists) => {
                 self.pending = None;
-                self.write_down(format!("{at:?} {op:?} answered {got:?}, as it may be believed"));
+                self.log_event(format!("{at:?} {op:?} answered {got:?}, as it may be believed"));
                 None
             }
             // The kernel does nothing if its cache maps both names to one file.
-            (NameOp::Rename(..), Answer::Done(_)) => {
+            (NameOp::Rename(..), NameOutcome::Done(_)) => {
                 self.unknown(op);
                 None
             }
-            _ => self.answered(at, op, got),
+            _ => self.check_outcome(at, op, got),
         }
     }
 
     /// Records that an operation ended with an unknown result.
     pub fn unknown(&mut self, op: NameOp) {
         self.pending = None;
-        self.write_down(format!("{op:?} without an answer"));
+        self.log_event(format!("{op:?} without an answer"));
         if matches!(op, NameOp::Lookup(_)) {
             return;
         }
-        self.too_many |= self.open.len() >= OPEN_MAX;
+        self.too_many |= self.in_doubt.len() >= IN_DOUBT_MAX;
         if !self.too_many {
-            self.open.push(op);
+            self.in_doubt.push(op);
         }
     }
 
     /// Records that an fsync of the directory succeeded, so all results from before its start at `began` are durable.
     pub fn synced(&mut self, began: Tick) {
-        self.write_down(format!("all of before {began:?} synced"));
+        self.log_event(format!("all of before {began:?} synced"));
         self.before.retain(|(at, _)| *at > began);
     }
 
@@ -220,15 +220,15 @@ impl Directory {
         let states = self.before.iter().filter(|(at, _)| *at > since).flat_map(|(_, states)| states.clone());
         let states: Vec<State> = states.collect();
         self.states.extend(states);
-        self.write_down(format!("what the master logged after {since:?} may be lost"));
-        self.overtaken = self.pending.is_some();
+        self.log_event(format!("what the master logged after {since:?} may be lost"));
+        self.pending_may_be_lost = self.pending.is_some();
     }
 
     /// Adds the states that result if operations in doubt take effect now, in any order.
-    fn open_may_happen(&mut self) {
+    fn apply_in_doubt(&mut self) {
         let mut fresh: Vec<State> = self.states.iter().cloned().collect();
         while let Some(state) = fresh.pop() {
-            for (number, op) in self.open.iter().enumerate() {
+            for (number, op) in self.in_doubt.iter().enumerate() {
                 let bit = 1 << number;
                 if state.happened & bit != 0 {
                     continue;
@@ -252,79 +252,79 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_narrow_what_is_possible() {
+    fn results_narrow_the_possible_states() {
         let mut dir = Directory::default();
         let mut at = 0;
-        let mut ask = |dir: &mut Directory, op, got| {
+        let mut accepts = |dir: &mut Directory, op, got| {
             at += 1;
-            dir.answered(Tick(at), op, got).is_none()
+            dir.check_outcome(Tick(at), op, got).is_none()
         };
-        assert!(ask(&mut dir, NameOp::Create(1), Answer::Done(Some(5))));
-        assert!(ask(&mut dir, NameOp::Lookup(1), Answer::Done(Some(5))));
+        assert!(accepts(&mut dir, NameOp::Create(1), NameOutcome::Done(Some(5))));
+        assert!(accepts(&mut dir, NameOp::Lookup(1), NameOutcome::Done(Some(5))));
         dir.unknown(NameOp::Rename(1, 2));
         let mut not_yet = dir.clone();
-        assert!(ask(&mut dir, NameOp::Lookup(1), Answer::NotFound));
-        assert!(ask(&mut dir, NameOp::Lookup(2), Answer::Done(Some(5))));
-        assert!(!ask(&mut dir, NameOp::Lookup(2), Answer::Done(Some(6))));
+        assert!(accepts(&mut dir, NameOp::Lookup(1), NameOutcome::NotFound));
+        assert!(accepts(&mut dir, NameOp::Lookup(2), NameOutcome::Done(Some(5))));
+        assert!(!accepts(&mut dir, NameOp::Lookup(2), NameOutcome::Done(Some(6))));
         // The rename may still take effect, but a result that it cannot explain is a violation.
-        assert!(ask(&mut not_yet, NameOp::Lookup(1), Answer::Done(Some(5))));
-        assert!(!ask(&mut not_yet.clone(), NameOp::Unlink(1), Answer::Exists));
-        assert!(!ask(&mut not_yet.clone(), NameOp::Lookup(3), Answer::Done(Some(5))));
-        assert!(ask(&mut not_yet, NameOp::Create(1), Answer::Done(Some(7))));
-        assert!(ask(&mut not_yet, NameOp::Lookup(2), Answer::Done(Some(5))));
+        assert!(accepts(&mut not_yet, NameOp::Lookup(1), NameOutcome::Done(Some(5))));
+        assert!(!accepts(&mut not_yet.clone(), NameOp::Unlink(1), NameOutcome::Exists));
+        assert!(!accepts(&mut not_yet.clone(), NameOp::Lookup(3), NameOutcome::Done(Some(5))));
+        assert!(accepts(&mut not_yet, NameOp::Create(1), NameOutcome::Done(Some(7))));
+        assert!(accepts(&mut not_yet, NameOp::Lookup(2), NameOutcome::Done(Some(5))));
     }
 
     #[test]
-    fn an_operation_without_an_answer_happens_once_at_most() {
+    fn operation_in_doubt_takes_effect_at_most_once() {
         let mut dir = Directory::default();
-        assert!(dir.answered(Tick(1), NameOp::Create(1), Answer::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(1), NameOp::Create(1), NameOutcome::Done(Some(5))).is_none());
         dir.unknown(NameOp::Unlink(1));
-        assert!(dir.answered(Tick(2), NameOp::Create(1), Answer::Done(Some(6))).is_none(), "it happened");
-        assert!(dir.answered(Tick(3), NameOp::Lookup(1), Answer::NotFound).is_some(), "again");
+        assert!(dir.check_outcome(Tick(2), NameOp::Create(1), NameOutcome::Done(Some(6))).is_none(), "it happened");
+        assert!(dir.check_outcome(Tick(3), NameOp::Lookup(1), NameOutcome::NotFound).is_some(), "again");
     }
 
     #[test]
-    fn operations_without_an_answer_happen_in_any_order() {
+    fn operations_in_doubt_take_effect_in_any_order() {
         let mut dir = Directory::default();
         dir.unknown(NameOp::Rename(1, 2));
         dir.unknown(NameOp::Create(1));
-        assert!(dir.answered(Tick(1), NameOp::Lookup(2), Answer::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(1), NameOp::Lookup(2), NameOutcome::Done(Some(5))).is_none());
     }
 
     #[test]
-    fn a_lost_tail_brings_older_states_back() {
+    fn lost_tail_restores_older_states() {
         let mut dir = Directory::default();
-        assert!(dir.answered(Tick(1), NameOp::Create(1), Answer::Done(Some(5))).is_none());
-        assert!(dir.answered(Tick(5), NameOp::Unlink(1), Answer::Done(None)).is_none());
+        assert!(dir.check_outcome(Tick(1), NameOp::Create(1), NameOutcome::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(5), NameOp::Unlink(1), NameOutcome::Done(None)).is_none());
         dir.tail_lost(Tick(3));
-        assert!(dir.answered(Tick(9), NameOp::Lookup(1), Answer::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(9), NameOp::Lookup(1), NameOutcome::Done(Some(5))).is_none());
     }
 
     #[test]
-    fn what_a_kernel_believes_says_nothing_after_a_loss() {
+    fn cached_results_are_not_checked_after_a_lost_tail() {
         let mut dir = Directory::default();
-        assert!(dir.answered(Tick(1), NameOp::Create(1), Answer::Done(Some(5))).is_none());
-        assert!(dir.answered(Tick(2), NameOp::Rename(1, 2), Answer::Done(None)).is_none());
+        assert!(dir.check_outcome(Tick(1), NameOp::Create(1), NameOutcome::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(2), NameOp::Rename(1, 2), NameOutcome::Done(None)).is_none());
         dir.tail_lost(Tick(1));
         // This result comes from the master: the rename is lost.
-        assert!(dir.answered(Tick(5), NameOp::Create(1), Answer::Exists).is_none());
-        assert!(dir.clone().answered(Tick(6), NameOp::Lookup(2), Answer::Done(Some(5))).is_some());
-        assert!(dir.answered_by_belief(Tick(6), NameOp::Lookup(2), Answer::Done(Some(5))).is_none());
-        assert!(dir.answered_by_belief(Tick(7), NameOp::Rename(1, 2), Answer::Done(None)).is_none());
-        assert!(dir.clone().answered(Tick(8), NameOp::Lookup(1), Answer::Done(Some(5))).is_none());
-        assert!(dir.clone().answered(Tick(8), NameOp::Lookup(2), Answer::Done(Some(5))).is_none());
-        assert!(dir.answered_by_belief(Tick(8), NameOp::Lookup(3), Answer::NotFound).is_none());
-        assert!(dir.answered_by_belief(Tick(9), NameOp::Unlink(3), Answer::Done(None)).is_some());
+        assert!(dir.check_outcome(Tick(5), NameOp::Create(1), NameOutcome::Exists).is_none());
+        assert!(dir.clone().check_outcome(Tick(6), NameOp::Lookup(2), NameOutcome::Done(Some(5))).is_some());
+        assert!(dir.check_cached_outcome(Tick(6), NameOp::Lookup(2), NameOutcome::Done(Some(5))).is_none());
+        assert!(dir.check_cached_outcome(Tick(7), NameOp::Rename(1, 2), NameOutcome::Done(None)).is_none());
+        assert!(dir.clone().check_outcome(Tick(8), NameOp::Lookup(1), NameOutcome::Done(Some(5))).is_none());
+        assert!(dir.clone().check_outcome(Tick(8), NameOp::Lookup(2), NameOutcome::Done(Some(5))).is_none());
+        assert!(dir.check_cached_outcome(Tick(8), NameOp::Lookup(3), NameOutcome::NotFound).is_none());
+        assert!(dir.check_cached_outcome(Tick(9), NameOp::Unlink(3), NameOutcome::Done(None)).is_some());
     }
 
     #[test]
-    fn an_answer_may_rest_on_a_record_that_is_lost() {
+    fn reply_in_flight_may_depend_on_a_lost_record() {
         let mut dir = Directory::default();
-        assert!(dir.answered(Tick(1), NameOp::Create(1), Answer::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(1), NameOp::Create(1), NameOutcome::Done(Some(5))).is_none());
         dir.begin(NameOp::Unlink(1));
         dir.tail_lost(Tick(2));
-        assert!(dir.answered(Tick(4), NameOp::Unlink(1), Answer::Done(None)).is_none());
-        assert!(dir.clone().answered(Tick(5), NameOp::Lookup(1), Answer::NotFound).is_none());
-        assert!(dir.answered(Tick(5), NameOp::Lookup(1), Answer::Done(Some(5))).is_none());
+        assert!(dir.check_outcome(Tick(4), NameOp::Unlink(1), NameOutcome::Done(None)).is_none());
+        assert!(dir.clone().check_outcome(Tick(5), NameOp::Lookup(1), NameOutcome::NotFound).is_none());
+        assert!(dir.check_outcome(Tick(5), NameOp::Lookup(1), NameOutcome::Done(Some(5))).is_none());
     }
 }

@@ -27,16 +27,16 @@ use super::{FileNum, Tick, Violation};
 struct Judged<'a> {
     write: &'a Write,
     /// The time from which it is certainly in effect, unless it is lost.
-    settled: Option<Tick>,
+    effective_at: Option<Tick>,
     /// The return of the call that confirmed it. A lost log tail that starts before this time may undo it.
-    settled_by: Tick,
+    confirmed_at: Tick,
     /// The time from which it is durable.
     synced: Option<Tick>,
     /// The losses that may have undone it, in order.
     losses: Vec<Tick>,
     /// The latest time at which it may have been applied a second time. That is its return, if all members of a config
     /// may have lost their record of it meanwhile (the documented limit of I23).
-    again: Option<Tick>,
+    reapplied_until: Option<Tick>,
 }
 
 /// Checks every read of the history. `min_write` is how many servers have every acknowledged write.
@@ -76,18 +76,18 @@ fn edges(writes: &[Judged<'_>], reads: &[&Read]) -> BTreeSet<u64> {
 fn judge<'a>(history: &'a History, file: FileNum, min_write: usize) -> Vec<Judged<'a>> {
     let writes = history.writes.iter().filter(|write| write.file == file);
     let judged = writes.map(|write| {
-        let (settled, settled_by) = settled(history, write);
-        let losses = losses(&history.losses, write, settled_by, min_write);
-        let again = again(history, write, min_write);
-        let by_others = settled.and_then(|_| synced_by_others(history, write, settled_by, &losses));
+        let (effective_at, confirmed_at) = effective_at(history, write);
+        let losses = losses(&history.losses, write, confirmed_at, min_write);
+        let reapplied_until = reapplied_until(history, write, min_write);
+        let by_others = effective_at.and_then(|_| synced_by_others(history, write, confirmed_at, &losses));
         let synced = synced(history, write).into_iter().chain(by_others).min();
-        Judged { write, settled, settled_by, synced, losses, again }
+        Judged { write, effective_at, confirmed_at, synced, losses, reapplied_until }
     });
     judged.collect()
 }
 
 /// Returns the time at which a confirmed write returned, and the return of the call that confirmed it.
-fn settled(history: &History, write: &Write) -> (Option<Tick>, Tick) {
+fn effective_at(history: &History, write: &Write) -> (Option<Tick>, Tick) {
     let never = (None, Tick(u64::MAX));
     let Some(returned) = write.returned else { return never };
     if returned.outcome == Outcome::Failed {
@@ -142,10 +142,10 @@ fn synced(history: &History, write: &Write) -> Option<Tick> {
 
 /// Returns the end of another client's first successful fsync that began when all members had the write, unless a loss
 /// before that end may have undone it (F3).
-fn synced_by_others(history: &History, write: &Write, settled_by: Tick, losses: &[Tick]) -> Option<Tick> {
+fn synced_by_others(history: &History, write: &Write, confirmed_at: Tick, losses: &[Tick]) -> Option<Tick> {
     let syncs = history.flushes.iter().filter(|flush| flush.kind == FlushKind::Fsync);
     let others = syncs.filter(|flush| flush.file == write.file && flush.actor.client != write.actor.client);
-    let done = others.filter(|flush| flush.invoke > settled_by).filter_map(|flush| flush.returned);
+    let done = others.filter(|flush| flush.invoke > confirmed_at).filter_map(|flush| flush.returned);
     let at = done.filter(|end| end.outcome == Outcome::Done).map(|end| end.at).min()?;
     // A loss during the write counts too, because the acknowledgement may already have been sent.
     losses.iter().all(|loss| *loss > at).then_some(at)
@@ -169,7 +169,7 @@ fn reported_elsewhere(history: &History, write: &Write, after: Tick, sync: Tick)
     ends.flatten().any(|end| end.outcome == Outcome::Failed && after < end.at && end.at < opened)
 }
 
-fn losses(losses: &[Loss], write: &Write, settled_by: Tick, min_write: usize) -> Vec<Tick> {
+fn losses(losses: &[Loss], write: &Write, confirmed_at: Tick, min_write: usize) -> Vec<Tick> {
     let mut servers = BTreeSet::new();
     let mut ticks = Vec::new();
     for loss in losses.iter().filter(|loss| loss.at() > write.invoke) {
@@ -180,7 +180,7 @@ fn losses(losses: &[Loss], write: &Write, settled_by: Tick, min_write: usize) ->
                     ticks.push(*at);
                 }
             }
-            Loss::Tail { since, at } if settled_by > *since => ticks.push(*at),
+            Loss::Tail { since, at } if confirmed_at > *since => ticks.push(*at),
             Loss::Process { .. } | Loss::Tail { .. } => {}
         }
     }
@@ -189,45 +189,45 @@ fn losses(losses: &[Loss], write: &Write, settled_by: Tick, min_write: usize) ->
 
 /// Returns the end of a write that may have been applied twice: it spans sessions, or every server that had recorded it
 /// may have restarted meanwhile. A recovery can leave a single member, and then one restart is enough.
-fn again(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
+fn reapplied_until(history: &History, write: &Write, min_write: usize) -> Option<Tick> {
     let end = write.returned.map_or(Tick(u64::MAX), |end| end.at);
-    let under = |at: &Tick| write.invoke < *at && *at < end;
+    let during_write = |at: &Tick| write.invoke < *at && *at < end;
     let ended = history.losses.iter().filter_map(|loss| match loss {
-        Loss::Process { server, at } if under(at) => Some(*server),
+        Loss::Process { server, at } if during_write(at) => Some(*server),
         Loss::Process { .. } | Loss::Server { .. } | Loss::Tail { .. } => None,
     });
     let ended: BTreeSet<u16> = ended.collect();
-    let was_alone = |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && under(at));
+    let was_alone = |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && during_write(at));
     (write.spans_sessions || ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
 }
 
-/// Returns whether `cut` is a truncation that overlapped `write`, and `at` is before the write's return.
-fn cut_meanwhile(write: &Write, cut: &Write, at: Tick) -> bool {
+/// Returns whether `truncation` is a truncation that overlapped `write`, and `at` is before the write's return.
+fn races_with_truncation(write: &Write, truncation: &Write, at: Tick) -> bool {
     let end = |write: &Write| write.returned.map_or(Tick(u64::MAX), |end| end.at);
-    cut.kind == Kind::Cut && at < end(write) && cut.invoke < end(write) && end(cut) > write.invoke
+    truncation.kind == Kind::Truncate && at < end(write) && truncation.invoke < end(write) && end(truncation) > write.invoke
 }
 
 /// Returns whether all of these hold:
 /// - another client truncated the file before `write` began;
 /// - the writer's client got no reply about the file in between;
 /// - `at` is before the write's return.
-fn cut_unheard(history: &History, write: &Write, cut: &Write, at: Tick) -> bool {
+fn follows_unseen_truncation(history: &History, write: &Write, truncation: &Write, at: Tick) -> bool {
     let end = |returned: Option<Returned>| returned.map_or(Tick(u64::MAX), |end| end.at);
-    let since = end(cut.returned);
-    if cut.kind != Kind::Cut
-        || cut.actor.client == write.actor.client
+    let since = end(truncation.returned);
+    if truncation.kind != Kind::Truncate
+        || truncation.actor.client == write.actor.client
         || since > write.invoke
         || at > end(write.returned)
     {
         return false;
     }
-    let hears = |client: u16, file: FileNum, from: Tick, to: Tick| {
+    let is_reply_between = |client: u16, file: FileNum, from: Tick, to: Tick| {
         client == write.actor.client && file == write.file && from > since && to < write.invoke
     };
     let reads = history.reads.iter();
     let writes = history.writes.iter();
-    !reads.filter(|read| !read.cached).any(|r| hears(r.actor.client, r.file, r.invoke, r.at))
-        && !writes.filter(|w| w.through).any(|w| hears(w.actor.client, w.file, w.invoke, end(w.returned)))
+    !reads.filter(|read| !read.cached).any(|r| is_reply_between(r.actor.client, r.file, r.invoke, r.at))
+        && !writes.filter(|w| w.through).any(|w| is_reply_between(w.actor.client, w.file, w.invoke, end(w.returned)))
 }
 
 /// One sector, with all writes and reads that cover it.
@@ -242,8 +242,8 @@ struct Register<'a> {
 impl<'a> Register<'a> {
     fn new(history: &History, sector: u64, writes: &'a [Judged<'a>], reads: &[&'a Read]) -> Register<'a> {
         let covers = |judged: &&Judged<'_>| (judged.write.first..judged.write.end).contains(&sector);
-        let lost_reach = |read: &Read| {
-            let lost = writes.iter().filter(|judged| judged.settled.is_none()).map(|judged| judged.write);
+        let lost_extension = |read: &Read| {
+            let lost = writes.iter().filter(|judged| judged.effective_at.is_none()).map(|judged| judged.write);
             lost.filter(|write| write.end > sector && write.invoke < read.at)
                 .any(|write| write.actor.client == read.actor.client && write.stamp != Stamp::ZERO)
         };
@@ -259,10 +259,10 @@ impl<'a> Register<'a> {
                 && *stamp != Stamp::ZERO
                 && let Some(w) = writes.iter().find(|w| w.write.stamp == *stamp)
                 && w.write.actor.client != read.actor.client
-                && !lost_reach(read)
-                && !writes.iter().any(|cut| {
-                    cut_meanwhile(w.write, cut.write, read.at)
-                        || cut_unheard(history, w.write, cut.write, read.at)
+                && !lost_extension(read)
+                && !writes.iter().any(|truncation| {
+                    races_with_truncation(w.write, truncation.write, read.at)
+                        || follows_unseen_truncation(history, w.write, truncation.write, read.at)
                 })
             {
                 seen.entry(*stamp).or_default().push((history.fetched_since(read), read.at));
@@ -289,29 +289,29 @@ impl<'a> Register<'a> {
         };
         let candidates: Vec<&&Judged<'_>> =
             self.writes.iter().filter(|w| w.write.stamp == stamp && w.write.invoke < read.at).collect();
-        if stamp == Stamp::ZERO && self.over(read, Tick(0)).is_none() {
+        if stamp == Stamp::ZERO && self.overwriter(read, Tick(0)).is_none() {
             return None;
         }
         if stamp != Stamp::ZERO && candidates.is_empty() {
             return Some(format!("{stamp:?} was not written yet"));
         }
-        let stands = |w: &&&&Judged<'a>| self.over(read, self.stands_from(w, read)).is_none();
-        if let Some(w) = candidates.iter().find(stands) {
-            return self.buried(w, read);
+        let is_current = |w: &&&&Judged<'a>| self.overwriter(read, self.certain_since(w, read)).is_none();
+        if let Some(w) = candidates.iter().find(is_current) {
+            return self.check_reappearance(w, read);
         }
-        if candidates.iter().filter_map(|w| w.again).any(|end| self.over(read, end).is_none()) {
+        if candidates.iter().filter_map(|w| w.reapplied_until).any(|end| self.overwriter(read, end).is_none()) {
             return None;
         }
-        let last = candidates.iter().map(|w| self.stands_from(w, read)).max().unwrap_or(Tick(0));
-        let newer = self.over(read, last)?;
+        let last = candidates.iter().map(|w| self.certain_since(w, read)).max().unwrap_or(Tick(0));
+        let newer = self.overwriter(read, last)?;
         let kind = if newer.synced.is_some_and(|at| at < read.invoke) { "fsynced" } else { "acknowledged" };
         Some(format!(
             "{stamp:?} is older than {:?} of {:?} (begun {}, {kind} {}, settled by {}), read began {} ended {}",
             newer.write.stamp,
             newer.write.actor,
             newer.write.invoke.0,
-            self.stands_from(newer, read).0,
-            newer.settled_by.0,
+            self.certain_since(newer, read).0,
+            newer.confirmed_at.0,
             read.invoke.0,
             read.at.0
         ))
@@ -319,11 +319,11 @@ impl<'a> Register<'a> {
 
     /// Describes a violation if `w` reappears: an earlier read that began when `w` was in effect found another value.
     /// That value is ordered after `w`, even if the two writes were concurrent.
-    fn buried(&self, w: &Judged<'_>, read: &Read) -> Option<String> {
-        if w.write.stamp == Stamp::ZERO || w.again.is_some() {
+    fn check_reappearance(&self, w: &Judged<'_>, read: &Read) -> Option<String> {
+        if w.write.stamp == Stamp::ZERO || w.reapplied_until.is_some() {
             return None;
         }
-        let from = self.stands_from(w, read);
+        let from = self.certain_since(w, read);
         let lost = |other: &Judged<'_>| other.losses.iter().any(|loss| *loss < read.at);
         // A client sees its own buffered writes before they take effect, and they may be lost with it.
         let effective = |by: &Read, found: Found| match found {
@@ -332,7 +332,7 @@ impl<'a> Register<'a> {
                 let mut writes = self.writes.iter().filter(|other| other.write.stamp == stamp);
                 writes.all(|other| {
                     let own = other.write.actor.client == by.actor.client && stamp != Stamp::ZERO;
-                    !own && !lost(other) && other.again.is_none()
+                    !own && !lost(other) && other.reapplied_until.is_none()
                 })
             }
         };
@@ -350,17 +350,17 @@ impl<'a> Register<'a> {
     }
 
     /// Returns a write that began after `at` and was certainly in effect before the read began.
-    fn over(&self, read: &Read, at: Tick) -> Option<&Judged<'a>> {
-        let over = |w: &&&Judged<'_>| w.write.invoke > at && self.stands_from(w, read) < read.invoke;
-        self.writes.iter().find(over).copied()
+    fn overwriter(&self, read: &Read, at: Tick) -> Option<&Judged<'a>> {
+        let overwriter = |w: &&&Judged<'_>| w.write.invoke > at && self.certain_since(w, read) < read.invoke;
+        self.writes.iter().find(overwriter).copied()
     }
 
     /// Returns the time from which the write is certainly in effect for `read`, or the maximum tick if there is none.
-    fn stands_from(&self, judged: &Judged<'_>, read: &Read) -> Tick {
-        if let (Some(synced), Some(settled)) = (judged.synced, judged.settled)
+    fn certain_since(&self, judged: &Judged<'_>, read: &Read) -> Tick {
+        if let (Some(synced), Some(effective_at)) = (judged.synced, judged.effective_at)
             && synced < read.invoke
         {
-            return settled;
+            return effective_at;
         }
         let lost = judged.losses.iter().rev().find(|loss| **loss < read.at).copied();
         // A read that was in flight during the loss, or was cached, may have fetched its data earlier. It does not
@@ -369,8 +369,8 @@ impl<'a> Register<'a> {
         let seen =
             self.seen.get(&judged.write.stamp).into_iter().flatten().filter(after).map(|(_, end)| *end);
         // A loss during the write counts too: it may fall between the servers' acknowledgement and the call's return.
-        let settled = judged.settled.filter(|_| lost.is_none());
-        settled.into_iter().chain(seen).min().unwrap_or(Tick(u64::MAX))
+        let effective_at = judged.effective_at.filter(|_| lost.is_none());
+        effective_at.into_iter().chain(seen).min().unwrap_or(Tick(u64::MAX))
     }
 }
 

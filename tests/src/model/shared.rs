@@ -13,7 +13,7 @@ use super::{Tick, Violation};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Creates a file, and fails if the name exists.
-    Make(Name),
+    Create(Name),
     Remove(Name),
     /// Replaces an existing target.
     Rename(Name, Name),
@@ -26,7 +26,7 @@ pub enum Change {
 pub enum Effect {
     /// It was refused.
     None,
-    Made(u64),
+    Created(u64),
     Removed(u64),
     Renamed {
         ino: u64,
@@ -62,17 +62,17 @@ const NEVER: Tick = Tick(u64::MAX);
 
 impl Entry {
     /// Returns the inode that this change binds the name to; `Err` if it may be any.
-    fn brings(&self, name: Name) -> Option<Result<u64, ()>> {
+    fn binds(&self, name: Name) -> Option<Result<u64, ()>> {
         match (self.change, self.effect) {
-            (Change::Make(made), Effect::Made(ino)) => (made == name).then_some(Ok(ino)),
+            (Change::Create(created), Effect::Created(ino)) => (created == name).then_some(Ok(ino)),
             (Change::Rename(_, to), Effect::Renamed { ino, .. }) => (to == name).then_some(Ok(ino)),
-            (Change::Make(to) | Change::Rename(_, to), Effect::Unknown) => (to == name).then_some(Err(())),
+            (Change::Create(to) | Change::Rename(_, to), Effect::Unknown) => (to == name).then_some(Err(())),
             _ => None,
         }
     }
 
     /// Returns the inode that this change unbinds the name from; `Err` if it may be any.
-    fn takes(&self, name: Name) -> Option<Result<u64, ()>> {
+    fn unbinds(&self, name: Name) -> Option<Result<u64, ()>> {
         match (self.change, self.effect) {
             (Change::Remove(gone), Effect::Removed(ino)) => (gone == name).then_some(Ok(ino)),
             (Change::Rename(from, _), Effect::Renamed { ino, .. }) if from == name => Some(Ok(ino)),
@@ -112,7 +112,7 @@ impl SharedDirectory {
 
     /// Checks a lookup that lasted from `begun` to `ended` and returned `found`.
     #[must_use]
-    pub fn looked(&self, name: Name, found: Option<u64>, begun: Tick, ended: Tick) -> Option<Violation> {
+    pub fn check_lookup(&self, name: Name, found: Option<u64>, begun: Tick, ended: Tick) -> Option<Violation> {
         if begun < self.since {
             return None;
         }
@@ -123,21 +123,21 @@ impl SharedDirectory {
         };
         let wrong = match found {
             // Search for an inode that was certainly bound before, and that no change can have unbound since.
-            None => self.changes.iter().find_map(|came| {
-                let Some(Ok(ino)) = came.brings(name) else { return None };
-                let taken = |gone: &Entry| {
-                    same(gone.takes(name), ino) && gone.begun < ended && gone.ended > came.begun
+            None => self.changes.iter().find_map(|binding| {
+                let Some(Ok(ino)) = binding.binds(name) else { return None };
+                let may_unbind = |gone: &Entry| {
+                    same(gone.unbinds(name), ino) && gone.begun < ended && gone.ended > binding.begun
                 };
-                (came.ended < begun && !self.changes.iter().any(taken))
-                    .then(|| format!("{name} is not there, and inode {ino} was, by {came:?}"))
+                (binding.ended < begun && !self.changes.iter().any(may_unbind))
+                    .then(|| format!("{name} is not there, and inode {ino} was, by {binding:?}"))
             }),
             // Search for a change that certainly unbound the inode before, and that no change can have reverted.
             Some(ino) => self.changes.iter().find_map(|gone| {
-                let back = |came: &Entry| {
-                    same(came.brings(name), ino) && came.begun < ended && came.ended > gone.begun
+                let rebinds = |binding: &Entry| {
+                    same(binding.binds(name), ino) && binding.begun < ended && binding.ended > gone.begun
                 };
-                let left = gone.takes(name) == Some(Ok(ino)) && gone.ended < begun;
-                (left && !self.changes.iter().any(back))
+                let left = gone.unbinds(name) == Some(Ok(ino)) && gone.ended < begun;
+                (left && !self.changes.iter().any(rebinds))
                     .then(|| format!("{name} is inode {ino}, which was gone by {gone:?}"))
             }),
         };
@@ -147,7 +147,7 @@ impl SharedDirectory {
 
     /// Checks a read of the directory's timestamp that returned the stamp `found`.
     #[must_use]
-    pub fn stamped(&self, found: u64, begun: Tick, ended: Tick) -> Option<Violation> {
+    pub fn check_stamp(&self, found: u64, begun: Tick, ended: Tick) -> Option<Violation> {
         let stamps = || self.changes.iter().filter(|entry| matches!(entry.change, Change::Stamp(_)));
         let old = stamps().find(|entry| entry.change == Change::Stamp(found))?;
         let newer = stamps().find(|entry| {
@@ -170,42 +170,42 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_is_seen() {
+    fn completed_changes_must_be_visible() {
         let mut dir = SharedDirectory::default();
-        let look = |dir: &SharedDirectory, name, found, at| {
-            dir.looked(name, found, Tick(at), Tick(at + 1)).is_none()
+        let accepts = |dir: &SharedDirectory, name, found, at| {
+            dir.check_lookup(name, found, Tick(at), Tick(at + 1)).is_none()
         };
-        done(&mut dir, 10, Change::Make(1), Effect::Made(7));
-        assert!(look(&dir, 1, Some(7), 20) && !look(&dir, 1, None, 20) && look(&dir, 1, None, 10));
+        done(&mut dir, 10, Change::Create(1), Effect::Created(7));
+        assert!(accepts(&dir, 1, Some(7), 20) && !accepts(&dir, 1, None, 20) && accepts(&dir, 1, None, 10));
         done(&mut dir, 30, Change::Rename(1, 2), Effect::Renamed { ino: 7, replaced: None });
-        assert!(look(&dir, 2, Some(7), 40) && !look(&dir, 1, Some(7), 40) && look(&dir, 1, None, 40));
+        assert!(accepts(&dir, 2, Some(7), 40) && !accepts(&dir, 1, Some(7), 40) && accepts(&dir, 1, None, 40));
         done(&mut dir, 50, Change::Rename(2, 1), Effect::Renamed { ino: 7, replaced: None });
-        assert!(look(&dir, 1, Some(7), 60) && !look(&dir, 1, None, 60));
+        assert!(accepts(&dir, 1, Some(7), 60) && !accepts(&dir, 1, None, 60));
         // A removal without a result may take effect at any time.
         dir.begin(Tick(70), Change::Remove(1));
-        assert!(look(&dir, 1, None, 80) && look(&dir, 1, Some(7), 90));
+        assert!(accepts(&dir, 1, None, 80) && accepts(&dir, 1, Some(7), 90));
         dir.tail_lost(Tick(100));
-        assert!(look(&dir, 2, Some(7), 110));
+        assert!(accepts(&dir, 2, Some(7), 110));
     }
 
     #[test]
-    fn an_answer_may_rest_on_a_record_that_is_lost() {
+    fn reply_in_flight_may_depend_on_a_lost_record() {
         let mut dir = SharedDirectory::default();
-        let made = dir.begin(Tick(10), Change::Make(1));
+        let created = dir.begin(Tick(10), Change::Create(1));
         dir.tail_lost(Tick(12));
-        dir.end(Tick(14), made, Effect::Made(7));
-        assert!(dir.looked(1, None, Tick(20), Tick(21)).is_none());
-        done(&mut dir, 30, Change::Make(1), Effect::Made(8));
-        assert!(dir.looked(1, None, Tick(40), Tick(41)).is_some());
+        dir.end(Tick(14), created, Effect::Created(7));
+        assert!(dir.check_lookup(1, None, Tick(20), Tick(21)).is_none());
+        done(&mut dir, 30, Change::Create(1), Effect::Created(8));
+        assert!(dir.check_lookup(1, None, Tick(40), Tick(41)).is_some());
     }
 
     #[test]
-    fn the_last_stamp_is_seen() {
+    fn latest_stamp_must_be_visible() {
         let mut dir = SharedDirectory::default();
         done(&mut dir, 10, Change::Stamp(1), Effect::Stamped);
         done(&mut dir, 20, Change::Stamp(2), Effect::Stamped);
-        assert!(dir.stamped(1, Tick(15), Tick(30)).is_none());
-        assert!(dir.stamped(1, Tick(25), Tick(30)).is_some());
-        assert!(dir.stamped(2, Tick(25), Tick(30)).is_none());
+        assert!(dir.check_stamp(1, Tick(15), Tick(30)).is_none());
+        assert!(dir.check_stamp(1, Tick(25), Tick(30)).is_some());
+        assert!(dir.check_stamp(2, Tick(25), Tick(30)).is_none());
     }
 }

@@ -13,35 +13,35 @@ use super::stamp::{Found, Stamp};
 #[must_use]
 pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -> Option<String> {
     let changes: Vec<&Write> = history.writes.iter().filter(|write| write.file == file).collect();
-    let cuts = || changes.iter().filter(|write| write.kind == Kind::Cut);
+    let truncations = || changes.iter().filter(|write| write.kind == Kind::Truncate);
     let done = |write: &Write| write.returned.filter(|end| end.outcome == Outcome::Done);
     let sets = |write: &&&Write| match (write.kind, done(write)) {
-        (Kind::Cut, _) => write.first == size,
+        (Kind::Truncate, _) => write.first == size,
         (Kind::Hole { grows }, _) => grows && write.end == size,
         (Kind::Bytes, Some(_)) if write.through => write.end == size,
         // Buffered data is sent in parts, and some parts may be lost.
         (Kind::Bytes, _) => write.first < size && size <= write.end,
     };
-    let stands = |write: &&&Write| {
+    let survives = |write: &&&Write| {
         let after = done(write).map_or(Tick(u64::MAX), |end| end.at);
-        !cuts().any(|cut| cut.first < size && cut.invoke > after && is_certain(history, cut))
+        !truncations().any(|truncation| truncation.first < size && truncation.invoke > after && is_certain(history, truncation))
     };
-    if size > 0 && !changes.iter().filter(sets).any(|write| stands(&write)) {
+    if size > 0 && !changes.iter().filter(sets).any(|write| survives(&write)) {
         return Some(format!("ends at {size}, which no write or truncation set that was not cut off since"));
     }
-    let kept = history.losses.iter().all(|loss| matches!(loss, Loss::Process { .. }));
+    let no_data_loss = history.losses.iter().all(|loss| matches!(loss, Loss::Process { .. }));
     let zeros = last == Some(Found::Stamp(Stamp::ZERO));
     let holes = |write: &&&Write| matches!(write.kind, Kind::Hole { .. });
     let hole = changes.iter().filter(holes).any(|hole| hole.first < size && size <= hole.end);
-    if zeros && kept && !hole && !cuts().any(|cut| cut.first == size) {
+    if zeros && no_data_loss && !hole && !truncations().any(|truncation| truncation.first == size) {
         return Some(format!("ends at {size} in zeros, and no truncation made it that long"));
     }
     None
 }
 
 /// Returns whether a truncation succeeded, and no lost log tail can have undone it.
-fn is_certain(history: &History, cut: &Write) -> bool {
-    let Some(end) = cut.returned.filter(|end| end.outcome == Outcome::Done) else { return false };
+fn is_certain(history: &History, truncation: &Write) -> bool {
+    let Some(end) = truncation.returned.filter(|end| end.outcome == Outcome::Done) else { return false };
     history.losses.iter().all(|loss| match loss {
         Loss::Tail { since, .. } => end.at <= *since,
         Loss::Server { .. } | Loss::Process { .. } => true,
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_comes_from_a_write_or_a_truncation() {
+    fn size_comes_from_a_write_or_a_truncation() {
         let mut history = History::default();
         assert_eq!(check(&history, F, 0, None), None);
         done(&mut history, Stamp(1), 0, 8);
@@ -70,13 +70,13 @@ mod tests {
         assert!(check(&history, F, 9, Some(Found::Stamp(Stamp(1)))).is_some());
         done(&mut history, Stamp::ZERO, 4, 100);
         assert_eq!(check(&history, F, 4, Some(Found::Stamp(Stamp(1)))), None);
-        assert!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))).is_some(), "it was cut off");
+        assert!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))).is_some(), "it was truncated");
         history.tail_lost(Tick(2));
-        assert_eq!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))), None, "the cut is lost");
+        assert_eq!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))), None, "the truncation is lost");
     }
 
     #[test]
-    fn zeros_reach_as_far_as_they_were_asked_to() {
+    fn trailing_zeros_must_lie_within_a_punched_range() {
         let mut history = History::default();
         done(&mut history, Stamp(1), 0, 8);
         let zeros = Some(Found::Stamp(Stamp::ZERO));
@@ -92,15 +92,15 @@ mod tests {
     }
 
     #[test]
-    fn a_write_leaves_no_zeros_at_the_end() {
+    fn write_racing_with_truncation_leaves_no_trailing_zeros() {
         let mut history = History::default();
         let write = history.write(A, F, Stamp(1), 0, 8);
         done(&mut history, Stamp::ZERO, 4, 100);
         history.write_returned(write, Outcome::Done, true);
-        assert_eq!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))), None, "after the cut");
+        assert_eq!(check(&history, F, 8, Some(Found::Stamp(Stamp(1)))), None, "after the truncation");
         assert_eq!(check(&history, F, 4, Some(Found::Stamp(Stamp(1)))), None, "before it");
         let zeros = Some(Found::Stamp(Stamp::ZERO));
-        assert!(check(&history, F, 8, zeros).is_some(), "one half of it after the cut, one before");
+        assert!(check(&history, F, 8, zeros).is_some(), "one half of it after the truncation, one before");
         let mut grown = history.clone();
         done(&mut grown, Stamp::ZERO, 8, 100);
         assert_eq!(check(&grown, F, 8, zeros), None);

@@ -48,7 +48,7 @@ pub fn fill(stamp: Stamp, file: FileNum, first: u64, count: u64) -> Vec<u8> {
 
 /// Parses one sector.
 #[must_use]
-pub fn look(bytes: &[u8], file: FileNum, sector: u64) -> Found {
+pub fn parse_sector(bytes: &[u8], file: FileNum, sector: u64) -> Found {
     if [0; SECTOR].starts_with(bytes) {
         return Found::Stamp(Stamp::ZERO);
     }
@@ -70,16 +70,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_knows_its_write_and_its_place() {
+    fn sector_identifies_its_write_and_position() {
         let (file, stamp) = (FileNum(3), Stamp(77));
         let bytes = fill(stamp, file, 10, 2);
-        assert_eq!(look(&bytes[..SECTOR], file, 10), Found::Stamp(stamp));
-        assert_eq!(look(&bytes[SECTOR..], file, 11), Found::Stamp(stamp));
-        assert_eq!(look(&bytes[..SECTOR], file, 11), Found::Garbage);
-        assert_eq!(look(&bytes[..SECTOR], FileNum(4), 10), Found::Garbage);
-        assert_eq!(look(&[0; SECTOR], file, 10), Found::Stamp(Stamp::ZERO));
+        assert_eq!(parse_sector(&bytes[..SECTOR], file, 10), Found::Stamp(stamp));
+        assert_eq!(parse_sector(&bytes[SECTOR..], file, 11), Found::Stamp(stamp));
+        assert_eq!(parse_sector(&bytes[..SECTOR], file, 11), Found::Garbage);
+        assert_eq!(parse_sector(&bytes[..SECTOR], FileNum(4), 10), Found::Garbage);
+        assert_eq!(parse_sector(&[0; SECTOR], file, 10), Found::Stamp(Stamp::ZERO));
         let mut torn = bytes[..SECTOR].to_vec();
         torn[400] ^= 1;
-        assert_eq!(look(&torn, file, 10), Found::Garbage);
+        assert_eq!(parse_sector(&torn, file, 10), Found::Garbage);
     }
 }

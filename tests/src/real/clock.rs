@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The polling interval. Processes take about a hundred times as long to change state.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the monotonic time.
 #[must_use]
@@ -46,7 +46,7 @@ pub fn poll<T>(
     limit: Duration,
     ready: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<Option<T>> {
-    poll_every(LOOK_EVERY, limit, ready)
+    poll_every(POLL_INTERVAL, limit, ready)
 }
 
 /// Like [`poll`], for a condition that is expensive because it starts a process.

@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use self::geometry::Geometry;
-use self::steps::{Answer, Step, do_on, on_file, open, perform, step, whole};
+use self::steps::{StepResult, Step, do_on, on_file, open, perform, step, all_attributes};
 use super::nodes::{Nodes, Place, Shape, Who};
 use super::volume::{FsKind, Volume};
 use super::{clock, threads};
@@ -34,12 +34,12 @@ const REFERENCE_BYTES: u64 = 4 << 30;
 /// The limit of open files. Each stays on the mount that opened it.
 const OPEN: usize = 8;
 /// The steps between two faults, and the steps until a fault is healed.
-const CALM: u64 = 400;
-const STRUCK: u64 = 40;
+const FAULT_EVERY: u64 = 400;
+const HEAL_AFTER: u64 = 40;
 /// A step that takes longer hangs. The limit covers a lease, a reconfiguration and a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 /// The number of recent steps that are reported with a difference.
-const STORY: usize = 40;
+const RECENT_STEPS: usize = 40;
 
 /// The mix of operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,7 +102,7 @@ impl fmt::Display for Report {
 
 /// A command from the workload to the thread that owns the daemons. It is acknowledged on completion.
 #[derive(Clone, Copy, Debug)]
-enum Hand {
+enum DaemonCommand {
     Start(Who),
     Kill(Who),
     Signal(Who, Signal),
@@ -142,24 +142,24 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         fs::create_dir_all(nodes.at(Who::Mount(0)).join(dir))?;
         fs::create_dir_all(local.join(dir))?;
     }
-    let (hands, asked) = channel();
+    let (commands, received) = channel();
     let (done, is_done) = channel();
     let at: Arc<Mutex<Report>> = Arc::default();
     let programs = Programs {
         mounts: (0..options.mounts).map(|mount| nodes.at(Who::Mount(mount))).collect(),
-        away: None,
+        faulty_mount: None,
         local,
         open: Vec::new(),
         geometry: geometry.clone(),
         rng: Rng::new(options.seed),
-        story: VecDeque::new(),
+        recent_steps: VecDeque::new(),
         at: Arc::clone(&at),
-        hands,
+        commands,
         is_done,
     };
     let (began, wanted) = (clock::now(), options.clone());
     let running = threads::spawn("programs".to_owned(), move || programs.run(&wanted))?;
-    if let Err(error) = serve(&mut nodes, &asked, &done, &at) {
+    if let Err(error) = serve(&mut nodes, &received, &done, &at) {
         dir.disable_cleanup(true);
         return Err(error.context(format!("state is left in {}\n{}", root.display(), nodes.logs(15))));
     }
@@ -177,23 +177,23 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 /// Executes the workload's commands until it ends. Fails if a step hangs.
 fn serve(
     nodes: &mut Nodes,
-    asked: &Receiver<Hand>,
+    received: &Receiver<DaemonCommand>,
     done: &Sender<()>,
     at: &Mutex<Report>,
 ) -> anyhow::Result<()> {
     let steps = || at.lock().unwrap_or_else(PoisonError::into_inner).steps;
     let (mut seen, mut since) = (steps(), clock::now());
     loop {
-        match asked.recv_timeout(Duration::from_secs(1)) {
-            Ok(hand) => {
-                match hand {
-                    Hand::Start(who) => nodes.start(who)?,
-                    Hand::Kill(who) => nodes.kill(who)?,
-                    Hand::Signal(who, signal) => nodes.signal(who, signal)?,
-                    Hand::RestartAfter(..) => {}
+        match received.recv_timeout(Duration::from_secs(1)) {
+            Ok(command) => {
+                match command {
+                    DaemonCommand::Start(who) => nodes.start(who)?,
+                    DaemonCommand::Kill(who) => nodes.kill(who)?,
+                    DaemonCommand::Signal(who, signal) => nodes.signal(who, signal)?,
+                    DaemonCommand::RestartAfter(..) => {}
                 }
                 done.send(()).context("the programs have ended")?;
-                if let Hand::RestartAfter(who, delay) = hand {
+                if let DaemonCommand::RestartAfter(who, delay) = command {
                     std::thread::sleep(delay);
                     nodes.kill(who)?;
                     nodes.start(who)?;
@@ -217,20 +217,20 @@ struct Open {
     file: File,
     local: File,
     /// This open created the file.
-    made: bool,
+    created: bool,
 }
 
 struct Programs {
     mounts: Vec<PathBuf>,
     /// A mount with a fault, which the steps avoid.
-    away: Option<usize>,
+    faulty_mount: Option<usize>,
     local: PathBuf,
     open: Vec<Open>,
     geometry: Geometry,
     rng: Rng,
-    story: VecDeque<String>,
+    recent_steps: VecDeque<String>,
     at: Arc<Mutex<Report>>,
-    hands: Sender<Hand>,
+    commands: Sender<DaemonCommand>,
     is_done: Receiver<()>,
 }
 
@@ -241,18 +241,18 @@ impl Programs {
         }
         let mut heal = Vec::new();
         for number in 0..options.steps {
-            if options.faults && number % CALM == CALM - 1 {
-                heal = self.strike()?;
+            if options.faults && number % FAULT_EVERY == FAULT_EVERY - 1 {
+                heal = self.inject_fault()?;
             }
-            if number % CALM == STRUCK {
-                heal.drain(..).try_for_each(|hand| self.ask(hand))?;
-                self.away = None;
+            if number % FAULT_EVERY == HEAL_AFTER {
+                heal.drain(..).try_for_each(|command| self.send_command(command))?;
+                self.faulty_mount = None;
             }
-            self.one(options.workload == Workload::Files)?;
+            self.run_step(options.workload == Workload::Files)?;
             self.report(|report| report.steps += 1);
         }
-        heal.drain(..).try_for_each(|hand| self.ask(hand))?;
-        self.away = None;
+        heal.drain(..).try_for_each(|command| self.send_command(command))?;
+        self.faulty_mount = None;
         self.open.clear();
         self.compare_all(Path::new(""))
     }
@@ -261,44 +261,44 @@ impl Programs {
         change(&mut self.at.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn ask(&mut self, hand: Hand) -> anyhow::Result<()> {
-        self.tell(format!("{hand:?}"));
-        self.hands.send(hand).context("nobody has the daemons")?;
+    fn send_command(&mut self, command: DaemonCommand) -> anyhow::Result<()> {
+        self.log_step(format!("{command:?}"));
+        self.commands.send(command).context("nobody has the daemons")?;
         self.is_done.recv().context("the daemons did not come up")
     }
 
-    fn tell(&mut self, what: String) {
-        if self.story.len() == STORY {
-            self.story.pop_front();
+    fn log_step(&mut self, what: String) {
+        if self.recent_steps.len() == RECENT_STEPS {
+            self.recent_steps.pop_front();
         }
-        self.story.push_back(what);
+        self.recent_steps.push_back(what);
     }
 
     /// Injects a fault, and returns the commands that heal it.
-    fn strike(&mut self) -> anyhow::Result<Vec<Hand>> {
+    fn inject_fault(&mut self) -> anyhow::Result<Vec<DaemonCommand>> {
         self.report(|report| report.faults += 1);
         let server = Who::Server(u16::try_from(self.rng.below(u64::from(SERVERS)))?);
         let mount = self.mount();
-        let whose = Who::Mount(u16::try_from(mount)?);
+        let client = Who::Mount(u16::try_from(mount)?);
         match self.rng.below(5) {
             // No step can complete without a master, so it restarts at once.
             0 => self
-                .ask(Hand::Kill(Who::Master))
-                .and_then(|()| self.ask(Hand::Start(Who::Master)))
+                .send_command(DaemonCommand::Kill(Who::Master))
+                .and_then(|()| self.send_command(DaemonCommand::Start(Who::Master)))
                 .map(|()| Vec::new()),
-            1 => self.ask(Hand::Kill(server)).map(|()| vec![Hand::Start(server)]),
+            1 => self.send_command(DaemonCommand::Kill(server)).map(|()| vec![DaemonCommand::Start(server)]),
             2 => self
-                .ask(Hand::Signal(server, Signal::STOP))
-                .map(|()| vec![Hand::Signal(server, Signal::CONT)]),
+                .send_command(DaemonCommand::Signal(server, Signal::STOP))
+                .map(|()| vec![DaemonCommand::Signal(server, Signal::CONT)]),
             // Close the client's files first, because it would lose their buffered changes.
             kind => {
                 self.open.retain(|open| open.mount != mount);
-                self.away = Some(mount);
+                self.faulty_mount = Some(mount);
                 if kind == 3 {
-                    self.ask(Hand::Kill(whose)).map(|()| vec![Hand::Start(whose)])
+                    self.send_command(DaemonCommand::Kill(client)).map(|()| vec![DaemonCommand::Start(client)])
                 } else {
-                    self.ask(Hand::Signal(whose, Signal::STOP))
-                        .map(|()| vec![Hand::Signal(whose, Signal::CONT)])
+                    self.send_command(DaemonCommand::Signal(client, Signal::STOP))
+                        .map(|()| vec![DaemonCommand::Signal(client, Signal::CONT)])
                 }
             }
         }
@@ -308,86 +308,86 @@ impl Programs {
     fn mount(&mut self) -> usize {
         loop {
             let mount = usize::try_from(self.rng.below(self.mounts.len() as u64)).unwrap_or(0);
-            if self.away != Some(mount) {
+            if self.faulty_mount != Some(mount) {
                 return mount;
             }
         }
     }
 
-    fn one(&mut self, files: bool) -> anyhow::Result<()> {
+    fn run_step(&mut self, files: bool) -> anyhow::Result<()> {
         if self.rng.below(3) == 0 && !self.open.is_empty() {
             return self.on_open();
         }
         let mount = self.mount();
         let step = step(&mut self.rng, &self.geometry, files);
-        if let Step::File(path, how, what) = &step
+        if let Step::File(path, open_mode, what) = &step
             && self.open.len() < OPEN
             && self.rng.below(4) == 0
         {
             // Keep the file open.
-            let made = self.local.join(path).symlink_metadata().is_err();
-            let here = open(&self.mounts[mount].join(path), *how);
-            let there = open(&self.local.join(path), *how);
+            let created = self.local.join(path).symlink_metadata().is_err();
+            let here = open(&self.mounts[mount].join(path), *open_mode);
+            let there = open(&self.local.join(path), *open_mode);
             let words = format!("mount {mount}: open {step:?}");
             return match (here, there) {
                 (Ok(file), Ok(local)) => {
-                    let answers = [do_on(&file, *what), do_on(&local, *what)];
-                    self.open.push(Open { mount, file, local, made });
-                    self.judge(words, answers)
+                    let results = [do_on(&file, *what), do_on(&local, *what)];
+                    self.open.push(Open { mount, file, local, created });
+                    self.judge(words, results)
                 }
                 (here, there) => self.judge(
                     words,
                     [here, there]
-                        .map(|got| Answer::Said(format!("{:?}", got.err().and_then(|e| e.raw_os_error())))),
+                        .map(|got| StepResult::Text(format!("{:?}", got.err().and_then(|e| e.raw_os_error())))),
                 ),
             };
         }
-        let answers = [self.perform_on(mount, &step), perform(&self.local, &step)];
-        self.judge(format!("mount {mount}: {step:?}"), answers)?;
+        let results = [self.perform_on(mount, &step), perform(&self.local, &step)];
+        self.judge(format!("mount {mount}: {step:?}"), results)?;
         self.agree()
     }
 
     /// Runs a step on a mount. A rename fails with ESTALE if the kernel has a file open in a directory that another
     /// client moved (docs/reference/semantics.md). Such a rename is retried after a stat of both paths.
-    fn perform_on(&self, mount: usize, step: &Step) -> Answer {
+    fn perform_on(&self, mount: usize, step: &Step) -> StepResult {
         let root = &self.mounts[mount];
-        let answer = perform(root, step);
-        let Step::Rename(from, to, _) = step else { return answer };
+        let result = perform(root, step);
+        let Step::Rename(from, to, _) = step else { return result };
         let has_open = self.open.iter().any(|open| open.mount == mount);
-        if !has_open || answer != Answer::Said(format!("errno {}", libc::ESTALE)) {
-            return answer;
+        if !has_open || result != StepResult::Text(format!("errno {}", libc::ESTALE)) {
+            return result;
         }
         let dirs = [from, to].map(|path| root.join(path).is_dir());
-        if dirs.contains(&true) { perform(root, step) } else { answer }
+        if dirs.contains(&true) { perform(root, step) } else { result }
     }
 
     fn on_open(&mut self) -> anyhow::Result<()> {
         let slot = usize::try_from(self.rng.below(self.open.len() as u64))?;
         if self.rng.below(8) == 0 {
             let closed = self.open.swap_remove(slot);
-            self.tell(format!("mount {}: close {slot}", closed.mount));
+            self.log_step(format!("mount {}: close {slot}", closed.mount));
             return Ok(());
         }
         let what = on_file(&mut self.rng, &self.geometry);
         let Open { mount, file, local, .. } = &self.open[slot];
-        let answers = [do_on(file, what), do_on(local, what)];
+        let results = [do_on(file, what), do_on(local, what)];
         let words = format!("mount {mount}: on open {slot}: {what:?}");
-        self.judge(words, answers)
+        self.judge(words, results)
     }
 
-    fn judge(&mut self, what: String, [here, there]: [Answer; 2]) -> anyhow::Result<()> {
-        if matches!(&there, Answer::Said(text) if text.starts_with("errno")) {
+    fn judge(&mut self, what: String, [here, there]: [StepResult; 2]) -> anyhow::Result<()> {
+        if matches!(&there, StepResult::Text(text) if text.starts_with("errno")) {
             self.report(|report| report.errors += 1);
         }
-        self.tell(format!("{what}: {there:?}"));
+        self.log_step(format!("{what}: {there:?}"));
         if here == there {
             return Ok(());
         }
-        let story: Vec<String> = self.story.iter().map(|line| format!("  {line}")).collect();
-        let parts = here.parts_from(&there);
+        let recent_steps: Vec<String> = self.recent_steps.iter().map(|line| format!("  {line}")).collect();
+        let parts = here.describe_difference(&there);
         bail!(
             "the mount says {here:?}, a local directory {there:?}{parts}; what was done:\n{}",
-            story.join("\n")
+            recent_steps.join("\n")
         )
     }
 
@@ -398,25 +398,25 @@ impl Programs {
     }
 
     /// Returns the mount that created the file, if it has not closed it yet.
-    fn maker(&self, path: &Path) -> Option<usize> {
+    fn creator(&self, path: &Path) -> Option<usize> {
         let ino = self.local.join(path).symlink_metadata().ok()?.ino();
-        let is_it = |open: &&Open| open.made && open.local.metadata().is_ok_and(|meta| meta.ino() == ino);
+        let is_it = |open: &&Open| open.created && open.local.metadata().is_ok_and(|meta| meta.ino() == ino);
         self.open.iter().find(is_it).map(|open| open.mount)
     }
 
     fn agree_on(&mut self, path: &Path) -> anyhow::Result<()> {
         let mut there: Vec<usize> = (0..self.mounts.len()).collect();
-        there.retain(|mount| self.away != Some(*mount));
+        there.retain(|mount| self.faulty_mount != Some(*mount));
         // The creator goes last: another client's stat makes it commit its deferred setattr, which changes the ctime
         // (docs/reference/semantics.md).
-        let maker = self.maker(path);
-        there.sort_by_key(|mount| Some(*mount) == maker);
-        let said: Vec<Answer> = there.iter().map(|mount| whole(&self.mounts[*mount], path)).collect();
-        if said.windows(2).all(|pair| pair[0] == pair[1]) {
+        let creator = self.creator(path);
+        there.sort_by_key(|mount| Some(*mount) == creator);
+        let reported: Vec<StepResult> = there.iter().map(|mount| all_attributes(&self.mounts[*mount], path)).collect();
+        if reported.windows(2).all(|pair| pair[0] == pair[1]) {
             return Ok(());
         }
-        let story: Vec<String> = self.story.iter().map(|line| format!("  {line}")).collect();
-        bail!("{}: mounts {there:?} say {said:#?}; what was done:\n{}", path.display(), story.join("\n"))
+        let recent_steps: Vec<String> = self.recent_steps.iter().map(|line| format!("  {line}")).collect();
+        bail!("{}: mounts {there:?} say {reported:#?}; what was done:\n{}", path.display(), recent_steps.join("\n"))
     }
 
     /// Compares the tree below `dir` on all mounts.
@@ -426,9 +426,9 @@ impl Programs {
             let path = dir.join(entry.file_name());
             self.agree_on(&path)?;
             for mount in 0..self.mounts.len() {
-                for look in steps::looks(&path) {
-                    let answers = [perform(&self.mounts[mount], &look), perform(&self.local, &look)];
-                    self.judge(format!("mount {mount}, at the end: {look:?}"), answers)?;
+                for inspection in steps::inspections(&path) {
+                    let results = [perform(&self.mounts[mount], &inspection), perform(&self.local, &inspection)];
+                    self.judge(format!("mount {mount}, at the end: {inspection:?}"), results)?;
                 }
             }
             if entry.file_type()?.is_dir() {

@@ -48,7 +48,7 @@ pub enum Fault {
 
 /// The state that the FUSE server shares with the test.
 #[derive(Debug)]
-struct Shown {
+struct Shared {
     tree: Tree,
     fault: AtomicU8,
     /// The number of calls that a fault has affected.
@@ -58,7 +58,7 @@ struct Shown {
 /// A mounted directory with fault injection.
 #[derive(Debug)]
 pub struct Faulty {
-    shown: Arc<Shown>,
+    shared: Arc<Shared>,
     session: Option<BackgroundSession>,
     at: PathBuf,
 }
@@ -70,23 +70,23 @@ impl Faulty {
     /// When the FUSE mount fails.
     pub fn new(under: &Path, at: &Path) -> anyhow::Result<Faulty> {
         let fault = AtomicU8::new(Fault::None as u8);
-        let shown = Arc::new(Shown { tree: Tree::new(under), fault, failed: AtomicU64::new(0) });
+        let shared = Arc::new(Shared { tree: Tree::new(under), fault, failed: AtomicU64::new(0) });
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("dfs-faulty".to_owned())];
-        let session = fuser::spawn_mount(Server(Arc::clone(&shown)), at, &config);
+        let session = fuser::spawn_mount(Server(Arc::clone(&shared)), at, &config);
         let session = Some(session.with_context(|| format!("cannot mount {}", at.display()))?);
-        Ok(Faulty { shown, session, at: at.to_owned() })
+        Ok(Faulty { shared, session, at: at.to_owned() })
     }
 
     /// Returns the number of calls that a fault has failed or blocked.
     #[must_use]
     pub fn failed(&self) -> u64 {
-        self.shown.failed.load(Ordering::Relaxed)
+        self.shared.failed.load(Ordering::Relaxed)
     }
 
     /// Sets the fault. [`Fault::None`] heals the directory.
     pub fn set(&self, fault: Fault) {
-        self.shown.fault.store(fault as u8, Ordering::Relaxed);
+        self.shared.fault.store(fault as u8, Ordering::Relaxed);
     }
 }
 
@@ -113,7 +113,7 @@ impl Drop for Faulty {
     }
 }
 
-impl Shown {
+impl Shared {
     fn has(&self, fault: Fault) -> bool {
         self.fault.load(Ordering::Relaxed) == fault as u8
     }
@@ -126,7 +126,7 @@ impl Shown {
     }
 
     /// Fails if `fault` is active.
-    fn pass(&self, fault: Fault) -> io::Result<()> {
+    fn fail_if(&self, fault: Fault) -> io::Result<()> {
         if !self.has(fault) {
             return Ok(());
         }
@@ -136,7 +136,7 @@ impl Shown {
     }
 }
 
-struct Server(Arc<Shown>);
+struct Server(Arc<Shared>);
 
 fn errno(error: &io::Error) -> Errno {
     Errno::from_i32(error.raw_os_error().unwrap_or(libc::EIO))
@@ -188,7 +188,7 @@ impl Filesystem for Server {
         reply: ReplyAttr,
     ) {
         let set = || {
-            self.0.pass(Fault::Write)?;
+            self.0.fail_if(Fault::Write)?;
             if let Some(size) = size {
                 self.0.tree.file(ino)?.set_len(size)?;
             }
@@ -210,15 +210,15 @@ impl Filesystem for Server {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
-        let made = self.0.pass(Fault::Full).and_then(|()| self.0.pass(Fault::Write));
-        match made.and_then(|()| self.0.tree.mkdir(parent, name)) {
+        let allowed = self.0.fail_if(Fault::Full).and_then(|()| self.0.fail_if(Fault::Write));
+        match allowed.and_then(|()| self.0.tree.mkdir(parent, name)) {
             Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
     fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(reply, self.0.pass(Fault::Write).and_then(|()| self.0.tree.unlink(parent, name)));
+        empty(reply, self.0.fail_if(Fault::Write).and_then(|()| self.0.tree.unlink(parent, name)));
     }
 
     fn rename(
@@ -232,7 +232,7 @@ impl Filesystem for Server {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let passed = self.0.pass(Fault::Write);
+        let passed = self.0.fail_if(Fault::Write);
         empty(reply, passed.and_then(|()| self.0.tree.rename((parent, name), (newparent, newname))));
     }
 
@@ -256,8 +256,8 @@ impl Filesystem for Server {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let made = self.0.pass(Fault::Full).and_then(|()| self.0.pass(Fault::Write));
-        match made.and_then(|()| self.0.tree.create(parent, name)) {
+        let allowed = self.0.fail_if(Fault::Full).and_then(|()| self.0.fail_if(Fault::Write));
+        match allowed.and_then(|()| self.0.tree.create(parent, name)) {
             Ok(attr) => {
                 reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
             }
@@ -277,7 +277,7 @@ impl Filesystem for Server {
         reply: ReplyData,
     ) {
         let read = || {
-            self.0.pass(Fault::Read)?;
+            self.0.fail_if(Fault::Read)?;
             read_up_to(&*self.0.tree.file(ino)?, offset, usize::try_from(size).unwrap_or(0))
         };
         match read() {
@@ -299,9 +299,9 @@ impl Filesystem for Server {
         reply: ReplyWrite,
     ) {
         let write = || {
-            self.0.pass(Fault::Write)?;
-            if offset + data.len() as u64 > self.0.tree.room(ino)? {
-                self.0.pass(Fault::Full)?;
+            self.0.fail_if(Fault::Write)?;
+            if offset + data.len() as u64 > self.0.tree.allocated_end(ino)? {
+                self.0.fail_if(Fault::Full)?;
             }
             self.0.tree.file(ino)?.write_all_at(data, offset)
         };
@@ -317,12 +317,12 @@ impl Filesystem for Server {
 
     fn fsync(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         self.0.wait_while_hung();
-        let synced = self.0.pass(Fault::Sync);
+        let synced = self.0.fail_if(Fault::Sync);
         empty(reply, synced.and_then(|()| self.0.tree.file(ino)?.sync_data()));
     }
 
     fn fsyncdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let synced = self.0.pass(Fault::Sync);
+        let synced = self.0.fail_if(Fault::Sync);
         empty(reply, synced.and_then(|()| File::open(self.0.tree.path(ino)?)?.sync_all()));
     }
 
@@ -337,10 +337,10 @@ impl Filesystem for Server {
         reply: ReplyEmpty,
     ) {
         let allocate = || {
-            self.0.pass(Fault::Write)?;
+            self.0.fail_if(Fault::Write)?;
             let how = FallocateFlags::from_bits_retain(mode.cast_unsigned());
             if !how.contains(FallocateFlags::PUNCH_HOLE) {
-                self.0.pass(Fault::Full)?;
+                self.0.fail_if(Fault::Full)?;
             }
             rustix::fs::fallocate(&*self.0.tree.file(ino)?, how, offset, length)?;
             if !how.contains(FallocateFlags::PUNCH_HOLE) {
@@ -369,7 +369,7 @@ impl Filesystem for Server {
     fn statfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         match rustix::fs::statvfs(self.0.tree.root()) {
             Ok(stat) => {
-                let full = self.0.pass(Fault::Full).is_err();
+                let full = self.0.fail_if(Fault::Full).is_err();
                 let free = |blocks: u64| if full { 0 } else { blocks };
                 let block = u32::try_from(stat.f_frsize).unwrap_or(4096);
                 let (bfree, bavail) = (free(stat.f_bfree), free(stat.f_bavail));

@@ -31,12 +31,12 @@ impl Held {
                 file.with_context(|| path.display().to_string())
             };
             let files: anyhow::Result<Vec<File>> = paths.iter().map(open).collect();
-            let (files, told) = match files {
+            let (files, outcome) = match files {
                 Ok(files) => (files, Ok(())),
                 Err(error) => (Vec::new(), Err(error)),
             };
             // If the owner is gone, the send or the receive fails at once.
-            if opened.send(told).is_ok() {
+            if opened.send(outcome).is_ok() {
                 released.recv().ok();
             }
             drop(files);

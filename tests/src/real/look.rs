@@ -18,11 +18,11 @@ use crate::model::stamp::SECTOR;
 use crate::model::{Actor, FileNum};
 
 /// The verifying actor. No workload uses its client number.
-const EYES: Actor = Actor { client: u16::MAX, stream: 0 };
+const VERIFY_ACTOR: Actor = Actor { client: u16::MAX, stream: 0 };
 
 /// The files to verify, and the parameters of the check.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct VerifyOptions {
     pub files: Vec<FileNum>,
     /// The number of servers that have every acknowledged write.
     pub min_write: usize,
@@ -32,7 +32,7 @@ pub struct Look {
 
 /// The results of a verification.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct Verified {
     /// Violations in the workload's results, and in the data that was just read.
     pub violations: Vec<String>,
     pub operations: u64,
@@ -41,14 +41,14 @@ pub struct Seen {
     /// The bytes that the verification read.
     pub bytes: u64,
     /// The whole history, if there is a violation.
-    pub story: Option<String>,
+    pub timeline: Option<String>,
 }
 
 /// Runs `call` on a new thread with a time limit. After a timeout the thread is abandoned, and ends with the mounts.
 ///
 /// # Errors
 /// When the call fails or times out.
-pub fn in_time<T: Send + 'static>(
+pub fn with_timeout<T: Send + 'static>(
     what: &str,
     limit: Duration,
     call: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
@@ -61,14 +61,14 @@ pub fn in_time<T: Send + 'static>(
     result.with_context(|| what.to_owned())
 }
 
-impl Seen {
+impl Verified {
     /// Saves the history among the files that a failed run leaves in `dir`.
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn leave_story(&self, dir: &Path) -> anyhow::Result<()> {
-        if let Some(story) = &self.story {
-            File::create(dir.join("story"))?.write_all(story.as_bytes())?;
+    pub fn save_timeline(&self, dir: &Path) -> anyhow::Result<()> {
+        if let Some(timeline) = &self.timeline {
+            File::create(dir.join("story"))?.write_all(timeline.as_bytes())?;
         }
         Ok(())
     }
@@ -78,36 +78,36 @@ impl Seen {
 ///
 /// # Errors
 /// When a sync or a read fails or times out.
-pub fn look(shared: &Arc<Shared>, mount: &Path, look: &Look) -> anyhow::Result<Seen> {
-    let files = look.files.clone();
+pub fn verify(shared: &Arc<Shared>, mount: &Path, options: &VerifyOptions) -> anyhow::Result<Verified> {
+    let files = options.files.clone();
     let owners: Vec<Actor> = shared.record().directories.keys().copied().collect();
     let (theirs, mount) = (Arc::clone(shared), mount.to_owned());
-    let (found, held) = in_time("everything is read", look.limit, move || {
+    let (found, held) = with_timeout("everything is read", options.limit, move || {
         let mut found = Vec::new();
         for file in files {
-            let read = read_whole(&theirs, EYES, &mount, file);
+            let read = read_whole(&theirs, VERIFY_ACTOR, &mount, file);
             found.push((file, read.with_context(|| format!("{file:?}"))?));
         }
         let mut held = Vec::new();
         for owner in owners {
-            held.push((owner, look_up_all(&theirs, EYES, &mount, owner)?));
+            held.push((owner, look_up_all(&theirs, VERIFY_ACTOR, &mount, owner)?));
         }
         Ok((found, held))
     })?;
     let mut record = shared.record();
     let mut wrong = std::mem::take(&mut record.violations);
-    wrong.extend(register::check(&record.history, look.min_write));
+    wrong.extend(register::check(&record.history, options.min_write));
     let sectors: usize = found.iter().map(|(_, found)| found.len()).sum();
-    let seen = Seen {
+    let verified = Verified {
         violations: wrong.iter().map(ToString::to_string).collect(),
         operations: std::mem::take(&mut record.operations),
         synced: synced(&record.history),
         bytes: (sectors * SECTOR) as u64,
-        story: (!wrong.is_empty()).then(|| record.history.story()),
+        timeline: (!wrong.is_empty()).then(|| record.history.timeline()),
     };
-    record.history = record.history.continued(EYES, &found);
-    record.directories = held.into_iter().map(|(owner, names)| (owner, Directory::holding(names))).collect();
-    Ok(seen)
+    record.history = record.history.continued(VERIFY_ACTOR, &found);
+    record.directories = held.into_iter().map(|(owner, names)| (owner, Directory::with_names(names))).collect();
+    Ok(verified)
 }
 
 fn synced(history: &History) -> u64 {

@@ -27,7 +27,7 @@ pub fn rows() -> impl Iterator<Item = &'static Row> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
     /// For reads of idle files.
-    pub still: Duration,
+    pub idle: Duration,
     /// For all other calls.
     pub others: Duration,
 }
@@ -64,7 +64,7 @@ pub struct Row {
     pub fault: &'static str,
     pub needs: Needs,
     /// Injects the fault, waits for its duration and heals it. Returns the latency bounds.
-    strike: fn(&mut rig::Rig) -> anyhow::Result<Bounds>,
+    inject: fn(&mut rig::Rig) -> anyhow::Result<Bounds>,
 }
 
 /// The options of a run.
@@ -92,7 +92,7 @@ pub struct Report {
     /// The time that a call was allowed beyond its bound.
     pub slack: Duration,
     /// The time from the end of the workload until all chunks reached their goal.
-    pub rest: Duration,
+    pub convergence: Duration,
     /// The number of chunks whose replicas were compared.
     pub chunks: usize,
     pub violations: Vec<String>,
@@ -101,21 +101,21 @@ pub struct Report {
 impl Report {
     /// Returns the results as JSON, for the report file.
     #[must_use]
-    pub fn figures(&self, row: &Row) -> serde_json::Value {
+    pub fn to_json(&self, row: &Row) -> serde_json::Value {
         let took = |kind: Kind| clock::seconds(self.longest.get(&kind).copied().unwrap_or_default());
         let bound = |of: fn(&Bounds) -> Duration| self.bounds.as_ref().map(|all| clock::seconds(of(all)));
         serde_json::json!({
             "row": row.name,
             "fault": row.fault,
             "masters": row.needs.masters(),
-            "still_s": took(Kind::Still),
-            "still_bound_s": bound(|bounds| bounds.still),
+            "still_s": took(Kind::Idle),
+            "still_bound_s": bound(|bounds| bounds.idle),
             "read_s": took(Kind::Read),
             "write_s": took(Kind::Write),
             "name_s": took(Kind::Name),
             "bound_s": bound(|bounds| bounds.others),
             "slack_s": clock::seconds(self.slack),
-            "rest_s": clock::seconds(self.rest),
+            "rest_s": clock::seconds(self.convergence),
             "operations": self.operations,
             "fsyncs": self.synced,
             "chunks_equal": self.chunks,
@@ -132,13 +132,13 @@ impl std::fmt::Display for Report {
         write!(
             f,
             "still {:.2} s (bound {:.1}), read {:.2} write {:.2} name {:.2} s (bound {:.1}), at rest {:.1} s, operations {}, fsyncs {}, chunks equal {}, violations {}",
-            took(Kind::Still),
-            bound(|bounds| bounds.still),
+            took(Kind::Idle),
+            bound(|bounds| bounds.idle),
             took(Kind::Read),
             took(Kind::Write),
             took(Kind::Name),
             bound(|bounds| bounds.others),
-            self.rest.as_secs_f64(),
+            self.convergence.as_secs_f64(),
             self.operations,
             self.synced,
             self.chunks,
@@ -167,13 +167,13 @@ impl rig::Rig {
     fn run(&mut self, row: &Row) -> anyhow::Result<()> {
         let work = self.begin()?;
         std::thread::sleep(BEFORE);
-        let struck = clock::now();
-        let bounds = (row.strike)(self)?;
+        let fault_began = clock::now();
+        let bounds = (row.inject)(self)?;
         std::thread::sleep(AFTER);
         self.finish(work)?;
-        self.measure(struck, bounds);
-        self.look()?;
-        self.come_to_rest()?;
+        self.measure(fault_began, bounds);
+        self.verify()?;
+        self.converge()?;
         self.fsck()?;
         self.compare_replicas()
     }

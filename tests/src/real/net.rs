@@ -28,7 +28,7 @@ pub struct Port(pub u8);
 pub struct Network {
     /// The prefix of each namespace's name.
     prefix: String,
-    made: Vec<String>,
+    namespaces: Vec<String>,
     /// One process per host, which delays its incoming packets.
     delays: Vec<Daemon>,
 }
@@ -43,9 +43,9 @@ impl Network {
         run(DELAY_SCRIPT, &["--prepare"])?;
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("dfs-{}-{number}", std::process::id());
-        let mut network = Network { prefix, made: Vec::new(), delays: Vec::new() };
+        let mut network = Network { prefix, namespaces: Vec::new(), delays: Vec::new() };
         let switch = format!("{}-switch", network.prefix);
-        network.make(&switch)?;
+        network.add_namespace(&switch)?;
         ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"])?;
         ip(&["-n", &switch, "link", "set", "br0", "up"])?;
         for host in (0..hosts).map(Port) {
@@ -55,15 +55,15 @@ impl Network {
         Ok(network)
     }
 
-    fn make(&mut self, name: &str) -> anyhow::Result<()> {
+    fn add_namespace(&mut self, name: &str) -> anyhow::Result<()> {
         ip(&["netns", "add", name])?;
-        self.made.push(name.to_owned());
+        self.namespaces.push(name.to_owned());
         ip(&["-n", name, "link", "set", "lo", "up"])
     }
 
     fn join(&mut self, host: Port, switch: &str) -> anyhow::Result<()> {
         let name = self.namespace(host);
-        self.make(&name)?;
+        self.add_namespace(&name)?;
         let port = format!("port{}", host.0);
         let pair = ["type", "veth", "peer", "name", "eth0", "netns", &name];
         ip(&[&["-n", switch, "link", "add", &port][..], &pair[..]].concat())?;
@@ -147,7 +147,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for name in self.made.iter().rev() {
+        for name in self.namespaces.iter().rev() {
             if let Err(error) = ip(&["netns", "del", name]) {
                 eprintln!("left behind: {error:#}");
             }

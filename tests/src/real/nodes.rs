@@ -249,8 +249,8 @@ impl Nodes {
         words.push(self.bin.join(program).display().to_string());
         let output = Command::new(&words[0]).args(&words[1..]).args(args).output()?;
         if !output.status.success() {
-            let said = [output.stdout, output.stderr].concat();
-            bail!("{program} {}: {}", args.join(" "), String::from_utf8_lossy(&said).trim());
+            let message = [output.stdout, output.stderr].concat();
+            bail!("{program} {}: {}", args.join(" "), String::from_utf8_lossy(&message).trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -310,9 +310,9 @@ impl Nodes {
 
     /// Starts a daemon, and waits until it writes its address to its port file.
     fn serve(&mut self, who: Who, binary: &str, mut args: Vec<String>) -> anyhow::Result<()> {
-        let told = self.dir.join(format!("run/{who}.addr"));
-        if told.exists() {
-            std::fs::remove_file(&told)?;
+        let port_file = self.dir.join(format!("run/{who}.addr"));
+        if port_file.exists() {
+            std::fs::remove_file(&port_file)?;
         }
         if self.shape.unix {
             args.extend(words(&["--unix", &self.dir.join(format!("run/{who}.sock")).display().to_string()]));
@@ -325,11 +325,11 @@ impl Nodes {
             "--listen",
             &node.place.listen,
             "--port-file",
-            &told.display().to_string(),
+            &port_file.display().to_string(),
         ]));
         node.daemon.spawn(&node.place.host, &binary, &args)?;
         node.place.listen = node.daemon.wait_ready(|| {
-            let text = std::fs::read_to_string(&told).unwrap_or_default();
+            let text = std::fs::read_to_string(&port_file).unwrap_or_default();
             (!text.trim().is_empty()).then(|| text.trim().to_owned())
         })?;
         Ok(())

@@ -65,7 +65,7 @@ pub struct Report {
     /// Cuts of the host of a group's leader alone. The cluster must be usable before that host returns.
     pub of_leader: u64,
     /// Cuts during the recovery from an earlier cut.
-    pub again: u64,
+    pub in_recovery: u64,
     /// Cuts that also killed the clients.
     pub with_mounts: u64,
     pub operations: u64,
@@ -89,7 +89,7 @@ impl std::fmt::Display for Report {
             self.cuts,
             self.of_all,
             self.of_leader,
-            self.again,
+            self.in_recovery,
             self.with_mounts,
             self.operations,
             self.synced,

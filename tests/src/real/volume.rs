@@ -213,8 +213,8 @@ pub fn run(tool: &str, args: &[&str]) -> anyhow::Result<String> {
     let output = Command::new(tool).args(args).output();
     let output = output.with_context(|| format!("cannot run {tool}: install it, see scripts/test.sh"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{tool} {}: {}: {}", args.join(" "), output.status, said.trim());
+        let message = String::from_utf8_lossy(&output.stderr);
+        bail!("{tool} {}: {}: {}", args.join(" "), output.status, message.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -28,7 +28,7 @@ use crate::model::{Actor, FileNum, Violation};
 
 pub use self::data::{FILE_SECTORS, read_whole};
 pub use self::names::look_up_all;
-pub use self::still::write_still;
+pub use self::still::write_idle;
 
 /// Slower calls are recorded individually.
 const SLOW: Duration = Duration::from_millis(100);
@@ -71,7 +71,7 @@ pub struct WorkFile {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
     /// A read of an idle file.
-    Still,
+    Idle,
     /// A read of a file that is being written.
     Read,
     /// A write, truncation, sync or close.
@@ -104,9 +104,9 @@ pub struct Record {
     /// nothing, so no sync counts.
     pub dying: bool,
     /// Until this time, kernels may cache names that the master has lost.
-    pub believed_until: Duration,
+    pub cached_until: Duration,
     /// Each program's call in flight, with its start time.
-    pub now_at: BTreeMap<Actor, (Duration, String)>,
+    pub in_flight: BTreeMap<Actor, (Duration, String)>,
 }
 
 /// The state that the programs share with the test.
@@ -138,7 +138,7 @@ impl Shared {
     /// Describes the calls that have not returned.
     #[must_use]
     pub fn calls_in_flight(&self) -> String {
-        let (calls, now) = (self.record().now_at.clone(), clock::now());
+        let (calls, now) = (self.record().in_flight.clone(), clock::now());
         let calls =
             calls.iter().map(|(actor, (since, what))| format!("{actor:?} {what} for {:?}", now - *since));
         calls.collect::<Vec<_>>().join("; ")
@@ -156,11 +156,11 @@ impl Shared {
         call: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
         let began = clock::now();
-        self.record().now_at.insert(actor, (began, what.clone()));
+        self.record().in_flight.insert(actor, (began, what.clone()));
         let result = call();
         let took = clock::now().saturating_sub(began);
         let mut record = self.record();
-        record.now_at.remove(&actor);
+        record.in_flight.remove(&actor);
         record.operations += 1;
         if let Err(error) = &result
             && !(kind == Kind::Name
@@ -186,7 +186,7 @@ struct Program {
 
 impl Program {
     /// Sleeps for a random time between calls.
-    fn rest(&mut self) {
+    fn pause(&mut self) {
         let us = match self.rng.below(8) {
             0 => self.rng.below(100_000),
             1..4 => self.rng.below(10_000),
@@ -281,7 +281,7 @@ impl Running {
     ///
     /// # Errors
     /// When its thread cannot be created.
-    pub fn on_still(
+    pub fn on_idle(
         &mut self,
         mount: &Path,
         actor: Actor,

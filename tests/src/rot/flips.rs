@@ -106,43 +106,43 @@ impl Round {
             }
         };
         let cluster = &self.cluster;
-        let sound: Vec<_> = self.chunks.iter().map(|held| bodies(cluster, held)).collect();
+        let original: Vec<_> = self.chunks.iter().map(|held| bodies(cluster, held)).collect();
         let flipped = self.flip_all(rng)?;
         let lost = &flipped.everywhere;
-        let seen = read(&self.path)?;
-        check(seen.wrong.is_empty(), format!("wrong bytes were read of blocks {:?}", seen.wrong));
-        check(seen.refused == *lost, format!("{lost:?} rotted everywhere, {:?} can't be read", seen.refused));
+        let bad_reads = read(&self.path)?;
+        check(bad_reads.wrong.is_empty(), format!("wrong bytes were read of blocks {:?}", bad_reads.wrong));
+        check(bad_reads.refused == *lost, format!("{lost:?} rotted everywhere, {:?} can't be read", bad_reads.refused));
         let _found = scrub(cluster);
-        let (copies, gone) = (SERVERS.len() as u64, lost.len() as u64);
-        cluster.wait_for("all mended that can be", |status| status["blocks_hopeless"] == gone);
+        let (replicas, unrecoverable) = (SERVERS.len() as u64, lost.len() as u64);
+        cluster.wait_for("all mended that can be", |status| status["blocks_hopeless"] == unrecoverable);
         cluster.wait_for("all mended that can be", |status| {
-            status["blocks_damaged"].as_u64() <= Some(gone * copies)
+            status["blocks_damaged"].as_u64() <= Some(unrecoverable * replicas)
         });
         let status = cluster.json(&["scrub", "status"]);
-        let (found, mended, rewritten) =
+        let (found, repaired, rewritten) =
             (sum(&status, "found"), sum(&status, "mended"), sum(&status, "rewritten"));
         check(found == flipped.data, format!("{} blocks rotted, {found} were found", flipped.data));
-        let can = flipped.data - gone * copies;
-        check(mended == can, format!("{can} blocks could be mended, {mended} were"));
+        let repairable = flipped.data - unrecoverable * replicas;
+        check(repaired == repairable, format!("{repairable} blocks could be mended, {repaired} were"));
         // A sync may have overwritten a corrupt header slot before the scrub read it.
-        let may = flipped.tables..=flipped.tables + flipped.headers;
-        check(may.contains(&rewritten), format!("{may:?} sectors rotted, {rewritten} were written anew"));
-        let kept: usize = SERVERS.iter().map(|server| evidence(cluster, server)).sum();
-        check(kept as u64 == mended + rewritten, format!("of {mended} and {rewritten}, {kept} were kept"));
+        let expected = flipped.tables..=flipped.tables + flipped.headers;
+        check(expected.contains(&rewritten), format!("{expected:?} sectors rotted, {rewritten} were written anew"));
+        let logged: usize = SERVERS.iter().map(|server| evidence(cluster, server)).sum();
+        check(logged as u64 == repaired + rewritten, format!("of {repaired} and {rewritten}, {logged} were kept"));
         // Overwriting the unrecoverable blocks must restore the original contents on every disk.
         let file = fs::OpenOptions::new().write(true).open(&self.path)?;
-        for place in lost {
-            file.write_all_at(&block(*place), place * BLOCK).context("a write over a lost block")?;
+        for index in lost {
+            file.write_all_at(&block(*index), index * BLOCK).context("a write over a lost block")?;
         }
         file.sync_all()?;
         drop(file);
         cluster.wait_for("nothing damaged", |status| status["blocks_damaged"] == 0);
-        let seen = read(&self.path)?;
-        check(seen.wrong.is_empty() && seen.refused.is_empty(), format!("after all: {seen:?}"));
-        for (held, sound) in self.chunks.iter().zip(&sound) {
-            check(bodies(cluster, held) == *sound, format!("chunk {:x} is not as it was", held.chunk));
+        let bad_reads = read(&self.path)?;
+        check(bad_reads.wrong.is_empty() && bad_reads.refused.is_empty(), format!("after all: {bad_reads:?}"));
+        for (held, original) in self.chunks.iter().zip(&original) {
+            check(bodies(cluster, held) == *original, format!("chunk {:x} is not as it was", held.chunk));
         }
-        self.read_anew(&mut check)?;
+        self.check_after_restart(&mut check)?;
         let packed = super::packs::flip_small_files(cluster, rng).unwrap_or_else(|error| {
             check(false, format!("packed replicas: {error:#}"));
             0
@@ -150,14 +150,14 @@ impl Round {
         report.data += flipped.data + packed;
         report.tables += flipped.tables;
         report.headers += flipped.headers + packed;
-        report.mended += mended + packed;
+        report.mended += repaired + packed;
         report.rewritten += rewritten;
-        report.refused += gone;
+        report.refused += unrecoverable;
         Ok(())
     }
 
     /// Restarts the servers, so that they read everything from disk, and checks that they find no corruption.
-    fn read_anew(&self, check: &mut impl FnMut(bool, String)) -> anyhow::Result<()> {
+    fn check_after_restart(&self, check: &mut impl FnMut(bool, String)) -> anyhow::Result<()> {
         for server in SERVERS {
             self.cluster.dev("stop", &[server]);
             self.cluster.dev("start", &[server]);
@@ -165,8 +165,8 @@ impl Round {
         self.cluster.wait_for("every chunk at its goal", |_| {
             chunks_of(&self.cluster, &self.path).iter().all(|held| held.holders.len() == SERVERS.len())
         });
-        let seen = read(&self.path)?;
-        check(seen.wrong.is_empty() && seen.refused.is_empty(), format!("after a restart: {seen:?}"));
+        let bad_reads = read(&self.path)?;
+        check(bad_reads.wrong.is_empty() && bad_reads.refused.is_empty(), format!("after a restart: {bad_reads:?}"));
         let status = scrub(&self.cluster);
         let left = (sum(&status, "found"), sum(&status, "rewritten"));
         check(left == (0, 0), format!("after a restart {left:?} blocks and sectors were still rotten"));
@@ -227,26 +227,26 @@ fn some_blocks(rng: &mut Rng) -> Vec<u64> {
 
 /// The blocks whose reads failed or returned wrong data.
 #[derive(Debug, Default)]
-struct Seen {
+struct BadReads {
     refused: BTreeSet<u64>,
     wrong: BTreeSet<u64>,
 }
 
 /// Reads a file from its servers, block by block.
-fn read(path: &Path) -> anyhow::Result<Seen> {
-    let mut seen = Seen::default();
+fn read(path: &Path) -> anyhow::Result<BadReads> {
+    let mut bad_reads = BadReads::default();
     let file = fs::File::open(path)?;
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
     // Disable read-ahead, so that only the requested block can fail a read.
     rustix::fs::fadvise(&file, 0, None, Advice::Random)?;
     let mut bytes = vec![0; BLOCK_LEN];
-    for place in 0..CHUNKS * CHUNK / BLOCK {
-        match file.read_exact_at(&mut bytes, place * BLOCK) {
-            Ok(()) if bytes == block(place) => {}
-            Ok(()) => drop(seen.wrong.insert(place)),
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => drop(seen.refused.insert(place)),
-            Err(error) => return Err(error).context(format!("block {place}")),
+    for index in 0..CHUNKS * CHUNK / BLOCK {
+        match file.read_exact_at(&mut bytes, index * BLOCK) {
+            Ok(()) if bytes == block(index) => {}
+            Ok(()) => drop(bad_reads.wrong.insert(index)),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => drop(bad_reads.refused.insert(index)),
+            Err(error) => return Err(error).context(format!("block {index}")),
         }
     }
-    Ok(seen)
+    Ok(bad_reads)
 }

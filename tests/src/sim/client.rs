@@ -18,7 +18,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Happening, Links, Node, Who};
+use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, NodeEvent, Links, Node, Origin};
 use super::{Shared, node_of_address};
 
 pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ type CallResult = Result<Frame, NetError>;
 /// The simulation's state for one client.
 #[derive(Debug)]
 pub struct ClientNode {
-    who: Who,
+    origin: Origin,
     servers: Links,
     calls: BTreeMap<CallRef, oneshot::Sender<CallResult>>,
     dials: BTreeMap<DialRef, (oneshot::Sender<Result<LinkId, NetError>>, Notices)>,
@@ -44,7 +44,7 @@ impl ClientNode {
         let name = format!("{node:?}");
         let (alive, killed) = oneshot::channel();
         let client = ClientNode {
-            who: Who { node, role, name, server: None, boot: None },
+            origin: Origin { node, role, name, server: None, boot: None },
             servers: Links::default(),
             calls: BTreeMap::new(),
             dials: BTreeMap::new(),
@@ -55,10 +55,10 @@ impl ClientNode {
     }
 
     /// Handles an event on the client's connections.
-    pub fn happening(&mut self, fabric: &mut Fabric, what: Happening) {
-        let me = self.who.node;
+    pub fn handle_event(&mut self, fabric: &mut Fabric, what: NodeEvent) {
+        let me = self.origin.node;
         match what {
-            Happening::Dialled { dial, conn, refused } => match self.dials.remove(&dial) {
+            NodeEvent::Dialled { dial, conn, refused } => match self.dials.remove(&dial) {
                 Some((waiter, notices)) => {
                     let link = conn.map(|conn| LinkId(conn.0)).ok_or(NetError::Unreachable { dead: false });
                     if let Some(conn) = conn {
@@ -71,7 +71,7 @@ impl ClientNode {
                     self.servers.dialled(fabric, me, dial, conn, refused);
                 }
             },
-            Happening::Answered { call, end } => {
+            NodeEvent::CallEnded { call, end } => {
                 if let CallEnd::Reply(frame) = &end
                     && (frame.header.op, frame.header.status) == (Op::ResumeSession, Status::Ok)
                 {
@@ -82,20 +82,20 @@ impl ClientNode {
                     let _ = waiter.send(result_of(end));
                 }
             }
-            Happening::Frame { frame, .. } if frame.header.op == Op::GroupChanged => {}
-            Happening::Frame { conn, frame } => {
+            NodeEvent::Frame { frame, .. } if frame.header.op == Op::GroupChanged => {}
+            NodeEvent::Frame { conn, frame } => {
                 if let Some(notices) = self.links.get(&conn) {
                     let _ = notices.try_send(Notice::Frame(LinkId(conn.0), frame));
                 }
             }
-            Happening::Closed { conn } => {
+            NodeEvent::Closed { conn } => {
                 if let Some(notices) = self.links.remove(&conn) {
                     let _ = notices.try_send(Notice::Closed(LinkId(conn.0)));
                 }
                 self.servers.closed(conn);
             }
-            Happening::Opened { conn, .. } => fabric.close(me, conn),
-            Happening::Timer(_) => {}
+            NodeEvent::Opened { conn, .. } => fabric.close(me, conn),
+            NodeEvent::Timer(_) => {}
         }
     }
 
@@ -106,7 +106,7 @@ impl ClientNode {
         out: Outgoing,
         deadline: Duration,
     ) -> Result<oneshot::Receiver<CallResult>, NetError> {
-        let me = self.who.node;
+        let me = self.origin.node;
         let deadline_us = u64::try_from(deadline.as_micros()).unwrap_or(u64::MAX);
         let call = match to {
             Peer::Master(link) => {
@@ -118,7 +118,7 @@ impl ClientNode {
             }
             Peer::Server(addr) => {
                 let node = node_of_address(&addr.tcp).ok_or(NetError::Unreachable { dead: false })?;
-                self.servers.call(fabric, &self.who, node, out, deadline_us)
+                self.servers.call(fabric, &self.origin, node, out, deadline_us)
             }
         };
         let (waiter, result) = oneshot::channel();
@@ -157,7 +157,7 @@ impl SimNet {
 
     /// Sometimes delays a reply. Replies arrive in order, but a separate task handles each, and a busy machine may run
     /// those tasks late.
-    async fn get_round_to_it(&self) {
+    async fn delay_reply(&self) {
         let late_us = self.shared.act(|world| {
             let late = world.shape.crowded && world.fabric.one_in(8);
             if late { world.fabric.rng.below(4_000) } else { 0 }
@@ -168,7 +168,7 @@ impl SimNet {
     }
 
     /// Sleeps for a random time, like the kernel of a busy machine.
-    pub(super) async fn rest(&self) {
+    pub(super) async fn busy_delay(&self) {
         let us = self.shared.act(|world| world.fabric.rng.below(3_000));
         self.shared.sleep_us(us).await;
     }
@@ -177,11 +177,11 @@ impl SimNet {
     ///
     /// # Errors
     /// When the call fails.
-    pub async fn ask<R: Request>(&self, link: LinkId, request: &R) -> Result<R::Reply, NetError> {
-        self.ask_within(link, request, TOOL_DEADLINE).await
+    pub async fn request<R: Request>(&self, link: LinkId, request: &R) -> Result<R::Reply, NetError> {
+        self.request_within(link, request, TOOL_DEADLINE).await
     }
 
-    pub(super) async fn ask_within<R: Request>(
+    pub(super) async fn request_within<R: Request>(
         &self,
         link: LinkId,
         request: &R,
@@ -202,7 +202,7 @@ impl Net for SimNet {
         let dialled = self.act(|client, fabric| {
             let (waiter, result) = oneshot::channel();
             let leader = fabric.find_leader();
-            let dial = fabric.dial(client.who.clone(), leader);
+            let dial = fabric.dial(client.origin.clone(), leader);
             client.dials.insert(dial, (waiter, notices));
             result
         });
@@ -210,7 +210,7 @@ impl Net for SimNet {
         let Ok(link) = result.await else { return pending().await };
         let link = link?;
         let is_single = self.shared.act(|world| world.shape.masters == 1);
-        if is_single || self.ask(link, &FindLeader {}).await.is_ok_and(|view| view.serving) {
+        if is_single || self.request(link, &FindLeader {}).await.is_ok_and(|view| view.serving) {
             return Ok(link);
         }
         self.hang_up(link);
@@ -221,7 +221,7 @@ impl Net for SimNet {
         self.act(|client, fabric| {
             let conn = ConnRef(link.0);
             client.links.remove(&conn);
-            fabric.close(client.who.node, conn);
+            fabric.close(client.origin.node, conn);
         });
     }
 
@@ -229,7 +229,7 @@ impl Net for SimNet {
         match self.act(|client, fabric| client.call(fabric, to, out, deadline)) {
             Some(Ok(result)) => match result.await {
                 Ok(result) => {
-                    self.get_round_to_it().await;
+                    self.delay_reply().await;
                     result
                 }
                 Err(_) => pending().await,

@@ -17,15 +17,15 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use serde::de::DeserializeOwned;
 
-use super::fabric::{CallEnd, Happening, Node};
+use super::fabric::{CallEnd, NodeEvent, Node};
 
 /// Describes an event in one line.
 #[must_use]
-pub fn happening(node: Node, what: &Happening) -> String {
+pub fn node_event(node: Node, what: &NodeEvent) -> String {
     match what {
-        Happening::Opened { conn, who } => format!("{node:?} <- {:?} connects ({})", who.node, conn.0),
-        Happening::Dialled { conn, refused, .. } => format!("{node:?} dialled: {conn:?} refused {refused}"),
-        Happening::Frame { frame, .. } if frame.header.op == Op::Replicate => {
+        NodeEvent::Opened { conn, origin } => format!("{node:?} <- {:?} connects ({})", origin.node, conn.0),
+        NodeEvent::Dialled { conn, refused, .. } => format!("{node:?} dialled: {conn:?} refused {refused}"),
+        NodeEvent::Frame { frame, .. } if frame.header.op == Op::Replicate => {
             match Envelope::decode(&frame.meta) {
                 Ok(Envelope { from, term, raft: Some(raft), .. }) => {
                     let RaftMessage { kind, index, commit, reject, entries, .. } = raft;
@@ -37,18 +37,18 @@ pub fn happening(node: Node, what: &Happening) -> String {
                 other => format!("{node:?} <- {other:?}"),
             }
         }
-        Happening::Frame { conn, frame } => {
+        NodeEvent::Frame { conn, frame } => {
             let header = &frame.header;
             format!("{node:?} <- {:?} call {} on {}: {}", header.op, header.call.0, conn.0, request(frame))
         }
-        Happening::Answered { call, end: CallEnd::Reply(frame) } => {
+        NodeEvent::CallEnded { call, end: CallEnd::Reply(frame) } => {
             let header = &frame.header;
             let body = if header.status == Status::Ok { reply(frame) } else { String::new() };
             format!("{node:?} <- answer to {} {:?}: {:?} {body}", call.0, header.op, header.status)
         }
-        Happening::Answered { call, end } => format!("{node:?} <- answer to {}: {end:?}", call.0),
-        Happening::Closed { conn } => format!("{node:?}: connection {} is over", conn.0),
-        Happening::Timer(number) => format!("{node:?} timer {number}"),
+        NodeEvent::CallEnded { call, end } => format!("{node:?} <- answer to {}: {end:?}", call.0),
+        NodeEvent::Closed { conn } => format!("{node:?}: connection {} is over", conn.0),
+        NodeEvent::Timer(number) => format!("{node:?} timer {number}"),
     }
 }
 
@@ -60,8 +60,8 @@ fn of<R: Request>(frame: &Frame) -> String {
     as_is::<R>(frame)
 }
 
-fn told<T: DeserializeOwned>(frame: &Frame, tell: impl Fn(&T) -> String) -> String {
-    frame.decode::<T>().map_or_else(|error| error.to_string(), |body| tell(&body))
+fn decoded<T: DeserializeOwned>(frame: &Frame, render: impl Fn(&T) -> String) -> String {
+    frame.decode::<T>().map_or_else(|error| error.to_string(), |body| render(&body))
 }
 
 fn attr(attr: &Attr) -> String {
@@ -70,14 +70,14 @@ fn attr(attr: &Attr) -> String {
 
 fn opened(opened: &Opened) -> String {
     let Opened { attr: now, grant, first, allowance, .. } = opened;
-    let first = first.as_ref().map(place);
+    let first = first.as_ref().map(location);
     format!("{} grant {:?} {} first {first:?} allowance {allowance:?}", attr(now), grant.kind, grant.id)
 }
 
-fn place(place: &ChunkPlace) -> String {
-    let members: Vec<String> = place.members.iter().map(|member| member.server.to_string()).collect();
-    let new = if place.new { " new" } else { "" };
-    format!("[{}] {} at {members:?}{new}", place.index.0, capability(&place.capability))
+fn location(location: &ChunkPlace) -> String {
+    let members: Vec<String> = location.members.iter().map(|member| member.server.to_string()).collect();
+    let new = if location.new { " new" } else { "" };
+    format!("[{}] {} at {members:?}{new}", location.index.0, capability(&location.capability))
 }
 
 #[expect(clippy::too_many_lines, reason = "a table")]
@@ -166,19 +166,19 @@ fn capability(cap: &Capability) -> String {
 
 fn reply(frame: &Frame) -> String {
     match frame.header.op {
-        Op::Open => told(frame, opened),
-        Op::Create => told(frame, |created: &Created| opened(&created.opened)),
-        Op::MapRead => told(frame, |map: &ReadMap| {
-            let places: Vec<String> = map.places.iter().map(place).collect();
+        Op::Open => decoded(frame, opened),
+        Op::Create => decoded(frame, |created: &Created| opened(&created.opened)),
+        Op::MapRead => decoded(frame, |map: &ReadMap| {
+            let places: Vec<String> = map.places.iter().map(location).collect();
             format!("size {} {} places {places:?}", map.size, map.size_epoch)
         }),
-        Op::MapWrite => told(frame, place),
+        Op::MapWrite => decoded(frame, location),
         Op::ResumeSession => as_is::<SessionResumed>(frame),
         Op::Register => as_is::<Registered>(frame),
         Op::Heartbeat => as_is::<HeartbeatReply>(frame),
         Op::Apply => as_is::<Applied>(frame),
         Op::Fence => as_is::<Fenced>(frame),
-        Op::Setattr | Op::Commit => told(frame, attr),
+        Op::Setattr | Op::Commit => decoded(frame, attr),
         _ => format!("{:x?}", frame.header.words),
     }
 }

@@ -10,7 +10,7 @@ mod cuts;
 mod links;
 mod queue;
 
-pub use conns::{CallEnd, CallRef, ConnRef, DialRef, Transit, Who};
+pub use conns::{CallEnd, CallRef, ConnRef, DialRef, Transit, Origin};
 pub use cuts::Cuts;
 pub use links::Links;
 
@@ -38,15 +38,15 @@ pub enum Node {
 
 /// The incarnation of a node's process. Events for an earlier incarnation are dropped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default)]
-pub struct Life(pub u32);
+pub struct Incarnation(pub u32);
 
 /// An event that a process receives.
 #[derive(Debug)]
-pub enum Happening {
+pub enum NodeEvent {
     /// Another node has opened a connection to this one.
     Opened {
         conn: ConnRef,
-        who: Who,
+        origin: Origin,
     },
     /// A dial of this node ended.
     Dialled {
@@ -60,7 +60,7 @@ pub enum Happening {
         frame: Frame,
     },
     /// A call of this node ended.
-    Answered {
+    CallEnded {
         call: CallRef,
         end: CallEnd,
     },
@@ -76,8 +76,8 @@ pub enum Happening {
 pub enum Event {
     To {
         node: Node,
-        life: Life,
-        what: Happening,
+        incarnation: Incarnation,
+        what: NodeEvent,
     },
     Net(Transit),
     /// The step of the fault plan with this index is due.
@@ -86,18 +86,18 @@ pub enum Event {
 
 #[derive(Debug, Default)]
 struct Process {
-    life: Life,
+    incarnation: Incarnation,
     up: bool,
     /// Its machine is up, whether or not the process runs.
     kernel: bool,
     /// The events that are queued while the process is paused.
-    backlog: Option<Vec<Happening>>,
+    backlog: Option<Vec<NodeEvent>>,
     /// The process will be paused in the middle of its next two-step operation.
-    stop_at_work: bool,
+    pause_requested: bool,
     /// The time since which its whole machine is stalled, including its clock.
     stalled_us: Option<u64>,
     /// The reading of its clock at the end of its last stall.
-    went_on: Micros,
+    stall_ended: Micros,
     /// Its clock, relative to simulated time.
     clock: Clock,
     /// The extra latency of a slow link, in both directions.
@@ -111,14 +111,14 @@ pub struct Clock {
     /// Its drift in parts per million. A negative drift makes it slow.
     drift_ppm: i64,
     /// The total time for which it was stalled.
-    stood_us: u64,
+    stalled_total_us: u64,
 }
 
 impl Clock {
     /// Returns its reading at the simulated time `now_us`.
     #[must_use]
     pub fn read(&self, now_us: u64) -> Micros {
-        let now = i128::from(now_us.saturating_sub(self.stood_us));
+        let now = i128::from(now_us.saturating_sub(self.stalled_total_us));
         let shown = i128::from(self.zero_us) + now + now * i128::from(self.drift_ppm) / 1_000_000;
         Micros(u64::try_from(shown).unwrap_or(0))
     }
@@ -200,25 +200,25 @@ impl Fabric {
     }
 
     /// Starts a node's process with `clock`. Events for its earlier incarnations are dropped.
-    pub fn start(&mut self, node: Node, clock: Clock) -> Life {
+    pub fn start(&mut self, node: Node, clock: Clock) -> Incarnation {
         let process = self.processes.entry(node).or_default();
-        process.life.0 += 1;
+        process.incarnation.0 += 1;
         process.up = true;
         process.kernel = true;
         process.backlog = None;
         process.clock = clock;
-        process.went_on = Micros(0);
+        process.stall_ended = Micros(0);
         // Clear a stall that was injected while the machine was down.
         process.stalled_us = None;
-        process.stop_at_work = false;
-        process.life
+        process.pause_requested = false;
+        process.incarnation
     }
 
     /// Draws the clock of a freshly booted kernel.
     pub fn new_clock(&mut self) -> Clock {
         // Half the fault model's 1 %, so that the drift between two clocks stays within it.
         let drift_ppm = i64::try_from(self.rng.below(10_001)).unwrap_or(0) - 5000;
-        Clock { zero_us: 1_000_000 + self.rng.below(1 << 40), drift_ppm, stood_us: 0 }
+        Clock { zero_us: 1_000_000 + self.rng.below(1 << 40), drift_ppm, stalled_total_us: 0 }
     }
 
     #[must_use]
@@ -228,7 +228,7 @@ impl Fabric {
 
     /// Ends a process. If its kernel is alive, its peers learn of that at once.
     pub fn stop(&mut self, node: Node, kernel_alive: bool) {
-        self.go_on(node);
+        self.end_stall(node);
         if let Some(process) = self.processes.get_mut(&node) {
             process.up = false;
             process.kernel = kernel_alive;
@@ -236,7 +236,7 @@ impl Fabric {
         }
         self.close_all(node, kernel_alive);
         if let Some(process) = self.processes.get_mut(&node) {
-            process.life.0 += 1;
+            process.incarnation.0 += 1;
         }
     }
 
@@ -274,15 +274,15 @@ impl Fabric {
     }
 
     /// Pauses a process in the middle of its next two-step operation.
-    pub fn pause_at_work(&mut self, node: Node) {
+    pub fn pause_between_steps(&mut self, node: Node) {
         if let Some(process) = self.processes.get_mut(&node) {
-            process.stop_at_work = true;
+            process.pause_requested = true;
         }
     }
 
     /// Marks the point between two steps, at which a requested pause takes effect.
-    pub fn at_work(&mut self, node: Node) {
-        let stops = |process: &mut Process| std::mem::take(&mut process.stop_at_work);
+    pub fn between_steps(&mut self, node: Node) {
+        let stops = |process: &mut Process| std::mem::take(&mut process.pause_requested);
         if self.processes.get_mut(&node).is_some_and(stops) {
             self.pause(node);
         }
@@ -298,30 +298,30 @@ impl Fabric {
     }
 
     /// Ends a stall. The machine cannot tell that time has passed.
-    fn go_on(&mut self, node: Node) {
+    fn end_stall(&mut self, node: Node) {
         let now_us = self.now_us;
         let Some(process) = self.processes.get_mut(&node) else { return };
         if let Some(since) = process.stalled_us.take() {
-            process.clock.stood_us += now_us - since;
-            process.went_on = process.clock.read(now_us);
+            process.clock.stalled_total_us += now_us - since;
+            process.stall_ended = process.clock.read(now_us);
         }
     }
 
     /// Returns whether the node's machine has been stalled since its clock read `since`.
     #[must_use]
-    pub fn stood_still(&self, node: Node, since: Micros) -> bool {
+    pub fn stalled_since(&self, node: Node, since: Micros) -> bool {
         let process = self.processes.get(&node);
-        process.is_some_and(|process| process.stalled_us.is_some() || process.went_on >= since)
+        process.is_some_and(|process| process.stalled_us.is_some() || process.stall_ended >= since)
     }
 
     /// Resumes a process as SIGCONT does, and delivers its queued events in order.
     pub fn resume(&mut self, node: Node) {
-        self.go_on(node);
+        self.end_stall(node);
         let Some(process) = self.processes.get_mut(&node) else { return };
-        process.stop_at_work = false;
-        let life = process.life;
+        process.pause_requested = false;
+        let incarnation = process.incarnation;
         for what in process.backlog.take().unwrap_or_default() {
-            self.at(0, Event::To { node, life, what });
+            self.at(0, Event::To { node, incarnation, what });
         }
     }
 
@@ -330,7 +330,7 @@ impl Fabric {
     }
 
     /// Puts a client on a server's host. It then uses a Unix socket to that server, and dies in that host's power cuts.
-    pub fn place(&mut self, client: Node, host: u16) {
+    pub fn colocate(&mut self, client: Node, host: u16) {
         self.hosts.insert(client, host);
     }
 
@@ -372,13 +372,13 @@ impl Fabric {
 
     /// Sets a timer for a running node.
     pub fn timer(&mut self, node: Node, delay_us: u64, what: u64) {
-        let life = self.life(node);
-        self.at(delay_us, Event::To { node, life, what: Happening::Timer(what) });
+        let incarnation = self.incarnation(node);
+        self.at(delay_us, Event::To { node, incarnation, what: NodeEvent::Timer(what) });
     }
 
     #[must_use]
-    pub fn life(&self, node: Node) -> Life {
-        self.processes.get(&node).map(|process| process.life).unwrap_or_default()
+    pub fn incarnation(&self, node: Node) -> Incarnation {
+        self.processes.get(&node).map(|process| process.incarnation).unwrap_or_default()
     }
 
     /// Returns the time of the next event.
@@ -400,12 +400,12 @@ impl Fabric {
     }
 
     /// Returns the event if the process can handle it now. Queues it for a paused process, and drops it for a dead one.
-    pub fn admit(&mut self, node: Node, life: Life, what: Happening) -> Option<Happening> {
+    pub fn admit(&mut self, node: Node, incarnation: Incarnation, what: NodeEvent) -> Option<NodeEvent> {
         match self.processes.entry(node) {
             Entry::Vacant(_) => None,
             Entry::Occupied(mut process) => {
                 let process = process.get_mut();
-                if !process.up || process.life != life {
+                if !process.up || process.incarnation != incarnation {
                     return None;
                 }
                 match &mut process.backlog {

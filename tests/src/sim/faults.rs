@@ -11,15 +11,15 @@ use super::world::{Shape, World};
 
 /// The directions of a partition between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Direction {
     Both,
-    There,
-    Back,
+    Forward,
+    Backward,
 }
 
 /// A crash of a process in the middle of its disk I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Strike {
+pub struct IoCrash {
     pub after_ops: u64,
     pub power: bool,
     pub down_us: u64,
@@ -30,7 +30,7 @@ pub struct Strike {
 pub enum Fault {
     Kill(Node, u64),
     Power(Node, u64),
-    Strike(Node, Strike),
+    IoCrash(Node, IoCrash),
     /// The disk's syncs fail until the process is killed after this time. It then restarts.
     FailSyncs(Node, u64),
     /// The disk hangs for this time, while the process keeps running.
@@ -47,7 +47,7 @@ pub enum Fault {
     Pause(Node, u64),
     /// Pauses a virtual machine, including its clock.
     Stall(Node, u64),
-    Cut(Node, Node, Way, u64),
+    Cut(Node, Node, Direction, u64),
     /// Partitions a node from all others.
     Isolate(Node, u64),
     Break(Node, Node),
@@ -55,14 +55,14 @@ pub enum Fault {
     KillClient(u64),
     PauseClient(u64, u64),
     /// Partitions a client from one node, in one or both directions.
-    CutClient(u64, Node, Way, u64),
+    CutClient(u64, Node, Direction, u64),
     Group(GroupFault),
 
     Start(Node),
     Resume(Node),
     Heal(Node, Node),
     Fast(Node),
-    Room(Node),
+    FreeSpace(Node),
 }
 
 /// The kinds that a plan draws from.
@@ -70,7 +70,7 @@ pub enum Fault {
 enum Kind {
     KillServer,
     PowerServer,
-    StrikeServer,
+    CrashServer,
     KillServers,
     PowerAll,
     PauseServer,
@@ -83,7 +83,7 @@ enum Kind {
     Slow,
     KillMaster,
     PowerMaster,
-    StrikeMaster,
+    CrashMaster,
     PauseMaster,
     KillClient,
     PauseClient,
@@ -93,7 +93,7 @@ enum Kind {
 const KINDS: [Kind; 20] = [
     Kind::KillServer,
     Kind::PowerServer,
-    Kind::StrikeServer,
+    Kind::CrashServer,
     Kind::KillServers,
     Kind::PowerAll,
     Kind::PauseServer,
@@ -106,7 +106,7 @@ const KINDS: [Kind; 20] = [
     Kind::Slow,
     Kind::KillMaster,
     Kind::PowerMaster,
-    Kind::StrikeMaster,
+    Kind::CrashMaster,
     Kind::PauseMaster,
     Kind::KillClient,
     Kind::PauseClient,
@@ -150,7 +150,7 @@ impl Plan {
         }
         steps.extend(group::draw(fabric, shape).into_iter().map(|(at, fault)| (at, Some(fault))));
         if shape.outage {
-            let fault = Fault::CutClient(fabric.rng.bits(), LEADER, way(fabric), OUTAGE_US);
+            let fault = Fault::CutClient(fabric.rng.bits(), LEADER, direction(fabric), OUTAGE_US);
             steps.push((FIRST_US + fabric.rng.below((shape.chaos_us - OUTAGE_US) / 2 + 1), Some(fault)));
         }
         if shape.bad_disk {
@@ -210,8 +210,8 @@ fn server_or_master(fabric: &mut Fabric, shape: Shape) -> Node {
     if fabric.one_in(3) { master(fabric, shape) } else { server(fabric, shape) }
 }
 
-fn way(fabric: &mut Fabric) -> Way {
-    [Way::Both, Way::Both, Way::There, Way::Back][pick(fabric, 4)]
+fn direction(fabric: &mut Fabric) -> Direction {
+    [Direction::Both, Direction::Both, Direction::Forward, Direction::Backward][pick(fabric, 4)]
 }
 
 /// Draws the duration of a fault, around the leases of two and ten seconds.
@@ -229,9 +229,9 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
     match kind {
         Kind::KillServer => Fault::Kill(server(fabric, shape), down_us),
         Kind::PowerServer => Fault::Power(server(fabric, shape), down_us),
-        Kind::StrikeServer => {
-            let strike = Strike { after_ops: fabric.rng.below(40), power: fabric.rng.coin(), down_us };
-            Fault::Strike(server(fabric, shape), strike)
+        Kind::CrashServer => {
+            let crash = IoCrash { after_ops: fabric.rng.below(40), power: fabric.rng.coin(), down_us };
+            Fault::IoCrash(server(fabric, shape), crash)
         }
         Kind::KillServers => Fault::KillServers(down_us),
         Kind::PowerAll => Fault::PowerAll(down_us),
@@ -247,7 +247,7 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
         Kind::Cut => {
             let (a, b) = (server(fabric, shape), server_or_master(fabric, shape));
             let b = if a == b { LEADER } else { b };
-            Fault::Cut(a, b, way(fabric), down_us)
+            Fault::Cut(a, b, direction(fabric), down_us)
         }
         Kind::Isolate => Fault::Isolate(server_or_master(fabric, shape), down_us),
         Kind::Break => {
@@ -257,15 +257,15 @@ fn draw(fabric: &mut Fabric, shape: Shape, kind: Kind) -> Fault {
         Kind::Slow => Fault::Slow(server_or_master(fabric, shape), fabric.rng.below(200_000)),
         Kind::KillMaster => Fault::Kill(master(fabric, shape), down_us),
         Kind::PowerMaster => Fault::Power(master(fabric, shape), down_us),
-        Kind::StrikeMaster => {
-            let strike = Strike { after_ops: fabric.rng.below(40), power: fabric.rng.coin(), down_us };
-            Fault::Strike(master(fabric, shape), strike)
+        Kind::CrashMaster => {
+            let crash = IoCrash { after_ops: fabric.rng.below(40), power: fabric.rng.coin(), down_us };
+            Fault::IoCrash(master(fabric, shape), crash)
         }
         Kind::PauseMaster => Fault::Pause(master(fabric, shape), down_us),
         Kind::KillClient => Fault::KillClient(fabric.rng.bits()),
         Kind::PauseClient => Fault::PauseClient(fabric.rng.bits(), down_us),
         Kind::CutClient => {
-            Fault::CutClient(fabric.rng.bits(), server_or_master(fabric, shape), way(fabric), down_us)
+            Fault::CutClient(fabric.rng.bits(), server_or_master(fabric, shape), direction(fabric), down_us)
         }
     }
 }
@@ -277,7 +277,7 @@ impl Fault {
         Some(match self {
             Fault::Kill(..) | Fault::KillServers(_) | Fault::KillClient(_) => "killed",
             Fault::Power(..) | Fault::PowerAll(_) => "power cut",
-            Fault::Strike(..) => "crash during disk I/O",
+            Fault::IoCrash(..) => "crash during disk I/O",
             Fault::FailSyncs(..) => FAILED_SYNCS,
             Fault::HangDisk(..) => "hung disk",
             Fault::FillDisks { .. } => FULL_DISK,
@@ -286,7 +286,7 @@ impl Fault {
             Fault::Cut(..) | Fault::Isolate(..) | Fault::Break(..) | Fault::CutClient(..) => "cut off",
             Fault::Slow(..) => "slow network",
             Fault::Group(fault) => fault.class(),
-            Fault::Start(_) | Fault::Resume(_) | Fault::Heal(..) | Fault::Fast(_) | Fault::Room(_) => {
+            Fault::Start(_) | Fault::Resume(_) | Fault::Heal(..) | Fault::Fast(_) | Fault::FreeSpace(_) => {
                 return None;
             }
         })
@@ -296,7 +296,7 @@ impl Fault {
     fn aimed(mut self, world: &World) -> Fault {
         if let Fault::Kill(node, _)
         | Fault::Power(node, _)
-        | Fault::Strike(node, _)
+        | Fault::IoCrash(node, _)
         | Fault::HangDisk(node, _)
         | Fault::Pause(node, _)
         | Fault::Cut(_, node, ..)
@@ -311,12 +311,12 @@ impl Fault {
     }
 
     /// Injects the fault.
-    pub fn strike(self, world: &mut World) {
+    pub fn inject(self, world: &mut World) {
         match self.aimed(world) {
-            Fault::Group(fault) => fault.strike(world),
+            Fault::Group(fault) => fault.inject(world),
             Fault::Kill(node, down_us) => go_down(world, node, false, down_us),
             Fault::Power(node, down_us) => go_down(world, node, true, down_us),
-            Fault::Strike(node, strike) => world.arm(node, strike),
+            Fault::IoCrash(node, crash) => world.arm(node, crash),
             Fault::FailSyncs(node, for_us) => {
                 if let Node::Server(num) = node {
                     world.servers[usize::from(num)].fail_syncs();
@@ -342,13 +342,13 @@ impl Fault {
             }
             Fault::Pause(node, for_us) => pause(world, node, for_us),
             Fault::Stall(node, for_us) => stall(world, node, for_us),
-            Fault::Cut(a, b, way, for_us) => cut(world, a, b, way, for_us),
+            Fault::Cut(a, b, direction, for_us) => cut(world, a, b, direction, for_us),
             Fault::Isolate(node, for_us) => {
                 let mut others = all_servers(world);
                 others.extend(world.masters.nodes());
                 others.extend(world.live_clients());
                 for other in others.into_iter().filter(|other| *other != node) {
-                    cut(world, node, other, Way::Both, for_us);
+                    cut(world, node, other, Direction::Both, for_us);
                 }
             }
             Fault::Break(a, b) => world.fabric.break_between(a, b, 300_000),
@@ -366,17 +366,17 @@ impl Fault {
                     pause(world, client, for_us);
                 }
             }
-            Fault::CutClient(which, node, way, for_us) => {
+            Fault::CutClient(which, node, direction, for_us) => {
                 if let Some(client) = client(world, which) {
-                    cut(world, client, node, way, for_us);
+                    cut(world, client, node, direction, for_us);
                 }
             }
             Fault::Start(node) => world.start(node),
             Fault::Resume(node) => world.fabric.resume(node),
             Fault::Heal(from, to) => world.fabric.heal(from, to),
             Fault::Fast(node) => world.fabric.set_slow(node, 0),
-            Fault::Room(node) => {
-                world.servers.iter().filter(|server| server.node() == node).for_each(Server::make_room)
+            Fault::FreeSpace(node) => {
+                world.servers.iter().filter(|server| server.node() == node).for_each(Server::restore_capacity)
             }
         }
     }
@@ -401,14 +401,14 @@ fn go_down(world: &mut World, node: Node, power: bool, down_us: u64) {
 fn fill_disks(world: &mut World, of: Option<Node>, left: u64, for_us: u64) {
     for server in world.servers.iter().filter(|server| of.is_none_or(|node| node == server.node())) {
         server.disk().leave_free(left);
-        world.plan.add(&mut world.fabric, for_us, Fault::Room(server.node()));
+        world.plan.add(&mut world.fabric, for_us, Fault::FreeSpace(server.node()));
     }
 }
 
 fn pause(world: &mut World, node: Node, for_us: u64) {
     // A pause between two steps exposes a condition that is checked before them but not after.
     if matches!(node, Node::Server(_)) && world.fabric.rng.coin() {
-        world.fabric.pause_at_work(node);
+        world.fabric.pause_between_steps(node);
     } else {
         world.fabric.pause(node);
     }
@@ -426,16 +426,16 @@ fn stall(world: &mut World, node: Node, for_us: u64) {
     world.plan.add(&mut world.fabric, for_us, Fault::Resume(node));
 }
 
-fn cut(world: &mut World, a: Node, b: Node, way: Way, for_us: u64) {
+fn cut(world: &mut World, a: Node, b: Node, direction: Direction, for_us: u64) {
     if world.fabric.same_host(a, b) {
         return;
     }
-    let ways = match way {
-        Way::Both => vec![(a, b), (b, a)],
-        Way::There => vec![(a, b)],
-        Way::Back => vec![(b, a)],
+    let directions = match direction {
+        Direction::Both => vec![(a, b), (b, a)],
+        Direction::Forward => vec![(a, b)],
+        Direction::Backward => vec![(b, a)],
     };
-    for (from, to) in ways {
+    for (from, to) in directions {
         world.fabric.cut(from, to);
         world.plan.add(&mut world.fabric, for_us, Fault::Heal(from, to));
     }

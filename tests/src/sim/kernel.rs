@@ -15,12 +15,12 @@ use super::client::SimNet;
 use super::work::ROOT;
 
 /// A cached value and its expiry.
-type Until<T> = (T, Micros);
+type Cached<T> = (T, Micros);
 
 #[derive(Debug, Default)]
 struct Caches {
-    names: BTreeMap<(Ino, Vec<u8>), Until<Option<Ino>>>,
-    attrs: BTreeMap<Ino, Until<Attr>>,
+    names: BTreeMap<(Ino, Vec<u8>), Cached<Option<Ino>>>,
+    attrs: BTreeMap<Ino, Cached<Attr>>,
 }
 
 /// A cache of names and attributes in front of one client.
@@ -61,10 +61,10 @@ impl Kernel {
         }
         let (found, left) = match client.find(dir, name, ROOT).await? {
             Found::Inode(attr) => {
-                self.told(client, &attr);
+                self.cache_attr(client, &attr);
                 (Some(attr.ino), client.trust_name(dir, attr.told))
             }
-            Found::Nothing(told) => (None, client.trust(dir, told)),
+            Found::Nothing(stamp) => (None, client.trust(dir, stamp)),
         };
         let until = self.until(left);
         self.caches().names.insert(key, (found, until));
@@ -80,11 +80,11 @@ impl Kernel {
             return Ok(attr);
         }
         let attr = client.getattr(ino).await?;
-        self.told(client, &attr);
+        self.cache_attr(client, &attr);
         Ok(*attr)
     }
 
-    fn told(&self, client: &Client<SimNet>, attr: &ToldAttr) {
+    fn cache_attr(&self, client: &Client<SimNet>, attr: &ToldAttr) {
         let until = self.until(client.trust(attr.ino, attr.told));
         self.caches().attrs.insert(attr.ino, (attr.attr, until));
     }
@@ -102,7 +102,7 @@ impl Kernel {
     fn confirm(&self, done: Ack) {
         let net = self.net.clone();
         self.runtime.spawn(async move {
-            net.rest().await;
+            net.busy_delay().await;
             done.ack();
         });
     }

@@ -25,7 +25,7 @@ use dfs_proto::security::Bootstrap;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, Who};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, NodeEvent, Links, Node, Origin};
 use super::ledger::Ledger;
 use crate::model::Tick;
 
@@ -295,7 +295,7 @@ impl Master {
 
     /// Returns whether an injected crash has stopped the disk under the running process.
     #[must_use]
-    pub fn struck(&self) -> bool {
+    pub fn has_crashed(&self) -> bool {
         self.running.is_some() && self.disk.stopped()
     }
 
@@ -307,43 +307,43 @@ impl Master {
     }
 
     /// Handles an event. `tick` is the model's time, and `source` the disk from which a checkpoint transfer reads.
-    pub(super) fn happening(
+    pub(super) fn handle_event(
         &mut self,
         fabric: &mut Fabric,
         ledger: &mut Ledger,
-        (tick, what): (Tick, Happening),
+        (tick, what): (Tick, NodeEvent),
         source: Option<&SimDisk>,
     ) {
         let now = self.now(fabric);
         let Some(running) = &mut self.running else { return };
         match what {
-            Happening::Opened { conn, who } => {
-                let Who { role, name, server, boot, .. } = who;
+            NodeEvent::Opened { conn, origin } => {
+                let Origin { role, name, server, boot, .. } = origin;
                 let authn = fabric.peer_authn(self.node, conn).unwrap_or_default();
                 let peer = Peer { role, name, server, boot, authn, user: None };
                 fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
             }
-            Happening::Frame { conn, frame } => running.request(fabric, conn, frame),
-            Happening::Answered { call, end } => {
+            NodeEvent::Frame { conn, frame } => running.request(fabric, conn, frame),
+            NodeEvent::CallEnded { call, end } => {
                 let Some(call) = running.calls.remove(&call) else { return };
                 running.inputs.push_back(Input::Answer { call, result: result_of(end) });
             }
-            Happening::Closed { conn } => {
+            NodeEvent::Closed { conn } => {
                 running.peers.closed(conn);
                 running.waiting.retain(|(of, _), _| *of != conn);
                 running.inputs.push_back(Input::Disconnected { conn: ConnId(conn.0) });
             }
-            Happening::Timer(TIMER_TICK) => {
+            NodeEvent::Timer(TIMER_TICK) => {
                 fabric.timer(self.node, TICK_US, TIMER_TICK);
                 running.inputs.push_back(Input::Tick);
             }
-            Happening::Timer(TIMER_SYNC) => running.sync_due(fabric),
-            Happening::Timer(TIMER_CHECKPOINT) => running.write_checkpoint(&self.disk),
-            Happening::Timer(TIMER_FETCH) => running.finish_fetch(&self.disk, source),
-            Happening::Timer(TIMER_RESIGN) => running.inputs.push_back(Input::Resign),
-            Happening::Timer(_) => {}
-            Happening::Dialled { dial, conn, refused } => {
+            NodeEvent::Timer(TIMER_SYNC) => running.sync_due(fabric),
+            NodeEvent::Timer(TIMER_CHECKPOINT) => running.write_checkpoint(&self.disk),
+            NodeEvent::Timer(TIMER_FETCH) => running.finish_fetch(&self.disk, source),
+            NodeEvent::Timer(TIMER_RESIGN) => running.inputs.push_back(Input::Resign),
+            NodeEvent::Timer(_) => {}
+            NodeEvent::Dialled { dial, conn, refused } => {
                 running.peers.dialled(fabric, self.node, dial, conn, refused);
             }
         }

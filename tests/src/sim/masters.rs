@@ -6,7 +6,7 @@ use dfs_master::core::Core;
 use dfs_master::core::state::State;
 use dfs_proto::ids::Term;
 
-use super::fabric::{Fabric, Happening, Node};
+use super::fabric::{Fabric, NodeEvent, Node};
 use super::ledger::Ledger;
 use super::master::Master;
 use super::world::World;
@@ -73,14 +73,14 @@ impl Masters {
         (core.members().0 >= self.ledger.newest() && core.state().cluster.is_some()).then(|| core.state())
     }
 
-    pub(super) fn happening(&mut self, fabric: &mut Fabric, node: Node, tick: Tick, what: Happening) {
+    pub(super) fn handle_event(&mut self, fabric: &mut Fabric, node: Node, tick: Tick, what: NodeEvent) {
         let is_reachable = |source: &Node| {
             fabric.is_up(*source) && !fabric.cuts.is_cut(*source, node) && !fabric.cuts.is_cut(node, *source)
         };
         let source = self.get(node).and_then(|master| master.fetch_source(&what)).filter(is_reachable);
         let source = source.and_then(|source| self.get(source)).map(|master| master.disk().clone());
         if let Some(master) = self.all.get_mut(&node) {
-            master.happening(fabric, &mut self.ledger, (tick, what), source.as_ref());
+            master.handle_event(fabric, &mut self.ledger, (tick, what), source.as_ref());
         }
     }
 }

@@ -16,7 +16,7 @@ use super::operator::Operator;
 use super::world::{DISK_BYTES, NewClient, World};
 use super::{Shared, address_of};
 
-const LOOK_US: u64 = 150_000;
+const POLL_US: u64 = 150_000;
 
 /// The operator's state, which outlives a killed tool.
 #[derive(Debug)]
@@ -25,13 +25,13 @@ pub(super) struct Membership {
     /// Joins without a reply yet, with their tokens.
     joining: BTreeMap<Node, u64>,
     /// Consecutive polls that found the group complete and healthy.
-    healthy_looks: u32,
+    healthy_polls: u32,
 }
 
 impl Membership {
     pub(super) fn new(shared: &Shared) -> Membership {
         let rng = Rng::new(shared.act(|world| world.fabric.rng.bits()));
-        Membership { rng, joining: BTreeMap::new(), healthy_looks: 0 }
+        Membership { rng, joining: BTreeMap::new(), healthy_polls: 0 }
     }
 
     /// Returns once the group is complete and healthy. With `until_quiet`, it also waits for the end of the faults.
@@ -42,12 +42,12 @@ impl Membership {
             let work = async {
                 loop {
                     let is_busy = until_quiet && !shared.act(|world| world.quiet);
-                    self.look(shared, &mut operator, is_busy).await;
-                    if !is_busy && self.healthy_looks >= 2 {
+                    self.poll(shared, &mut operator, is_busy).await;
+                    if !is_busy && self.healthy_polls >= 2 {
                         break;
                     }
-                    self.healthy_looks = self.healthy_looks.min(if is_busy { 1 } else { u32::MAX });
-                    shared.sleep_us(LOOK_US).await;
+                    self.healthy_polls = self.healthy_polls.min(if is_busy { 1 } else { u32::MAX });
+                    shared.sleep_us(POLL_US).await;
                 }
             };
             tokio::select! {
@@ -58,19 +58,19 @@ impl Membership {
         }
     }
 
-    async fn look(&mut self, shared: &Arc<Shared>, operator: &mut Operator, is_busy: bool) {
-        let healthy_looks = std::mem::take(&mut self.healthy_looks);
-        let report = match operator.ask(&ListMasters {}).await {
+    async fn poll(&mut self, shared: &Arc<Shared>, operator: &mut Operator, is_busy: bool) {
+        let healthy_polls = std::mem::take(&mut self.healthy_polls);
+        let report = match operator.request(&ListMasters {}).await {
             Ok(report) if report.serving => report,
             Ok(_) | Err(_) => return operator.hang_up(),
         };
         let shape = shared.act(|world| world.shape);
         let is_vacant = |node: &Node| shared.act(|world| world.masters.get(*node).is_none());
         if let Some(node) = (0..shape.masters).map(Node::Master).find(is_vacant) {
-            return self.fill(shared, operator, &report, node).await;
+            return self.add_member(shared, operator, &report, node).await;
         }
         if is_healthy(&report, shape.masters) && shared.act(|world| members_agree(world)) {
-            self.healthy_looks = healthy_looks + 1;
+            self.healthy_polls = healthy_polls + 1;
         }
         if !is_busy || !shape.reshapes {
             return;
@@ -78,22 +78,22 @@ impl Membership {
         let which = usize::try_from(self.rng.below(report.masters.len() as u64)).unwrap_or(0);
         let member = &report.masters[which];
         let done = match self.rng.below(24) {
-            0 | 1 => operator.ask(&HandOver { to: self.rng.coin().then_some(member.id) }).await,
-            2 if report.voters().count() >= 3 => operator.ask(&RemoveMaster { id: member.id }).await,
-            3 if self.healthy_looks >= 2 => {
+            0 | 1 => operator.request(&HandOver { to: self.rng.coin().then_some(member.id) }).await,
+            2 if report.voters().count() >= 3 => operator.request(&RemoveMaster { id: member.id }).await,
+            3 if self.healthy_polls >= 2 => {
                 let lost = super::node_of_address(&member.address);
                 return shared.act(|world| lost.into_iter().for_each(|node| world.lose_master(node)));
             }
             _ => return,
         };
-        self.healthy_looks = 0;
+        self.healthy_polls = 0;
         shared.act(|world| {
             world.note([87, member.id.0, 0], || format!("order on master {}: {done:?}", member.id))
         });
     }
 
     /// Takes the next step towards a member on this machine.
-    async fn fill(
+    async fn add_member(
         &mut self,
         shared: &Arc<Shared>,
         operator: &mut Operator,
@@ -103,7 +103,7 @@ impl Membership {
         let address = address_of(node);
         let old = report.masters.iter().find(|master| master.address == address);
         if let Some(old) = old.filter(|_| !self.joining.contains_key(&node)) {
-            let done = operator.ask(&RemoveMaster { id: old.id }).await;
+            let done = operator.request(&RemoveMaster { id: old.id }).await;
             return shared
                 .act(|world| world.note([88, old.id.0, 0], || format!("remove {}: {done:?}", old.id)));
         }
@@ -111,7 +111,7 @@ impl Membership {
         let leader_address = address_of(Node::Master(0));
         let request =
             JoinMaster { token, name: format!("{node:?}"), address, leader_address, record_version: VERSION };
-        let Ok(reply) = operator.ask(&request).await else { return };
+        let Ok(reply) = operator.request(&request).await else { return };
         self.joining.remove(&node);
         shared.act(|world| {
             world.note([89, token, 0], || format!("{node:?} joins: {reply:?}"));

@@ -23,7 +23,7 @@ use super::security;
 use super::world::NewClient;
 
 /// The pause before orders are retried after healing.
-const AGAIN_US: u64 = 300_000;
+const RETRY_US: u64 = 300_000;
 
 /// A tool that dials the master on demand.
 pub(super) struct Operator {
@@ -44,7 +44,7 @@ impl Operator {
         let link = match self.link {
             Some(link) => link,
             None => {
-                let (notices, _unheard) = mpsc::channel(16);
+                let (notices, _receiver) = mpsc::channel(16);
                 self.net.dial_master(notices).await?
             }
         };
@@ -53,24 +53,24 @@ impl Operator {
     }
 
     async fn order<R: Request>(&mut self, order: &R) -> Result<(), NetError> {
-        self.ask(order).await.map(drop)
+        self.request(order).await.map(drop)
     }
 
-    pub(super) async fn ask<R: Request>(&mut self, question: &R) -> Result<R::Reply, NetError> {
-        self.ask_within(question, TOOL_DEADLINE).await
+    pub(super) async fn request<R: Request>(&mut self, request: &R) -> Result<R::Reply, NetError> {
+        self.request_within(request, TOOL_DEADLINE).await
     }
 
-    pub(super) async fn ask_within<R: Request>(
+    pub(super) async fn request_within<R: Request>(
         &mut self,
-        question: &R,
+        request: &R,
         deadline: Duration,
     ) -> Result<R::Reply, NetError> {
         let link = self.link().await?;
-        let answer = self.net.ask_within(link, question, deadline).await;
-        if answer.is_err() {
+        let reply = self.net.request_within(link, request, deadline).await;
+        if reply.is_err() {
             self.link = None;
         }
-        answer
+        reply
     }
 }
 
@@ -103,18 +103,18 @@ pub(super) async fn run(shared: Arc<Shared>, duties: Duties) {
 async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Duties, mut rng: Rng) {
     let servers = shared.act(|world| u64::from(world.shape.servers));
     // Set a load policy first, so that chunks can become hot from the start.
-    let mut sets = duties.heat;
+    let mut sets_policy = duties.heat;
     while !shared.act(|world| world.quiet) {
-        if !sets {
+        if !sets_policy {
             shared.sleep_us(100_000 + rng.below(2_500_000)).await;
         }
-        if !sets && rng.coin() {
+        if !sets_policy && rng.coin() {
             delete_unknown(shared, &mut operator, &mut rng).await;
         }
         if duties.drains && rng.coin() {
             remove_server(shared, &mut operator, &mut rng).await;
         }
-        if duties.secure && !sets {
+        if duties.secure && !sets_policy {
             match rng.below(4) {
                 0 | 1 => security::revoke_client(shared, &mut operator, &mut rng).await,
                 2 => security::export_shared(shared, &mut operator, &mut rng).await,
@@ -130,19 +130,19 @@ async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Dutie
             shared.act(|world| world.note([83, order.ino.0, 0], || format!("{order:?}: {done:?}")));
             continue;
         }
-        if sets {
+        if sets_policy {
             let policy = any_policy(&mut rng);
             let done = operator.order(&policy).await;
             shared.act(|world| world.note([81, 0, 0], || format!("{policy:?}: {done:?}")));
-            sets = false;
+            sets_policy = false;
             continue;
         }
         if duties.maintains && rng.coin() {
             maintain(shared, &mut operator, &mut rng, servers).await;
             continue;
         }
-        sets = duties.heat && (!duties.drains || rng.coin());
-        if sets || !duties.drains {
+        sets_policy = duties.heat && (!duties.drains || rng.coin());
+        if sets_policy || !duties.drains {
             continue;
         }
         let server = ServerNum(u16::try_from(1 + rng.below(servers)).unwrap_or(1));
@@ -156,27 +156,27 @@ async fn give_orders(shared: &Arc<Shared>, mut operator: Operator, duties: Dutie
 
 /// Removes a server that is down. It returns later and must be readmitted without data loss.
 async fn remove_server(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
-    let Ok(list) = operator.ask(&ServerList {}).await else { return };
+    let Ok(list) = operator.request(&ServerList {}).await else { return };
     let Some(down) = list.servers.iter().find(|server| !server.up && !server.removed) else { return };
     let order = RemoveServer { server: down.addr.num, force: rng.below(4) > 0 };
-    let done = operator.ask(&order).await;
+    let done = operator.request(&order).await;
     shared.act(|world| world.note([85, u64::from(order.server.0), 0], || format!("{order:?}: {done:?}")));
 }
 
 /// Deletes the unknown replicas. The request also lists live and future chunks, which the master must ignore.
 async fn delete_unknown(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
-    let Ok(list) = operator.ask(&ListUnknown { from: ChunkId(0) }).await else { return };
+    let Ok(list) = operator.request(&ListUnknown { from: ChunkId(0) }).await else { return };
     let newest = shared.act(|world| Some(world.masters.state()?.chunks.iter_from(ChunkId(0)).last()?.0));
     let others = newest.into_iter().flat_map(|chunk| [chunk, ChunkId(chunk.0 + 1)]);
     let chunks = list.chunks.iter().map(|entry| entry.chunk).chain(others).collect();
     let order = DeleteUnknown { chunks, force: rng.coin() };
-    let done = operator.ask(&order).await;
+    let done = operator.request(&order).await;
     shared.act(|world| world.note([86, list.chunks.len() as u64, 0], || format!("{order:?}: {done:?}")));
 }
 
 /// Evicts a random session in one of three calls.
 async fn evict(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
-    let Ok(SessionReports { sessions, .. }) = operator.ask(&SessionList {}).await else { return };
+    let Ok(SessionReports { sessions, .. }) = operator.request(&SessionList {}).await else { return };
     let which = usize::try_from(rng.below(3 * sessions.len().max(1) as u64)).unwrap_or(usize::MAX);
     let Some(session) = sessions.get(which).map(|report| report.session) else { return };
     let done = operator.order(&EvictSession { session }).await;
@@ -199,7 +199,7 @@ async fn maintain(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng, 
     shared.sleep_us(wait_us).await;
     shared.act(|world| {
         if let Some(node) = world.fabric.server_of(server).filter(|_| !world.quiet) {
-            Fault::Kill(node, down_us).strike(world);
+            Fault::Kill(node, down_us).inject(world);
         }
     });
 }
@@ -222,14 +222,14 @@ async fn change_a_goal(
 }
 
 /// Removes all goals except the cluster's.
-async fn forget_goals(operator: &mut Operator) -> Result<(), NetError> {
+async fn clear_goals(operator: &mut Operator) -> Result<(), NetError> {
     let goal = Goal::default();
     operator.order(&SetGoal { ino: Ino::ROOT, goal, below: None }).await?;
     let mut dirs = vec![Ino::ROOT];
     while let Some(ino) = dirs.pop() {
         let mut below = Some(0);
         while below.is_some() {
-            let set = operator.ask(&SetGoal { ino, goal, below }).await?;
+            let set = operator.request(&SetGoal { ino, goal, below }).await?;
             dirs.extend(set.inner);
             below = set.next;
         }
@@ -254,7 +254,7 @@ fn any_policy(rng: &mut Rng) -> Policy {
 
 /// Retries orders until only `drained` is draining, no server is in maintenance, and no policy or goal asks for extra
 /// replicas.
-pub(super) async fn settle(shared: &Arc<Shared>, drained: Option<ServerNum>) {
+pub(super) async fn revert_orders(shared: &Arc<Shared>, drained: Option<ServerNum>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
     let mut operator = Operator::new(SimNet::new(Arc::clone(shared), new.node));
     let goals = shared.act(|world| world.shape.goals);
@@ -267,12 +267,12 @@ pub(super) async fn settle(shared: &Arc<Shared>, drained: Option<ServerNum>) {
         if all_listed && orders(&mut operator, drained, goals).await.is_ok() {
             return;
         }
-        shared.sleep_us(AGAIN_US).await;
+        shared.sleep_us(RETRY_US).await;
     }
 }
 
 async fn orders(operator: &mut Operator, drained: Option<ServerNum>, goals: bool) -> Result<(), NetError> {
-    let mut servers = operator.ask(&ServerList {}).await?.servers;
+    let mut servers = operator.request(&ServerList {}).await?.servers;
     // End the other drains first, because the last server that accepts replicas cannot be drained.
     servers.sort_by_key(|server| drained == Some(server.addr.num));
     for server in servers {
@@ -287,5 +287,5 @@ async fn orders(operator: &mut Operator, drained: Option<ServerNum>, goals: bool
     }
     let cold = Policy { max_replicas: Some(1), cooldown_ms: Some(1), ..Policy::default() };
     operator.order(&cold).await?;
-    if goals { forget_goals(operator).await } else { Ok(()) }
+    if goals { clear_goals(operator).await } else { Ok(()) }
 }

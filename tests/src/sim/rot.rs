@@ -53,22 +53,22 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
 }
 
 /// Checks that a replica's headers, checksums and data are intact on disk.
-pub(super) fn is_sound(world: &World, num: usize, chunk: ChunkId) -> Result<(), String> {
+pub(super) fn check_intact(world: &World, num: usize, chunk: ChunkId) -> Result<(), String> {
     use dfs_chunkserver::store::StoreError;
     let store = world.servers[num].store().ok_or_else(|| format!("server {num} is down"))?;
-    let sound = |scrubbed: Scrubbed| match scrubbed {
+    let require_clean = |scrubbed: Scrubbed| match scrubbed {
         Scrubbed { rewritten: 0, bad, next, .. } if bad.is_empty() => Ok(next),
         other => Err(format!("server {num}: {other:?}")),
     };
     let mut next = match store.scrub_head(chunk) {
-        Ok(scrubbed) => sound(scrubbed)?,
+        Ok(scrubbed) => require_clean(scrubbed)?,
         // The chunk was never written.
         Err(StoreError::NoChunk(_)) => None,
         Err(error) => return Err(format!("server {num}: {error}")),
     };
     while let Some(first) = next {
         let scrubbed = store.scrub_blocks(chunk, first).map_err(|error| format!("server {num}: {error}"))?;
-        next = sound(scrubbed)?;
+        next = require_clean(scrubbed)?;
     }
     Ok(())
 }

@@ -90,12 +90,12 @@ async fn redeem(
     token: &CreateToken,
     node: Node,
 ) -> Result<Option<Identity>, NetError> {
-    if operator.ask(token).await?.refused.is_some() {
+    if operator.request(token).await?.refused.is_some() {
         return Ok(None);
     }
     let with_key =
         |key: &[u8]| Redeem { token: token.hash, key: Fingerprint::of(key), name: format!("{node:?}") };
-    let identity = match operator.ask(&with_key(b"first")).await? {
+    let identity = match operator.request(&with_key(b"first")).await? {
         Ok(identity) => identity,
         Err(why) if why.contains("expired") || why.contains("on hold") => return Ok(None),
         Err(why) => {
@@ -104,7 +104,7 @@ async fn redeem(
             return Ok(None);
         }
     };
-    if let Ok(second) = operator.ask(&with_key(b"second")).await? {
+    if let Ok(second) = operator.request(&with_key(b"second")).await? {
         shared.act(|world| world.violate("S2", format!("one token admits {identity:?} and {second:?}")));
     }
     Ok(Some(identity))
@@ -136,7 +136,7 @@ pub(super) async fn revoke_client(shared: &Arc<Shared>, operator: &mut Operator,
         later.sleep_us(life_us).await;
         later.act(|world| world.is_alive(node).then(|| world.stop(node, false)));
     });
-    let done = operator.ask(&Revoke::Credential(principal)).await;
+    let done = operator.request(&Revoke::Credential(principal)).await;
     shared.act(|world| {
         world.note([91, principal.0, 0], || format!("revoke {node:?}: {done:?}"));
         if done.is_ok_and(|report| report.refused.is_none()) {
@@ -148,11 +148,11 @@ pub(super) async fn revoke_client(shared: &Arc<Shared>, operator: &mut Operator,
 /// Exports the directory that all programs change, and usually dissolves the export again. Neither may disturb them.
 pub(super) async fn export_shared(shared: &Arc<Shared>, operator: &mut Operator, rng: &mut Rng) {
     let token = CreateToken { path: Some("/shared".into()), ..token_request(rng, PrincipalRole::Client) };
-    let done = operator.ask(&token).await;
+    let done = operator.request(&token).await;
     shared.act(|world| world.note([92, token.hash.short(), 0], || format!("export /shared: {done:?}")));
     if rng.below(4) > 0 {
         shared.sleep_us(rng.below(1_000_000)).await;
-        let done = operator.ask(&Revoke::Token(PrincipalId(token.hash.short()))).await;
+        let done = operator.request(&Revoke::Token(PrincipalId(token.hash.short()))).await;
         shared.act(|world| world.note([93, token.hash.short(), 0], || format!("revoke its token: {done:?}")));
     }
 }

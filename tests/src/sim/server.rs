@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use dfs_chunkserver::core::io::{
     CallToken, DiskDone, DiskFault, DiskIx, DiskOp, DiskSetup, DiskTask, DiskToken, Effect, Identity, Input,
-    PeerAnswer, PeerToken,
+    PeerReply, PeerToken,
 };
 use dfs_chunkserver::core::{Core, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
@@ -31,7 +31,7 @@ use dfs_proto::security::Trust;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, Who};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, NodeEvent, Links, Node, Origin};
 use super::geometry::Geometry;
 use super::world::DISK_BYTES;
 use master_link::MasterLink;
@@ -66,14 +66,14 @@ pub struct Server {
 #[derive(Debug)]
 struct Running {
     node: Node,
-    who: Who,
+    origin: Origin,
     core: Core,
     store: Store<SimDisk>,
     /// Syncs of its disk fail.
     failing: bool,
     /// Its disk hangs until this time.
     hangs_until: u64,
-    told_read_only: bool,
+    reported_read_only: bool,
     context: Context,
     disk_id: DiskId,
     server: ServerId,
@@ -176,15 +176,15 @@ impl Server {
     #[must_use]
     pub fn serves(&self, fabric: &Fabric, chunk: ChunkId) -> Option<ChunkVersion> {
         let running = self.running.as_ref()?;
-        let asked = running.oracle.serves_by(running.now(fabric))?;
-        running.core.serves(chunk).filter(|_| !fabric.stood_still(self.node, asked))
+        let requested = running.oracle.lease_sent_at(running.now(fabric))?;
+        running.core.serves(chunk).filter(|_| !fabric.stalled_since(self.node, requested))
     }
 
     /// Returns whether the server has a valid lease by its own clock, and that clock has not been stalled.
     #[must_use]
     pub fn has_lease(&self, fabric: &Fabric) -> bool {
-        let asked = self.running.as_ref().and_then(|running| running.oracle.serves_by(running.now(fabric)));
-        asked.is_some_and(|asked| !fabric.stood_still(self.node, asked))
+        let requested = self.running.as_ref().and_then(|running| running.oracle.lease_sent_at(running.now(fabric)));
+        requested.is_some_and(|requested| !fabric.stalled_since(self.node, requested))
     }
 
     /// Returns the server's number, if it is running and a master has assigned one.
@@ -229,7 +229,7 @@ impl Server {
     }
 
     /// Restores the disk's full capacity.
-    pub fn make_room(&self) {
+    pub fn restore_capacity(&self) {
         self.disk.set_capacity(DISK_BYTES);
     }
 
@@ -241,7 +241,7 @@ impl Server {
 
     /// Returns whether an injected crash has stopped the disk under the running process.
     #[must_use]
-    pub fn struck(&self) -> bool {
+    pub fn has_crashed(&self) -> bool {
         self.running.is_some() && self.disk.stopped()
     }
 
@@ -270,7 +270,7 @@ impl Server {
         let disks = vec![DiskSetup { id: disk_id, free_bytes: space.free, scrub }];
         let mut core = Core::new(identity, disks, exec::found(&opened, DiskIx(0), self.os_boot));
         core.set_recent_max(self.setup.geometry.recent_replicas);
-        let who = Who {
+        let origin = Origin {
             node: self.node,
             role: Role::ChunkServer,
             name: self.num(),
@@ -279,12 +279,12 @@ impl Server {
         };
         self.running = Some(Box::new(Running {
             node: self.node,
-            who,
+            origin,
             core,
             store,
             failing: false,
             hangs_until: 0,
-            told_read_only: false,
+            reported_read_only: false,
             context: Context { os_boot: self.os_boot, now_s: fabric.now_us() / 1_000_000 },
             disk_id,
             server: self.id,
@@ -303,7 +303,7 @@ impl Server {
             oracle: Oracle::default(),
         }));
         if let Some(running) = &mut self.running {
-            running.look_at_disk(fabric);
+            running.check_disk(fabric);
             running.measure(fabric);
             running.maintain(fabric);
             running.dial_master(fabric);
@@ -328,23 +328,23 @@ impl Server {
     }
 
     /// Handles an event.
-    pub fn happening(&mut self, fabric: &mut Fabric, what: Happening) {
+    pub fn handle_event(&mut self, fabric: &mut Fabric, what: NodeEvent) {
         let Some(running) = &mut self.running else { return };
         match what {
-            Happening::Opened { conn, .. } => fabric.welcome(self.node, conn),
-            Happening::Dialled { dial, conn, refused } => {
+            NodeEvent::Opened { conn, .. } => fabric.welcome(self.node, conn),
+            NodeEvent::Dialled { dial, conn, refused } => {
                 if !running.master_dialled(fabric, dial, conn) {
                     running.peers.dialled(fabric, self.node, dial, conn, refused);
                 }
             }
-            Happening::Frame { conn, frame } => running.request(fabric, conn, frame),
-            Happening::Answered { call, end } => running.answered(fabric, call, end),
-            Happening::Closed { conn } => {
+            NodeEvent::Frame { conn, frame } => running.request(fabric, conn, frame),
+            NodeEvent::CallEnded { call, end } => running.on_call_end(fabric, call, end),
+            NodeEvent::Closed { conn } => {
                 running.peers.closed(conn);
                 running.master_closed(fabric, conn);
                 running.calls.retain(|_, (of, _)| *of != conn);
             }
-            Happening::Timer(number) => {
+            NodeEvent::Timer(number) => {
                 if let Some(todo) = running.todo.remove(&number) {
                     running.due(fabric, todo);
                 }
@@ -382,8 +382,8 @@ impl Running {
         }
     }
 
-    fn look_at_disk(&mut self, fabric: &mut Fabric) {
-        if self.store.suspect() && !std::mem::replace(&mut self.told_read_only, true) {
+    fn check_disk(&mut self, fabric: &mut Fabric) {
+        if self.store.suspect() && !std::mem::replace(&mut self.reported_read_only, true) {
             self.step(fabric, Input::DiskReadOnly { disk: DiskIx(0) });
         }
     }
@@ -405,7 +405,7 @@ impl Running {
         if !suspects.is_empty() {
             self.step(fabric, Input::Suspects(suspects));
         }
-        self.look_at_disk(fabric);
+        self.check_disk(fabric);
         let delay = fabric.between(1_000, if has_more { 20_000 } else { 2 * MAINTENANCE_ROUND_US });
         self.later(fabric, delay, Todo::Maintain);
     }
@@ -431,7 +431,7 @@ impl Running {
                 self.later(fabric, delay, Todo::DiskDone(task.token, done));
             }
             Todo::DiskDone(token, done) => {
-                self.look_at_disk(fabric);
+                self.check_disk(fabric);
                 self.step(fabric, Input::Disk { token, done });
             }
             Todo::Read(call, ticket) => self.read_disk(fabric, call, ticket),
@@ -468,12 +468,12 @@ impl Running {
             }
             Effect::Committed { to, chunks } => {
                 if let Some(node) = fabric.server_of(to.server) {
-                    self.peers.notify(fabric, &self.who, node, encoded(&Committed { chunks }));
+                    self.peers.notify(fabric, &self.origin, node, encoded(&Committed { chunks }));
                 }
             }
-            Effect::AskMend { to, ask } => {
+            Effect::RequestRepair { to, request: ask } => {
                 if let Some(node) = fabric.server_of(to.server) {
-                    self.peers.notify(fabric, &self.who, node, encoded(&ask));
+                    self.peers.notify(fabric, &self.origin, node, encoded(&ask));
                 }
             }
             Effect::Reply { call, reply } => self.reply(fabric, call, reply),
@@ -482,7 +482,7 @@ impl Running {
                     self.begin_read(fabric, call, request);
                 }
             }
-            Effect::Trouble(report) => self.tell_master(fabric, encoded(&report)),
+            Effect::Trouble(report) => self.report_to_master(fabric, encoded(&report)),
             Effect::LearnerReady(ready) => self.learner_ready(fabric, ready),
             Effect::Reregister => self.register(fabric),
         }
@@ -493,60 +493,60 @@ impl Running {
             let token = match what {
                 PeerCall::Forward(token) | PeerCall::Sync(token) => token,
             };
-            self.step(fabric, Input::Peer { token, answer: PeerAnswer::Silent });
+            self.step(fabric, Input::Peer { token, reply: PeerReply::Unresponsive });
             return;
         };
-        let call = self.peers.call(fabric, &self.who, node, out, limit_us);
+        let call = self.peers.call(fabric, &self.origin, node, out, limit_us);
         self.peer_calls.insert(call, what);
     }
 
-    fn answered(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
-        if let Some((asked, copy, holder)) = self.copies.remove(&call) {
-            return self.source_answered(fabric, asked, (&copy, holder), end);
+    fn on_call_end(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
+        if let Some((token, copy, holder)) = self.copies.remove(&call) {
+            return self.on_source_reply(fabric, token, (&copy, holder), end);
         }
         let Some(what) = self.peer_calls.remove(&call) else {
-            self.master_answered(fabric, call, end);
+            self.on_master_reply(fabric, call, end);
             return;
         };
         let (token, answer) = match (what, end) {
             (PeerCall::Forward(token), CallEnd::Reply(frame)) => (
                 token,
                 match frame.header.status {
-                    Status::Ok if !frame.meta.is_empty() => stock_of(&frame),
-                    Status::Ok if !frame.payload.is_empty() => PeerAnswer::Compared(frame.payload),
-                    Status::Ok => PeerAnswer::Ok,
-                    status => PeerAnswer::Refused(status),
+                    Status::Ok if !frame.meta.is_empty() => repair_data_of(&frame),
+                    Status::Ok if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
+                    Status::Ok => PeerReply::Ok,
+                    status => PeerReply::Refused(status),
                 },
             ),
             (PeerCall::Sync(token), CallEnd::Reply(frame)) => (token, synced(&frame)),
             (PeerCall::Forward(token) | PeerCall::Sync(token), CallEnd::Unreachable { dead: true }) => {
-                (token, PeerAnswer::Dead)
+                (token, PeerReply::Dead)
             }
             (
                 PeerCall::Forward(token) | PeerCall::Sync(token),
                 CallEnd::Deadline | CallEnd::Closed | CallEnd::Unreachable { dead: false },
-            ) => (token, PeerAnswer::Silent),
+            ) => (token, PeerReply::Unresponsive),
         };
-        self.step(fabric, Input::Peer { token, answer });
+        self.step(fabric, Input::Peer { token, reply: answer });
     }
 }
 
 /// Decodes a member's repair data. A malformed reply counts as a refusal.
-fn stock_of(frame: &dfs_proto::frame::Frame) -> PeerAnswer {
+fn repair_data_of(frame: &dfs_proto::frame::Frame) -> PeerReply {
     match entries_from_bytes(&frame.meta, frame.payload.len()) {
-        Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
-        None => PeerAnswer::Refused(Status::Malformed),
+        Some(entries) => PeerReply::RepairData { entries, data: frame.payload.clone() },
+        None => PeerReply::Refused(Status::Malformed),
     }
 }
 
-fn synced(frame: &dfs_proto::frame::Frame) -> PeerAnswer {
+fn synced(frame: &dfs_proto::frame::Frame) -> PeerReply {
     if frame.header.status != Status::Ok {
-        return PeerAnswer::Refused(frame.header.status);
+        return PeerReply::Refused(frame.header.status);
     }
-    let Ok(Synced { results }) = frame.decode() else { return PeerAnswer::Refused(Status::Malformed) };
+    let Ok(Synced { results }) = frame.decode() else { return PeerReply::Refused(Status::Malformed) };
     let words = frame.header.words;
     let digest = (words.word2 == 1).then(|| u128::from(words.word0) << 64 | u128::from(words.word1));
-    PeerAnswer::Synced { results, digest }
+    PeerReply::Synced { results, digest }
 }
 
 /// Encodes a request. This process's own messages always encode.

@@ -28,14 +28,14 @@ use crate::model::{Actor, FileNum};
 
 /// The time limit for convergence after the programs have ended. It is ten times the longest single wait, a session
 /// lease, because waits can follow one another.
-const REST_LIMIT_US: u64 = 100_000_000;
-const LOOK_EVERY_US: u64 = 300_000;
+const CONVERGE_LIMIT_US: u64 = 100_000_000;
+const POLL_US: u64 = 300_000;
 /// The number of polls without a moving replica after which rebalancing counts as finished. They span more than three
 /// of the master's scans of the chunks.
-const STILL_LOOKS: u32 = 30;
+const STABLE_POLLS: u32 = 30;
 /// The number of rechecks of a finding, as in `dfs fsck`.
-const LOOKS: u32 = 3;
-const BETWEEN_LOOKS_US: u64 = 1_200_000;
+const RECHECKS: u32 = 3;
+const RECHECK_PAUSE_US: u64 = 1_200_000;
 /// The time limit for reading everything.
 const READ_LIMIT_US: u64 = 60_000_000;
 
@@ -64,7 +64,7 @@ pub fn unfinished(world: &World) -> String {
 pub(super) async fn verify(shared: &Arc<Shared>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
     let net = SimNet::new(Arc::clone(shared), new.node);
-    let Some(link) = rot(shared, &net).await else { return };
+    let Some(link) = corrupt(shared, &net).await else { return };
     if let Err(error) = scrub(shared, &net, link).await {
         return shared.act(|world| world.violate("alive", format!("no scrub begins: {error}")));
     }
@@ -75,14 +75,14 @@ pub(super) async fn verify(shared: &Arc<Shared>) {
         return;
     }
     // Wait for the repair of the corruption that the reads found.
-    let Some(link) = rest(shared, &net, "reading everything").await else { return };
+    let Some(link) = await_convergence(shared, &net, "reading everything").await else { return };
     fsck(shared, &net, link).await;
     let files = shared.act(|world| {
-        check_closed(world);
+        check_finalized(world);
         world.files.clone()
     });
     for (file, ino) in files {
-        match net.ask(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await {
+        match net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await {
             Ok(report) => shared.act(|world| check_replicas(world, file, &report)),
             Err(error) => {
                 shared.act(|world| world.violate("alive", format!("no report of {file:?}: {error}")))
@@ -95,39 +95,39 @@ pub(super) async fn verify(shared: &Arc<Shared>) {
 pub(super) async fn converge(shared: &Arc<Shared>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
     let net = SimNet::new(Arc::clone(shared), new.node);
-    let Some(link) = rest(shared, &net, "the lasting fault").await else { return };
+    let Some(link) = await_convergence(shared, &net, "the lasting fault").await else { return };
     if let Err(error) = scrub(shared, &net, link).await {
         return shared.act(|world| world.violate("alive", format!("no scrub begins: {error}")));
     }
     let mut last = String::new();
-    let repaired = work::within(shared, REST_LIMIT_US, async {
-        until_rest(shared, &net).await;
+    let repaired = work::within(shared, CONVERGE_LIMIT_US, async {
+        poll_until_converged(shared, &net).await;
         while let Err(why) = shared.act(|world| all_intact(world)) {
             last = why;
-            shared.sleep_us(LOOK_EVERY_US).await;
+            shared.sleep_us(POLL_US).await;
         }
     });
     if repaired.await.is_err() {
         return shared.act(|world| {
-            let why = if last.is_empty() { last_look(world) } else { last };
-            world.violate("whole", format!("not repaired {REST_LIMIT_US} us after a scrub began: {why}"));
+            let why = if last.is_empty() { pending_work(world) } else { last };
+            world.violate("whole", format!("not repaired {CONVERGE_LIMIT_US} us after a scrub began: {why}"));
         });
     }
-    let Some(link) = rest(shared, &net, "the repairs").await else { return };
+    let Some(link) = await_convergence(shared, &net, "the repairs").await else { return };
     fsck(shared, &net, link).await;
-    shared.act(check_closed);
+    shared.act(check_finalized);
 }
 
 /// Fails if a chunk is below its goal, or has a member with a damaged replica.
 fn all_intact(world: &World) -> Result<(), String> {
     let state = world.masters.state().ok_or("no master has the newest state")?;
     for (chunk, meta) in state.chunks.iter_from(ChunkId(0)) {
-        if !meta.is_active() || meta.members.len() < usize::from(world.shape.goal) {
+        if !meta.is_active() || meta.layout.replicas().len() < usize::from(world.shape.goal) {
             return Err(format!("chunk {chunk} is {meta:?}"));
         }
-        for member in meta.members.iter().filter_map(|member| world.fabric.server_of(member)) {
+        for member in meta.layout.replicas().iter().filter_map(|member| world.fabric.server_of(member)) {
             if let Node::Server(num) = member {
-                super::rot::is_sound(world, num.into(), chunk)
+                super::rot::check_intact(world, num.into(), chunk)
                     .map_err(|why| format!("chunk {chunk}: {why}"))?;
             }
         }
@@ -136,11 +136,11 @@ fn all_intact(world: &World) -> Result<(), String> {
 }
 
 /// Waits for convergence, then flips bits in the files' chunks.
-async fn rot(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
-    let link = rest(shared, net, "healing").await?;
+async fn corrupt(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
+    let link = await_convergence(shared, net, "healing").await?;
     let files = shared.act(|world| world.files.clone());
     for (_, ino) in files {
-        if let Ok(report) = net.ask(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await {
+        if let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await {
             shared.act(|world| super::rot::flip(world, &report));
         }
     }
@@ -149,17 +149,17 @@ async fn rot(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
 
 /// Starts a scrub on all servers. Convergence then requires that each has finished it.
 async fn scrub(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<(), NetError> {
-    let before = net.ask(link, &ScrubStatus {}).await?;
+    let before = net.request(link, &ScrubStatus {}).await?;
     let passes = |server: &ServerScrub| server.scrub.disks.first().map_or(0, |disk| disk.passes);
     let due = before.servers.iter().map(|server| (server.server, passes(server) + 1)).collect();
-    net.ask(link, &ScrubNow { server: None }).await?;
+    net.request(link, &ScrubNow { server: None }).await?;
     shared.act(|world| world.scrubs_due = due);
     Ok(())
 }
 
 /// The Whole oracle: sends the requests of `dfs fsck` over the network.
 async fn fsck(shared: &Arc<Shared>, net: &SimNet, link: LinkId) {
-    let checked = work::within(shared, READ_LIMIT_US, find(shared, net, link)).await;
+    let checked = work::within(shared, READ_LIMIT_US, fsck_findings(shared, net, link)).await;
     shared.act(|world| match checked {
         Ok(Ok(found)) => {
             // Replicas outlive their records if the log loses its tail, or a clock that jumps ahead expires tombstones.
@@ -175,11 +175,11 @@ async fn fsck(shared: &Arc<Shared>, net: &SimNet, link: LinkId) {
 }
 
 /// Returns the findings in the master's own metadata.
-async fn find_in_books(net: &SimNet, link: LinkId) -> Result<Vec<Finding>, String> {
+async fn fsck_metadata(net: &SimNet, link: LinkId) -> Result<Vec<Finding>, String> {
     let mut found = Vec::new();
     let mut begin = true;
     loop {
-        let part = net.ask(link, &Fsck { begin }).await.map_err(|error| error.to_string())?;
+        let part = net.request(link, &Fsck { begin }).await.map_err(|error| error.to_string())?;
         begin = false;
         found.extend(part.found);
         if part.done {
@@ -190,28 +190,28 @@ async fn find_in_books(net: &SimNet, link: LinkId) -> Result<Vec<Finding>, Strin
 
 /// Returns all findings. A finding about replicas counts only if it persists, because fsck also reports commands that a
 /// server is about to receive, and repairs since the master's last scan.
-async fn find(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<Vec<Finding>, String> {
+async fn fsck_findings(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<Vec<Finding>, String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
-    let mut found = find_in_books(net, link).await?;
+    let mut found = fsck_metadata(net, link).await?;
     let is_short = |finding: &Finding| finding.kind == FindingKind::BelowGoal;
-    for _ in 0..LOOKS {
+    for _ in 0..RECHECKS {
         if !found.iter().any(is_short) {
             break;
         }
-        shared.sleep_us(BETWEEN_LOOKS_US).await;
-        let again = find_in_books(net, link).await?;
+        shared.sleep_us(RECHECK_PAUSE_US).await;
+        let again = fsck_metadata(net, link).await?;
         found.retain(|finding| !is_short(finding) || again.contains(finding));
     }
-    let servers = net.ask(link, &ServerList {}).await.map_err(|error| failed(&error))?.servers;
+    let servers = net.request(link, &ServerList {}).await.map_err(|error| failed(&error))?.servers;
     for server in servers {
         let num = server.addr.num;
-        let mut left = look_at(shared, net, link, num).await?;
-        for _ in 0..LOOKS {
+        let mut left = fsck_server(shared, net, link, num).await?;
+        for _ in 0..RECHECKS {
             if left.is_empty() {
                 break;
             }
-            shared.sleep_us(BETWEEN_LOOKS_US).await;
-            let again = look_at(shared, net, link, num).await?;
+            shared.sleep_us(RECHECK_PAUSE_US).await;
+            let again = fsck_server(shared, net, link, num).await?;
             left.retain(|finding| again.contains(finding));
         }
         found.extend(left);
@@ -221,7 +221,7 @@ async fn find(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> Result<Vec<Fi
 
 /// Returns the findings on one server. It retries a failure, as a user would after `dfs fsck` has named an unchecked
 /// server.
-async fn look_at(
+async fn fsck_server(
     shared: &Arc<Shared>,
     net: &SimNet,
     link: LinkId,
@@ -229,11 +229,11 @@ async fn look_at(
 ) -> Result<Vec<Finding>, String> {
     let (mut found, mut from, mut failures) = (Vec::new(), Some(ChunkId(0)), 0);
     while let Some(at) = from {
-        let part = match net.ask(link, &FsckServer { server, from: at }).await {
+        let part = match net.request(link, &FsckServer { server, from: at }).await {
             // The request may have used a connection that the faults broke without either end noticing.
-            Err(_) if failures < LOOKS => {
+            Err(_) if failures < RECHECKS => {
                 failures += 1;
-                shared.sleep_us(BETWEEN_LOOKS_US).await;
+                shared.sleep_us(RECHECK_PAUSE_US).await;
                 continue;
             }
             part => part.map_err(|error| format!("server {server}: {error}"))?,
@@ -245,19 +245,19 @@ async fn look_at(
 }
 
 /// Waits until the cluster has converged. On timeout, records a violation and returns `None`.
-async fn rest(shared: &Arc<Shared>, net: &SimNet, after: &str) -> Option<LinkId> {
-    let link = work::within(shared, REST_LIMIT_US, until_rest(shared, net)).await.ok();
+async fn await_convergence(shared: &Arc<Shared>, net: &SimNet, after: &str) -> Option<LinkId> {
+    let link = work::within(shared, CONVERGE_LIMIT_US, poll_until_converged(shared, net)).await.ok();
     if link.is_none() {
         shared.act(|world| {
-            let last = last_look(world);
-            world.violate("whole", format!("not at rest {REST_LIMIT_US} us after {after}: {last}"));
+            let last = pending_work(world);
+            world.violate("whole", format!("not at rest {CONVERGE_LIMIT_US} us after {after}: {last}"));
         });
     }
     link
 }
 
 /// Polls the master until no work is left.
-async fn until_rest(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
+async fn poll_until_converged(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
     let (notices, _keep) = mpsc::channel(16);
     let mut link = None;
     loop {
@@ -266,9 +266,9 @@ async fn until_rest(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
             None => net.dial_master(notices.clone()).await,
         };
         if let Ok(on) = on {
-            match net.ask(on, &ClusterStatus {}).await {
+            match net.request(on, &ClusterStatus {}).await {
                 Ok(report) => {
-                    if shared.act(|world| look(world, report)) && whole(shared, net, on).await {
+                    if shared.act(|world| check_status(world, report)) && replicas_converged(shared, net, on).await {
                         return on;
                     }
                     link = Some(on);
@@ -276,12 +276,12 @@ async fn until_rest(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
                 Err(_) => link = None,
             }
         }
-        shared.sleep_us(LOOK_EVERY_US).await;
+        shared.sleep_us(POLL_US).await;
     }
 }
 
 /// Records a status report, and returns whether it shows no work left.
-fn look(world: &mut World, report: ClusterReport) -> bool {
+fn check_status(world: &mut World, report: ClusterReport) -> bool {
     if report.replicas_diverged > 0 {
         world.violate(
             "equal",
@@ -289,41 +289,41 @@ fn look(world: &mut World, report: ClusterReport) -> bool {
         );
     }
     let servers = u32::from(world.shape.servers);
-    world.still_looks = if report.moving > 0 { 0 } else { world.still_looks.saturating_add(1) };
-    let still = !world.shape.small_disks || world.still_looks > STILL_LOOKS;
-    let done = still
+    world.stable_polls = if report.moving > 0 { 0 } else { world.stable_polls.saturating_add(1) };
+    let stable = !world.shape.small_disks || world.stable_polls > STABLE_POLLS;
+    let done = stable
         && report.hold.is_none()
         && report.servers_up == servers
         && report.chunks_below_goal == 0
         && report.chunks_recovering == 0
         && report.chunks_unavailable == 0
         && report.chunks_open == 0;
-    world.last_look = String::new();
+    world.pending_work = String::new();
     world.last_report = Some(report);
     done
 }
 
 /// Describes why the last poll found that the cluster had not converged.
-fn last_look(world: &mut World) -> String {
-    if !world.last_look.is_empty() {
-        return std::mem::take(&mut world.last_look);
+fn pending_work(world: &mut World) -> String {
+    if !world.pending_work.is_empty() {
+        return std::mem::take(&mut world.pending_work);
     }
     let chunks = world.masters.state().into_iter().flat_map(|state| state.chunks.iter_from(ChunkId(0)));
     let open = chunks.filter(|(_, meta)| meta.open);
-    let cuts = world.masters.state().into_iter().flat_map(|state| state.ns.intents());
+    let truncations = world.masters.state().into_iter().flat_map(|state| state.ns.intents());
     format!(
         "{:?}; open: {:?}; being cut: {:?}",
         world.last_report,
         open.collect::<Vec<_>>(),
-        cuts.map(|(ino, _)| ino).collect::<Vec<_>>()
+        truncations.map(|(ino, _)| ino).collect::<Vec<_>>()
     )
 }
 
 /// Returns whether scrubs and drains have finished, and every chunk of the files has its goal of identical replicas.
 /// The status report is not enough. Its counts come from the last scan, which may predate the last fault, and an
 /// abandoned write may still be in flight to a member that was partitioned.
-async fn whole(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> bool {
-    match net.ask(link, &ScrubStatus {}).await {
+async fn replicas_converged(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> bool {
+    match net.request(link, &ScrubStatus {}).await {
         Ok(reports) => {
             let due = shared.act(|world| world.scrubs_due.clone());
             let is_due = |server: &ServerScrub| {
@@ -331,17 +331,17 @@ async fn whole(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> bool {
                 due.get(&server.server).is_some_and(|due| passes.is_none_or(|passes| passes < *due))
             };
             if let Some(server) = reports.servers.iter().find(|server| is_due(server)) {
-                shared.act(|world| world.last_look = format!("still scrubbing: {server:?}"));
+                shared.act(|world| world.pending_work = format!("still scrubbing: {server:?}"));
                 return false;
             }
         }
         Err(_) => return false,
     }
-    match net.ask(link, &ServerList {}).await {
+    match net.request(link, &ServerList {}).await {
         Ok(list) => {
             let full = list.servers.into_iter().find(|server| server.draining && server.replicas > 0);
             if let Some(server) = full {
-                shared.act(|world| world.last_look = format!("not drained: {server:?}"));
+                shared.act(|world| world.pending_work = format!("not drained: {server:?}"));
                 return false;
             }
         }
@@ -349,17 +349,17 @@ async fn whole(shared: &Arc<Shared>, net: &SimNet, link: LinkId) -> bool {
     }
     let (files, goal) = shared.act(|world| (world.files.clone(), usize::from(world.shape.goal)));
     for (file, ino) in files {
-        let Ok(report) = net.ask(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await else {
+        let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await else {
             return false;
         };
         let odd = report.chunks.iter().find(|chunk| chunk.recovering || chunk.members.len() != goal);
         if let Some(chunk) = odd {
-            shared.act(|world| world.last_look = format!("{file:?}: {chunk:?}"));
+            shared.act(|world| world.pending_work = format!("{file:?}: {chunk:?}"));
             return false;
         }
         let unequal = |world: &mut World| {
             let mut whys = report.chunks.iter().filter_map(|chunk| equal(world, chunk, false).err());
-            whys.next().map(|why| world.last_look = format!("{file:?}: {why}"))
+            whys.next().map(|why| world.pending_work = format!("{file:?}: {why}"))
         };
         if shared.act(unequal).is_some() {
             return false;
@@ -421,14 +421,14 @@ async fn look_up_all(shared: &Arc<Shared>, client: &Client<SimNet>, owner: Actor
     for step in 0..5 {
         let name = u8::try_from((start + step) % 5).unwrap_or(0);
         let found = client.lookup(home, work::names::text(name).as_bytes(), ROOT).await;
-        let Some(answer) = work::names::answer_of(found.map(|attr| Some(attr.ino))) else {
+        let Some(outcome) = work::names::outcome_of(found.map(|attr| Some(attr.ino))) else {
             return shared
                 .act(|world| world.violate("alive", format!("name {name} of {owner:?}: {found:?}")));
         };
         shared.act(|world| {
             let at = world.history.tick();
             let directory = world.directories.get_mut(&owner);
-            let wrong = directory.and_then(|directory| directory.answered(at, NameOp::Lookup(name), answer));
+            let wrong = directory.and_then(|directory| directory.check_outcome(at, NameOp::Lookup(name), outcome));
             if let Some(wrong) = wrong {
                 world.violate(wrong.oracle, format!("{owner:?} after healing: {}", wrong.what));
             }
@@ -437,28 +437,28 @@ async fn look_up_all(shared: &Arc<Shared>, client: &Client<SimNet>, owner: Actor
 }
 
 /// Checks that every member's disk matches the log's record of each finalized chunk (I10).
-fn check_closed(world: &mut World) {
+fn check_finalized(world: &mut World) {
     use dfs_chunkserver::store::StoreError;
-    let closed: Vec<_> = match world.masters.state() {
+    let finalized: Vec<_> = match world.masters.state() {
         Some(state) => state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| !meta.open).collect(),
         None => return,
     };
-    for (chunk, meta) in closed {
-        for server in meta.members.iter() {
+    for (chunk, meta) in finalized {
+        for server in meta.layout.replicas().iter() {
             let Some(Node::Server(num)) = world.fabric.server_of(server) else { continue };
             let Some(store) = world.servers[usize::from(num)].store() else { continue };
-            let says = store.header(chunk).map(|header| (header.open, header.open_num, header.digest.0));
-            let holds = store.table(chunk).map(|table| table.digest.0);
+            let logged = store.header(chunk).map(|header| (header.open, header.open_num, header.digest.0));
+            let computed = store.table(chunk).map(|table| table.digest.0);
             // A chunk that was lost entirely before its first sync has no file, or an empty one.
             let empty = digest_of(&[]).0;
-            let none = matches!(holds, Ok(digest) if digest == empty)
-                || matches!(holds, Err(StoreError::NoChunk(_)));
+            let none = matches!(computed, Ok(digest) if digest == empty)
+                || matches!(computed, Err(StoreError::NoChunk(_)));
             let nothing = none && meta.digest == empty;
             let right = nothing
-                || matches!(says, Ok(says) if says == (false, meta.open_num, meta.digest))
-                    && matches!(holds, Ok(holds) if holds == meta.digest);
+                || matches!(logged, Ok(logged) if logged == (false, meta.open_num, meta.digest))
+                    && matches!(computed, Ok(computed) if computed == meta.digest);
             if !right {
-                let what = format!("chunk {chunk} is closed as {meta:?}; server {num}: {says:?}, {holds:?}");
+                let what = format!("chunk {chunk} is closed as {meta:?}; server {num}: {logged:?}, {computed:?}");
                 world.violate("closed", what);
             }
         }
@@ -495,7 +495,7 @@ fn equal(world: &World, chunk: &ChunkReport, scrubbed: bool) -> Result<(), Strin
         let num = usize::from(num);
         let bytes = stored(world, num, chunk.chunk)?;
         if scrubbed {
-            super::rot::is_sound(world, num, chunk.chunk)?;
+            super::rot::check_intact(world, num, chunk.chunk)?;
         }
         match &first {
             None => first = Some((num, bytes)),

@@ -12,10 +12,10 @@ impl World {
     pub(super) fn watch(&mut self, node: Node) {
         let broken = match node {
             Node::Master(_) => {
-                self.follow_copies();
-                self.note_who_is_alone();
-                let broken = self.watch_group(node).or_else(|| self.outlived());
-                broken.or_else(|| self.taken_for_gone(node)).or_else(|| self.check_state())
+                self.track_backfills();
+                self.record_sole_members();
+                let broken = self.watch_group(node).or_else(|| self.unfenced_server());
+                broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
             }
             Node::Server(num) => {
                 if self.servers[usize::from(num)].lost_replicas() {
@@ -32,10 +32,10 @@ impl World {
 
     /// Records the servers that are the only member of a config, if the log has advanced. No other server has their
     /// record of completed writes.
-    fn note_who_is_alone(&mut self) {
+    fn record_sole_members(&mut self) {
         let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
-        for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.members.len() == 1) {
-            let only = self.servers.iter().find(|server| server.server_num() == meta.members.primary());
+        for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.layout.replicas().len() == 1) {
+            let only = self.servers.iter().find(|server| server.server_num() == meta.layout.replicas().primary());
             if let Some(Node::Server(num)) = only.map(Server::node) {
                 self.history.server_is_alone(num);
             }
@@ -44,7 +44,7 @@ impl World {
 
     /// Finds a server that may serve a chunk at a version older than the log's active one, or without being a member.
     /// Such a server was excluded or superseded before it was fenced.
-    fn outlived(&mut self) -> Option<(&'static str, String)> {
+    fn unfenced_server(&mut self) -> Option<(&'static str, String)> {
         let state = self.masters.state()?;
         if state.applied == self.watched {
             return None;
@@ -53,7 +53,7 @@ impl World {
         for (chunk, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.is_active()) {
             for server in &self.servers {
                 let serves = server.serves(&self.fabric, chunk);
-                let member = server.server_num().is_some_and(|num| meta.members.contains(num));
+                let member = server.server_num().is_some_and(|num| meta.layout.replicas().contains(num));
                 let wrong =
                     |version: &ChunkVersion| *version < meta.version || (*version == meta.version && !member);
                 if let Some(version) = serves.filter(wrong) {
@@ -69,7 +69,7 @@ impl World {
     }
 
     /// Finds a server that has a valid lease which the master considers expired.
-    fn taken_for_gone(&self, master: Node) -> Option<(&'static str, String)> {
+    fn lease_wrongly_expired(&self, master: Node) -> Option<(&'static str, String)> {
         let core = self.masters.get(master)?.core()?;
         core.serves_at(self.fabric.clock_of(master))?;
         let wrong = |server: &&Server| {
@@ -84,7 +84,7 @@ impl World {
         let (server, trashed) = self.servers[at].take_trashed()?;
         let state = self.masters.state()?;
         let wrong = |chunk: &ChunkId| match state.chunks.get(*chunk) {
-            Some(meta) => meta.members.contains(server),
+            Some(meta) => meta.layout.replicas().contains(server),
             // A clock that jumps ahead can expire the tombstone while its deletion is in flight.
             None => state.tombstones.get(*chunk).is_none() && !self.shape.wrong_clocks,
         };

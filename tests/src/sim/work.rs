@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 
 use super::Shared;
 use super::client::SimNet;
-use super::copies::Copied;
+use super::copies::Backfill;
 use super::fabric::Node;
 use super::geometry::Geometry;
 use super::kernel::Kernel;
@@ -53,7 +53,7 @@ const SETUP_LIMIT_US: u64 = 120_000_000;
 const READ_CYCLE_US: u64 = 4_000_000;
 const READ_ONLY_US: u64 = 2_700_000;
 /// The interval at which programs check for a backfill, which takes only milliseconds.
-const COPY_LOOK_US: u64 = 2_000;
+const BACKFILL_POLL_US: u64 = 2_000;
 
 /// One program on a client.
 #[derive(Clone, Debug)]
@@ -89,7 +89,7 @@ impl Program {
             let has_cause = match error {
                 _ if world.revocations.has_begun(Node::Client(self.actor.client)) => true,
                 Error::TimedOut => self.soft,
-                Error::NoSpace => world.may_lack_room(),
+                Error::NoSpace => world.may_lack_space(),
                 // A soft mount abandons the writes that it could not flush before a recall.
                 Error::Io if self.soft => true,
                 Error::Io | Error::Stale => ended || world.may_have_lost(),
@@ -113,7 +113,7 @@ impl Program {
     }
 
     /// Sleeps for a random time between operations.
-    pub(super) async fn rest(&mut self) {
+    pub(super) async fn pause(&mut self) {
         let us = match self.rng.below(8) {
             0 => self.rng.below(300_000),
             1..4 => self.rng.below(30_000),
@@ -122,18 +122,18 @@ impl Program {
         let mut us = if self.crowded { us / 8 } else { us };
         if self.shared.act(|world| world.shape.heat) {
             // Wake up early when a backfill begins.
-            while us > COPY_LOOK_US && self.copied().is_none() {
-                self.shared.sleep_us(COPY_LOOK_US).await;
-                us -= COPY_LOOK_US;
+            while us > BACKFILL_POLL_US && self.backfill().is_none() {
+                self.shared.sleep_us(BACKFILL_POLL_US).await;
+                us -= BACKFILL_POLL_US;
             }
-            us = if self.copied().is_some() { self.below(300) } else { us.min(COPY_LOOK_US) };
+            us = if self.backfill().is_some() { self.below(300) } else { us.min(BACKFILL_POLL_US) };
         }
         self.shared.sleep_us(us).await;
     }
 
     /// Returns the chunk that a load-driven backfill is copying.
-    pub(super) fn copied(&self) -> Option<Copied> {
-        self.shared.act(|world| world.copies.now())
+    pub(super) fn backfill(&self) -> Option<Backfill> {
+        self.shared.act(|world| world.backfills.now())
     }
 }
 
@@ -236,7 +236,7 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
         let which = u16::try_from(world.fabric.rng.below(u64::from(servers))).unwrap_or(0);
         (drains && servers > goal && world.fabric.rng.coin()).then_some(ServerNum(1 + which))
     });
-    if let Err(late) = within(shared, END_LIMIT_US, operator::settle(shared, drained)).await {
+    if let Err(late) = within(shared, END_LIMIT_US, operator::revert_orders(shared, drained)).await {
         shared.act(|world| world.violate("alive", format!("no order gets through for {late} us")));
         return;
     }
@@ -298,18 +298,18 @@ async fn setup(shared: Arc<Shared>) {
         let new = NewClient { node, os_boot, killed: never, seed };
         let make = async {
             let client = connect(&shared, &new, false).await?;
-            let made = make_files(&client, files).await?;
+            let created = create_files(&client, files).await?;
             let dir = make_directory(&client, b"shared").await?;
             let journals =
                 if snapshots { Some(make_directory(&client, JOURNALS.as_bytes()).await?) } else { None };
-            Some((client, made, dir, journals))
+            Some((client, created, dir, journals))
         };
-        let made = tokio::select! {
+        let created = tokio::select! {
             biased;
             _ = &mut killed => None,
-            made = make => made,
+            created = make => created,
         };
-        if let Some((client, made, dir, journals)) = made {
+        if let Some((client, created, dir, journals)) = created {
             // The result of the shutdown does not matter, because nothing is buffered.
             tokio::select! {
                 biased;
@@ -317,7 +317,7 @@ async fn setup(shared: Arc<Shared>) {
                 _ = client.shutdown(Duration::from_secs(5)) => {}
             }
             shared.act(|world| {
-                world.files = made;
+                world.files = created;
                 world.shared_dir = Some(dir);
                 world.protection.journals_dir = journals;
                 world.stop(node, false);
@@ -328,7 +328,7 @@ async fn setup(shared: Arc<Shared>) {
     }
 }
 
-async fn make_files(client: &Client<SimNet>, count: u32) -> Option<Vec<(FileNum, Ino)>> {
+async fn create_files(client: &Client<SimNet>, count: u32) -> Option<Vec<(FileNum, Ino)>> {
     let mut files = Vec::new();
     for num in 0..count {
         let name = format!("file-{num}");
@@ -346,7 +346,7 @@ async fn make_files(client: &Client<SimNet>, count: u32) -> Option<Vec<(FileNum,
 async fn make_directory(client: &Client<SimNet>, name: &[u8]) -> Option<Ino> {
     let ino = match client.mkdir(Ino::ROOT, name, 0o755, ROOT).await {
         Err(Error::Exists) => client.lookup(Ino::ROOT, name, ROOT).await.ok()?.ino,
-        made => made.ok()?.ino,
+        created => created.ok()?.ino,
     };
     client.fsyncdir(&client.opendir(Ino::ROOT)).await.ok()?;
     Some(ino)

@@ -12,10 +12,10 @@ use dfs_proto::security::PrincipalRole;
 use tokio::sync::oneshot;
 
 use super::client::ClientNode;
-use super::copies::Copies;
+use super::copies::Backfills;
 use super::describe;
-use super::fabric::{Event, Fabric, Happening, Node};
-use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, OUTAGE_US, Plan, Strike};
+use super::fabric::{Event, Fabric, NodeEvent, Node};
+use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, OUTAGE_US, Plan, IoCrash};
 use super::geometry::Geometry;
 use super::master::Master;
 use super::masters::Masters;
@@ -106,9 +106,9 @@ pub struct World {
     pub files: Vec<(FileNum, Ino)>,
     /// The master's last status report, and any other reason why the cluster has not converged.
     pub last_report: Option<ClusterReport>,
-    pub last_look: String,
+    pub pending_work: String,
     /// The number of polls since the last one that saw a replica move.
-    pub still_looks: u32,
+    pub stable_polls: u32,
     /// The number of scrub passes that each server must reach.
     pub scrubs_due: BTreeMap<ServerNum, u64>,
     pub history: History,
@@ -125,7 +125,7 @@ pub struct World {
     pub violations: Vec<Violation>,
     pub plan: Plan,
     /// The crashes that are armed, each for the moment at which its node's disk stops.
-    strikes: BTreeMap<Node, Strike>,
+    armed_crashes: BTreeMap<Node, IoCrash>,
     pub operations: u64,
     /// The number of faults in each class.
     faults: BTreeMap<&'static str, u64>,
@@ -138,9 +138,9 @@ pub struct World {
     pub calls_after_reopen: u64,
     over: bool,
     /// Load-driven backfills.
-    pub copies: Copies,
+    pub backfills: Backfills,
     /// Whether this run injects faults.
-    pub(super) faults_strike: bool,
+    pub(super) injects_faults: bool,
     /// The last log record that the oracles have checked.
     pub(super) watched: LogIndex,
 }
@@ -251,8 +251,8 @@ impl World {
             homes: BTreeMap::new(),
             files: Vec::new(),
             last_report: None,
-            last_look: String::new(),
-            still_looks: 0,
+            pending_work: String::new(),
+            stable_polls: 0,
             scrubs_due: BTreeMap::new(),
             history: History::default(),
             directories: BTreeMap::new(),
@@ -264,15 +264,15 @@ impl World {
             protection: Protection::default(),
             violations,
             plan,
-            strikes: BTreeMap::new(),
+            armed_crashes: BTreeMap::new(),
             operations: 0,
             faults: BTreeMap::new(),
             power_cuts: 0,
             lossy_power_cut: false,
             tails_lost: 0,
             calls_after_reopen: 0,
-            copies: Copies::default(),
-            faults_strike: options.faults,
+            backfills: Backfills::default(),
+            injects_faults: options.faults,
             over: false,
             watched: LogIndex(0),
         };
@@ -307,7 +307,7 @@ impl World {
 
     /// Returns whether disks may be, or may have been, full or unable to accept new data.
     #[must_use]
-    pub fn may_lack_room(&self) -> bool {
+    pub fn may_lack_space(&self) -> bool {
         self.shape.small_disks
             || [FULL_DISK, FAILED_SYNCS].iter().any(|class| self.faults.contains_key(class))
     }
@@ -349,62 +349,62 @@ impl World {
         match event {
             Event::Net(transit) => self.fabric.transit(transit),
             Event::Fault(which) => self.fault_due(which),
-            Event::To { node, life, what } => {
-                if let Some(what) = self.fabric.admit(node, life, what) {
-                    self.note_happening(node, &what);
+            Event::To { node, incarnation, what } => {
+                if let Some(what) = self.fabric.admit(node, incarnation, what) {
+                    self.trace_event(node, &what);
                     if self.shape.secure {
                         self.watch_security(node, &what);
                     }
-                    self.happening(node, what);
+                    self.handle_event(node, what);
                     self.watch(node);
                 }
             }
         }
     }
 
-    fn happening(&mut self, node: Node, what: Happening) {
+    fn handle_event(&mut self, node: Node, what: NodeEvent) {
         match node {
             Node::Master(_) => {
-                self.masters.happening(&mut self.fabric, node, self.history.now(), what);
+                self.masters.handle_event(&mut self.fabric, node, self.history.now(), what);
                 let Some(master) = self.masters.get(node) else { return };
-                if master.struck() {
-                    self.struck(node);
+                if master.has_crashed() {
+                    self.crash(node);
                 } else if let Some(rolled_back) = master.retired() {
                     self.retire(node, master.id(), rolled_back);
                 }
             }
             Node::Server(num) => {
                 let Some(server) = self.servers.get_mut(usize::from(num)) else { return };
-                server.happening(&mut self.fabric, what);
-                if server.struck() {
-                    self.struck(node);
+                server.handle_event(&mut self.fabric, what);
+                if server.has_crashed() {
+                    self.crash(node);
                 }
             }
             Node::Client(_) => {
                 if let Some(client) = self.clients.get_mut(&node) {
-                    client.happening(&mut self.fabric, what);
+                    client.handle_event(&mut self.fabric, what);
                 }
             }
         }
     }
 
-    fn note_happening(&mut self, node: Node, what: &Happening) {
+    fn trace_event(&mut self, node: Node, what: &NodeEvent) {
         let number = match node {
             Node::Master(num) => 1 + u64::from(num),
             Node::Server(num) => 100 + u64::from(num),
             Node::Client(num) => 1000 + u64::from(num),
         };
         let (kind, detail) = match what {
-            Happening::Opened { conn, .. } => (1, conn.0),
-            Happening::Dialled { dial, conn, .. } => (2, dial.0 << 1 | u64::from(conn.is_some())),
-            Happening::Frame { frame, .. } => {
+            NodeEvent::Opened { conn, .. } => (1, conn.0),
+            NodeEvent::Dialled { dial, conn, .. } => (2, dial.0 << 1 | u64::from(conn.is_some())),
+            NodeEvent::Frame { frame, .. } => {
                 (3, frame.header.words.word0 ^ u64::from(frame.header.op as u16))
             }
-            Happening::Answered { call, .. } => (4, call.0),
-            Happening::Closed { conn } => (5, conn.0),
-            Happening::Timer(number) => (6, *number),
+            NodeEvent::CallEnded { call, .. } => (4, call.0),
+            NodeEvent::Closed { conn } => (5, conn.0),
+            NodeEvent::Timer(number) => (6, *number),
         };
-        self.note([number, kind, detail], || describe::happening(node, what));
+        self.note([number, kind, detail], || describe::node_event(node, what));
     }
 
     /// Starts all masters and servers that are down.
@@ -422,11 +422,11 @@ impl World {
         if self.shape.wrong_clocks {
             master.misset_clock(&mut self.fabric);
         }
-        let (started, is_struck) = (master.start(&mut self.fabric), master.disk().stopped());
+        let (started, has_crashed) = (master.start(&mut self.fabric), master.disk().stopped());
         self.note([20, 0, 0], || format!("{node:?} starts"));
         match started {
             Ok(()) => {}
-            Err(_) if is_struck => self.struck(node),
+            Err(_) if has_crashed => self.crash(node),
             Err(error) => self.violate("start", format!("{node:?} does not start: {error}")),
         }
     }
@@ -458,7 +458,7 @@ impl World {
         if let Err(error) = self.servers[num].start(&mut self.fabric) {
             let node = self.servers[num].node();
             if self.servers[num].disk().stopped() {
-                return self.struck(node);
+                return self.crash(node);
             }
             // The space that a server reserves for its start can be lost in a power cut or an interrupted start.
             if self.servers[num].is_filled() && error.contains("No space left") {
@@ -483,7 +483,7 @@ impl World {
         self.note([22, u64::from(power), 0], || {
             format!("{node:?} {}", if power { "loses power" } else { "is killed" })
         });
-        self.strikes.remove(&node);
+        self.armed_crashes.remove(&node);
         match node {
             Node::Master(_) => {
                 let lost = self.masters.get_mut(node).and_then(|master| master.stop(&mut self.fabric, power));
@@ -527,7 +527,7 @@ impl World {
     }
 
     /// Makes a node's disk stop after some more operations. The process then crashes, possibly with a power cut.
-    pub fn arm(&mut self, node: Node, strike: Strike) {
+    pub fn arm(&mut self, node: Node, crash: IoCrash) {
         let disk = match node {
             Node::Master(_) => match self.masters.get(node) {
                 Some(master) => master.disk(),
@@ -536,17 +536,17 @@ impl World {
             Node::Server(num) => self.servers[usize::from(num)].disk(),
             Node::Client(_) => return,
         };
-        disk.stop_after(strike.after_ops);
-        self.strikes.insert(node, strike);
+        disk.stop_after(crash.after_ops);
+        self.armed_crashes.insert(node, crash);
     }
 
-    fn struck(&mut self, node: Node) {
-        let Some(strike) = self.strikes.remove(&node) else { return };
-        self.note([24, strike.after_ops, 0], || {
+    fn crash(&mut self, node: Node) {
+        let Some(crash) = self.armed_crashes.remove(&node) else { return };
+        self.note([24, crash.after_ops, 0], || {
             format!("{node:?} is struck in the middle of its disk's work")
         });
-        self.stop(node, strike.power);
-        self.plan.add(&mut self.fabric, strike.down_us, Fault::Start(node));
+        self.stop(node, crash.power);
+        self.plan.add(&mut self.fabric, crash.down_us, Fault::Start(node));
     }
 
     pub(super) fn count_fault(&mut self, class: &'static str) {
@@ -559,7 +559,7 @@ impl World {
             self.count_fault(class);
         }
         self.note([25, which as u64, 0], || format!("FAULT {fault:?}"));
-        fault.strike(self);
+        fault.inject(self);
     }
 
     /// Ends every fault: starts all nodes and heals all partitions. No planned fault is injected afterwards.
@@ -574,9 +574,9 @@ impl World {
         let mut nodes: Vec<Node> = self.servers.iter().map(Server::node).collect();
         nodes.extend(self.clients.keys().copied());
         nodes.extend((0..self.shape.masters).map(Node::Master));
-        for (node, strike) in std::mem::take(&mut self.strikes) {
+        for (node, crash) in std::mem::take(&mut self.armed_crashes) {
             // Crash now, because that is the only way to disarm the disk.
-            self.stop(node, strike.power);
+            self.stop(node, crash.power);
         }
         for node in nodes {
             if self.masters.get(node).is_some_and(Master::is_stopping) {
@@ -588,13 +588,13 @@ impl World {
         }
         for server in &mut self.servers {
             server.hang_disk(0);
-            server.make_room();
+            server.restore_capacity();
         }
         self.start_all();
         // An operator reboots a machine whose disk failed a sync, which discards its unreliable page cache.
-        let ill: Vec<Node> =
+        let failing: Vec<Node> =
             self.servers.iter().filter(|server| server.is_failing()).map(Server::node).collect();
-        for node in ill {
+        for node in failing {
             self.stop(node, true);
             self.start(node);
         }
@@ -610,7 +610,7 @@ impl World {
         };
         self.fabric.start(node, clock);
         if let Some(num) = host {
-            self.fabric.place(node, num);
+            self.fabric.colocate(node, num);
         }
         if self.shape.secure && role == Role::Tool {
             let admin = security::first_identity(self.master_config.cluster, PrincipalRole::Admin);
@@ -656,9 +656,9 @@ impl World {
             faults: std::mem::take(&mut self.faults),
             operations: self.operations,
             power_cuts: self.power_cuts,
-            copies: self.copies.begun,
-            copies_met: self.copies.met,
-            parallel_copies: self.copies.parallel,
+            copies: self.backfills.begun,
+            copies_met: self.backfills.met,
+            parallel_copies: self.backfills.parallel,
             calls_after_reopen: self.calls_after_reopen,
             unpackings: self.fabric.unpackings,
             beats_during_inventory: self.fabric.beats_during_inventory,

@@ -65,7 +65,7 @@ impl Chunk {
         self.durable_version = self.durable_version.max(self.version);
     }
 
-    fn unsettled(&self, block: usize) -> bool {
+    fn may_be_torn(&self, block: usize) -> bool {
         self.touched[block] || !self.table
     }
 }
@@ -83,9 +83,9 @@ impl Oracle {
     fn at(steps: &[Step<StoreStep>], at: usize) -> Oracle {
         let mut oracle = Oracle::default();
         for step in steps.iter().filter(|step| step.begin <= at) {
-            oracle.may(&step.what);
+            oracle.record_start(&step.op);
             if step.end <= at {
-                oracle.must(&step.what);
+                oracle.record_ack(&step.op);
             }
         }
         oracle
@@ -96,7 +96,7 @@ impl Oracle {
     }
 
     /// Records that a step has begun, and so may have taken effect.
-    fn may(&mut self, step: &StoreStep) {
+    fn record_start(&mut self, step: &StoreStep) {
         match step {
             StoreStep::Write { chunk, offset, bytes } => self.chunk(*chunk).change(*offset, bytes),
             StoreStep::Zero { chunk, from, .. } => {
@@ -115,7 +115,7 @@ impl Oracle {
     }
 
     /// Records that a step was acknowledged.
-    fn must(&mut self, step: &StoreStep) {
+    fn record_ack(&mut self, step: &StoreStep) {
         match step {
             StoreStep::Write { .. } | StoreStep::Version { .. } | StoreStep::Maintain => {}
             // Zeroing makes all of the chunk's data durable, but not necessarily its directory entry.
@@ -147,7 +147,7 @@ pub fn judge(disk: &RealDisk, steps: &[Step<StoreStep>], at: usize) -> anyhow::R
     }
     let known = |id: &ChunkId| oracle.chunks.contains_key(id);
     ensure!(store.ids().iter().all(known), "chunks that nobody wrote: {:?}", store.ids());
-    go_on(&store, &oracle)
+    check_writable(&store, &oracle)
 }
 
 fn judge_chunk(store: &Store<RealDisk>, id: ChunkId, chunk: &Chunk) -> anyhow::Result<()> {
@@ -172,14 +172,14 @@ fn judge_block(store: &Store<RealDisk>, id: ChunkId, chunk: &Chunk, block: usize
     let read = || store.read(id, at, u32::try_from(BLOCK).unwrap_or(0), ReadMode::MayBlock);
     let mut result = read();
     if let Err(StoreError::Corrupt { damage: Damage::Checksum, .. }) = result {
-        ensure!(chunk.unsettled(block), "it is called corrupt, and was synced");
+        ensure!(chunk.may_be_torn(block), "it is called corrupt, and was synced");
         store.resolve_torn(id, number)?;
         result = read();
     }
     let mut found = result?.data.to_vec();
     found.resize(BLOCK, 0);
     let last = chunk.states.last().map_or(&[][..], Vec::as_slice);
-    if !chunk.unsettled(block) {
+    if !chunk.may_be_torn(block) {
         ensure!(found == last[range], "it has changed since it was synced");
         return Ok(());
     }
@@ -193,7 +193,7 @@ fn judge_block(store: &Store<RealDisk>, id: ChunkId, chunk: &Chunk, block: usize
 }
 
 /// Checks that the store still accepts writes and syncs.
-fn go_on(store: &Store<RealDisk>, oracle: &Oracle) -> anyhow::Result<()> {
+fn check_writable(store: &Store<RealDisk>, oracle: &Oracle) -> anyhow::Result<()> {
     for id in oracle.chunks.keys().filter(|id| store.contains(**id)) {
         write(store, *id, 100, &[9; 5000]).with_context(|| format!("chunk {id} takes no write"))?;
         store.sync(*id, Seq(2000)).with_context(|| format!("chunk {id} does not sync"))?;

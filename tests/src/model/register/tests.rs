@@ -27,7 +27,7 @@ impl Run {
         self.0.read(actor, F, 0, vec![Found::Stamp(stamp)], invoke, false);
     }
 
-    fn wrong(&self) -> usize {
+    fn violations(&self) -> usize {
         check(&self.0, 2).len()
     }
 }
@@ -42,34 +42,34 @@ fn stale_reads_are_found() {
     let first = run.wrote(A, true);
     let second = run.wrote(A, true);
     run.read(B, second);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(B, first);
-    assert_eq!(run.wrong(), 1);
+    assert_eq!(run.violations(), 1);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 2);
+    assert_eq!(run.violations(), 2);
     run.read(B, Stamp(99));
-    assert_eq!(run.wrong(), 3);
+    assert_eq!(run.violations(), 3);
 }
 
 #[test]
-fn what_was_found_gone_does_not_come_back() {
+fn write_seen_truncated_must_not_reappear() {
     let mut run = run();
     let first = run.0.stamp();
     let write = run.0.write(A, F, first, 0, 1);
-    let cut = run.0.write(B, F, Stamp::ZERO, 0, u64::MAX);
+    let truncation = run.0.write(B, F, Stamp::ZERO, 0, u64::MAX);
     run.0.write_returned(write, Outcome::Done, true);
-    run.0.write_returned(cut, Outcome::Done, true);
-    let mut standing = Run(run.0.clone());
-    standing.read(A, first);
-    assert_eq!(standing.wrong(), 0, "they were under way together");
+    run.0.write_returned(truncation, Outcome::Done, true);
+    let mut survived = Run(run.0.clone());
+    survived.read(A, first);
+    assert_eq!(survived.violations(), 0, "the write and the truncation were concurrent");
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(A, first);
-    assert_eq!(run.wrong(), 1, "it was cut off, as one has seen");
+    assert_eq!(run.violations(), 1, "a read has seen the write truncated");
 }
 
 #[test]
-fn a_write_of_zeros_is_ordered_like_any_other() {
+fn hole_punch_is_ordered_like_a_write() {
     let mut run = run();
     let first = run.wrote(A, true);
     let hole = run.0.hole(B, F, 0, 1, false);
@@ -77,17 +77,17 @@ fn a_write_of_zeros_is_ordered_like_any_other() {
     run.read(A, Stamp::ZERO);
     run.0.write_returned(hole, Outcome::Done, true);
     run.read(A, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     let mut stale = Run(run.0.clone());
     stale.read(A, first);
-    assert_eq!(stale.wrong(), 1, "the zeros had returned");
+    assert_eq!(stale.violations(), 1, "the hole punch had returned");
     let second = run.wrote(A, true);
     run.read(B, second);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 1, "zeros are older than what was written since");
+    assert_eq!(run.violations(), 1, "the hole is older than the second write");
     // A write may vanish and reappear during a truncation, but not during a hole punch.
-    for (punched, wrong) in [(false, 0), (true, 1)] {
+    for (punched, violations) in [(false, 0), (true, 1)] {
         let mut run = Run(History::default());
         let stamp = run.0.stamp();
         run.0.write(A, F, stamp, 0, 1);
@@ -99,55 +99,55 @@ fn a_write_of_zeros_is_ordered_like_any_other() {
         for found in [stamp, Stamp::ZERO, stamp] {
             run.read(B, found);
         }
-        assert_eq!(run.wrong(), wrong, "punched {punched}");
+        assert_eq!(run.violations(), violations, "punched {punched}");
     }
 }
 
 #[test]
-fn a_buffered_write_counts_once_flushed() {
+fn buffered_write_counts_once_flushed() {
     let mut lost = run();
     lost.wrote(A, false);
     lost.read(B, Stamp::ZERO);
-    assert_eq!(lost.wrong(), 0, "its actor may have died");
+    assert_eq!(lost.violations(), 0, "its actor may have died");
     let mut failed = lost.0.clone();
     lost.flushed(A, FlushKind::Close, Outcome::Done);
-    assert_eq!(lost.wrong(), 1);
+    assert_eq!(lost.violations(), 1);
     let flush = failed.flush(A, F, FlushKind::Close);
     failed.flush_returned(flush, Outcome::Failed);
     assert_eq!(check(&failed, 2).len(), 0, "it was reported as lost");
 }
 
 #[test]
-fn what_was_seen_stays_seen() {
+fn observed_write_stays_visible() {
     let mut run = run();
     let stamp = run.0.stamp();
     run.0.write(A, F, stamp, 0, 1);
     run.read(B, Stamp::ZERO);
     run.read(B, stamp);
-    assert_eq!(run.wrong(), 0, "not returned: before or after");
+    assert_eq!(run.violations(), 0, "not returned: before or after");
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 1);
+    assert_eq!(run.violations(), 1);
 }
 
 #[test]
-fn what_was_seen_below_bytes_that_were_lost_may_be_beyond_the_end_again() {
+fn observed_write_may_vanish_when_the_readers_extension_is_lost() {
     let mut run = run();
     let stamp = run.0.stamp();
     run.0.write(A, F, stamp, 0, 1);
-    let behind = run.0.stamp();
-    let write = run.0.write(B, F, behind, 5, 6);
+    let higher = run.0.stamp();
+    let write = run.0.write(B, F, higher, 5, 6);
     run.0.write_returned(write, Outcome::Done, false);
     run.read(B, stamp);
     let mut kept = Run(run.0.clone());
     run.read(A, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0, "the mount may have been killed");
+    assert_eq!(run.violations(), 0, "the mount may have been killed");
     kept.flushed(B, FlushKind::Close, Outcome::Done);
     kept.read(A, Stamp::ZERO);
-    assert_eq!(kept.wrong(), 1);
+    assert_eq!(kept.violations(), 1);
 }
 
 #[test]
-fn power_cuts_of_enough_servers_lose_what_was_not_synced() {
+fn power_cuts_of_enough_servers_lose_unsynced_writes() {
     let mut run = run();
     let old = run.wrote(A, true);
     run.flushed(A, FlushKind::Fsync, Outcome::Done);
@@ -157,16 +157,16 @@ fn power_cuts_of_enough_servers_lose_what_was_not_synced() {
     run.read(B, new);
     let mut one = Run(run.0.clone());
     one.read(B, old);
-    assert_eq!(one.wrong(), 1, "another server has it");
+    assert_eq!(one.violations(), 1, "another server has it");
     run.0.server_lost_power(2);
     run.read(B, old);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 1, "that was synced");
+    assert_eq!(run.violations(), 1, "that was synced");
 }
 
 #[test]
-fn an_fsync_covers_what_other_mounts_wrote_before() {
+fn fsync_covers_earlier_writes_of_other_clients() {
     let mut run = run();
     let old = run.wrote(A, true);
     run.flushed(A, FlushKind::Fsync, Outcome::Done);
@@ -178,14 +178,14 @@ fn an_fsync_covers_what_other_mounts_wrote_before() {
         late.0.server_lost_power(server);
     }
     run.read(A, old);
-    assert_eq!(run.wrong(), 1);
+    assert_eq!(run.violations(), 1);
     late.flushed(B, FlushKind::Fsync, Outcome::Done);
     late.read(A, old);
-    assert_eq!(late.wrong(), 0, "it was gone before");
+    assert_eq!(late.violations(), 0, "the write was lost before the fsync");
 }
 
 #[test]
-fn power_cuts_under_a_write_may_take_it() {
+fn power_cuts_during_a_write_may_lose_it() {
     let mut run = run();
     let old = run.wrote(A, true);
     run.flushed(A, FlushKind::Fsync, Outcome::Done);
@@ -195,14 +195,14 @@ fn power_cuts_under_a_write_may_take_it() {
     run.0.server_lost_power(2);
     run.0.write_returned(write, Outcome::Done, true);
     run.read(B, old);
-    assert_eq!(run.wrong(), 0, "the answer was on its way when the power failed");
+    assert_eq!(run.violations(), 0, "the reply was in flight when the power failed");
     run.read(B, new);
     run.read(B, old);
-    assert_eq!(run.wrong(), 1, "it was seen since");
+    assert_eq!(run.violations(), 1, "it was seen since");
 }
 
 #[test]
-fn a_read_under_way_at_a_power_cut_shows_nothing_of_what_is_left() {
+fn read_in_flight_at_a_power_cut_does_not_prove_survival() {
     let mut run = run();
     let stamp = run.wrote(A, true);
     let begun = run.0.tick();
@@ -210,14 +210,14 @@ fn a_read_under_way_at_a_power_cut_shows_nothing_of_what_is_left() {
     run.0.server_lost_power(2);
     run.0.read(B, F, 0, vec![Found::Stamp(stamp)], begun, false);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(B, stamp);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 1, "this one had begun after it");
+    assert_eq!(run.violations(), 1, "this one had begun after it");
 }
 
 #[test]
-fn a_cached_read_after_a_power_cut_shows_nothing_of_what_is_left() {
+fn cached_read_after_a_power_cut_does_not_prove_survival() {
     let mut run = run();
     let stamp = run.wrote(A, true);
     run.0.opened(B, F);
@@ -227,34 +227,34 @@ fn a_cached_read_after_a_power_cut_shows_nothing_of_what_is_left() {
     let mut fetched = Run(run.0.clone());
     run.0.read(B, F, 0, vec![Found::Stamp(stamp)], begun, true);
     run.read(A, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     fetched.0.read(B, F, 0, vec![Found::Stamp(stamp)], begun, false);
     fetched.read(A, Stamp::ZERO);
-    assert_eq!(fetched.wrong(), 1);
+    assert_eq!(fetched.violations(), 1);
 }
 
 #[test]
-fn what_all_servers_forgot_may_be_done_again() {
+fn write_may_be_reapplied_after_all_members_restart() {
     let mut run = run();
     let slow = run.0.stamp();
     let write = run.0.write(A, F, slow, 0, 1);
     run.read(B, slow);
     let other = run.wrote(B, true);
     run.read(B, slow);
-    assert_eq!(run.wrong(), 1);
+    assert_eq!(run.violations(), 1);
     run.0.server_ended(1);
     run.0.server_ended(2);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.0.write_returned(write, Outcome::Done, true);
     run.wrote(B, true);
     run.read(A, other);
-    assert_eq!(run.wrong(), 1, "that was written over since");
+    assert_eq!(run.violations(), 1, "that write was overwritten");
     run.read(A, slow);
-    assert_eq!(run.wrong(), 2, "and it has returned");
+    assert_eq!(run.violations(), 2, "the slow write has returned, so it cannot be reapplied");
 }
 
 #[test]
-fn what_the_only_member_forgot_may_be_done_again() {
+fn write_may_be_reapplied_after_the_only_member_restarts() {
     let mut run = run();
     run.0.server_is_alone(1);
     let slow = run.0.stamp();
@@ -264,13 +264,13 @@ fn what_the_only_member_forgot_may_be_done_again() {
     run.read(B, slow);
     run.0.server_ended(1);
     run.0.server_is_alone(2);
-    assert_eq!(run.wrong(), 1, "one was alone before the write, and the other has forgotten nothing");
+    assert_eq!(run.violations(), 1, "server 1 was alone only before the write, and server 2 has not restarted");
     run.0.server_is_alone(1);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
 }
 
 #[test]
-fn a_loss_is_reported_to_descriptors_that_are_open() {
+fn loss_must_be_reported_to_open_descriptors() {
     let mut run = run();
     let other = Actor { client: A.client, stream: 1 };
     run.0.opened(A, F);
@@ -281,58 +281,58 @@ fn a_loss_is_reported_to_descriptors_that_are_open() {
     unreported.0.opened(A, F);
     unreported.flushed(A, FlushKind::Fsync, Outcome::Done);
     unreported.read(B, Stamp::ZERO);
-    assert_eq!(unreported.wrong(), 1, "nobody was told");
+    assert_eq!(unreported.violations(), 1, "the loss was never reported");
     run.flushed(other, FlushKind::Fsync, Outcome::Failed);
     let mut open = Run(run.0.clone());
     open.flushed(A, FlushKind::Fsync, Outcome::Done);
     open.read(B, Stamp::ZERO);
-    assert_eq!(open.wrong(), 1, "its descriptor was open, and reported nothing");
+    assert_eq!(open.violations(), 1, "its descriptor was open, and reported nothing");
     run.0.opened(A, F);
     run.flushed(A, FlushKind::Fsync, Outcome::Done);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
 }
 
 #[test]
-fn a_lost_tail_takes_what_settled_in_it() {
+fn lost_tail_may_undo_writes_confirmed_in_it() {
     let mut run = run();
     let old = run.wrote(A, true);
     let since = run.0.tick();
     run.wrote(A, true);
     run.0.tail_lost(since);
     run.read(B, old);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 1);
+    assert_eq!(run.violations(), 1);
 }
 
 #[test]
-fn a_continued_history_keeps_what_was_found_durable() {
+fn continued_history_treats_verified_data_as_durable() {
     let mut run = run();
     let old = run.wrote(A, true);
     let kept = run.wrote(A, true);
     run.read(B, kept);
     let mut run = Run(run.0.continued(B, &[(F, vec![Found::Stamp(kept)])]));
-    assert!(run.0.stamp() > kept, "stamps go on");
+    assert!(run.0.stamp() > kept, "stamps are not reused");
     run.0.server_lost_power(1);
     run.0.server_lost_power(2);
     run.read(A, kept);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(A, old);
     run.read(A, Stamp::ZERO);
-    assert_eq!(run.wrong(), 2);
+    assert_eq!(run.violations(), 2);
 }
 
 #[test]
 fn truncation_writes_zeros() {
     let mut run = run();
     let stamp = run.wrote(A, true);
-    let cut = run.0.write(A, F, Stamp::ZERO, 0, u64::MAX);
+    let truncation = run.0.write(A, F, Stamp::ZERO, 0, u64::MAX);
     run.read(B, stamp);
     run.read(B, Stamp::ZERO);
-    run.0.write_returned(cut, Outcome::Done, true);
+    run.0.write_returned(truncation, Outcome::Done, true);
     run.read(B, Stamp::ZERO);
-    assert_eq!(run.wrong(), 0);
+    assert_eq!(run.violations(), 0);
     run.read(B, stamp);
-    assert_eq!(run.wrong(), 1);
+    assert_eq!(run.violations(), 1);
 }

@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::geometry::{BLOCK, MIB, index, pick};
-use super::steps::{How, OnFile, Step, do_on, done, perform, said};
-use super::{Hand, Programs, SERVERS, Who, bytes};
+use super::steps::{OpenMode, OnFile, Step, do_on, done, perform, text_result};
+use super::{DaemonCommand, Programs, SERVERS, Who, bytes};
 
 const FILES: [&str; 3] = ["data-0", "data-1", "data-2"];
 /// A file that is written once. After its chunks are finalized, copies of it share them.
@@ -45,9 +45,9 @@ struct Workload<'a> {
 pub(super) fn run(programs: &mut Programs, steps: u64, kills: bool) -> anyhow::Result<()> {
     programs.geometry.large_one_in = 3;
     let mut work = Workload { programs, open: Vec::new() };
-    work.by_name(0, &Step::File(TEMPLATE.into(), How::CreateNew, OnFile::Write(0, TEMPLATE_LEN, 1)))?;
+    work.by_name(0, &Step::File(TEMPLATE.into(), OpenMode::CreateNew, OnFile::Write(0, TEMPLATE_LEN, 1)))?;
     for name in FILES {
-        work.by_name(0, &Step::File(name.into(), How::CreateNew, OnFile::Stat))?;
+        work.by_name(0, &Step::File(name.into(), OpenMode::CreateNew, OnFile::Stat))?;
         work.make_exclusive(name)?;
     }
     let mut down = None;
@@ -59,7 +59,7 @@ pub(super) fn run(programs: &mut Programs, steps: u64, kills: bool) -> anyhow::R
             down = work.kill(number / KILL_EVERY)?;
         }
         if let Some(server) = down.take_if(|_| number % KILL_EVERY == DOWN_FOR) {
-            work.programs.ask(Hand::Start(server))?;
+            work.programs.send_command(DaemonCommand::Start(server))?;
         }
         work.step()?;
         work.programs.report(|report| report.steps += 1);
@@ -87,8 +87,8 @@ impl Descriptor {
 
 impl Workload<'_> {
     fn by_name(&mut self, mount: usize, step: &Step) -> anyhow::Result<()> {
-        let answers = [&self.programs.mounts[mount], &self.programs.local].map(|root| perform(root, step));
-        self.programs.judge(format!("mount {mount}: {step:?}"), answers)
+        let results = [&self.programs.mounts[mount], &self.programs.local].map(|root| perform(root, step));
+        self.programs.judge(format!("mount {mount}: {step:?}"), results)
     }
 
     fn open(&mut self, name: &'static str, mount: usize, flags: i32) -> anyhow::Result<()> {
@@ -103,7 +103,7 @@ impl Workload<'_> {
             open(&self.programs.local, flags & !libc::O_DIRECT)?,
         ];
         let descriptor = Descriptor { name, mount, flags, sides };
-        self.programs.tell(format!("{}: open", descriptor.describe()));
+        self.programs.log_step(format!("{}: open", descriptor.describe()));
         self.open.push(descriptor);
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Workload<'_> {
     fn make_exclusive(&mut self, name: &'static str) -> anyhow::Result<()> {
         self.close(|descriptor| descriptor.name == name)?;
         let mount = self.programs.mount();
-        self.by_name(mount, &Step::File(name.into(), How::Read, OnFile::Scan))?;
+        self.by_name(mount, &Step::File(name.into(), OpenMode::Read, OnFile::Scan))?;
         self.open(name, mount, libc::O_RDWR)?;
         self.open_with_any_flags(name, mount)
     }
@@ -158,18 +158,18 @@ impl Workload<'_> {
         let server = Who::Server(u16::try_from(self.programs.rng.below(SERVERS.into()))?);
         let delay = Duration::from_millis(self.programs.rng.below(100));
         match nth % 6 {
-            1 => self.programs.ask(Hand::RestartAfter(Who::Master, delay))?,
-            2 => return self.programs.ask(Hand::Kill(server)).map(|()| Some(server)),
+            1 => self.programs.send_command(DaemonCommand::RestartAfter(Who::Master, delay))?,
+            2 => return self.programs.send_command(DaemonCommand::Kill(server)).map(|()| Some(server)),
             3 => {
                 // Only data that close or fsync acknowledged outlives its client.
                 let mount = self.programs.mount();
                 self.close(|descriptor| descriptor.mount == mount)?;
                 let client = Who::Mount(u16::try_from(mount)?);
-                self.programs.ask(Hand::Kill(client))?;
-                self.programs.ask(Hand::Start(client))?;
+                self.programs.send_command(DaemonCommand::Kill(client))?;
+                self.programs.send_command(DaemonCommand::Start(client))?;
                 FILES.into_iter().try_for_each(|name| self.open(name, mount, libc::O_RDWR))?;
             }
-            _ => self.programs.ask(Hand::RestartAfter(server, delay))?,
+            _ => self.programs.send_command(DaemonCommand::RestartAfter(server, delay))?,
         }
         Ok(None)
     }
@@ -182,8 +182,8 @@ impl Workload<'_> {
             });
         }
         let descriptor = &self.open[slot];
-        let answers = descriptor.sides.each_ref().map(|file| do_on(file, what));
-        self.programs.judge(format!("{}: {what:?}", descriptor.describe()), answers)
+        let results = descriptor.sides.each_ref().map(|file| do_on(file, what));
+        self.programs.judge(format!("{}: {what:?}", descriptor.describe()), results)
     }
 
     fn step(&mut self) -> anyhow::Result<()> {
@@ -210,7 +210,7 @@ impl Workload<'_> {
         let Descriptor { name, mount, .. } = self.open[slot];
         let salt = rng.bits().to_le_bytes()[0];
         let what = match rng.below(48) {
-            0..4 => OnFile::Cut(at),
+            0..4 => OnFile::Truncate(at),
             4..7 => OnFile::Punch(at, len),
             7 => OnFile::Punch(at, pick(rng, &[1, 2, 65, 257]) * u64::from(geometry.chunk_size)),
             8..10 => OnFile::Zero(at, len),
@@ -222,7 +222,7 @@ impl Workload<'_> {
                 OnFile::Scatter { at, stride, count, salt }
             }
             16 => {
-                self.call(slot, OnFile::Cut(0))?;
+                self.call(slot, OnFile::Truncate(0))?;
                 return self.by_name(mount, &Step::Copy(TEMPLATE.into(), name.into(), 0, 0, TEMPLATE_LEN));
             }
             17..23 => return self.copy(slot, at, len),
@@ -236,9 +236,9 @@ impl Workload<'_> {
         let source = self.choose(|descriptor| descriptor.mount == mount);
         let from_at = self.programs.geometry.offset(&mut self.programs.rng);
         let (from, to) = (&self.open[source], &self.open[slot]);
-        let answers =
-            [0, 1].map(|side| said(bytes::copy(&from.sides[side], &to.sides[side], [from_at, at], len)));
+        let results =
+            [0, 1].map(|side| text_result(bytes::copy(&from.sides[side], &to.sides[side], [from_at, at], len)));
         let what = format!("{}: copy {len} bytes from {} at {from_at} to {at}", to.describe(), from.name);
-        self.programs.judge(what, answers)
+        self.programs.judge(what, results)
     }
 }

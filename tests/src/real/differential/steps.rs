@@ -23,7 +23,7 @@ const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 pub(super) enum OnFile {
     Read(u64, u64),
     Write(u64, u64, u8),
-    Cut(u64),
+    Truncate(u64),
     Punch(u64, u64),
     Zero(u64, u64),
     Grow(u64, u64),
@@ -47,19 +47,19 @@ pub(super) enum OnFile {
 
 /// The mode in which a step opens its file.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum How {
+pub(super) enum OpenMode {
     Read,
     Write,
     Append,
     Create,
     CreateNew,
-    Empty,
+    Truncate,
 }
 
 /// An operation on paths.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    File(PathBuf, How, OnFile),
+    File(PathBuf, OpenMode, OnFile),
     /// Source, destination, their offsets, and the length.
     Copy(PathBuf, PathBuf, u64, u64, u64),
     MakeDir(PathBuf),
@@ -81,27 +81,27 @@ pub(super) enum Step {
 
 /// The result of a step.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Answer {
-    Said(String),
+pub(super) enum StepResult {
+    Text(String),
     Read(Vec<u8>),
     /// The offset and checksum of each non-zero block.
     Blocks(BTreeSet<(u64, u32)>),
 }
 
-impl fmt::Debug for Answer {
+impl fmt::Debug for StepResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Answer::Said(text) => f.write_str(text),
-            Answer::Read(bytes) => write!(f, "{} bytes", bytes.len()),
-            Answer::Blocks(blocks) => write!(f, "{} blocks", blocks.len()),
+            StepResult::Text(text) => f.write_str(text),
+            StepResult::Read(bytes) => write!(f, "{} bytes", bytes.len()),
+            StepResult::Blocks(blocks) => write!(f, "{} blocks", blocks.len()),
         }
     }
 }
 
-impl Answer {
+impl StepResult {
     /// Describes where two reads or scans differ.
-    pub(super) fn parts_from(&self, other: &Answer) -> String {
-        if let (Answer::Blocks(here), Answer::Blocks(there)) = (self, other) {
+    pub(super) fn describe_difference(&self, other: &StepResult) -> String {
+        if let (StepResult::Blocks(here), StepResult::Blocks(there)) = (self, other) {
             let wrong: BTreeSet<u64> = here.symmetric_difference(there).map(|(at, _)| *at).collect();
             return format!(
                 " ({} blocks differ, from {:?} to {:?})",
@@ -110,7 +110,7 @@ impl Answer {
                 wrong.last()
             );
         }
-        let (Answer::Read(here), Answer::Read(there)) = (self, other) else { return String::new() };
+        let (StepResult::Read(here), StepResult::Read(there)) = (self, other) else { return String::new() };
         let wrong = |(a, b): &(&u8, &u8)| a != b;
         let pairs = || here.iter().zip(there);
         let Some(first) = pairs().position(|pair| wrong(&pair)) else { return String::new() };
@@ -133,7 +133,7 @@ pub(super) fn on_file(rng: &mut Rng, geometry: &Geometry) -> OnFile {
     match rng.below(23) {
         0..8 => OnFile::Read(at, len),
         8..14 => OnFile::Write(at, len, u8::try_from(1 + rng.below(255)).unwrap_or(1)),
-        14 => OnFile::Cut(at),
+        14 => OnFile::Truncate(at),
         15 => OnFile::Punch(at, len),
         16 => OnFile::Zero(at, len),
         17 => OnFile::Grow(at, len),
@@ -148,11 +148,11 @@ pub(super) fn on_file(rng: &mut Rng, geometry: &Geometry) -> OnFile {
 pub(super) fn step(rng: &mut Rng, geometry: &Geometry, files: bool) -> Step {
     let (one, two) = (path(rng), path(rng));
     if files && rng.below(20) > 0 || rng.below(2) == 0 {
-        let how = [How::Read, How::Write, How::Write, How::Append, How::Create, How::Create, How::CreateNew];
-        let how = if rng.below(30) == 0 { How::Empty } else { how[index(rng, how.len())] };
+        let open_mode = [OpenMode::Read, OpenMode::Write, OpenMode::Write, OpenMode::Append, OpenMode::Create, OpenMode::Create, OpenMode::CreateNew];
+        let open_mode = if rng.below(30) == 0 { OpenMode::Truncate } else { open_mode[index(rng, open_mode.len())] };
         return match rng.below(12) {
             0 => Step::Copy(one, two, geometry.offset(rng), geometry.offset(rng), 1 + rng.below(70_000)),
-            _ => Step::File(one, how, on_file(rng, geometry)),
+            _ => Step::File(one, open_mode, on_file(rng, geometry)),
         };
     }
     match rng.below(26) {
@@ -177,15 +177,15 @@ pub(super) fn step(rng: &mut Rng, geometry: &Geometry, files: bool) -> Step {
     }
 }
 
-pub(super) fn said<T: fmt::Display>(result: io::Result<T>) -> Answer {
-    Answer::Said(match result {
+pub(super) fn text_result<T: fmt::Display>(result: io::Result<T>) -> StepResult {
+    StepResult::Text(match result {
         Ok(value) => value.to_string(),
         Err(error) => format!("errno {}", error.raw_os_error().unwrap_or(0)),
     })
 }
 
-pub(super) fn done(result: io::Result<()>) -> Answer {
-    said(result.map(|()| "done"))
+pub(super) fn done(result: io::Result<()>) -> StepResult {
+    text_result(result.map(|()| "done"))
 }
 
 /// Formats the attributes that are the same on every filesystem.
@@ -201,17 +201,17 @@ fn stat(meta: &fs::Metadata) -> String {
     text
 }
 
-fn read(result: io::Result<Vec<u8>>) -> Answer {
-    result.map_or_else(|error| done(Err(error)), Answer::Read)
+fn read(result: io::Result<Vec<u8>>) -> StepResult {
+    result.map_or_else(|error| done(Err(error)), StepResult::Read)
 }
 
-pub(super) fn do_on(file: &File, what: OnFile) -> Answer {
+pub(super) fn do_on(file: &File, what: OnFile) -> StepResult {
     let allocate = |mode, at, len| done(rustix::fs::fallocate(file, mode, at, len).map_err(Into::into));
     match what {
         OnFile::Read(at, len) => read(bytes::read(file, at, len, len)),
         OnFile::Stream(at, len, call) => read(bytes::read(file, at, len, call)),
         OnFile::Write(at, len, byte) => done(file.write_all_at(&pattern(len, byte), at)),
-        OnFile::Cut(len) => done(file.set_len(len)),
+        OnFile::Truncate(len) => done(file.set_len(len)),
         OnFile::Punch(at, len) => allocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len),
         OnFile::Zero(at, len) => allocate(FallocateFlags::ZERO_RANGE, at, len),
         OnFile::Grow(at, len) => allocate(FallocateFlags::empty(), at, len),
@@ -224,32 +224,32 @@ pub(super) fn do_on(file: &File, what: OnFile) -> Answer {
                 .try_for_each(|(nth, part)| file.write_all_at(part, at + nth * stride));
             done(written.and_then(|()| file.sync_data()))
         }
-        OnFile::Scan => bytes::scan(file).map_or_else(|error| done(Err(error)), Answer::Blocks),
-        OnFile::Stat => said(file.metadata().map(|meta| stat(&meta))),
+        OnFile::Scan => bytes::scan(file).map_or_else(|error| done(Err(error)), StepResult::Blocks),
+        OnFile::Stat => text_result(file.metadata().map(|meta| stat(&meta))),
         OnFile::Chmod(mode) => done(file.set_permissions(Permissions::from_mode(mode))),
         OnFile::Sync => done(file.sync_data()),
     }
 }
 
-pub(super) fn open(path: &Path, how: How) -> io::Result<File> {
+pub(super) fn open(path: &Path, open_mode: OpenMode) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    match how {
-        How::Read => options.read(true),
-        How::Write => options.read(true).write(true),
-        How::Append => options.read(true).append(true),
-        How::Create => options.read(true).write(true).create(true).truncate(false),
-        How::CreateNew => options.read(true).write(true).create_new(true),
-        How::Empty => options.read(true).write(true).truncate(true),
+    match open_mode {
+        OpenMode::Read => options.read(true),
+        OpenMode::Write => options.read(true).write(true),
+        OpenMode::Append => options.read(true).append(true),
+        OpenMode::Create => options.read(true).write(true).create(true).truncate(false),
+        OpenMode::CreateNew => options.read(true).write(true).create_new(true),
+        OpenMode::Truncate => options.read(true).write(true).truncate(true),
     };
     options.open(path)
 }
 
 /// Runs a step below `root`.
-pub(super) fn perform(root: &Path, step: &Step) -> Answer {
+pub(super) fn perform(root: &Path, step: &Step) -> StepResult {
     let at = |path: &PathBuf| root.join(path);
     match step {
-        Step::File(path, how, what) => match open(&at(path), *how) {
+        Step::File(path, open_mode, what) => match open(&at(path), *open_mode) {
             Ok(file) => do_on(&file, *what),
             Err(error) => done(Err(error)),
         },
@@ -263,9 +263,9 @@ pub(super) fn perform(root: &Path, step: &Step) -> Answer {
         }
         Step::Link(from, to) => done(fs::hard_link(at(from), at(to))),
         Step::Symlink(target, path) => done(symlink(target, at(path))),
-        Step::ReadLink(path) => said(fs::read_link(at(path)).map(|to| to.display().to_string())),
-        Step::Stat(path) => said(fs::symlink_metadata(at(path)).map(|meta| stat(&meta))),
-        Step::List(path) => said(list(&at(path))),
+        Step::ReadLink(path) => text_result(fs::read_link(at(path)).map(|to| to.display().to_string())),
+        Step::Stat(path) => text_result(fs::symlink_metadata(at(path)).map(|meta| stat(&meta))),
+        Step::List(path) => text_result(list(&at(path))),
         Step::Chmod(path, mode) => done(fs::set_permissions(at(path), Permissions::from_mode(*mode))),
         Step::Chown(path, owner) => done(chown(at(path), Some(*owner), Some(*owner))),
         Step::Times(path, seconds) => done(set_times(&at(path), *seconds)),
@@ -277,15 +277,15 @@ pub(super) fn perform(root: &Path, step: &Step) -> Answer {
         Step::Attribute(path) => {
             let mut value = [0; 256];
             match rustix::fs::getxattr(at(path), c"user.a", &mut value) {
-                Ok(len) => Answer::Read(value[..len].to_vec()),
+                Ok(len) => StepResult::Read(value[..len].to_vec()),
                 Err(error) => done(Err(error.into())),
             }
         }
     }
 }
 
-fn copy(from: &Path, to: &Path, offsets: [u64; 2], len: u64) -> Answer {
-    said(open(from, How::Read).and_then(|from| bytes::copy(&from, &open(to, How::Write)?, offsets, len)))
+fn copy(from: &Path, to: &Path, offsets: [u64; 2], len: u64) -> StepResult {
+    text_result(open(from, OpenMode::Read).and_then(|from| bytes::copy(&from, &open(to, OpenMode::Write)?, offsets, len)))
 }
 
 fn set_times(path: &Path, seconds: i64) -> io::Result<()> {
@@ -304,15 +304,15 @@ fn list(path: &Path) -> io::Result<String> {
 }
 
 /// Returns the steps that read a path's attributes, entries, xattr and data.
-pub(super) fn looks(path: &Path) -> [Step; 4] {
+pub(super) fn inspections(path: &Path) -> [Step; 4] {
     let path = || path.to_owned();
     let all = OnFile::Scan;
-    [Step::Stat(path()), Step::List(path()), Step::Attribute(path()), Step::File(path(), How::Read, all)]
+    [Step::Stat(path()), Step::List(path()), Step::Attribute(path()), Step::File(path(), OpenMode::Read, all)]
 }
 
 /// Formats the attributes on which all mounts must agree, including times and the inode number.
-pub(super) fn whole(root: &Path, path: &Path) -> Answer {
-    said(fs::symlink_metadata(root.join(path)).map(|meta| {
+pub(super) fn all_attributes(root: &Path, path: &Path) -> StepResult {
+    text_result(fs::symlink_metadata(root.join(path)).map(|meta| {
         let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];
         format!("inode {} {} times {times:?}", meta.ino(), stat(&meta))
     }))

@@ -13,16 +13,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use fuser::{FileAttr, FileType, INodeNo};
 
 /// An inode's parent and name.
-type Place = (INodeNo, OsString);
+type Location = (INodeNo, OsString);
 
 #[derive(Debug, Default)]
 struct State {
-    places: BTreeMap<u64, Place>,
+    locations: BTreeMap<u64, Location>,
     /// Each file stays open until the kernel's FORGET. An unlinked file thus remains usable through open descriptors,
     /// and its inode number is not reused meanwhile.
     files: BTreeMap<u64, Arc<File>>,
     /// The end of each file's preallocated space.
-    room: BTreeMap<u64, u64>,
+    allocated_end: BTreeMap<u64, u64>,
 }
 
 /// A directory tree, indexed by inode number.
@@ -50,7 +50,7 @@ impl Tree {
         let state = self.state();
         let (mut at, mut names) = (ino, Vec::new());
         while at != INodeNo::ROOT {
-            let (parent, name) = state.places.get(&at.0).ok_or(io::ErrorKind::NotFound)?;
+            let (parent, name) = state.locations.get(&at.0).ok_or(io::ErrorKind::NotFound)?;
             names.push(name.clone());
             at = *parent;
         }
@@ -70,20 +70,20 @@ impl Tree {
     pub(super) fn forget(&self, ino: INodeNo) {
         let mut state = self.state();
         state.files.remove(&ino.0);
-        state.room.remove(&ino.0);
+        state.allocated_end.remove(&ino.0);
     }
 
     /// Records that space was allocated up to `end`.
     pub(super) fn allocated(&self, ino: INodeNo, end: u64) {
         let mut state = self.state();
-        let room = state.room.entry(ino.0).or_default();
-        *room = end.max(*room);
+        let allocated_end = state.allocated_end.entry(ino.0).or_default();
+        *allocated_end = end.max(*allocated_end);
     }
 
     /// Returns the end of a file's written or preallocated space.
-    pub(super) fn room(&self, ino: INodeNo) -> io::Result<u64> {
+    pub(super) fn allocated_end(&self, ino: INodeNo) -> io::Result<u64> {
         let len = self.file(ino)?.metadata()?.len();
-        Ok(self.state().room.get(&ino.0).copied().unwrap_or(0).max(len))
+        Ok(self.state().allocated_end.get(&ino.0).copied().unwrap_or(0).max(len))
     }
 
     pub(super) fn attr(&self, ino: INodeNo) -> io::Result<FileAttr> {
@@ -98,7 +98,7 @@ impl Tree {
     /// Looks up a name, and records it as the inode's location.
     pub(super) fn look_up(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
         let meta = std::fs::symlink_metadata(self.path(parent)?.join(name))?;
-        self.state().places.insert(meta.ino(), (parent, name.to_owned()));
+        self.state().locations.insert(meta.ino(), (parent, name.to_owned()));
         Ok(attr_of(INodeNo(meta.ino()), &meta))
     }
 
@@ -119,7 +119,7 @@ impl Tree {
         let path = self.path(parent)?.join(name);
         let ino = std::fs::symlink_metadata(&path)?.ino();
         std::fs::remove_file(path)?;
-        self.state().places.remove(&ino);
+        self.state().locations.remove(&ino);
         Ok(())
     }
 
@@ -130,9 +130,9 @@ impl Tree {
         let ino = std::fs::symlink_metadata(&target)?.ino();
         let mut state = self.state();
         if let Ok(replaced) = replaced {
-            state.places.remove(&replaced);
+            state.locations.remove(&replaced);
         }
-        state.places.insert(ino, (to.0, to.1.to_owned()));
+        state.locations.insert(ino, (to.0, to.1.to_owned()));
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use dfs_disk::sim::Rng;
 
 use super::Bounds;
 use super::rig::{Rig, SERVERS};
-use super::rows::{ELSEWHERE, EXCLUDED, USUAL, holder, seconds, two_holders};
+use super::rows::{READ_FAILOVER, EXCLUDED, USUAL, holder, seconds, two_holders};
 use crate::model::stamp::SECTOR;
 use crate::real::clock;
 use crate::real::nodes::Who;
@@ -32,7 +32,7 @@ const TABLE_SECTOR_SPAN: u64 = 126 * rot::BLOCK;
 const ROUNDS: u64 = 8;
 
 /// Flips bits in one server's data, checksum tables and headers while the workload uses them.
-pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
+pub(super) fn flip_bits(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let (disk, mut packed) = (rig.disk_under(0), Vec::new());
     let (mut rng, mut flipped) = (Rng::new(rig.rng.bits()), 0);
     for flip in 0..FLIPS {
@@ -53,13 +53,13 @@ pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
 pub(super) fn scrub(rig: &Rig) -> anyhow::Result<serde_json::Value> {
     let before = rot::passes(&rig.tool(&["scrub", "status"])?);
     rig.tool(&["scrub", "now"])?;
-    let sound = clock::poll_slowly(DONE, || {
+    let final_status = clock::poll_slowly(DONE, || {
         let status = rig.tool(&["scrub", "status"])?;
         let scrubbed = rot::passes(&status).iter().zip(&before).all(|(now, before)| now > before);
-        let whole = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
-        Ok(whole.then_some(status))
+        let repaired = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
+        Ok(repaired.then_some(status))
     })?;
-    sound.with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
+    final_status.with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
 }
 
 /// Flips a random bit. Returns false if there was none to flip, because files come and go.
@@ -72,22 +72,22 @@ fn flip_any(chunks: &Path, packed: &[rot::packs::Packed], rng: &mut Rng) -> anyh
     files.sort();
     let at = usize::try_from(rng.below((files.len() + packed.len()).max(1) as u64))?;
     if let Some(replica) = at.checked_sub(files.len()).and_then(|at| packed.get(at)) {
-        let (file, place) = match rng.below(8) {
+        let (file, offset) = match rng.below(8) {
             0 => (&replica.head_file, replica.head_at + rng.below(2 * replica.head_len)),
             _ => (&replica.data_file, replica.data_at + rng.below(replica.data_len.max(1))),
         };
-        return Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok());
+        return Ok(rot::flip(file, offset, u8::try_from(rng.below(8))?).is_ok());
     }
     let Some(file) = files.get(at) else { return Ok(false) };
     let len = fs::metadata(file).map_or(0, |meta| meta.len()).saturating_sub(rot::DATA_AT);
     // The workload's data is at the end of a chunk file, after a hole.
     let byte = len.saturating_sub(1 + rng.below(len.clamp(1, FILE_SECTORS * SECTOR as u64)));
-    let place = match rng.below(8) {
+    let offset = match rng.below(8) {
         0 => rot::SLOTS_AT[usize::from(rng.coin())] + rng.below(512),
         1 => rot::TABLE_AT + byte / TABLE_SECTOR_SPAN * 512 + rng.below(512),
         _ => rot::DATA_AT + byte,
     };
-    Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok())
+    Ok(rot::flip(file, offset, u8::try_from(rng.below(8))?).is_ok())
 }
 
 /// Kills two servers, and restarts each with the other's disk.
@@ -104,7 +104,7 @@ pub(super) fn swap(rig: &mut Rig) -> anyhow::Result<Bounds> {
         fs::rename(&aside, &b)?;
     }
     let took = rig.start_all()?;
-    Ok(Bounds { still: took + EXCLUDED, others: took + EXCLUDED })
+    Ok(Bounds { idle: took + EXCLUDED, others: took + EXCLUDED })
 }
 
 /// Restarts a server with a copy of its disk that is some seconds old.
@@ -149,5 +149,5 @@ pub(super) fn storm(rig: &mut Rig) -> anyhow::Result<Bounds> {
     }
     let gone = clock::poll_slowly(DONE, || Ok((rig.most_members()? <= usize::from(replicas)).then_some(())))?;
     gone.context("replicas above the goal do not leave")?;
-    Ok(Bounds { still: ELSEWHERE, others: EXCLUDED })
+    Ok(Bounds { idle: READ_FAILOVER, others: EXCLUDED })
 }

@@ -7,14 +7,14 @@ use anyhow::{Context, ensure};
 use dfs_proto::ids::Term;
 use rustix::process::Signal;
 
-use super::rig::{LOOKER, Rig, port};
-use super::rows::{ELSEWHERE, EXCLUDED, holder, seconds};
+use super::rig::{VERIFIER, Rig, port};
+use super::rows::{READ_FAILOVER, EXCLUDED, holder, seconds};
 use super::{Bounds, Needs, Row};
 use crate::real::faulty::Fault;
 use crate::real::nodes::Who;
 
 const fn for_all_calls(limit: Duration) -> Bounds {
-    Bounds { still: limit, others: limit }
+    Bounds { idle: limit, others: limit }
 }
 
 /// An election, and the return of clients and chunk servers.
@@ -23,7 +23,7 @@ const FAILOVER: Bounds = for_all_calls(seconds(3));
 const LATE_FAILOVER: Bounds = for_all_calls(seconds(4));
 const HAND_OVER: Bounds = for_all_calls(Duration::from_millis(500));
 /// The leader keeps serving.
-const UNDISTURBED: Bounds = for_all_calls(ELSEWHERE);
+const UNDISTURBED: Bounds = for_all_calls(READ_FAILOVER);
 /// The duration of a fault.
 const LASTS: Duration = seconds(9);
 /// How often a brief fault is repeated, and the pause after each.
@@ -35,109 +35,109 @@ pub(super) const ROWS: &[Row] = &[
         name: "leader-kill",
         fault: "kill -9 of the leader, restart after 9 s",
         needs: Needs::Group,
-        strike: kill_leader,
+        inject: kill_leader,
     },
     Row {
         name: "leader-restart",
         fault: "kill -9 of the leader, immediate restart, 4 times",
         needs: Needs::Group,
-        strike: |rig| restart_leader(rig, Signal::KILL, FAILOVER),
+        inject: |rig| restart_leader(rig, Signal::KILL, FAILOVER),
     },
     Row {
         name: "leader-terminate",
         fault: "SIGTERM to the leader, immediate restart, 4 times",
         needs: Needs::Group,
-        strike: |rig| restart_leader(rig, Signal::TERM, HAND_OVER),
+        inject: |rig| restart_leader(rig, Signal::TERM, HAND_OVER),
     },
     Row {
         name: "leader-hand-over",
         fault: "planned hand-over, 4 times",
         needs: Needs::Group,
-        strike: hand_over,
+        inject: hand_over,
     },
     Row {
         name: "leader-pause",
         fault: "SIGSTOP of the leader for 9 s",
         needs: Needs::Group,
-        strike: pause_leader,
+        inject: pause_leader,
     },
     Row {
         name: "leader-isolated",
         fault: "the leader is cut off from all hosts, 9 s",
         needs: Needs::Group,
-        strike: |rig| cut_leader(rig, &rig.nodes.all(), Lost::Both),
+        inject: |rig| cut_leader(rig, &rig.nodes.all(), Lost::Both),
     },
     Row {
         name: "leader-cut",
         fault: "the leader is cut off from its followers only, 9 s",
         needs: Needs::Group,
-        strike: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Both),
+        inject: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Both),
     },
     Row {
         name: "leader-mute",
         fault: "packets from the leader to its followers are lost, 9 s",
         needs: Needs::Group,
-        strike: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Outbound),
+        inject: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Outbound),
     },
     Row {
         name: "leader-deaf",
         fault: "packets from the followers to the leader are lost, 9 s",
         needs: Needs::Group,
-        strike: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Inbound),
+        inject: |rig| cut_leader(rig, &rig.nodes.masters(), Lost::Inbound),
     },
     Row {
         name: "leader-disk-hung",
         fault: "the leader's disk hangs, 9 s",
         needs: Needs::GroupWithFaultyDisk,
-        strike: |rig| lose_leader_disk(rig, Fault::Hang, LATE_FAILOVER),
+        inject: |rig| lose_leader_disk(rig, Fault::Hang, LATE_FAILOVER),
     },
     Row {
         name: "leader-disk-eio",
         fault: "writes to the leader's disk fail, 9 s",
         needs: Needs::GroupWithFaultyDisk,
-        strike: |rig| lose_leader_disk(rig, Fault::Write, FAILOVER),
+        inject: |rig| lose_leader_disk(rig, Fault::Write, FAILOVER),
     },
     Row {
         name: "leader-disk-full",
         fault: "the leader's disk is full, 9 s",
         needs: Needs::GroupWithFaultyDisk,
-        strike: fill_leader_disk,
+        inject: fill_leader_disk,
     },
     Row {
         name: "leader-and-primary",
         fault: "kill -9 of the leader and a primary, restart after 14 s",
         needs: Needs::Group,
-        strike: kill_leader_and_primary,
+        inject: kill_leader_and_primary,
     },
     Row {
         name: "follower-kill",
         fault: "kill -9 of a follower, restart after 9 s",
         needs: Needs::Group,
-        strike: |rig| fail_follower(rig, kill),
+        inject: |rig| fail_follower(rig, kill),
     },
     Row {
         name: "follower-pause",
         fault: "SIGSTOP of a follower for 9 s",
         needs: Needs::Group,
-        strike: |rig| fail_follower(rig, |rig, who| rig.pause(who, LASTS)),
+        inject: |rig| fail_follower(rig, |rig, who| rig.pause(who, LASTS)),
     },
     Row {
         name: "follower-cut",
         fault: "a follower is cut off from the leader only, 9 s",
         needs: Needs::Group,
-        strike: |rig| fail_follower(rig, cut_from_leader),
+        inject: |rig| fail_follower(rig, cut_from_leader),
     },
     Row {
         name: "follower-disk-hung",
         fault: "a follower's disk hangs, 9 s",
         needs: Needs::GroupWithFaultyDisk,
-        strike: hang_follower_disk,
+        inject: hang_follower_disk,
     },
     Row {
         name: "group-restart",
         fault: "kill -9 of all masters, immediate restart",
         needs: Needs::Group,
-        strike: restart_group,
+        inject: restart_group,
     },
 ];
 
@@ -150,11 +150,11 @@ enum Lost {
 }
 
 fn leader(rig: &Rig) -> anyhow::Result<Who> {
-    rig.nodes.leader(LOOKER)
+    rig.nodes.leader(VERIFIER)
 }
 
 fn term(rig: &Rig) -> anyhow::Result<Term> {
-    Ok(rig.nodes.wait_for_group(LOOKER, "a leader", |_| true)?.term)
+    Ok(rig.nodes.wait_for_group(VERIFIER, "a leader", |_| true)?.term)
 }
 
 /// Applies `fault` to the leader, and fails unless it causes an election.
@@ -173,7 +173,7 @@ fn fail_follower(
     let (leader, before) = (leader(rig)?, term(rig)?);
     let follower = rig.nodes.masters().into_iter().find(|who| *who != leader).context("no follower")?;
     fault(rig, follower)?;
-    rig.nodes.wait_for_masters(LOOKER)?;
+    rig.nodes.wait_for_masters(VERIFIER)?;
     ensure!(term(rig)? == before, "the fault of {follower} caused an election");
     Ok(UNDISTURBED)
 }
@@ -226,7 +226,7 @@ fn restart_leader(rig: &mut Rig, signal: Signal, bounds: Bounds) -> anyhow::Resu
             rig.nodes.wait_gone(who)?;
             rig.nodes.start(who)
         })?;
-        rig.nodes.wait_for_masters(LOOKER)?;
+        rig.nodes.wait_for_masters(VERIFIER)?;
         sleep(REPEAT_PAUSE);
     }
     Ok(bounds)
@@ -279,7 +279,7 @@ fn kill_leader_and_primary(rig: &mut Rig) -> anyhow::Result<Bounds> {
         sleep(others + seconds(3));
         rig.start_all().map(drop)
     })?;
-    Ok(Bounds { still: FAILOVER.still + ELSEWHERE, others })
+    Ok(Bounds { idle: FAILOVER.idle + READ_FAILOVER, others })
 }
 
 fn restart_group(rig: &mut Rig) -> anyhow::Result<Bounds> {

@@ -13,13 +13,13 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use rustix::process::Signal;
 
-use super::rig::{LOOKER, Rig};
+use super::rig::{VERIFIER, Rig};
 use super::rows::seconds;
 use super::{Bounds, Needs, Row, disks};
 use crate::model::Actor;
 use crate::model::sample::{Feature, Sample, samples};
 use crate::real::faulty::Fault;
-use crate::real::look::in_time;
+use crate::real::look::with_timeout;
 use crate::real::nodes::Who;
 use crate::real::work::{CHUNK_BYTES, PACKED_BYTES, give_to_user};
 use crate::real::{clock, threads};
@@ -59,55 +59,55 @@ pub(super) const ROWS: &[Row] = &[
         name: "protected-dead",
         fault: "protected files change while a server is dead",
         needs: Needs::Nothing,
-        strike: |rig| cross(rig, Bad::Dead, Leader::Stays),
+        inject: |rig| cross(rig, Bad::Dead, Leader::Stays),
     },
     Row {
         name: "protected-paused",
         fault: "protected files change while a server is stopped with SIGSTOP",
         needs: Needs::Nothing,
-        strike: |rig| cross(rig, Bad::Paused, Leader::Stays),
+        inject: |rig| cross(rig, Bad::Paused, Leader::Stays),
     },
     Row {
         name: "protected-full",
         fault: "protected files change while a disk is full",
         needs: Needs::FaultyDisk,
-        strike: |rig| cross(rig, Bad::Disk(Fault::Full), Leader::Stays),
+        inject: |rig| cross(rig, Bad::Disk(Fault::Full), Leader::Stays),
     },
     Row {
         name: "protected-eio",
         fault: "protected files change while all reads of a disk fail",
         needs: Needs::FaultyDisk,
-        strike: |rig| cross(rig, Bad::Disk(Fault::Read), Leader::Stays),
+        inject: |rig| cross(rig, Bad::Disk(Fault::Read), Leader::Stays),
     },
     Row {
         name: "protected-corrupt",
         fault: "protected files change while one replica has corrupt data",
         needs: Needs::Nothing,
-        strike: |rig| cross(rig, Bad::CorruptData, Leader::Stays),
+        inject: |rig| cross(rig, Bad::CorruptData, Leader::Stays),
     },
     Row {
         name: "protected-headers",
         fault: "protected files change while one replica has two corrupt headers",
         needs: Needs::Nothing,
-        strike: |rig| cross(rig, Bad::CorruptHeaders, Leader::Stays),
+        inject: |rig| cross(rig, Bad::CorruptHeaders, Leader::Stays),
     },
     Row {
         name: "failover-dead",
         fault: "protected-dead with kill -9 of the leader",
         needs: Needs::Nothing,
-        strike: |rig| cross(rig, Bad::Dead, Leader::Dies),
+        inject: |rig| cross(rig, Bad::Dead, Leader::Dies),
     },
     Row {
         name: "failover-full",
         fault: "protected-full with kill -9 of the leader",
         needs: Needs::FaultyDisk,
-        strike: |rig| cross(rig, Bad::Disk(Fault::Full), Leader::Dies),
+        inject: |rig| cross(rig, Bad::Disk(Fault::Full), Leader::Dies),
     },
     Row {
         name: "failover-headers",
         fault: "protected-headers with kill -9 of the leader",
         needs: Needs::Nothing,
-        strike: |rig| cross(rig, Bad::CorruptHeaders, Leader::Dies),
+        inject: |rig| cross(rig, Bad::CorruptHeaders, Leader::Dies),
     },
 ];
 
@@ -142,8 +142,8 @@ fn cross(rig: &mut Rig, bad: Bad, leader: Leader) -> anyhow::Result<Bounds> {
     let corrupts = matches!(bad, Bad::CorruptData | Bad::CorruptHeaders);
     let needed = if corrupts { scene.needed_bytes(rig)? } else { Vec::new() };
     let trash = rig.nodes.at(WRITER).join(path_of(Feature::Trash));
-    in_time("a tree is deleted", step_limit(rig), move || Ok(std::fs::remove_dir_all(trash)?))?;
-    let doomed = (leader == Leader::Dies).then(|| rig.nodes.leader(LOOKER)).transpose()?;
+    with_timeout("a tree is deleted", step_limit(rig), move || Ok(std::fs::remove_dir_all(trash)?))?;
+    let doomed = (leader == Leader::Dies).then(|| rig.nodes.leader(VERIFIER)).transpose()?;
     begin_fault(rig, bad, &needed)?;
     run_on(rig, &["trash", "restore"], &path_of(Feature::Trash), &[])?;
     let writers = scene.start_changes(rig, 1)?;
@@ -159,7 +159,7 @@ fn cross(rig: &mut Rig, bad: Bad, leader: Leader) -> anyhow::Result<Bounds> {
     let writers = scene.start_changes(rig, 2)?;
     wait_for(rig, writers)?;
     let filler = rig.nodes.at(WRITER).join(path_of(Feature::Quota)).join("filler");
-    in_time("a writer reaches the quota", step_limit(rig), move || {
+    with_timeout("a writer reaches the quota", step_limit(rig), move || {
         files::exceed_quota(&filler, QUOTA_BYTES)
     })?;
     scene.check(rig, READER).context("during the fault")?;
@@ -170,7 +170,7 @@ fn cross(rig: &mut Rig, bad: Bad, leader: Leader) -> anyhow::Result<Bounds> {
         disks::scrub(rig)?;
     }
     scene.check(rig, WRITER).context("after the fault")?;
-    Ok(Bounds { still: CALL_LIMIT, others: CALL_LIMIT })
+    Ok(Bounds { idle: CALL_LIMIT, others: CALL_LIMIT })
 }
 
 /// Runs `dfs COMMAND PATH REST` with a path on the writer's mount.
@@ -250,7 +250,7 @@ impl Scene {
 
     fn check(&self, rig: &Rig, through: Who) -> anyhow::Result<()> {
         let (mount, dirs) = (rig.nodes.at(through), [&self.live[..], &self.frozen].concat());
-        in_time("the samples are read", step_limit(rig), move || {
+        with_timeout("the samples are read", step_limit(rig), move || {
             threads::become_user()?;
             dirs.iter().try_for_each(|dir| files::check(&mount, dir))
         })

@@ -11,58 +11,58 @@ use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::{BLOCK_SIZE, ChunkSize, IO_MAX};
 use rustix::process::Signal;
 
-use super::rig::{LOOKER, Rig, SERVERS};
+use super::rig::{VERIFIER, Rig, SERVERS};
 use crate::real::clock;
 use crate::real::nodes::Who;
 
 /// Covers a session lease, a server lease and the backfill of all chunks, in sequence.
-const REST_LIMIT: Duration = Duration::from_secs(100);
+const CONVERGE_LIMIT: Duration = Duration::from_secs(100);
 const FSCK_PAUSE: Duration = Duration::from_secs(1);
 const OPEN_FILES: usize = 100;
 
 /// A chunk and the names of its members.
 #[derive(Clone, Debug)]
-struct Held {
+struct Placement {
     chunk: ChunkId,
     members: Vec<String>,
 }
 
 impl Rig {
     /// Waits until all servers are up and every chunk has reached its goal.
-    pub(super) fn come_to_rest(&mut self) -> anyhow::Result<()> {
+    pub(super) fn converge(&mut self) -> anyhow::Result<()> {
         let began = clock::now();
-        self.nodes.wait_for_masters(LOOKER)?;
+        self.nodes.wait_for_masters(VERIFIER)?;
         let mut last = String::new();
-        let rest = clock::poll_slowly(REST_LIMIT, || {
-            let whole = self.look_at_status();
-            last = whole.as_ref().err().map(ToString::to_string).unwrap_or_default();
-            Ok(whole.ok())
+        let converged = clock::poll_slowly(CONVERGE_LIMIT, || {
+            let checked = self.check_converged();
+            last = checked.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            Ok(checked.ok())
         })?;
-        if rest.is_none() {
-            bail!("not at rest {REST_LIMIT:?} after the work ended: {last}");
+        if converged.is_none() {
+            bail!("not at rest {CONVERGE_LIMIT:?} after the work ended: {last}");
         }
-        self.report.rest = clock::now().saturating_sub(began);
+        self.report.convergence = clock::now().saturating_sub(began);
         Ok(())
     }
 
     /// Fails with the remaining work, unless the cluster has converged.
-    fn look_at_status(&self) -> anyhow::Result<()> {
+    fn check_converged(&self) -> anyhow::Result<()> {
         let status = self.tool(&["status"])?;
         let zero = ["chunks_below_goal", "chunks_recovering", "chunks_unavailable", "replicas_unknown"];
         let wrong = zero.iter().find(|key| status[**key].as_u64() != Some(0));
         if wrong.is_some() || status["servers_up"].as_u64() != Some(u64::from(SERVERS)) {
             bail!("{status}");
         }
-        for held in self.held()? {
-            if held.members.len() < usize::from(self.nodes.shape().replicas) {
-                bail!("{held:?}");
+        for placement in self.placements()? {
+            if placement.members.len() < usize::from(self.nodes.shape().replicas) {
+                bail!("{placement:?}");
             }
         }
         Ok(())
     }
 
     /// Returns the chunks of all files. Fails while one is in recovery or has a member that is down.
-    fn held(&self) -> anyhow::Result<Vec<Held>> {
+    fn placements(&self) -> anyhow::Result<Vec<Placement>> {
         let mut all = Vec::new();
         for path in self.paths() {
             let info = self.tool(&["file", "info", &path.display().to_string()])?;
@@ -73,7 +73,7 @@ impl Rig {
                 }
                 let id: ChunkId = serde_json::from_value(chunk["chunk"].clone())?;
                 let names = members.iter().filter_map(|member| member["name"].as_str().map(str::to_owned));
-                all.push(Held { chunk: id, members: names.collect() });
+                all.push(Placement { chunk: id, members: names.collect() });
             }
         }
         Ok(all)
@@ -81,12 +81,12 @@ impl Rig {
 
     /// Waits until `dfs fsck` is clean, if the row asks for it.
     pub(super) fn fsck(&self) -> anyhow::Result<()> {
-        let deadline = clock::now() + REST_LIMIT;
+        let deadline = clock::now() + CONVERGE_LIMIT;
         while self.checks_with_fsck
-            && let Err(findings) = self.nodes.dfs(LOOKER, &["fsck"])
+            && let Err(findings) = self.nodes.dfs(VERIFIER, &["fsck"])
         {
             if clock::now() > deadline {
-                return Err(findings.context(format!("fsck is not clean within {REST_LIMIT:?}")));
+                return Err(findings.context(format!("fsck is not clean within {CONVERGE_LIMIT:?}")));
             }
             std::thread::sleep(FSCK_PAUSE);
         }
@@ -95,10 +95,10 @@ impl Rig {
 
     /// Stops the servers and compares the replicas on their disks.
     pub(super) fn compare_replicas(&mut self) -> anyhow::Result<()> {
-        let held = self.held()?;
+        let placements = self.placements()?;
         for server in (0..SERVERS).map(Who::Server) {
             self.nodes.signal(server, Signal::TERM)?;
-            let gone = clock::poll(REST_LIMIT, || Ok((!self.nodes.is_running(server)).then_some(())))?;
+            let gone = clock::poll(CONVERGE_LIMIT, || Ok((!self.nodes.is_running(server)).then_some(())))?;
             gone.with_context(|| format!("{server} does not stop"))?;
         }
         let master = RealDisk::new(&self.nodes.at(Who::Master).join("data"))?;
@@ -116,17 +116,17 @@ impl Rig {
                 Store::open(disk, Expect { cluster, server: None, os_boot: OsBootId(0) }, config)?;
             stores.insert(Who::Server(server).to_string(), store);
         }
-        for held in &held {
+        for placement in &placements {
             let mut first: Option<Blocks> = None;
-            for member in &held.members {
+            for member in &placement.members {
                 let store = stores.get(member).ok_or_else(|| anyhow!("no server {member}"))?;
-                let bytes = stored(store, held.chunk).with_context(|| format!("{held:?} at {member}"))?;
+                let bytes = stored(store, placement.chunk).with_context(|| format!("{placement:?} at {member}"))?;
                 if first.get_or_insert_with(|| bytes.clone()) != &bytes {
-                    self.report.violations.push(format!("equal: {held:?}: {member} has other bytes"));
+                    self.report.violations.push(format!("equal: {placement:?}: {member} has other bytes"));
                 }
             }
         }
-        self.report.chunks = held.len();
+        self.report.chunks = placements.len();
         Ok(())
     }
 }

@@ -17,20 +17,20 @@ use crate::real::clock;
 use crate::real::daemon::Host;
 use crate::real::faulty::{Fault, Faulty};
 use crate::real::held::Held;
-use crate::real::look::{Look, look};
+use crate::real::look::{VerifyOptions, verify};
 use crate::real::net::{Network, Port};
 use crate::real::nodes::{Nodes, Place, Shape, Who};
 use crate::real::volume::{FsKind, SharedDir, Volume};
-use crate::real::work::{Kind, Running, Shared, WorkFile, path_of, prepare, write_still};
+use crate::real::work::{Kind, Running, Shared, WorkFile, path_of, prepare, write_idle};
 
 pub(super) const SERVERS: u16 = 4;
 /// The mounts that run the workload. One more verifies the data at the end.
 const MOUNTS: u16 = 2;
-pub(super) const LOOKER: Who = Who::Mount(MOUNTS);
+pub(super) const VERIFIER: Who = Who::Mount(MOUNTS);
 /// The files that are private to each mount, the shared files, and the idle files, which are only read.
 const PRIVATE: u32 = 2;
 const SHARED: u32 = 3;
-const STILL: std::ops::Range<u32> = 100..104;
+const IDLE_FILES: std::ops::Range<u32> = 100..104;
 /// The file workers on each mount. One more worker changes names, and one reads the idle files.
 const STREAMS: u8 = 2;
 /// The time limit for the workload to end, and for reading everything.
@@ -132,11 +132,11 @@ impl Rig {
         };
         rig.make_faulty()?;
         rig.start_all()?;
-        rig.nodes.wait_for_masters(LOOKER)?;
+        rig.nodes.wait_for_masters(VERIFIER)?;
         let mount = rig.nodes.at(Who::Mount(0));
         let names: Vec<Actor> = (0..MOUNTS).map(|client| Actor { client, stream: STREAMS }).collect();
         prepare(&mount, &rig.all_files(), &names)?;
-        STILL.map(FileNum).try_for_each(|file| write_still(&mount, file))?;
+        IDLE_FILES.map(FileNum).try_for_each(|file| write_idle(&mount, file))?;
         Ok(rig)
     }
 
@@ -197,8 +197,8 @@ impl Rig {
                 running.on_files(&mount, Actor { client, stream }, &files, self.rng.bits())?;
             }
             running.on_names(&mount, Actor { client, stream: STREAMS }, self.rng.bits())?;
-            let still: Vec<FileNum> = STILL.map(FileNum).collect();
-            running.on_still(&mount, Actor { client, stream: STREAMS + 1 }, &still, self.rng.bits())?;
+            let idle: Vec<FileNum> = IDLE_FILES.map(FileNum).collect();
+            running.on_idle(&mount, Actor { client, stream: STREAMS + 1 }, &idle, self.rng.bits())?;
         }
         Ok(running)
     }
@@ -209,22 +209,22 @@ impl Rig {
     }
 
     /// Checks every call since the fault began against the bounds. Calls of a client that had the fault are exempt.
-    pub(super) fn measure(&mut self, struck: Duration, bounds: Bounds) {
+    pub(super) fn measure(&mut self, fault_began: Duration, bounds: Bounds) {
         let spared = (self.needs == Needs::Mounts).then_some(0);
         if matches!(self.needs, Needs::Group | Needs::GroupWithFaultyDisk) {
             self.report.violations.append(&mut self.shared.record().errors);
         }
         let slow = std::mem::take(&mut self.shared.record().slow);
         let mut longest: BTreeMap<Kind, Duration> = BTreeMap::new();
-        for call in slow.iter().filter(|call| call.began + call.took > struck) {
+        for call in slow.iter().filter(|call| call.began + call.took > fault_began) {
             if spared == Some(call.actor.client) {
                 continue;
             }
             let most = longest.entry(call.kind).or_default();
             *most = call.took.max(*most);
-            let bound = if call.kind == Kind::Still { bounds.still } else { bounds.others };
+            let bound = if call.kind == Kind::Idle { bounds.idle } else { bounds.others };
             if call.took > bound + self.options.slack {
-                let (actor, took, after) = (call.actor, call.took, call.began.saturating_sub(struck));
+                let (actor, took, after) = (call.actor, call.took, call.began.saturating_sub(fault_began));
                 let what = &call.what;
                 let text = format!(
                     "alive: {actor:?} {what}, {after:?} after the strike: took {took:?}, bound {bound:?}"
@@ -237,28 +237,28 @@ impl Rig {
     }
 
     /// Reads everything through a new mount, and checks it against the models.
-    pub(super) fn look(&mut self) -> anyhow::Result<()> {
-        self.nodes.start(LOOKER)?;
+    pub(super) fn verify(&mut self) -> anyhow::Result<()> {
+        self.nodes.start(VERIFIER)?;
         let files = self.all_files().iter().map(|file| file.num).collect();
-        let mount = self.nodes.at(LOOKER);
-        let seen = look(&self.shared, &mount, &Look { files, min_write: 2, limit: LIMIT })?;
-        seen.leave_story(self.dir.path())?;
-        self.report.violations.extend(seen.violations);
-        self.report.operations += seen.operations;
-        self.report.synced += seen.synced;
+        let mount = self.nodes.at(VERIFIER);
+        let verified = verify(&self.shared, &mount, &VerifyOptions { files, min_write: 2, limit: LIMIT })?;
+        verified.save_timeline(self.dir.path())?;
+        self.report.violations.extend(verified.violations);
+        self.report.operations += verified.operations;
+        self.report.synced += verified.synced;
         Ok(())
     }
 
     /// Runs `dfs --json ARGS` on the verifier's host, which gets no faults.
     pub(super) fn tool(&self, args: &[&str]) -> anyhow::Result<serde_json::Value> {
-        self.nodes.tool(LOOKER, args)
+        self.nodes.tool(VERIFIER, args)
     }
 
     /// Returns the paths of all files on the verifier's mount.
     pub(super) fn paths(&self) -> Vec<PathBuf> {
-        let mount = self.nodes.at(LOOKER);
-        let still = STILL.map(FileNum);
-        self.all_files().iter().map(|file| file.num).chain(still).map(|file| path_of(&mount, file)).collect()
+        let mount = self.nodes.at(VERIFIER);
+        let idle = IDLE_FILES.map(FileNum);
+        self.all_files().iter().map(|file| file.num).chain(idle).map(|file| path_of(&mount, file)).collect()
     }
 
     /// Returns the servers that hold the first chunk of a shared file, the primary first.
@@ -305,7 +305,7 @@ impl Rig {
     /// Starts all stopped processes except the verifier. Returns how long that took.
     pub(super) fn start_all(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
-        for who in self.nodes.all().into_iter().filter(|who| *who != LOOKER) {
+        for who in self.nodes.all().into_iter().filter(|who| *who != VERIFIER) {
             if !self.nodes.is_running(who) {
                 self.nodes.start(who)?;
             }

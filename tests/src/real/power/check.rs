@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use super::USABLE_LIMIT;
-use super::rig::{LOOKER, Rig};
+use super::rig::{VERIFIER, Rig};
 use crate::model::FileNum;
 use crate::model::stamp::{SECTOR, Stamp, fill};
 use crate::real::clock;
-use crate::real::look::{Look, in_time, look};
+use crate::real::look::{VerifyOptions, verify, with_timeout};
 use crate::real::nodes::Who;
 use crate::real::work::path_of;
 
@@ -42,7 +42,7 @@ impl Rig {
     /// before the client learns of a loss may fail with that loss.
     pub(super) fn probe(&mut self, began: Duration) -> anyhow::Result<Duration> {
         let (mount, cut) = (self.nodes.at(Who::Mount(0)), self.report.cuts);
-        in_time("a new file is written, synced and read", USABLE_LIMIT, move || {
+        with_timeout("a new file is written, synced and read", USABLE_LIMIT, move || {
             for attempt in 1.. {
                 match write_and_read(&mount.join(format!("probe-{cut}-{attempt}"))) {
                     Err(error) if attempt >= ATTEMPTS => return Err(error),
@@ -60,7 +60,7 @@ impl Rig {
     pub(super) fn collect_loss_reports(&self, mount: Who) -> anyhow::Result<()> {
         let mount = self.nodes.at(mount);
         let paths: Vec<_> = self.all_files().iter().map(|file| path_of(&mount, file.num)).collect();
-        in_time("every file is synced", USABLE_LIMIT, move || {
+        with_timeout("every file is synced", USABLE_LIMIT, move || {
             for path in paths {
                 let file = File::options().write(true).open(&path)?;
                 let synced = file.sync_all().or_else(|_| file.sync_all());
@@ -71,25 +71,25 @@ impl Rig {
     }
 
     /// Reads everything through a new mount and checks the round. Returns how long the reading took.
-    pub(super) fn look(&mut self) -> anyhow::Result<Duration> {
+    pub(super) fn verify(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
-        self.nodes.start(LOOKER)?;
-        let mount = self.nodes.at(LOOKER);
+        self.nodes.start(VERIFIER)?;
+        let mount = self.nodes.at(VERIFIER);
         let files = self.all_files().iter().map(|file| file.num).collect();
         let min_write = if self.nodes.shape().replicas >= 3 { 2 } else { 1 };
-        let seen = look(&self.shared, &mount, &Look { files, min_write, limit: USABLE_LIMIT })?;
+        let verified = verify(&self.shared, &mount, &VerifyOptions { files, min_write, limit: USABLE_LIMIT })?;
         let took = clock::now().saturating_sub(began);
-        seen.leave_story(&self.dir())?;
-        self.report.violations.extend(seen.violations);
-        self.report.operations += seen.operations;
-        self.report.synced += seen.synced;
-        self.report.judged_bytes += seen.bytes;
+        verified.save_timeline(&self.dir())?;
+        self.report.violations.extend(verified.violations);
+        self.report.operations += verified.operations;
+        self.report.synced += verified.synced;
+        self.report.judged_bytes += verified.bytes;
         let last = self.report.cuts >= self.options.cuts;
         self.read_archive(&mount, last)?;
         if !last {
             self.write_archive(&mount)?;
         }
-        self.nodes.unmount(LOOKER)?;
+        self.nodes.unmount(VERIFIER)?;
         Ok(took)
     }
 
@@ -97,7 +97,7 @@ impl Rig {
         let num = FileNum(1_000_000 + u32::try_from(self.archive.len())?);
         let stamp = self.shared.record().history.stamp();
         let dir = mount.join(ARCHIVE);
-        in_time("a file is written and synced", USABLE_LIMIT, move || {
+        with_timeout("a file is written and synced", USABLE_LIMIT, move || {
             std::fs::create_dir_all(&dir)?;
             let mut file = File::create_new(dir.join(num.0.to_string()))?;
             file.write_all(&fill(stamp, num, 0, ARCHIVED))?;
@@ -117,7 +117,7 @@ impl Rig {
         }
         self.report.judged_bytes += these.len() as u64 * ARCHIVED * SECTOR as u64;
         let dir = mount.join(ARCHIVE);
-        in_time("files written once are read", USABLE_LIMIT, move || {
+        with_timeout("files written once are read", USABLE_LIMIT, move || {
             for (num, stamp) in these {
                 let path = dir.join(num.0.to_string());
                 let mut bytes = Vec::new();

@@ -25,7 +25,7 @@ use crate::real::work::{Running, Shared, WorkFile, path_of, prepare};
 
 /// The mounts that run the workload. One more verifies the data after a cut.
 const MOUNTS: u16 = 2;
-pub(super) const LOOKER: Who = Who::Mount(MOUNTS);
+pub(super) const VERIFIER: Who = Who::Mount(MOUNTS);
 /// The files that are private to each mount, and the shared files.
 const PRIVATE: u32 = 3;
 const SHARED: u32 = 3;
@@ -37,7 +37,7 @@ const MOUNTS_TOO: u64 = 8;
 const IMAGE_BYTES: u64 = 8 << 30;
 
 /// How long a kernel caches a directory that was just changed: a second, plus slack for a busy machine.
-const BELIEF: Duration = Duration::from_millis(1500);
+const KERNEL_CACHE_TTL: Duration = Duration::from_millis(1500);
 
 /// The time limit for the workload's calls in flight. It covers a dead session's lease and a recovery.
 const END_LIMIT: Duration = Duration::from_secs(100);
@@ -118,10 +118,10 @@ impl Rig {
             dir,
         };
         rig.make_volumes(&root)?;
-        for who in rig.nodes.all().into_iter().filter(|who| *who != LOOKER) {
+        for who in rig.nodes.all().into_iter().filter(|who| *who != VERIFIER) {
             rig.nodes.start(who)?;
         }
-        rig.nodes.wait_for_masters(LOOKER)?;
+        rig.nodes.wait_for_masters(VERIFIER)?;
         let mount = rig.nodes.at(Who::Mount(0));
         prepare(&mount, &rig.all_files(), &name_actors())?;
         Ok(rig)
@@ -206,7 +206,7 @@ impl Rig {
         self.rounds += 1;
         let turn = self.nodes.is_group().then_some(self.rounds % 3);
         if turn == Some(1) {
-            return Ok(vec![host_of(spread, self.nodes.leader(LOOKER)?)]);
+            return Ok(vec![host_of(spread, self.nodes.leader(VERIFIER)?)]);
         }
         let all = spread == Spread::One || turn.map_or_else(|| self.rng.below(3) == 0, |turn| turn == 2);
         let one = usize::try_from(self.rng.below(hosts.len() as u64)).unwrap_or(0);
@@ -232,7 +232,7 @@ impl Rig {
             self.report.with_mounts += 1;
             (0..MOUNTS).try_for_each(|client| self.nodes.kill(Who::Mount(client)))?;
         }
-        self.report.of_leader += u64::from(one_master && cut == [self.nodes.leader(LOOKER)?.to_string()]);
+        self.report.of_leader += u64::from(one_master && cut == [self.nodes.leader(VERIFIER)?.to_string()]);
         self.cut(&cut)?;
         if one_master {
             self.probe(clock::now()).context("the remaining masters do not serve")?;
@@ -240,7 +240,7 @@ impl Rig {
         let mut began = self.start_all()?;
         while self.report.cuts < self.options.cuts && self.rng.below(4) == 0 {
             self.pause(0, 1500);
-            self.report.again += 1;
+            self.report.in_recovery += 1;
             self.cut(&cut)?;
             began = self.start_all()?;
         }
@@ -253,8 +253,8 @@ impl Rig {
         if one_master {
             self.report.violations.extend(errors);
         }
-        self.nodes.wait_for_masters(LOOKER)?;
-        let readable = self.look()?;
+        self.nodes.wait_for_masters(VERIFIER)?;
+        let readable = self.verify()?;
         if self.nodes.is_group() && !one_master {
             (0..MOUNTS).try_for_each(|client| self.collect_loss_reports(Who::Mount(client)))?;
         }
@@ -321,7 +321,7 @@ impl Rig {
                     record.history.server_lost_power(*n);
                 }
                 Who::Master if !self.nodes.is_group() => {
-                    record.believed_until = clock::now() + BELIEF;
+                    record.cached_until = clock::now() + KERNEL_CACHE_TTL;
                     record.history.tail_lost(Tick(0));
                     record.directories.values_mut().for_each(|directory| directory.tail_lost(Tick(0)));
                 }
@@ -333,7 +333,7 @@ impl Rig {
     /// Starts all stopped processes except the verifier. Returns the time at which it began.
     fn start_all(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
-        for who in self.nodes.all().into_iter().filter(|who| *who != LOOKER) {
+        for who in self.nodes.all().into_iter().filter(|who| *who != VERIFIER) {
             if !self.nodes.is_running(who) {
                 self.nodes.start(who).with_context(|| format!("{who} does not come back"))?;
             }

@@ -9,7 +9,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Kind, PACKED_BYTES, Program, Shared, WorkFile, bytes_of, close, offset_of, path_of};
 use crate::model::history::{FlushKind, Outcome};
-use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
+use crate::model::stamp::{Found, SECTOR, Stamp, fill, parse_sector};
 use crate::model::{Actor, FileNum};
 
 /// The boundaries of chunks and the limit of packs lie at multiples of this.
@@ -38,15 +38,15 @@ pub(super) fn run(mut program: Program) {
         if let Some(open) = open(&mut program) {
             let count = 1 + program.rng.below(12);
             for _ in 0..count {
-                if program.shared.is_quiet() || one(&mut program, &open) == Next::Close {
+                if program.shared.is_quiet() || step(&mut program, &open) == Next::Close {
                     break;
                 }
-                program.rest();
+                program.pause();
             }
             let file = open.file.num;
             flushed(&program, file, FlushKind::Close, || close(open.handle));
         }
-        program.rest();
+        program.pause();
     }
 }
 
@@ -56,7 +56,7 @@ fn open(program: &mut Program) -> Option<Open> {
     let writable = program.rng.below(4) > 0;
     let truncate = writable && program.rng.below(24) == 0;
     let actor = program.actor;
-    let cut = truncate
+    let truncation = truncate
         .then(|| program.shared.record().history.write(actor, file.num, Stamp::ZERO, 0, FILE_SECTORS));
     let path = path_of(&program.mount, file.num);
     let what = format!("opens {:?} write {writable} truncate {truncate}", file.num);
@@ -64,8 +64,8 @@ fn open(program: &mut Program) -> Option<Open> {
         OpenOptions::new().read(true).write(writable).truncate(truncate).open(path)
     });
     let mut record = program.shared.record();
-    if let Some(cut) = cut {
-        record.history.write_returned(cut, outcome_of(&opened), true);
+    if let Some(truncation) = truncation {
+        record.history.write_returned(truncation, outcome_of(&opened), true);
     }
     if opened.is_ok() {
         record.history.opened(actor, file.num);
@@ -77,7 +77,7 @@ fn outcome_of<T>(result: &io::Result<T>) -> Outcome {
     if result.is_ok() { Outcome::Done } else { Outcome::Failed }
 }
 
-fn one(program: &mut Program, open: &Open) -> Next {
+fn step(program: &mut Program, open: &Open) -> Next {
     let (file, handle) = (open.file.num, &open.handle);
     match program.rng.below(20) {
         0..9 if open.writable => write(program, open),
@@ -88,16 +88,16 @@ fn one(program: &mut Program, open: &Open) -> Next {
         // Closing any descriptor of a file flushes it.
         12 if open.writable => flushed(program, file, FlushKind::Close, || close(handle.try_clone()?)),
         _ => {
-            let place = place(program);
+            let range = draw_range(program);
             // A failed read tells the model nothing.
-            drop(read_at(&program.shared, program.actor, handle, file, place));
+            drop(read_at(&program.shared, program.actor, handle, file, range));
             Next::Go
         }
     }
 }
 
 /// Draws the first sector and the length of a call. Most cover whole blocks, as page-based applications do.
-fn place(program: &mut Program) -> (u64, u64) {
+fn draw_range(program: &mut Program) -> (u64, u64) {
     let (most, rng) = (FILE_SECTORS, &mut program.rng);
     let (first, len) = match rng.below(10) {
         0 => (rng.below(most), 1 + rng.below(20)),
@@ -108,7 +108,7 @@ fn place(program: &mut Program) -> (u64, u64) {
 }
 
 fn write(program: &mut Program, open: &Open) -> Next {
-    let (first, len) = place(program);
+    let (first, len) = draw_range(program);
     let (actor, file) = (program.actor, open.file);
     let (stamp, written) = {
         let mut record = program.shared.record();
@@ -137,11 +137,11 @@ fn truncate(program: &mut Program, open: &Open) -> Next {
         _ => rng.below(FILE_SECTORS),
     };
     let (actor, file) = (program.actor, open.file.num);
-    let cut = program.shared.record().history.write(actor, file, Stamp::ZERO, sectors, FILE_SECTORS);
+    let truncation = program.shared.record().history.write(actor, file, Stamp::ZERO, sectors, FILE_SECTORS);
     let what = format!("truncates {file:?} to {sectors}");
     let set = program.shared.call(actor, Kind::Write, what, || open.handle.set_len(start_of(file, sectors)));
     let outcome = outcome_of(&set);
-    program.shared.record().history.write_returned(cut, outcome, true);
+    program.shared.record().history.write_returned(truncation, outcome, true);
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
@@ -150,7 +150,7 @@ fn punch(program: &mut Program, open: &Open) -> Next {
     let (first, len) = match program.rng.below(4) {
         0 => (program.rng.below(3) * THIRD_SECTORS, FILE_SECTORS),
         1 => (program.rng.below(3) * THIRD_SECTORS, THIRD_SECTORS),
-        _ => place(program),
+        _ => draw_range(program),
     };
     let len = len.min(FILE_SECTORS - first);
     let grows = program.rng.below(4) == 0;
@@ -220,7 +220,7 @@ fn read_full(file: &File, buf: &mut [u8], offset: u64) -> io::Result<usize> {
 fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u64) -> Vec<Found> {
     let (sectors, rest) = bytes.as_chunks::<SECTOR>();
     let mut found: Vec<Found> =
-        (first..).zip(sectors).map(|(sector, bytes)| look(bytes, file, sector)).collect();
+        (first..).zip(sectors).map(|(sector, bytes)| parse_sector(bytes, file, sector)).collect();
     if !rest.is_empty() {
         found.push(Found::Garbage);
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Kind, Program, Shared, close, home_of};
 use crate::model::Actor;
-use crate::model::names::{Answer, Name, NameOp};
+use crate::model::names::{NameOutcome, Name, NameOp};
 use crate::real::clock;
 
 const NAMES: u8 = 5;
@@ -21,12 +21,12 @@ fn text(name: Name) -> String {
 pub(super) fn run(mut program: Program) {
     let home = home_of(&program.mount, program.actor);
     while !program.shared.is_quiet() {
-        one(&mut program, &home);
-        program.rest();
+        step(&mut program, &home);
+        program.pause();
     }
 }
 
-fn one(program: &mut Program, home: &Path) {
+fn step(program: &mut Program, home: &Path) {
     let name = |program: &mut Program| Name::try_from(program.rng.below(u64::from(NAMES))).unwrap_or(0);
     let first = name(program);
     let op = match program.rng.below(10) {
@@ -36,11 +36,11 @@ fn one(program: &mut Program, home: &Path) {
         8 => return sync(&program.shared, program.actor, home),
         _ => NameOp::Lookup(first),
     };
-    ask(&program.shared, program.actor, program.actor, home, op);
+    run_op(&program.shared, program.actor, program.actor, home, op);
 }
 
 /// Runs an operation and records it in the model of `owner`'s directory. Returns its result, if that is known.
-fn ask(shared: &Shared, actor: Actor, owner: Actor, home: &Path, op: NameOp) -> Option<Answer> {
+fn run_op(shared: &Shared, actor: Actor, owner: Actor, home: &Path, op: NameOp) -> Option<NameOutcome> {
     // Use a descriptor: while the client is down, the path leads to the empty directory under the mount point.
     let opened =
         shared.call(actor, Kind::Name, format!("opens {}", home.display()), || File::open(home)).ok()?;
@@ -53,14 +53,14 @@ fn ask(shared: &Shared, actor: Actor, owner: Actor, home: &Path, op: NameOp) -> 
         }
     }
     let what = format!("{op:?} in {}", home.display());
-    let answer = answer_of(&shared.call(actor, Kind::Name, what, || perform(&dir, op)));
+    let outcome = outcome_of(&shared.call(actor, Kind::Name, what, || perform(&dir, op)));
     let mut record = shared.record();
     let at = record.history.tick();
-    let believed = clock::now() < record.believed_until;
+    let may_be_cached = clock::now() < record.cached_until;
     let directory = record.directories.get_mut(&owner)?;
-    let wrong = match answer {
-        Some(answer) if believed => directory.answered_by_belief(at, op, answer),
-        Some(answer) => directory.answered(at, op, answer),
+    let wrong = match outcome {
+        Some(outcome) if may_be_cached => directory.check_cached_outcome(at, op, outcome),
+        Some(outcome) => directory.check_outcome(at, op, outcome),
         None => {
             directory.unknown(op);
             None
@@ -70,7 +70,7 @@ fn ask(shared: &Shared, actor: Actor, owner: Actor, home: &Path, op: NameOp) -> 
         wrong.what = format!("{actor:?} in the directory of {owner:?}: {}", wrong.what);
         record.violations.push(wrong);
     }
-    answer
+    outcome
 }
 
 fn sync(shared: &Shared, actor: Actor, home: &Path) {
@@ -100,11 +100,11 @@ fn perform(dir: &Path, op: NameOp) -> io::Result<Option<u64>> {
 }
 
 /// Converts a result for the model. Returns `None` if the outcome is unknown.
-fn answer_of(result: &io::Result<Option<u64>>) -> Option<Answer> {
+fn outcome_of(result: &io::Result<Option<u64>>) -> Option<NameOutcome> {
     match result {
-        Ok(ino) => Some(Answer::Done(*ino)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Some(Answer::NotFound),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Some(Answer::Exists),
+        Ok(ino) => Some(NameOutcome::Done(*ino)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Some(NameOutcome::NotFound),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Some(NameOutcome::Exists),
         Err(_) => None,
     }
 }
@@ -124,11 +124,11 @@ pub fn look_up_all(
     shared.call(actor, Kind::Name, what, || File::open(&home)?.sync_all())?;
     let mut names = BTreeMap::new();
     for name in 0..NAMES {
-        match ask(shared, actor, owner, &home, NameOp::Lookup(name)) {
-            Some(Answer::Done(Some(ino))) => {
+        match run_op(shared, actor, owner, &home, NameOp::Lookup(name)) {
+            Some(NameOutcome::Done(Some(ino))) => {
                 names.insert(name, ino);
             }
-            Some(Answer::Done(None) | Answer::NotFound | Answer::Exists) => {}
+            Some(NameOutcome::Done(None) | NameOutcome::NotFound | NameOutcome::Exists) => {}
             None => anyhow::bail!("looking up {} gets no answer", home.join(text(name)).display()),
         }
     }

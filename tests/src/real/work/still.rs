@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{Advice, fadvise};
 
 use super::{Kind, Program, offset_of, path_of};
-use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
+use crate::model::stamp::{Found, SECTOR, Stamp, fill, parse_sector};
 use crate::model::{FileNum, Violation};
 
 /// The same size as the files that are written.
@@ -21,7 +21,7 @@ const STAMP: Stamp = Stamp(u64::MAX);
 ///
 /// # Errors
 /// When a call on the mount fails.
-pub fn write_still(mount: &Path, file: FileNum) -> anyhow::Result<()> {
+pub fn write_idle(mount: &Path, file: FileNum) -> anyhow::Result<()> {
     let handle = File::create_new(path_of(mount, file))?;
     handle.write_all_at(&fill(STAMP, file, 0, SECTORS), offset_of(file, 0))?;
     Ok(handle.sync_all()?)
@@ -29,24 +29,24 @@ pub fn write_still(mount: &Path, file: FileNum) -> anyhow::Result<()> {
 
 pub(super) fn run(mut program: Program) {
     while !program.shared.is_quiet() {
-        one(&mut program);
-        program.rest();
+        step(&mut program);
+        program.pause();
     }
 }
 
-fn one(program: &mut Program) {
+fn step(program: &mut Program) {
     let at = usize::try_from(program.rng.below(program.files.len() as u64)).unwrap_or(0);
     let Some(file) = program.files.get(at).map(|file| file.num) else { return };
     let first = program.rng.below(SECTORS / AT_ONCE) * AT_ONCE;
     let path = path_of(&program.mount, file);
     let mut bytes = [0; SECTOR * 16];
     let what = format!("reads {file:?} at {first}, which nobody writes");
-    let read = program.shared.call(program.actor, Kind::Still, what, || {
+    let read = program.shared.call(program.actor, Kind::Idle, what, || {
         let handle = File::open(path)?;
         fadvise(&handle, 0, None, Advice::DontNeed)?;
         handle.read_exact_at(&mut bytes, offset_of(file, first))
     });
-    let right = |(sector, bytes): (u64, &[u8])| look(bytes, file, sector) == Found::Stamp(STAMP);
+    let right = |(sector, bytes): (u64, &[u8])| parse_sector(bytes, file, sector) == Found::Stamp(STAMP);
     if read.is_ok() && !(first..).zip(bytes.chunks(SECTOR)).all(right) {
         let what = format!("{:?} read {file:?} at {first}: other bytes than were synced", program.actor);
         program.shared.record().violations.push(Violation::new("durable", None, what));

@@ -10,7 +10,7 @@ use dfs_proto::ids::{BootId, ServerNum};
 use dfs_proto::security::Authn;
 
 use super::queue::Due;
-use super::{Event, Fabric, Happening, Life, Node};
+use super::{Event, Fabric, NodeEvent, Incarnation, Node};
 
 /// Identifies a connection. Numbers are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
@@ -24,7 +24,7 @@ pub struct DialRef(pub u64);
 
 /// The identity that the dialling end presents.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct Origin {
     pub node: Node,
     pub role: Role,
     pub name: String,
@@ -58,7 +58,7 @@ const LISTENER: usize = 1;
 #[derive(Debug)]
 struct Conn {
     nodes: [Node; 2],
-    lives: [Life; 2],
+    incarnations: [Incarnation; 2],
     /// The credential of each end when it was dialled.
     authn: [Authn; 2],
     open: [bool; 2],
@@ -84,9 +84,9 @@ pub struct Transit(Step);
 #[derive(Debug)]
 enum Step {
     /// The first packet of a connection reaches the listener.
-    Knock {
+    Connect {
         conn: ConnRef,
-        who: Who,
+        origin: Origin,
     },
     Arrive {
         conn: ConnRef,
@@ -112,7 +112,7 @@ enum Step {
 #[derive(Debug)]
 struct Call {
     node: Node,
-    life: Life,
+    incarnation: Incarnation,
     conn: Option<(ConnRef, usize)>,
     deadline: Due,
 }
@@ -152,14 +152,14 @@ fn frame_of(out: Outgoing, call: CallId, flags: Flags, deadline_ms: u32) -> Fram
 }
 
 impl Fabric {
-    /// Dials; [`Happening::Dialled`] follows.
-    pub fn dial(&mut self, who: Who, to: Node) -> DialRef {
+    /// Dials; [`NodeEvent::Dialled`] follows.
+    pub fn dial(&mut self, origin: Origin, to: Node) -> DialRef {
         let dial = DialRef(self.conns.number());
         let conn = ConnRef(self.conns.number());
-        let from = who.node;
+        let from = origin.node;
         let entry = Conn {
             nodes: [from, to],
-            lives: [self.life(from), Life::default()],
+            incarnations: [self.incarnation(from), Incarnation::default()],
             authn: [from, to].map(|node| self.identities.get(&node).copied().unwrap_or_default()),
             open: [true, false],
             last_us: [0, 0],
@@ -169,12 +169,12 @@ impl Fabric {
         self.conns.conns.insert(conn, entry);
         let over = Step::DialOver { conn, dial, refused: false };
         self.at(DIAL_LIMIT_US, Event::Net(Transit(over)));
-        let way = self.way_us(from, to);
-        self.at(way, Event::Net(Transit(Step::Knock { conn, who })));
+        let latency = self.latency_us(from, to);
+        self.at(latency, Event::Net(Transit(Step::Connect { conn, origin })));
         dial
     }
 
-    /// Sends a request; [`Happening::Answered`] follows, within the deadline.
+    /// Sends a request; [`NodeEvent::CallEnded`] follows, within the deadline.
     pub fn call(&mut self, node: Node, conn: ConnRef, out: Outgoing, deadline_us: u64) -> CallRef {
         let call = self.new_call(node, deadline_us);
         self.start_call(call, conn, out, deadline_us);
@@ -184,9 +184,9 @@ impl Fabric {
     /// Creates a call that has no connection yet, and starts its deadline.
     pub(super) fn new_call(&mut self, node: Node, deadline_us: u64) -> CallRef {
         let call = CallRef(self.conns.number());
-        let life = self.life(node);
+        let incarnation = self.incarnation(node);
         let deadline = self.add(deadline_us, Event::Net(Transit(Step::Deadline { call })));
-        self.conns.calls.insert(call, Call { node, life, conn: None, deadline });
+        self.conns.calls.insert(call, Call { node, incarnation, conn: None, deadline });
         call
     }
 
@@ -204,9 +204,9 @@ impl Fabric {
 
     /// Ends a call; a late reply is dropped.
     pub(super) fn end_call(&mut self, call: CallRef, end: CallEnd) {
-        if let Some(Call { node, life, deadline, .. }) = self.conns.calls.remove(&call) {
+        if let Some(Call { node, incarnation, deadline, .. }) = self.conns.calls.remove(&call) {
             self.queue.cancel(deadline);
-            self.at(0, Event::To { node, life, what: Happening::Answered { call, end } });
+            self.at(0, Event::To { node, incarnation, what: NodeEvent::CallEnded { call, end } });
         }
     }
 
@@ -276,7 +276,7 @@ impl Fabric {
     /// Handles a network event.
     pub fn transit(&mut self, Transit(step): Transit) {
         match step {
-            Step::Knock { conn, who } => self.knock(conn, who),
+            Step::Connect { conn, origin } => self.on_connect(conn, origin),
             Step::Arrive { conn, to, item } => self.arrive(conn, to, item),
             Step::DialOver { conn, dial, refused } => self.dial_over(conn, dial, refused),
             Step::Deadline { call } => self.end_call(call, CallEnd::Deadline),
@@ -284,7 +284,7 @@ impl Fabric {
         }
     }
 
-    fn knock(&mut self, conn: ConnRef, who: Who) {
+    fn on_connect(&mut self, conn: ConnRef, origin: Origin) {
         let Some([from, to]) = self.conns.conns.get(&conn).map(|conn| conn.nodes) else { return };
         if self.cuts.is_cut(from, to) || self.cuts.is_cut(to, from) {
             return;
@@ -294,17 +294,17 @@ impl Fabric {
             if self.has_kernel(to)
                 && let Some(dial) = self.conns.conns.get(&conn).and_then(|conn| conn.dial)
             {
-                let way = self.way_us(to, from);
-                self.at(way, Event::Net(Transit(Step::DialOver { conn, dial, refused: true })));
+                let latency = self.latency_us(to, from);
+                self.at(latency, Event::Net(Transit(Step::DialOver { conn, dial, refused: true })));
             }
             return;
         }
-        let life = self.life(to);
+        let incarnation = self.incarnation(to);
         if let Some(entry) = self.conns.conns.get_mut(&conn) {
-            entry.lives[LISTENER] = life;
+            entry.incarnations[LISTENER] = incarnation;
             entry.open[LISTENER] = true;
         }
-        self.at(0, Event::To { node: to, life, what: Happening::Opened { conn, who } });
+        self.at(0, Event::To { node: to, incarnation, what: NodeEvent::Opened { conn, origin } });
     }
 
     /// Accepts a connection in the listener's process. Only then does the dial succeed.
@@ -319,11 +319,11 @@ impl Fabric {
             return;
         };
         entry.dial = None;
-        let (node, life) = (entry.nodes[DIALLER], entry.lives[DIALLER]);
+        let (node, incarnation) = (entry.nodes[DIALLER], entry.incarnations[DIALLER]);
         self.send(conn, DIALLER, Item::End);
         self.shut(conn, DIALLER, false);
-        let what = Happening::Dialled { dial, conn: None, refused };
-        self.at(0, Event::To { node, life, what });
+        let what = NodeEvent::Dialled { dial, conn: None, refused };
+        self.at(0, Event::To { node, incarnation, what });
     }
 
     fn arrive(&mut self, conn: ConnRef, to: usize, item: Item) {
@@ -336,31 +336,31 @@ impl Fabric {
         if !entry.open[to] {
             return;
         }
-        let life = entry.lives[to];
+        let incarnation = entry.incarnations[to];
         match item {
             Item::Welcome => {
                 let Some(dial) = entry.dial.take() else { return };
-                let what = Happening::Dialled { dial, conn: Some(conn), refused: false };
-                self.at(0, Event::To { node, life, what });
+                let what = NodeEvent::Dialled { dial, conn: Some(conn), refused: false };
+                self.at(0, Event::To { node, incarnation, what });
             }
             Item::End => self.shut(conn, to, true),
             Item::Frame(frame) if frame.header.is_reply() => {
                 self.end_call(CallRef(frame.header.call.0), CallEnd::Reply(frame));
             }
             Item::Frame(frame) => {
-                self.at(0, Event::To { node, life, what: Happening::Frame { conn, frame } })
+                self.at(0, Event::To { node, incarnation, what: NodeEvent::Frame { conn, frame } })
             }
         }
     }
 
-    /// Closes one end and fails its calls. With `tell`, the node gets a `Closed` event.
-    fn shut(&mut self, conn: ConnRef, side: usize, tell: bool) {
+    /// Closes one end and fails its calls. With `report`, the node gets a `Closed` event.
+    fn shut(&mut self, conn: ConnRef, side: usize, report: bool) {
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
         if !entry.open[side] {
             return;
         }
         entry.open[side] = false;
-        let (node, life) = (entry.nodes[side], entry.lives[side]);
+        let (node, incarnation) = (entry.nodes[side], entry.incarnations[side]);
         let dial = if side == DIALLER { entry.dial.take() } else { None };
         if entry.open == [false, false] && entry.dial.is_none() {
             self.conns.conns.remove(&conn);
@@ -372,10 +372,10 @@ impl Fabric {
             self.end_call(call, CallEnd::Closed);
         }
         if let Some(dial) = dial {
-            let what = Happening::Dialled { dial, conn: None, refused: false };
-            self.at(0, Event::To { node, life, what });
-        } else if tell {
-            self.at(0, Event::To { node, life, what: Happening::Closed { conn } });
+            let what = NodeEvent::Dialled { dial, conn: None, refused: false };
+            self.at(0, Event::To { node, incarnation, what });
+        } else if report {
+            self.at(0, Event::To { node, incarnation, what: NodeEvent::Closed { conn } });
         }
     }
 
@@ -399,7 +399,7 @@ impl Fabric {
     fn send(&mut self, conn: ConnRef, from: usize, item: Item) {
         let to = 1 - from;
         let Some(nodes) = self.conns.conns.get(&conn).map(|entry| entry.nodes) else { return };
-        let arrives = self.now_us + self.way_us(nodes[from], nodes[to]);
+        let arrives = self.now_us + self.latency_us(nodes[from], nodes[to]);
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
         let arrives = arrives.max(entry.last_us[to]);
         entry.last_us[to] = arrives;
@@ -408,7 +408,7 @@ impl Fabric {
     }
 
     /// Draws the latency of a packet.
-    fn way_us(&mut self, from: Node, to: Node) -> u64 {
+    fn latency_us(&mut self, from: Node, to: Node) -> u64 {
         if self.same_host(from, to) {
             return LOCAL_US + self.rng.below(LOCAL_US);
         }

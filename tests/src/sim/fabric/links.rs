@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dfs_proto::frame::Outgoing;
 
-use super::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node, Who};
+use super::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node, Origin};
 
 #[derive(Debug)]
 enum Link {
@@ -29,27 +29,27 @@ impl Links {
     pub fn call(
         &mut self,
         fabric: &mut Fabric,
-        who: &Who,
+        origin: &Origin,
         to: Node,
         out: Outgoing,
         deadline_us: u64,
     ) -> CallRef {
-        let call = fabric.new_call(who.node, deadline_us);
-        self.send(fabric, who, to, Waiting::Call { call, out, deadline_us });
+        let call = fabric.new_call(origin.node, deadline_us);
+        self.send(fabric, origin, to, Waiting::Call { call, out, deadline_us });
         call
     }
 
     /// Sends a one-way message.
-    pub fn notify(&mut self, fabric: &mut Fabric, who: &Who, to: Node, out: Outgoing) {
-        self.send(fabric, who, to, Waiting::Notify(out));
+    pub fn notify(&mut self, fabric: &mut Fabric, origin: &Origin, to: Node, out: Outgoing) {
+        self.send(fabric, origin, to, Waiting::Notify(out));
     }
 
-    fn send(&mut self, fabric: &mut Fabric, who: &Who, to: Node, what: Waiting) {
+    fn send(&mut self, fabric: &mut Fabric, origin: &Origin, to: Node, what: Waiting) {
         match self.links.get_mut(&to) {
-            Some(Link::Open(conn)) if fabric.is_open(who.node, *conn) => start(fabric, who.node, *conn, what),
+            Some(Link::Open(conn)) if fabric.is_open(origin.node, *conn) => start(fabric, origin.node, *conn, what),
             Some(Link::Dialling { waiting, .. }) => waiting.push(what),
             Some(Link::Open(_)) | None => {
-                let dial = fabric.dial(who.clone(), to);
+                let dial = fabric.dial(origin.clone(), to);
                 self.links.insert(to, Link::Dialling { dial, waiting: vec![what] });
             }
         }

@@ -25,24 +25,24 @@ impl Queue {
     pub(super) fn add(&mut self, at_us: u64, event: Event) -> Due {
         self.next += 1;
         let due = Due { at_us, number: self.next };
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.events[place] = Some(event);
-                place
+        let slot = match self.free.pop() {
+            Some(slot) => {
+                self.events[slot] = Some(event);
+                slot
             }
             None => {
                 self.events.push(Some(event));
                 self.events.len() - 1
             }
         };
-        self.order.insert(due, place);
+        self.order.insert(due, slot);
         due
     }
 
     /// Cancels an event. Does nothing if it has already happened.
     pub(super) fn cancel(&mut self, due: Due) {
-        if let Some(place) = self.order.remove(&due) {
-            self.take(place);
+        if let Some(slot) = self.order.remove(&due) {
+            self.take(slot);
         }
     }
 
@@ -53,12 +53,12 @@ impl Queue {
     /// Takes the next event, if it is due by `until_us`.
     pub(super) fn pop(&mut self, until_us: u64) -> Option<(u64, Event)> {
         let first = self.order.first_entry().filter(|first| first.key().at_us <= until_us)?;
-        let (due, place) = first.remove_entry();
-        self.take(place).map(|event| (due.at_us, event))
+        let (due, slot) = first.remove_entry();
+        self.take(slot).map(|event| (due.at_us, event))
     }
 
-    fn take(&mut self, place: usize) -> Option<Event> {
-        self.free.push(place);
-        self.events[place].take()
+    fn take(&mut self, slot: usize) -> Option<Event> {
+        self.free.push(slot);
+        self.events[slot].take()
     }
 }

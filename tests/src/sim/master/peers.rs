@@ -11,24 +11,24 @@ use dfs_proto::frame::Outgoing;
 use dfs_proto::request::Op;
 
 use super::{Master, Running, TIMER_FETCH};
-use crate::sim::fabric::{Fabric, Happening, Node, Who};
+use crate::sim::fabric::{Fabric, NodeEvent, Node, Origin};
 use crate::sim::node_of_address;
 
 impl Master {
     /// Returns the member whose checkpoint is to be read, if the event ends a transfer.
-    pub(in crate::sim) fn fetch_source(&self, what: &Happening) -> Option<Node> {
+    pub(in crate::sim) fn fetch_source(&self, what: &NodeEvent) -> Option<Node> {
         let (source, _) = self.running.as_ref()?.fetching?;
-        matches!(what, Happening::Timer(TIMER_FETCH)).then_some(source)
+        matches!(what, NodeEvent::Timer(TIMER_FETCH)).then_some(source)
     }
 }
 
 impl Running {
     pub(super) fn send_peer(&mut self, fabric: &mut Fabric, address: &str, envelope: &Envelope) {
-        let who =
-            Who { node: self.node, role: Role::Master, name: "master".to_owned(), server: None, boot: None };
+        let origin =
+            Origin { node: self.node, role: Role::Master, name: "master".to_owned(), server: None, boot: None };
         // The real transport drops messages while it reconnects or its queue is full.
         if let Some(to) = node_of_address(address).filter(|to| *to != self.node && !fabric.one_in(200)) {
-            self.peers.notify(fabric, &who, to, Outgoing::new(Op::Replicate).with_meta(envelope.encode()));
+            self.peers.notify(fabric, &origin, to, Outgoing::new(Op::Replicate).with_meta(envelope.encode()));
         }
     }
 

@@ -99,7 +99,7 @@ async fn run_phase(shared: &Arc<Shared>, during: &mut String) -> anyhow::Result<
     let mut phase = step(shared, "create the samples", Phase::prepare(shared)).await?;
     let bad = step(shared, "choose the fault", BadServer::choose(&mut phase)).await?;
     step(shared, "fill the trash", phase.fill_trash()).await?;
-    bad.strike(shared);
+    bad.inject(shared);
     *during = bad.to_string();
     if phase.rng.below(3) == 0 {
         during.push_str(", with a restart of the leader");
@@ -151,15 +151,15 @@ impl Phase {
                     phase.frozen.push(dir);
                 }
                 Feature::Trash => {
-                    _ = phase.tool.ask(&SetTrash { dir: dir.ino, keep_s: Some(86_400) }).await?
+                    _ = phase.tool.request(&SetTrash { dir: dir.ino, keep_s: Some(86_400) }).await?
                 }
                 Feature::Quota => {
                     let limit = Limit { bytes: Some(QUOTA_BYTES), inodes: None };
-                    phase.tool.ask(&SetQuota { subject: Subject::Directory(dir.ino), limit }).await?;
+                    phase.tool.request(&SetQuota { subject: Subject::Directory(dir.ino), limit }).await?;
                 }
             }
         }
-        phase.tool.ask(&DeleteSnapshot { id }).await?;
+        phase.tool.request(&DeleteSnapshot { id }).await?;
         Ok(phase)
     }
 
@@ -179,7 +179,7 @@ impl Phase {
             let token = self.rng.bits();
             let name = format!("s{token}");
             if let Ok(created) =
-                self.tool.ask(&CreateSnapshot { root, name: Some(name_of(&name)), token }).await
+                self.tool.request(&CreateSnapshot { root, name: Some(name_of(&name)), token }).await
             {
                 let snapshots = self.client.lookup(root, SNAPSHOTS_DIR, ROOT).await?.ino;
                 let view = self.client.lookup(snapshots, name.as_bytes(), ROOT).await?.ino;
@@ -198,7 +198,7 @@ impl Phase {
             name: Some(name_of(name)),
             exclusive: false,
         };
-        while !self.tool.ask(&request).await?.done {}
+        while !self.tool.request(&request).await?.done {}
         Ok(self.client.lookup(self.top, name.as_bytes(), ROOT).await?.ino)
     }
 
@@ -221,7 +221,7 @@ impl Phase {
     async fn restore_trash(&mut self) -> anyhow::Result<()> {
         let dir = self.trash_dir()?.ino;
         loop {
-            let listed = self.tool.ask(&ListTrash { dir, rest: Vec::new(), from: 0 }).await?.entries;
+            let listed = self.tool.request(&ListTrash { dir, rest: Vec::new(), from: 0 }).await?.entries;
             let files = listed.into_iter().filter(|entry| entry.kind == FileKind::File);
             let undelete = |entry: TrashEntry| {
                 let name = entry.path.rsplit(|byte| *byte == b'/').next().unwrap_or_default().to_vec().into();
@@ -231,7 +231,7 @@ impl Phase {
             if entries.is_empty() {
                 return Ok(());
             }
-            let results = self.tool.ask(&RestoreTrash { entries }).await?.results;
+            let results = self.tool.request(&RestoreTrash { entries }).await?.results;
             // A request that is repeated after a failover no longer finds its entries.
             let is_expected =
                 |status: &Status| matches!(*status, Status::Ok | Status::Recovering | Status::NotFound);

@@ -63,9 +63,9 @@ impl Tool {
     }
 
     /// Repeats a request until the master grants or refuses it.
-    pub(super) async fn ask<R: Request>(&mut self, request: &R) -> Result<R::Reply, NetError> {
+    pub(super) async fn request<R: Request>(&mut self, request: &R) -> Result<R::Reply, NetError> {
         loop {
-            match self.operator.ask_within(request, DEADLINE).await {
+            match self.operator.request_within(request, DEADLINE).await {
                 Err(NetError::Status(
                     Status::Recovering | Status::Recalling | Status::Overloaded | Status::NotLeader,
                     _,
@@ -81,7 +81,7 @@ impl Tool {
 
     /// Sends a request that no fault gives the master a reason to refuse.
     pub(super) async fn demand<R: Request + std::fmt::Debug>(&mut self, request: &R) -> Option<R::Reply> {
-        let result = self.ask(request).await;
+        let result = self.request(request).await;
         let refused =
             |error| self.shared.act(|world| world.violate("cause", format!("{request:?}: {error}")));
         result.map_err(refused).ok()
@@ -141,10 +141,10 @@ impl Tool {
         let (began, may_fail) = self.shared.act(|world| {
             let began = world.history.tick();
             world.note([104, began.0, root.0], || format!("snapshot s{} of {root} is requested", began.0));
-            (began, world.faults_strike && !world.quiet)
+            (began, world.injects_faults && !world.quiet)
         });
         let request = CreateSnapshot { root, name: Some(name_of(&format!("s{}", began.0))), token: began.0 };
-        let result = if may_fail { self.ask(&request).await.ok() } else { self.demand(&request).await };
+        let result = if may_fail { self.request(&request).await.ok() } else { self.demand(&request).await };
         self.shared.act(|world| {
             let during = began..world.history.tick();
             world.note([105, began.0, during.end.0], || format!("snapshot during {during:?}: {result:?}"));

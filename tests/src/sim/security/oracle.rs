@@ -9,7 +9,7 @@ use dfs_proto::security::{Authn, allows};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::sim::fabric::{CallEnd, CallRef, Happening, Node};
+use crate::sim::fabric::{CallEnd, CallRef, NodeEvent, Node};
 use crate::sim::world::World;
 
 #[derive(Debug, Default)]
@@ -41,9 +41,9 @@ impl Revocations {
 
 impl World {
     /// Checks an event before `node` handles it.
-    pub(in crate::sim) fn watch_security(&mut self, node: Node, what: &Happening) {
+    pub(in crate::sim) fn watch_security(&mut self, node: Node, what: &NodeEvent) {
         match what {
-            Happening::Frame { conn, frame } => {
+            NodeEvent::Frame { conn, frame } => {
                 let (sender, op) = (self.fabric.peer_authn(node, *conn), frame.header.op);
                 // A local admin's `Join` stands for the driver's, and an unknown sender's connection has closed.
                 let Some(sender @ Authn::Principal(identity)) = sender else { return };
@@ -56,7 +56,7 @@ impl World {
                     self.revocations.late_calls += 1;
                 }
             }
-            Happening::Answered { call, end } => {
+            NodeEvent::CallEnded { call, end } => {
                 if let (Some(by), CallEnd::Reply(reply)) = (self.revocations.late.remove(call), end)
                     && reply.header.status == Status::Ok
                 {
@@ -79,7 +79,7 @@ impl World {
             Node::Server(_) => {
                 op == Op::Read
                     && since_us > self.master_config.server_lease_ms * 1_020
-                    && !self.fabric.stood_still(node, Micros(1))
+                    && !self.fabric.stalled_since(node, Micros(1))
             }
             Node::Client(_) => false,
         }

@@ -56,14 +56,14 @@ enum MasterCall {
     Heartbeat,
     Learner(LearnerReady),
     /// A call whose reply is ignored.
-    Told,
+    Report,
 }
 
 impl Running {
     pub(super) fn dial_master(&mut self, fabric: &mut Fabric) {
         if self.master.conn.is_none() && self.master.dial.is_none() {
             let leader = fabric.find_leader();
-            self.master.dial = Some(fabric.dial(self.who.clone(), leader));
+            self.master.dial = Some(fabric.dial(self.origin.clone(), leader));
         }
     }
 
@@ -80,7 +80,7 @@ impl Running {
         self.master.conn = conn;
         match conn {
             Some(_) => {
-                self.tell_master(fabric, encoded(&FindLeader {}));
+                self.report_to_master(fabric, encoded(&FindLeader {}));
                 match fabric.identities.contains_key(&self.node) {
                     true => self.call_master(fabric, encoded(&WatchTrust {}), MasterCall::WatchTrust),
                     false => self.register(fabric),
@@ -121,8 +121,8 @@ impl Running {
         }
     }
 
-    pub(super) fn tell_master(&mut self, fabric: &mut Fabric, out: Outgoing) {
-        self.call_master(fabric, out, MasterCall::Told);
+    pub(super) fn report_to_master(&mut self, fabric: &mut Fabric, out: Outgoing) {
+        self.call_master(fabric, out, MasterCall::Report);
     }
 
     pub(super) fn learner_ready(&mut self, fabric: &mut Fabric, ready: LearnerReady) {
@@ -139,7 +139,7 @@ impl Running {
             boot: self.boot,
             os_boot: self.context.os_boot,
             hb_ctr: self.store.hb_ctr(),
-            name: self.who.name.clone(),
+            name: self.origin.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             tcp: super::super::address_of(self.node),
             unix: None,
@@ -154,12 +154,12 @@ impl Running {
 
     fn disk_report(&self, fabric: &Fabric) -> DiskReport {
         let space = self.store.space().ok();
-        let told = fabric.disks_of.map(|bytes| bytes * if self.node_is_odd() { 2 } else { 1 });
+        let reported_bytes = fabric.disks_of.map(|bytes| bytes * if self.node_is_odd() { 2 } else { 1 });
         DiskReport {
             disk: self.disk_id,
             path: "sim".into(),
-            total_bytes: told.or(space.as_ref().map(|space| space.total)).unwrap_or(0),
-            free_bytes: told
+            total_bytes: reported_bytes.or(space.as_ref().map(|space| space.total)).unwrap_or(0),
+            free_bytes: reported_bytes
                 .map(|bytes| bytes / 2)
                 .or(space.as_ref().map(|space| space.free.saturating_sub(space.reserve)))
                 .unwrap_or(0),
@@ -172,15 +172,15 @@ impl Running {
     }
 
     fn node_is_odd(&self) -> bool {
-        matches!(self.node, Node::Server(place) if place % 2 == 1)
+        matches!(self.node, Node::Server(index) if index % 2 == 1)
     }
 
-    pub(super) fn master_answered(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
+    pub(super) fn on_master_reply(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
         let Some(what) = self.master.calls.remove(&call) else { return };
         let reply = match end {
             CallEnd::Reply(frame) => frame,
             CallEnd::Deadline | CallEnd::Unreachable { .. } | CallEnd::Closed => {
-                if !matches!(what, MasterCall::Learner(_) | MasterCall::Told) {
+                if !matches!(what, MasterCall::Learner(_) | MasterCall::Report) {
                     self.hang_up(fabric);
                 }
                 return;
@@ -217,13 +217,13 @@ impl Running {
                 self.hang_up(fabric);
             }
             MasterCall::Learner(report) => self.step(fabric, Input::LearnerReportReply { report, status }),
-            MasterCall::Told => {}
+            MasterCall::Report => {}
         }
     }
 
     fn registered(&mut self, fabric: &mut Fabric, body: Registered) {
         fabric.name_server(body.num, self.node);
-        self.who.server = Some(body.num);
+        self.origin.server = Some(body.num);
         self.master.registered = Some(body.clone());
         self.oracle.registered(body.term);
         self.master.registration += 1;
@@ -259,14 +259,14 @@ impl Running {
     /// Returns a made-up load, since a simulation has no real one. In runs with heat, servers take turns: two in four
     /// are idle, and the others are busy.
     fn load(&self, fabric: &Fabric) -> ServerLoad {
-        let Node::Server(place) = self.node else { return ServerLoad::default() };
+        let Node::Server(index) = self.node else { return ServerLoad::default() };
         if !fabric.heat {
             // Rebalancing is paced by a share of the capacity.
             let capacity_bytes_per_s = if fabric.disks_of.is_some() { 100_000_000 } else { 0 };
             return ServerLoad { capacity_bytes_per_s, ..ServerLoad::default() };
         }
         let turn = fabric.now_us() / IDLE_TURN_US;
-        let idle = (turn + u64::from(place)) % 4 < 2;
+        let idle = (turn + u64::from(index)) % 4 < 2;
         let utilisation_permille = if idle { 100 } else { 900 };
         ServerLoad { utilisation_permille, capacity_bytes_per_s: 100_000_000, ..ServerLoad::default() }
     }
@@ -292,7 +292,7 @@ impl Running {
             self.master.beating = false;
             return;
         };
-        let again = registered.heartbeat_ms * 1000;
+        let interval_us = registered.heartbeat_ms * 1000;
         fabric.beats_during_inventory += u64::from(!registered.continued && self.master.unlisted.is_some());
         self.measure(fabric);
         let t_send = self.now(fabric);
@@ -312,6 +312,6 @@ impl Running {
             copy: CopyReport::default(),
         };
         self.call_master(fabric, encoded(&heartbeat), MasterCall::Heartbeat);
-        self.later(fabric, again, Todo::Heartbeat);
+        self.later(fabric, interval_us, Todo::Heartbeat);
     }
 }

@@ -49,11 +49,11 @@ impl Oracle {
     }
 
     /// Returns the send time of the heartbeat that obtained the lease, if that lease is still valid.
-    pub(super) fn serves_by(&self, now: Micros) -> Option<Micros> {
+    pub(super) fn lease_sent_at(&self, now: Micros) -> Option<Micros> {
         self.lease.filter(|lease| now < lease.until).map(|lease| lease.sent)
     }
 
-    pub(super) fn asked(&mut self, call: CallToken, input: &Input) {
+    pub(super) fn on_request(&mut self, call: CallToken, input: &Input) {
         let term = match input {
             Input::Apply { body, .. } => body.term,
             Input::Fence { body, .. } => body.term,
@@ -70,7 +70,7 @@ impl Oracle {
     }
 
     /// Checks a reply, and returns the violated invariant with a description.
-    pub(super) fn answers(
+    pub(super) fn check_reply(
         &mut self,
         now: Micros,
         call: CallToken,
@@ -88,7 +88,7 @@ impl Oracle {
     /// Checks that the server has a lease when it returns data or acknowledges a write.
     pub(super) fn served(&self, now: Micros, chunk: ChunkId) -> Option<(&'static str, String)> {
         let lease = self.lease;
-        let over = self.serves_by(now).is_none();
+        let over = self.lease_sent_at(now).is_none();
         over.then(|| ("I6", format!("serves {chunk} at {now:?} by the lease {lease:?}")))
     }
 }

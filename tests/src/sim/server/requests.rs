@@ -47,7 +47,7 @@ impl Running {
         }
         if header.op == Op::AskMend {
             if let Ok(ask) = frame.decode::<AskMend>() {
-                self.step(fabric, Input::AskMend(ask));
+                self.step(fabric, Input::RequestRepair(ask));
             }
             return;
         }
@@ -67,19 +67,19 @@ impl Running {
             }
         };
         match input {
-            Asked::Input(input) => {
-                self.oracle.asked(call, &input);
+            Decoded::Input(input) => {
+                self.oracle.on_request(call, &input);
                 self.step(fabric, input);
             }
-            Asked::Read(request) => {
+            Decoded::Read(request) => {
                 self.reads.insert(call, request);
                 self.begin_read(fabric, call, request);
             }
-            Asked::Copy(copy, holder) => match fabric.server_of(copy.from.server) {
+            Decoded::Copy(copy, holder) => match fabric.server_of(copy.from.server) {
                 Some(node) => {
                     let (out, limit_us) = (relay::read_of(&copy, holder), relay::SOURCE_LIMIT_MS * 1000);
                     self.copies.insert(
-                        self.peers.call(fabric, &self.who, node, out, limit_us),
+                        self.peers.call(fabric, &self.origin, node, out, limit_us),
                         (call, copy, holder),
                     );
                 }
@@ -91,7 +91,7 @@ impl Running {
     fn data_map(&mut self, fabric: &mut Fabric, frame: &Frame, peer: Authn) -> Result<Outgoing, Status> {
         let (capability, _) = Capability::from_bytes(&frame.meta).ok_or(Status::Malformed)?;
         let capability = self.core.unbind(capability, peer.principal());
-        let (stamp, disk) = self.core.may_tell_data(self.now(fabric), &capability)?;
+        let (stamp, disk) = self.core.check_data_map(self.now(fabric), &capability)?;
         let bits = disk.map(|_| self.store.data_map(capability.chunk)).transpose();
         let bits = bits.map_err(|error| error.status())?.unwrap_or_default();
         Ok(Outgoing::reply_to(&frame.header)
@@ -99,14 +99,14 @@ impl Running {
             .with_meta(bits.into()))
     }
 
-    pub(super) fn source_answered(
+    pub(super) fn on_source_reply(
         &mut self,
         fabric: &mut Fabric,
         call: CallToken,
         (copy, holder): (&CopyRange, Option<PrincipalId>),
         end: CallEnd,
     ) {
-        let write = if let CallEnd::Reply(answer) = end { relay::write_of(copy, &answer) } else { None };
+        let write = if let CallEnd::Reply(frame) = end { relay::write_of(copy, &frame) } else { None };
         match write {
             Some((mut meta, payload)) => {
                 meta.capability = self.core.unbind(meta.capability, holder);
@@ -116,7 +116,7 @@ impl Running {
         }
     }
 
-    fn input_of(&self, call: CallToken, frame: Frame, peer: Authn) -> Result<Asked, Status> {
+    fn input_of(&self, call: CallToken, frame: Frame, peer: Authn) -> Result<Decoded, Status> {
         let (header, holder) = (frame.header, peer.principal());
         let bad = |_| Status::Malformed;
         let input = match header.op {
@@ -134,9 +134,9 @@ impl Running {
             Op::Read => {
                 let mut request = ReadRequest::from_frame(&frame).ok_or(Status::Malformed)?;
                 request.capability = self.core.unbind(request.capability, relay::reader_of(peer, &frame));
-                return Ok(Asked::Read(request));
+                return Ok(Decoded::Read(request));
             }
-            Op::CopyRange => return frame.decode().map(|copy| Asked::Copy(copy, holder)).map_err(bad),
+            Op::CopyRange => return frame.decode().map(|copy| Decoded::Copy(copy, holder)).map_err(bad),
             Op::Sync => {
                 let mut chunks = frame.decode::<Sync>().map_err(bad)?.chunks;
                 for chunk in &mut chunks {
@@ -163,20 +163,20 @@ impl Running {
             Op::Examine => Input::Examine { call, body: frame.decode().map_err(bad)? },
             _ => return Err(Status::UnknownOp),
         };
-        Ok(Asked::Input(input))
+        Ok(Decoded::Input(input))
     }
 
     pub(super) fn reply(&mut self, fabric: &mut Fabric, call: CallToken, reply: Reply) {
         self.reads.remove(&call);
-        let wrong = self.oracle.answers(self.now(fabric), call, &reply);
+        let wrong = self.oracle.check_reply(self.now(fabric), call, &reply);
         self.broken(fabric, wrong);
         let Some((conn, header)) = self.calls.remove(&call) else { return };
         let ok = Outgoing::reply_to(&header);
         let out = match reply {
             Reply::Failed(status) => Outgoing::error(&header, status, ""),
-            Reply::Written { chunk, seq, cut } => ok.with_words(written_words(chunk, seq, cut)),
+            Reply::Written { chunk, seq, truncated: cut } => ok.with_words(written_words(chunk, seq, cut)),
             Reply::Compared(bits) => ok.with_payload(bits),
-            Reply::Stock { entries, data, .. } => {
+            Reply::RepairData { entries, data, .. } => {
                 ok.with_meta(Bytes::from(entries_to_bytes(&entries))).with_payload(data)
             }
             Reply::Done if header.op == Op::Forward => ok,
@@ -205,7 +205,7 @@ impl Running {
             ReadStart::Go(ticket) => {
                 let delay = super::disk_delay_us(fabric);
                 self.later(fabric, delay, Todo::Read(call, ticket));
-                fabric.at_work(self.node);
+                fabric.between_steps(self.node);
             }
             ReadStart::Nothing(stamp) => self.send_blocks(fabric, call, stamp, None),
             ReadStart::Wait => {
@@ -244,7 +244,7 @@ impl Running {
         }
         match end {
             ReadEnd::Send(stamp) => self.send_blocks(fabric, call, stamp, blocks),
-            ReadEnd::Again => match self.reads.get(&call).copied() {
+            ReadEnd::Retry => match self.reads.get(&call).copied() {
                 Some(_) if fabric.one_in(READ_TRIES) => {
                     self.reply(fabric, call, Reply::Failed(Status::Overloaded))
                 }
@@ -257,7 +257,7 @@ impl Running {
 
     fn broken(&self, fabric: &mut Fabric, wrong: Option<(&'static str, String)>) {
         if let Some((invariant, what)) = wrong {
-            fabric.broken = Some((invariant, format!("{} {what}", self.who.name)));
+            fabric.broken = Some((invariant, format!("{} {what}", self.origin.name)));
         }
     }
 
@@ -286,7 +286,7 @@ impl Running {
 }
 
 /// A decoded request.
-enum Asked {
+enum Decoded {
     Input(Input),
     Read(ReadRequest),
     Copy(CopyRange, Option<PrincipalId>),

@@ -78,13 +78,13 @@ pub(super) async fn run(mut program: Program) {
                 break;
             }
             extended = true;
-            program.rest().await;
+            program.pause().await;
         }
         program.release(handle);
         if outcome.is_err() {
             return;
         }
-        program.rest().await;
+        program.pause().await;
     }
 }
 

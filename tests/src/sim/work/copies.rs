@@ -14,11 +14,11 @@ use super::{BOTH, Program, READ, ROOT};
 
 const FILES: usize = 3;
 const WRITE_MAX: u64 = 40_000;
-const LEFT_ALONE_US: u64 = 3_000_000;
+const IDLE_US: u64 = 3_000_000;
 
 /// A file and its expected contents.
 #[derive(Debug)]
-struct Known {
+struct TrackedFile {
     name: String,
     ino: Ino,
     bytes: Vec<u8>,
@@ -27,7 +27,7 @@ struct Known {
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Write,
-    Cut,
+    Truncate,
     Punch,
     /// Copies another file, from the offset `from` to its end, to the offset `to`.
     Copy {
@@ -43,51 +43,51 @@ fn size_max(program: &Program) -> u64 {
 }
 
 pub(super) async fn run(mut program: Program) {
-    let mut files: [Option<Known>; FILES] = [None, None, None];
-    let mut made = 0;
+    let mut files: [Option<TrackedFile>; FILES] = [None, None, None];
+    let mut created = 0;
     while !program.is_quiet() {
         let at = usize::try_from(program.below(FILES as u64)).unwrap_or(0);
         if files[at].is_none() {
-            made += 1;
-            files[at] = make(&program, made).await;
+            created += 1;
+            files[at] = create(&program, created).await;
         } else if program.below(2) == 0 {
-            look(&program, files[at].as_ref()).await;
+            verify(&program, files[at].as_ref()).await;
         } else {
             change(&mut program, &mut files, at).await;
         }
-        program.rest().await;
+        program.pause().await;
         if program.below(3) == 0 {
             // Chunks can be shared only after they have been idle for a while.
-            let us = program.below(LEFT_ALONE_US);
+            let us = program.below(IDLE_US);
             program.shared.sleep_us(us).await;
         }
     }
 }
 
-async fn make(program: &Program, number: u64) -> Option<Known> {
+async fn create(program: &Program, number: u64) -> Option<TrackedFile> {
     let name = format!("copy-{}-{}-{number}", program.actor.client, program.actor.stream);
-    let made = program.client.create(Ino::ROOT, name.as_bytes(), 0o644, BOTH, true, false, ROOT).await;
-    let (attr, handle) = made.ok()?;
+    let created = program.client.create(Ino::ROOT, name.as_bytes(), 0o644, BOTH, true, false, ROOT).await;
+    let (attr, handle) = created.ok()?;
     program.release(handle);
-    Some(Known { name, ino: attr.ino, bytes: Vec::new() })
+    Some(TrackedFile { name, ino: attr.ino, bytes: Vec::new() })
 }
 
-async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: usize) {
+async fn change(program: &mut Program, files: &mut [Option<TrackedFile>; FILES], at: usize) {
     let from = (at + 1 + usize::try_from(program.below(2)).unwrap_or(0)) % FILES;
     let what = match program.below(12) {
         0..3 => Change::Write,
-        3 => Change::Cut,
+        3 => Change::Truncate,
         4 => Change::Remove,
         10.. => Change::Punch,
-        // Unaligned offsets prevent sharing.
+        // Random offsets are not chunk-aligned, so this copy shares no chunks.
         5..7 => Change::Copy {
             from: program.below(program.geometry.request_bytes()),
             to: program.below(WRITE_MAX),
         },
         _ => {
-            let border = program.below(2) * u64::from(program.geometry.chunk_size.bytes());
-            let border = if border < size_max(program) { border } else { 0 };
-            Change::Copy { from: border, to: border }
+            let boundary = program.below(2) * u64::from(program.geometry.chunk_size.bytes());
+            let boundary = if boundary < size_max(program) { boundary } else { 0 };
+            Change::Copy { from: boundary, to: boundary }
         }
     };
     let Some(mut file) = files[at].take() else { return };
@@ -108,8 +108,8 @@ async fn change(program: &mut Program, files: &mut [Option<Known>; FILES], at: u
 /// Applies and syncs a change. Returns whether the file still exists.
 async fn perform(
     program: &mut Program,
-    file: &mut Known,
-    source: Option<&Known>,
+    file: &mut TrackedFile,
+    source: Option<&TrackedFile>,
     what: Change,
 ) -> Result<bool> {
     let client = program.client.clone();
@@ -121,7 +121,7 @@ async fn perform(
     let changed = match what {
         Change::Write => write(program, file, &handle).await,
         Change::Punch => punch(program, file, &handle).await,
-        Change::Cut => cut(program, file, &handle).await,
+        Change::Truncate => truncate(program, file, &handle).await,
         Change::Copy { from, to } => match source {
             Some(source) => copy(program, file, &handle, source, (from, to)).await,
             None => Ok(()),
@@ -136,17 +136,17 @@ async fn perform(
     synced.map(|()| true)
 }
 
-async fn write(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Result<()> {
+async fn write(program: &mut Program, file: &mut TrackedFile, handle: &FileHandle) -> Result<()> {
     let offset = program.below(size_max(program) - WRITE_MAX);
     let len = 1 + program.below(WRITE_MAX);
     let seed = program.below(251);
     let bytes: Vec<u8> = (0..len).map(|at| u8::try_from((at / 512 + seed) % 251).unwrap_or(0)).collect();
     program.client.write(handle, offset, Bytes::from(bytes.clone()), false).await?;
-    lay(&mut file.bytes, offset, &bytes);
+    overlay(&mut file.bytes, offset, &bytes);
     Ok(())
 }
 
-async fn cut(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Result<()> {
+async fn truncate(program: &mut Program, file: &mut TrackedFile, handle: &FileHandle) -> Result<()> {
     let size = program.below(size_max(program));
     let set = SetAttrs { size: Some(size), ..SetAttrs::default() };
     program.client.setattr(file.ino, Some(handle), set, ROOT).await?;
@@ -154,20 +154,20 @@ async fn cut(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Re
     Ok(())
 }
 
-async fn punch(program: &mut Program, file: &mut Known, handle: &FileHandle) -> Result<()> {
+async fn punch(program: &mut Program, file: &mut TrackedFile, handle: &FileHandle) -> Result<()> {
     let size = file.bytes.len() as u64;
     let (offset, len) = (program.below(size), 1 + program.below(size));
     program.client.punch(handle, offset, len).await?;
     let within = usize::try_from(len.min(size - offset)).map_err(|_| Error::TooBig)?;
-    lay(&mut file.bytes, offset, &vec![0; within]);
+    overlay(&mut file.bytes, offset, &vec![0; within]);
     Ok(())
 }
 
 async fn copy(
     program: &Program,
-    file: &mut Known,
+    file: &mut TrackedFile,
     handle: &FileHandle,
-    source: &Known,
+    source: &TrackedFile,
     (start, to): (u64, u64),
 ) -> Result<()> {
     let client = &program.client;
@@ -185,20 +185,20 @@ async fn copy(
     copied?;
     let start = usize::try_from(start).map_err(|_| Error::TooBig)?;
     if let Some(bytes) = source.bytes.get(start..).filter(|bytes| !bytes.is_empty()) {
-        lay(&mut file.bytes, to, &bytes[..bytes.len().min(usize::try_from(most).unwrap_or(0))]);
+        overlay(&mut file.bytes, to, &bytes[..bytes.len().min(usize::try_from(most).unwrap_or(0))]);
     }
     Ok(())
 }
 
-fn lay(onto: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
+fn overlay(onto: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     let start = usize::try_from(offset).unwrap_or(usize::MAX);
     let end = start.saturating_add(bytes.len());
     onto.resize(onto.len().max(end), 0);
     onto[start..end].copy_from_slice(bytes);
 }
 
-async fn look(program: &Program, file: Option<&Known>) {
-    let Some(Known { name, ino, bytes }) = file else { return };
+async fn verify(program: &Program, file: Option<&TrackedFile>) {
+    let Some(TrackedFile { name, ino, bytes }) = file else { return };
     let Ok(handle) = program.client.open(*ino, READ, false, ROOT).await else { return };
     // Read one extra byte, to check the file's size.
     let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX).saturating_add(1);

@@ -8,7 +8,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::{BOTH, Program, READ, ROOT};
 use crate::model::history::{FlushKind, Outcome, WriteRef};
-use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
+use crate::model::stamp::{Found, SECTOR, Stamp, fill, parse_sector};
 use crate::model::{FileNum, Tick};
 use crate::sim::geometry::BLOCK_SECTORS;
 
@@ -67,15 +67,15 @@ pub(super) async fn run(mut program: Program) {
         } else if let Some(open) = open(&mut program).await {
             let count = 1 + program.below(12);
             for _ in 0..count {
-                let elsewhere = program.copied().is_some_and(|copied| copied.ino != open.ino);
-                if program.is_quiet() || elsewhere || one(&mut program, &open).await == Next::Close {
+                let elsewhere = program.backfill().is_some_and(|backfill| backfill.ino != open.ino);
+                if program.is_quiet() || elsewhere || step(&mut program, &open).await == Next::Close {
                     break;
                 }
-                program.rest().await;
+                program.pause().await;
             }
             close(&mut program, open).await;
         }
-        program.rest().await;
+        program.pause().await;
     }
 }
 
@@ -98,8 +98,8 @@ async fn read_all(program: &mut Program) {
 async fn open(program: &mut Program) -> Option<Open> {
     let files = program.shared.act(|world| world.files.clone());
     let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
-    let copied = program.copied().and_then(|copied| files.iter().find(|(_, ino)| *ino == copied.ino));
-    let (file, ino) = *copied.or_else(|| files.get(at))?;
+    let backfill = program.backfill().and_then(|backfill| files.iter().find(|(_, ino)| *ino == backfill.ino));
+    let (file, ino) = *backfill.or_else(|| files.get(at))?;
     let writable = program.below(4) > 0 && !program.only_reads();
     let one_in = if program.crowded { 4 } else { 24 };
     let truncate = writable && program.below(one_in) == 0;
@@ -114,7 +114,7 @@ async fn open_as(
 ) -> Option<Open> {
     let access = if writable { BOTH } else { READ };
     let actor = program.actor;
-    let cut = truncate.then(|| {
+    let truncation = truncate.then(|| {
         program
             .shared
             .act(|world| world.history.write(actor, file, Stamp::ZERO, 0, program.geometry.file_sectors()))
@@ -126,8 +126,8 @@ async fn open_as(
     let outcome = outcome_of(&opened);
     program.shared.act(|world| {
         world.operations += 1;
-        if let Some(cut) = cut {
-            world.history.write_returned(cut, outcome, true);
+        if let Some(truncation) = truncation {
+            world.history.write_returned(truncation, outcome, true);
         }
         if outcome == Outcome::Done {
             world.history.opened(actor, file);
@@ -153,8 +153,8 @@ fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
     if result.is_ok() { Outcome::Done } else { Outcome::Failed }
 }
 
-async fn one(program: &mut Program, open: &Open) -> Next {
-    let is_copied = program.copied().is_some_and(|copied| copied.ino == open.ino);
+async fn step(program: &mut Program, open: &Open) -> Next {
+    let is_copied = program.backfill().is_some_and(|backfill| backfill.ino == open.ino);
     match program.below(20) {
         // Mostly read a file during its backfill.
         _ if is_copied && program.below(16) > 0 => read(program, open).await,
@@ -163,7 +163,7 @@ async fn one(program: &mut Program, open: &Open) -> Next {
         10..12 => flush(program, open, FlushKind::Fsync).await,
         12 if open.writable => flush(program, open, FlushKind::Close).await,
         13 if open.writable => punch(program, open).await,
-        14 if open.writable => unheard_close(program, open).await,
+        14 if open.writable => unchecked_close(program, open).await,
         _ => read(program, open).await,
     }
 }
@@ -220,14 +220,14 @@ async fn truncate(program: &mut Program, open: &Open) -> Next {
         world.history.write(actor, file, Stamp::ZERO, sectors, program.geometry.file_sectors())
     });
     let set = SetAttrs { size: Some(sectors * SECTOR_U64), ..SetAttrs::default() };
-    let cut = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
+    let truncation = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
     // A truncation whose outcome is unknown fails.
-    let outcome = open.judge(program, "truncation", &cut, Some(open.session));
+    let outcome = open.judge(program, "truncation", &truncation, Some(open.session));
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, true);
         world.note([44, sectors, 0], || {
-            format!("{actor:?} truncated {file:?} to {sectors}: {:?}", cut.as_ref().err())
+            format!("{actor:?} truncated {file:?} to {sectors}: {:?}", truncation.as_ref().err())
         });
     });
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
@@ -267,7 +267,7 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
 }
 
 /// Flushes the handle and ignores the result, as happens when a child process closes its inherited descriptors.
-async fn unheard_close(program: &mut Program, open: &Open) -> Next {
+async fn unchecked_close(program: &mut Program, open: &Open) -> Next {
     let (actor, file) = (program.actor, open.file);
     let closed = program.client.flush(&open.handle).await;
     program.shared.act(|world| {
@@ -308,7 +308,7 @@ pub(in crate::sim) fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u
     let mut found: Vec<Found> = Vec::new();
     let (sectors, rest) = bytes.as_chunks::<SECTOR>();
     for (sector, bytes) in (first..).zip(sectors) {
-        found.push(look(bytes, file, sector));
+        found.push(parse_sector(bytes, file, sector));
     }
     if !rest.is_empty() {
         found.push(Found::Garbage);
@@ -318,12 +318,12 @@ pub(in crate::sim) fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u
 }
 
 async fn read(program: &mut Program, open: &Open) -> Next {
-    let copied = program.copied().filter(|copied| copied.ino == open.ino);
+    let backfill = program.backfill().filter(|backfill| backfill.ino == open.ino);
     let chunk_sectors = program.geometry.chunk_sectors();
-    let (first, count) = match copied {
-        Some(copied) => {
+    let (first, count) = match backfill {
+        Some(backfill) => {
             let within = (program.geometry.sector(&mut program.rng) % chunk_sectors).min(chunk_sectors - 16);
-            (copied.index.0 * chunk_sectors + within, 1 + program.below(16))
+            (backfill.index.0 * chunk_sectors + within, 1 + program.below(16))
         }
         None => program.geometry.range(&mut program.rng),
     };
@@ -331,7 +331,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     let index = ChunkIndex(first / chunk_sectors);
     let (invoke, met): (Tick, bool) = program.shared.act(|world| {
         world.note([47, first, count], || format!("{actor:?} reads {file:?} at {first}+{count}"));
-        (world.history.tick(), world.copies.are_of(open.ino, index))
+        (world.history.tick(), world.backfills.is_copying(open.ino, index))
     });
     let len = u32::try_from(count * SECTOR_U64).unwrap_or(u32::MAX);
     let before = program.client.cache_state(open.ino);
@@ -340,7 +340,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     let cached = before != CacheState::Shared || program.client.cache_state(open.ino) != CacheState::Shared;
     program.shared.act(|world| {
         world.operations += 1;
-        world.copies.met += u64::from(met || world.copies.are_of(open.ino, index));
+        world.backfills.met += u64::from(met || world.backfills.is_copying(open.ino, index));
         let sum = read.as_ref().map_or(0, |bytes| bytes.len() as u64);
         world.note([48, first, sum], || match &read {
             Ok(bytes) => {

@@ -119,7 +119,7 @@ impl Writer {
                 break;
             }
             self.step().await?;
-            self.program.rest().await;
+            self.program.pause().await;
         }
         for handle in &self.handles {
             self.program.client.fsync(handle, false).await?;

@@ -27,7 +27,7 @@ pub(in crate::sim) struct Holder {
 }
 
 impl Holder {
-    fn keeps_out(&self, other: &Holder) -> bool {
+    fn conflicts_with(&self, other: &Holder) -> bool {
         let strict = self.kind == LockKind::Write || other.kind == LockKind::Write;
         self.class == other.class
             && self.actor != other.actor
@@ -37,7 +37,7 @@ impl Holder {
     }
 
     /// Returns whether the holder may still rely on its lock.
-    fn counts(&self) -> bool {
+    fn is_valid(&self) -> bool {
         !self.handle.is_stale() && !self.client.lease_left().is_zero()
     }
 }
@@ -46,19 +46,19 @@ pub(super) async fn run(mut program: Program, node: Node) {
     while !program.is_quiet() {
         if let Some((file, handle)) = open(&mut program).await {
             for _ in 0..=program.below(5) {
-                if program.is_quiet() || !one(&mut program, node, file, &handle).await {
+                if program.is_quiet() || !step(&mut program, node, file, &handle).await {
                     break;
                 }
-                program.rest().await;
+                program.pause().await;
             }
             // A close releases all locks.
             for class in [LockClass::Fcntl, LockClass::Flock] {
-                gives_up(&program, class, Range::ALL);
+                record_release(&program, class, Range::ALL);
             }
             program.client.announce_close(&handle).await;
             program.release(handle);
         }
-        program.rest().await;
+        program.pause().await;
     }
 }
 
@@ -70,7 +70,7 @@ async fn open(program: &mut Program) -> Option<(FileNum, FileHandle)> {
 }
 
 /// Runs one lock or unlock. Returns whether the handle is still usable.
-async fn one(program: &mut Program, node: Node, file: FileNum, handle: &FileHandle) -> bool {
+async fn step(program: &mut Program, node: Node, file: FileNum, handle: &FileHandle) -> bool {
     let start = program.below(BYTES);
     let is_flock = program.below(3) == 0;
     let (class, range) = if is_flock {
@@ -82,7 +82,7 @@ async fn one(program: &mut Program, node: Node, file: FileNum, handle: &FileHand
     let actor = program.actor;
     let owner = u64::from(actor.stream);
     if program.below(3) == 0 {
-        gives_up(program, class, range);
+        record_release(program, class, range);
         let unlocked = if is_flock {
             program.client.funlock(handle).await
         } else {
@@ -93,23 +93,23 @@ async fn one(program: &mut Program, node: Node, file: FileNum, handle: &FileHand
     }
     // A downgrade, and any flock conversion, can release the old lock before the call returns.
     if kind == LockKind::Read || is_flock {
-        gives_up(program, class, range);
+        record_release(program, class, range);
     }
-    let ask = LockAsk { owner, pid: class.tag(1), range, kind };
-    let patience = Duration::from_micros(20_000 + program.below(3_000_000));
-    let interrupted = if program.below(2) == 0 { Some(tokio::time::sleep(patience)) } else { None };
+    let request = LockAsk { owner, pid: class.tag(1), range, kind };
+    let timeout = Duration::from_micros(20_000 + program.below(3_000_000));
+    let interrupted = if program.below(2) == 0 { Some(tokio::time::sleep(timeout)) } else { None };
     let locked = if is_flock {
         program.client.flock(handle, 1, kind, interrupted).await
     } else {
-        program.client.lock(handle, ask, interrupted).await
+        program.client.lock(handle, request, interrupted).await
     };
     note(program, || format!("{actor:?} locks {range:?} of {file:?} {kind:?}: {locked:?}"));
     match locked {
         Ok(()) => {
             let client = program.client.clone();
-            has(program, Holder { actor, file, range, kind, class, node, client, handle: handle.clone() });
+            record_grant(program, Holder { actor, file, range, kind, class, node, client, handle: handle.clone() });
             if is_flock {
-                check_independence(program, handle, ask).await;
+                check_independence(program, handle, request).await;
             }
             true
         }
@@ -118,13 +118,13 @@ async fn one(program: &mut Program, node: Node, file: FileNum, handle: &FileHand
 }
 
 /// Takes an fcntl lock on a byte that only this program uses, while it holds a flock.
-async fn check_independence(program: &Program, handle: &FileHandle, ask: LockAsk) {
+async fn check_independence(program: &Program, handle: &FileHandle, request: LockAsk) {
     let actor = program.actor;
     let byte = 2 * BYTES + (u64::from(actor.client) << 8) + u64::from(actor.stream);
     let range = Range { start: byte, end: byte };
     // A read lock, because an evicted session of this client may still hold the byte.
-    let ask = LockAsk { pid: LockClass::Fcntl.tag(1), range, kind: LockKind::Read, ..ask };
-    if program.client.lock(handle, ask, None::<std::future::Pending<()>>).await == Err(Error::Locked) {
+    let request = LockAsk { pid: LockClass::Fcntl.tag(1), range, kind: LockKind::Read, ..request };
+    if program.client.lock(handle, request, None::<std::future::Pending<()>>).await == Err(Error::Locked) {
         program.shared.act(|world| world.violate("lock", format!("a flock blocks {actor:?}'s fcntl lock")));
     }
 }
@@ -137,7 +137,7 @@ fn note(program: &Program, what: impl FnOnce() -> String) {
 }
 
 /// Records that the program no longer holds any lock that overlaps the range.
-fn gives_up(program: &Program, class: LockClass, range: Range) {
+fn record_release(program: &Program, class: LockClass, range: Range) {
     let actor = program.actor;
     program.shared.act(|world| {
         world
@@ -146,14 +146,14 @@ fn gives_up(program: &Program, class: LockClass, range: Range) {
     });
 }
 
-fn has(program: &Program, new: Holder) {
+fn record_grant(program: &Program, new: Holder) {
     let others = program.shared.act(|world| {
         let others: Vec<Holder> =
-            world.locks.iter().filter(|holder| holder.keeps_out(&new)).cloned().collect();
+            world.locks.iter().filter(|holder| holder.conflicts_with(&new)).cloned().collect();
         others.into_iter().filter(|holder| world.is_alive(holder.node)).collect::<Vec<_>>()
     });
-    // `Holder::counts` reads its clock through the world, so it must run outside `act`.
-    let other = others.into_iter().find(Holder::counts).filter(|_| new.counts());
+    // `Holder::is_valid` reads its clock through the world, so it must run outside `act`.
+    let other = others.into_iter().find(Holder::is_valid).filter(|_| new.is_valid());
     program.shared.act(|world| {
         if let Some(Holder { actor, range, kind, .. }) = other {
             world.violate(

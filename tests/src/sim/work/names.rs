@@ -5,7 +5,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
 
 use super::{BOTH, Program, ROOT};
-use crate::model::names::{Answer, Directory, Name, NameOp};
+use crate::model::names::{NameOutcome, Directory, Name, NameOp};
 
 const NAMES: u64 = 5;
 
@@ -17,8 +17,8 @@ pub(in crate::sim) fn text(name: Name) -> String {
 pub(super) async fn run(mut program: Program) {
     let Some(home) = home(&mut program).await else { return };
     while !program.is_quiet() {
-        one(&mut program, home).await;
-        program.rest().await;
+        step(&mut program, home).await;
+        program.pause().await;
     }
 }
 
@@ -26,12 +26,12 @@ pub(super) async fn run(mut program: Program) {
 async fn home(program: &mut Program) -> Option<Ino> {
     let name = format!("home-{}-{}", program.actor.client, program.actor.stream);
     while !program.is_quiet() {
-        let made = match program.client.mkdir(Ino::ROOT, name.as_bytes(), 0o755, ROOT).await {
+        let created = match program.client.mkdir(Ino::ROOT, name.as_bytes(), 0o755, ROOT).await {
             Err(Error::Exists) => program.client.lookup(Ino::ROOT, name.as_bytes(), ROOT).await,
             other => other,
         };
         let root = program.client.opendir(Ino::ROOT);
-        if let Ok(attr) = made
+        if let Ok(attr) = created
             && program.client.fsyncdir(&root).await.is_ok()
         {
             let actor = program.actor;
@@ -41,12 +41,12 @@ async fn home(program: &mut Program) -> Option<Ino> {
             });
             return Some(attr.ino);
         }
-        program.rest().await;
+        program.pause().await;
     }
     None
 }
 
-async fn one(program: &mut Program, home: Ino) {
+async fn step(program: &mut Program, home: Ino) {
     let name = |program: &mut Program| Name::try_from(program.below(NAMES)).unwrap_or(0);
     let first = name(program);
     let op = match program.below(10) {
@@ -69,7 +69,7 @@ async fn one(program: &mut Program, home: Ino) {
         NameOp::Create(name) if program.below(3) == 0 => create_and_link(program, home, name).await,
         _ => perform(program, home, op).await,
     };
-    if answer_of(result).is_none() {
+    if outcome_of(result).is_none() {
         program.judge("call on a name", &result, Some(session));
     }
     program.shared.act(|world| {
@@ -79,8 +79,8 @@ async fn one(program: &mut Program, home: Ino) {
         });
         let at = world.history.tick();
         let Some(directory) = world.directories.get_mut(&actor) else { return };
-        let wrong = match answer_of(result) {
-            Some(answer) => directory.answered(at, op, answer),
+        let wrong = match outcome_of(result) {
+            Some(outcome) => directory.check_outcome(at, op, outcome),
             None => {
                 directory.unknown(op);
                 None
@@ -109,7 +109,7 @@ async fn sync(program: &mut Program, home: Ino) {
 /// Creates a name as O_TMPFILE and linkat(2) do. The file must outlive any fault that its session survives.
 async fn create_and_link(program: &mut Program, home: Ino, name: Name) -> Result<Option<Ino>, Error> {
     let (attr, handle) = program.client.create_unnamed(home, 0o644, BOTH, ROOT).await?;
-    program.rest().await;
+    program.pause().await;
     let linked = program.client.link_unnamed(attr.ino, home, text(name).as_bytes(), ROOT).await;
     program.release(handle);
     match linked {
@@ -124,8 +124,8 @@ async fn perform(program: &Program, home: Ino, op: NameOp) -> Result<Option<Ino>
     let client = &program.client;
     match op {
         NameOp::Create(name) => {
-            let made = client.create(home, text(name).as_bytes(), 0o644, BOTH, true, false, ROOT).await;
-            let (attr, handle) = made?;
+            let created = client.create(home, text(name).as_bytes(), 0o644, BOTH, true, false, ROOT).await;
+            let (attr, handle) = created?;
             program.release(handle);
             Ok(Some(attr.ino))
         }
@@ -142,11 +142,11 @@ async fn perform(program: &Program, home: Ino, op: NameOp) -> Result<Option<Ino>
 }
 
 /// Converts a result for the model. Returns `None` if the outcome is unknown.
-pub(in crate::sim) fn answer_of(result: Result<Option<Ino>, Error>) -> Option<Answer> {
+pub(in crate::sim) fn outcome_of(result: Result<Option<Ino>, Error>) -> Option<NameOutcome> {
     match result {
-        Ok(ino) => Some(Answer::Done(ino.map(|ino| ino.0))),
-        Err(Error::NotFound) => Some(Answer::NotFound),
-        Err(Error::Exists) => Some(Answer::Exists),
+        Ok(ino) => Some(NameOutcome::Done(ino.map(|ino| ino.0))),
+        Err(Error::NotFound) => Some(NameOutcome::NotFound),
+        Err(Error::Exists) => Some(NameOutcome::Exists),
         Err(_) => None,
     }
 }

@@ -47,7 +47,7 @@ pub(super) async fn run(mut program: Program) {
         number = number.wrapping_add(1);
         let done = replace(&mut program, &mut target, number).await;
         program.judge("publish", &done, Some(session));
-        program.rest().await;
+        program.pause().await;
         let session = program.client.session();
         let read = verify(&program, &target).await;
         program.judge("read of a published file", &read, Some(session));
@@ -86,7 +86,7 @@ async fn write_and_publish(
 ) -> Result<bool> {
     let client = program.client.clone();
     client.write(handle, 0, version.bytes(), false).await?;
-    program.rest().await;
+    program.pause().await;
     let unchanged = |old: &Version, more| Precondition::Unchanged {
         ino: old.ino,
         size: old.len + more,

@@ -20,24 +20,24 @@ const STAMPS_FROM: i64 = 1 << 40;
 pub(super) async fn run(mut program: Program, kernel: Arc<Kernel>) {
     let Some(dir) = program.shared.act(|world| world.shared_dir) else { return };
     while !program.is_quiet() {
-        one(&mut program, &kernel, dir).await;
-        program.rest().await;
+        step(&mut program, &kernel, dir).await;
+        program.pause().await;
     }
 }
 
-async fn one(program: &mut Program, kernel: &Kernel, dir: Ino) {
+async fn step(program: &mut Program, kernel: &Kernel, dir: Ino) {
     let name = |program: &mut Program| Name::try_from(program.below(NAMES)).unwrap_or(0);
     let first = name(program);
     let change = match program.below(12) {
-        0..2 => Change::Make(first),
+        0..2 => Change::Create(first),
         2..4 => Change::Remove(first),
         4 => match name(program) {
             second if second == first => return,
             second => Change::Rename(first, second),
         },
         5 => Change::Stamp(program.shared.act(|world| world.history.stamp().0)),
-        6 | 7 => return look_at_stamp(program, kernel, dir).await,
-        _ => return look(program, kernel, dir, first).await,
+        6 | 7 => return read_stamp(program, kernel, dir).await,
+        _ => return look_up(program, kernel, dir, first).await,
     };
     let actor = program.actor;
     let begun = program.shared.act(|world| {
@@ -54,7 +54,7 @@ async fn one(program: &mut Program, kernel: &Kernel, dir: Ino) {
     });
 }
 
-async fn look(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
+async fn look_up(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
     let begun = program.shared.act(|world| world.history.tick());
     let found = kernel.look_up(&program.client, dir, text(name).as_bytes()).await;
     let actor = program.actor;
@@ -63,13 +63,13 @@ async fn look(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
         world.note([62, u64::from(name), 0], || format!("{actor:?} looks at shared {name}: {found:?}"));
         let ended = world.history.tick();
         let found = found.ok().map(|found| found.map(|ino| ino.0));
-        if let Some(wrong) = found.and_then(|found| world.shared_names.looked(name, found, begun, ended)) {
+        if let Some(wrong) = found.and_then(|found| world.shared_names.check_lookup(name, found, begun, ended)) {
             world.violate(wrong.oracle, format!("{actor:?} {}", wrong.what));
         }
     });
 }
 
-async fn look_at_stamp(program: &Program, kernel: &Kernel, dir: Ino) {
+async fn read_stamp(program: &Program, kernel: &Kernel, dir: Ino) {
     let begun = program.shared.act(|world| world.history.tick());
     let Ok(attr) = kernel.attributes(&program.client, dir).await else { return };
     let Ok(stamp) = u64::try_from(attr.atime.sec - STAMPS_FROM) else { return };
@@ -78,7 +78,7 @@ async fn look_at_stamp(program: &Program, kernel: &Kernel, dir: Ino) {
         world.operations += 1;
         world.note([63, stamp, 0], || format!("{actor:?} looks at the stamp: {stamp}"));
         let ended = world.history.tick();
-        if let Some(wrong) = world.shared_names.stamped(stamp, begun, ended) {
+        if let Some(wrong) = world.shared_names.check_stamp(stamp, begun, ended) {
             world.violate(wrong.oracle, format!("{actor:?} {}", wrong.what));
         }
     });
@@ -87,13 +87,13 @@ async fn look_at_stamp(program: &Program, kernel: &Kernel, dir: Ino) {
 async fn perform(program: &Program, kernel: &Kernel, dir: Ino, change: Change) -> Effect {
     let client = &program.client;
     let done = match change {
-        Change::Make(name) => {
+        Change::Create(name) => {
             let name = text(name);
-            let made = client.create(dir, name.as_bytes(), 0o644, BOTH, true, false, ROOT).await;
+            let created = client.create(dir, name.as_bytes(), 0o644, BOTH, true, false, ROOT).await;
             kernel.changes(dir, &[name.as_bytes()]);
-            made.map(|(attr, handle)| {
+            created.map(|(attr, handle)| {
                 program.release(handle);
-                Effect::Made(attr.ino.0)
+                Effect::Created(attr.ino.0)
             })
         }
         Change::Remove(name) => {
@@ -104,8 +104,8 @@ async fn perform(program: &Program, kernel: &Kernel, dir: Ino, change: Change) -
         }
         Change::Rename(from, to) => {
             let (from, to) = (text(from), text(to));
-            let places = ((dir, from.as_bytes()), (dir, to.as_bytes()));
-            let renamed = client.rename(places.0, places.1, RenameMode::Replace, ROOT).await;
+            let entries = ((dir, from.as_bytes()), (dir, to.as_bytes()));
+            let renamed = client.rename(entries.0, entries.1, RenameMode::Replace, ROOT).await;
             kernel.changes(dir, &[from.as_bytes(), to.as_bytes()]);
             renamed.map(|renamed| {
                 let replaced = renamed.replaced.map(|replaced| replaced.ino.0);

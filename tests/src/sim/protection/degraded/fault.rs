@@ -65,7 +65,7 @@ impl BadServer {
         for (_, dir) in &phase.live {
             for sample in &dir.samples {
                 let ino = phase.client.lookup(dir.ino, sample.name.as_bytes(), ROOT).await?.ino;
-                for chunk in phase.tool.ask(&FileInfo { ino, from: ChunkIndex(0) }).await?.chunks {
+                for chunk in phase.tool.request(&FileInfo { ino, from: ChunkIndex(0) }).await?.chunks {
                     chunks.insert(chunk.chunk, sample.needed_byte(chunk.index.0, chunk_bytes.into()));
                     members.extend(chunk.members.iter().map(|member| member.server));
                 }
@@ -87,7 +87,7 @@ impl BadServer {
         Ok(BadServer { num, kind, class, chunks })
     }
 
-    pub(super) fn strike(&self, shared: &Shared) {
+    pub(super) fn inject(&self, shared: &Shared) {
         shared.act(|world| {
             world.note([111, self.num.into(), self.kind as u64], || format!("FAULT {self}"));
             world.count_fault(self.class);
