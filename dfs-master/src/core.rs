@@ -104,13 +104,13 @@ pub struct Core {
 }
 
 impl Core {
-    /// The logged state, for tests and tools.
+    /// Returns the replicated state, for tests and tools.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Why the core is on hold, if it is.
+    /// Returns why the core is on hold, if it is.
     #[must_use]
     pub fn hold(&self) -> Option<&str> {
         self.engine.hold().why()
@@ -128,7 +128,7 @@ impl Core {
         (self.is_leading() && self.leader_lease_end().is_some_and(|end| now < end)).then(|| self.term())
     }
 
-    /// Whether this leader takes it that the server's last process serves nothing any more, for oracles.
+    /// Returns whether this leader considers the lease of the server's last incarnation expired. For oracles.
     #[must_use]
     pub fn is_lease_over(&self, server: ServerNum) -> bool {
         self.is_serving()

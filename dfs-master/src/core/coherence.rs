@@ -1,5 +1,4 @@
-//! Client sessions and what they hold: open handles, grants, locks and metadata leases. Keeps the clients'
-//! caches coherent.
+//! Client sessions with their open handles, grants, locks and metadata leases. Keeps the clients' caches coherent.
 //!
 //! May use `cluster` and `engine`. Knows nothing of replicas.
 
@@ -33,7 +32,7 @@ use crate::core::config::CoreConfig;
 use crate::core::state::State;
 use crate::core::state::chunks::Pointer;
 
-/// Grant numbers of a term begin here, so that none is ever given twice.
+/// A term's grant ids start at the term shifted left by this many bits, so that no id is issued twice.
 const GRANT_TERM_SHIFT: u32 = 40;
 
 /// Client sessions and everything that they hold.

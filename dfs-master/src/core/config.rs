@@ -9,7 +9,7 @@ use crate::core::state::command;
 use crate::core::state::group::Leases;
 use crate::wal::entry::{ConfState, HardState, LogEntry, NodeId};
 
-/// When an answer may leave, seen from the log (`--metadata-sync` with `auto` resolved).
+/// The log durability that a reply requires (`--metadata-sync` with `auto` resolved).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetadataSync {
     /// After fdatasync.
@@ -35,7 +35,7 @@ pub struct CoreConfig {
     pub cluster: ClusterId,
     pub generation: Generation,
     pub chunk_size: ChunkSize,
-    /// Replicas of new files when the log is empty; afterwards the log says it.
+    /// The default goal of a new cluster. Afterwards the logged value applies.
     pub goal: u8,
     /// The trash's retention in a new cluster, in seconds; 0 for none.
     pub trash_keep_s: u64,
@@ -49,50 +49,50 @@ pub struct CoreConfig {
     pub entries_kept: u64,
     /// The newest log record version that this master supports.
     pub record_version: u8,
-    /// D of the lease rules.
+    /// The duration of a chunk server's lease: D in the lease rules.
     pub server_lease_ms: u64,
     pub heartbeat_ms: u64,
     pub session_lease_ms: u64,
-    /// How long a mount may believe what it was told of names and attributes; a change waits for a silent one for as long.
-    /// 0: nothing is believed, and nobody is called back.
+    /// The duration of a metadata lease. An unresponsive client delays a change for this long. 0 disables metadata
+    /// leases and their callbacks.
     pub promise_ms: u64,
     /// How long a dead server stays in the configs of idle chunks.
     pub repair_delay_ms: u64,
-    /// How long a chunk is written no more before it is closed.
+    /// How long a chunk must be idle before it is finalized.
     pub close_after_ms: u64,
     /// Chunks that the pass over all chunks examines in one tick.
     pub scan_slice: usize,
-    /// How long a recovery that would lose acknowledged bytes waits for members that are away.
+    /// How long a recovery that would lose acknowledged bytes waits for offline members.
     pub lossy_wait_ms: u64,
     /// How long a tombstone waits before its replicas are deleted.
     pub gc_delay_ms: u64,
     pub metadata_sync: MetadataSync,
-    /// A checkpoint is taken when so much was logged since the last.
+    /// A checkpoint is taken once this many bytes or records were logged since the last one.
     pub checkpoint_bytes: u64,
     pub checkpoint_records: u64,
-    /// Most mutations proposed and not yet applied; more are answered `Overloaded`.
+    /// The most proposals that are not applied yet. Further mutations get `Overloaded`.
     pub inflight_max: usize,
-    /// Of every choice that is not determined otherwise.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// Terms that a sole master passes over when it starts. If that is random, masters that began with copies of one
-    /// directory lead in different terms, and a server that heard of one tells it from the others.
+    /// The number of terms that a single master skips at startup. If it is random, masters that start from copies of
+    /// one directory lead in different terms, so a server can tell them apart.
     pub term_skip: u64,
-    /// What the keys of chunk servers come from. New with each process; no other needs it.
+    /// The secret from which chunk server keys are derived. Each process has its own and shares it with no other.
     pub secret: [u8; 16],
-    /// How long a key seals capabilities before the next one does.
+    /// How long a key is used for capability MACs before it is rotated.
     pub key_life_ms: u64,
     /// The age at which a principal's key is due for renewal.
     pub renew_after_ms: u64,
     /// Whether this master listens on an address other than loopback.
     pub beyond_loopback: bool,
-    /// Whether each second of the policy comes out, as [`crate::core::io::Effect::LogLoad`].
+    /// Whether the policy emits a [`crate::core::io::Effect::LogLoad`] each second.
     pub load_log: bool,
-    /// This build, for people.
+    /// The human-readable version of this build.
     pub version: String,
 }
 
 impl CoreConfig {
-    /// The defaults of the protocol's numbers for `cluster`.
+    /// Returns the default configuration for `cluster`.
     #[must_use]
     pub fn new(cluster: ClusterId) -> CoreConfig {
         CoreConfig {
@@ -120,7 +120,7 @@ impl CoreConfig {
             close_after_ms: 30_000,
             // About two milliseconds.
             scan_slice: 4096,
-            // Half of the minute within which a cluster is to be of use again after a power cut.
+            // Half of the minute within which a cluster must be usable again after a power cut.
             lossy_wait_ms: 30_000,
             gc_delay_ms: 3_600_000,
             metadata_sync: MetadataSync::Interval,
@@ -149,7 +149,7 @@ impl CoreConfig {
     }
 }
 
-/// What the disk holds when the process starts.
+/// The contents of the master's directory at startup.
 #[derive(Debug, Default)]
 pub struct Recovered {
     /// The newest checkpoint, decoded.
@@ -159,7 +159,7 @@ pub struct Recovered {
     pub hard_state: HardState,
 }
 
-/// A checkpoint with the place in the log that it stands for.
+/// A checkpoint and its position in the log.
 #[derive(Debug)]
 pub struct RecoveredCheckpoint {
     pub index: LogIndex,
@@ -168,7 +168,7 @@ pub struct RecoveredCheckpoint {
     pub image: StateImage,
 }
 
-/// Why a core cannot start from what was recovered.
+/// Why a core cannot start from the recovered checkpoint and log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StartError {
     #[error("the log belongs to cluster {found}, but this master is configured for {wanted}")]

@@ -41,7 +41,7 @@ pub(super) struct Dispatcher {
 impl Core {
     /// Processes one input and appends the resulting effects to `out`.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Effect>) {
-        // Inputs are stamped by several threads; time still never goes back in here.
+        // Several threads stamp inputs, so their times can be out of order. The core's time must never go back.
         self.now = Now { mono: now.mono.max(self.now.mono), wall: now.wall };
         self.campaign_if_sole_voter();
         match input {
@@ -114,7 +114,7 @@ impl Core {
             return self.checkpoint_tick(false);
         }
         if still_ms > STOOD_STILL_MS {
-            // The machine slept, or the process was stopped: what clients sent meanwhile is still to be read.
+            // The machine slept, or the process was stopped. The clients' messages from that time are still unread.
             log::warn!("the master stalled for {still_ms} ms; extending session leases by that time");
             self.coherence.extend_leases(still_ms);
         }

@@ -178,7 +178,7 @@ impl Core {
         self.engine.raft.term()
     }
 
-    /// The master's clock.
+    /// Returns the master's clock.
     pub(crate) fn clock(&self) -> MasterMs {
         MasterMs(self.now.mono.ms_since(self.started))
     }

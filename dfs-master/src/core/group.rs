@@ -59,7 +59,7 @@ struct TermState {
     transfer: Option<Transfer>,
     /// The last proposal about the group. The next waits until it is applied.
     proposed: LogIndex,
-    /// Operators who wait for a removal.
+    /// Removal requests that await their reply.
     removals: Vec<(NodeId, Caller)>,
     /// An operator has allowed promotion despite peers that cannot follow a failover.
     promotion_forced: bool,

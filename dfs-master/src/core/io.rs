@@ -21,8 +21,8 @@ use crate::core::state::checkpoint::StateImage;
 use crate::wal::entry::EntryId;
 use crate::wal::record::Record;
 
-/// The time of a step: the process's monotonic clock for all decisions, the time of day for stamps in
-/// inodes and records only.
+/// The time of a step. All decisions use the process's monotonic clock. The wall clock is only for timestamps in inodes
+/// and records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Now {
     pub mono: Micros,
@@ -36,19 +36,19 @@ pub struct Memory {
     pub limit: u64,
 }
 
-/// A connection, numbered by the driver and never used again in a process.
+/// Identifies a connection. The driver assigns it and never reuses it within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct ConnId(pub u64);
 
-/// A request that waits for its reply, numbered by the driver, unique on its connection.
+/// Identifies a request that awaits its reply. The driver assigns it, and it is unique on its connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct ReqId(pub u64);
 
-/// A call that the core made, numbered by the core and never used again in a process.
+/// Identifies an outgoing call. The core assigns it and never reuses it within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct CallNum(pub u64);
 
-/// What the peer of a new connection said in its HELLO, and what was verified about it.
+/// The peer of a new connection: the fields of its HELLO, and its verified identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     pub role: Role,
@@ -56,11 +56,11 @@ pub struct Peer {
     pub server: Option<ServerNum>,
     pub boot: Option<BootId>,
     pub authn: Authn,
-    /// The user who runs a tool.
+    /// The user that runs a tool.
     pub user: Option<Creds>,
 }
 
-/// What the driver tells the core.
+/// An event that the driver passes to the core.
 #[derive(Clone, Debug)]
 pub enum Input {
     Connected {
@@ -79,17 +79,17 @@ pub enum Input {
         done: RequestId,
         body: Bytes,
     },
-    /// How a call ended. A call whose deadline passed or whose connection broke is answered too.
+    /// The result of a call. A call that timed out or lost its connection also gets one.
     Answer {
         call: CallNum,
         result: Result<Bytes, Status>,
     },
-    /// What [`Effect::Persist`] of this number and all before it asked for is written: with `must_sync`
-    /// on the disk, else in the file.
+    /// The [`Effect::Persist`] with this number and all earlier ones are complete: synced if `must_sync` was set,
+    /// otherwise written to the file.
     Persisted {
         number: u64,
     },
-    /// The log is on the disk up to here.
+    /// The log is durable up to this index.
     Durable {
         index: LogIndex,
     },
@@ -98,7 +98,7 @@ pub enum Input {
         index: LogIndex,
         term: Term,
     },
-    /// It could not be written; the core asks again later.
+    /// The checkpoint could not be written. The core requests another later.
     CheckpointFailed {
         index: LogIndex,
     },
@@ -118,27 +118,27 @@ pub enum Input {
     Memory(Memory),
     /// The process is about to stop. A leader hands over.
     Resign,
-    /// Time passed; every 50 to 100 ms.
+    /// A timer tick, every 50 to 100 ms.
     Tick,
 }
 
-/// What an effect waits for.
+/// The condition for performing an effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum After {
-    /// Nothing.
+    /// At once.
     Now,
-    /// The log being durable up to here.
+    /// Once the log is durable up to this index.
     Durable(LogIndex),
 }
 
-/// What the core wants done.
+/// An action that the core requests from the driver.
 #[derive(Debug)]
 pub enum Effect {
     /// Append to the log, in the order of the numbers, then [`Input::Persisted`].
     Persist {
         number: u64,
         records: Vec<Record>,
-        /// Sync before saying so.
+        /// Sync before reporting completion.
         must_sync: bool,
     },
     Reply {
@@ -146,27 +146,27 @@ pub enum Effect {
         req: ReqId,
         op: Op,
         status: Status,
-        /// For people, when the status is not `Ok`.
+        /// A human-readable explanation if the status is not `Ok`.
         detail: String,
         body: Bytes,
-        /// Ready for the payload: attributes of the directories that were changed, or nothing.
+        /// The encoded payload: the attributes of the changed directories, or empty.
         dirs: Bytes,
-        /// Ready for the header: log index, master's time, term, records not yet on disk.
+        /// The header words: log index, master's time, term, and number of records not yet durable.
         words: Words,
-        /// Its client is called back before what it says is changed.
+        /// The reply grants a metadata lease: the client is called back when its contents change.
         promised: bool,
         after: After,
     },
-    /// A request to a peer over its connection; the answer comes back as [`Input::Answer`].
+    /// Send a request to a peer over its connection. The result arrives as [`Input::Answer`].
     Call { conn: ConnId, call: CallNum, op: Op, body: Bytes, deadline_ms: u32, after: After },
-    /// One way.
+    /// Send a message that has no reply.
     Notify { conn: ConnId, op: Op, body: Bytes, after: After },
     /// Write the image as a checkpoint, on another thread, then [`Input::CheckpointDone`]. The log is on the
     /// disk up to it.
     Checkpoint { index: LogIndex, term: Term, image: StateImage },
-    /// Write it down for whoever looks at loads later. Nothing rests on it: it may be lost.
+    /// Append to the load log, for later analysis. Nothing depends on the entry, so it may be lost.
     LogLoad { second: Box<LoadSecond> },
-    /// Close the connection after what was sent before.
+    /// Close the connection after the messages that were sent before.
     CloseConn { conn: ConnId },
     /// Send to another master, or drop it if that is not possible now.
     SendPeer { address: String, envelope: Box<Envelope> },

@@ -16,13 +16,13 @@ use crate::core::engine::request::Caller;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Answer, Command, GiveUp};
 
-/// Chunks looked at in one question.
+/// Chunks examined per request.
 const SLICE: usize = 4096;
-/// Chunks named in one answer.
+/// A reply ends once it lists this many chunks.
 const NAMED_MAX: usize = 512;
 
 impl Core {
-    /// Which chunks have no good replica, a slice of all or of one file's.
+    /// Lists the chunks without a good replica, in one slice of the cluster's chunks or of one file's.
     pub(crate) fn damaged(&self, request: Damaged) -> Result<DamagedPart, Status> {
         let chunk_size = self.state.ns.chunk_size();
         let mut part = DamagedPart { chunk_size, chunks: Vec::new(), next: None };
@@ -55,7 +55,7 @@ impl Core {
                 return;
             }
             let Some(replicas) = self.faults(chunk, &meta) else { continue };
-            // Every file that has it is told of.
+            // Report every file that references the chunk.
             let places: Vec<Pointer> = match of {
                 Some(ino) => vec![Pointer { ino, index: ChunkIndex(key) }],
                 None => self.state.visible_slots(chunk, &meta).collect(),
@@ -73,7 +73,7 @@ impl Core {
         }
     }
 
-    /// Has a server read and compare the blocks of a replica.
+    /// Asks a server to read and verify the blocks of a replica.
     pub(crate) fn examine_chunk(&mut self, caller: Caller, request: ExamineChunk) -> Result<(), Status> {
         let ExamineChunk { chunk, server } = request;
         let request = Examine { term: self.term(), chunk };
@@ -92,20 +92,20 @@ impl Core {
         }
     }
 
-    /// An operator gives up what a chunk held.
+    /// Discards a damaged chunk's data at an operator's request.
     pub(crate) fn repair_chunk(&mut self, caller: Caller, request: RepairChunk) -> Result<(), Status> {
         let RepairChunk { chunk, version, config, way } = request;
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if (meta.fence(), meta.config) != (version, config) {
             return Err(Status::WrongChunkVersion);
         }
-        // Not what somebody can still serve.
+        // Refuse if a good replica still exists.
         let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
         if self.engine.hold().stands() {
             return Err(Status::Hold);
         }
         let corrupt = |fault: &DamagedReplica| matches!(fault.why, ReplicaFault::Corrupt { .. });
-        // One that has corrupt blocks serves the others: it is not given up while it may.
+        // A replica with corrupt blocks still serves its other blocks, so only the corrupt ones may be discarded.
         if faults.iter().any(corrupt) != (way == RepairWay::BadBlocks) {
             return Err(Status::Invalid);
         }
@@ -135,7 +135,8 @@ impl Core {
         Ok(())
     }
 
-    /// Servers that a chunk can begin anew on: none with a replica that would be taken for it.
+    /// Chooses servers for an empty replacement of the chunk. None may hold an old replica that could be mistaken for
+    /// it.
     fn empty_members(
         &mut self,
         chunk: ChunkId,
@@ -162,7 +163,7 @@ impl Core {
         Ok(members)
     }
 
-    /// The chunk has its new members: they are asked, and the others told.
+    /// Handles an applied `GiveUp` record: starts a recovery on the new members, and notifies the former ones.
     pub(crate) fn chunk_given_up(&mut self, index: LogIndex, give_up: &GiveUp, answer: &Answer) {
         let chunk = give_up.chunk;
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
@@ -179,8 +180,8 @@ impl Core {
             self.cluster.tell(server, index, ServerEvent::NotMember { chunk, version, config });
         }
         self.recover_anew(chunk);
-        // What mounts have cached of it is no longer what the file holds. Nobody waits for them: who has to write
-        // first can do so only after this.
+        // The clients' cached data of the chunk is now stale. The reply does not wait for the recalls, because a client
+        // that must flush first can do so only after this.
         for Pointer { ino, .. } in meta.pointers() {
             if self.clear_grants(ino, SessionId(0), true).is_err() {
                 log::info!("inode {ino}: recalling grants");

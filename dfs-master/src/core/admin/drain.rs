@@ -16,7 +16,7 @@ use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
 impl Core {
-    /// An operator wants a server empty, or no longer.
+    /// Starts or cancels the drain of a server.
     pub(crate) fn drain_server(&mut self, caller: Caller, order: DrainServer) -> Result<(), Status> {
         let DrainServer { server, drain, force } = order;
         self.state.servers.get(server).ok_or(Status::NotFound)?;
@@ -29,7 +29,7 @@ impl Core {
         Ok(())
     }
 
-    /// Why the cluster can't do without a server, and what would help.
+    /// Returns why the cluster cannot spare the server, and a remedy.
     fn why_not_drained(&self, server: ServerNum, force: bool) -> Option<String> {
         let (others, goal) = (self.takers_beside(server), self.state.highest_goal());
         let least = min_write_for(goal);
@@ -51,7 +51,7 @@ impl Core {
         self.why_spread_is_worse(server, goal).or_else(|| self.why_no_room(server))
     }
 
-    /// Servers that are up and take nothing, in words.
+    /// Describes the other servers that are up but accept no replicas.
     fn who_takes_nothing(&self, server: ServerNum) -> String {
         let idle = |other: &&crate::core::state::servers::Server| {
             let kept_out = self.is_emptied(other.num) || self.is_maintained(other.num);
@@ -66,7 +66,7 @@ impl Core {
         }
     }
 
-    /// Whether replicas would share a rack, or a host, that do not have to with the server.
+    /// Returns a refusal if the drain would force replicas to share a rack or a host.
     fn why_spread_is_worse(&self, server: ServerNum, goal: usize) -> Option<String> {
         let all = self.cluster.candidates();
         let racks = |of: &Candidate| of.rack.clone();

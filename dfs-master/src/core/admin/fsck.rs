@@ -16,12 +16,12 @@ use crate::core::io::ConnId;
 use crate::core::state::State;
 use crate::core::state::check::{Checker, Held, end_of};
 
-/// Entries looked at in one question: about two milliseconds in which nobody else is served.
+/// Entries checked per request. This blocks all other requests for about two milliseconds.
 const SLICE: usize = 4096;
-/// Checks at a time: each counts every inode in memory of its own.
+/// The most concurrent checks. Each keeps its own counters for every inode in memory.
 const CHECKS_MAX: usize = 4;
 
-/// Checks under way, by the connection that asks. They end with it.
+/// Checks in progress, by connection. A check ends when its connection closes.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     table: BTreeMap<ConnId, Checker>,
@@ -33,13 +33,13 @@ impl Checks {
     }
 }
 
-/// A server that was asked what it has.
+/// A pending request for a server's inventory.
 #[derive(Clone, Debug)]
 pub(crate) struct Looking {
     caller: Caller,
     server: ServerNum,
     from: ChunkId,
-    /// What it should have had then.
+    /// The state when the request was sent.
     before: State,
 }
 
@@ -70,7 +70,7 @@ impl Core {
         Ok(())
     }
 
-    /// What sessions have open, against the sessions and inodes that are there.
+    /// Checks that the session and the inode of each open handle exist.
     fn check_opens(&self) -> Vec<Finding> {
         let mut gone = BTreeSet::new();
         for (session, ino) in self.coherence.grants().opens() {
@@ -121,7 +121,7 @@ impl Core {
         listed.filter(|chunk| chunks.contains(chunk)).filter_map(finding).collect()
     }
 
-    /// A server has told what it has.
+    /// Compares a server's inventory with the state, and replies with the findings.
     pub(crate) fn looked(&mut self, looking: &Looking, result: Result<Holdings, Status>) {
         let Looking { caller, server, from, before } = looking;
         let Holdings { mut replicas, next } = match result {
@@ -132,7 +132,7 @@ impl Core {
         replicas.retain(|replica| next.is_none_or(|next| replica.chunk < next));
         let held = Held { server: *server, from: *from, to: next, replicas: &replicas };
         let now = held.compare(&self.state);
-        // The answer is of some moment in between: what is wrong by both states was wrong by that one's.
+        // The inventory was taken between the two states, so only a finding that both states produce is real.
         let then = if now.is_empty() { Vec::new() } else { held.compare(before) };
         let then: BTreeSet<Finding> = then.into_iter().collect();
         let lasting = now.into_iter().filter(|finding| then.contains(finding));

@@ -12,7 +12,7 @@ use crate::core::state::namespace::has_goal;
 use crate::core::state::ops;
 use crate::core::{Core, placement};
 
-/// What a request names.
+/// The inodes that one request covers.
 struct Part {
     inos: Vec<Ino>,
     inner: Vec<Ino>,
@@ -60,7 +60,7 @@ impl Core {
         Ok(())
     }
 
-    /// What lies in a directory behind the cookie, and can have a goal.
+    /// Returns the next batch of a directory's entries after `cookie` that can have a goal.
     fn entries_below(&self, dir: Ino, cookie: u64) -> Result<Part, Status> {
         let listing = self.state.ns.readdir(dir, cookie, GOAL_BATCH, false)?;
         let last = listing.entries.last().map(|entry| entry.cookie);
@@ -73,8 +73,8 @@ impl Core {
         })
     }
 
-    /// Why a goal can't be, and what can. `now`: servers that take replicas count; a walk that was begun goes on when one
-    /// of them goes.
+    /// Returns why a goal is refused, with the valid range. `now`: also check it against the servers that accept
+    /// replicas. A recursive change skips that check, so that it continues if a server fails.
     fn refuse_goal(&self, asked: Goal, now: bool) -> Option<String> {
         let (servers, _) = placement::takers(self.cluster.candidates());
         let known = self.listed_servers().count();

@@ -11,11 +11,11 @@ use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
-/// The longest: a server that is away for more is better drained.
+/// The longest maintenance. For a longer outage, the server should be drained.
 const LONGEST_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Core {
-    /// An operator wants a server to be left alone for a while, or no longer.
+    /// Begins or ends a server's maintenance.
     pub(crate) fn maintain_server(&mut self, caller: Caller, order: MaintainServer) -> Result<(), Status> {
         let MaintainServer { server, for_ms, force } = order;
         self.state.servers.get(server).ok_or(Status::NotFound)?;
@@ -29,7 +29,7 @@ impl Core {
         Ok(())
     }
 
-    /// What the order means for chunks, or why it is refused.
+    /// Returns notes on the order's consequences for chunks, or why it is refused.
     fn means_of_maintenance(
         &self,
         server: ServerNum,

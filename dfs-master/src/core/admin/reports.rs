@@ -11,7 +11,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::core::Core;
 use crate::core::state::servers::{Server, address};
 
-/// Chunks of one file that a report names.
+/// The most chunks in one file report.
 const FILE_CHUNKS_MAX: usize = 1_000;
 
 impl Core {

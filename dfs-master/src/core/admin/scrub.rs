@@ -16,7 +16,7 @@ use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::dispatch::continuations::Asked;
 
-/// Servers that are to scrub and have not said yet that they will. Lost with the process.
+/// Scrub orders that their servers have not acknowledged yet. They are not logged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Orders {
     owed: BTreeMap<ServerNum, Order>,
@@ -39,7 +39,8 @@ impl Core {
         ScrubReports { servers: self.listed_servers().map(report).collect() }
     }
 
-    /// Tells a server, or all. Which of them can be reached now; the others are told when they are back.
+    /// Orders one server or all to scrub. Returns those that are reachable now; the others get the order when they
+    /// reconnect.
     pub(crate) fn scrub_now(&mut self, server: Option<ServerNum>) -> Result<ScrubStarted, Status> {
         if let Some(server) = server
             && self.state.servers.get(server).is_none()
@@ -88,7 +89,7 @@ impl Core {
         }
     }
 
-    /// Blocks that are damaged on some server, and those of which no member has a good copy.
+    /// Returns the numbers of damaged and of unrecoverable blocks, summed over the listed servers.
     pub(super) fn damaged_blocks(&self) -> (u64, u64) {
         let listed = self.cluster.servers().iter().filter(|(server, _)| !self.is_unlisted(*server));
         let each = listed.map(|(_, live)| (live.scrub.damaged, live.scrub.hopeless));

@@ -1,6 +1,5 @@
-//! Tracks files that an abandoned write can still reach: the client gave up on the write, or its session
-//! ended with the file open for writing. Such a file gets no grant, because a cached page would hide the late
-//! write.
+//! Tracks files that an abandoned write can still reach: the write timed out on the client, or its session ended with
+//! the file open for writing. Such a file gets no grant, because a cached page would hide the late write.
 //!
 //! A write can no longer arrive once its chunk is finalized, fenced by a recovery, or deleted.
 //!
@@ -16,22 +15,22 @@ use dfs_proto::units::{ChunkIndex, Micros};
 
 use crate::core::Core;
 
-/// How long an open waits for chunks to be closed.
+/// How long an open waits for chunks to be finalized.
 const WAIT_MS: u64 = 1_000;
-/// The next open waits again after this.
+/// This long after a wait began, opens wait again.
 const WAIT_AGAIN_MS: u64 = 10_000;
 
 #[derive(Clone, Debug)]
 struct Left {
     chunks: BTreeSet<ChunkId>,
-    /// A leader before this one may have known of a write under way; nothing says that there is one.
+    /// No write is known to be in flight, but an earlier leader may have known of one.
     by_default: bool,
     since: Micros,
     /// When an open began to wait.
     waited: Option<Micros>,
 }
 
-/// The files, and their chunks.
+/// The files with writes in doubt, and their affected chunks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unsettled {
     inodes: BTreeMap<Ino, Left>,
@@ -48,7 +47,7 @@ impl Unsettled {
         self.chunks.insert(chunk, ino);
     }
 
-    /// No write to the chunk is left that anybody sent before.
+    /// Records that no earlier write can reach the chunk any more.
     pub(super) fn settled(&mut self, chunk: ChunkId) {
         let Some(ino) = self.chunks.remove(&chunk) else { return };
         if let Some(left) = self.inodes.get_mut(&ino) {
@@ -78,7 +77,7 @@ pub(crate) enum Doubt {
 }
 
 impl Core {
-    /// A write may be under way that nobody waits for.
+    /// Records that an abandoned write may still reach the file's open chunks.
     pub(super) fn unsettle(&mut self, ino: Ino) {
         for chunk in self.open_chunks_of(ino) {
             self.coherence.abandoned.add(ino, chunk, false, self.now.mono);
@@ -86,28 +85,29 @@ impl Core {
     }
 
     pub(crate) fn open_chunks_of(&self, ino: Ino) -> Vec<ChunkId> {
-        // A file that is gone has nothing to cache.
+        // A deleted file has nothing to cache.
         let chunks = self.state.ns.chunks_after(ino, ChunkIndex(0), usize::MAX).unwrap_or_default();
         let is_open = |chunk: &ChunkId| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open);
         chunks.into_iter().map(|(_, chunk)| chunk).filter(is_open).collect()
     }
 
-    /// A session ended without a word of what became of its writes.
+    /// Marks the files that a session had open for writing, after it ended without reporting the outcome of its writes.
     pub(super) fn unsettle_all_of(&mut self, session: SessionId) {
         for ino in self.coherence.grants.written_by(session) {
             self.unsettle(ino);
         }
     }
 
-    /// The first walk of a leader has come to an open chunk: what leaders before it knew of writes under way is lost.
+    /// Marks an open chunk that an earlier leader allocated, during the first scan. That leader's table of abandoned
+    /// writes is lost.
     pub(crate) fn unsettle_from_before(&mut self, ino: Ino, chunk: ChunkId) {
         if !self.engine.ids().is_ours(chunk.counter()) {
             self.coherence.abandoned.add(ino, chunk, true, self.now.mono);
         }
     }
 
-    /// Nobody may ever have written a chunk that no record calls written, and then nobody can close it: what was sent
-    /// under a capability is over when that surely is.
+    /// Clears the chunks that the log does not record as written, after two session leases. Such a chunk may have no
+    /// replica file and then cannot be finalized. Its writes end once their capabilities have certainly expired.
     fn pass_over_unwritten(&mut self, ino: Ino) {
         let Some(left) = self.coherence.abandoned.inodes.get(&ino) else { return };
         if self.now.mono.ms_since(left.since) < 2 * self.config.session_lease_ms {

@@ -18,7 +18,7 @@ const RELEASE_EVERY_MS: u64 = 250;
 /// The most releases in one record.
 const RELEASES_MAX: usize = 16_384;
 
-/// Claims on their way out of the log.
+/// Claims that are about to be released from the log.
 #[derive(Debug, Default)]
 pub(super) struct ClaimReleases {
     /// Claims that may no longer be needed.
@@ -35,7 +35,7 @@ impl Core {
         if obeys && self.state.group.is_replicated() { self.config.cache_lease_ms } else { 0 }
     }
 
-    /// Schedules the tracking of a session that has just been told its cache lease. If it `has_caches` from before, the
+    /// Schedules the tracking of a session that has just received its cache lease. If it `has_caches` from before, the
     /// kernel may use those until the longer leases end.
     pub(super) fn schedule_tracking(&mut self, session: SessionId, conn: ConnId, has_caches: bool) {
         self.coherence.releases.candidates.extend(self.state.claims.of(session).map(|ino| (session, ino)));

@@ -14,17 +14,17 @@ use dfs_proto::ids::{Ino, SessionId};
 use crate::core::Core;
 use crate::core::io::ConnId;
 
-/// Directories watched at once: more than any tree has that is being made, and 4 MiB.
+/// The most complete directories at a time. It exceeds the size of any tree being created, and takes 4 MiB.
 const WATCHED_MAX: usize = 1 << 16;
 
-/// Who watches which directory.
+/// The connection and session that hold each complete directory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watched {
     dirs: BTreeMap<Ino, (ConnId, SessionId)>,
 }
 
 impl Watched {
-    /// What was watched over the connection.
+    /// Removes and returns the complete directories of a closed connection.
     pub(crate) fn end_conn(&mut self, conn: ConnId) -> Vec<(Ino, SessionId)> {
         let ended = self.dirs.extract_if(.., |_, (holder, _)| *holder == conn);
         ended.map(|(dir, (_, session))| (dir, session)).collect()
@@ -43,8 +43,9 @@ impl Watched {
 }
 
 impl Core {
-    /// A directory was made over this connection. Whether its client may take it for empty until it is told.
-    /// A kept answer may come late: what counts is what is there now.
+    /// Marks a new directory as complete for this connection, and returns whether it did. The client may then treat the
+    /// directory as empty until a callback. A reply from the reply cache can be late, so this checks the current
+    /// contents.
     pub(super) fn watch(&mut self, conn: ConnId, dir: Ino) -> bool {
         let Some(session) = self.engine.link(conn).and_then(|link| link.session) else { return false };
         let is_empty =
@@ -57,7 +58,8 @@ impl Core {
         watched
     }
 
-    /// A name was made there, or taken away, by `author`: whoever else watched the directory has to hear of it.
+    /// Ends the complete status if `author`, which added or removed a name, is not its holder. Returns the holder to
+    /// call back.
     pub(super) fn stop_watching(&mut self, dir: Ino, author: Option<SessionId>) -> Option<SessionId> {
         let (_, holder) = *self.coherence.complete_dirs.dirs.get(&dir)?;
         if Some(holder) == author {

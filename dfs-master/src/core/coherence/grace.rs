@@ -1,4 +1,4 @@
-//! The grace period: what a new leader withholds while sessions have not resumed.
+//! The grace period, in which a new leader withholds grants, locks and leases until sessions have resumed.
 //!
 //! An untracked session may hold anything, so it blocks all older inodes until it resumes or expires. A tracked session
 //! (see `state::claims`) blocks them only until its cache lease has ended, and afterwards only the inodes it has claimed.

@@ -14,15 +14,15 @@ use dfs_proto::ids::{GrantId, Handle, Ino, SessionId};
 use dfs_proto::meta::{Access, Grant, GrantKind, OpenClaim};
 use dfs_proto::units::Micros;
 
-/// No grant.
+/// The value that stands for the absence of a grant.
 pub(crate) const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None };
 
-/// How often a recall is repeated until the grant came back.
+/// The interval at which a recall is repeated until the grant is returned.
 const RECALL_EVERY_MS: u64 = 1000;
-/// For how long it counts that a session was refused: clients ask again within a second.
+/// How long a refused session counts as waiting. Clients retry within a second.
 const WAITS_MS: u64 = 3000;
 
-/// An open file of a session.
+/// One open handle of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct OpenFile {
     session: SessionId,
@@ -33,12 +33,12 @@ struct OpenFile {
     refresh: Option<Refresh>,
 }
 
-/// A callback that has a mount's kernel drop its pages of a file, and take its size.
+/// A callback that makes a client's kernel drop its cached pages of a file and update the size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Refresh {
     pub(crate) callback: u64,
     pub(crate) size: u64,
-    /// Others have written since without one.
+    /// Other clients have written since, and their callbacks were skipped.
     pub(crate) passed: bool,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Refresh {
 struct Held {
     session: SessionId,
     grant: Grant,
-    /// When the holder was last told to give it back.
+    /// When the grant was last recalled.
     recalled: Option<Micros>,
 }
 
@@ -65,13 +65,13 @@ impl Inode {
         self.held.iter().find(|held| held.session == session).copied()
     }
 
-    /// Whether the session writes, now or with the open that is asked for. A session that writes through
-    /// one handle and caches through another would miss its own writes.
+    /// Returns whether the session writes, through an existing handle or the requested one. A session that writes
+    /// through one handle and caches through another would miss its own writes.
     fn writes(&self, session: SessionId, write: bool) -> bool {
         write || self.opens.iter().any(|open| open.session == session && open.write)
     }
 
-    /// The best that `session` may hold beside the other opens.
+    /// Returns the strongest grant that the other opens allow `session`.
     fn best_for(&self, session: SessionId, write: bool) -> GrantKind {
         let write = self.writes(session, write);
         if self.opened_by_others(session, true) || (write && self.opened_by_others(session, false)) {
@@ -84,7 +84,7 @@ impl Inode {
     }
 }
 
-/// A session that has found grants in its way.
+/// A session that waits for conflicting grants to be returned.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Waiter {
     ino: Ino,
@@ -100,15 +100,15 @@ pub(crate) struct RecallOf {
     pub(crate) grant: GrantId,
 }
 
-/// The table.
+/// The open handles, grants and waiters of all inodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Grants {
     inodes: BTreeMap<Ino, Inode>,
-    /// Which inodes a session has something of.
+    /// The inodes that each session has open or holds a grant on.
     by_session: BTreeMap<(SessionId, Ino), ()>,
-    /// How many handles a session has, if any.
+    /// The number of open handles of each session that has any.
     handles: BTreeMap<SessionId, u64>,
-    /// When each was last refused.
+    /// When each waiter was last refused.
     waiters: BTreeMap<Waiter, Micros>,
     /// Entries removed from `by_session` since they were last taken.
     dropped: Vec<(SessionId, Ino)>,
@@ -116,7 +116,7 @@ pub(crate) struct Grants {
 }
 
 impl Grants {
-    /// An empty table whose grant numbers begin at `first`.
+    /// Returns an empty table whose grant ids begin at `first`.
     #[must_use]
     pub(crate) fn new(first: u64) -> Grants {
         Grants {
@@ -129,21 +129,21 @@ impl Grants {
         }
     }
 
-    /// Whether the session has the inode open, for writing if `write`.
+    /// Returns whether the session has the inode open. With `write`, only opens for writing count.
     #[must_use]
     pub(crate) fn is_open(&self, ino: Ino, session: SessionId, write: bool) -> bool {
         let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
         opens.iter().any(|open| open.session == session && (open.write || !write))
     }
 
-    /// Whether that handle is open for writing.
+    /// Returns whether the handle is open for writing.
     #[must_use]
     pub(crate) fn writes(&self, ino: Ino, session: SessionId, handle: Handle) -> bool {
         let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
         opens.iter().any(|open| open.session == session && open.handle == handle && open.write)
     }
 
-    /// The sessions that have the inode open or hold a grant on it.
+    /// Returns the sessions that have the inode open or hold a grant on it.
     #[must_use]
     pub(crate) fn sessions_of(&self, ino: Ino) -> BTreeSet<SessionId> {
         let inode = self.inodes.get(&ino).into_iter();
@@ -155,19 +155,19 @@ impl Grants {
             .collect()
     }
 
-    /// The inodes that the session has open for writing. Of one that it closed, every write has an answer.
+    /// Returns the inodes that the session has open for writing. A closed file has no writes in flight.
     #[must_use]
     pub(super) fn written_by(&self, session: SessionId) -> Vec<Ino> {
         self.inodes_of(session).into_iter().filter(|ino| self.is_open(*ino, session, true)).collect()
     }
 
-    /// Whether an open would be given more than the session holds.
+    /// Returns whether an open would receive a stronger grant than the session holds.
     #[must_use]
     pub(crate) fn would_give(&self, ino: Ino, session: SessionId, write: bool) -> bool {
         self.best_for(ino, session, write) > self.held(ino, session).kind
     }
 
-    /// The best that `session` may hold beside the other opens, and beside those who wait.
+    /// Returns the strongest grant that the other opens and the waiters allow `session`.
     fn best_for(&self, ino: Ino, session: SessionId, write: bool) -> GrantKind {
         let unused = Inode::default();
         let inode = self.inodes.get(&ino).unwrap_or(&unused);
@@ -175,7 +175,7 @@ impl Grants {
         let mut waiters = self.waiters_for(ino);
         let in_the_way =
             waiters.any(|waiter| waiter.session != session && (waiter.write || best == GrantKind::Write));
-        // A Read grant is not left to who writes. What takes its place is recalled once.
+        // A writer must not keep its Read grant, so a holder is still upgraded. The new grant is recalled once.
         if in_the_way && inode.held_by(session).is_none() { GrantKind::None } else { best }
     }
 
@@ -184,40 +184,40 @@ impl Grants {
         from_here.map(|(waiter, _)| *waiter).take_while(move |waiter| waiter.ino == ino)
     }
 
-    /// The session was refused for [`Grants::conflicts`], and will ask again.
+    /// Records that the session was refused because of [`Grants::conflicts`] and will retry.
     pub(super) fn waits(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
         self.waiters.insert(Waiter { ino, session, write }, now);
     }
 
-    /// It has, and is through.
+    /// Removes a waiter whose retry has succeeded.
     pub(crate) fn passes(&mut self, ino: Ino, session: SessionId, write: bool) {
         self.waiters.remove(&Waiter { ino, session, write });
     }
 
-    /// Forgets those who did not ask again.
+    /// Removes the waiters that have not retried for [`WAITS_MS`].
     pub(super) fn expire_waiters(&mut self, now: Micros) {
         self.waiters.retain(|_, refused| now.ms_since(*refused) < WAITS_MS);
     }
 
-    /// How many files the session has open; one that it opened twice counts twice.
+    /// Returns the number of the session's open handles. A file that is open twice counts twice.
     #[must_use]
     pub(crate) fn open_files(&self, session: SessionId) -> u64 {
         self.handles.get(&session).copied().unwrap_or(0)
     }
 
-    /// Which sessions have which inodes open.
+    /// Returns the session and the inode of each open handle.
     pub(crate) fn opens(&self) -> impl Iterator<Item = (SessionId, Ino)> + '_ {
         self.inodes.iter().flat_map(|(ino, inode)| inode.opens.iter().map(|open| (open.session, *ino)))
     }
 
-    /// Whether anybody has it open, or waits to.
+    /// Returns whether any session has the inode open or waits for its grants.
     #[must_use]
     pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| !inode.opens.is_empty())
             || self.waiters_for(ino).next().is_some()
     }
 
-    /// Whether anybody has it open for writing.
+    /// Returns whether any session has the inode open for writing.
     #[must_use]
     pub(crate) fn is_written(&self, ino: Ino) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| inode.opens.iter().any(|open| open.write))
@@ -258,7 +258,7 @@ impl Grants {
         held.iter().any(|held| held.session != session && held.grant.kind == GrantKind::Write)
     }
 
-    /// The other session that writes the inode and tells the master later.
+    /// Returns the other session, if any, that has the inode open under a Write grant and may buffer writes.
     #[must_use]
     pub(crate) fn hidden_writer(&self, ino: Ino, session: SessionId) -> Option<SessionId> {
         let mut held = self.inodes.get(&ino)?.held.iter().filter(|held| held.session != session);
@@ -266,26 +266,26 @@ impl Grants {
         self.is_open(ino, writer, true).then_some(writer)
     }
 
-    /// For each handle that the inode may be read through: whose it is, and its last refresh.
+    /// Returns the session and the last refresh of each handle that is open for reading.
     pub(super) fn readers(&self, ino: Ino) -> impl Iterator<Item = (SessionId, Option<Refresh>)> + '_ {
         let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
         opens.iter().filter(|open| open.read).map(|open| (open.session, open.refresh))
     }
 
-    /// Of all handles that the session has of the inode.
+    /// Sets the last refresh on all of the session's handles of the inode.
     pub(crate) fn note_refresh(&mut self, ino: Ino, session: SessionId, refresh: Option<Refresh>) {
         let opens = self.inodes.get_mut(&ino).map_or(&mut [][..], |inode| &mut inode.opens);
         opens.iter_mut().filter(|open| open.session == session).for_each(|open| open.refresh = refresh);
     }
 
-    /// What the session holds.
+    /// Returns the session's grant on the inode, or [`NO_GRANT`].
     #[must_use]
     pub(crate) fn held(&self, ino: Ino, session: SessionId) -> Grant {
         self.inodes.get(&ino).and_then(|inode| inode.held_by(session)).map_or(NO_GRANT, |held| held.grant)
     }
 
-    /// The grants that stand in the way of opening (`write`: for writing or cutting): those of others,
-    /// and the session's own where the inode is to be shared from now on.
+    /// Returns the grants that conflict with an open. `write` means an open for writing or a truncation. The session's
+    /// own grant conflicts too if the inode becomes shared.
     ///
     /// After a failover, a Write grant can exist beside another session's reader (see [`Grants::claim`]). It is no conflict
     /// for its holder, which returns it only after its truncation has ended and would therefore wait for itself.
@@ -305,11 +305,10 @@ impl Grants {
         inode.held.iter().filter(conflicts).map(recall).collect()
     }
 
-    /// Notes an open and gives the grant that goes with it, none if the file may not be cached. Nothing may conflict any
-    /// more.
+    /// Records an open and returns its grant. Without `cache`, no new grant is issued.
     ///
     /// # Panics
-    /// When something does: the caller recalls first.
+    /// If a grant conflicts. The caller must recall those first.
     pub(crate) fn open(
         &mut self,
         ino: Ino,
@@ -324,7 +323,7 @@ impl Grants {
             self.note_open(ino, OpenFile { session, handle, read, write, refresh: None }).held_by(session);
         let best = if cache { self.best_for(ino, session, write) } else { GrantKind::None };
         match held {
-            // It is on its way back; a new one in its place would let its holder keep others out for ever.
+            // The grant is being recalled. Replacing it would let its holder starve other sessions.
             Some(held) if held.recalled.is_some() => NO_GRANT,
             Some(held) if held.grant.kind >= best => held.grant,
             Some(_) | None => self.give(ino, session, best),
@@ -340,7 +339,7 @@ impl Grants {
         inode
     }
 
-    /// Closes the handles of the session that do not stay. What is left of the inode is for [`Grants::tidy`].
+    /// Closes the session's handles for which `stays` is false. [`Grants::tidy`] removes the entries that become empty.
     fn close_all_but(&mut self, ino: Ino, session: SessionId, stays: impl Fn(Handle) -> bool) {
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
         let before = inode.opens.len();
@@ -384,8 +383,8 @@ impl Grants {
         if held.kind == wanted { held } else { self.give(ino, session, wanted) }
     }
 
-    /// Makes what the session has open be what it says, after its connection broke: a grant on an inode
-    /// that it does not name is one that it no longer knows of. Returns the inodes that it wrote and writes no more.
+    /// Replaces the session's opens with those that it lists after a reconnect. Its grants on unlisted inodes are
+    /// dropped, because the client no longer has them. Returns the inodes that are no longer open for writing.
     pub(super) fn keep_opens(&mut self, session: SessionId, opens: &[OpenClaim]) -> Vec<Ino> {
         let mut written = self.written_by(session);
         let claims: BTreeSet<(Ino, Handle)> = opens.iter().map(|claim| (claim.ino, claim.handle)).collect();
@@ -411,7 +410,7 @@ impl Grants {
         written
     }
 
-    /// The inodes that the session has open or holds a grant on.
+    /// Returns the inodes that the session has open or holds a grant on.
     #[must_use]
     pub(super) fn inodes_of(&self, session: SessionId) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
@@ -424,7 +423,7 @@ impl Grants {
         self.tidy(ino, session);
     }
 
-    /// Takes a grant back, if it is the one that the session holds.
+    /// Removes a returned grant, if it is the session's current one.
     pub(crate) fn give_back(&mut self, ino: Ino, session: SessionId, grant: GrantId) {
         if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.held.retain(|held| held.session != session || held.grant.id != grant);
@@ -432,7 +431,7 @@ impl Grants {
         }
     }
 
-    /// Whether a recall is due now: at first, then once a second.
+    /// Returns whether to send the recall now, and records the time if so. It is due at once, then once a second.
     pub(super) fn recall(&mut self, recall: &RecallOf, now: Micros) -> bool {
         let Some(inode) = self.inodes.get_mut(&recall.ino) else { return false };
         let mine = |held: &&mut Held| held.session == recall.session && held.grant.id == recall.grant;
@@ -444,7 +443,7 @@ impl Grants {
         due
     }
 
-    /// Ends all that a session has.
+    /// Removes all handles and grants of a session.
     pub(super) fn end_session(&mut self, session: SessionId) {
         for ino in self.inodes_of(session) {
             self.close_all_but(ino, session, |_| false);
@@ -467,7 +466,7 @@ impl Grants {
         }
     }
 
-    /// What the sessions hold of an inode, for assertions and tests.
+    /// Returns the holder and the kind of each grant on the inode.
     #[must_use]
     pub(crate) fn kinds(&self, ino: Ino) -> Vec<(SessionId, GrantKind)> {
         let held = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.held);
@@ -501,12 +500,12 @@ mod tests {
     }
 
     #[test]
-    fn many_read_one_writes() {
+    fn read_grants_are_shared_and_write_grant_is_exclusive() {
         let mut grants = Grants::new(1);
         assert_eq!(grants.open(INO, A, Handle(1), READ, true).kind, GrantKind::Read);
         assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::Read);
         assert_eq!(recall_all(&mut grants, B, true), 2);
-        // A still has it open for reading: nobody may cache.
+        // A still has the file open for reading, so neither session may cache it.
         assert_eq!(grants.open(INO, B, Handle(2), WRITE, true).kind, GrantKind::None);
         assert_eq!(grants.kinds(INO), []);
         assert_eq!(grants.open(INO, A, Handle(3), READ, true).kind, GrantKind::None);
@@ -516,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_never_holds_a_read_grant() {
+    fn writer_never_holds_read_grant() {
         let mut grants = Grants::new(1);
         grants.open(INO, A, Handle(1), READ, true);
         assert_eq!(recall_all(&mut grants, B, true), 1);
@@ -527,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_outlives_the_last_close() {
+    fn grant_outlives_last_close() {
         let mut grants = Grants::new(1);
         let first = grants.open(INO, A, Handle(1), WRITE, true);
         assert_eq!(first.kind, GrantKind::Write);
@@ -540,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recalled_grant_is_not_given_out_again() {
+    fn recalled_grant_is_not_reissued() {
         let mut grants = Grants::new(1);
         grants.open(INO, A, Handle(1), WRITE, true);
         let recall = grants.conflicts(INO, B, false)[0];
@@ -551,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_session_leaves_nothing() {
+    fn ending_session_removes_its_handles_and_grants() {
         let mut grants = Grants::new(1);
         grants.open(INO, A, Handle(1), WRITE, true);
         grants.open(Ino(10), A, Handle(2), READ, true);
@@ -572,7 +571,7 @@ mod tests {
         grants.claim(B, claim(INO, 1, false, GrantKind::None), false);
         grants.open(Ino(10), A, Handle(3), WRITE, true);
         assert_eq!(count(&grants), (3, 1));
-        // The same handle once more, and one that is not open.
+        // Reopening a handle and releasing an unknown one change no count.
         grants.open(Ino(10), A, Handle(3), READ, true);
         grants.release(INO, B, Handle(7));
         assert_eq!(count(&grants), (3, 1));
@@ -586,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_after_a_restart() {
+    fn claims_restore_only_compatible_grants() {
         let mut grants = Grants::new(100);
         let write = grants.claim(A, claim(INO, 1, true, GrantKind::Write), false);
         assert_eq!(write.kind, GrantKind::Write);

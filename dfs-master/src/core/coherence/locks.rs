@@ -19,11 +19,11 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 
-/// The limit for unlocks that split a range. It is higher than that for locks, because the client has already forgotten the
-/// range: after a refusal it stays locked until the client closes the file.
+/// The limit for unlocks that split a range. It is higher than that for locks, because the client has already dropped
+/// the range: after a refusal it stays locked until the client closes the file.
 const SESSION_SPLITS_MAX: usize = 2 * SESSION_LOCKS_MAX;
 
-/// Who locks: an owner of a mount's kernel.
+/// A lock owner, as identified by a client's kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Owner {
     session: SessionId,
@@ -54,30 +54,30 @@ fn tested_lock(session: SessionId, ask: &TestLock) -> Locked<Owner> {
 #[derive(Clone, Debug, Default)]
 struct Inode {
     held: RecordLocks<Owner>,
-    /// First come, first.
+    /// In arrival order.
     waiting: Vec<Waiting>,
 }
 
-/// A lock came to one who waited.
+/// A lock that was granted to a waiter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Given {
     session: SessionId,
     notice: LockGiven,
 }
 
-/// The table.
+/// The locks and waiters of all inodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileLocks {
     inodes: BTreeMap<Ino, Inode>,
-    /// Which inodes a session has locked, or waits at.
+    /// The inodes on which each session holds or awaits a lock.
     by_session: BTreeSet<(SessionId, Ino)>,
-    /// How much of it a session has, of locks and of requests that wait.
+    /// The number of locks and waiting requests of each session.
     counts: BTreeMap<SessionId, usize>,
     closing: Closing,
 }
 
 impl FileLocks {
-    /// See [`SetLock`]. What it brought to others is added to `given`.
+    /// Serves [`SetLock`]. Locks that this grants to waiters are appended to `given`.
     fn set(&mut self, session: SessionId, ask: &SetLock, given: &mut Vec<Given>) -> Result<LockSet, Status> {
         let SetLock { ino, owner, pid, range, kind, wait } = *ask;
         let owner = Owner { session, owner };
@@ -121,7 +121,7 @@ impl FileLocks {
         Ok(LockSet { held: true })
     }
 
-    /// See [`CancelLock`].
+    /// Serves [`CancelLock`].
     fn cancel(&mut self, session: SessionId, ask: &CancelLock) -> LockSet {
         let owner = Owner { session, owner: ask.owner };
         let mut held = false;
@@ -144,10 +144,10 @@ impl FileLocks {
         LockTested { held: first.map(told) }
     }
 
-    /// Makes what the session has locked be what it says; what waited for it asks again.
+    /// Replaces the session's locks with those that it claims. Its waiters are dropped and repeat their requests.
     ///
     /// # Errors
-    /// When another's lock stands against one of them: the session cannot go on as if it held it.
+    /// If a claim conflicts with another session's lock. The session must not continue as if it held the lock.
     fn claim(&mut self, session: SessionId, claims: &[LockClaim], given: &mut Vec<Given>) -> Result<(), ()> {
         let had = self.inodes_of(session);
         for ino in &had {
@@ -176,14 +176,14 @@ impl FileLocks {
                 return Err(());
             }
         }
-        // Only now: what it named was its own all along.
+        // Serve the waiters only now, because the session has held the claimed ranges throughout.
         for ino in had {
             self.change(ino, session, given, |_| true);
         }
         Ok(())
     }
 
-    /// The session has the inode open no more.
+    /// Drops the session's locks and waiters on an inode that it has closed.
     pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, given: &mut Vec<Given>) {
         if self.by_session.contains(&(session, ino)) {
             self.change(ino, session, given, |inode| {
@@ -193,14 +193,14 @@ impl FileLocks {
         }
     }
 
-    /// All that it had, others may have.
+    /// Releases all locks of a session and drops its waiters.
     pub(super) fn end_session(&mut self, session: SessionId, given: &mut Vec<Given>) {
         for ino in self.inodes_of(session) {
             self.closed(ino, session, given);
         }
     }
 
-    /// Locks that the session holds, and its requests that wait.
+    /// Returns the number of the session's locks and waiting requests.
     #[must_use]
     pub(crate) fn count(&self, session: SessionId) -> usize {
         self.counts.get(&session).copied().unwrap_or(0)
@@ -218,7 +218,8 @@ impl FileLocks {
         if self.count(session) < SESSION_LOCKS_MAX { Ok(()) } else { Err(Status::NoLocks) }
     }
 
-    /// Changes what `session` has of an inode; where that may have freed something, those who wait get it.
+    /// Applies `how` to the locks of `session` on an inode. If it returns true, a range may be free and the waiters are
+    /// served.
     fn change(
         &mut self,
         ino: Ino,
@@ -268,7 +269,7 @@ impl FileLocks {
         }
     }
 
-    /// Whether those whom it would wait for wait, in the end, for its own owner.
+    /// Returns whether the request would deadlock: its blockers wait, directly or indirectly, for its own owner.
     fn would_wait_for_ever(&self, ino: Ino, new: &Waiting) -> bool {
         let mut waits: BTreeMap<Owner, Vec<(Ino, &Waiting)>> = BTreeMap::new();
         for (at, inode) in self.inodes.iter().filter(|(_, inode)| !inode.waiting.is_empty()) {
@@ -352,12 +353,12 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a request about locks counts. `more`: it may ask for what others hold.
+    /// Validates a lock request. `more`: the request acquires or tests a lock, so it depends on other sessions' locks.
     fn may_lock(&self, client: &Client, ino: Ino, range: Range, more: bool) -> Result<(), Status> {
         if !range.is_lockable() {
             return Err(Status::Invalid);
         }
-        // What was under way on a connection of before was asked again since, or given up.
+        // A request from an earlier connection has since been retried or abandoned.
         let live = self.coherence.sessions.get(client.session).ok_or(Status::NoSession)?;
         if live.conn != Some(client.caller.conn) {
             return Err(Status::Overloaded);
@@ -368,17 +369,17 @@ impl Core {
         if !self.coherence.grants.is_open(ino, client.session, false) {
             return Err(Status::Stale);
         }
-        // A session that has not come back yet may have locked any file of the time before.
+        // A session that has not resumed yet may hold a lock on any file that predates the election.
         if self.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
         Ok(())
     }
 
-    /// Takes up the locks of a session that resumes; its opens are known.
+    /// Restores the locks of a resuming session. Its opens must be restored first.
     ///
     /// # Errors
-    /// `NoSession` when another's lock stands against one of them.
+    /// `NoSession` if one of them conflicts with another session's lock.
     pub(super) fn claim_locks(&mut self, session: SessionId, claims: &[LockClaim]) -> Result<(), Status> {
         let open = |claim: &&LockClaim| {
             self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()

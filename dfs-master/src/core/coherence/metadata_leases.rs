@@ -25,14 +25,14 @@ use crate::core::state::command::{Answer, Command};
 use crate::core::state::ops::NsCommand;
 use crate::core::state::table::CowTable;
 
-/// Inodes in one generation of promises, some 30 MiB where inodes are dense; beyond, mounts are promised nothing and ask
-/// each time.
+/// The most inodes in one generation of leases: about 30 MiB if inode numbers are dense. Beyond that, clients get no
+/// lease and send a request for each access.
 const INODES_MAX: u64 = 1 << 20;
 
-/// After so many callbacks in a row for names of one directory, without a question about it in between, its promise ends.
+/// A client's lease on a directory is revoked after this many consecutive callbacks for its names without a renewal.
 const IN_A_ROW: u8 = 8;
 
-/// Who was promised to be called.
+/// The sessions that hold a lease on one inode.
 #[derive(Clone, Debug)]
 enum Holders {
     One(SessionId),
@@ -50,7 +50,7 @@ impl Holders {
         }
     }
 
-    /// Whether somebody is left.
+    /// Removes a session. Returns whether any holder remains.
     fn remove(&mut self, session: SessionId) -> bool {
         match self {
             Holders::One(one) => *one != session,
@@ -75,27 +75,27 @@ impl Holders {
 struct Listener {
     /// The number of its last callback.
     last: u64,
-    /// It has let one go unanswered until all that it was told before had ended, and has asked nothing since.
+    /// It let a callback time out, so all its leases have expired, and it has sent no request since.
     deaf: bool,
 }
 
-/// See the module.
+/// The table of metadata leases, in two generations.
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     listeners: BTreeMap<SessionId, Listener>,
-    /// Given since `turned`.
+    /// Leases granted since `turned`.
     young: CowTable<Holders>,
-    /// Given in the life of a promise before.
+    /// Leases granted in the generation before.
     old: CowTable<Holders>,
     turned: Micros,
 
-    /// Callbacks in a row for names of a directory.
+    /// The number of consecutive callbacks for names in each directory.
     in_a_row: BTreeMap<(SessionId, Ino), u8>,
-    /// With which callback the promise of a directory ends, once that is confirmed.
+    /// For each directory lease being revoked, the callback whose acknowledgement ends it.
     ending: BTreeMap<(SessionId, Ino), u64>,
 }
 
-/// What a record changed of what mounts are told.
+/// The cached metadata that a record invalidates.
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
     inos: Vec<Ino>,
@@ -105,7 +105,7 @@ pub(crate) struct Touched {
 }
 
 impl Promises {
-    /// Lets promises age: each lives in the tables for one to two times its life.
+    /// Starts a new generation if one is due. A lease stays in the tables for one to two lease periods.
     fn turn(&mut self, now: Micros, life_ms: u64) {
         if now < lease::surely_over(self.turned, life_ms) {
             return;
@@ -118,13 +118,13 @@ impl Promises {
         self.ending.clear();
     }
 
-    /// Whether the session will be called.
+    /// Grants a lease. Returns false if the table is full.
     fn give(&mut self, session: SessionId, ino: Ino) -> bool {
         if !self.in_a_row.is_empty() {
             self.in_a_row.remove(&(session, ino));
         }
         if !self.ending.is_empty() {
-            // It hears of the end first, and of this one behind it.
+            // The client receives the revocation first and this lease after it, so the lease must stay.
             self.ending.remove(&(session, ino));
         }
         if let Some(holders) = self.young.get_mut(ino.0) {
@@ -138,7 +138,7 @@ impl Promises {
         room
     }
 
-    /// One more name of the directory is called back. Whether that is enough.
+    /// Counts a callback for a name in the directory. Returns whether to revoke the directory's lease.
     fn ends_dir(&mut self, session: SessionId, dir: Ino) -> bool {
         let row = self.in_a_row.entry((session, dir)).or_default();
         *row += 1;
@@ -149,8 +149,8 @@ impl Promises {
         true
     }
 
-    /// The session has confirmed a callback. Until then it may have believed what was before of directories that are promised
-    /// no more with it.
+    /// Handles an acknowledged callback: removes the directory leases that it revoked. Until now the client could still
+    /// use them.
     fn confirmed(&mut self, session: SessionId, number: u64) {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
         let over = self.ending.extract_if(range, |_, last| *last == number);
@@ -171,7 +171,7 @@ impl Promises {
         self.listeners.contains_key(&session)
     }
 
-    /// It has asked for something, and may be told something with the answer.
+    /// Marks a session as responsive again, because the reply to its new request may grant a lease.
     pub(super) fn asks(&mut self, session: SessionId) {
         if let Some(listener) = self.listeners.get_mut(&session) {
             listener.deaf = false;
@@ -184,12 +184,12 @@ impl Touched {
         Touched { inos, names, ..Touched::default() }
     }
 
-    /// Open files, with their sizes.
+    /// Builds the invalidation of open files, given with their sizes.
     pub(super) fn files(files: Vec<(Ino, u64)>) -> Touched {
         Touched { files, ..Touched::default() }
     }
 
-    /// What mounts were told and is not so any more.
+    /// Returns the names and attributes that an applied command has changed.
     fn by(command: &Command, answer: &Answer) -> Touched {
         let name = |dir: Ino, name: &Name| (dir, name.clone());
         let (inos, names) = match (command, answer) {
@@ -236,7 +236,7 @@ impl Touched {
     }
 }
 
-/// The inodes that a removal or a rename tells of.
+/// Returns the inodes in the result of a removal or a rename.
 fn inos_of(answer: &Answer) -> Vec<Ino> {
     match answer {
         Answer::Removed(removed) => vec![removed.ino],
@@ -265,13 +265,15 @@ impl Core {
         self.engine.cancel_callbacks(session);
     }
 
-    /// The session knew all names of the directory over a connection that has ended, and may not know that yet.
+    /// Grants a lease on a complete directory whose connection has closed. The client may not have noticed yet, and
+    /// still serves negative lookups.
     pub(super) fn still_believes(&mut self, session: SessionId, dir: Ino) {
         self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
         self.coherence.leases.give(session, dir);
     }
 
-    /// Promises whoever asked to call it back when one of these changes. False: it has to ask each time.
+    /// Grants the caller a lease on these inodes. Returns false if any cannot be leased; the client must then not cache
+    /// the reply.
     pub(super) fn promise(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
         let Some(session) = self.engine.link(to.conn).and_then(|link| link.session) else { return false };
         // A session that has not resumed may buffer writes to any file, unless its claims are known.
@@ -281,14 +283,15 @@ impl Core {
         }
         self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
         inos.into_iter().all(|ino| {
-            // What others write is asked for each time: they would call back with each write, or tell later.
+            // Files that other sessions write get no lease: each write would cause a callback, and buffered writes are
+            // reported late.
             let written =
                 self.coherence.grants.is_open_by_other_writer(ino, session) || self.is_claimed_by_silent(ino);
             !written && self.coherence.leases.give(session, ino)
         })
     }
 
-    /// A record was applied: calls back whoever was told what was before. Its answer waits for them.
+    /// Calls back the sessions whose caches an applied record has invalidated. The reply to `asked` waits for them.
     pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, asked: Option<RequestKey>) {
         if let Some(ino) =
             reader_callbacks::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_)))
@@ -300,7 +303,7 @@ impl Core {
             return;
         }
         let mut touched = Touched::by(command, answer);
-        // The answer to an exchange names one of the two. The other has the first one's name now.
+        // The result of an exchange names only the first inode. The second now has the first one's old name.
         if let (Command::Ns(NsCommand::Rename(op)), Answer::Renamed(_)) = (command, answer)
             && op.mode == RenameMode::Exchange
         {
@@ -309,8 +312,8 @@ impl Core {
         self.call_holders(touched, asked);
     }
 
-    /// A session begins to write a file and to tell later: what others were told of it holds no more. The answer to its open
-    /// waits for them.
+    /// Revokes the leases on a file whose writer begins to buffer writes. The reply to the writer's open waits for the
+    /// callbacks.
     pub(crate) fn writes_hidden(&mut self, ino: Ino, asked: Option<RequestKey>) {
         self.call_holders(Touched { inos: vec![ino], ..Touched::default() }, asked);
     }
@@ -346,7 +349,7 @@ impl Core {
         }
     }
 
-    /// Returns the callback's number if an answer waits for it.
+    /// Sends one callback. Returns its number if a reply waits for it.
     pub(super) fn call_session_back(
         &mut self,
         session: SessionId,
@@ -355,7 +358,8 @@ impl Core {
     ) -> Option<u64> {
         let promises = &mut self.coherence.leases;
         let listener = promises.listeners.get_mut(&session)?;
-        // A promise ends by itself, but pages and sizes stay: it hears of those when it wakes up.
+        // Leases expire by themselves, but cached pages and sizes do not. An unresponsive client gets those callbacks
+        // when it wakes up.
         if listener.deaf && touched.files.is_empty() {
             return None;
         }
@@ -367,7 +371,7 @@ impl Core {
             let until = lease::surely_over(self.now.mono, self.config.promise_ms);
             self.engine.hold_reply(asked, (session, number), self.now.mono, until);
         }
-        // Without a connection it hears of nothing, and believes nothing when it is back.
+        // A disconnected client misses the callback, but drops its cached metadata when it resumes.
         let Touched { inos, names, dirs, files } = touched;
         self.notify_session(session, &Callback { number, inos, names, dirs, files });
         asked.map(|_| number)

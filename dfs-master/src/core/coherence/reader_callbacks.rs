@@ -19,10 +19,10 @@ use crate::core::engine::request::RequestKey;
 use crate::core::state::command::{Command, CommitFile};
 use crate::core::state::ops::NsCommand;
 
-/// Most files of one callback.
+/// The most files in one callback.
 const FILES_MAX: usize = 1024;
 
-/// The file whose bytes or size a record says to have changed.
+/// Returns the file whose data or size a command changes.
 pub(crate) fn written_by(command: &Command) -> Option<Ino> {
     match command {
         Command::Commit(CommitFile { commit, .. }) | Command::Ns(NsCommand::Commit(commit)) => {
@@ -36,7 +36,7 @@ pub(crate) fn written_by(command: &Command) -> Option<Ino> {
 }
 
 impl Core {
-    /// The file was written: calls back who may have pages of it, or another size. The answer waits for them.
+    /// Calls back the readers of a written file that may cache its pages or a different size. The reply waits for them.
     pub(super) fn call_readers(&mut self, ino: Ino, asked: Option<RequestKey>) {
         let author = asked.map(|(session, _)| session);
         let mut readers: BTreeMap<SessionId, Option<Refresh>> = BTreeMap::new();
@@ -55,10 +55,11 @@ impl Core {
                 |last: &Refresh| last.size == size && !self.engine.replies().awaits(session, last.callback);
             let next = if Some(session) == author {
                 if last.is_some_and(|last| last.passed) {
-                    // Its kernel keeps what it wrote, which one of those may have overwritten. Not waited for: the write holds it.
+                    // Its kernel caches the pages that it wrote, and a skipped write may have overwritten them. The
+                    // reply does not wait, because the writer's own write blocks the callback.
                     self.call_session_back(session, touched(), None);
                 }
-                // And has a size of its own.
+                // The writer's kernel also tracks the size itself, so its last refresh no longer applies.
                 None
             } else if let Some(last) = last.filter(stands) {
                 Some(Refresh { passed: true, ..last })
@@ -70,7 +71,7 @@ impl Core {
         }
     }
 
-    /// The session is back, and may have missed callbacks.
+    /// Invalidates the files that a resumed session reads without a grant, because it may have missed callbacks.
     pub(super) fn reader_resumed(&mut self, session: SessionId) {
         let mut files = Vec::new();
         for ino in self.coherence.grants.inodes_of(session) {

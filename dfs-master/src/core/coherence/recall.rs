@@ -9,12 +9,12 @@ use super::grants::RecallOf;
 use crate::core::Core;
 
 impl Core {
-    /// Makes sure that no other session's grant stands in the way; recalls those that do.
+    /// Checks that no grant conflicts with the session's access, and recalls those that do.
     ///
     /// # Errors
-    /// `Recalling`: the client repeats, and counts as waiting until the caller says that it passes.
+    /// `Recalling`: the client retries. It counts as a waiter until the caller ends the wait.
     pub(crate) fn clear_grants(&mut self, ino: Ino, session: SessionId, writes: bool) -> Result<(), Status> {
-        // A session that has not come back yet may hold a grant on any inode of the time before.
+        // A session that has not resumed yet may hold a grant on any inode that predates the election.
         if self.is_in_grace(ino) {
             return Err(Status::Recalling);
         }
@@ -49,7 +49,7 @@ impl Core {
         }
     }
 
-    /// The record that frees it may be on its way.
+    /// Returns whether the inode is unlinked and unused. A record that frees it may already be in flight.
     pub(crate) fn may_be_freed(&self, attr: &meta::Attr) -> bool {
         attr.nlink == 0 && !self.coherence.grants.is_in_use(attr.ino)
     }

@@ -26,7 +26,8 @@ impl Core {
         snapshots.flat_map(|snapshot| names_of(snapshot.root, &snapshot.name, snapshot.kind)).collect()
     }
 
-    /// Calls back the holders of what an applied command may have changed. `names` is from [`Core::entries_removed_by`].
+    /// Calls back the lease holders of the metadata that an applied command may have changed. `names` is from
+    /// [`Core::entries_removed_by`].
     pub(crate) fn call_back_protect(
         &mut self,
         command: &ProtectCommand,

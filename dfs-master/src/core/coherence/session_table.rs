@@ -11,27 +11,27 @@ use crate::core::engine::lease;
 use crate::core::io::ConnId;
 use crate::core::state::command::Unused;
 
-/// Allocations of one session that are remembered; what is beyond stays allocated until its file goes.
+/// The most allocations tracked per session. Any further unused chunk stays allocated until its file is deleted.
 const FRESH_MAX: usize = 65_536;
 
-/// A session that is logged, as this leader knows it.
+/// The leader's state of one logged session.
 #[derive(Clone, Debug)]
 pub(crate) struct LiveSession {
     pub(crate) conn: Option<ConnId>,
-    /// The newest that it was on, also when that is gone: what comes over an older one is late.
+    /// The session's newest connection, even if it has closed. Requests on an older connection are stale.
     pub(crate) last_conn: ConnId,
-    /// The last message from it, or this leader's beginning.
+    /// The time of its last message, or of this leader's election.
     pub(crate) heard: Micros,
     /// When the log may begin to track its claims, and whether that record is in flight.
     pub(super) tracking_due: Option<Micros>,
     pub(super) tracking_proposed: bool,
-    /// Its end is proposed.
+    /// An `EndSession` record is proposed.
     pub(crate) ending: bool,
-    /// Its client said, when it closed it, that nothing of it is under way.
+    /// The client closed the session and reported no writes in flight.
     pub(crate) settled: bool,
-    /// An operator wants it to end: it is not heard any more, and its lease runs out.
+    /// The session is evicted: its requests are refused, so its lease expires.
     pub(crate) evicted: bool,
-    /// Allocated for it; by chunk.
+    /// Chunks allocated for the session that are not known to be written.
     pub(crate) fresh: BTreeMap<ChunkId, Unused>,
 }
 
@@ -50,13 +50,13 @@ impl LiveSession {
         }
     }
 
-    /// Whether it is answered.
+    /// Returns whether the session's requests are served.
     #[must_use]
     pub(super) fn goes_on(&self) -> bool {
         !self.ending && !self.evicted
     }
 
-    /// Remembers an allocation.
+    /// Tracks a new allocation, up to [`FRESH_MAX`].
     pub(crate) fn allocated(&mut self, ino: Ino, index: ChunkIndex, chunk: ChunkId) {
         if self.fresh.len() < FRESH_MAX {
             self.fresh.insert(chunk, Unused { ino, index, chunk });
@@ -64,11 +64,11 @@ impl LiveSession {
     }
 }
 
-/// All of them.
+/// The table of all sessions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiveSessions {
     table: BTreeMap<SessionId, LiveSession>,
-    /// Those that have not resumed with this leader: their opens and grants are unknown.
+    /// Sessions that have not resumed with this leader. Their opens and grants are unknown.
     silent: BTreeSet<SessionId>,
 }
 
@@ -82,7 +82,7 @@ impl LiveSessions {
         self.table.get_mut(&id)
     }
 
-    /// A session of the log that this leader has not heard of yet gets a fresh lease.
+    /// Adds a logged session that has yet to resume with this leader, and gives it a fresh lease.
     pub(crate) fn expect(&mut self, id: SessionId, now: Micros, evicted: bool) {
         self.table.insert(id, LiveSession { evicted, ..LiveSession::new(now, None) });
         self.silent.insert(id);
@@ -97,19 +97,20 @@ impl LiveSessions {
         self.table.remove(&id)
     }
 
-    /// A session is there again on a connection. Whether for the first time since this leader began.
+    /// Attaches a session to a new connection. Returns whether this is its first resume with this leader, or `None` if
+    /// the session is unknown or inactive.
     pub(super) fn resumed(&mut self, id: SessionId, conn: ConnId, now: Micros) -> Option<bool> {
         let live = self.table.get_mut(&id).filter(|live| live.goes_on())?;
         (live.conn, live.last_conn, live.heard) = (Some(conn), conn, now);
         Some(self.silent.remove(&id))
     }
 
-    /// This leader has heard nobody for so long, because it stood still.
+    /// Extends all leases by `ms`, the time for which this leader was stalled.
     pub(super) fn stood_still(&mut self, ms: u64) {
         self.table.values_mut().for_each(|live| live.heard = live.heard.plus_ms(ms));
     }
 
-    /// Nobody could take a session up until now: each has a fresh lease.
+    /// Gives every session a fresh lease, after a period in which none could resume.
     pub(crate) fn begin_anew(&mut self, now: Micros) {
         self.table.values_mut().for_each(|live| live.heard = now);
     }
@@ -118,7 +119,8 @@ impl LiveSessions {
         self.table.iter().map(|(id, live)| (*id, live))
     }
 
-    /// Whether every session has spoken to this leader: until then one that has not may hold anything.
+    /// Returns whether every session has resumed with this leader. Until then, any file may have unknown opens, grants
+    /// and locks.
     #[must_use]
     pub(crate) fn all_spoke(&self) -> bool {
         self.silent.is_empty()
@@ -129,7 +131,7 @@ impl LiveSessions {
         self.silent.iter().copied()
     }
 
-    /// Sessions whose lease has surely ended and whose end is not under way.
+    /// Returns the sessions whose lease has certainly expired and whose end is not proposed yet.
     #[must_use]
     pub(super) fn expired(&self, now: Micros, lease_ms: u64) -> Vec<SessionId> {
         let lease_ms = if planted!(SessionCutShort) { lease_ms / 2 } else { lease_ms };
@@ -137,7 +139,7 @@ impl LiveSessions {
         self.table.iter().filter(|(_, live)| over(live)).map(|(id, _)| *id).collect()
     }
 
-    /// Forgets an allocation that turned out to be used.
+    /// Stops tracking an allocation that has been written.
     pub(crate) fn used(&mut self, session: SessionId, chunk: ChunkId) {
         if let Some(live) = self.table.get_mut(&session) {
             live.fresh.remove(&chunk);

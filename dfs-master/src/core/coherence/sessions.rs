@@ -19,7 +19,7 @@ use crate::core::state::command::{Answer, Command, Unused};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::security::SecurityCommand;
 
-/// Session ids that no log gives out.
+/// Marks the ids of recovery sessions. The log never assigns an id with this bit.
 const LOOK_ONLY: u64 = 1 << 63;
 
 impl Core {
@@ -41,8 +41,8 @@ impl Core {
         Ok(())
     }
 
-    /// Answers once the record is on the disk: a session number that a power cut takes back could be
-    /// given to another client. All records before it are there then, too.
+    /// Replies to an open once its record is durable. A power cut could otherwise lose the session id, and another
+    /// client could receive it. All earlier records are then durable too.
     pub(crate) fn session_opened(
         &mut self,
         caller: Caller,
@@ -52,7 +52,7 @@ impl Core {
     ) {
         let Answer::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
         let Some(link) = self.engine.bind_session(caller.conn, *session) else {
-            // Nobody will ever use it.
+            // The connection has closed, so no client will use the session.
             self.propose_own(Command::EndSession { session: *session });
             return;
         };
@@ -127,30 +127,31 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a newer log may know of the session what this one does not. Its client would drop all that it has when
-    /// it heard that there is no such session. So it waits as long as the hold stands, and one that no record gave, until
-    /// servers had time to say that this log is an old one.
+    /// Returns whether the session may belong to a newer log than this one. `NoSession` would make its client drop all
+    /// its state, so the client waits instead:
+    /// - Any session waits while the master is on hold.
+    /// - An id that this log never assigned waits until the servers have had time to report that the log is old.
     fn may_be_of_a_later_log(&self, session: SessionId) -> bool {
         let was_never_given = session > self.state.sessions.last();
         let servers_come = lease::surely_over(self.engine.elected(), self.config.server_lease_ms);
         self.engine.hold().stands() || (was_never_given && self.now.mono < servers_come)
     }
 
-    /// What was delayed on a connection that the client has given up is not done: a change that was answered since over a newer
-    /// one would be made again, and what it has opened and locked since would be forgotten.
+    /// Refuses a request that was delayed on a connection which the client has replaced. Serving it could repeat a
+    /// change that was answered on the newer connection, or drop the opens and locks acquired since.
     ///
     /// # Errors
-    /// `Overloaded`, which nobody hears.
+    /// `Overloaded`. The client no longer reads that connection.
     pub(crate) fn check_newest(&self, session: SessionId, caller: Caller) -> Result<(), Status> {
         let late = self.coherence.sessions.get(session).is_some_and(|live| live.last_conn > caller.conn);
         if late { Err(Status::Overloaded) } else { Ok(()) }
     }
 
-    /// A session whose connection broke, with this leader all along: what the client names is open, what
-    /// it does not name it has closed, and grants are as this leader knows them.
+    /// Reconciles a session that reconnects to the same leader. The handles that the client lists are open and all
+    /// others are closed. For grants, the leader's table is authoritative.
     fn reclaim(&mut self, session: SessionId, request: &ResumeSession) {
         for ino in self.coherence.grants.keep_opens(session, &request.opens) {
-            // What it said of their writes when it closed them was lost with the connection.
+            // The release that reported the outcome of the file's writes was lost with the connection.
             self.unsettle(ino);
         }
     }
@@ -163,10 +164,10 @@ impl Core {
         held.filter(|(_, grant)| grant.kind != GrantKind::None).collect()
     }
 
-    /// Whether the client saw a record that this log does not have.
+    /// Returns whether the client has seen a record that this log lacks.
     fn lost_tail(&self, term: Term, index: LogIndex) -> bool {
-        // What the leader of that term had there is there still, unless a later one has put something else in its
-        // place, whose term is higher. Of terms that are forgotten, only that they are not higher than the first known.
+        // The record that the leader of `term` wrote at `index` is still there, unless a later leader replaced it with
+        // one of a higher term. Compacted terms are only known not to exceed the first retained one.
         index > self.engine.raft().last()
             || low_half(self.engine.log().term_at(index).0) > low_half(term.0)
             || !self.engine.log().may_have_had(term)
@@ -210,16 +211,16 @@ impl Core {
         Ok(())
     }
 
-    /// A request of several records may outlive its session: what it would still be given, nobody would ever
-    /// give back.
+    /// Checks that the session still exists. A request that spans several records can outlive its session, and a handle
+    /// or grant issued afterwards would never be released.
     ///
     /// # Errors
-    /// `NoSession` when it has ended.
+    /// `NoSession` if it has ended.
     pub(crate) fn session_goes_on(&self, session: SessionId) -> Result<(), Status> {
         self.coherence.sessions.get(session).map(|_| ()).ok_or(Status::NoSession)
     }
 
-    /// An operator has a session end: it hears no answer from here on, so that its lease runs out.
+    /// Evicts a session at an operator's request. Its requests are refused from now on, so its lease expires.
     pub(crate) fn evict_session(&mut self, caller: Caller, request: EvictSession) -> Result<(), Status> {
         let session = request.session;
         self.coherence.sessions.get(session).ok_or(Status::NotFound)?;
@@ -234,8 +235,8 @@ impl Core {
         Ok(())
     }
 
-    /// Ends sessions whose lease has run out, a few with each tick: what a mount had open takes milliseconds to end, and
-    /// a switch that dies takes very many mounts with it.
+    /// Ends expired sessions, a few per tick. Releasing a client's open files takes milliseconds, and a failed switch
+    /// can disconnect very many clients at once.
     pub(crate) fn expire_sessions(&mut self) {
         const AT_ONCE: usize = 8;
         let expired = self.coherence.sessions.expired(self.now.mono, self.config.session_lease_ms);
@@ -273,7 +274,7 @@ impl Core {
         live.map(|live| live.fresh.into_values().collect()).unwrap_or_default()
     }
 
-    /// A client that is to read on hold has a session that no record makes: the log is to stay as it is.
+    /// Opens a session for a client that reads during a hold. It is not logged, because the log must not change.
     fn look_only_session(&mut self, caller: Caller) {
         let session = SessionId(LOOK_ONLY | caller.conn.0);
         self.engine.bind_session(caller.conn, session);
@@ -282,7 +283,7 @@ impl Core {
         self.reply(caller, &opened);
     }
 
-    /// Sessions that are in no log end with the hold that they were opened on.
+    /// Ends the unlogged recovery sessions, which last only as long as their hold.
     pub(crate) fn end_look_only_sessions(&mut self) {
         let all: Vec<SessionId> = self.coherence.sessions.iter().map(|(session, _)| session).collect();
         for session in all.into_iter().filter(|session| self.state.sessions.get(*session).is_none()) {

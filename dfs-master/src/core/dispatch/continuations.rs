@@ -1,4 +1,4 @@
-//! Continuations: what happens once a proposal is applied ([`Then`]) or a call to a chunk server returns
+//! Continuations: the work that follows an applied proposal ([`Then`]) or a completed call to a chunk server
 //! ([`Asked`]).
 //!
 //! The engine stores these values without interpreting them.
@@ -34,15 +34,15 @@ use crate::core::state::command::{Answer, Origin};
 /// The continuation of a proposal.
 #[derive(Debug)]
 pub(crate) enum Then {
-    /// Nobody waits.
+    /// No caller waits.
     Nothing,
-    /// The answer is the reply.
+    /// Replies with the command's result.
     Reply(Caller),
-    /// The same, when it is on the disk.
+    /// Replies with the command's result once the record is durable.
     ReplyDurable(Caller),
-    /// Opens what was made, or goes on opening.
+    /// Continues an open or a create.
     Open(Box<OpenFlow>),
-    /// Tells the place of the chunk that is there now.
+    /// Replies with the write location of the chunk that is now in the slot.
     Place {
         caller: Caller,
         session: SessionId,
@@ -57,9 +57,9 @@ pub(crate) enum Then {
     CloseSession(Caller),
     Recovered(Caller),
     Policy(Caller),
-    /// An order about a server, which means this for chunks.
+    /// Confirms an operator's order, with notes on its consequences.
     Ordered(Caller, Vec<String>),
-    /// Goals are set: what that came to.
+    /// Replies with the summary of a goal change.
     Goal(Caller, Box<admin::GoalSet>),
     Register(Box<Registration>),
     /// A master has asked to join.
@@ -80,7 +80,7 @@ pub(crate) enum Then {
 }
 
 impl Then {
-    /// Who waits.
+    /// Returns the caller that waits for the reply, if any.
     pub(super) fn caller_mut(&mut self) -> Option<&mut Caller> {
         match self {
             Then::Nothing | Then::SecurityWork => None,
@@ -123,7 +123,7 @@ pub(crate) enum Asked {
     Report { server: ServerNum, incarnation: Incarnation, chunks: Vec<ChunkId> },
 }
 
-/// The message of an answer.
+/// Decodes the reply to a call.
 fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Result<T, Status> {
     result.and_then(|bytes| decode_message(&bytes).map_err(|_bad| Status::Malformed))
 }
@@ -142,7 +142,7 @@ impl Core {
             Then::Open(flow) => self.open_goes_on(*flow, answer),
             Then::Place { caller, session, ino, index: at, only } => {
                 let result = match answer {
-                    // Its chunk went while the record was under way: the next question finds what is there now.
+                    // The chunk was deleted while the record was in flight. The retry finds the slot's current chunk.
                     Answer::Failed(Status::NoChunk) => Err(Status::Recovering),
                     Answer::Failed(status) => Err(*status),
                     _ => self.write_place(caller, session, ino, (at, only), index),

@@ -24,7 +24,7 @@ use crate::core::state::command::{Command, PROTECTION_VERSION};
 use crate::core::state::protect::ProtectCommand;
 use crate::wal::entry::EntryId;
 
-/// More inodes than can have been made in records that a power cut took.
+/// Exceeds the number of inodes that the records lost in a power cut can have created.
 const INOS_LOST_MAX: u64 = 1 << 18;
 
 impl Core {

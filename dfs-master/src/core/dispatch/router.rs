@@ -33,7 +33,7 @@ impl Core {
         // The connection has checked the verified role. `peer` is the announced one.
         let result = match caller.op.row().route {
             Route::Other => Err(Status::UnknownOp),
-            // Who is where is for everybody.
+            // Peers of every role may read the server directory.
             _ if caller.op == Op::Servers => {
                 let directory = self.state.servers.directory();
                 self.reply(caller, &directory);
@@ -41,7 +41,7 @@ impl Core {
             }
             Route::Tool => self.tool_request(caller, limits, body),
             Route::Server if peer == Role::ChunkServer => self.server_request(caller, body),
-            // The directory and a look at names are for the operator's tools too.
+            // Operator tools also send client requests, to resolve paths.
             Route::Client if peer == Role::Client || peer == Role::Tool => {
                 self.client_request(caller, (session, limits), rid, done, body)
             }
@@ -126,12 +126,13 @@ impl Core {
             {
                 return Err(Status::Stale);
             }
-            // Attributes as of the record that the reply will name: by them clients tell newer from older.
+            // Return the attributes as of the record that the reply names, because clients order attributes by that
+            // index.
             Known::Answered(Answer::Attr(attr)) => {
                 Answer::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
             }
             Known::Answered(answer) => answer.clone(),
-            // The client has had its answer; this copy was late, and nobody waits for it.
+            // The client has already acknowledged the reply. This is a late duplicate.
             Known::Over => return Err(Status::Invalid),
             Known::New => {
                 let under_way = match self.engine.continuation_of(origin) {
@@ -161,7 +162,7 @@ impl Core {
         Ok(true)
     }
 
-    /// What follows a mutation's record, for an answer that was kept.
+    /// Rebuilds a mutation's continuation, for a result from the reply cache.
     fn then_of(&mut self, client: &Client, body: &[u8]) -> Result<Then, Status> {
         Ok(match client.caller.op {
             Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
@@ -244,7 +245,8 @@ impl Core {
         }
         let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;
         if self.cluster.servers().get(server).is_some_and(|live| live.last_conn > caller.conn) {
-            // It has registered since, over another connection. What it had applied of events then is not what it has now.
+            // The server has since registered on a newer connection. This request's position in the event stream is
+            // stale.
             return Err(Status::NotServing);
         }
         match caller.op {

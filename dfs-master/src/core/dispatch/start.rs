@@ -25,7 +25,7 @@ use crate::core::security::Guard;
 use crate::core::state::command::{BadCommand, version_of};
 use crate::wal::entry::{ConfState, EntryKind, HardState, LogEntry};
 
-/// Where a sole voter goes on from. Nobody else counts its vote.
+/// Returns the hard state with which a sole voter starts, `skip` terms later. No other member counts its vote.
 fn pass_terms(old: HardState, skip: u64) -> HardState {
     if skip == 0 { old } else { HardState { term: Term(old.term.0 + skip), vote: None, ..old } }
 }
@@ -58,7 +58,8 @@ impl Core {
         let checkpoint = replayed.last;
         let Recovered { mut entries, mut hard_state, .. } = recovered;
         if conf.is_sole_voter(config.node) {
-            // What a sole voter has written is committed. Replayed here, it need not be held in memory a second time.
+            // All entries that a sole voter has written are committed. Replaying them here avoids a second copy in
+            // memory.
             let plain = entries.iter().take_while(|entry| entry.kind != EntryKind::ConfChange).count();
             entries.drain(..plain).try_for_each(|entry| replayed.apply(&entry))?;
             if entries.is_empty() {

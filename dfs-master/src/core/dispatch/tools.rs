@@ -25,7 +25,7 @@ impl Core {
             Op::ClusterStatus => self.reply(caller, &self.cluster_report()),
             Op::ServerList => {
                 let report = self.server_reports();
-                // Who is told that a server can go must not find, after a power cut, that it can't.
+                // A report that a server is removable must still hold after a power cut.
                 let index = self.state.applied;
                 let after = self.after_durable(index);
                 self.reply_at(caller, &report, index, after);

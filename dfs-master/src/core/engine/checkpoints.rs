@@ -10,8 +10,8 @@ use crate::core::io::Effect;
 use crate::core::state::checkpoint::StateImage;
 use crate::wal::entry::EntryId;
 
-/// A checkpoint that is wanted early, to free space, waits for a millisecond for so many inodes since the last: each server
-/// copies every one.
+/// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every server
+/// copies every checkpoint.
 const INODES_A_MS: u64 = 100;
 /// That pause is this many times shorter while a writer needs the space.
 const URGENT_SPEEDUP: u64 = 10;

@@ -8,39 +8,39 @@ use crate::core::Core;
 use crate::core::state::State;
 use crate::core::state::command::Command;
 
-/// Chunk ids reserved by one record: few records at any rate of creation, and few ids lost to a restart.
+/// Chunk ids reserved by one record. This needs few records at any creation rate, and a restart wastes few ids.
 const ID_RANGE: u64 = 65_536;
 
-/// Chunk ids that may be given out.
+/// The allocator of chunk ids.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ids {
-    /// Below it are the ranges of leaders before.
+    /// Ids below this belong to the ranges of earlier leaders.
     floor: u64,
     next: u64,
-    /// Durably reserved up to here.
+    /// Ids below this are durably reserved.
     below: u64,
-    /// Reserved up to this counter by the record at this index, which may not be on the disk yet.
+    /// An applied reservation that may not be durable yet: its record, and the end of its range.
     coming: Option<(LogIndex, u64)>,
     /// A reservation is proposed.
     asked: bool,
 }
 
 impl Ids {
-    /// A new leader gives up what is left of the ranges before: an id of theirs may have been given out
-    /// by a record that a power cut took back.
+    /// Starts allocating at `below`. A new leader skips the rest of the earlier ranges, because a record that was lost
+    /// in a power cut may have used an id from them.
     #[must_use]
     pub(crate) fn after(below: u64) -> Ids {
         let next = if planted!(ReuseIds) { below.saturating_sub(ID_RANGE) } else { below };
         Ids { floor: below, next, below, coming: None, asked: false }
     }
 
-    /// Whether only this leader can have given the id out.
+    /// Returns whether only this leader can have allocated the id.
     #[must_use]
     pub(crate) fn is_ours(&self, counter: u64) -> bool {
         counter >= self.floor
     }
 
-    /// The next id whose range is on the disk (I1).
+    /// Allocates the next id from a durably reserved range (I1).
     pub(crate) fn take(&mut self, durable: LogIndex) -> Option<u64> {
         if let Some((_, below)) = self.coming.take_if(|(index, _)| *index <= durable) {
             self.below = below;
@@ -52,7 +52,7 @@ impl Ids {
         Some(self.next - 1)
     }
 
-    /// The counter to reserve up to, when less than half a range is left.
+    /// Returns the end of the next range to reserve, once less than half a range is left.
     #[must_use]
     pub(crate) fn wanted(&self) -> Option<u64> {
         let left = self.below - self.next;
@@ -64,7 +64,7 @@ impl Ids {
         self.asked = true;
     }
 
-    /// A reservation was applied. Its ids are given out once it is on the disk.
+    /// Records an applied reservation. Its ids are allocated once the record is durable.
     pub(super) fn reserved(&mut self, index: LogIndex, below: u64) {
         self.asked = false;
         self.coming = Some((index, below));
@@ -77,7 +77,7 @@ impl Ids {
 }
 
 impl Core {
-    /// A chunk's id, given out once (I1).
+    /// Allocates a chunk id that was never used before (I1).
     ///
     /// # Errors
     /// `Overloaded` while none is free.

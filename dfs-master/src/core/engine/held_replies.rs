@@ -20,7 +20,7 @@ struct Held {
     reply: Option<Effect>,
 }
 
-/// A reply made into a refusal with [`SUPERSEDED`].
+/// Turns a reply into a refusal with [`SUPERSEDED`].
 pub(crate) fn superseded(mut reply: Effect) -> Effect {
     if let Effect::Reply { status, detail, body, dirs, promised, .. } = &mut reply {
         (*status, *detail) = (SUPERSEDED, SUPERSEDED.text().to_owned());
@@ -61,7 +61,7 @@ impl HeldReplies {
         }
     }
 
-    /// Whether an answer waits for this callback.
+    /// Returns whether a reply waits for this callback.
     pub(crate) fn awaits(&self, session: SessionId, number: u64) -> bool {
         self.calls.contains_key(&(session, number))
     }

@@ -4,12 +4,12 @@
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
-/// How wrong a clock's rate may be: 1 %. A lease spans two clocks, so it counts twice.
+/// The largest error in a clock's rate: 1 %. A lease spans two clocks, so it counts twice.
 const CLOCK_ERROR_PERCENT: u64 = 1;
-/// Added to every bound for what is left of scheduling and rounding.
+/// Added to every bound, to cover scheduling delays and rounding.
 const MARGIN_MS: u64 = 100;
 
-/// When a lease of `lease_ms`, counted by its holder from a moment not after `from`, has surely ended.
+/// Returns when a lease of `lease_ms` has certainly expired, if its holder started counting no later than `from`.
 #[must_use]
 pub(crate) fn surely_over(from: Micros, lease_ms: u64) -> Micros {
     let drift_us = lease_ms.saturating_mul(1000 * 2 * CLOCK_ERROR_PERCENT) / 100;
@@ -19,15 +19,15 @@ pub(crate) fn surely_over(from: Micros, lease_ms: u64) -> Micros {
 /// A server's lease as its master sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lease {
-    /// It may serve until then.
+    /// The server may serve until this time.
     Until(Micros),
-    /// Its process is known to be dead, or gave the lease back.
+    /// The server's process is known to be dead, or has released the lease.
     Over,
 }
 
 impl Lease {
-    /// The bound for a server that a new leader has not heard of: the deposed leader may have renewed
-    /// its lease just before the election (L4).
+    /// Returns the bound for a server that a new leader has not heard from. The previous leader may have renewed its
+    /// lease just before the election (L4).
     #[must_use]
     pub(crate) fn unknown(elected: Micros, lease_ms: u64) -> Lease {
         if planted!(NewMasterDoesNotWait) {
@@ -37,7 +37,7 @@ impl Lease {
         }
     }
 
-    /// Renews for a heartbeat that is answered at `now`. What was granted before is never shortened.
+    /// Renews the lease for a heartbeat that is answered at `now`. An existing lease is never shortened.
     #[must_use]
     pub(crate) fn renewed(self, now: Micros, lease_ms: u64) -> Lease {
         let until = surely_over(now, lease_ms);
@@ -47,7 +47,7 @@ impl Lease {
         }
     }
 
-    /// Whether the server surely serves nothing any more.
+    /// Returns whether the server has certainly stopped serving.
     #[must_use]
     pub(crate) fn is_over(self, now: Micros) -> bool {
         match self {
@@ -66,8 +66,8 @@ mod tests {
     }
 
     #[test]
-    fn bounds_by_the_table() {
-        // From, lease, surely over: D * 1.02 + 100 ms.
+    fn expiry_bound_adds_drift_and_margin() {
+        // Start, lease duration D, and the bound: start + D * 1.02 + 100 ms.
         for (from, lease, over) in
             [(0, 6_000, 6_220), (1_000, 6_000, 7_220), (0, 1_000, 1_120), (0, 500, 610), (7, 0, 107)]
         {
@@ -76,9 +76,9 @@ mod tests {
         assert_eq!(surely_over(Micros(u64::MAX), 6_000), Micros(u64::MAX));
     }
 
-    /// The slowest clock that is allowed, on the holder's side, has ended its lease by then.
+    /// A holder with the slowest permitted clock has ended its lease by the bound.
     #[test]
-    fn a_slow_holder_is_covered() {
+    fn expiry_bound_covers_slowest_holder_clock() {
         for lease_ms in [100, 1_000, 6_000, 30_000] {
             let bound_us = surely_over(Micros(0), lease_ms).0;
             let slowest_us = lease_ms * 1000 * 101 / 99;
@@ -87,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_through_its_life() {
+    fn renewal_extends_lease_and_never_shortens_it() {
         let new = Lease::unknown(ms(0), 6_000);
         assert!(!new.is_over(ms(6_219)));
         assert!(new.is_over(ms(6_220)));
         let renewed = new.renewed(ms(5_000), 6_000);
         assert!(!renewed.is_over(ms(11_219)));
         assert!(renewed.is_over(ms(11_220)));
-        // A heartbeat that the clock says is older shortens nothing.
+        // A heartbeat with an earlier timestamp does not shorten the lease.
         assert_eq!(renewed.renewed(ms(4_000), 6_000), renewed);
         assert!(Lease::Over.is_over(ms(0)));
         assert!(!Lease::Over.renewed(ms(0), 6_000).is_over(ms(6_219)));

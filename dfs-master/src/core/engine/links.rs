@@ -5,13 +5,13 @@ use dfs_proto::ids::{Ino, ServerNum, SessionId};
 use super::Engine;
 use crate::core::io::{ConnId, Peer};
 
-/// A connection, and what its peer turned out to be.
+/// A connection, and the facts known about its peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) peer: Peer,
     pub(crate) session: Option<SessionId>,
     pub(crate) server: Option<ServerNum>,
-    /// Its client reads on hold, too.
+    /// Its client may also read during a hold.
     pub(crate) recover: bool,
     /// Its client answers callbacks.
     pub(crate) promises: bool,
@@ -19,11 +19,11 @@ pub(crate) struct Link {
     pub(crate) in_goal_walk: bool,
     /// Its client obeys the cache lease.
     pub(crate) cache_lease: bool,
-    /// Its peer is told of changes of the group, and so can follow a failover.
+    /// Its peer is notified of changes of the group, and so can follow a failover.
     pub(crate) subscribed: bool,
     /// It has sent a request to this master as the leader.
     pub(crate) served: bool,
-    /// Its peer is told of changes of the security settings.
+    /// Its peer is notified of changes of the security settings.
     pub(crate) watches_trust: bool,
     /// The root of its client's export, whose parent is hidden.
     pub(crate) root: Ino,

@@ -26,7 +26,7 @@ pub(crate) struct Pending {
     pub(crate) then: Then,
 }
 
-/// Where the log is.
+/// The positions of the log and its checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct LogProgress {
     /// Committed and on this master's disk up to here. Only such records are reported to peers (G3).
@@ -36,7 +36,7 @@ pub(crate) struct LogProgress {
     /// The last applied membership change.
     pub(crate) members_changed: LogIndex,
     pub(super) applied_term: Term,
-    /// Where each term that is known begins; before the first is what checkpoints forgot, of that term or lower ones.
+    /// The first index of each known term. Compacted entries before the first have that term or a lower one.
     terms: BTreeMap<LogIndex, Term>,
     /// The last hard state in the log.
     pub(super) written: HardState,
@@ -47,17 +47,17 @@ pub(crate) struct LogProgress {
     pub(crate) records: u64,
     /// The newest checkpoint on the disk.
     pub(crate) checkpoint: LogIndex,
-    /// One is being written, or waits to be.
+    /// A checkpoint is being written, or waits to be.
     pub(super) checkpointing: bool,
-    /// Taken, and waiting for the log to be on the disk up to it: a checkpoint must not outrun its log.
+    /// A checkpoint that waits until the log is durable up to its index. It must not get ahead of the log.
     pub(super) held: Option<(LogIndex, Term, StateImage)>,
-    /// One is wanted though little was logged.
+    /// A checkpoint was requested before the log size requires one.
     pub(super) checkpoint_wanted: bool,
     /// Another master waits for it.
     pub(super) checkpoint_urgent: bool,
     /// The members as of the checkpoint that is being written.
     pub(super) checkpoint_members: ConfState,
-    /// When the last one was begun.
+    /// When the last checkpoint was started.
     pub(super) checkpoint_at: Micros,
 }
 
@@ -102,14 +102,14 @@ impl LogProgress {
         self.syncing.front().map(|sync| (sync.since, sync.last))
     }
 
-    /// Takes note of an entry's term.
+    /// Records an entry's term.
     pub(crate) fn note_term(&mut self, id: EntryId) {
         if self.terms.last_key_value().is_none_or(|(_, term)| *term < id.term) {
             self.terms.insert(id.index, id.term);
         }
     }
 
-    /// The first entries of the terms that a checkpoint at `index` keeps.
+    /// Returns the first entry of each term that a checkpoint at `index` retains.
     pub(super) fn terms_up_to(&self, index: LogIndex) -> Vec<EntryId> {
         let firsts = self.terms.range(..=index).map(|(index, term)| EntryId { index: *index, term: *term });
         let mut kept: Vec<EntryId> = firsts.rev().take(TERMS_KEPT).collect();
@@ -117,18 +117,18 @@ impl LogProgress {
         kept
     }
 
-    /// The term of the entry at `index`; where that is forgotten, the highest that it can be.
+    /// Returns the term of the entry at `index`, or an upper bound if that term is no longer retained.
     pub(crate) fn term_at(&self, index: LogIndex) -> Term {
         let first = || self.terms.first_key_value().map(|(_, term)| *term);
         self.known_term_at(index).or_else(first).unwrap_or_default()
     }
 
-    /// The term of the entry at `index`, unless it is forgotten.
+    /// Returns the term of the entry at `index`, if it is still retained.
     pub(crate) fn known_term_at(&self, index: LogIndex) -> Option<Term> {
         self.terms.range(..=index).next_back().map(|(_, term)| *term)
     }
 
-    /// Whether a term is one of this log's, or may be one of those that are forgotten.
+    /// Returns whether the term occurs in this log, or may be one that is no longer retained.
     pub(crate) fn may_have_had(&self, term: Term) -> bool {
         let is_covered = self.terms.first_key_value().is_none_or(|(_, first)| term <= *first);
         is_covered || self.terms.values().any(|known| *known == term)
@@ -204,7 +204,7 @@ impl Core {
     /// Proposes a command. Its record has this index if it is ever applied.
     ///
     /// # Errors
-    /// The status for whoever asked: nothing was proposed.
+    /// The status to return to the caller. Nothing was proposed.
     pub(crate) fn propose(
         &mut self,
         origin: Option<Origin>,
@@ -237,7 +237,7 @@ impl Core {
         Ok(id.index)
     }
 
-    /// Proposes something of the core's own, for which nobody waits. Whether it was taken.
+    /// Proposes an internal command that has no caller. Returns whether it was accepted.
     pub(crate) fn propose_own(&mut self, command: Command) -> bool {
         self.propose(None, command, Then::Nothing).is_ok()
     }

@@ -14,18 +14,18 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Asked;
 use crate::core::io::{After, CallNum, ConnId, Effect};
 
-/// What a try hears when its retry waits in its place. Its client has given it up, but without an answer it would count as
-/// under way for as long as its connection stands.
+/// The status for an attempt that its retry has replaced. The client has abandoned the attempt, but without a reply it
+/// would count as in flight until the connection closes.
 pub(crate) const SUPERSEDED: Status = Status::Deadline;
 
-/// A message as it travels.
+/// Encodes a message for the wire.
 fn encode<T: Serialize>(message: &T) -> Bytes {
-    // Fails only for types without a length and for maps with odd keys, of which messages have none.
+    // Encoding fails only for sequences of unknown length and unsupported map keys. Messages have neither.
     Bytes::from(rmp_serde::to_vec_named(message).expect("a message serialises"))
 }
 
 impl Core {
-    /// What a reply that rests on `index` waits for, when it must not be taken back.
+    /// Returns the condition for sending a reply that depends on record `index` and must survive a power cut.
     pub(crate) fn after_durable(&self, index: LogIndex) -> After {
         if index <= self.engine.log.durable || planted!(ReplyBeforeDurable) {
             After::Now
@@ -47,7 +47,7 @@ impl Core {
         }
     }
 
-    /// Answers a read, from the state as it is applied.
+    /// Replies to a read of the applied state.
     pub(crate) fn reply<T: Serialize>(&mut self, to: Caller, message: &T) {
         self.reply_at(to, message, self.state.applied, After::Now);
     }
@@ -93,12 +93,12 @@ impl Core {
         encode(&attrs)
     }
 
-    /// Refuses.
+    /// Replies with an error status.
     pub(crate) fn fail(&mut self, to: Caller, status: Status) {
         self.fail_with(to, status, status.text().to_owned());
     }
 
-    /// Refuses, with a detail for people.
+    /// Replies with an error status and a human-readable detail.
     pub(crate) fn fail_with(&mut self, to: Caller, status: Status, detail: String) {
         let after = After::Now;
         let words = self.words(self.state.applied, after);
@@ -132,7 +132,7 @@ impl Core {
     }
 }
 
-/// The low 32 bits.
+/// Returns the low 32 bits.
 pub(crate) fn low_half(value: u64) -> u32 {
     u32::try_from(value & u64::from(u32::MAX)).unwrap_or(0)
 }

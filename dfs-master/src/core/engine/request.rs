@@ -11,15 +11,15 @@ use crate::core::Core;
 use crate::core::io::{ConnId, ReqId};
 use crate::core::state::command::Origin;
 
-/// Who waits for a reply.
+/// The destination of a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Caller {
     pub(crate) conn: ConnId,
     pub(crate) req: ReqId,
     pub(crate) op: Op,
-    /// 0 for what is no mutation.
+    /// 0 if the request is not a mutation.
     pub(crate) rid: RequestId,
-    /// Directories that the request changes, whose attributes go with the answer; 0 for none.
+    /// Directories that the request changes, or 0 for none. The reply carries their attributes.
     pub(crate) dirs: [Ino; 2],
 }
 
@@ -29,21 +29,21 @@ impl Caller {
     }
 }
 
-/// A client's request that passed the gate.
+/// A client's request that has passed the session checks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) session: SessionId,
-    /// For mutations that carry a request id.
+    /// Set for mutations that carry a request id.
     pub(crate) origin: Option<Origin>,
 }
 
-/// Reads a message.
+/// Decodes a request's body.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
     decode_message(body).map_err(|_bad| Status::Malformed)
 }
 
-/// A request as it came, to be served later.
+/// An unparsed request, to be served later.
 #[derive(Clone, Debug)]
 pub(crate) struct Deferred {
     pub(crate) caller: Caller,

@@ -23,7 +23,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::state::command::Command;
 use crate::core::state::sessions::session_base;
 
-/// See the module.
+/// The state of safe mode.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hold {
     why: Option<String>,
@@ -41,7 +41,7 @@ impl Hold {
         self.why.as_deref()
     }
 
-    /// A server was refused for having seen more.
+    /// Records a server that was refused because it has seen a newer log.
     pub(super) fn ahead(&mut self, server: &Register, why: String) {
         let ahead = ServerAhead {
             name: server.name.clone(),
@@ -114,7 +114,7 @@ impl Core {
 
     /// Ends the hold by starting a new generation after record `accepted`.
     pub(crate) fn accept_metadata_loss(&mut self, caller: Caller, accepted: LogIndex) -> Result<(), Status> {
-        // The operator says which log: not one that changed since the screen was read.
+        // The operator names the log's last record, so that a log which has changed since the report is not accepted.
         if !self.engine.hold.stands() || accepted != self.engine.raft.last() {
             return Err(Status::Invalid);
         }

@@ -9,18 +9,18 @@ use crate::core::state::command::{Command, NewChunk, Unused};
 use crate::core::state::min_write_for;
 
 impl Core {
-    /// Whether nobody can have put, or put later, bytes that count into an allocation.
+    /// Returns whether an allocation holds no acknowledged data, and no other session can write to it later.
     pub(super) fn is_unused(&self, unused: &Unused, session: SessionId) -> bool {
         !self.replication.has_file(unused.chunk)
             && !self.coherence.grants().is_open_by_other_writer(unused.ino, session)
-            // A write grant outlives the last close, and places are remembered under it.
+            // A Write grant outlives the last close, and its holder caches chunk locations.
             && !self.coherence.grants().kinds(unused.ino).iter().any(|(holder, kind)| {
                 *holder != session && *kind == GrantKind::Write
             })
             && self.state.ns.intent(unused.ino).is_none()
     }
 
-    /// A chunk that can be put on so many servers, or on enough for writing: its id and its place.
+    /// Chooses the id and the servers of a new chunk: `goal` servers, or at least enough for writing.
     ///
     /// # Errors
     /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.

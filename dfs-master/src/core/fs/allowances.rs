@@ -52,7 +52,7 @@ struct PoolReservation {
 /// A file under a byte quota that a session has open for writing.
 #[derive(Clone, Copy, Debug, Default)]
 struct Writer {
-    /// The pool that the client was told.
+    /// The pool that was reported to the client.
     pool: Option<PoolId>,
     /// The allocated bytes that the file may reach under an allowance of its own, until `until`.
     reach: u64,
@@ -159,7 +159,7 @@ impl Core {
         Ok(request.bytes.saturating_add(spare))
     }
 
-    /// Returns the allowance of a file without a name. It counts against nobody, but must fit by itself.
+    /// Returns the allowance of a file without a name. It reserves nothing, but must fit by itself.
     fn grant_unnamed(
         &mut self,
         session: SessionId,

@@ -12,7 +12,7 @@ use crate::core::state::command::{Answer, Command, CommitFile, Origin, Unused};
 use crate::core::state::namespace::{Caller as By, to_ns};
 use crate::core::state::ops::{self, NsCommand};
 
-/// By how much a leader's clock may lie behind that of the one before it.
+/// How far a leader's clock may be behind that of its predecessor.
 const CLOCK_BACK_MS: u64 = 10_000;
 /// A change within the same clock reading puts mtime slightly ahead.
 const AHEAD_MIN_MS: u64 = 1_000;
@@ -30,9 +30,10 @@ impl Core {
         if self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
-        // The kernel takes setuid and setgid away itself before it writes.
+        // The kernel clears setuid and setgid itself before it writes.
         let (clear_privileges, now) = (false, self.now.wall);
-        // A size alone is that of writes whose time was told before: ctime stays with it, as whoever wrote has seen them.
+        // A commit of only a size covers writes whose time was committed earlier. Keep ctime, because the writer has
+        // already seen it.
         let at = if mtime.is_none() && atime.is_none() { self.state.ns.getattr(ino)?.ctime } else { now };
         let commit = ops::Commit { ino, size_epoch, size_at_least, mtime, atime, clear_privileges, now: at };
         let checked = self.state.ns.check(&NsCommand::Commit(commit.clone()));
@@ -48,7 +49,7 @@ impl Core {
         if let Some(set) = &set {
             self.state.ns.check_without_quotas(&NsCommand::Setattr(set.clone()))?;
         }
-        // While the session has the file open for writing, an answer on its way may name the chunk again.
+        // While the session has the file open for writing, a reply in flight may give it the chunk again.
         let writes = self.coherence.grants().is_open(ino, client.session, true);
         let droppable = |(index, chunk): &(ChunkIndex, ChunkId)| {
             !writes && self.is_unused(&Unused { ino, index: *index, chunk: *chunk }, client.session)
@@ -56,7 +57,7 @@ impl Core {
         let unused: Vec<_> = unused.into_iter().filter(droppable).collect();
         let nothing = size_at_least.is_none() && mtime.is_none() && atime.is_none() && set.is_none();
         if nothing && unused.is_empty() && synced.iter().all(|chunk| self.is_synced(*chunk)) {
-            // An fsync of what is committed already waits for the disk alone.
+            // Nothing is left to commit, so an fsync waits only for the log to be durable.
             let attr = self.state.ns.getattr(ino)?;
             self.answer(client.caller, &Answer::Attr(attr), self.state.applied, durable);
             return Ok(());
@@ -69,7 +70,7 @@ impl Core {
             self.rewind_future_mtime(ino)?;
         }
         if hole {
-            // A file's size alone: a commit of bytes would say that the chunk which holds the last one is written.
+            // Commit only the size. A data commit would mark the chunk that holds the last byte as written.
             self.propose(client.origin, Command::Ns(NsCommand::Commit(commit)), then)?;
             return Ok(());
         }
@@ -104,8 +105,8 @@ impl Core {
         self.state.chunks.get(chunk).is_none_or(|meta| meta.synced && meta.written)
     }
 
-    /// Allocations that turned out to be used are no longer remembered as the session's, nor those that were not as
-    /// being dropped.
+    /// Handles an applied commit: removes its written chunks from the session's allocations, and its unused ones from
+    /// `dropping`.
     pub(crate) fn committed_sizes(&mut self, origin: Option<Origin>, file: &CommitFile) {
         for (_, chunk) in &file.unused {
             self.fs.dropping.remove(chunk);

@@ -21,7 +21,7 @@ use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::finalize::Why;
 use crate::core::state::command::CloseDone;
 
-/// A session that waits for what becomes of chunks.
+/// A `DropHoles` request that waits for the finalization of its chunks.
 #[derive(Clone, Debug)]
 struct Waiting {
     caller: Caller,
@@ -29,7 +29,7 @@ struct Waiting {
     left: BTreeSet<ChunkId>,
 }
 
-/// Who waits: at most as many as have requests under way.
+/// The waiting requests. Their number is bounded by the requests in flight.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Drops {
     waiting: Vec<Waiting>,
@@ -69,7 +69,7 @@ impl Core {
         if may { self.begin_close(chunk, &meta, Why::Hole) } else { None }
     }
 
-    /// Answers those of whose chunks none is being closed any more.
+    /// Replies to the requests that have no chunk left in finalization.
     pub(crate) fn answer_drops(&mut self) {
         if self.fs.hole_waiters.waiting.is_empty() {
             return;
@@ -88,7 +88,8 @@ impl Core {
         }
     }
 
-    /// Those that are still there went on meanwhile.
+    /// Handles an applied `DropHoles` record. A chunk that still exists has changed meanwhile, so its finalization
+    /// failed.
     pub(crate) fn holes_applied(&mut self, chunks: &[CloseDone]) {
         for hole in chunks {
             if self.state.chunks.contains(hole.chunk) {

@@ -21,7 +21,7 @@ use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Command, Unused};
 use crate::core::state::min_write_for;
 
-/// Chunks of a file that one answer about open ones is of: 256 GiB of it.
+/// The most chunks that one `OpenChunks` request examines: 256 GiB of a file.
 const LOOKED_AT: usize = 4096;
 /// Preceding chunks whose servers a new chunk avoids. Clients prefetch from about as many.
 const SPREAD_CHUNKS: u64 = 11;
@@ -33,14 +33,14 @@ impl Core {
         self.await_buffered_writes(ino, client.session)?;
         let mut chunks = self.state.ns.chunks(ino, first, u64::from(count.min(MAP_MAX)))?;
         if let Some(intent) = self.state.ns.intent(ino) {
-            // Like the size, the map is that of the new epoch: whoever cuts the file keeps its grant, and remembers what
-            // a map of that epoch says for longer than the cut takes.
+            // Like the size, the map must be that of the new epoch. The truncating client keeps its grant, and caches
+            // this map beyond the end of the truncation.
             let end = self.state.ns.chunk_size().chunks_for(intent.size);
             chunks.retain(|(index, _)| index.0 < end);
         }
         let mut places = Vec::with_capacity(chunks.len());
         for (index, chunk) in chunks {
-            // What the log's file table names is in the chunk map (I18).
+            // Every chunk in the file table is in the chunk map (I18).
             let place =
                 self.place_to_read(client.session, Pointer { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
@@ -54,14 +54,14 @@ impl Core {
             }
             places.push(place);
         }
-        // What it reads may go into its kernel's pages.
+        // The data that the client reads may enter its page cache.
         self.coherence.note_refresh(ino, client.session, None);
         let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places };
         self.reply(client.caller, &map);
         Ok(())
     }
 
-    /// F3: what an fsync has to sync besides what its own mount wrote.
+    /// Lists the open chunks that an fsync must sync in addition to its own client's writes (F3).
     pub(crate) fn open_chunks(&mut self, client: &Client, request: &OpenChunks) -> Result<(), Status> {
         let OpenChunks { ino, first } = *request;
         let found = self.state.ns.chunks_after(ino, first, LOOKED_AT + 1)?;
@@ -131,7 +131,7 @@ impl Core {
                     && self.is_unwritten(ino, index, chunk)?
                     && self.has_servers_for(ino)
                 {
-                    // With the next question it says what it has written, and may get another chunk.
+                    // The retry reports the client's acknowledged writes, and may then get another chunk.
                     return Err(Status::Recovering);
                 }
                 place
@@ -176,20 +176,20 @@ impl Core {
         Ok(metas.flat_map(|meta| meta.layout.replicas().as_slice().to_vec()).collect())
     }
 
-    /// Whether a new chunk of the file would find a place.
+    /// Returns whether enough servers could take a new chunk of the file.
     fn has_servers_for(&mut self, ino: Ino) -> bool {
         let goal = self.state.goal_at(ino);
         self.cluster.choose(&[], goal, min_write_for(goal)).is_ok()
     }
 
-    /// Whether nobody has committed anything of the chunk.
+    /// Returns whether no write to the chunk has been committed.
     fn is_unwritten(&self, ino: Ino, index: ChunkIndex, chunk: ChunkId) -> Result<bool, Status> {
         let beyond = index.0 >= self.state.ns.chunk_size().chunks_for(self.state.ns.getattr(ino)?.size);
         Ok(beyond && self.state.chunks.get(chunk).is_some_and(|meta| !meta.written && !meta.synced))
     }
 
-    /// Drops a new chunk all of whose servers are gone: its one writer has nothing there, and the next question allocates another
-    /// where there are servers. Whether it does.
+    /// Drops a new chunk whose servers are all unavailable, and returns whether it did. Its only writer has no data
+    /// there. The retry allocates another chunk on available servers.
     fn replace_unwritten(&mut self, unused: Unused, session: SessionId) -> Result<bool, Status> {
         let Unused { ino, index, chunk } = unused;
         let Some(meta) = self.state.chunks.get(chunk) else { return Ok(false) };
@@ -197,7 +197,7 @@ impl Core {
             self.cluster.servers().is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
         };
         let gone = !meta.layout.holders().any(can_take);
-        // A mount that has not come back since this master began may have written there.
+        // A client that has not resumed with this leader may have written to the chunk.
         let heard = !self.is_in_grace(ino);
         let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
         let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
@@ -213,7 +213,7 @@ impl Core {
         Ok(dropped)
     }
 
-    /// Answers with the place of the chunk that is at `at` now, if it is the one that is meant.
+    /// Replies with the write location of the chunk now at index `at`. If `only` is set, it must be that chunk.
     pub(crate) fn write_place(
         &mut self,
         caller: Caller,
@@ -255,7 +255,8 @@ impl Core {
         Ok(())
     }
 
-    /// A place to read from: the members that serve now, which may be none. `None` for no chunk.
+    /// Returns a read location with the members that serve now, which may be none. Returns `None` if the chunk does not
+    /// exist.
     pub(super) fn place_to_read(
         &mut self,
         session: SessionId,
@@ -271,10 +272,10 @@ impl Core {
         Some(self.place(session, at, chunk, &meta, members, Rights { read: true, write: false }))
     }
 
-    /// A place to write to. What it is given out after, [`Core::after_opening`] says.
+    /// Returns a write location. [`Core::after_opening`] gives the record that must be durable before it is sent.
     ///
     /// # Errors
-    /// `Recovering` while it is closed, or the members are not all there; `NoServers` when there are too few.
+    /// `Recovering` while the chunk is finalized or a member does not serve. `NoServers` if there are too few servers.
     pub(super) fn place_to_write(
         &mut self,
         session: SessionId,
@@ -313,7 +314,7 @@ impl Core {
         Ok(place)
     }
 
-    /// The members that serve now, each with the boot it is confirmed for; the primary first if it does.
+    /// Returns the members that serve now, each with its confirmed incarnation. The primary is first if it serves.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
         let standing = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
             let standing = self.member_standing(chunk, meta, at, server);
@@ -354,7 +355,7 @@ impl Core {
             session,
             ino: at.ino,
             index: at.index,
-            // The client's lease counts from when it sent the message that was heard then, so it ends first.
+            // The client counts its lease from when it sent that message, so its lease ends first.
             expires: MasterMs(heard.ms_since(self.started) + self.config.session_lease_ms),
             version: meta.version,
             config: meta.config,
@@ -364,7 +365,7 @@ impl Core {
             key: KeyId(0),
             mac: [0; 16],
         };
-        // Whoever serves has registered, and so has a key.
+        // A serving member has registered, so it has a key.
         let key = |member: &Member| self.cluster.servers().get(member.server)?.key;
         let holder = self.capability_holder(session);
         let seal = |key: IssuedKey| {

@@ -17,12 +17,12 @@ use crate::core::state::command::{Command, SAFETY_VERSION};
 use crate::core::state::namespace::{Caller as By, Namespace};
 use crate::core::state::ops::{self, NsCommand};
 
-/// Servers that are there have found a new leader by then.
+/// Running servers find a new leader within this time.
 const SERVERS_BACK_MS: u64 = 3_000;
-/// Inode numbers that statfs calls free: there is no limit, and programs want a number.
+/// The free inodes that statfs reports. There is no limit, but applications expect a number.
 const FREE_INODES: u64 = 1 << 40;
 
-/// The command of a request that changes names or attributes; `None` for a request that changes nothing.
+/// Returns the command for a request that changes names or attributes, or `None` for a read.
 fn command_of(ns: &Namespace, op: Op, body: &[u8], now: Timespec) -> Result<Option<NsCommand>, Status> {
     Ok(Some(match op {
         Op::Mkdir => {
@@ -121,7 +121,7 @@ impl Core {
         Ok(())
     }
 
-    /// Answers a look at names or attributes. `size`: what the file's writer said of it.
+    /// Serves a read of names or attributes. `size` is the result of a size query to the file's writer.
     pub(super) fn name_read(&mut self, client: &Client, body: &[u8], size: Size) -> Result<(), Status> {
         let (caller, ns) = (client.caller, &self.state.ns);
         match caller.op {
@@ -152,7 +152,8 @@ impl Core {
                     listing.parent = dir;
                 }
                 for entry in &mut listing.entries {
-                    // One that is being written is asked for by name, and its writer then.
+                    // Omit the attributes of a file that is being written. The client then looks it up, which queries
+                    // the writer.
                     let written = self.coherence.grants().is_open_by_other_writer(entry.ino, client.session);
                     entry.attr = entry.attr.filter(|_| !written);
                 }

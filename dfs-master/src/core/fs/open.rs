@@ -18,7 +18,7 @@ use crate::core::state::namespace::{self, Caller as By};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
 use crate::core::{After, Core, Effect};
 
-/// An open under way.
+/// An open in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenFlow {
     pub(crate) caller: Caller,
@@ -27,12 +27,12 @@ pub(crate) struct OpenFlow {
     handle: Handle,
     access: Access,
     by: By,
-    /// What is still to be cut away.
+    /// The file has yet to be truncated.
     truncate: bool,
-    /// A chunk for index 0 was asked for.
+    /// No allocation for index 0 is to be attempted any more.
     allocated: bool,
     ino: Option<Ino>,
-    /// The request, when it may make the file.
+    /// The request, if it may create the file.
     create: Option<meta::Create>,
     made: bool,
 }
@@ -119,7 +119,7 @@ impl Core {
         let mut flow = OpenFlow::of_create(client, request);
         match self.state.ns.child(request.parent, &request.name) {
             Some((ino, _)) if !request.exclusive => {
-                // Whoever can't search the directory must not learn what is in it.
+                // A user without search permission must not learn the directory's contents.
                 self.state.ns.access(request.parent, namespace::SEARCH, &flow.by)?;
                 self.open_existing(flow, ino)
             }
@@ -130,8 +130,8 @@ impl Core {
                 let command = NsCommand::Create(create.clone());
                 self.state.ns.check(&command)?;
                 flow.caller.dirs[0] = request.parent;
-                // Without servers the file is made all the same, and its first write asks again.
-                // It begins with its directory's goal.
+                // Without servers the file is still created, and its first write requests a chunk.
+                // The file inherits its directory's goal.
                 let goal = self.state.goal_at(request.parent);
                 let first = if request.access.write { self.new_chunk(goal, &[]).ok() } else { None };
                 self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
@@ -163,7 +163,7 @@ impl Core {
             FileKind::File => {}
             FileKind::Dir if flow.access.write || flow.create.is_some() => return Err(Status::IsDir),
             FileKind::Symlink => return Err(Status::Loop),
-            // The kernel opens these without us.
+            // The kernel opens these types itself.
             FileKind::Dir | FileKind::Fifo | FileKind::Socket | FileKind::BlockDev | FileKind::CharDev => {
                 return Err(Status::Invalid);
             }
@@ -187,11 +187,11 @@ impl Core {
         self.open_next(flow, ino)
     }
 
-    /// A record of the flow was applied.
+    /// Continues an open after one of its records was applied.
     pub(crate) fn open_goes_on(&mut self, mut flow: OpenFlow, answer: &Answer) {
         let caller = flow.caller;
         let found = match (answer, &flow.create) {
-            // Somebody else made it between the check and the record.
+            // Another request created the file between the check and the record.
             (Answer::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.made => {
                 self.state.ns.child(create.parent, &create.name).map(|(ino, _)| ino)
             }
@@ -238,7 +238,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         self.clear_grants(ino, flow.session, writes)?;
-        // What is cut away is over with its chunks.
+        // The truncation removes the chunks that an abandoned write could reach.
         let cache = flow.truncate || self.may_cache(ino, flow.session, flow.access.write)?;
         if flow.truncate {
             let by = TruncateBy { caller: flow.by.clone(), by_handle: false };
@@ -270,10 +270,10 @@ impl Core {
         self.finish_open(&flow, ino, attr, cache)
     }
 
-    /// Whether a grant may be given.
+    /// Returns whether a grant may be issued.
     ///
     /// # Errors
-    /// `Recalling` while writes that were left under way are waited for.
+    /// `Recalling` while the open waits for writes in doubt.
     fn may_cache(&mut self, ino: Ino, session: SessionId, write: bool) -> Result<bool, Status> {
         if !self.coherence.grants().would_give(ino, session, write) {
             return Ok(true);
@@ -322,7 +322,7 @@ impl Core {
         Ok(())
     }
 
-    /// No grant: nothing is cached of what may be old.
+    /// Opens a file for reading during a hold. It gets no grant, because the metadata may be stale.
     fn open_to_look(&mut self, flow: &OpenFlow, ino: Ino) -> Result<(), Status> {
         if flow.writes() {
             return Err(Status::Hold);

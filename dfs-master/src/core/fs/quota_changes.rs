@@ -59,7 +59,7 @@ impl Core {
         }
     }
 
-    /// Checks a client's command. It fails with `Quota` only by exact figures, and takes no room from an allowance.
+    /// Checks a client's command. It fails with `Quota` only by exact usage, and takes no room from an allowance.
     pub(super) fn check_change(&mut self, client: &Client, command: &NsCommand) -> Result<(), Status> {
         self.state.ns.check_without_quotas(command)?;
         let bytes = self.added_bytes(command)?;
@@ -85,7 +85,7 @@ impl Core {
         self.make_room(&demand, None).map(drop)
     }
 
-    /// Makes the figures exact for the publish of a file that its commit will extend to `size`.
+    /// Makes the usage exact for the publish of a file that its commit will extend to `size`.
     pub(super) fn prepare_publish(
         &mut self,
         client: &Client,

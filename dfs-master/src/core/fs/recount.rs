@@ -1,6 +1,6 @@
-//! Makes a quota's figures exact before a request is refused for it. The request gets `Recovering` meanwhile.
+//! Makes a quota's usage exact before a request is refused for it. The request gets `Recovering` meanwhile.
 //!
-//! Three things make them inexact:
+//! Three things make it inexact:
 //! - Only chunk servers know a chunk's holes. Until it is finalized, a chunk counts in full up to the end of its file.
 //! - Allowances may never be used.
 //! - Files that come under the quota may have data that is not committed.
@@ -65,7 +65,7 @@ struct Flushes {
     asked: Option<Micros>,
 }
 
-/// A request that waits for exact figures.
+/// A request that waits for exact usage.
 #[derive(Debug, Default)]
 struct Waiter {
     since: Micros,
@@ -132,7 +132,7 @@ impl Core {
     /// Admits a demand beside the allowances of others than `own`. Returns the smallest room that it leaves.
     ///
     /// # Errors
-    /// `Quota` if it does not fit by exact figures. `Recovering` until they are known.
+    /// `Quota` if it does not fit by exact usage. `Recovering` until that is known.
     pub(super) fn make_room(&mut self, demand: &Demand, own: Option<Holder>) -> Result<u64, Status> {
         let (short, free) = self.short_quotas(demand, &self.reserved_bytes(own));
         if short.is_empty() {
@@ -332,7 +332,7 @@ impl Core {
             let is_open = |chunk: &ChunkId| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open);
             let open: Vec<ChunkId> = waiter.chunks.iter().copied().filter(is_open).collect();
             if *asker == Asker::Leader {
-                // Nothing keeps them closed, so each gets one attempt.
+                // Nothing prevents their reopening, so each gets one attempt.
                 waiter.chunks.retain(|chunk| self.replication.finalizer().is_closing(*chunk));
             } else {
                 self.finalize_now(open.iter().copied());

@@ -16,13 +16,13 @@ impl Core {
         if !grants.is_open(ino, client.session, true) || !grants.is_open(from, client.session, false) {
             return Err(Status::BadHandle);
         }
-        // Nobody else may know what was at the place, and nobody may be about to repeat a write to what comes there.
+        // No other client may cache the slot's old chunk, and no client may still retry a write to the source chunk.
         let alone = grants.held(ino, client.session).kind == GrantKind::Write;
         if !alone || grants.is_written(from) || self.zeroing_obstacle(from).is_some() {
             return Err(Status::Busy);
         }
         let chunk = self.state.ns.chunk_at(from, from_index)?.ok_or(Status::Busy)?;
-        // Servers of another version may not know how to make a chunk out of another: nobody could write to it.
+        // Servers of another version may be unable to clone a chunk. The shared chunk could then never be written.
         let knows = |server| {
             self.state.servers.get(server).is_some_and(|server| server.info.version == self.config.version)
         };

@@ -13,10 +13,10 @@ use crate::core::Core;
 use crate::core::engine::lease;
 use crate::core::engine::request::Client;
 
-/// How often the question is repeated.
+/// The interval at which a query is repeated.
 const ASK_EVERY_MS: u64 = 1_000;
 
-/// A look at a file that waits for its writer's word.
+/// A stat that waits for the writer to report the file's size.
 #[derive(Debug)]
 struct Question {
     client: Client,
@@ -27,25 +27,25 @@ struct Question {
     asked: Micros,
 }
 
-/// See the module.
+/// The size queries in flight, by number.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
     last: u64,
     questions: BTreeMap<u64, Question>,
 }
 
-/// What a writer has said of a file's size.
+/// The result of a size query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Size {
     Unasked,
     Told(Ino, u64),
-    /// It is silent: what is committed has to do.
+    /// The writer did not reply, so the committed size is used.
     Unsaid(Ino),
 }
 
 impl Core {
-    /// The attributes as another mount than the file's writer has to see them. `None`: the request is served when the writer
-    /// has been heard.
+    /// Returns the attributes with the size of another client's buffered writes. Returns `None` if it has to query the
+    /// writer; the request is then served again with the result.
     pub(super) fn as_written(
         &mut self,
         client: &Client,
@@ -93,7 +93,7 @@ impl Core {
         }
     }
 
-    /// Calls may be lost, and writers with their answers.
+    /// Repeats size queries, which can be lost, and ends those whose writer is gone or unresponsive.
     pub(crate) fn writers_tick(&mut self) {
         let now = self.now.mono;
         let numbers: Vec<u64> = self.fs.size_queries.questions.keys().copied().collect();

@@ -1,4 +1,4 @@
-//! Limits the figures of statfs by directory quotas.
+//! Limits the totals of statfs by directory quotas.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FsStats;
@@ -7,7 +7,7 @@ use dfs_proto::protect::{SpaceReport, Subject};
 use crate::core::Core;
 
 impl Core {
-    /// Limits the cluster's figures by the directory quotas on and above an inode. The nearest one gives the usage.
+    /// Limits the cluster's totals by the directory quotas on and above an inode. The nearest one gives the usage.
     pub(super) fn limit_stats(&self, stats: FsStats, ino: Ino) -> SpaceReport {
         let (ns, mut space) = (&self.state.ns, SpaceReport::from(stats));
         let subjects: Vec<Subject> = ns.quotas_above(ns.snapshots().anchor(ino)).collect();

@@ -27,30 +27,30 @@ use crate::core::state::command::{Answer, Command, Origin};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand, TruncateBy, TruncateStep};
 
-/// How long after a failed ZERO the next is sent.
+/// The delay before a failed ZERO is retried.
 const AGAIN_MS: u64 = 200;
 
-/// A change of size between two of its records.
+/// A size change that spans several records.
 #[derive(Clone, Debug)]
 pub(crate) struct Cut {
     pub(crate) caller: Option<Caller>,
     ino: Ino,
-    /// Attributes that were to be set along with the size.
+    /// Attributes to set along with the size.
     rest: Option<ops::Setattr>,
-    /// Whose answer the last record is.
+    /// The request whose result is that of the last record.
     origin: Option<Origin>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Until the first tick from this time on.
+    /// The ZERO is sent at the first tick from this time on.
     Waiting(Micros),
-    /// Asked of the primary of this version.
+    /// The ZERO was sent to the primary of this chunk version.
     Zeroing(ChunkVersion),
     Ending,
 }
 
-/// Cuts whose boundary chunk is being zeroed.
+/// Truncations whose boundary chunk is being zeroed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Truncates {
     jobs: BTreeMap<Ino, (Cut, Phase)>,
@@ -59,7 +59,7 @@ pub(crate) struct Truncates {
 }
 
 impl Truncates {
-    /// Who waits for a request, if it is one of these.
+    /// Returns the caller of the truncation that this request started, if it is in progress.
     pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         let same = |cut: &&mut (Cut, Phase)| {
             cut.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
@@ -67,8 +67,8 @@ impl Truncates {
         self.jobs.values_mut().find(same).map(|(cut, _)| &mut cut.caller)
     }
 
-    /// Takes the job out that `origin` asked for. Another's stays: an intent that came second fails, and the
-    /// first goes on.
+    /// Removes the inode's job if `origin` started it. Another request's job stays: a second intent fails, and the
+    /// first continues.
     fn end(&mut self, ino: Ino, origin: Option<Origin>) -> Option<Cut> {
         let mine = self.jobs.get(&ino).is_some_and(|(cut, _)| cut.origin == origin);
         if mine { self.jobs.remove(&ino).map(|(cut, _)| cut) } else { None }
@@ -91,7 +91,7 @@ impl Core {
             };
             if matches!(mtime, Some(SetTime::At(_))) && hidden() {
                 self.state.ns.check(&command)?;
-                // Whoever buffers writes of before has yet to say when they were made.
+                // A client with buffered writes must commit them first, or their mtime would overwrite this one.
                 self.clear_grants(ino, client.session, false)?;
             }
             if mtime.is_some() {
@@ -110,7 +110,7 @@ impl Core {
         if let TruncateStep::Boundary { chunk, from, .. } = step
             && let Some(meta) = self.state.chunks.get(chunk)
         {
-            // Once it is in the log, nothing can be done with the file until the chunk was zeroed.
+            // Once the intent is logged, the file is blocked until the chunk is zeroed. Check first that it can be.
             self.check_disks(chunk, &meta)?;
             if !meta
                 .layout
@@ -146,7 +146,7 @@ impl Core {
         }
         let rest = (!alone).then_some(rest);
         let cut = Cut { caller: Some(client.caller), ino, rest, origin: client.origin };
-        // With attributes to follow, the answer is theirs.
+        // If attributes follow, their record carries the request id and provides the reply.
         let origin = if alone { client.origin } else { None };
         let index = self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
         self.fs.truncations.queues.cut_begins(ino, index);
@@ -160,7 +160,7 @@ impl Core {
             && self.faults(chunk, meta).is_some_and(|all| all.iter().any(has_block))
     }
 
-    /// A record of a cut was applied.
+    /// Continues a truncation after one of its records was applied.
     pub(crate) fn cut_goes_on(&mut self, cut: Cut, _: Option<Origin>, answer: &Answer, index: LogIndex) {
         let ino = cut.ino;
         match answer {
@@ -176,7 +176,8 @@ impl Core {
             Answer::Failed(status) => {
                 let mine = self.fs.truncations.end(ino, cut.origin).is_some();
                 if mine && self.state.ns.intent(ino).is_some() {
-                    // The session's end came into the log before the cut's: nobody waits for it, and it ends all the same.
+                    // The session's end was logged before the truncation's last record. The truncation must still
+                    // finish, without a caller.
                     let cut = Cut { caller: None, ino, rest: None, origin: None };
                     self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
                 }
@@ -194,7 +195,7 @@ impl Core {
             | Answer::Session(_)
             | Answer::Server(_) => {}
         }
-        // A caller that asked again meanwhile waits in the job.
+        // If the client has retried meanwhile, the job holds its newest caller.
         let caller = self.fs.truncations.end(ino, cut.origin).and_then(|job| job.caller).or(cut.caller);
         match (cut.rest, caller) {
             (Some(rest), Some(caller)) => {
@@ -241,7 +242,7 @@ impl Core {
         }
     }
 
-    /// The inode went while it was being cut.
+    /// Ends a truncation whose inode or boundary chunk was deleted meanwhile.
     fn cut_is_void(&mut self, ino: Ino) {
         if let Some((Cut { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
             self.fail(caller, Status::Stale);
@@ -272,8 +273,8 @@ impl Core {
             };
         match result {
             Ok(Done {}) => self.end_cut(ino, size_epoch),
-            // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an
-            // older epoch makes the file, and the primary then knows the chunk and can zero it.
+            // The chunk was never written. A recovery revokes the old capabilities, so that no late write of an older
+            // epoch creates the replica file. The primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
             Err(Status::NoSpace) => {
                 self.defer_zeroing(ino, size_epoch, Status::NoSpace);
@@ -298,7 +299,8 @@ impl Core {
         let cut = cut.clone();
         let origin = if cut.rest.is_none() { cut.origin } else { None };
         let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
-        // The record's answer is the client's, whose session may have ended: the cut ends all the same.
+        // The record carries the client's request id only if its session still exists. The truncation must finish
+        // either way.
         let origin = origin.filter(|origin| self.state.sessions.get(origin.session).is_some());
         let proposed = self.propose(origin, Command::Ns(ends), Then::Cut(Box::new(cut))).is_ok();
         if proposed && let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
@@ -320,7 +322,8 @@ impl Core {
         }
     }
 
-    /// A primary that has stopped with its connection open is waited for as long as its lease, not until the ZERO's deadline.
+    /// Checks on a ZERO in flight. A primary that hangs with its connection open delays the truncation only until its
+    /// lease expires, not until the ZERO's deadline.
     fn look_at_zeroing(&mut self, ino: Ino, asked: ChunkVersion) {
         if let Some(chunk) = self.state.ns.intent(ino).map(|intent| intent.boundary.chunk)
             && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == asked)
@@ -332,7 +335,7 @@ impl Core {
         }
     }
 
-    /// A new leader goes on where the one before stopped.
+    /// Resumes the truncations that an earlier leader left unfinished.
     pub(crate) fn take_up_truncations(&mut self) {
         let now = self.now.mono;
         let inos: Vec<Ino> = self.state.ns.intents().map(|(ino, _)| ino).collect();

@@ -68,7 +68,7 @@ enum SourceState {
 
 #[derive(Debug)]
 enum Phase {
-    /// The next request chooses what to do.
+    /// The next request chooses the next step.
     Planning,
     /// No member can clone, so a replica of the source moves to this server.
     Moving(ServerNum),
@@ -116,7 +116,7 @@ impl Job {
         }
     }
 
-    /// Returns the clone that is being made.
+    /// Returns the clone that is being created.
     fn own(&self) -> Option<ChunkId> {
         match self.phase {
             Phase::Planning | Phase::Moving(_) => None,
@@ -301,7 +301,7 @@ impl Core {
         Progress::Waiting
     }
 
-    /// Handles an applied allocation. If it is a slot's clone, its members make it.
+    /// Handles an applied allocation. If it is a slot's clone, its members create it.
     pub(crate) fn spare_allocated(&mut self, slot: Pointer, allocated: ChunkId) {
         self.update_unshare(slot, |core, job| {
             let Phase::Allocating { own, digest } = job.phase else { return };

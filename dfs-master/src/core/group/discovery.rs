@@ -1,4 +1,4 @@
-//! Tells clients, chunk servers and tools who leads: on request, and to subscribers whenever that changes.
+//! Reports the leader to clients, chunk servers and tools: on request, and to subscribers whenever it changes.
 
 use dfs_proto::group::{GroupChanged, GroupView, MasterAddr};
 use dfs_proto::ids::{NodeId, Term};
@@ -6,7 +6,7 @@ use dfs_proto::ids::{NodeId, Term};
 use crate::core::Core;
 use crate::core::engine::request::Caller;
 
-/// What subscribers were last told.
+/// The view that subscribers last received.
 #[derive(Debug, Default)]
 pub(super) struct Published {
     leadership: (Term, Option<NodeId>, bool),

@@ -122,12 +122,12 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_member_supports_the_leader_it_may_have_had() {
+    fn restarted_member_waits_out_possible_leader_lease() {
         assert!(Election::new(1, 600, ms(50)).supports_leader(ms(700)));
     }
 
     #[test]
-    fn the_echo_is_the_latest_time_of_the_current_leader() {
+    fn echo_is_latest_send_time_of_current_leader() {
         let mut election = Election::new(1, 600, ms(0));
         election.heard_leader(Term(2), NodeId(1), ms(90), ms(1));
         election.heard_leader(Term(2), NodeId(1), ms(80), ms(2));

@@ -1,7 +1,7 @@
 //! Transfers leadership: on an operator's order, before a stop, and when the leader's disk is slow or it has not joined.
 //!
-//! Invariant (G1): the successor is elected without waiting for the leader lease, so the leader gives the lease up for
-//! the rest of its term first. If the transfer fails, it steps down.
+//! Invariant (G1): the successor is elected without waiting for the leader lease, so the leader first releases the
+//! lease for the rest of its term. If the transfer fails, it steps down.
 
 use dfs_proto::group::HandOver;
 use dfs_proto::ids::NodeId;

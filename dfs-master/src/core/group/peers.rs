@@ -1,4 +1,4 @@
-//! The last news from each other member, and values that a majority has reached.
+//! The last status of each other member, and values that a majority has reached.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::core::raft::{Envelope, MemberStatus};
 use crate::core::state::group::MASTERS_MAX;
 use crate::wal::entry::ConfState;
 
-/// A member that has been silent for this long is reported as down.
+/// A member that has been unresponsive for this long is reported as down.
 pub(super) const DOWN_MS: u64 = 2_000;
 /// Senders remembered. A lagging member hears from peers that its state does not list yet.
 const PEERS_MAX: usize = 4 * MASTERS_MAX;

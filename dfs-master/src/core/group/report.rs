@@ -97,7 +97,7 @@ impl Core {
         self.group.fetching.is_none() && self.state.cluster.is_some() && is_current && is_near
     }
 
-    /// Returns what may be copied of this master's files.
+    /// Returns the part of this master's log that may be copied.
     ///
     /// # Errors
     /// `Hold`: a mirror may be the better log, and must not follow this one. `NotLeader`: this follower's log may be old.

@@ -1,7 +1,7 @@
 //! Limits the snapshots of users other than root: their number, and the data and metadata that they hold.
 //!
-//! Only new snapshots are refused. Each can hold at most the tree as it is then, so writes and deletions need no check. What
-//! snapshots hold is counted on demand, by a pass over the history that starts after the request.
+//! Only new snapshots are refused. Each can hold at most the tree as it is then, so writes and deletions need no check.
+//! The space that snapshots hold is counted on demand, by a pass over the history that starts after the request.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! Serves clones and snapshot restores, one batch per request.
 //!
-//! Progress is not logged. A copy compares before it changes anything, so a new leader starts again and skips what is done.
+//! Progress is not logged. A copy compares before it changes anything, so a new leader starts again and skips the
+//! finished entries.
 
 mod forecast;
 mod jobs;

@@ -18,7 +18,7 @@ const FOUND_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Excess {
-    /// The bytes that each subject has yet to give up in this pass.
+    /// The bytes that each subject has yet to release in this pass.
     bytes: BTreeMap<Subject, u64>,
     cursor: u64,
 }

@@ -180,7 +180,7 @@ impl Core {
         expired
     }
 
-    /// Returns the oldest entries that free the demanded bytes on each server, and reports back what was found.
+    /// Returns the oldest entries that free the demanded bytes on each server, and reports the remaining demand.
     fn entries_for_space(&mut self, mut demand: BTreeMap<ServerNum, u64>) -> Vec<u64> {
         let (from, mut ids) = (std::mem::take(&mut self.protection.expiry.space_cursor), Vec::new());
         if demand.is_empty() {

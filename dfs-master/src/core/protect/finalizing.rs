@@ -1,8 +1,8 @@
 //! Ends all writes to the open chunks of a tree, for a snapshot.
 //!
-//! A chunk is normally finalized. An unavailable one is *suspended* instead: the log records that it needs a recovery, and
-//! its members stop serving it. The recovery raises its version, so no earlier write capability works again (P2). The
-//! snapshot gets what the recovery finds.
+//! A chunk is normally finalized. An unavailable one is *suspended* instead: the log records that it needs a recovery,
+//! and its members stop serving it. The recovery raises its version, so no earlier write capability works again (P2).
+//! The snapshot gets the recovered contents.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ enum Step {
     Finalizing(Micros),
     /// The record that ends this version is proposed.
     Deactivating(ChunkVersion),
-    /// The members are being told.
+    /// The members are being notified.
     Suspending,
 }
 

@@ -1,4 +1,4 @@
-//! Serves usage reports, sets and lists quotas, and makes their figures exact for restores and clones.
+//! Serves usage reports, sets and lists quotas, and makes their usage exact for restores and clones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -156,8 +156,8 @@ impl Core {
         Ok(())
     }
 
-    /// Defers a restore or a clone that might not fit, until the quotas that it adds to have exact figures. The request's
-    /// own checks then decide.
+    /// Defers a restore or a clone that might not fit, until the usage of the quotas that it adds to is exact. The
+    /// request's own checks then decide.
     pub(super) fn prepare_quotas(&mut self, request: &Request, body: &[u8]) -> Result<(), Status> {
         let op = request.caller.op;
         let (bytes, sources) = match op {

@@ -176,7 +176,7 @@ impl Core {
         }
     }
 
-    /// Replies once everything that is applied is on the disk, so that a power cut cannot take the result back.
+    /// Replies once all applied records are durable, so that a power cut cannot undo the result.
     pub(crate) fn reply_when_durable<T: Serialize>(&mut self, caller: Caller, reply: &T) {
         let index = self.state.applied;
         self.reply_at(caller, reply, index, self.after_durable(index));

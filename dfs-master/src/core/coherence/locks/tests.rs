@@ -1,4 +1,4 @@
-//! Locks of several mounts: who is kept out, who waits, and what becomes free for whom.
+//! Tests of locks between clients: conflicts, wait queues and the order of grants.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const C: SessionId = SessionId(3);
 const X: Ino = Ino(10);
 const Y: Ino = Ino(11);
 
-/// Asks for bytes `from..=to`.
+/// Builds a request for bytes `from..=to`.
 fn ask(ino: Ino, (from, to): (u64, u64), kind: Option<LockKind>, wait: Option<u64>) -> SetLock {
     SetLock { ino, owner: 7, pid: 70, range: Range::new(from, to).unwrap(), kind, wait }
 }
@@ -31,7 +31,7 @@ impl Table {
         set
     }
 
-    /// A change that brings these sessions what they wait for.
+    /// Applies a change, and returns the session and the wait number of each lock that it grants.
     fn frees(&mut self, how: impl FnOnce(&mut FileLocks, &mut Vec<Given>)) -> Vec<(SessionId, u64)> {
         let mut given = Vec::new();
         how(&mut self.locks, &mut given);
@@ -40,7 +40,7 @@ impl Table {
 }
 
 #[test]
-fn readers_share_and_a_writer_is_alone() {
+fn read_locks_are_shared_and_write_locks_are_exclusive() {
     let mut table = Table::default();
     assert_eq!(table.set(A, &ask(X, (0, 9), READ, None)), HELD);
     assert_eq!(table.set(B, &ask(X, (5, 20), READ, None)), HELD);
@@ -63,7 +63,7 @@ fn readers_share_and_a_writer_is_alone() {
 }
 
 #[test]
-fn what_is_freed_goes_to_those_who_wait_in_their_order() {
+fn released_range_goes_to_waiters_in_arrival_order() {
     let mut table = Table::default();
     assert_eq!(table.set(A, &ask(X, (0, 99), WRITE, None)), HELD);
     assert_eq!(table.set(B, &ask(X, (0, 9), READ, Some(1))), WAITS);
@@ -87,7 +87,7 @@ fn what_is_freed_goes_to_those_who_wait_in_their_order() {
 }
 
 #[test]
-fn a_weaker_lock_frees_as_well() {
+fn downgrade_wakes_waiting_reader() {
     let mut table = Table::default();
     assert_eq!(table.set(A, &ask(X, (0, 9), WRITE, None)), HELD);
     assert_eq!(table.set(B, &ask(X, (0, 9), READ, Some(1))), WAITS);
@@ -98,7 +98,7 @@ fn a_weaker_lock_frees_as_well() {
 }
 
 #[test]
-fn who_would_wait_for_himself_is_refused() {
+fn deadlocking_wait_is_refused() {
     let mut table = Table::default();
     for (session, ino) in [(A, X), (B, Y)] {
         assert_eq!(table.set(session, &ask(ino, (0, 9), WRITE, None)), HELD);
@@ -106,11 +106,11 @@ fn who_would_wait_for_himself_is_refused() {
     assert_eq!(table.set(A, &ask(Y, (3, 3), READ, Some(1))), WAITS);
     assert_eq!(table.set(B, &ask(X, (9, 30), WRITE, Some(1))), Err(Status::Deadlock));
     assert_eq!(table.set(B, &ask(X, (9, 30), WRITE, None)), Err(Status::Locked));
-    // Over a third one, and two holders of what is wanted.
+    // A cycle through a third session, with two holders on one file.
     assert_eq!(table.set(C, &ask(Y, (50, 50), READ, None)), HELD);
     assert_eq!(table.set(C, &ask(X, (0, 0), READ, Some(4))), WAITS);
     assert_eq!(table.set(B, &ask(Y, (50, 50), WRITE, Some(2))), Err(Status::Deadlock), "B, C, A, B");
-    // What was given up stands in nobody's way.
+    // A cancelled wait no longer forms a cycle.
     let cancel =
         CancelLock { ino: Y, owner: 7, range: Range { start: 3, end: 3 }, kind: LockKind::Read, wait: 1 };
     assert_eq!(table.locks.cancel(A, &cancel), LockSet { held: false });
@@ -118,7 +118,7 @@ fn who_would_wait_for_himself_is_refused() {
 }
 
 #[test]
-fn a_wait_that_is_given_up_too_late_was_not_in_vain() {
+fn cancel_after_grant_reports_lock_as_held() {
     let mut table = Table::default();
     assert_eq!(table.set(A, &ask(X, (0, 9), WRITE, None)), HELD);
     assert_eq!(table.set(B, &ask(X, (0, 9), READ, Some(1))), WAITS);
@@ -129,19 +129,19 @@ fn a_wait_that_is_given_up_too_late_was_not_in_vain() {
 }
 
 #[test]
-fn a_session_that_comes_back_has_what_it_says() {
+fn resumed_session_holds_exactly_its_claimed_locks() {
     let mut table = Table::default();
     let claim =
         |ino, (start, end), kind| LockClaim { ino, owner: 7, pid: 70, range: Range { start, end }, kind };
     let (read, write) = (LockKind::Read, LockKind::Write);
-    // To a new leader.
+    // Claims with a new leader.
     assert_eq!(
         table.locks.claim(A, &[claim(X, (0, 9), write), claim(Y, (0, 9), read)], &mut Vec::new()),
         Ok(())
     );
     assert_eq!(table.locks.claim(B, &[claim(Y, (5, 6), read)], &mut Vec::new()), Ok(()));
     assert_eq!(table.locks.claim(C, &[claim(X, (9, 9), read)], &mut Vec::new()), Err(()));
-    // To the one that knew more: an unlocking of which it had no answer was none too many.
+    // Claims with the same leader, whose table has more: ranges that the client no longer lists are released.
     assert_eq!(table.set(B, &ask(X, (0, 0), READ, Some(1))), WAITS);
     assert_eq!(table.set(A, &ask(Y, (6, 6), WRITE, Some(2))), Err(Status::Deadlock));
     assert_eq!(table.set(A, &ask(Y, (7, 8), WRITE, None)), HELD);
@@ -153,7 +153,7 @@ fn a_session_that_comes_back_has_what_it_says() {
 }
 
 #[test]
-fn a_session_has_a_bound() {
+fn locks_per_session_are_limited() {
     let mut table = Table::default();
     let claim = |at: u64| {
         let range = Range { start: at * 10, end: at * 10 + 5 };

@@ -21,24 +21,25 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Client, Deferred, decode};
 
-/// Then a request is refused and its client asks again, long before it would take the master for silent. It also bounds how many wait.
+/// After this long a queued request is refused and retried, well before its client would consider the master
+/// unresponsive. This also bounds the queue's length.
 const WAIT_MAX_MS: u64 = 1_000;
-/// Of the writers' turn between two truncations: some have nothing to commit, or are gone.
+/// The longest turn for writers between two truncations. A writer may have nothing to commit, or may be gone.
 const TURN_MAX_MS: u64 = 200;
 
-/// Of the files that are being cut, or whose writers have a turn.
+/// The queues of the files that are being truncated, or whose writers have a turn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queues(BTreeMap<Ino, Queue>);
 
 #[derive(Clone, Debug, Default)]
 struct Queue {
-    /// The record that begins the newest cut.
+    /// The first record of the newest truncation.
     intent: LogIndex,
-    /// The oldest first.
+    /// In arrival order.
     waiting: VecDeque<Waiting>,
-    /// Who has a turn, until its commit.
+    /// The sessions that have a turn. A commit ends a session's turn.
     writers: BTreeSet<SessionId>,
-    /// For the first of them.
+    /// When the first of them got its turn.
     turn_began: Micros,
 }
 
@@ -51,7 +52,8 @@ struct Waiting {
 }
 
 impl Queue {
-    /// Whether a request waits although no cut is under way. Not for its own mount's turn, whose commit may wait for it.
+    /// Returns whether a truncation must wait for another client's turn. It never waits for its own client's, whose
+    /// commit may be waiting for the truncation.
     fn holds_back(&self, session: SessionId, truncates: bool) -> bool {
         truncates && self.writers.iter().any(|writer| *writer != session)
     }
@@ -63,13 +65,13 @@ impl Queue {
         self.writers.insert(session);
     }
 
-    /// Takes out the first that may be served between two cuts.
+    /// Removes and returns the first request that may be served between two truncations.
     fn next(&mut self) -> Option<Deferred> {
         let at = self.waiting.iter().position(|next| !self.holds_back(next.session, next.truncates))?;
         self.waiting.remove(at).map(|next| next.request)
     }
 
-    /// Takes out the truncations that the session has asked for before the request `rid`.
+    /// Removes the truncations that the session requested before `rid`, and returns their callers.
     fn overtaken(&mut self, session: SessionId, rid: RequestId) -> Vec<Caller> {
         let mut callers = Vec::new();
         self.waiting.retain(|older| {
@@ -90,7 +92,8 @@ impl Queues {
 }
 
 impl Core {
-    /// Keeps the request for later if a cut or a turn is in its way. Whether it does.
+    /// Queues a request that a truncation or a turn blocks, or refuses it if the zeroing is deferred. Returns false if
+    /// it can be served now.
     pub(crate) fn waits_for_cut(&mut self, client: &Client, body: &[u8]) -> bool {
         if self.fs.truncations.queues.0.is_empty() && self.fs.truncations.delays.is_empty() {
             return false;
@@ -112,26 +115,27 @@ impl Core {
         if caller.op == Op::MapWrite {
             queue.give_turn(session, now);
         } else if caller.op == Op::Commit {
-            // A soft mount may have given them up, and they would cut what it has written since. If not, it asks again.
+            // A soft mount may have abandoned these truncations, and they would destroy its later writes. Otherwise the
+            // client retries them.
             let overtaken = queue.overtaken(session, caller.rid);
             overtaken.into_iter().for_each(|caller| self.fail(caller, Status::Recovering));
         }
         false
     }
 
-    /// A truncation has made a write of the session void, which is going to be written again.
+    /// Gives the session a turn, because a truncation has invalidated a write that it will repeat.
     pub(in crate::core::fs) fn write_is_lost(&mut self, ino: Ino, session: SessionId) {
         self.fs.truncations.queues.0.entry(ino).or_default().give_turn(session, self.now.mono);
     }
 
-    /// The session commits under the file's epoch.
+    /// Ends the session's turn, because it commits in the file's current size epoch.
     pub(in crate::core::fs) fn write_counts(&mut self, ino: Ino, session: SessionId) {
         if let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) {
             queue.writers.remove(&session);
         }
     }
 
-    /// The file of a request that is not served while that is cut, and whether the request truncates it.
+    /// For a request that a truncation blocks, returns its file and whether it truncates that file itself.
     fn file_to_write(&self, op: Op, body: &[u8]) -> Option<(Ino, bool)> {
         match op {
             Op::Open => {
@@ -150,13 +154,13 @@ impl Core {
         }
     }
 
-    /// From the proposal of a cut's first record until its last is applied.
+    /// Returns whether a truncation's first record is proposed and its last is not applied yet.
     fn is_being_cut(&self, ino: Ino) -> bool {
         let queue = self.fs.truncations.queues.0.get(&ino);
         queue.is_some_and(|queue| self.state.applied < queue.intent || self.state.ns.intent(ino).is_some())
     }
 
-    /// Serves who waited for a cut or a turn that is over, up to the one that begins the next cut.
+    /// Serves the requests that waited for a finished truncation or turn, until one starts the next truncation.
     pub(crate) fn serve_behind_cuts(&mut self) {
         let inos: Vec<Ino> = self.fs.truncations.queues.0.keys().copied().collect();
         for ino in inos {
@@ -173,7 +177,7 @@ impl Core {
         }
     }
 
-    /// Ends the turns and refuses the requests that have had their time.
+    /// Ends the expired turns and refuses the overdue requests.
     pub(super) fn queues_tick(&mut self) {
         let now = self.now.mono;
         let mut overdue = Vec::new();

@@ -89,7 +89,7 @@ impl Core {
         let quick = select(&roomy, |server| {
             !self.fs.unsharing.slow.contains_key(&server) && !self.is_stalled(server)
         });
-        // A heartbeat's figure is seconds old, so only a member's own refusal can fail the write.
+        // A heartbeat's free space is seconds old, so only a member's own refusal can fail the write.
         let mut members =
             [quick, roomy, untried].into_iter().find(|servers| !servers.is_empty()).unwrap_or_default();
         members.truncate(goal);

@@ -1,4 +1,4 @@
-//! Sums what a restore would add to each quota and take from it, and decides whether the restore may begin.
+//! Sums a restore's additions to and removals from each quota, and decides whether the restore may begin.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::core::state::protect::CLONES_MAX;
 
 const UNITS: [&str; 2] = ["bytes", "inodes"];
 
-/// The change of one figure of a quota.
+/// The change of a quota's usage in one unit.
 #[derive(Clone, Copy, Debug, Default)]
 struct Change {
     created: u64,
@@ -62,7 +62,7 @@ pub(super) struct Forecast {
     exceeds_clones: bool,
 }
 
-/// Returns the limit and the usage of both figures.
+/// Returns the limit and the usage in each of the [`UNITS`].
 fn figures(ns: &Namespace, subject: Subject) -> [(Option<u64>, u64); 2] {
     let (limit, used) = (ns.limit(subject), ns.used_by(subject));
     [(limit.bytes, used.bytes), (limit.inodes, used.inodes)]
@@ -131,7 +131,7 @@ impl Forecast {
         }
     }
 
-    /// Returns whether the quotas of `dir` have room for `size`, beside what was counted so far.
+    /// Returns whether the quotas of `dir` have room for `size`, beside the changes counted so far.
     pub(super) fn has_room(&self, ns: &Namespace, dir: Ino, size: Usage) -> bool {
         ns.quotas_above(dir).all(|subject| {
             let changes = self.changes.get(&subject).copied().unwrap_or_default();
@@ -142,7 +142,7 @@ impl Forecast {
         })
     }
 
-    /// Admits a restore if each figure that it adds to ends within its limit or does not grow. `others` are the running
+    /// Admits a restore if each usage that it adds to ends within its limit or does not grow. `others` are the running
     /// restores. `has_headroom`: the masters support steps that exceed a limit.
     pub(super) fn judge(
         &self,

@@ -27,7 +27,7 @@ struct Candidate {
     dir: Ino,
 }
 
-/// What is known of the live inode for a source.
+/// The state of the live inode for a source.
 #[derive(Debug)]
 enum Home {
     /// The check has found no live inode to keep. There is one candidate per innermost quota.

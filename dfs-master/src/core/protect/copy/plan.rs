@@ -17,7 +17,7 @@ use crate::core::state::State;
 use crate::core::state::namespace::{Caller, Namespace, live_number};
 use crate::core::state::ops::CopyStep;
 
-/// What a copy makes equal to what.
+/// The source and the destination of a copy.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) from: Ino,
@@ -33,7 +33,7 @@ enum Pass {
     Check,
     /// The forecast is complete, and awaits [`Plan::admit`].
     Checked,
-    /// Removes what the later passes would remove or replace. Runs only if the [`Strategy`] needs it.
+    /// Removes the entries that the later passes would remove or replace. Runs only if the [`Strategy`] needs it.
     Remove,
     /// Like `Final`, but leaves out the hard links whose file is to be created elsewhere. Runs only if there are any.
     Originals,

@@ -1,4 +1,4 @@
-//! What a user may copy and replace. A user other than root gets what `rm` and `cp` would give.
+//! Permission checks for copies. A user other than root has the same rights as with `rm` and `cp`.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, InodeFlags};

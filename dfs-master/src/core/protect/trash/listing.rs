@@ -1,7 +1,7 @@
 //! Lists the trash at or below a path, in pages of bounded work and size.
 //!
-//! A listing discloses only what the live tree would. The user needs search permission on every directory on the way, and
-//! read permission for each name that the request does not contain.
+//! A listing discloses no more than the live tree would. The user needs search permission on every directory on the
+//! way, and read permission for each name that the request does not contain.
 
 use std::collections::BTreeMap;
 

@@ -64,7 +64,7 @@ impl<'a> Reach<'a> {
         let mut state =
             known.unwrap_or(Directory { is_inside: ns.is_in_subtree(subtree, Ino::ROOT), is_searchable });
         for at in unknown.into_iter().rev() {
-            // An export does not mark what is in the trash, so the nearest live directory decides.
+            // Inodes in the trash carry no export mark, so the nearest live directory decides.
             if ns.live_dir(at).is_ok() {
                 state.is_inside = ns.is_in_subtree(subtree, at);
             }

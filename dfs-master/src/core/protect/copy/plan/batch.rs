@@ -18,7 +18,7 @@ const BUDGET: u64 = 2048 * ENTRY_COST;
 /// This many names of a hard-linked inode cost as much as one more entry.
 const LINKS_PER_ENTRY: u32 = 16;
 
-/// What follows the work on one entry.
+/// The action that follows the work on one entry.
 enum Next {
     /// The next entry of the directory.
     Entry,
@@ -66,7 +66,7 @@ impl<'a> Batch<'a> {
         self.budget = self.budget.saturating_sub(cost);
     }
 
-    /// Spends what an inode costs beyond its entry: its further names and its chunks.
+    /// Spends an inode's cost beyond its entry: its further names and its chunks.
     fn spend_on(&mut self, ino: Ino, inode: &Inode, depth: u64) {
         if inode.kind != FileKind::Dir {
             self.spend(u64::from(inode.nlink / LINKS_PER_ENTRY) * (ENTRY_COST + depth));
