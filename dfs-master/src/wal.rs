@@ -46,10 +46,10 @@ use dfs_disk::{Disk, DiskFile, Open};
 
 /// The directory of the segments.
 pub const DIR: &str = "log";
-/// The smallest segment: tests roll every few records with it.
+/// The minimum segment length. Tests use it to roll over every few records.
 pub const SEGMENT_MIN: u64 = 4096;
 
-/// How the log is kept.
+/// The log's settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogConfig {
     /// Length of a new segment in bytes, at least [`SEGMENT_MIN`]. The longest record must fit.
@@ -57,31 +57,31 @@ pub struct LogConfig {
 }
 
 impl Default for LogConfig {
-    /// 64 MiB: some 300,000 records of a create, and zeroing the next takes under a second on any disk.
+    /// Uses 64 MiB segments. One holds about 300,000 create records and is zeroed in under a second on any disk.
     fn default() -> LogConfig {
         LogConfig { segment_bytes: 64 << 20 }
     }
 }
 
 impl LogConfig {
-    /// Segments of `bytes`, or of [`SEGMENT_MIN`] if that is more.
+    /// Returns a configuration with segments of `bytes`, raised to [`SEGMENT_MIN`] if necessary.
     #[must_use]
     pub fn with_segments_of(bytes: u64) -> LogConfig {
         LogConfig { segment_bytes: bytes.max(SEGMENT_MIN) }
     }
 }
 
-/// Makes an empty log for a new cluster. A crash within leaves a directory that is not initialised, and
-/// init can be run again.
+/// Creates an empty log for a new cluster. A crash during init leaves the directory uninitialised, so init can be run
+/// again.
 ///
 /// # Errors
-/// `Exists` when the directory belongs to a cluster already; else the failing call's.
+/// `Exists` if the directory already belongs to a cluster, or an I/O error.
 pub fn init<D: Disk>(disk: &D, identity: &Identity, config: LogConfig) -> Result<(), IdentityError> {
     prepare(disk)?;
     complete(disk, identity, config, EntryId::default())
 }
 
-/// Makes a directory ready for a log, and for checkpoints that the log is to go on from.
+/// Locks the directory and creates the subdirectories for the log and for any checkpoints that it will continue from.
 ///
 /// # Errors
 /// As [`init`].
@@ -95,8 +95,8 @@ pub fn prepare<D: Disk>(disk: &D) -> Result<(), IdentityError> {
     Ok(disk.sync_dir("")?)
 }
 
-/// Makes a prepared directory a cluster's, with a log without entries that goes on from `before`: nothing, or the entry
-/// of the checkpoint that is there.
+/// Completes a prepared directory: writes a log without entries, then the cluster identity. The log continues from
+/// `before`, which is the entry of the directory's checkpoint, or the default if there is none.
 ///
 /// # Errors
 /// As [`init`].

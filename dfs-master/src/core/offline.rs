@@ -11,7 +11,8 @@ use crate::core::state::checkpoint::StateImage;
 use crate::core::state::command::Record;
 use crate::wal::entry::{ConfState, EntryId, EntryKind, LogEntry};
 
-/// A checkpoint keeps the first entries of this many terms. A peer that was away for more is taken to have seen lost records.
+/// A checkpoint keeps the first entries of this many terms. A peer that was offline for more terms is assumed to have
+/// seen lost records.
 pub(crate) const TERMS_KEPT: usize = 4096;
 
 /// A state, and the part of the log that it covers.

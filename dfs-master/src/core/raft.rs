@@ -35,38 +35,38 @@ use dfs_proto::ids::LogIndex;
 
 use crate::wal::entry::{ConfState, EntryId, HardState, LogEntry, NodeId};
 
-/// What must be persisted, in this order: hard state, checkpoint, entries. Entries may replace a tail.
+/// A batch to persist, in this order: hard state, checkpoint, entries. The entries may replace a tail of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadyOut {
     /// For [`RaftNode::on_persisted`].
     pub number: u64,
     pub hard_state: Option<HardState>,
-    /// The state comes from this checkpoint now, which the driver has on disk; load it before persisting
-    /// is reported.
+    /// A checkpoint that replaces the state. The driver has it on disk, and must load it before it reports the batch as
+    /// persisted.
     pub install: Option<Install>,
     pub entries: Vec<LogEntry>,
-    /// Term or vote moved, or entries came: with peers, sync before reporting.
+    /// The term or vote changed, or there are entries. A node with peers must sync before it reports the batch.
     pub must_sync: bool,
 }
 
-/// A checkpoint that takes the place of all entries up to its own.
+/// A checkpoint that replaces all entries up to its own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Install {
     pub id: EntryId,
     pub conf: ConfState,
 }
 
-/// Why a proposal was not taken. Nothing was appended.
+/// Why a proposal was rejected. Nothing was appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
     #[error("not the leader; the leader is {0:?}")]
     NotLeader(Option<NodeId>),
-    /// Too many bytes are proposed and not yet committed, or the leader is handing over.
+    /// Too many bytes are uncommitted, or a leadership transfer is in progress.
     #[error("the leader is busy")]
     Busy,
 }
 
-/// Why a node cannot start from what was recovered.
+/// Why a node cannot start from the recovered log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RaftStartError {
     #[error("invalid group membership: {0}")]

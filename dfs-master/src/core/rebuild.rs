@@ -1,7 +1,7 @@
 //! Reconstructs the namespace from replica headers when no master survives. Determines each chunk's members and each
 //! file's chunks, name and size, and builds a state that a new master can start from.
 //!
-//! It is a pure function from headers to a state and a report. It does not guess what headers do not record: modes and
+//! It is a pure function from headers to a state and a report. It does not guess facts that the headers lack: modes and
 //! owners are the most restrictive, and empty files and links are lost.
 //!
 //! No replica is discarded. One that the new state does not use stays on disk, because the new generation is above its
@@ -33,7 +33,7 @@ use choose::Held;
 use files::Files;
 use report::Remarks;
 
-/// A disk's whole listing.
+/// A disk's complete listing.
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub disk: ListedDisk,
@@ -42,16 +42,16 @@ pub struct Disk {
     pub damaged_slots: u32,
 }
 
-/// What no header says, or not each.
+/// Settings that the headers may not record.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// For a cluster none of whose headers names it.
+    /// The chunk size. It is required if the headers record none, or disagree.
     pub chunk_size: Option<ChunkSize>,
-    /// Replicas that chunks should have; else as most of them have.
+    /// The cluster's goal. The default is the most common number of members.
     pub goal: Option<u8>,
 }
 
-/// Why no state comes of a listing.
+/// Why no state can be rebuilt from the listings.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
     #[error("no disk was given")]
@@ -81,16 +81,16 @@ fn first(found: &[Finding]) -> String {
     found.first().map(ToString::to_string).unwrap_or_default()
 }
 
-/// What came of a listing.
+/// The result of a rebuild.
 #[derive(Clone, Debug)]
 pub struct Rebuilt {
-    /// The entry that the state stands at: above all that any disk heard of.
+    /// The state's log entry. It is above any entry that the disks have seen.
     pub at: EntryId,
     pub image: StateImage,
     pub report: Report,
 }
 
-/// Numbers that hold for all of it.
+/// The cluster-wide parameters of the rebuilt state.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     cluster: ClusterId,
@@ -103,7 +103,7 @@ struct Frame {
     now: Timespec,
 }
 
-/// Makes a state of what disks hold.
+/// Rebuilds a state from the disks' listings.
 ///
 /// # Errors
 /// See [`RebuildError`].
@@ -153,7 +153,7 @@ fn check_disks(disks: &[Disk]) -> Result<(), RebuildError> {
     Ok(())
 }
 
-/// Servers get their numbers in the order of their disks. What they had is in no header.
+/// Numbers the servers in the order of their disks. No header records their former numbers.
 fn number_servers(disks: &[Disk]) -> Result<BTreeMap<ServerId, ServerNum>, RebuildError> {
     let mut servers = BTreeMap::new();
     let mut last = 0_u16;
@@ -208,8 +208,8 @@ fn chunk_size(
     found.ok_or(RebuildError::NoChunkSize)
 }
 
-/// As many members as most chunks' configurations have; of two numbers that as many have, the higher. Files with a goal of
-/// their own say nothing of the cluster's, unless there are no others.
+/// Returns the most common number of members, and the higher one in a tie. Ignores files with an explicit goal unless
+/// there are no others, because they do not reflect the cluster's goal.
 fn usual_members(chosen: &choose::Chosen<'_>) -> u8 {
     let has_own =
         |chunk: &&choose::Chunk<'_>| chunk.notes.iter().any(|(_, note)| note.goals.file.goal.is_some());

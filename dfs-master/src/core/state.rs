@@ -45,19 +45,19 @@ use crate::core::policy::Thresholds;
 pub use self::hash::{EVERY as HASH_EVERY, Mark, Trail};
 pub use apply::Outcome;
 
-/// What the cluster is.
+/// The cluster's identity and settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
     pub generation: Generation,
     pub chunk_size: ChunkSize,
-    /// Replicas that a chunk should have.
+    /// The default number of replicas of a chunk.
     pub goal: u8,
-    /// Chunk ids below this counter may have been given out.
+    /// Chunk ids below this counter may have been allocated.
     pub ids_below: u64,
 }
 
-/// The state at one index.
+/// The state at one log index.
 #[derive(Clone, Debug)]
 pub struct State {
     /// `None` before the first record.
@@ -72,26 +72,26 @@ pub struct State {
     pub security: Arc<Security>,
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
-    /// Whose request a truncation is that is between its records.
+    /// The client request behind each truncation whose intent is logged but not completed.
     pub cuts: Arc<BTreeMap<Ino, Origin>>,
-    /// Chunks whose members an operator gave up, and those members. No replica that is left of such a chunk is
-    /// deleted or filled: it is for a person to look at.
+    /// Chunks for which an operator accepted data loss, each with its former members. Surviving replicas of such a
+    /// chunk are neither deleted nor backfilled, so that the operator can inspect them.
     pub given_up: Arc<BTreeMap<ChunkId, Vec<ServerNum>>>,
-    /// How the number of replicas follows the load.
+    /// The thresholds of load-driven replication.
     pub policy: Thresholds,
-    /// Chunks that have or get replicas above their goal because they are read much. What others have above theirs is
-    /// left over, and goes.
+    /// Hot chunks, which have or are getting replicas above their goal because of read load. Any other chunk's replicas
+    /// above its goal are surplus and get removed.
     pub for_load: Arc<BTreeSet<ChunkId>>,
     /// The newest events, oldest first.
     pub events: Arc<VecDeque<ClusterEvent>>,
     /// The last record applied.
     pub applied: LogIndex,
-    /// What all of them came to.
+    /// The running hash of all applied records.
     pub trail: Trail,
 }
 
 impl State {
-    /// The state before the first record.
+    /// Returns the state before the first record.
     #[must_use]
     pub fn empty() -> State {
         State {
@@ -115,44 +115,44 @@ impl State {
         }
     }
 
-    /// Replicas that a chunk should have whose file has no goal of its own.
+    /// Returns the cluster's goal, which applies to files without their own.
     #[must_use]
     pub fn goal(&self) -> usize {
         usize::from(self.cluster.map_or(1, |cluster| cluster.goal)).clamp(1, MEMBERS_MAX)
     }
 
-    /// Replicas that the chunk should have.
+    /// Returns the chunk's goal: the highest among the files that reference it.
     #[must_use]
     pub fn goal_of(&self, meta: &ChunkMeta) -> usize {
         let others = meta.others.iter().map(|place| self.goal_at(place.ino));
         others.fold(self.goal_at(meta.ino), usize::max)
     }
 
-    /// Replicas that the file's chunks should have; of a directory, those of files made in it.
+    /// Returns a file's effective goal. For a directory, returns the goal of files created in it.
     #[must_use]
     pub fn goal_at(&self, ino: Ino) -> usize {
         self.ns.goal_of(ino).goal.map_or_else(|| self.goal(), usize::from)
     }
 
-    /// The bound of the file's own, if it has one, of the replicas that load brings about.
+    /// Returns the file's own limit on load-driven replicas, if it has one.
     #[must_use]
     pub fn max_at(&self, ino: Ino) -> Option<usize> {
         self.ns.goal_of(ino).max.map(usize::from)
     }
 
-    /// The highest goal of any chunk, or of the next.
+    /// Returns the highest goal that any existing or new chunk can have.
     #[must_use]
     pub fn highest_goal(&self) -> usize {
         self.ns.goals.highest().map_or(0, usize::from).max(self.goal())
     }
 
-    /// Fewest members of the chunk that may take writes.
+    /// Returns the minimum number of members with which the chunk accepts writes.
     #[must_use]
     pub fn min_write(&self, meta: &ChunkMeta) -> usize {
         min_write_for(self.goal_of(meta))
     }
 
-    /// Whether an id was within what could be given out.
+    /// Returns whether the id lies within the range reserved so far.
     #[must_use]
     pub fn knows_id(&self, chunk: ChunkId) -> bool {
         self.cluster.is_some_and(|cluster| {
@@ -162,12 +162,12 @@ impl State {
     }
 }
 
-/// Fewest members that may take writes of a chunk with that goal.
+/// Returns the minimum number of members with which a chunk of this goal accepts writes.
 pub(super) fn min_write_for(goal: usize) -> usize {
     if goal >= 3 { 2 } else { 1 }
 }
 
-/// A namespace with a root that everybody may use: who may mount decides who comes so far.
+/// Creates a namespace whose root directory belongs to root and has mode 0755.
 fn namespace(chunk_size: ChunkSize, now: Timespec) -> Namespace {
     Namespace::new(chunk_size, RootSpec { uid: 0, gid: 0, mode: 0o755, now })
 }

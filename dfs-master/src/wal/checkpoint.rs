@@ -24,15 +24,15 @@ use dfs_proto::ids::{ClusterId, Generation, LogIndex};
 use super::entry::{ConfState, EntryId};
 use super::identity::Identity;
 
-/// The directory.
+/// The directory of the checkpoint files.
 pub const DIR: &str = "snapshot";
-/// The longest payload of a block in bytes. Blocks are closed at a small part of it, and an entry is never divided: a session
-/// with all the answers that may be kept takes some 10 MiB.
+/// The maximum payload of a block in bytes. Blocks are normally much smaller, but an entry is never split, and a
+/// session with a full reply cache takes about 10 MiB.
 pub const BLOCK_MAX: usize = 64 << 20;
-/// How many good checkpoints are kept.
+/// The number of good checkpoints to retain.
 const KEPT: usize = 2;
 
-/// What a checkpoint is of.
+/// Describes the state that a checkpoint contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointMeta {
     /// The last entry that the state includes.
@@ -40,11 +40,11 @@ pub struct CheckpointMeta {
     /// The group's members after that entry.
     pub conf: ConfState,
     pub generation: Generation,
-    /// Which tables the blocks are of, and in which version each is encoded.
+    /// The tables in the checkpoint, each with its encoding version.
     pub sections: Vec<Section>,
 }
 
-/// What is wrong with a checkpoint file.
+/// Why a checkpoint file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
     #[error("{path}: {source}")]
@@ -65,13 +65,13 @@ pub struct CheckpointStore<D> {
     generation: Generation,
 }
 
-/// The path of the checkpoint at `index`.
+/// Returns the path of the checkpoint at `index`.
 #[must_use]
 pub fn path(index: LogIndex) -> String {
     format!("{DIR}/{:016x}.snap", index.0)
 }
 
-/// How the name of the file ends that is to become a checkpoint, and that a start may remove.
+/// The suffix of an unfinished checkpoint file. Startup removes such files.
 pub(super) const TEMP: &str = ".tmp";
 
 pub(super) fn parse_name(name: &str) -> Option<LogIndex> {
@@ -80,15 +80,15 @@ pub(super) fn parse_name(name: &str) -> Option<LogIndex> {
 }
 
 impl<D: Disk> CheckpointStore<D> {
-    /// The checkpoints of the cluster in `disk`.
+    /// Returns the store for the cluster's checkpoints on `disk`.
     pub fn new(disk: D, identity: &Identity) -> CheckpointStore<D> {
         CheckpointStore { disk, cluster: identity.cluster, generation: identity.generation }
     }
 
-    /// The checkpoints there are, oldest first, good or not.
+    /// Lists the checkpoints, oldest first, without verifying them.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn list(&self) -> io::Result<Vec<LogIndex>> {
         let mut found: Vec<LogIndex> =
             self.disk.list(DIR)?.iter().filter(|e| !e.is_dir).filter_map(|e| parse_name(&e.name)).collect();
@@ -96,13 +96,14 @@ impl<D: Disk> CheckpointStore<D> {
         Ok(found)
     }
 
-    /// Whether the disk takes another checkpoint as long as the newest, and `beside` bytes of log. One that fills the disk
-    /// comes to nothing and stops the log too, so ask before [`CheckpointStore::begin`].
+    /// Checks that the disk has space for another checkpoint as large as the newest, plus `beside` bytes of log. Call
+    /// this before [`CheckpointStore::begin`]: a checkpoint that fills the disk fails and also stops the log.
     ///
-    /// A small one need leave no more than it takes: it is written before the log needs a segment, and lets old ones go.
+    /// The reserve for the log is capped at the checkpoint's size. A small checkpoint completes before the log needs a
+    /// new segment, and allows old segments to be pruned.
     ///
     /// # Errors
-    /// `StorageFull`, with what to do; else the failing call's.
+    /// `StorageFull` with advice for the operator, or an I/O error.
     pub fn check_room(&self, beside: u64) -> Result<(), CheckpointError> {
         let io = |source| CheckpointError::Io { path: DIR.to_owned(), source };
         let checkpoints = self.disk.list(DIR).map_err(io)?.into_iter().filter(|entry| !entry.is_dir);
@@ -125,7 +126,7 @@ impl<D: Disk> CheckpointStore<D> {
     /// Begins the checkpoint of the state after `id`.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn begin(
         &self,
         id: EntryId,
@@ -144,7 +145,8 @@ impl<D: Disk> CheckpointStore<D> {
         CheckpointReader::open(&self.disk, self.cluster, path(index), Some(index))
     }
 
-    /// Looks at a checkpoint's two ends: is it ours, whole in length, and of which state?
+    /// Checks only the header and the footer, which shows that the checkpoint belongs to this cluster and is not
+    /// truncated.
     ///
     /// # Errors
     /// As [`CheckpointReader::next_block`].
@@ -154,7 +156,7 @@ impl<D: Disk> CheckpointStore<D> {
         Ok(reader.meta().clone())
     }
 
-    /// Reads a checkpoint from end to end.
+    /// Reads the entire checkpoint and verifies every block.
     ///
     /// # Errors
     /// As [`CheckpointReader::next_block`].
@@ -164,12 +166,13 @@ impl<D: Disk> CheckpointStore<D> {
         Ok(reader.meta().clone())
     }
 
-    /// Removes what is older than the two newest good checkpoints, and what was never finished.
-    /// `verified` is one just finished; others are read through before they count as good. Returns the
-    /// older of the two: the log may be pruned up to there. `None` while there is only one.
+    /// Removes the checkpoints that are older than the two newest good ones. `verified` has just been written and
+    /// verified. Any other checkpoint is read in full before it counts as good.
+    ///
+    /// Returns the older of the two, up to which the log may be pruned, or `None` if there are fewer than two.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn prune(&self, verified: LogIndex) -> Result<Option<LogIndex>, CheckpointError> {
         let io = |path: &str| {
             let path = path.to_owned();

@@ -6,7 +6,7 @@ pub use dfs_proto::ids::NodeId;
 use dfs_proto::ids::{LogIndex, Term};
 use serde::{Deserialize, Serialize};
 
-/// Names one entry for ever: no two entries share both.
+/// Identifies an entry permanently: no two entries have the same index and term.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct EntryId {
     pub index: LogIndex,
@@ -20,14 +20,14 @@ impl EntryId {
     }
 }
 
-/// What an entry is to those who apply it.
+/// Determines how an entry is applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum EntryKind {
     /// A command of the state machine; `data` is its encoding.
     Command,
     /// The empty entry with which a leader begins its term. Nothing to apply.
     Election,
-    /// A change of the group's members, already applied by [`crate::core::raft`] when it is handed out.
+    /// A membership change. [`crate::core::raft`] has already applied it when it returns the entry.
     ConfChange,
 }
 
@@ -42,24 +42,24 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    /// The entry's name.
+    /// Returns the entry's index and term.
     #[must_use]
     pub fn id(&self) -> EntryId {
         EntryId { index: self.index, term: self.term }
     }
 }
 
-/// What a node must not forget besides its entries.
+/// The Raft state that a node must persist in addition to its entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HardState {
     pub term: Term,
-    /// Whom this node voted for in `term`.
+    /// The candidate that this node voted for in `term`.
     pub vote: Option<NodeId>,
-    /// Known committed when this was written; a hint, never above the last entry once recovered.
+    /// The commit index when this was written. It is only a hint, and recovery caps it at the last entry.
     pub commit: LogIndex,
 }
 
-/// The group's members; the `next` and `outgoing` sets are empty but during a change of several at once.
+/// The group's members. The `next` and `outgoing` sets are empty except in a joint configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConfState {
     pub voters: Vec<NodeId>,
@@ -70,7 +70,7 @@ pub struct ConfState {
 }
 
 impl ConfState {
-    /// A group of these voters.
+    /// Returns a configuration with these voters and no learners.
     #[must_use]
     pub fn of(voters: &[NodeId]) -> ConfState {
         ConfState { voters: voters.to_vec(), ..ConfState::default() }
@@ -88,34 +88,34 @@ impl ConfState {
         self.is_voter(id) || self.learners.contains(&id)
     }
 
-    /// Is `id` the group's only voter?
+    /// Returns whether `id` is the group's only voter.
     #[must_use]
     pub fn is_sole_voter(&self, id: NodeId) -> bool {
         self.voters == [id] && self.voters_outgoing.is_empty()
     }
 }
 
-/// The number of a record in this node's log files, counted from 1 and never with a gap. Entries are a
-/// part of the records, and an entry that replaced another has the same index but a later number.
+/// The number of a record in this node's log files. Numbers start at 1 and have no gaps. Only some records are entries.
+/// An entry that replaces another has the same index but a higher record number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default)]
 pub struct RecordNum(pub u64);
 
 impl RecordNum {
-    /// The record that follows.
+    /// Returns the number of the next record.
     #[must_use]
     pub fn next(self) -> RecordNum {
         RecordNum(self.0 + 1)
     }
 }
 
-/// Up to where the log reaches, in records and in entries.
+/// A position in the log, as both a record and an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
     pub record: RecordNum,
     pub entry: EntryId,
 }
 
-/// Bytes cross the wire as one string of bytes, not as a list of numbers.
+/// Serializes bytes as a byte string instead of a list of numbers.
 mod as_bytes {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};

@@ -18,14 +18,14 @@ use super::identity::Identity;
 use super::sync::Place;
 use super::{DIR, checkpoint, segment};
 
-/// What may be copied.
+/// The files that may be copied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Files {
     pub checkpoints: Vec<ListedSnapshot>,
     pub segments: Vec<ListedSegment>,
 }
 
-/// Why nothing is read.
+/// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("{0} does not exist")]
@@ -34,17 +34,17 @@ pub enum ReadError {
     Io(#[from] io::Error),
 }
 
-/// Bytes of a file, or that it is not the one that the copy is of.
+/// The result of a read: the bytes, or the finding that the caller's copy does not match the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Part {
     Bytes(Bytes),
     Differs,
 }
 
-/// The files of `segments`, whose durable part ends at `end`, and checkpoints up to the verified one.
+/// Lists `segments`, whose durable part ends at `end`, and the checkpoints up to `verified`.
 ///
 /// # Errors
-/// The failing call's; `InvalidData` when there are more than a listing takes.
+/// `InvalidData` if there are more files than a listing can hold, or an I/O error.
 pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: Place, verified: LogIndex) -> io::Result<Files> {
     let entries = disk.list(DIR)?;
     let lens: BTreeMap<RecordNum, u64> = entries
@@ -56,7 +56,7 @@ pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: Place, verified: Log
         let len = if *first == end.segment { end.end } else { *lens.get(first)? };
         Some(ListedSegment { first: first.0, len })
     };
-    // One that a prune took meanwhile is the oldest.
+    // Skips segments that a concurrent prune has removed. Those are the oldest, so no gap results.
     let segments: Vec<ListedSegment> = segments.iter().filter_map(listed).collect();
     let checkpoints: Vec<ListedSnapshot> = disk
         .list(checkpoint::DIR)?
@@ -73,7 +73,8 @@ pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: Place, verified: Log
     Ok(Files { checkpoints, segments })
 }
 
-/// Up to `len` bytes at `offset`, if what is before them has the checksum `before`.
+/// Reads up to `len` bytes at `offset`, provided that the preceding bytes (at most [`LOG_TAIL`]) have the checksum
+/// `before`.
 ///
 /// # Errors
 /// See [`ReadError`].
@@ -88,7 +89,7 @@ pub fn read<D: Disk>(
         LogFile::Snapshot(index) => checkpoint::path(index),
         LogFile::Segment(first) => segment::path(RecordNum(first)),
     };
-    // A segment that is begun, and not durable, is not there yet.
+    // A segment is not exposed until its first records are durable.
     if matches!(file, LogFile::Segment(first) if first > end.segment.0) {
         return Err(ReadError::Gone(path));
     }
@@ -110,10 +111,10 @@ pub fn read<D: Disk>(
     Ok(Part::Bytes(bytes_at(&opened, offset, u64::from(len.min(LOG_READ_MAX)).min(whole - offset))?))
 }
 
-/// Puts the segments and the good checkpoints of a copy into a directory that [`super::prepare`] made.
+/// Copies the segments and the good checkpoints from `from` into a directory set up by [`super::prepare`].
 ///
 /// # Errors
-/// The first failing call's.
+/// If a disk operation fails.
 pub fn put_back<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Result<(), CheckpointError> {
     let io = |path: &str| {
         let path = path.to_owned();
@@ -125,7 +126,7 @@ pub fn put_back<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Resu
     }
     let store = CheckpointStore::new(from.clone(), identity);
     for index in store.list().map_err(io(checkpoint::DIR))? {
-        // One that is damaged is not put back: the other, and the log behind it, stand in.
+        // Skip a corrupt checkpoint. Recovery uses the other one and the log after it.
         if store.verify(index).is_ok() {
             let path = checkpoint::path(index);
             copy_file(from, to, &path).map_err(io(&path))?;

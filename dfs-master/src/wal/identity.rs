@@ -13,22 +13,22 @@ use serde::{Deserialize, Serialize};
 /// The file's path.
 pub const PATH: &str = "cluster.json";
 const FORMAT: u32 = 1;
-/// A whole identity takes 200 bytes; more than this is some other file.
+/// An identity takes about 200 bytes, so a file longer than this cannot be one.
 const LEN_MAX: usize = 4096;
 
-/// A cluster's identity and what is fixed at its making.
+/// A cluster's identity and the settings that are fixed at its creation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub generation: Generation,
     pub chunk_size: ChunkSize,
-    /// Replicas that new files get.
+    /// The number of replicas for new files.
     pub goal: u8,
-    /// Seconds since 1970 when it was made, for people.
+    /// The creation time in Unix seconds. It is only informational.
     pub created: i64,
 }
 
-/// Why there is no identity to work with.
+/// Why the identity cannot be loaded or created.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("{PATH}: {0}")]
@@ -60,10 +60,10 @@ struct File {
 }
 
 impl Identity {
-    /// The identity in the disk's root.
+    /// Reads the identity from the disk's root directory.
     ///
     /// # Errors
-    /// When there is none, or not one that this version can read.
+    /// If the file is missing, invalid or in an unsupported format.
     pub fn load<D: Disk>(disk: &D) -> Result<Identity, IdentityError> {
         if !disk.exists(PATH)? {
             return Err(IdentityError::Missing);
@@ -87,10 +87,10 @@ impl Identity {
         })
     }
 
-    /// Writes the identity, durably. Replacing one is for a new generation of the same cluster only.
+    /// Writes the identity durably. Only a new generation of the same cluster may replace an existing identity.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn store<D: Disk>(&self, disk: &D) -> Result<(), IdentityError> {
         let file = File {
             format: FORMAT,

@@ -83,7 +83,7 @@ impl Member {
     /// Replaces the file durably.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn store<D: Disk>(&self, disk: &D) -> Result<(), MemberError> {
         let mut bytes = serde_json::to_vec_pretty(self)?;
         bytes.push(b'\n');

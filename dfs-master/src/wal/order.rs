@@ -11,7 +11,7 @@ use dfs_proto::ids::{LogIndex, Term};
 use super::entry::{EntryId, EntryKind, HardState, LogEntry, RecordNum};
 use super::record::{Marker, Record};
 
-/// A record that cannot be where it is.
+/// A record that is invalid at its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Disorder {
     #[error("found entry {found}, expected at most {due}")]
@@ -32,15 +32,15 @@ pub enum Disorder {
     Implausible(LogIndex),
 }
 
-/// What the records so far add up to.
+/// The state of the log after the records seen so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Shape {
     /// The last record.
     pub(super) record: RecordNum,
-    /// The last entry that no later one replaced.
+    /// The last entry that has not been replaced.
     pub(super) last: EntryId,
     pub(super) hard: HardState,
-    /// Entries after this index are all there.
+    /// All entries after this index are present.
     pub(super) floor: LogIndex,
     /// The last installed checkpoint. Unlike the entries before a segment, it is known to be committed.
     installed: LogIndex,
@@ -49,12 +49,14 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    /// The shape at the start of a segment: its first record repeats the hard state.
+    /// Returns the state at the start of a segment. The hard state is left empty because the segment's first record
+    /// repeats it.
     pub(super) fn at_start(record_before: RecordNum, before: EntryId) -> Shape {
         Shape { record: record_before, last: before, floor: before.index, ..Shape::default() }
     }
 
-    /// Takes in the next record. Some(index) when it makes all earlier entries from `index` on void.
+    /// Validates and applies the next record. Returns `Some(index)` if it invalidates all earlier entries from `index`
+    /// on.
     pub(super) fn follow(&mut self, record: &Record) -> Result<Option<LogIndex>, Disorder> {
         let void = match record {
             Record::Entry(entry) => self.entry(entry)?,

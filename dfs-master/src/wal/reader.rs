@@ -14,10 +14,10 @@ use super::entry::{LogEntry, RecordNum};
 use super::record::{self, Decoded, Fault, Record, Stored};
 use super::segment::{self, BadHeader, Header};
 
-/// One read: long enough that calls cost nothing next to the bytes.
+/// The size of one read, large enough to make the system call overhead negligible.
 const READ_AT_ONCE: usize = 1 << 20;
 
-/// A place in one segment from which records are read.
+/// A read position in one segment.
 #[derive(Debug)]
 pub(super) struct Cursor<F> {
     file: F,
@@ -29,7 +29,7 @@ pub(super) struct Cursor<F> {
 }
 
 impl<F: DiskFile> Cursor<F> {
-    /// Opens the segment that starts with record `first`, standing at its first record.
+    /// Opens the segment that starts with record `first`, positioned at that record.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         cluster: ClusterId,
@@ -41,7 +41,7 @@ impl<F: DiskFile> Cursor<F> {
         Ok(Cursor { file, seed, len, at: segment::HEADER_LEN as u64, buf: Bytes::new(), buf_at: 0 })
     }
 
-    /// The segment's header, without moving.
+    /// Reads the segment's header without moving the cursor.
     pub(super) fn header(
         &self,
         cluster: ClusterId,
@@ -52,7 +52,7 @@ impl<F: DiskFile> Cursor<F> {
         Ok(Header::decode(&bytes[..n], cluster, first))
     }
 
-    /// At least `n` bytes from here on, fewer only at the segment's end.
+    /// Returns at least `n` bytes from the current position, or fewer at the segment's end.
     fn window(&mut self, n: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.len.saturating_sub(self.at)).unwrap_or(usize::MAX);
         let n = n.min(left);
@@ -69,7 +69,7 @@ impl<F: DiskFile> Cursor<F> {
         Ok(self.buf.clone())
     }
 
-    /// What stands here; moves past it when it is a record.
+    /// Decodes the bytes at the current position, and advances if they are a record.
     pub(super) fn step(&mut self) -> io::Result<Decoded> {
         let mut bytes = self.window(record::HEADER_LEN)?;
         if let Some(wanted) = record::wanted(&bytes)
@@ -84,7 +84,7 @@ impl<F: DiskFile> Cursor<F> {
         Ok(decoded)
     }
 
-    /// Looks at every byte from here to the segment's end for what is left there, records or not.
+    /// Scans the rest of the segment for non-zero bytes and for intact records numbered `from` or higher.
     pub(super) fn sweep(&mut self, from: RecordNum) -> io::Result<Sweep> {
         let mut sweep = Sweep::default();
         while self.at < self.len {
@@ -114,7 +114,7 @@ impl<F: DiskFile> Cursor<F> {
     }
 }
 
-/// Whole words of zeros at the start of `bytes`; all of a short end.
+/// Returns the length of the leading zeros in whole words. A partial word at the end of `bytes` counts too.
 fn zeros_in_front(bytes: &[u8]) -> usize {
     const WIDE: usize = 512;
     let wide = bytes.chunks(WIDE).take_while(|part| part.iter().all(|b| *b == 0)).count() * WIDE;
@@ -123,24 +123,24 @@ fn zeros_in_front(bytes: &[u8]) -> usize {
     (wide + words * record::ALIGN).min(bytes.len())
 }
 
-/// What [`Cursor::sweep`] found.
+/// The result of [`Cursor::sweep`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sweep {
-    /// Where the last byte that is not zero ends, rounded up to a word.
+    /// The end of the last non-zero byte, rounded up to a word.
     pub(super) used_to: Option<u64>,
-    /// Offset and claim of the record that says that most was durable.
+    /// The offset and the `durable` field of the record that proves the most records durable.
     pub(super) claim: Option<(u64, RecordNum)>,
     pub(super) records: u64,
 }
 
-/// Entries from `from` on that were written before record `by` are void.
+/// A truncation of the log: entries from index `from` on are invalid if they were written before record `by`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Cut {
     pub(super) by: RecordNum,
     pub(super) from: LogIndex,
 }
 
-/// A record that recovery had found whole reads otherwise now.
+/// A record that recovery has verified cannot be read again.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     #[error("log/{:016x}.seg at {offset}: {source}", segment.0)]
@@ -149,7 +149,7 @@ pub enum ReplayError {
     Changed { segment: RecordNum, offset: u64, record: RecordNum, fault: Fault },
 }
 
-/// The live entries after an index, in order. Each is checked again as it is read.
+/// Iterates over the live entries after an index, in order. Each is verified again as it is read.
 #[derive(Debug)]
 pub struct Replay<'a, D: Disk> {
     pub(super) disk: &'a D,
@@ -158,7 +158,7 @@ pub struct Replay<'a, D: Disk> {
     pub(super) segments: &'a [RecordNum],
     pub(super) cuts: &'a [Cut],
     pub(super) after: LogIndex,
-    /// The next record, and the last.
+    /// The next record to read, and the last.
     pub(super) due: RecordNum,
     pub(super) end: RecordNum,
     pub(super) cursor: Option<Cursor<D::File>>,
@@ -212,7 +212,7 @@ impl<D: Disk> Iterator for Replay<'_, D> {
     fn next(&mut self) -> Option<Self::Item> {
         let item = self.advance().transpose();
         if matches!(item, Some(Err(_))) {
-            // An error ends the iteration: what follows a gap must not be applied.
+            // An error ends the iteration, because entries after a gap must not be applied.
             self.end = RecordNum(0);
         }
         item

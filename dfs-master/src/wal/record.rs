@@ -7,7 +7,7 @@
 //! | 0..4 | length of the payload |
 //! | 4..8 | CRC32C of the segment's seed, the length, and everything from byte 8 to the payload's end |
 //! | 8..16 | record number |
-//! | 16..24 | entry index (0 for a record that is no entry) |
+//! | 16..24 | entry index (0 if the record is not an entry) |
 //! | 24..32 | entry term (0 likewise) |
 //! | 32..40 | the last record number known durable when this was written |
 //! | 40 | type |
@@ -24,12 +24,12 @@ use dfs_proto::ids::{LogIndex, Term};
 
 use super::entry::{EntryId, EntryKind, HardState, LogEntry, NodeId, RecordNum};
 
-/// Bytes of a record before its payload.
+/// The length of a record header.
 pub const HEADER_LEN: usize = 48;
-/// Records begin at multiples of this, so that a search for the next one has few places to look.
+/// Records start at multiples of this, so a search for the next record has few offsets to try.
 pub const ALIGN: usize = 8;
-/// The longest payload in bytes. The largest command is far below (an xattr value is 64 KiB); the bound
-/// keeps a damaged length from being believed.
+/// The maximum payload in bytes. The largest command is far smaller (an xattr value is 64 KiB). The bound rejects most
+/// corrupt lengths.
 pub const PAYLOAD_MAX: usize = 16 << 20;
 
 const FORMAT: u8 = 1;
@@ -43,7 +43,7 @@ const TYPE_INSTALLED: u8 = 34;
 /// Term, vote, commit.
 const HARD_STATE_LEN: usize = 24;
 
-/// What one record says.
+/// The contents of a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
     Entry(LogEntry),
@@ -54,10 +54,10 @@ pub enum Record {
 /// Records that only the log itself needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Marker {
-    /// A process took up the log here, after it had synced all before.
+    /// A process reopened the log here, after syncing all earlier records.
     Opened,
-    /// Written when a log falls idle after a sync: lets damage to the last synced batch be told from a
-    /// torn tail.
+    /// Written when the log becomes idle after a sync, so that recovery can distinguish corruption of the last synced
+    /// batch from a torn tail.
     Synced,
     /// A checkpoint replaced everything before; the next entry follows this one.
     Installed(EntryId),
@@ -72,7 +72,7 @@ pub struct Stored {
     pub record: Record,
 }
 
-/// Why bytes are no record.
+/// Why bytes are not a valid record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Fault {
     #[error("the record extends past the end of the segment")]
@@ -91,17 +91,17 @@ pub enum Fault {
     Contents,
 }
 
-/// What stands at a place in a segment.
+/// The result of decoding at an offset in a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Decoded {
     /// Zeros: no record was written here.
     Nothing,
-    /// A record and how many bytes it takes, padding included.
+    /// A record and its encoded length, including padding.
     Record(Stored, usize),
     Bad(Fault),
 }
 
-/// Bytes that `record` will take, padding included.
+/// Returns the encoded length of `record`, including padding.
 #[must_use]
 pub fn encoded_len(record: &Record) -> usize {
     (HEADER_LEN + payload_len(record)).next_multiple_of(ALIGN)
@@ -140,7 +140,7 @@ fn entry_id(record: &Record) -> EntryId {
 /// Appends the encoding to `out`.
 ///
 /// # Panics
-/// When the payload is over [`PAYLOAD_MAX`].
+/// If the payload exceeds [`PAYLOAD_MAX`].
 pub fn encode(seed: u32, num: RecordNum, durable: RecordNum, record: &Record, out: &mut Vec<u8>) {
     let payload = payload_len(record);
     assert!(payload <= PAYLOAD_MAX, "a log payload of {payload} bytes");
@@ -174,7 +174,8 @@ fn checksum(seed: u32, length: u32, rest: &[u8]) -> u32 {
     crc32c_of_two(&first, rest).0
 }
 
-/// How many bytes from the start of `header` a decoder needs, if the length there is to be believed.
+/// Returns the record's encoded length according to `header`, which is not verified yet. Returns `None` if the header
+/// is incomplete or the length is too large.
 #[must_use]
 pub fn wanted(header: &[u8]) -> Option<usize> {
     if header.len() < HEADER_LEN {
@@ -184,7 +185,7 @@ pub fn wanted(header: &[u8]) -> Option<usize> {
     (length <= PAYLOAD_MAX).then(|| (HEADER_LEN + length).next_multiple_of(ALIGN))
 }
 
-/// Decodes the record at the start of `bytes`, which must hold all of it or all that the segment has.
+/// Decodes the record at the start of `bytes`, which must hold the entire record or extend to the segment's end.
 #[must_use]
 pub fn decode(seed: u32, bytes: &Bytes) -> Decoded {
     if bytes.len() < HEADER_LEN {
@@ -212,7 +213,7 @@ pub fn decode(seed: u32, bytes: &Bytes) -> Decoded {
     }
 }
 
-/// The typed record of bytes whose checksum matched.
+/// Parses a record whose checksum has been verified.
 fn contents(bytes: &Bytes, end: usize) -> Result<Record, Fault> {
     let (kind, format) = (bytes[40], bytes[41]);
     let newer = Fault::Newer { kind, format };
@@ -247,7 +248,7 @@ fn contents(bytes: &Bytes, end: usize) -> Result<Record, Fault> {
     Ok(record)
 }
 
-/// Could a record numbered in `from..` start at these bytes? Cheap, and never wrong about a "no".
+/// Returns whether a record numbered `from` or higher could start here. The check is cheap and has no false negatives.
 #[must_use]
 pub(super) fn plausible(header: &[u8], from: RecordNum) -> bool {
     wanted(header).is_some()

@@ -25,26 +25,27 @@ use super::segment;
 use super::writer::{LogWriter, Tail};
 use super::{DIR, LogConfig};
 
-/// Bytes that are written again in one go. They are few, but for a log that was not synced for long.
+/// The maximum size of one write in [`write_again`]. The range is small unless the log was not synced for a long time.
 const AT_ONCE: usize = 1 << 20;
 
-/// What an operator may allow.
+/// Operator overrides for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Options {
-    /// Treat damage that leaves entries up to exactly this index as a torn tail. What follows is lost.
+    /// Treats corruption as a torn tail if exactly this index is the last intact entry. All later entries are lost.
     pub accept_loss: Option<LogIndex>,
 }
 
-/// A tail that a crash tore, and that is gone now.
+/// A torn tail that recovery has removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TornTail {
-    /// Where it began.
+    /// The segment and offset at which the tail began.
     pub segment: String,
     pub offset: u64,
-    /// The first record that is missing, and the last entry that is not.
+    /// The first missing record and the last surviving entry.
     pub record: RecordNum,
     pub last: LogIndex,
-    /// Whole records behind the tear, dropped with it: none was durable.
+    /// The number of intact records after the tear that were dropped with it. None was proven durable, unless the
+    /// operator accepted their loss.
     pub dropped: u64,
 }
 
@@ -54,21 +55,21 @@ pub struct Recovered<D: Disk> {
     disk: D,
     identity: Identity,
     options: Options,
-    /// Checkpoints not to be used, and why.
+    /// The unusable checkpoints, each with its error.
     skipped: Vec<(LogIndex, CheckpointError)>,
     checkpoint: Option<CheckpointMeta>,
     scan: Scan,
     torn: Option<TornTail>,
-    /// The last segment's end of records, and its length.
+    /// The end of the records in the last segment, and that segment's length.
     at: u64,
     len: u64,
 }
 
-/// Recovers the log in `disk`. Takes the directory's lock, drops a torn tail, and syncs the rest, so that
-/// all that it returns is durable.
+/// Recovers the log in `disk`. Locks the directory, drops a torn tail and syncs the rest, so all recovered records are
+/// durable.
 ///
 /// # Errors
-/// See [`RecoverError`]; each says what to do.
+/// See [`RecoverError`]. Each message gives the remedy.
 pub fn recover<D: Disk>(disk: &D, options: Options) -> Result<Recovered<D>, RecoverError> {
     disk.lock().map_err(|source| {
         if source.kind() == io::ErrorKind::WouldBlock {
@@ -81,8 +82,8 @@ pub fn recover<D: Disk>(disk: &D, options: Options) -> Result<Recovered<D>, Reco
     recover_as(disk, identity, options)
 }
 
-/// Recovers the log in `disk`, a directory that is no master's (it has no identity) or whose lock is held. The caller
-/// sees to it that nobody writes there.
+/// Recovers the log in a directory that has no identity file or is already locked. The caller must ensure that there is
+/// no other writer.
 ///
 /// # Errors
 /// As [`recover`].
@@ -121,7 +122,7 @@ fn recover_without<D: Disk>(
     Ok(Recovered { disk: disk.clone(), identity, options, skipped, checkpoint, scan, torn, at, len })
 }
 
-/// The newest checkpoint that looks whole and was not found wanting.
+/// Returns the newest checkpoint that has a valid header and footer and is not in `skipped`.
 fn newest_usable<D: Disk>(
     disk: &D,
     identity: &Identity,
@@ -146,8 +147,8 @@ fn newest_usable<D: Disk>(
     Ok(None)
 }
 
-/// Takes the torn tail away: later segments, and the rest of the one it began in. If the power fails
-/// before [`settle`] has made that durable, whatever part is left is a torn tail again.
+/// Removes the torn tail: deletes later segments and zeroes the rest of the segment in which it began. If the power
+/// fails before [`settle`] has made this durable, the next recovery treats any remainder as a torn tail again.
 fn repair<D: Disk>(
     disk: &D,
     scan: &mut Scan,
@@ -167,7 +168,7 @@ fn repair<D: Disk>(
         last: scan.shape.last.index,
         dropped,
     };
-    // A segment with a torn header has not begun; the tail then starts at the end of the one before.
+    // A segment with a torn header counts as never started. The tail then begins at the end of the previous segment.
     let keep = if stop.offset == 0 { stop.segment } else { stop.segment + 1 };
     for later in scan.drop_from(keep).into_iter().rev() {
         let path = segment::path(later);
@@ -181,11 +182,11 @@ fn repair<D: Disk>(
     Ok(torn)
 }
 
-/// Makes durable the repair, and what a process that ended may have left in memory only. Returns the end of the records in
-/// the last segment, and its length.
+/// Makes the repair durable, along with any records that the previous process left only in the page cache. Returns the
+/// end of the records in the last segment, and that segment's length.
 ///
-/// What nobody vouches for is written once more first. The process before may have ended because its sync failed: the
-/// kernel then takes pages for clean that never reached the disk, and a sync alone finds nothing to do and says Ok.
+/// Records that no later record proves durable are rewritten first. The previous process may have exited because a sync
+/// failed. The kernel then marks the unwritten pages clean, so a sync alone would write nothing and still succeed.
 fn settle<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
     let mut len = 0;
     for at in 0..scan.known.len() {
@@ -203,7 +204,7 @@ fn settle<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
     Ok((at, len))
 }
 
-/// Writes what a file has of the range to where it is.
+/// Reads `range` and writes it back in place, which marks its pages dirty.
 fn write_again<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
     let mut at = range.start;
     while at < range.end {
@@ -219,20 +220,20 @@ fn write_again<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
 }
 
 impl<D: Disk> Recovered<D> {
-    /// Which cluster this is.
+    /// Returns the cluster's identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The checkpoint to load before the replay; `None` to start from nothing.
+    /// Returns the checkpoint to load before the replay, or `None` to start from the empty state.
     #[must_use]
     pub fn checkpoint(&self) -> Option<&CheckpointMeta> {
         self.checkpoint.as_ref()
     }
 
-    /// Opens the checkpoint's blocks. Each is verified as it is read; if one is damaged, throw away what
-    /// was loaded and go on with [`Recovered::fall_back`].
+    /// Opens the checkpoint for reading. Each block is verified as it is read. If one is corrupt, discard the loaded
+    /// state and call [`Recovered::fall_back`].
     ///
     /// # Errors
     /// As [`CheckpointReader::next_block`].
@@ -241,35 +242,35 @@ impl<D: Disk> Recovered<D> {
         self.checkpoint.as_ref().map(|meta| store.open(meta.id.index)).transpose()
     }
 
-    /// The same log without its present checkpoint, which turned out to be damaged.
+    /// Repeats recovery without the current checkpoint, which has turned out to be corrupt.
     ///
     /// # Errors
-    /// As [`recover`]; `Missing` when the log does not reach back to an older checkpoint.
+    /// As [`recover`]. `Missing` if the log does not reach back to an older checkpoint.
     pub fn fall_back(self, why: CheckpointError) -> Result<Recovered<D>, RecoverError> {
         let mut skipped = self.skipped;
         skipped.extend(self.checkpoint.map(|meta| (meta.id.index, why)));
         recover_without(&self.disk, self.identity, self.options, skipped)
     }
 
-    /// Checkpoints that were passed over, newest first: for the log and the status page.
+    /// Returns the skipped checkpoints, newest first, for logging and the status page.
     #[must_use]
     pub fn skipped(&self) -> &[(LogIndex, CheckpointError)] {
         &self.skipped
     }
 
-    /// The tail that was dropped, if one was.
+    /// Returns the torn tail that was dropped, if any.
     #[must_use]
     pub fn torn(&self) -> Option<&TornTail> {
         self.torn.as_ref()
     }
 
-    /// The entry that the replay continues from: the checkpoint's.
+    /// Returns the checkpoint's entry, after which the replay starts.
     #[must_use]
     pub fn base(&self) -> EntryId {
         self.checkpoint.as_ref().map_or(EntryId::default(), |meta| meta.id)
     }
 
-    /// Where the log ends. All of it is durable.
+    /// Returns the end of the log. The entire log is durable.
     #[must_use]
     pub fn last(&self) -> Position {
         let (base, last) = (self.base(), self.scan.shape.last);
@@ -277,7 +278,7 @@ impl<D: Disk> Recovered<D> {
         Position { record: self.scan.shape.record, entry }
     }
 
-    /// Term, vote and commit, brought into line with the checkpoint and the entries that are there.
+    /// Returns the hard state, adjusted to agree with the checkpoint and the surviving entries.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         let (hard, base, last) = (self.scan.shape.hard, self.base(), self.last().entry);
@@ -291,10 +292,10 @@ impl<D: Disk> Recovered<D> {
         }
     }
 
-    /// The entries after `after` (at least the checkpoint's index), in order, read as they are asked for.
+    /// Returns an iterator that lazily reads the entries after `after`, in order.
     ///
     /// # Panics
-    /// When `after` is before the checkpoint: those entries may be gone.
+    /// If `after` precedes the checkpoint, because those entries may have been pruned.
     #[must_use]
     pub fn replay(&self, after: LogIndex) -> Replay<'_, D> {
         assert!(after >= self.base().index, "a replay from before the checkpoint");
@@ -311,7 +312,7 @@ impl<D: Disk> Recovered<D> {
         }
     }
 
-    /// Goes over to writing. Leaves a record that says that all before is durable.
+    /// Opens the log for writing, and appends a marker that proves all earlier records durable.
     ///
     /// # Errors
     /// As [`LogWriter::append`].
@@ -336,8 +337,8 @@ impl<D: Disk> Recovered<D> {
     }
 }
 
-/// Removes files that were to become segments or a checkpoint: nobody needs them, and what is written next may need their
-/// room.
+/// Removes unfinished segment and checkpoint files. They are never used again, and the next writes may need their
+/// space.
 fn remove_temps<D: Disk>(disk: &D) -> io::Result<()> {
     for (dir, temp) in [(DIR, segment::TEMP), (checkpoint::DIR, checkpoint::TEMP)] {
         for entry in disk.list(dir)? {

@@ -13,20 +13,21 @@ use super::DIR;
 use super::entry::{EntryId, RecordNum};
 use super::record::{u32_at, u64_at};
 
-/// Bytes of the header; the first record follows.
+/// The length of the header. The first record follows it.
 pub const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"dfs-log\n";
 const FORMAT: u32 = 1;
-/// How the names of files end that become segments, and that recovery may remove.
+/// The suffix of a spare segment file. Recovery removes such files.
 pub(super) const TEMP: &str = ".tmp";
-/// Zeros are written this many bytes at a time. A write makes pages of its own length in the cache, and each record that
-/// comes to such a page costs time with its length: with 1 MiB twice as much as with this.
+/// The size of each write of zeros. A write creates page cache folios of its own size, and the cost of appending a
+/// record grows with the folio size. With 1 MiB, appends cost twice as much.
 const ZEROS_AT_ONCE: usize = 64 << 10;
-/// They are handed to the device as they go: a commit's fdatasync then never waits behind 64 MiB of them.
+/// Writeback starts each time this many zeros have been written, so a commit's fdatasync never waits behind 64 MiB of
+/// them.
 const HANDED_OVER: u64 = 1 << 20;
 
-/// What a segment says about itself.
+/// A segment's header.
 ///
 /// | bytes | field |
 /// |---|---|
@@ -35,8 +36,8 @@ const HANDED_OVER: u64 = 1 << 20;
 /// | 12..16 | CRC32C of the other 60 bytes |
 /// | 16..32 | cluster id |
 /// | 32..40 | number of the first record |
-/// | 40..48, 48..56 | index and term of the last entry before |
-/// | 56..64 | the last record number known durable when the segment was begun |
+/// | 40..48, 48..56 | index and term of the last entry before the segment |
+/// | 56..64 | the last record number known durable when the segment was started |
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
     pub cluster: ClusterId,
@@ -45,18 +46,18 @@ pub struct Header {
     pub durable: RecordNum,
 }
 
-/// Why a header is no header of ours.
+/// Why a segment header is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BadHeader {
     Damaged,
     Foreign(ClusterId),
     Newer(u32),
-    /// Whole and ours, but of the segment that begins with this record.
+    /// The header is intact and from this cluster, but belongs to the segment that starts with this record.
     Misnamed(RecordNum),
 }
 
 impl Header {
-    /// The header's bytes.
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
@@ -72,7 +73,7 @@ impl Header {
         out
     }
 
-    /// The header in `bytes`, if they are one of `cluster`, for the segment whose name says `first`.
+    /// Decodes a header and checks it against `cluster` and against `first`, which comes from the file name.
     pub(super) fn decode(bytes: &[u8], cluster: ClusterId, first: RecordNum) -> Result<Header, BadHeader> {
         if bytes.len() < HEADER_LEN
             || &bytes[..8] != MAGIC
@@ -106,8 +107,8 @@ impl Header {
     }
 }
 
-/// What every record's checksum in a segment begins with. A record copied from another segment or
-/// another cluster, or built by a user inside a payload, does not pass for one of this segment.
+/// Returns the seed of all record checksums in a segment. The seed invalidates a record that was copied from another
+/// segment or cluster, or that a user crafted inside a payload.
 #[must_use]
 pub fn seed(cluster: ClusterId, first: RecordNum) -> u32 {
     let mut bytes = [0; 24];
@@ -116,19 +117,19 @@ pub fn seed(cluster: ClusterId, first: RecordNum) -> u32 {
     crc32c(&bytes).0
 }
 
-/// The path of the segment whose first record is `first`.
+/// Returns the path of the segment whose first record is `first`.
 #[must_use]
 pub fn path(first: RecordNum) -> String {
     format!("{DIR}/{:016x}.seg", first.0)
 }
 
-/// The first record of the segment with this file name; `None` when it is not a segment's name.
+/// Parses a segment's file name into its first record number. Returns `None` for other names.
 pub(super) fn parse_name(name: &str) -> Option<RecordNum> {
     let hex = name.strip_suffix(".seg").filter(|hex| hex.len() == 16)?;
     u64::from_str_radix(hex, 16).ok().map(RecordNum)
 }
 
-/// The segments there are, oldest first.
+/// Lists the segments, oldest first.
 pub(super) fn list<D: Disk>(disk: &D) -> io::Result<Vec<RecordNum>> {
     let mut found: Vec<RecordNum> =
         disk.list(DIR)?.iter().filter(|e| !e.is_dir).filter_map(|e| parse_name(&e.name)).collect();
@@ -136,7 +137,7 @@ pub(super) fn list<D: Disk>(disk: &D) -> io::Result<Vec<RecordNum>> {
     Ok(found)
 }
 
-/// A zero-filled, synced file that only needs a name.
+/// A zero-filled, synced file that becomes a segment by being renamed.
 #[derive(Debug)]
 pub struct Spare<F> {
     pub(super) file: F,
@@ -144,7 +145,7 @@ pub struct Spare<F> {
     pub(super) len: u64,
 }
 
-/// Makes the [`Spare`]: up to seconds of disk time, so it runs on a thread of its own.
+/// A job that creates a [`Spare`]. It can take seconds of disk time, so it runs on its own thread.
 #[derive(Debug)]
 pub struct SparePlan<D> {
     disk: D,
@@ -153,13 +154,13 @@ pub struct SparePlan<D> {
 }
 
 impl<D: Disk> SparePlan<D> {
-    /// The plan of the `number`th spare since the log was taken up: no two have the same file.
+    /// Plans the `number`th spare since the log was opened. The number makes the file name unique.
     pub(super) fn new(disk: D, number: u64, len: u64) -> SparePlan<D> {
         SparePlan { disk, path: format!("{DIR}/spare-{number}{TEMP}"), len }
     }
 
-    /// The same where nobody waits for it, and only if the disk has the room: zeros that fill it to the end take what others
-    /// need just then.
+    /// Creates the spare in advance, but only if the disk has space for it. A failing attempt would briefly fill the
+    /// disk and make other writes fail.
     ///
     /// # Errors
     /// As [`SparePlan::run`].
@@ -173,7 +174,7 @@ impl<D: Disk> SparePlan<D> {
     /// Writes the zeros and syncs them.
     ///
     /// # Errors
-    /// The first failing call's, often a full disk. The log is unharmed; try again later.
+    /// If a disk operation fails, often because the disk is full. The log is unaffected, so retry later.
     pub fn run(self) -> io::Result<Spare<D::File>> {
         let SparePlan { disk, path, len } = self;
         if disk.exists(&path)? {
@@ -183,7 +184,7 @@ impl<D: Disk> SparePlan<D> {
         match fill(&file, len) {
             Ok(()) => Ok(Spare { file, path, len }),
             Err(error) => {
-                // Gives the space back; if even that fails, the next restart removes the file.
+                // Free the space. If this fails too, the next restart removes the file.
                 disk.remove(&path).unwrap_or_default();
                 Err(error)
             }

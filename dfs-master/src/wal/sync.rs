@@ -14,7 +14,7 @@ use dfs_proto::planted;
 use super::DIR;
 use super::entry::{Position, RecordNum};
 
-/// The latch. Shared by a writer and its handles.
+/// Holds the log's first failure. A writer shares it with its sync handles.
 #[derive(Debug, Default)]
 pub(super) struct Latch {
     failed: OnceLock<(io::ErrorKind, String)>,
@@ -23,7 +23,7 @@ pub(super) struct Latch {
 }
 
 impl Latch {
-    /// Ok until the first failure, and that failure from then on.
+    /// Returns the first failure, if there has been one.
     pub(super) fn check(&self) -> io::Result<()> {
         match self.failed.get() {
             None => Ok(()),
@@ -31,44 +31,44 @@ impl Latch {
         }
     }
 
-    /// Latches the failure that `error` is, and gives it back.
+    /// Latches `error` and returns it.
     pub(super) fn fail(&self, error: io::Error) -> io::Error {
-        // A second failure loses to the first: the first is the cause.
+        // Keep the first failure, because it is the cause of later ones.
         self.failed.get_or_init(|| (error.kind(), error.to_string()));
         error
     }
 }
 
-/// A promise that everything up to `position` is durable. Only [`SyncHandle::run`] makes one.
+/// Proof that the log is durable up to `position`. Only [`SyncHandle::run`] creates one.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Synced {
     pub(super) position: Position,
     pub(super) place: Place,
 }
 
-/// A place in the log's files.
+/// A byte position in the log's files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
     pub segment: RecordNum,
-    /// Bytes from the segment's start.
+    /// The offset from the segment's start.
     pub end: u64,
 }
 
 impl Synced {
-    /// What is durable.
+    /// Returns the position up to which the log is durable.
     #[must_use]
     pub fn position(&self) -> Position {
         self.position
     }
 }
 
-/// Everything that a sync must touch for the records written so far to be durable.
+/// A pending sync of all files that hold the records written so far.
 #[derive(Debug)]
 pub struct SyncHandle<D: Disk> {
     pub(super) disk: D,
     /// Segments with unsynced records, oldest first.
     pub(super) files: Vec<Arc<D::File>>,
-    /// A segment's name is not yet durable.
+    /// A segment's name is not durable yet, so the directory needs a sync too.
     pub(super) names: bool,
     pub(super) position: Position,
     pub(super) place: Place,
@@ -76,22 +76,22 @@ pub struct SyncHandle<D: Disk> {
 }
 
 impl<D: Disk> SyncHandle<D> {
-    /// What will be durable once this has run.
+    /// Returns the position up to which this sync will make the log durable.
     #[must_use]
     pub fn position(&self) -> Position {
         self.position
     }
 
-    /// Syncs. Give the result to [`super::LogWriter::synced`].
+    /// Runs the sync. Pass the result to [`super::LogWriter::synced`].
     ///
     /// # Errors
-    /// The failing call's, or the log's first failure ever.
+    /// If the sync fails, or if the log has failed earlier.
     pub fn run(self) -> io::Result<Synced> {
         let _one_at_a_time = self.latch.syncing.lock().unwrap_or_else(PoisonError::into_inner);
         self.latch.check()?;
         let result = if planted!(LogNotSynced) { Ok(()) } else { self.sync_all() };
         match result {
-            // A write that failed meanwhile may be why this sync had nothing to complain about.
+            // Check again: a concurrent write may have failed, and the sync would not report that.
             Ok(()) => self.latch.check().map(|()| Synced { position: self.position, place: self.place }),
             Err(error) => Err(self.latch.fail(error)),
         }

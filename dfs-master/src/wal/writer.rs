@@ -22,7 +22,7 @@ use super::{DIR, LogConfig};
 const PAGE: usize = 4096;
 static ZEROS: [u8; PAGE] = [0; PAGE];
 
-/// A segment that is there: its first record, and the last entry before it.
+/// An existing segment: its first record, and the last entry before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Known {
     pub(super) first: RecordNum,
@@ -46,30 +46,31 @@ pub struct LogWriter<D: Disk> {
     /// All segments, oldest first; the last is being written.
     segments: Vec<Known>,
     seed: u32,
-    /// Where in the current segment the next record goes, and where the segment ends.
+    /// The offset of the next record in the current segment, and the segment's length.
     at: u64,
     end: u64,
     shape: Shape,
     durable: Position,
-    /// Where in the files that is.
+    /// The file position that corresponds to `durable`.
     durable_end: Place,
-    /// Entries replaced since the durable position, so that a sync begun before does not count them.
+    /// Truncations after the durable position. A sync that began before one must not report the replaced entries as
+    /// durable.
     cuts: Vec<Cut>,
     /// The last is the current segment.
     unsynced: VecDeque<Unsynced<D::File>>,
-    /// The newest record before which a segment's name is not durable.
+    /// The first record of the newest segment whose name is not durable yet.
     unnamed: Option<RecordNum>,
-    /// Files for the next segments: one, or two when an append could not wait for the one under way.
+    /// Files for the next segments. There are two if an append could not wait for the spare in progress.
     spares: Vec<Spare<D::File>>,
-    /// How many were begun; gives each its name.
+    /// The number of spares started, which makes their names unique.
     spares_begun: u64,
-    /// The last marker of [`LogWriter::note_idle`].
+    /// The last marker that [`LogWriter::note_idle`] wrote.
     noted: RecordNum,
     latch: Arc<Latch>,
     buf: Vec<u8>,
 }
 
-/// Where a recovered log ends.
+/// The end of a recovered log.
 #[derive(Debug)]
 pub(super) struct Tail<F> {
     pub(super) segments: Vec<Known>,
@@ -80,7 +81,7 @@ pub(super) struct Tail<F> {
 }
 
 impl<D: Disk> LogWriter<D> {
-    /// Takes up a log whose records are all durable.
+    /// Resumes writing to a log whose records are all durable.
     pub(super) fn resume(
         disk: D,
         cluster: ClusterId,
@@ -111,19 +112,20 @@ impl<D: Disk> LogWriter<D> {
         }
     }
 
-    /// Where the log ends, written but perhaps not durable.
+    /// Returns the end of the written log, which may not be durable yet.
     #[must_use]
     pub fn written(&self) -> Position {
         Position { record: self.shape.record, entry: self.shape.last }
     }
 
-    /// Up to where the log is durable.
+    /// Returns the position up to which the log is durable.
     #[must_use]
     pub fn durable(&self) -> Position {
         self.durable
     }
 
-    /// The segments up to the one that the durable part ends in, oldest first, and where it ends there.
+    /// Returns the segments that hold durable records, oldest first, and the end of the durable part in the last of
+    /// them.
     #[must_use]
     pub fn durable_files(&self) -> (Vec<RecordNum>, Place) {
         let last = self.durable_end.segment;
@@ -131,28 +133,30 @@ impl<D: Disk> LogWriter<D> {
         (firsts.filter(|first| *first <= last).collect(), self.durable_end)
     }
 
-    /// The last hard state written.
+    /// Returns the last hard state written.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.shape.hard
     }
 
-    /// Has a write or sync failed? Then every later append and sync fails too, and only a restart helps.
+    /// Returns whether a write or sync has failed. If so, every append and sync fails until a restart.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         self.latch.check().is_err()
     }
 
-    /// Writes the records behind the last one, in one write unless a segment ends among them. They are
-    /// safe from a crash of the process when this returns, from a power cut after the next sync.
+    /// Appends the records in one write, unless they span a segment boundary. They survive a process crash once this
+    /// returns, and a power loss after the next sync.
     ///
     /// # Errors
-    /// `InvalidInput` for a record longer than a segment, and the error of a new segment that could not
-    /// be made (a full disk): nothing was written then, and the same batch may be tried again. Any other
-    /// error is final, see [`LogWriter::is_failed`].
+    /// Two errors occur before anything is written, and leave the log usable:
+    /// - `InvalidInput` if a record is longer than a segment.
+    /// - The failure to create a new segment (a full disk). The same batch may be retried.
+    ///
+    /// Any other error is permanent; see [`LogWriter::is_failed`].
     ///
     /// # Panics
-    /// When the records may not follow those before: see [`super::order::Disorder`].
+    /// If the records violate the ordering rules; see [`super::order::Disorder`].
     pub fn append(&mut self, batch: &[Record]) -> io::Result<()> {
         self.latch.check()?;
         self.make_room(batch)?;
@@ -166,7 +170,7 @@ impl<D: Disk> LogWriter<D> {
         self.write_out().map_err(|error| self.latch.fail(error))
     }
 
-    /// Checks what can be checked, and makes the segment that can be made, before anything is written.
+    /// Checks the record sizes and creates a spare segment if the batch needs one, before anything is written.
     fn make_room(&mut self, batch: &[Record]) -> io::Result<()> {
         let hard_state = record::encoded_len(&Record::HardState(self.shape.hard));
         let segment = self.config.segment_bytes - segment::HEADER_LEN as u64 - hard_state as u64;
@@ -191,7 +195,7 @@ impl<D: Disk> LogWriter<D> {
             Ok(void) => void,
             Err(disorder) => panic!("log records out of order: {disorder}"),
         };
-        // What an installed checkpoint voids is in the checkpoint, and that is durable.
+        // Entries that an installed checkpoint replaces need no tracking, because the checkpoint is already durable.
         if let (Some(from), Record::Entry(_)) = (void, record) {
             self.cuts.push(Cut { by: self.shape.record, from });
             self.lower_durable(from);
@@ -205,8 +209,8 @@ impl<D: Disk> LogWriter<D> {
         }
         let current = self.unsynced.back_mut().ok_or(io::ErrorKind::NotFound)?;
         let after = self.at + self.buf.len() as u64;
-        // A page that is begun is written to its end, with the zeros that it has: for a part of one that the kernel has dropped since
-        // the segment was made, it would first read the disk, and every mount would wait.
+        // Pad the first write to a page with zeros up to the page's end. If the kernel has evicted the page since the
+        // segment was created, a partial write would first read it from disk, and every client would wait.
         let page_end = after.next_multiple_of(PAGE as u64).min(self.end);
         let begins_page = page_end > self.at.next_multiple_of(PAGE as u64);
         let rest = usize::try_from(page_end.saturating_sub(after)).ok().filter(|_| begins_page).unwrap_or(0);
@@ -217,8 +221,8 @@ impl<D: Disk> LogWriter<D> {
         Ok(())
     }
 
-    /// Begins the next segment: the spare gets its name; its header and the hard state go out with the
-    /// records that follow. The name becomes durable with the next sync.
+    /// Starts the next segment by renaming a spare. Its header and the hard state are written with the records that
+    /// follow. The name becomes durable with the next sync.
     fn roll(&mut self) -> io::Result<()> {
         let spare = match self.spares.pop() {
             Some(spare) => spare,
@@ -238,8 +242,8 @@ impl<D: Disk> LogWriter<D> {
         Ok(())
     }
 
-    /// What to run on another thread so that the next segment costs an append nothing; `None` when one
-    /// is ready. Give the result to [`LogWriter::give_spare`], and run one at a time.
+    /// Returns a job that prepares the next segment on another thread, so that no append has to wait for it. Returns
+    /// `None` if a spare is ready. Run one job at a time, and pass its result to [`LogWriter::give_spare`].
     #[must_use]
     pub fn wants_spare(&mut self) -> Option<SparePlan<D>> {
         self.spares.is_empty().then(|| self.spare_plan())
@@ -250,12 +254,12 @@ impl<D: Disk> LogWriter<D> {
         SparePlan::new(self.disk.clone(), self.spares_begun, self.config.segment_bytes)
     }
 
-    /// Takes the next segment's file.
+    /// Adds a prepared file for the next segment.
     pub fn give_spare(&mut self, spare: Spare<D::File>) {
         self.spares.push(spare);
     }
 
-    /// A sync of everything written so far, to be run on any thread.
+    /// Returns a handle that syncs all records written so far. It can run on any thread.
     #[must_use]
     pub fn begin_sync(&self) -> SyncHandle<D> {
         let durable = self.durable.record;
@@ -270,7 +274,7 @@ impl<D: Disk> LogWriter<D> {
         }
     }
 
-    /// Notes a finished sync. Returns up to where the log is durable now.
+    /// Records a completed sync, and returns the new durable position.
     pub fn synced(&mut self, synced: Synced) -> Position {
         let Synced { position, place } = synced;
         if position.record > self.durable.record {
@@ -289,10 +293,11 @@ impl<D: Disk> LogWriter<D> {
         self.durable
     }
 
-    /// Entries from `from` on were replaced: what replaced them is not durable yet.
+    /// Moves the durable entry back before `from`, because the entries that replaced those from `from` on are not
+    /// durable yet.
     fn lower_durable(&mut self, from: LogIndex) {
         if from <= self.durable.entry.index {
-            // The term of the entry before is not at hand, and nobody may rest on the one that is gone.
+            // The previous entry's term is unknown here, and callers must not rely on the replaced entry's term.
             self.durable.entry = EntryId { index: LogIndex(from.0.saturating_sub(1)), ..EntryId::default() };
         }
     }
@@ -306,9 +311,9 @@ impl<D: Disk> LogWriter<D> {
         Ok(self.synced(synced))
     }
 
-    /// To be called when the log has been idle for a second or so and all of it is durable: leaves a
-    /// record that says so, unless the last one already does. Without it, damage to the last synced
-    /// batch of an idle log looks like a torn tail.
+    /// Appends a marker that proves the log durable, unless there are unsynced records or the last record is such a
+    /// marker. Call this after about a second of idleness. Without the marker, corruption of an idle log's last synced
+    /// batch looks like a torn tail.
     ///
     /// # Errors
     /// As [`LogWriter::append`].
@@ -321,11 +326,11 @@ impl<D: Disk> LogWriter<D> {
         Ok(())
     }
 
-    /// Takes the segments that hold nothing after entry `upto` out of the log; the files go when the
-    /// result is run. `upto` is the index of the older of the two checkpoints that are kept.
+    /// Detaches the segments that hold no entry after `upto`, and returns a job that deletes their files. `upto` is the
+    /// index of the older of the two retained checkpoints.
     #[must_use]
     pub fn prune(&mut self, upto: LogIndex) -> Prune<D> {
-        // A segment may stand at the front only if a power cut cannot take it away again.
+        // A segment may become the first one only when it is durable, so that a power loss cannot remove it.
         let durable = self.durable.record;
         let keep = self.segments.iter().rposition(|s| s.before <= upto && s.first <= durable).unwrap_or(0);
         let paths = self.segments.drain(..keep).map(|known| segment::path(known.first)).collect();
@@ -341,10 +346,10 @@ pub struct Prune<D> {
 }
 
 impl<D: Disk> Prune<D> {
-    /// Removes the files, on any thread; returns how many.
+    /// Removes the files and returns their number. It can run on any thread.
     ///
     /// # Errors
-    /// The failing call's. What is left over is taken up by a prune after the next restart.
+    /// If a disk operation fails. A prune after the next restart removes the remaining files.
     pub fn run(self) -> io::Result<usize> {
         for path in &self.paths {
             self.disk.remove(path)?;

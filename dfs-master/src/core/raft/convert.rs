@@ -11,21 +11,21 @@ use super::member::{MemberChange, decode_changes, encode_changes};
 use super::message::{self, CheckpointOffer, MessageKind, RaftMessage};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
-/// raft-rs's entry; a conf change gets the protobuf body that raft-rs looks into.
+/// Converts an entry for raft-rs. A membership change gets the protobuf body that raft-rs inspects.
 pub(super) fn entry_in(entry: LogEntry) -> pb::Entry {
     let mut out = pb::Entry { term: entry.term.0, index: entry.index.0, ..pb::Entry::default() };
     match entry.kind {
         EntryKind::Command | EntryKind::Election => out.data = entry.data,
         EntryKind::ConfChange => {
             out.set_entry_type(pb::EntryType::EntryConfChangeV2);
-            // The validator and the recovery have decoded it before.
+            // This cannot fail, because the message validator or the startup check has already decoded it.
             out.data = changes_in(&decode_changes(&entry.data).unwrap_or_default());
         }
     }
     out
 }
 
-/// Our entry.
+/// Converts an entry from raft-rs.
 pub(super) fn entry_out(entry: &pb::Entry) -> LogEntry {
     let (kind, data) = match entry.get_entry_type() {
         pb::EntryType::EntryNormal if entry.data.is_empty() => (EntryKind::Election, Bytes::new()),
@@ -38,7 +38,7 @@ pub(super) fn entry_out(entry: &pb::Entry) -> LogEntry {
     LogEntry { index: LogIndex(entry.index), term: Term(entry.term), kind, data }
 }
 
-/// The body of a conf change; empty to leave a joint state.
+/// Encodes the body of a membership change for raft-rs. An empty body leaves a joint configuration.
 pub(super) fn changes_in(changes: &[MemberChange]) -> Bytes {
     if changes.is_empty() {
         return Bytes::new();
@@ -47,7 +47,7 @@ pub(super) fn changes_in(changes: &[MemberChange]) -> Bytes {
     Bytes::from(bytes.unwrap_or_default())
 }
 
-/// raft-rs's form of the changes.
+/// Converts membership changes for raft-rs.
 pub(super) fn change_v2(changes: &[MemberChange]) -> pb::ConfChangeV2 {
     let single = |change: &MemberChange| {
         let (kind, id) = match change {
@@ -91,7 +91,7 @@ pub(super) fn hard_state_out(state: &pb::HardState) -> HardState {
     HardState { term: Term(state.term), vote: node_out(state.vote), commit: LogIndex(state.commit) }
 }
 
-/// 0 is nobody.
+/// Converts a node id from raft-rs, where 0 means none.
 pub(super) fn node_out(id: u64) -> Option<NodeId> {
     (id != 0).then_some(NodeId(id))
 }
@@ -108,7 +108,7 @@ pub(super) fn conf_in(conf: &ConfState) -> pb::ConfState {
     }
 }
 
-/// Sorted: raft-rs gives its sets in the order of a hash.
+/// Converts a member set from raft-rs. Sorts the ids, because raft-rs returns them in hash order.
 pub(super) fn conf_out(conf: &pb::ConfState) -> ConfState {
     let ids = |set: &[u64]| {
         let mut ids: Vec<NodeId> = set.iter().map(|id| NodeId(*id)).collect();
@@ -176,7 +176,7 @@ pub(super) fn message_in(message: RaftMessage) -> pb::Message {
     out
 }
 
-/// Our message; `None` for the kinds that only raft-rs itself knows, which it never sends from here.
+/// Converts a message from raft-rs. Returns `None` for its internal kinds, which it never sends in this setup.
 pub(super) fn message_out(message: &pb::Message) -> Option<RaftMessage> {
     let kind = match message.get_msg_type() {
         pb::MessageType::MsgAppend => MessageKind::Append,

@@ -34,7 +34,7 @@ pub struct Envelope {
     pub removed: bool,
 }
 
-/// What a master reports about itself.
+/// The status that a master reports about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub name: String,

@@ -13,10 +13,10 @@ pub enum MemberChange {
     Remove(NodeId),
 }
 
-/// More members than any group has; bounds what a peer's message can make us allocate.
+/// An upper bound on any group's size. It limits the memory that a peer's message can make this node allocate.
 const MEMBERS_MAX: usize = 64;
 
-/// Why a member set cannot be.
+/// Why a member set is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadConf {
     #[error("it has no voter")]
@@ -31,7 +31,7 @@ pub enum BadConf {
     HalfJoint,
 }
 
-/// Checks what raft-rs takes for granted, and would panic over.
+/// Checks the conditions that raft-rs assumes. It panics if they do not hold.
 pub(super) fn check_conf(conf: &ConfState) -> Result<(), BadConf> {
     let ConfState { voters, learners, voters_outgoing, learners_next, auto_leave } = conf;
     let sets = [voters, learners, voters_outgoing, learners_next];
@@ -66,12 +66,12 @@ pub(super) fn check_conf(conf: &ConfState) -> Result<(), BadConf> {
     Ok(())
 }
 
-/// An entry's contents that make these changes; none means: leave the joint state.
+/// Encodes changes as an entry's data. An empty list leaves the joint configuration.
 pub(super) fn encode_changes(changes: &[MemberChange]) -> Result<Vec<u8>, Error> {
     postcard::to_stdvec(changes)
 }
 
-/// The changes that an entry's contents make.
+/// Decodes the changes in an entry's data.
 pub(super) fn decode_changes(data: &[u8]) -> Result<Vec<MemberChange>, Error> {
     let changes: Vec<MemberChange> = postcard::from_bytes(data)?;
     if changes.len() > MEMBERS_MAX { Err(Error::SerializeBufferFull) } else { Ok(changes) }

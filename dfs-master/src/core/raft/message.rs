@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::member::{BadConf, check_conf, decode_changes};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, LogEntry, NodeId};
 
-/// The kinds that travel. Proposals and reads are not forwarded between masters: clients go to the
-/// leader themselves.
+/// The message kinds that masters exchange. Proposals and reads are not forwarded, because clients contact the leader
+/// directly.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum MessageKind {
     Append,
@@ -26,7 +26,8 @@ pub enum MessageKind {
     RequestPreVoteResponse,
 }
 
-/// A checkpoint that the leader offers; its file travels apart, and must be here before this is stepped.
+/// A checkpoint that the leader offers. Its file is transferred separately, and must arrive before this message is
+/// stepped.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CheckpointOffer {
     pub id: EntryId,
@@ -56,14 +57,14 @@ pub struct RaftMessage {
     pub reject: bool,
     #[serde(default)]
     pub reject_hint: LogIndex,
-    /// Says of a vote's request that the leader itself handed over; else empty.
+    /// Marks a vote request that results from a leadership transfer. It is empty otherwise.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub context: Vec<u8>,
 }
 
-/// The only context that is used, raft-rs's own.
+/// The only context in use: raft-rs's marker for a leadership transfer.
 pub(super) const HANDED_OVER: &[u8] = b"CampaignTransfer";
-/// Above this a number is nonsense, and sums of two could overflow.
+/// Terms and indices above this are invalid, because the sum of two could overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 
 /// Why a message was not stepped. Nothing changed.
@@ -81,21 +82,21 @@ pub enum BadMessage {
     Entries,
     #[error("its snapshot: {0}")]
     Checkpoint(#[from] BadConf),
-    /// The leader must take one after the change that added this node.
+    /// The leader must take a checkpoint after the change that added this node.
     #[error("its snapshot does not include this node")]
     NotInCheckpoint,
-    /// A leader says that this node has acknowledged entries that it does not have: its log was rolled
-    /// back. It must not vote; empty its directory and let it be refilled.
+    /// The leader claims that this node acknowledged entries that it does not have, so its log was rolled back. The
+    /// node must not vote. Empty its directory and let the leader resend the state.
     #[error("it requires entry {said}, but the local log is truncated at {ours}")]
     BehindItself { said: LogIndex, ours: LogIndex },
-    /// A follower says that it has entries that we never wrote.
+    /// A follower claims to have entries that this leader never wrote.
     #[error("the peer says it has entry {said}, and our log ends at {ours}")]
     AheadOfLeader { said: LogIndex, ours: LogIndex },
     #[error("raft rejected it")]
     Refused,
 }
 
-/// What the validator must know of the node.
+/// The local node's state, as far as validation needs it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ours {
     pub(super) id: NodeId,
@@ -112,7 +113,7 @@ impl RaftMessage {
         self.context == HANDED_OVER
     }
 
-    /// Checks everything whose absence makes raft-rs panic or overflow.
+    /// Rejects any message that would make raft-rs panic or overflow.
     pub(super) fn check(&self, ours: Ours) -> Result<(), BadMessage> {
         if self.to != ours.id {
             return Err(BadMessage::NotForUs(self.to));
@@ -129,7 +130,7 @@ impl RaftMessage {
             self.reject_hint.0,
             self.from.0,
         ];
-        // Term 0 would make raft-rs take the message for one of its own.
+        // Raft-rs would treat a message with term 0 as a local one.
         if self.term.0 == 0 || numbers.iter().any(|n| *n > NUMBER_MAX) {
             return Err(BadMessage::Number);
         }
@@ -150,7 +151,7 @@ impl RaftMessage {
     fn check_kind(&self, ours: Ours) -> Result<(), BadMessage> {
         let current = self.term >= ours.term;
         match self.kind {
-            // The first entries do not say who the first voter is, so a new member must begin with a checkpoint.
+            // The first entries do not identify the first voter, so a new member must begin with a checkpoint.
             MessageKind::Append if ours.is_joining && self.index.0 == 0 => Err(BadMessage::Refused),
             MessageKind::Append => self.check_entries(),
             MessageKind::Heartbeat if current && self.commit > ours.last => {
@@ -174,7 +175,7 @@ impl RaftMessage {
     }
 
     fn check_entries(&self) -> Result<(), BadMessage> {
-        // Raft-rs takes every index beyond its log for one of term 0, and would append behind a gap.
+        // Raft-rs reports term 0 for every index beyond its log, so such a message would match and append after a gap.
         if (self.index.0 == 0) != (self.log_term.0 == 0) || self.log_term > self.term {
             return Err(BadMessage::Entries);
         }
@@ -205,7 +206,7 @@ impl RaftMessage {
     }
 }
 
-/// Are the entry's contents of its kind?
+/// Returns whether the entry's data is valid for its kind.
 pub(super) fn is_sound(entry: &LogEntry) -> bool {
     match entry.kind {
         EntryKind::Command => !entry.data.is_empty(),
@@ -214,7 +215,7 @@ pub(super) fn is_sound(entry: &LogEntry) -> bool {
     }
 }
 
-/// A message of a kind with nothing else set.
+/// Returns a message of this kind with all optional fields zero.
 pub(super) fn blank(kind: MessageKind, to: NodeId, from: NodeId, term: Term) -> RaftMessage {
     RaftMessage {
         kind,

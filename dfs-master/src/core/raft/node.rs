@@ -24,19 +24,19 @@ pub struct RaftNode {
     members: ConfState,
     /// Applied membership changes that are still in memory, each with the members before it.
     earlier_members: VecDeque<(LogIndex, ConfState)>,
-    /// To be persisted and not yet handed to the driver.
+    /// Batches that the driver has not taken yet.
     out: VecDeque<ReadyOut>,
-    /// Numbers of what is to be persisted, handed out or not, in order.
+    /// The numbers of all unpersisted batches, in order, whether or not the driver has taken them.
     waiting: VecDeque<u64>,
-    /// The newest number, of readies that need no persisting too.
+    /// The number of the newest `Ready`, even if it needs no persisting.
     newest: u64,
-    /// Messages that promise something that is not persisted yet, by number.
+    /// Messages that must wait until the batch with that number is persisted.
     held: VecDeque<(u64, Vec<pb::Message>)>,
-    /// Checkpoints being installed, by number.
+    /// Checkpoints being installed, as batch number and checkpoint index.
     installs: VecDeque<(u64, u64)>,
     messages: Vec<RaftMessage>,
     committed: Vec<LogEntry>,
-    /// A hard state in which only the commit moved: a hint, written along with the next entries.
+    /// A hard state in which only the commit index changed. That is a hint, so it is written with the next batch.
     lazy: Option<HardState>,
 }
 
@@ -54,14 +54,14 @@ impl fmt::Debug for RaftNode {
 }
 
 impl RaftNode {
-    /// The node as it stands after what was recovered.
+    /// Creates a node from the recovered log.
     ///
     /// # Errors
-    /// When the recovered parts do not fit each other.
+    /// If the recovered parts are inconsistent.
     pub fn new(id: NodeId, start: RaftStart) -> Result<RaftNode, RaftStartError> {
         let (options, members) = (start::options(id, start.base.index.0), start.conf.clone());
         let store = start.into_store(id)?;
-        // Its log lines would be the only ones of the process with a time and a target of their own.
+        // Discard raft-rs's log lines, whose time and target format would differ from the rest of the process.
         let silent = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&options, store, &silent)
             .map_err(|error| RaftStartError::Raft(error.to_string()))?;
@@ -85,7 +85,7 @@ impl RaftNode {
     /// [`RaftNode::committed`] first.
     pub fn campaign(&mut self) {
         if self.is_settled() && self.members.is_voter(self.id) {
-            // Refused only while a change of members is committed and not applied; the timeout asks again.
+            // This fails only while a membership change is committed but not applied. The election timeout retries.
             self.raw.campaign().unwrap_or_default();
         } else if self.raw.raft.state == StateRole::Follower {
             self.step_down();
@@ -105,28 +105,28 @@ impl RaftNode {
         self.raw.raft.become_follower(term, raft::INVALID_ID);
     }
 
-    /// Is nothing being persisted or installed? Raft-rs panics over an election in the middle of either:
-    /// a sole voter must have persisted its log, and a checkpoint has replaced entries that it looks for.
-    /// So none is begun.
+    /// Returns whether nothing is being persisted or installed. An election must not start otherwise, because raft-rs
+    /// would panic. It requires a sole voter's log to be persisted, and it searches entries that a checkpoint has
+    /// replaced.
     fn is_settled(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         self.waiting.is_empty() && log.unstable_entries().is_empty() && log.unstable_snapshot().is_none()
     }
 
-    /// Proposes a command. It has this name if it is ever committed.
+    /// Proposes a command. Returns the id that its entry will have if it is committed.
     ///
     /// # Errors
-    /// When this node does not lead, or leads and cannot take more.
+    /// If this node is not the leader, or is busy.
     ///
     /// # Panics
-    /// When the command is empty, which is what an election's entry looks like.
+    /// If the command is empty, because it would look like an election entry.
     pub fn propose(&mut self, command: impl Into<Bytes>) -> Result<EntryId, Refused> {
         let data = command.into();
         assert!(!data.is_empty(), "an empty command");
         self.propose_entry(pb::Entry { data, ..pb::Entry::default() })
     }
 
-    /// Proposes a change of the members; none leaves a joint state that does not leave by itself.
+    /// Proposes a membership change. An empty list leaves a joint configuration that does not end automatically.
     ///
     /// # Errors
     /// As [`RaftNode::propose`]; `Busy` too while an earlier change is not applied.
@@ -140,7 +140,7 @@ impl RaftNode {
     }
 
     fn propose_entry(&mut self, entry: pb::Entry) -> Result<EntryId, Refused> {
-        // A follower would forward it, and nobody would know under which name.
+        // A follower would forward the proposal, and the entry's id would be unknown.
         if !self.leads() {
             return Err(Refused::NotLeader(self.leader()));
         }
@@ -152,10 +152,10 @@ impl RaftNode {
         Ok(EntryId { index: self.last(), term: self.term() })
     }
 
-    /// Takes a peer's message. A checkpoint's file must be on disk before its message comes here.
+    /// Processes a peer's message. A checkpoint's file must be on disk before its message is passed here.
     ///
     /// # Errors
-    /// When the message is nonsense. Nothing has changed then.
+    /// If the message is invalid. Nothing has changed then.
     pub fn step(&mut self, message: RaftMessage) -> Result<(), BadMessage> {
         let is_joining = self.members.voters.is_empty();
         let ours =
@@ -167,7 +167,7 @@ impl RaftNode {
         self.raw.step(convert::message_in(message)).map_err(|_error| BadMessage::Refused)
     }
 
-    /// How the transfer of a checkpoint's file to `peer` ended.
+    /// Reports whether the transfer of a checkpoint file to `peer` succeeded.
     pub fn checkpoint_sent(&mut self, peer: NodeId, arrived: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
         self.raw.report_snapshot(peer.0, if arrived { Finish } else { Failure });
@@ -178,13 +178,13 @@ impl RaftNode {
         self.raw.transfer_leader(peer.0);
     }
 
-    /// What to persist next, if anything. Everything proposed since the last call comes in one.
+    /// Returns the next batch to persist, if any. All proposals since the last call are in one batch.
     pub fn ready(&mut self) -> Option<ReadyOut> {
         self.pump();
         self.out.pop_front()
     }
 
-    /// What carries this number, and all before it, is persisted.
+    /// Reports that the batch with this number, and all earlier ones, are persisted.
     pub fn on_persisted(&mut self, number: u64) {
         while self.waiting.front().is_some_and(|waiting| *waiting <= number) {
             self.waiting.pop_front();
@@ -207,8 +207,9 @@ impl RaftNode {
         }
     }
 
-    /// The entries committed since the last call, in order, to be applied now. Election entries carry
-    /// nothing; changes of members have been made here. A node that is alone forgets them with this call.
+    /// Returns the entries committed since the last call, in order, for immediate application. Election entries are
+    /// empty, and this call has already applied membership changes. A node without peers also drops the entries from
+    /// memory.
     pub fn committed(&mut self) -> Vec<LogEntry> {
         self.pump();
         let entries = std::mem::take(&mut self.committed);
@@ -227,7 +228,7 @@ impl RaftNode {
 
     fn change_members(&mut self, data: &[u8]) {
         let changes = decode_changes(data).unwrap_or_default();
-        // Raft-rs refuses a change that fits no member set, and every node refuses the same ones.
+        // Raft-rs rejects a change that gives no valid member set, and every node rejects the same changes.
         if let Ok(conf) = self.raw.apply_conf_change(&convert::change_v2(&changes)) {
             self.members = convert::conf_out(&conf);
             self.raw.mut_store().conf = conf;
@@ -238,20 +239,20 @@ impl RaftNode {
         }
     }
 
-    /// Messages that may be sent now. A leader's go out while its entries are still being persisted.
+    /// Takes the messages that may be sent now. A leader sends entries while it is still persisting them.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         self.pump();
         std::mem::take(&mut self.messages)
     }
 
-    /// A checkpoint of this node is on disk, or was found there at the start: followers that lag behind the
-    /// entries in memory get it.
+    /// Reports a checkpoint that this node has written, or found at startup. It is offered to followers that lag behind
+    /// the entries in memory.
     pub fn checkpoint_done(&mut self, id: EntryId, conf: ConfState) {
         self.raw.mut_store().offer(convert::checkpoint_in(&CheckpointOffer { id, conf }));
     }
 
-    /// Forgets applied entries up to `index`. With peers, leave those after the last checkpoint, and some
-    /// before it for followers that are only a little behind.
+    /// Drops applied entries up to `index` from memory. With peers, keep the entries after the last checkpoint, and
+    /// some before it for followers that lag only slightly.
     pub fn compact(&mut self, index: LogIndex) {
         let applied = self.raw.raft.raft_log.applied();
         self.raw.mut_store().compact(index.0.min(applied));
@@ -264,7 +265,7 @@ impl RaftNode {
         LogIndex(self.raw.store().index_leaving(bytes))
     }
 
-    /// Takes in all that raft-rs has to say.
+    /// Drains all pending output of raft-rs.
     fn pump(&mut self) {
         while self.raw.has_ready() {
             self.take_ready();
@@ -304,7 +305,8 @@ impl RaftNode {
         }
     }
 
-    /// Queues what must be persisted, together with what the driver has not taken yet.
+    /// Queues a batch to persist. Unless it installs a checkpoint, it is merged into the last batch that the driver has
+    /// not taken.
     fn queue(&mut self, number: u64, install: Option<CheckpointOffer>, entries: Vec<LogEntry>) {
         let hard_state = self.lazy.take();
         let install = install.map(|CheckpointOffer { id, conf }| Install { id, conf });
@@ -331,43 +333,43 @@ impl RaftNode {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// Does this node lead, with an entry of its own term committed, so that its state is the newest?
+    /// Returns whether this node leads and has committed an entry of its own term, so that its state is current.
     #[cfg(test)]
     pub(super) fn leads_safely(&self) -> bool {
         self.leads() && self.raw.raft.commit_to_current_term()
     }
 
-    /// Who leads, as far as is known.
+    /// Returns the leader, if one is known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         convert::node_out(self.raw.raft.leader_id)
     }
 
-    /// The current term.
+    /// Returns the current term.
     #[must_use]
     pub fn term(&self) -> Term {
         Term(self.raw.raft.term)
     }
 
-    /// The last entry, persisted or not.
+    /// Returns the index of the last entry, whether or not it is persisted.
     #[must_use]
     pub fn last(&self) -> LogIndex {
         LogIndex(self.raw.raft.raft_log.last_index())
     }
 
-    /// The last entry known committed.
+    /// Returns the commit index.
     #[must_use]
     pub fn commit(&self) -> LogIndex {
         LogIndex(self.raw.raft.raft_log.committed)
     }
 
-    /// The last entry that [`RaftNode::committed`] has handed out.
+    /// Returns the index of the last entry that [`RaftNode::committed`] has returned.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         LogIndex(self.raw.raft.raft_log.applied())
     }
 
-    /// The members after the last applied change.
+    /// Returns the members after the last applied change.
     #[must_use]
     pub fn members(&self) -> &ConfState {
         &self.members
@@ -421,7 +423,7 @@ impl RaftNode {
         self.raw.store().checkpoint_wanted.take()
     }
 
-    /// How many entries are held in memory.
+    /// Returns the number of entries in memory.
     #[must_use]
     pub fn entries_held(&self) -> u64 {
         let store = self.raw.store();

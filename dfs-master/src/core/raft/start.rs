@@ -11,7 +11,7 @@ use super::message::is_sound;
 use super::store::Store;
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
-/// What was recovered.
+/// The recovered log that a node starts from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RaftStart {
     /// The last entry that the applied state includes: the checkpoint's, or that of a replay done since.
@@ -24,7 +24,7 @@ pub struct RaftStart {
 }
 
 impl RaftStart {
-    /// A new group of one voter.
+    /// Returns the start of a new group with one voter.
     #[must_use]
     pub fn empty(id: NodeId) -> RaftStart {
         RaftStart {
@@ -35,7 +35,7 @@ impl RaftStart {
         }
     }
 
-    /// The store to begin with.
+    /// Validates the recovered log and builds the initial store.
     pub(super) fn into_store(self, id: NodeId) -> Result<Store, RaftStartError> {
         let is_joining =
             self.conf == ConfState::default() && self.base.index.0 == 0 && self.entries.is_empty();
@@ -83,11 +83,11 @@ impl RaftStart {
     }
 }
 
-/// Most bytes of entries in one message: what a link carries in a few milliseconds.
+/// The maximum bytes of entries in one message. A link transfers that much in a few milliseconds.
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// Appends in flight to one follower. Later entries gather and travel together.
+/// The maximum appends in flight to one follower. Later entries accumulate and are sent together.
 const INFLIGHT_MESSAGES: usize = 8;
-/// Proposed and not yet committed, before a leader says that it is busy.
+/// The maximum uncommitted bytes. Beyond that, a leader rejects proposals as busy.
 const UNCOMMITTED_BYTES: u64 = 64 << 20;
 /// Elections, the quorum check and the end of a hand-over use the clock (see `core::group`), so raft-rs's own timeout
 /// must never pass.
@@ -99,7 +99,7 @@ pub(super) fn options(id: NodeId, applied: u64) -> Config {
         id: id.0,
         election_tick: ELECTION_TICKS,
         heartbeat_tick: 1,
-        // An interval of one value leaves raft-rs's own randomness nothing to choose.
+        // A range with a single value removes raft-rs's own randomness.
         min_election_tick: ELECTION_TICKS,
         max_election_tick: ELECTION_TICKS + 1,
         applied,

@@ -9,18 +9,18 @@ use std::collections::VecDeque;
 use raft::eraftpb as pb;
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-/// Besides its data, roughly what an entry takes in a message.
+/// The approximate size of an entry in a message, excluding its data.
 const ENTRY_OVERHEAD: u64 = 32;
 
-/// See the module's text.
+/// The [`Storage`] that raft-rs reads from.
 #[derive(Debug)]
 pub(super) struct Store {
     pub(super) hard_state: pb::HardState,
     pub(super) conf: pb::ConfState,
-    /// Index and term of the last entry that is not here any more.
+    /// The index and term of the last compacted entry.
     base: (u64, u64),
     entries: VecDeque<pb::Entry>,
-    /// The data of all entries.
+    /// The total length of the entries' data.
     bytes: usize,
     /// The newest checkpoint that can be given to a follower.
     checkpoint: Option<pb::Snapshot>,
@@ -45,15 +45,15 @@ impl Store {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// Position of `index` in `entries`; it must be behind the base.
+    /// Returns the position of `index` in `entries`. `index` must be after the base.
     fn place(&self, index: u64) -> usize {
         usize::try_from(index - self.base.0 - 1).unwrap_or(usize::MAX)
     }
 
-    /// Appends; a conflicting tail goes first.
+    /// Appends entries, and first removes any conflicting tail.
     ///
     /// # Panics
-    /// On a gap, or on entries that are compacted: raft-rs makes neither.
+    /// On a gap, or on an entry that is already compacted. Raft-rs produces neither.
     pub(super) fn append(&mut self, entries: impl IntoIterator<Item = pb::Entry>) {
         for entry in entries {
             assert!(entry.index > self.base.0 && entry.index <= self.last() + 1, "a gap in raft's entries");
@@ -63,7 +63,7 @@ impl Store {
         }
     }
 
-    /// Forgets the entries up to `index`, as far as they are here.
+    /// Drops the stored entries up to `index`.
     pub(super) fn compact(&mut self, index: u64) {
         let index = index.min(self.last());
         if index <= self.base.0 {
@@ -85,7 +85,7 @@ impl Store {
         self.base.0 + surplus.count() as u64
     }
 
-    /// The state comes from a checkpoint now; nothing before it is left.
+    /// Replaces all entries with a checkpoint.
     pub(super) fn install(&mut self, checkpoint: &pb::Snapshot) {
         let meta = checkpoint.get_metadata();
         self.base = (meta.index, meta.term);

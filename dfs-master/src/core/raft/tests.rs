@@ -1,4 +1,4 @@
-//! Tests of the node: alone, in a group that loses messages and memory, and against nonsense.
+//! Tests of the node: as a sole voter, in a group with message loss and crashes, and with invalid messages.
 
 mod alone;
 mod group;

@@ -18,7 +18,7 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Timespec};
 use super::report::{RemarkKind, Remarks};
 use crate::core::state::chunks::MEMBERS_MAX;
 
-/// A replica, and where it lies.
+/// A replica and its location.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Held<'a> {
     pub(super) server: ServerNum,
@@ -26,7 +26,7 @@ pub(super) struct Held<'a> {
     pub(super) replica: &'a ListedReplica,
 }
 
-/// A chunk that can be used.
+/// A chunk that has usable replicas.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk<'a> {
     pub(super) id: ChunkId,
@@ -35,20 +35,20 @@ pub(super) struct Chunk<'a> {
     pub(super) version: ChunkVersion,
     pub(super) config: ConfigNum,
     pub(super) open_num: OpenNum,
-    /// What every member hashes to, if they were closed together.
+    /// The members' common digest, if they were finalized together.
     pub(super) digest: Option<Digest>,
     /// The primary first.
     pub(super) members: Vec<ServerNum>,
-    /// How many members the headers speak of; 0 if they don't.
+    /// The number of members according to the headers, or 0 if they do not record it.
     pub(super) named: u8,
     pub(super) size_epoch: SizeEpoch,
     pub(super) extent: u32,
     pub(super) modified: Timespec,
-    /// What the members keep of the file, and when each was written.
+    /// The members' back-references to the file, each with its modification time.
     pub(super) notes: Vec<(Timespec, &'a ListedFile)>,
 }
 
-/// A chunk of which only replicas are left that are no member's copy.
+/// A chunk whose remaining replicas are all unusable.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lost {
     pub(super) id: ChunkId,
@@ -58,7 +58,7 @@ pub(super) struct Lost {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chosen<'a> {
-    /// By rising id.
+    /// Sorted by id.
     pub(super) chunks: Vec<Chunk<'a>>,
     pub(super) lost: Vec<Lost>,
 }
@@ -82,7 +82,7 @@ fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chun
     let aside = |remarks: &mut Remarks, held: &Held<'_>, what: &str| {
         remarks.add(RemarkKind::Aside, format!("chunk {id} on {}", held.disk), what.to_owned());
     };
-    // A server that has several, on several disks, will serve the newest of them.
+    // A server with replicas on several disks will serve the newest.
     let mut newest_first = held.to_vec();
     newest_first.sort_by_key(|held| Reverse((held.replica.version, held.replica.config)));
     let mut usable: Vec<Held<'a>> = Vec::with_capacity(held.len());
@@ -111,7 +111,7 @@ fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chun
     members.truncate(MEMBERS_MAX);
     let named = members.iter().filter(|held| held.replica.config == best.config);
     let named = named.map(|held| held.replica.members).max().unwrap_or(0);
-    // Primaries have more to do, so not all on one server.
+    // Rotate the members to spread the primaries, which have more load, over the servers.
     let turn = usize::try_from(id.counter() % members.len() as u64).unwrap_or(0);
     members.rotate_left(turn);
     Some(chunk_of(id, held, &members, best, named))
@@ -124,7 +124,7 @@ fn chunk_of<'a>(
     best: &ListedReplica,
     named: u8,
 ) -> Chunk<'a> {
-    // Whoever was fenced or told of more must not be met by less (I2).
+    // The new state must not be below any version or configuration that a replica has seen (I2).
     let version = all.iter().map(|held| held.replica.version).max().unwrap_or_default();
     let config = all.iter().map(|held| held.replica.config).max().unwrap_or_default();
     let newest = all.iter().map(|held| held.replica.open_num).max().unwrap_or_default();
@@ -133,7 +133,7 @@ fn chunk_of<'a>(
         replica.version == version && replica.open_num == newest && replica.digest == best.digest
     });
     let digest = best.digest.filter(|_| together);
-    // Some of its members may have closed an opening that others have not.
+    // Some members may have finalized a write epoch that others have not, so start a new one.
     let open_num = if digest.is_some() { newest } else { OpenNum(newest.0 + 1) };
     let notes = members.iter().filter_map(|held| Some((held.replica.modified, held.replica.file.as_ref()?)));
     Chunk {
@@ -153,7 +153,8 @@ fn chunk_of<'a>(
     }
 }
 
-/// A member that was filled from another knows its end only to the block.
+/// Returns the end of the chunk's data. Prefers an exact value, because a backfilled member knows the end only to the
+/// block.
 fn extent(members: &[Held<'_>]) -> u32 {
     let extents = || members.iter().map(|held| held.replica.extent);
     let blocks = extents().map(|extent| extent.div_ceil(BLOCK_SIZE)).max().unwrap_or(0);

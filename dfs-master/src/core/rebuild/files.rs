@@ -17,28 +17,28 @@ use super::choose::{Chosen, Chunk, Lost};
 use super::report::{RemarkKind, Remarks};
 use crate::core::state::namespace::INO_END;
 
-/// A file as its chunks tell of it.
+/// A file as reconstructed from its chunks.
 #[derive(Clone, Debug)]
 pub(super) struct File<'a> {
     pub(super) ino: Ino,
     pub(super) size: u64,
     pub(super) size_epoch: SizeEpoch,
     pub(super) modified: Timespec,
-    /// By rising index, one at each.
+    /// Sorted by index, with one chunk per index.
     pub(super) chunks: Vec<Chunk<'a>>,
-    /// Indices below the size without a chunk, as first and last.
+    /// The inclusive ranges of indices below the size that have no chunk.
     pub(super) holes: Vec<(u64, u64)>,
-    /// Those of them of which some replica is there that can't be used.
+    /// The indices that have only unusable replicas.
     pub(super) lost: Vec<ChunkIndex>,
-    /// The last known path; not beginning with `/` if only its end is known.
+    /// The last known path. It does not begin with `/` if only a suffix is known.
     pub(super) path: Option<&'a [u8]>,
-    /// What was told with it.
+    /// The goals that were recorded with that path.
     pub(super) goals: NotedGoals,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Files<'a> {
-    /// By rising inode.
+    /// Sorted by inode.
     pub(super) list: Vec<File<'a>>,
     /// The highest inode that any header names.
     pub(super) last: Ino,
@@ -62,7 +62,7 @@ pub(super) fn gather<'a>(chosen: Chosen<'a>, chunk_size: ChunkSize, remarks: &mu
             continue;
         }
         let parts = by_ino.entry(chunk.ino).or_default();
-        // By rising id: the last one at an index stays.
+        // The chunks arrive in id order, so the newest one at each index wins.
         if let Some(old) = parts.chunks.insert(chunk.index, chunk) {
             left(remarks, &old, "a newer chunk replaced it");
         }
@@ -85,7 +85,7 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn into_file(mut self, ino: Ino, chunk_size: ChunkSize, remarks: &mut Remarks) -> Option<File<'a>> {
-        // An older chunk is not what a newer one that is lost held.
+        // An older chunk must not substitute for a newer one that is lost.
         for lost in &self.lost {
             if self.chunks.get(&lost.index).is_some_and(|chunk| chunk.id < lost.id)
                 && let Some(old) = self.chunks.remove(&lost.index)
@@ -109,7 +109,7 @@ impl<'a> Parts<'a> {
         let epochs = self.chunks.values().map(|chunk| chunk.size_epoch);
         let size_epoch = epochs.chain(notes.iter().map(|(_, note)| note.epoch)).max().unwrap_or_default();
         let size = size_of(self.chunks.values(), &notes, size_epoch, chunk_size);
-        // One in which nothing is: its first write did not come through, or all of it was cut off.
+        // Drop chunks without data. Either their first write never arrived, or a truncation removed all of it.
         let empty: Vec<ChunkIndex> =
             self.chunks.keys().copied().filter(|index| start(*index) >= size).collect();
         for index in empty {
@@ -137,8 +137,9 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Within one size epoch a file only grows, so the largest size that anybody was told is right. Chunks that were written
-/// since they were told know better; of one that was closed the master knew what of it is the file's.
+/// Returns the file's size. Within one size epoch a file only grows, so the largest recorded size is valid. A chunk
+/// that was written after its back-reference can extend the size. A finalized chunk cannot, because the master knew at
+/// finalization how much of it belonged to the file.
 fn size_of<'c, 'a: 'c>(
     chunks: impl Iterator<Item = &'c Chunk<'a>>,
     notes: &[(Timespec, &'a ListedFile)],
@@ -169,7 +170,7 @@ fn holes(indices: impl Iterator<Item = ChunkIndex>, last: u64) -> Vec<(u64, u64)
     holes
 }
 
-/// What was told last; of a whole path rather than of an end of one, and of that rather than of none.
+/// Returns the newest back-reference. Prefers one with a full path, and then one with a partial path.
 fn last_told<'a>(notes: &[(Timespec, &'a ListedFile)]) -> Option<&'a ListedFile> {
     let known =
         |note: &ListedFile| (note.path.as_bytes().starts_with(b"/"), !note.path.as_bytes().is_empty());

@@ -15,25 +15,25 @@ use super::report::{RemarkKind, Remarks};
 use crate::core::state::namespace::check_name;
 
 const LOST: &[u8] = b"lost+found";
-/// Of a file of whose path nothing is known.
+/// The name of a file whose path is entirely unknown.
 const NAMELESS: &[u8] = b"file";
 
-/// A path from the root: its parts.
+/// The components of an absolute path.
 pub(super) type Path = Vec<Vec<u8>>;
 
-/// The path as people write it.
+/// Formats a path for display.
 pub(super) fn shown(path: &[Vec<u8>]) -> String {
     path.iter().map(|part| format!("/{}", String::from_utf8_lossy(part))).collect()
 }
 
-/// The files' paths, in their order.
+/// Returns a unique path for each file, in the order of `files`.
 pub(super) fn place(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
     let wanted: Vec<Path> = files.list.iter().map(wanted).collect();
     let mut taken = Taken::default();
     taken.dirs.insert(vec![LOST.to_vec()]);
     wanted.iter().for_each(|path| taken.make_way(path));
     let mut placed = vec![Path::new(); wanted.len()];
-    // The highest inode first.
+    // Start with the highest inode, so that the newest file keeps a contested path.
     for (at, file) in files.list.iter().enumerate().rev() {
         let path = taken.find(file.ino, &wanted[at]);
         if path != wanted[at] {
@@ -87,7 +87,7 @@ fn wanted(file: &File<'_>) -> Path {
     path
 }
 
-/// Paths that are given out.
+/// The paths that are already assigned.
 #[derive(Default)]
 struct Taken {
     dirs: BTreeSet<Path>,
@@ -112,7 +112,7 @@ impl Taken {
         if let Some(last) = beside.last_mut() {
             *last = with_suffix(name, &format!(".dfs-{ino}"));
         }
-        // Somebody may have called a file so. Each of these differs from all before, so one is free.
+        // A real file may have such a name. The candidates are all distinct, so one of them is free.
         let apart = (0_u64..).map(|n| {
             let dir = if n == 0 { format!("ino-{ino}") } else { format!("ino-{ino}.{n}") };
             vec![LOST.to_vec(), dir.into_bytes(), name.to_vec()]

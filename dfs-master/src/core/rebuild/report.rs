@@ -6,29 +6,29 @@ use serde::Serialize;
 
 use super::Disk;
 
-/// What a remark is about.
+/// The category of a remark.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RemarkKind {
     /// A configuration had more members than replicas were found.
     Missing,
-    /// Replicas are there, and none that can be used.
+    /// A chunk has replicas, but none is usable.
     Lost,
     /// A file has no chunk at some index. It may never have had one.
     Hole,
-    /// A file is not where its path says.
+    /// A file could not keep its recorded path.
     Renamed,
     LostAndFound,
-    /// A replica that is no member's copy.
+    /// A replica was not chosen as a member.
     Aside,
-    /// A chunk that is no file's any more.
+    /// A chunk no longer belongs to any file.
     Left,
-    /// A file among the chunks that is no replica, or a header that makes no sense.
+    /// A file in a chunk directory is not a replica, or its header is invalid.
     Unfit,
 }
 
 impl RemarkKind {
-    /// All of them, the worst first.
+    /// All kinds, the most severe first.
     pub const ALL: [RemarkKind; 8] = [
         RemarkKind::Missing,
         RemarkKind::Lost,
@@ -40,7 +40,7 @@ impl RemarkKind {
         RemarkKind::Unfit,
     ];
 
-    /// One word.
+    /// Returns the kind's name for display.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -56,7 +56,7 @@ impl RemarkKind {
     }
 }
 
-/// Something that whoever rebuilds should know.
+/// An observation for the operator who runs the rebuild.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Remark {
     pub kind: RemarkKind,
@@ -65,7 +65,7 @@ pub struct Remark {
     pub what: String,
 }
 
-/// What came of it.
+/// The summary of a rebuild.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Report {
     pub cluster: ClusterId,
@@ -74,22 +74,22 @@ pub struct Report {
     pub goal: u8,
     pub servers: u64,
     pub disks: u64,
-    /// Found on the disks, whatever became of them.
+    /// All replicas found on the disks, whether or not they are used.
     pub replicas: u64,
     pub files: u64,
-    /// The root too.
+    /// Includes the root.
     pub directories: u64,
     pub chunks: u64,
-    /// The files' sizes, together.
+    /// The sum of the files' sizes.
     pub bytes: u64,
-    /// Header slots that are damaged; the replicas' other slots served.
+    /// The number of corrupt header slots. The replicas' other slots were used instead.
     pub damaged_slots: u64,
-    /// By kind.
+    /// Sorted by kind.
     pub remarks: Vec<Remark>,
 }
 
 impl Report {
-    /// How many remarks of a kind there are.
+    /// Returns the number of remarks of this kind.
     #[must_use]
     pub fn count(&self, kind: RemarkKind) -> usize {
         self.remarks.iter().filter(|remark| remark.kind == kind).count()

@@ -20,11 +20,11 @@ use crate::core::state::sessions::session_base;
 use crate::core::state::{Cluster, State};
 use crate::wal::entry::ConfState;
 
-/// Nobody may gain access that he did not have: root gives it out again.
+/// The original permissions are unknown, so only root gets access. No user may gain access through a rebuild.
 const DIR_MODE: u16 = 0o700;
 const FILE_MODE: u16 = 0o600;
-/// Directories, links and empty files had inodes too, above those that headers name. New ones begin so far above, for
-/// programs that remember numbers.
+/// New inode numbers start this far above the highest one in any header. Directories, links and empty files may have
+/// had higher numbers, and applications may remember them.
 const INO_GAP: u64 = 1 << 20;
 
 pub(super) fn build(
@@ -66,12 +66,12 @@ pub(super) fn build(
     Ok(state)
 }
 
-/// The state as a checkpoint holds it, of a group of one.
+/// Wraps the state as the checkpoint of a single master.
 pub(super) fn image(cluster: ClusterId, state: State) -> StateImage {
     StateImage::new(state, ConfState::of(&[CoreConfig::new(cluster).node]))
 }
 
-/// What is known of a server until it registers.
+/// Returns a placeholder entry for a server, which its next registration replaces.
 fn server(id: ServerId, num: ServerNum, disks: &[Disk]) -> Server {
     let starts = disks.iter().filter(|disk| disk.disk.server == id).map(|disk| disk.disk.starts).max();
     let info = ServerInfo {
@@ -98,7 +98,7 @@ fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
         learners: Vec::new(),
         leaving: None,
         open: chunk.digest.is_none(),
-        // A file of it exists, and for all that is known somebody was promised its bytes.
+        // A replica file exists, and an fsync of its data may have been acknowledged.
         synced: true,
         written: true,
         digest: chunk.digest.unwrap_or_default().0,
@@ -113,7 +113,7 @@ fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
 struct Tree<'a> {
     ns: Namespace,
     dirs: BTreeMap<Path, Ino>,
-    /// What the file that was written last says of its directory's goal.
+    /// Each directory's goal, according to its most recently written file.
     told: BTreeMap<Ino, (Timespec, Goal)>,
     frame: &'a Frame,
 }
@@ -135,7 +135,7 @@ impl Tree<'_> {
         self.ns.inodes.set(file.ino, &inode);
         self.ns.entries_mut(parent, |entries| entries.insert(name, file.ino, FileKind::File));
         self.ns.goals.set(file.ino, file.goals.file);
-        // A file that had to go elsewhere says nothing of where it is.
+        // A file that was moved to another directory says nothing about that directory's goal.
         let was_in =
             file.path.and_then(|path| path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]));
         let is_in: Vec<u8> = dir.iter().flat_map(|part| [b"/", &part[..]].concat()).collect();
@@ -146,7 +146,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// The directory of that path, made with all above it.
+    /// Returns the directory at `path`, and creates it and its ancestors if necessary.
     fn dir(&mut self, path: &[Vec<u8>]) -> Result<Ino, RebuildError> {
         let Some((name, above)) = path.split_last() else { return Ok(Ino::ROOT) };
         if let Some(ino) = self.dirs.get(path) {

@@ -1,4 +1,4 @@
-//! Headers in, namespace out.
+//! Tests that rebuild a namespace from replica headers.
 
 use dfs_proto::admin::Goal;
 use dfs_proto::checksum::Digest;
@@ -17,7 +17,7 @@ fn chunk_id(counter: u64) -> ChunkId {
     ChunkId::new(Generation(1), counter)
 }
 
-/// Servers of one disk each, with these replicas.
+/// Returns one server with a single disk for each list of replicas.
 fn disks(replicas: &[Vec<ListedReplica>]) -> Vec<Disk> {
     let disk = |(at, replicas): (usize, &Vec<ListedReplica>)| Disk {
         disk: ListedDisk {
@@ -37,7 +37,7 @@ fn disks(replicas: &[Vec<ListedReplica>]) -> Vec<Disk> {
     replicas.iter().enumerate().map(disk).collect()
 }
 
-/// A closed replica that says of its file what the master knew.
+/// Returns a finalized replica with an accurate back-reference.
 fn replica(counter: u64, ino: u64, index: u64, path: &str, size: u64) -> ListedReplica {
     let size_here = size.saturating_sub(index * u64::from(CHUNK)).min(u64::from(CHUNK));
     ListedReplica {
@@ -69,7 +69,7 @@ fn open(replica: ListedReplica) -> ListedReplica {
     ListedReplica { digest: None, ..replica }
 }
 
-/// Told of the file under another size epoch.
+/// Sets the size and size epoch in the replica's back-reference.
 fn told(mut replica: ListedReplica, size: u64, epoch: u32) -> ListedReplica {
     if let Some(file) = &mut replica.file {
         (file.size, file.epoch) = (size, SizeEpoch(epoch));
@@ -77,7 +77,7 @@ fn told(mut replica: ListedReplica, size: u64, epoch: u32) -> ListedReplica {
     replica
 }
 
-/// What came of it, read back from the blocks of its image.
+/// The result of a rebuild, with the state read back from its checkpoint blocks.
 struct Made {
     report: Report,
     state: State,
@@ -102,7 +102,7 @@ impl Made {
         self.state.ns.getattr(self.ino(path).unwrap_or_else(|| panic!("no {path}"))).unwrap().size
     }
 
-    /// Index and chunk of all that the file has.
+    /// Returns the index and id counter of each chunk of the file.
     fn chunks(&self, path: &str) -> Vec<(u64, u64)> {
         let found = self.state.ns.chunks(self.ino(path).unwrap(), ChunkIndex(0), u64::MAX).unwrap();
         found.into_iter().map(|(index, chunk)| (index.0, chunk.counter())).collect()
@@ -149,7 +149,7 @@ fn goals_come_back_and_are_not_taken_for_the_clusters() {
         with(replica(1, 5, 0, "/a/one", 10), 10, goal(3), goal(3)),
         with(replica(2, 6, 0, "/a/two", 10), 20, Goal { max: Some(9), ..goal(3) }, goal(4)),
         with(replica(3, 7, 0, "/b/c/three", 10), 10, Goal::default(), Goal::default()),
-        // Of which directory, it does not know.
+        // The path is partial, so the directory that this goal belongs to is unknown.
         with(replica(4, 8, 0, "a/four", 10), 30, goal(3), goal(5)),
     ];
     let all: Vec<ListedReplica> = all
@@ -294,13 +294,13 @@ fn fewer_replicas_than_members_are_told() {
 #[test]
 fn what_a_truncation_cut_off_does_not_come_back() {
     let size = 3 * u64::from(CHUNK);
-    // Written anew after a truncation to nothing; the chunks of before wait for their deletion.
+    // The file was rewritten after a truncation to zero, and its former chunks still await deletion.
     let old: Vec<_> = (0..3).map(|index| replica(1 + index, 5, index, "/f", size)).collect();
     let new = ListedReplica { size_epoch: SizeEpoch(1), extent: 7, ..open(replica(9, 5, 0, "/f", 0)) };
     let made = Made::of(&disks(&[[old.clone(), vec![told(new, 0, 1)]].concat()]));
     assert_eq!((made.size("/f"), made.chunks("/f")), (7, vec![(0, 9)]));
     assert_eq!(made.report.count(RemarkKind::Left), 3);
-    // Cut within the second: the boundary chunk was zeroed, the first is as it was, the third is gone.
+    // Truncated within the second chunk: that one was zeroed, the first is unchanged, and the third is dropped.
     let mut cut = old;
     cut[1] = told(
         ListedReplica { size_epoch: SizeEpoch(1), extent: 5, ..cut[1].clone() },
@@ -309,7 +309,7 @@ fn what_a_truncation_cut_off_does_not_come_back() {
     );
     let made = Made::of(&disks(&[cut.clone()]));
     assert_eq!((made.size("/f"), made.chunks("/f")), (u64::from(CHUNK) + 5, vec![(0, 1), (1, 2)]));
-    // A file that grew since keeps all of it.
+    // A file that has grown since keeps all its chunks.
     cut[1] = told(cut[1].clone(), size, 1);
     let made = Made::of(&disks(&[cut]));
     assert_eq!((made.size("/f"), made.chunks("/f").len()), (size, 3));
@@ -317,16 +317,16 @@ fn what_a_truncation_cut_off_does_not_come_back() {
 
 #[test]
 fn the_end_of_a_file_is_known_to_the_byte() {
-    // A member that was filled from another knows the block only.
+    // A backfilled member knows the end only to the block.
     let filled = ListedReplica { extent: 4096, ..replica(1, 5, 0, "/f", 10) };
     let made = Made::of(&disks(&[vec![filled.clone()], vec![filled.clone()]]));
     assert_eq!(made.size("/f"), 10, "the master's word at the close");
     let made = Made::of(&disks(&[vec![open(filled)], vec![open(replica(1, 5, 0, "/f", 10))]]));
     assert_eq!(made.size("/f"), 10, "the other member's");
-    // Written since it was told.
+    // The chunk was written after its back-reference.
     let grown = ListedReplica { extent: 5000, ..open(replica(1, 5, 0, "/f", 10)) };
     assert_eq!(Made::of(&disks(&[vec![grown]])).size("/f"), 5000);
-    // Its end is a hole.
+    // The file ends with a hole.
     let sparse = told(replica(1, 5, 0, "/f", 10), 1 << 40, 0);
     assert_eq!(Made::of(&disks(&[vec![sparse]])).size("/f"), 1 << 40);
 }

@@ -18,11 +18,11 @@ use super::servers::Maintenance;
 use super::tombstones::Tombstone;
 use super::{Cluster, State, namespace};
 
-/// What a record did.
+/// The effect of applying a record.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Outcome {
     pub answer: Answer,
-    /// Chunks that have a tombstone since this record.
+    /// The chunks for which this record created a tombstone.
     pub dropped: Vec<ChunkId>,
 }
 
@@ -44,7 +44,7 @@ impl Outcome {
     }
 }
 
-/// When and where a record is applied: what a tombstone says of its origin.
+/// The log index and time of the record being applied. Tombstones store both.
 #[derive(Clone, Copy)]
 struct At {
     index: LogIndex,
@@ -52,10 +52,10 @@ struct At {
 }
 
 impl State {
-    /// Takes a record into effect.
+    /// Applies a record.
     ///
     /// # Panics
-    /// When it breaks an invariant that a correct leader keeps.
+    /// If the record violates an invariant that a correct leader maintains.
     pub fn apply(&mut self, index: LogIndex, record: &Record) -> Outcome {
         let before = self.applied;
         assert!(index > before, "record {index} applied after {before}");
@@ -70,7 +70,7 @@ impl State {
         if let Some(origin) = &record.origin
             && self.sessions.get(origin.session).is_none()
         {
-            // The session ended while the record was under way: its client was told so, or will be.
+            // The session ended while the record was in flight. Its client has been or will be notified.
             return Outcome::of(Answer::Failed(Status::NoSession));
         }
         let outcome = self.take(at, &record.command);
@@ -79,12 +79,12 @@ impl State {
                 self.claims.add(origin.session, ino);
             }
             match (&outcome.answer, &record.command) {
-                // The answer is the second half's.
+                // The client's reply comes from the truncation's final record.
                 (Answer::Intended, Command::Ns(NsCommand::TruncateIntent(intent))) => {
                     Arc::make_mut(&mut self.cuts).insert(intent.ino, *origin);
                 }
-                // It comes again, and is then to be done: the check that it passed was of a state that another
-                // record has changed since.
+                // Do not cache a transient failure, so that the client's retry is executed. The command passed its
+                // check against a state that another record has changed since.
                 (Answer::Failed(status), _) if status.passes() => {}
                 _ => self.sessions.keep(origin, &outcome.answer),
             }
@@ -237,7 +237,8 @@ impl State {
             Ok(NsOutcome::Removed(removed)) => Outcome::of(Answer::Removed(removed)),
             Ok(NsOutcome::Renamed(renamed)) => Outcome::of(Answer::Renamed(renamed)),
             Ok(NsOutcome::Intended(boundary)) => {
-                // The zeros are written, and a close that is under way must not speak of the bytes before.
+                // The boundary chunk is about to be zeroed. A new write epoch invalidates any finalization in progress,
+                // whose digest covers the old bytes.
                 let open_num = self.chunks.get(boundary.chunk).map(|meta| OpenNum(meta.open_num.0 + 1));
                 open_num.into_iter().for_each(|open_num| {
                     self.reopen(boundary.chunk, open_num);
@@ -275,7 +276,7 @@ impl State {
         Outcome::of(match self.ns.apply(&NsCommand::Create(create.clone())) {
             Ok(NsOutcome::Attr(attr)) => {
                 if let Some(chunk) = first {
-                    // A file just made has a hole at index 0.
+                    // This cannot fail, because a new file has a hole at index 0.
                     self.allocate(attr.ino, ChunkIndex(0), chunk);
                 }
                 Answer::Created(self.ns.getattr(attr.ino).unwrap_or(attr))
@@ -332,7 +333,7 @@ impl State {
     fn commit(&mut self, at: At, file: &CommitFile) -> Outcome {
         // An inode flag blocks the attributes but must not lose the acknowledged data.
         let set = file.set.clone().map(NsCommand::Setattr).filter(|set| self.ns.check_flags(set).is_ok());
-        // All of it, or nothing.
+        // Check the setattr first, so that both commands apply or neither does.
         if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check_without_quotas(set)) {
             return Outcome::of(Answer::Failed(status));
         }
@@ -349,14 +350,14 @@ impl State {
         let chunks = self.ns.chunk_size().chunks_for(attr.size);
         for chunk in &file.synced {
             self.mark(*chunk, ino, |meta| {
-                // A write whose commit has yet to come, or never will, left bytes there that the file does not hold.
+                // A chunk beyond the file's size holds only bytes of writes that are not committed, and may never be.
                 if meta.index.0 < chunks {
                     (meta.synced, meta.written) = (true, true);
                 }
             });
         }
         if let Some(last) = file.commit.size_at_least.and_then(|size| size.checked_sub(1)) {
-            // The writer's bytes end there, so that chunk has some.
+            // The committed writes end in this chunk, so it has data.
             let (index, _) = self.ns.chunk_size().locate(last);
             if let Ok(Some(chunk)) = self.ns.chunk_at(ino, index) {
                 self.mark(chunk, ino, |meta| meta.written = true);
@@ -369,7 +370,7 @@ impl State {
         Outcome { answer: Answer::Attr(attr), dropped }
     }
 
-    /// Changes marks of a chunk of that file, if there is anything to change.
+    /// Updates the flags of a chunk if it belongs to `ino`. Skips the update if nothing changes.
     fn mark(&mut self, chunk: ChunkId, ino: Ino, change: impl FnOnce(&mut ChunkMeta)) {
         let Some(old) = self.chunks.get(chunk).filter(|meta| meta.ino == ino) else { return };
         let mut new = old.clone();
@@ -379,8 +380,8 @@ impl State {
         }
     }
 
-    /// Drops allocations that hold nothing of their file. What does hold something stays, whoever
-    /// called it unused.
+    /// Drops allocated chunks that hold no data of their file. A chunk with data stays, even if it is listed in
+    /// `unused`.
     fn drop_unused(&mut self, at: At, unused: &[Unused]) -> Vec<ChunkId> {
         let mut dropped = Vec::new();
         for Unused { ino, index, chunk } in unused {
@@ -398,8 +399,8 @@ impl State {
         self.bury(at, dropped)
     }
 
-    /// Makes holes of chunks that have nothing else. One that went on since its close stays, and so does one whose
-    /// file is being cut.
+    /// Replaces chunks that consist only of holes with a hole in their file. Keeps a chunk that has changed since its
+    /// finalization, or whose file is being truncated.
     fn drop_holes(&mut self, at: At, chunks: &[CloseDone]) -> Outcome {
         let mut dropped = Vec::new();
         for CloseDone { chunk, version, open_num, .. } in chunks {
@@ -413,9 +414,10 @@ impl State {
         Outcome { answer: Answer::Done, dropped: self.bury(at, dropped) }
     }
 
-    /// Gives chunks that no file points to any more their tombstones, and returns those. Each was in a place that it has lost.
+    /// Takes chunks that have each lost a reference. Creates tombstones for those with no reference left, and returns
+    /// them.
     fn bury(&mut self, at: At, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
-        // One can have lost several places. The order stays: the state's trail is made of it.
+        // A chunk can be listed several times. Keep the order, because the state hash depends on it.
         let mut seen = BTreeSet::new();
         chunks.retain(|chunk| seen.insert(*chunk) && !self.is_elsewhere(*chunk));
         for chunk in &chunks {
@@ -446,14 +448,14 @@ impl State {
         Outcome { answer: Answer::Done, dropped }
     }
 
-    /// What the chunk map has against a change of the namespace.
+    /// Checks a namespace command against the chunk map.
     fn check_sharing(&self, command: &NsCommand) -> Result<(), Status> {
         match command {
             NsCommand::Share(share) => {
                 let meta = self.chunks.get(share.chunk);
                 if meta.is_some_and(|meta| meta.can_be_shared()) { Ok(()) } else { Err(Status::Busy) }
             }
-            // It came to be shared since the leader looked. It gets one of its own first.
+            // The chunk became immutable after the leader's check. The file must get a private copy first.
             NsCommand::TruncateIntent(cut) => match self.ns.truncate_step(cut.ino, cut.size) {
                 Ok(TruncateStep::Boundary { chunk, .. })
                     if self.chunks.get(chunk).is_some_and(|meta| self.is_immutable(chunk, &meta)) =>
@@ -466,7 +468,7 @@ impl State {
         }
     }
 
-    /// A place has a chunk that others have.
+    /// Adds the new slot to the references of the shared chunk.
     fn share(&mut self, share: &Share) {
         let place = Pointer { ino: share.ino, index: share.index };
         let new =
@@ -520,7 +522,7 @@ impl State {
         change(&clear(index.spare(), own));
         change(&clear(index, shared));
         if is_of_nothing(digest) {
-            // Nobody may ever write what would be there, and so nobody would close it to find that it is a hole.
+            // The private chunk has only holes. It may never be written, and then no finalization would drop it.
             return Outcome { answer: Answer::Done, dropped: self.bury(at, vec![own, shared]) };
         }
         change(&NsCommand::SetChunk(SetChunk { ino, index, chunk: own }));

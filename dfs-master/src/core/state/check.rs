@@ -28,7 +28,7 @@ use book::Book;
 
 pub(crate) use replicas::{Held, end_of};
 
-/// Where a check is. Each stage rests on what the ones before it counted.
+/// The progress of a check. Each stage relies on the counts of the earlier ones.
 #[derive(Debug)]
 enum Stage {
     Names(names::At),
@@ -44,7 +44,7 @@ enum Stage {
     Done,
 }
 
-/// A check under way.
+/// A consistency check in progress.
 #[derive(Debug)]
 pub struct Checker {
     state: State,
@@ -53,13 +53,13 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// A check of `state`, which nothing has looked at yet.
+    /// Starts a check of `state`.
     #[must_use]
     pub fn new(state: State) -> Checker {
         Checker { state, stage: Stage::Names(names::At::default()), book: Book::default() }
     }
 
-    /// Looks at up to `budget` more entries. Whether that was the last of it.
+    /// Checks up to `budget` more entries. Returns whether the check is complete.
     pub fn step(&mut self, budget: usize) -> bool {
         let (state, book) = (&self.state, &mut self.book);
         let mut left = budget.max(1);
@@ -98,36 +98,36 @@ impl Checker {
         matches!(self.stage, Stage::Done)
     }
 
-    /// Takes what was found and not taken, at most `most`, and how many findings more there were than are kept.
+    /// Takes up to `most` pending findings. Also returns how many findings were dropped because the buffer was full.
     pub fn take(&mut self, most: usize) -> (Vec<Finding>, u64) {
         self.book.take(most)
     }
 
-    /// Whether findings are left to be taken.
+    /// Returns whether any findings are pending.
     #[must_use]
     pub fn has_found(&self) -> bool {
         self.book.has_found()
     }
 
-    /// The last record of the state that is checked.
+    /// Returns the last record that the checked state includes.
     #[must_use]
     pub fn index(&self) -> LogIndex {
         self.state.applied
     }
 
-    /// What was looked at so far.
+    /// Returns the numbers of objects checked so far.
     #[must_use]
     pub fn looked(&self) -> Looked {
         self.book.looked
     }
 }
 
-/// Entries looked at between two looks at the stage.
+/// The budget of each step in [`State::check`].
 const ALL: usize = 1 << 20;
 
 impl State {
-    /// Everything that is wrong with the state, chunks below their goal left out: whether those are wrong
-    /// depends on which servers live.
+    /// Checks the entire state. Ignores chunks below their goal, because whether that is a fault depends on which
+    /// servers are alive.
     ///
     /// # Errors
     /// The findings, if there are any.

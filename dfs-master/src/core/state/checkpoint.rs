@@ -34,16 +34,15 @@ const TOMBSTONES: u16 = 4;
 const SESSIONS: u16 = 5;
 const SERVERS: u16 = 6;
 const TRAIL: u16 = 7;
-/// Absent from what builds wrote that had no policy, and empty while nobody has set it.
+/// The replication thresholds. Absent from older checkpoints, and empty while the thresholds are the defaults.
 const POLICY: u16 = 8;
-/// Absent from what builds wrote that had no maintenance, and empty while no server is in it. 9 is left for tables that
-/// are being made elsewhere.
+/// Servers in maintenance. Absent from older checkpoints. Section 9 is reserved.
 const MAINTENANCE: u16 = 10;
-/// Absent from what builds wrote that did not know for what a chunk had more replicas than its goal.
+/// Hot chunks. Absent from older checkpoints.
 const FOR_LOAD: u16 = 11;
-/// Absent from what builds wrote in which every chunk had one place.
+/// The additional references of shared chunks. Absent from older checkpoints.
 const SHARED: u16 = 12;
-/// Absent from what builds wrote that forgot where terms began. It is of the log, and no part of the state's hash.
+/// The first entry of each term. Absent from older checkpoints. It describes the log, so the state hash excludes it.
 const TERMS: u16 = 13;
 /// The event log. Absent from release 0.2.0.
 const EVENTS: u16 = 14;
@@ -58,9 +57,9 @@ const OF_GROUPS: [u16; 2] = [GROUP, CLAIMS];
 const SECURITY: u16 = 18;
 /// Quotas, the trash and snapshots. Declared only once a record of format 7 was applied.
 const PROTECTION: u16 = 19;
-/// Claims in one entry.
+/// The maximum number of claims in one entry.
 const CLAIMS_AT_ONCE: usize = 4096;
-/// Of every section as this build writes it.
+/// The version of every section that this build writes.
 const VERSION: u16 = 1;
 const ALL: [u16; 14] = [
     HEAD,
@@ -78,33 +77,33 @@ const ALL: [u16; 14] = [
     REMOVED,
     TERMS,
 ];
-/// Later builds made these: a checkpoint without them is an older one.
+/// The sections that older checkpoints may lack.
 const LATER: [u16; 7] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, EVENTS, REMOVED, TERMS];
 
-/// A block is closed when it has grown to this: far below a block's limit, whatever one entry takes.
+/// A block is closed at this size. It is far enough below the block limit to leave space for the largest entry.
 const BLOCK_BYTES: usize = 128 << 10;
 
-/// Chunks that were given up, in one head, which must fit a block: each takes 59 bytes if 16 servers had it. Older builds know of
-/// one head only, and would read the last of several.
+/// The maximum number of chunks with accepted data loss in one head. A head must fit a block, and a chunk with 16
+/// servers takes 59 bytes. Older builds expect a single head, and would keep only the last of several.
 const GIVEN_UP_AT_ONCE: usize = 1 << 20;
 
-/// Before the next checkpoint of a large state so many bytes are logged for each inode and chunk that it has, and one record for
-/// so many of them: what is written anew each time stays in proportion to what was changed, and servers that copy a checkpoint are
-/// through before the master drops it. Below 3 million files this is less than what is asked for by default.
+/// The minimum log between two checkpoints: this many bytes per inode and chunk, and one record per [`EACH_RECORD`] of
+/// them. This keeps checkpoint I/O proportional to the changes, and lets servers finish mirroring a checkpoint before
+/// the master prunes it. Below 3 million files, the default limits are higher.
 const LOG_BYTES_EACH: u64 = 10;
 const EACH_RECORD: u64 = 16;
 
-/// The state at one index, and the group's members then. Cheap to take: tables are shared until they
-/// are written.
+/// The state and the group's members at one index. It is cheap to take, because the tables are copy-on-write.
 #[derive(Clone, Debug)]
 pub struct StateImage {
     state: Box<State>,
     conf: ConfState,
-    /// The first entries of the last terms up to that index, in their order.
+    /// The first entry of each recent term up to that index, in order.
     terms: Vec<EntryId>,
 }
 
-/// What there is one of. Further heads, of a state where very many chunks were given up, have the rest of these alone.
+/// The state's scalar values and small tables. If `given_up` does not fit in one head, further heads carry the rest of
+/// it.
 #[derive(Serialize, Deserialize)]
 struct Head {
     applied: LogIndex,
@@ -115,7 +114,7 @@ struct Head {
     given_up: Vec<(ChunkId, Vec<ServerNum>)>,
 }
 
-/// Why blocks are no image.
+/// Why a checkpoint's blocks cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("section {id} has version {version}, which this build does not support")]
@@ -132,7 +131,7 @@ pub enum ImageError {
     Namespace(#[from] LoadError),
 }
 
-/// Why a checkpoint file gives no image.
+/// Why a checkpoint file cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file is unreadable or corrupt; another copy may be good.
@@ -173,13 +172,13 @@ impl StateImage {
         &self.terms
     }
 
-    /// The group's members.
+    /// Returns the group's members.
     #[must_use]
     pub fn conf(&self) -> ConfState {
         self.conf.clone()
     }
 
-    /// The sections that [`StateImage::write`] gives blocks of.
+    /// Returns the sections that [`StateImage::write`] produces.
     #[must_use]
     pub fn sections(&self) -> Vec<Section> {
         let of_groups = OF_GROUPS.into_iter().filter(|_| self.state.group != Group::default());
@@ -193,10 +192,10 @@ impl StateImage {
             .collect()
     }
 
-    /// Gives every block to `sink`, section by section.
+    /// Passes every block to `sink`, section by section.
     ///
     /// # Errors
-    /// The sink's first.
+    /// The sink's first error.
     pub fn write<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
         self.state.write(sink)?;
         let mut terms = Blocks::new(TERMS, sink);
@@ -345,14 +344,15 @@ impl State {
         }
     }
 
-    /// How many bytes and records are logged before the next checkpoint, where so many are asked for: more for a large state.
+    /// Returns how many bytes and records to log before the next checkpoint: the configured amounts, or more for a
+    /// large state.
     #[must_use]
     pub fn log_between_checkpoints(&self, bytes: u64, records: u64) -> (u64, u64) {
         let entries = self.ns.counts().inodes + self.chunks.len();
         (bytes.max(entries * LOG_BYTES_EACH), records.max(entries / EACH_RECORD))
     }
 
-    /// A number that equal states share.
+    /// Returns a hash of the entire state.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
@@ -380,7 +380,7 @@ struct ChunkEntry {
     open: bool,
     synced: bool,
     written: bool,
-    /// Unused: every chunk once had one place, and counted it.
+    /// Unused and always 1. It remains for format compatibility.
     refs: u8,
     ino: Ino,
     index: dfs_proto::units::ChunkIndex,
@@ -434,14 +434,14 @@ impl From<ChunkEntry> for ChunkMeta {
     }
 }
 
-/// What a checkpoint stores of a chunk that was shared.
+/// The stored references of a chunk that is or was shared.
 #[derive(Serialize, Deserialize)]
 struct Places {
     others: Vec<Pointer>,
     made_for: Option<Pointer>,
 }
 
-/// Builds an image from a checkpoint's blocks, in their order.
+/// Decodes a checkpoint from its blocks, which must arrive in order.
 #[derive(Debug)]
 pub struct ImageReader {
     state: State,
@@ -453,10 +453,10 @@ pub struct ImageReader {
 }
 
 impl ImageReader {
-    /// A reader for a checkpoint of these sections.
+    /// Creates a reader for a checkpoint with these sections.
     ///
     /// # Errors
-    /// When a section is of a newer build.
+    /// If a section is from a newer build, or a required one is missing.
     pub fn new(sections: &[Section]) -> Result<ImageReader, ImageError> {
         for Section { id, version } in sections {
             if *version != VERSION
@@ -473,10 +473,10 @@ impl ImageReader {
         Ok(ImageReader { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
     }
 
-    /// Takes the next block.
+    /// Decodes the next block.
     ///
     /// # Errors
-    /// When it is not what [`StateImage::write`] gives.
+    /// If the block is not valid output of [`StateImage::write`].
     pub fn block(&mut self, section: u16, bytes: &[u8]) -> Result<(), ImageError> {
         let state = &mut self.state;
         match section {
@@ -509,7 +509,7 @@ impl ImageReader {
                 Arc::make_mut(&mut state.for_load).insert(chunk);
             }),
             SHARED => each(section, bytes, |(id, places): (ChunkId, Places)| {
-                // One that is not there leaves its files pointing to nothing, which `dfs fsck` says.
+                // A missing chunk leaves dangling references in its files, which `dfs fsck` reports.
                 if state.chunks.contains(id) {
                     state.chunks.update(id, |meta| {
                         (meta.others, meta.made_for) = (places.others, places.made_for);
@@ -534,7 +534,8 @@ impl ImageReader {
         }
     }
 
-    /// The image, after the last block. The group's members are the checkpoint's own affair.
+    /// Returns the result after the last block. It lacks the group's members, which are in the checkpoint file's
+    /// header.
     ///
     /// # Errors
     /// When blocks are missing.

@@ -23,26 +23,26 @@ use super::table::CowTable;
 
 pub use crate::core::placement::MEMBERS_MAX;
 
-/// A place of a file that has a chunk.
+/// A chunk slot: a file and a chunk index in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Pointer {
     pub ino: Ino,
     pub index: ChunkIndex,
 }
 
-/// Most places that have a chunk besides one.
+/// The maximum number of slots that share a chunk, in addition to the first.
 pub const OTHERS_MAX: usize = 254;
 
 /// Whether the chunk may be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ChunkState {
-    /// Under its version and configuration.
+    /// The chunk is usable under its version and configuration.
     Active,
     /// Members are fenced up to this version; the configuration is still the last active one.
     Recovering(ChunkVersion),
 }
 
-/// What the log knows of a chunk.
+/// A chunk's logged metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkMeta {
     pub version: ChunkVersion,
@@ -51,29 +51,29 @@ pub struct ChunkMeta {
     pub state: ChunkState,
     pub layout: Layout,
     pub learners: Vec<ServerNum>,
-    /// A member that is chosen to leave, and may serve nothing any more.
+    /// A member that has been chosen for removal. It may have stopped serving already.
     pub leaving: Option<ServerNum>,
-    /// May hold unsynced or unequal bytes.
+    /// The chunk is not finalized, so its replicas may be unsynced or differ.
     pub open: bool,
-    /// Some fsync of it was acknowledged.
+    /// An fsync of the chunk was acknowledged.
     pub synced: bool,
-    /// Some commit named bytes in it, so a file of it exists.
+    /// A commit covered bytes in the chunk, so a replica file exists.
     pub written: bool,
-    /// What every replica hashes to; means nothing while `open`.
+    /// The digest of every replica. It is meaningless while `open` is set.
     pub digest: u128,
-    /// The last version recovered from a base that may lack what was not synced; 0 if none was.
+    /// The last version that was recovered from a base that may lack unsynced writes, or 0 if there is none.
     pub lossy: ChunkVersion,
     /// A chunk slot that references it, in the live file or in a version that a snapshot keeps.
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// All others, since it was copied without a byte moved.
+    /// The other slots that reference it because it was cloned.
     pub others: Vec<Pointer>,
-    /// The place that it was made for, if that has it no longer: what its replicas' headers say.
+    /// The slot that it was allocated for, if that is no longer its first slot. The replicas' headers still name it.
     pub made_for: Option<Pointer>,
 }
 
 impl ChunkMeta {
-    /// A chunk that was just allocated.
+    /// Returns the metadata of a newly allocated chunk.
     #[must_use]
     pub fn new(ino: Ino, index: ChunkIndex, members: Members) -> ChunkMeta {
         ChunkMeta {
@@ -96,37 +96,38 @@ impl ChunkMeta {
         }
     }
 
-    /// The places that have it.
+    /// Returns the slots that reference the chunk.
     pub fn pointers(&self) -> impl Iterator<Item = Pointer> + '_ {
         [Pointer { ino: self.ino, index: self.index }].into_iter().chain(self.others.iter().copied())
     }
 
-    /// How many they are.
+    /// Returns the chunk's reference count.
     #[must_use]
     pub fn refs(&self) -> usize {
         1 + self.others.len()
     }
 
-    /// What its replicas' headers say of the file that they are a part of.
+    /// Returns the slot that the replicas' headers name.
     #[must_use]
     pub fn headed(&self) -> Pointer {
         self.made_for.unwrap_or(Pointer { ino: self.ino, index: self.index })
     }
 
-    /// Whether it is never written in place (I19): other places have it, or its replicas know the size epochs of another
-    /// file. See `core/unshare.rs`.
+    /// Returns whether the chunk must not be written in place (I19), because other slots reference it or its replicas
+    /// carry another file's size epochs. See `core/fs/unshare.rs`.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         !self.others.is_empty() || self.made_for.is_some()
     }
 
-    /// Whether another place may have it too: nobody writes it, and its bytes are on the disks.
+    /// Returns whether another slot may reference the chunk. It must be finalized, so its data is durable and has no
+    /// writer.
     #[must_use]
     pub fn can_be_shared(&self) -> bool {
         !self.open && self.is_active() && self.written && self.others.len() < OTHERS_MAX
     }
 
-    /// The highest version that any member may be fenced at.
+    /// Returns the highest version at which any member may be fenced.
     #[must_use]
     pub fn fence(&self) -> ChunkVersion {
         match self.state {
@@ -135,7 +136,7 @@ impl ChunkMeta {
         }
     }
 
-    /// Lets it be written again after a clean close.
+    /// Makes a finalized chunk writable again, under the next write epoch.
     pub fn reopen(&mut self) {
         if !self.open {
             (self.open, self.digest) = (true, 0);
@@ -143,7 +144,7 @@ impl ChunkMeta {
         }
     }
 
-    /// Whether a close under this version and opening is of the chunk as it is now.
+    /// Returns whether a finalization under this version and write epoch still applies to the chunk.
     #[must_use]
     pub fn closes_at(&self, version: ChunkVersion, open_num: OpenNum) -> bool {
         let current = self.is_active() && self.version == version && self.open_num == open_num;
@@ -161,7 +162,7 @@ impl ChunkMeta {
             id.0,
             u64::from(self.version.0) << 32 | u64::from(self.fence().0),
             u64::from(self.config.0) << 32 | u64::from(self.open_num.0),
-            // The 1 is of a time when every chunk had one place, which it counted.
+            // The constant 1 stands for the unused reference count. Removing it would change logged state hashes.
             u64::from(self.lossy.0) << 32 | 1 << 8 | flags,
             self.ino.0,
             self.index.0,
@@ -185,13 +186,13 @@ impl ChunkMeta {
 #[derive(Clone, Debug, Default)]
 pub struct Chunks {
     table: CowTable<Packed>,
-    /// What few chunks have: learners, a fence, more members than fit, an index past 32 bits, other places.
+    /// Overflow entries for rare fields: learners, a fence, extra members, an index beyond 32 bits, other slots.
     rest: CowTable<Rest>,
-    /// Replicas that the map puts on each server.
+    /// The number of replicas that the map assigns to each server.
     replicas: Arc<BTreeMap<ServerNum, u64>>,
     /// The chunks that are not finalized.
     open: CowTable<()>,
-    /// The entries' hashes, added up.
+    /// The wrapping sum of the entries' hashes.
     sum: u64,
 }
 
@@ -216,24 +217,24 @@ impl Chunks {
         self.table.get(id.0).map(|packed| packed.unpack(self.rest.get(id.0)))
     }
 
-    /// A number that equal maps share, kept from change to change.
+    /// Returns a hash of the map, which is maintained incrementally.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.sum
     }
 
-    /// Replicas that the map puts on `server`.
+    /// Returns the number of replicas that the map assigns to `server`.
     #[must_use]
     pub fn replicas_on(&self, server: ServerNum) -> u64 {
         self.replicas.get(&server).copied().unwrap_or(0)
     }
 
-    /// The same for every server that ever had one.
+    /// Returns the replica count of every server that has ever had a replica.
     pub fn replica_counts(&self) -> impl Iterator<Item = (ServerNum, u64)> + '_ {
         self.replicas.iter().map(|(server, count)| (*server, *count))
     }
 
-    /// The chunks from `from` on, by rising id.
+    /// Returns the chunks from `from` on, in id order.
     pub fn iter_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         self.table.iter_from(from.0).map(|(id, packed)| (ChunkId(id), packed.unpack(self.rest.get(id))))
     }
@@ -243,7 +244,7 @@ impl Chunks {
         self.open_from(ChunkId(0))
     }
 
-    /// Returns the same from `from` on, by rising id.
+    /// Returns the chunks that are not finalized from `from` on, in id order.
     pub fn open_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         self.open.iter_from(from.0).filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
     }
@@ -270,7 +271,7 @@ impl Chunks {
         (found, None)
     }
 
-    /// Those that are shared, by rising id, without a look at all others.
+    /// Returns the shared chunks in id order. Visits only chunks that have an overflow entry.
     pub fn shared(&self) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         let ids = self.rest.iter_from(0).map(|(id, _)| ChunkId(id));
         ids.filter_map(|id| Some((id, self.get(id)?))).filter(|(_, meta)| meta.is_shared())
@@ -315,7 +316,7 @@ impl Chunks {
         self.put(id, &new);
     }
 
-    /// Takes a chunk out.
+    /// Removes a chunk.
     pub fn remove(&mut self, id: ChunkId) -> Option<ChunkMeta> {
         let meta = self.get(id)?;
         self.table.remove(id.0);
@@ -326,13 +327,13 @@ impl Chunks {
         Some(meta)
     }
 
-    /// Puts a chunk there that no record could have made.
+    /// Stores a chunk without checking invariants, to inject an inconsistency.
     #[cfg(test)]
     pub(crate) fn plant(&mut self, id: ChunkId, meta: &ChunkMeta) {
         self.put(id, meta);
     }
 
-    /// Makes a counter wrong.
+    /// Overwrites a replica counter, to inject an inconsistency.
     #[cfg(test)]
     pub(crate) fn plant_count(&mut self, server: ServerNum, count: u64) {
         Arc::make_mut(&mut self.replicas).insert(server, count);

@@ -41,19 +41,19 @@ pub fn version_of(record: &[u8]) -> u8 {
 /// One record of the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Whose mutation it is, if its answer is to be kept.
+    /// The client request behind the command, if its result goes into the reply cache.
     pub origin: Option<Origin>,
-    /// The leader's time of day.
+    /// The leader's wall-clock time.
     pub wall: Timespec,
     pub command: Command,
 }
 
-/// A client's mutation.
+/// Identifies a client's mutating request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Origin {
     pub session: SessionId,
     pub rid: RequestId,
-    /// The lowest id that the client has no answer to.
+    /// The lowest request id for which the client has no reply.
     pub done: RequestId,
 }
 
@@ -67,22 +67,22 @@ pub enum Command {
         chunk_size: ChunkSize,
         goal: u8,
     },
-    /// A change of names or attributes alone.
+    /// A change of only names or attributes.
     Ns(NsCommand),
-    /// A new file, and its first chunk if servers can take one.
+    /// Creates a file, and its first chunk if servers are available for it.
     Create {
         create: ops::Create,
         first: Option<NewChunk>,
     },
-    /// A chunk for a hole.
+    /// Allocates a chunk for a hole.
     Allocate {
         ino: Ino,
         index: ChunkIndex,
         chunk: NewChunk,
     },
-    /// What a writer did.
+    /// Commits a writer's size, times and synced chunks.
     Commit(CommitFile),
-    /// Allocations that their session left without a write.
+    /// Drops chunks that a session allocated but never wrote.
     DropUnused {
         chunks: Vec<Unused>,
     },
@@ -99,15 +99,15 @@ pub enum Command {
         server: ServerNum,
         boot: BootId,
     },
-    /// Chunk ids below this counter may be given out.
+    /// Reserves the chunk ids below this counter for allocation.
     ReserveIds {
         below: u64,
     },
-    /// From here on no capability of an older version is issued.
+    /// Starts recoveries. From this record on, no capability for an older version is issued.
     Recovering {
         chunks: Vec<(ChunkId, ChunkVersion)>,
     },
-    /// Recoveries that are through.
+    /// Completes recoveries.
     Activate {
         chunks: Vec<Activation>,
     },
@@ -117,42 +117,42 @@ pub enum Command {
     DropLearners {
         learners: Vec<LearnerChange>,
     },
-    /// A learner that holds all becomes a member.
+    /// Promotes a fully backfilled learner to a member.
     CommitLearner {
         chunk: ChunkId,
         version: ChunkVersion,
         config: ConfigNum,
         server: ServerNum,
     },
-    /// Nameless inodes that nobody has open.
+    /// Frees orphans that no client has open.
     FreeInodes(ops::FreeInodes),
-    /// Tombstones whose replicas are gone, and tombstones past their time.
+    /// Marks the tombstones whose replicas are deleted, and removes expired tombstones.
     Tombstones {
         done: Vec<ChunkId>,
         forget: Vec<ChunkId>,
     },
-    /// An operator has accepted that what a newer log said is lost.
+    /// Starts a generation. An operator has accepted that the records of a newer log are lost.
     NewGeneration {
         generation: Generation,
     },
-    /// Chunks whose members all have the same on their disks, and refuse writes of that opening.
+    /// Finalizes chunks. All members have the same durable data, and reject writes of that write epoch.
     CloseChunks {
         chunks: Vec<CloseDone>,
     },
-    /// A closed chunk is to be written again, under this opening.
+    /// Makes a finalized chunk writable again, under this write epoch.
     Reopen {
         chunk: ChunkId,
         open_num: OpenNum,
     },
-    /// An operator has given up what a chunk's members held.
+    /// An operator accepts the loss of the data on a chunk's members.
     GiveUp(GiveUp),
-    /// What the log had come to, by the leader's state.
+    /// The leader's state hash, for comparison.
     StateHash(Mark),
-    /// Members that are to leave, while reads and writes go on.
+    /// Starts replica removals. Reads and writes continue meanwhile.
     Leave {
         leaving: Vec<Departure>,
     },
-    /// Members that have left: they serve nothing more.
+    /// Completes replica removals. These members no longer serve the chunk.
     Left {
         left: Vec<Departure>,
     },
@@ -161,18 +161,18 @@ pub enum Command {
         server: ServerNum,
         drain: bool,
     },
-    /// Chunks that were closed with nothing but holes: their files have a hole there from now on.
+    /// Replaces chunks that had only holes at finalization with holes in their files.
     DropHoles {
         chunks: Vec<CloseDone>,
     },
-    /// How the number of replicas follows the load from here on.
+    /// Sets the thresholds of load-driven replication.
     SetPolicy(Thresholds),
     /// See [`super::servers::Maintenance`]; `None` ends it.
     MaintainServer {
         server: ServerNum,
         for_ms: Option<u64>,
     },
-    /// Files and directories that have other goals from here on.
+    /// Sets the goal of files and directories.
     SetGoal(ops::SetGoal),
     /// [`Command::AddLearners`] for hot chunks: see [`State::for_load`](super::State::for_load). Only in logs
     /// before version 3.
@@ -180,15 +180,15 @@ pub enum Command {
         learners: Vec<LearnerChange>,
     },
     Unshare(Unshare),
-    /// Inode numbers below this are given no more: the log may have lost records that gave some, and mounts know those still.
+    /// Skips the inode numbers below this one. Lost records may have allocated some, and clients still remember them.
     PassInodes {
         below: Ino,
     },
-    /// Chunks that have holes, or had.
+    /// Sets the block counts of chunks that have or had holes.
     CountBlocks {
         chunks: Vec<BlockCount>,
     },
-    /// A member of a chunk that is being recovered under this version is none any more: it may lack what was synced.
+    /// Removes a member of a chunk that is recovering under this version, because it may lack synced data.
     Dismiss(Departure),
     /// Like [`Command::Raise`], but a chunk can have several learners.
     RaiseParallel {
@@ -217,7 +217,7 @@ pub enum Command {
     Security(SecurityCommand),
     /// A change of quotas, the trash or snapshots.
     Protect(ProtectCommand),
-    /// A new file without a name, and its first chunk if servers can take one.
+    /// Creates a file without a name, and its first chunk if servers are available for it.
     Stage {
         stage: ops::Stage,
         first: Option<NewChunk>,
@@ -262,7 +262,7 @@ impl Command {
     }
 }
 
-/// How many blocks of a chunk were no holes at the end of an opening.
+/// The number of allocated blocks in a chunk at the end of a write epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlockCount {
     pub chunk: ChunkId,
@@ -270,7 +270,7 @@ pub struct BlockCount {
     pub blocks: u32,
 }
 
-/// A chunk to be.
+/// A chunk to allocate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewChunk {
     pub id: ChunkId,
@@ -284,7 +284,7 @@ pub struct CommitFile {
     pub commit: ops::Commit,
     pub synced: Vec<ChunkId>,
     pub unused: Vec<(ChunkIndex, ChunkId)>,
-    /// What was set on the file while it was being made.
+    /// The attribute changes that the client deferred while the file was newly created.
     pub set: Option<ops::Setattr>,
 }
 
@@ -300,16 +300,16 @@ pub struct Unused {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Activation {
     pub chunk: ChunkId,
-    /// The version that it was fenced at.
+    /// The version at which the chunk was fenced.
     pub version: ChunkVersion,
     pub config: ConfigNum,
-    /// Out of the last active configuration; the base first.
+    /// A subset of the last active configuration, with the base first.
     pub members: Vec<ServerNum>,
-    /// The base may lack what was acknowledged and not synced.
+    /// The base may lack writes that were acknowledged but not synced.
     pub lossy: bool,
 }
 
-/// A chunk's clean close.
+/// A completed finalization of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CloseDone {
     pub chunk: ChunkId,
@@ -318,15 +318,15 @@ pub struct CloseDone {
     pub digest: u128,
 }
 
-/// A place whose chunk others have too gets one of its own, which every member made out of that: void unless the members of
-/// both are as they were.
+/// Replaces the shared chunk in a slot with a private copy, which each member has made from the shared chunk. It has no
+/// effect if either chunk has changed meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Unshare {
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// At the spare index until now.
+    /// The private copy, which has been at the slot's spare index until now.
     pub own: ChunkId,
-    /// What both hash to.
+    /// The digest of both chunks.
     pub digest: u128,
 }
 
@@ -336,48 +336,48 @@ pub struct LearnerChange {
     pub server: ServerNum,
 }
 
-/// A member that leaves a configuration.
+/// The removal of a member from a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Departure {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
-    /// The one that it is left out of next.
+    /// The current configuration. The next one excludes the member.
     pub config: ConfigNum,
     pub server: ServerNum,
 }
 
-/// [`Command::GiveUp`]: the chunk goes on with other members, by a recovery that asks only these.
+/// The payload of [`Command::GiveUp`]. The chunk gets new members, and a recovery that involves only them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GiveUp {
     pub chunk: ChunkId,
-    /// What the operator saw: the highest version that a member may be fenced at, and the configuration.
+    /// The fence version and the configuration that the operator saw.
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub members: Vec<ServerNum>,
-    /// They have an older replica to go on from; else nothing, and the chunk begins as zeros.
+    /// The new members have an older replica to continue from. Otherwise the chunk restarts as zeros.
     pub filled: bool,
 }
 
-/// What came of a command: what a client's reply is made from, now or when it asks again.
+/// The result of a command. The client's reply is built from it, also on a retry.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Answer {
-    /// Refused; nothing changed.
+    /// The command was rejected and changed nothing.
     Failed(Status),
     Done,
     Attr(Attr),
-    /// A file that was made.
+    /// The created file.
     Created(Attr),
     Removed(Removed),
     Renamed(Renamed),
-    /// The chunk that is at the place asked for, whoever put it there.
+    /// The chunk in the requested slot, which another request may have allocated.
     Placed(ChunkId),
     Session(SessionId),
     Server(ServerNum),
-    /// First half of a truncation; the client's answer comes with the second.
+    /// A truncation's intent was logged. The client's reply comes with the final record.
     Intended,
 }
 
-/// Why bytes are no record.
+/// Why a record cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadCommand {
     #[error("it is empty")]
@@ -389,17 +389,17 @@ pub enum BadCommand {
 }
 
 impl Record {
-    /// The record as the log stores it.
+    /// Encodes the record for the log.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Serialising into memory fails only for types without a length, of which a record has none.
         postcard::to_extend(self, vec![self.command.version()]).expect("a record serialises")
     }
 
-    /// Reads [`Record::encode`].
+    /// Decodes the output of [`Record::encode`].
     ///
     /// # Errors
-    /// When the bytes are none, or of a newer build.
+    /// If the bytes are invalid or from a newer build.
     pub fn decode(bytes: &[u8]) -> Result<Record, BadCommand> {
         match bytes.split_first() {
             None => Err(BadCommand::Empty),

@@ -16,7 +16,7 @@ use super::command::Answer;
 
 /// A full group, and two learners that wait to replace voters.
 pub const MASTERS_MAX: usize = VOTERS_MAX + 2;
-/// Earlier groups whose members are told to stop.
+/// The maximum number of earlier groups to remember, so that their members can be ordered to stop.
 const FORMER_MAX: usize = 16;
 
 /// A member.

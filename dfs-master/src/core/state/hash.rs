@@ -13,17 +13,17 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::apply::Outcome;
 
-/// Records from one logged number to the next.
+/// The number of records between two logged hashes.
 pub const EVERY: u64 = 10_000;
 
-/// The number where the log passed a multiple of [`EVERY`].
+/// The hash at the record at which the log passed a multiple of [`EVERY`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Mark {
     pub index: LogIndex,
     pub hash: u64,
 }
 
-/// See the module.
+/// The running hash, its latest mark, and the first mismatch with the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Trail {
     hash: u64,
@@ -32,9 +32,10 @@ pub struct Trail {
 }
 
 impl Trail {
-    /// A record was applied; `before` is the one before it. The chunk map is `chunks` now.
+    /// Adds the record at `index` to the hash. `before` is the previous record, and `chunks` is the chunk map's new
+    /// hash.
     pub(super) fn note(&mut self, before: LogIndex, index: LogIndex, outcome: &Outcome, chunks: u64) {
-        // Serialising into memory fails only for types without a length, of which an answer has none.
+        // Serialising into memory fails only for types without a length, and a result contains none.
         let bytes =
             postcard::to_extend(&outcome.answer, Vec::with_capacity(128)).expect("an answer serialises");
         let dropped = postcard::to_extend(&outcome.dropped, bytes).expect("a list of ids serialises");
@@ -44,20 +45,20 @@ impl Trail {
         }
     }
 
-    /// The number to be logged after the record at `index`.
+    /// Returns the mark to log after the record at `index`, if one is due.
     #[must_use]
     pub fn made_at(&self, index: LogIndex) -> Option<Mark> {
         self.mark.filter(|mark| mark.index == index)
     }
 
-    /// Compares with what a leader logged.
+    /// Compares this node's mark with the one that a leader logged.
     pub(super) fn compare(&mut self, logged: Mark) {
         if self.made_at(logged.index).is_some_and(|mark| mark.hash != logged.hash) {
             self.differs.get_or_insert(logged.index);
         }
     }
 
-    /// Where this state was first found to be another than the leader's.
+    /// Returns the first index at which this state was found to differ from the leader's.
     #[must_use]
     pub fn differs(&self) -> Option<LogIndex> {
         self.differs
@@ -68,7 +69,7 @@ impl Trail {
         self.differs = Some(differs);
     }
 
-    /// An operator goes on with the state as it is.
+    /// Clears the mismatch, because an operator has accepted the current state.
     pub(super) fn accept(&mut self) {
         self.differs = None;
     }

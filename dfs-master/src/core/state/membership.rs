@@ -25,9 +25,9 @@ impl State {
             if *version > meta.fence() || planted!(SameVersion) {
                 self.chunks.update(*chunk, |meta| {
                     meta.state = ChunkState::Recovering(*version);
-                    // Whatever a learner was given belongs to the old version.
+                    // The data that learners have received belongs to the old version.
                     meta.learners.clear();
-                    // The next configuration may have it again: it holds all that was acknowledged.
+                    // A member being removed may join the next configuration, because it has all acknowledged writes.
                     meta.leaving = None;
                     meta.reopen();
                 });
@@ -67,7 +67,7 @@ impl State {
             if meta.closes_at(done.version, done.open_num) {
                 self.chunks.update(done.chunk, |meta| {
                     (meta.open, meta.digest) = (false, done.digest);
-                    // Every member has it on its disk, unless there is nothing to have.
+                    // The data is durable on every member, unless the chunk has only holes.
                     if !is_of_nothing(done.digest) {
                         (meta.synced, meta.written) = (true, true);
                     }
@@ -80,21 +80,21 @@ impl State {
     pub(super) fn reopen(&mut self, chunk: ChunkId, open_num: OpenNum) -> Answer {
         let Some(meta) = self.chunks.get(chunk) else { return Answer::Failed(Status::NoChunk) };
         if self.is_immutable(chunk, &meta) {
-            // Since the leader looked.
+            // The chunk became immutable after the leader's check.
             return Answer::Failed(Status::Recovering);
         }
         if open_num > meta.open_num {
             self.chunks.update(chunk, |meta| {
                 (meta.open, meta.digest, meta.open_num) = (true, 0, open_num);
             });
-            // Its holes may be filled now.
+            // Writes may now fill its holes, so the block count is obsolete.
             self.ns.set_filled(meta.ino, meta.index, None);
         }
         Answer::Done
     }
 
-    /// The one change of members that no fence precedes and no base vouches for: an operator ordered it. Who was
-    /// a member serves nothing under the version that follows.
+    /// Replaces a chunk's members on an operator's order. This is the only membership change without a preceding fence
+    /// or a base replica. The former members serve nothing under the next version.
     pub(super) fn give_up(&mut self, give_up: &GiveUp) -> Answer {
         let chunk = give_up.chunk;
         let Some(old) = self.chunks.get(chunk) else { return Answer::Failed(Status::NoChunk) };
@@ -111,7 +111,7 @@ impl State {
             meta.learners.clear();
             meta.leaving = None;
             meta.reopen();
-            // Whoever still has to sync a write of an older version is told that it is lost.
+            // A client that still has to sync a write of an older version learns that the write is lost.
             meta.lossy = version;
             if !give_up.filled {
                 (meta.synced, meta.written) = (false, false);
@@ -148,7 +148,7 @@ impl State {
         Answer::Done
     }
 
-    /// Learners for the sake of a chunk's load.
+    /// Adds learners to hot chunks, and marks those chunks as hot.
     pub(super) fn raise(&mut self, learners: &[LearnerChange], most: usize) -> Answer {
         let answer = self.add_learners(learners, most);
         for LearnerChange { chunk, server } in learners {
@@ -159,7 +159,7 @@ impl State {
         answer
     }
 
-    /// A chunk has lost a member or a learner: with no more than its goal it has none for its load.
+    /// Unmarks a hot chunk that has lost a member or learner, unless it is still above its goal.
     pub(super) fn note_what_is_left(&mut self, chunk: ChunkId) {
         let above =
             |meta: ChunkMeta| meta.layout.replicas().len() + meta.learners.len() > self.goal_of(&meta);
@@ -197,7 +197,7 @@ impl State {
         Answer::Done
     }
 
-    /// The choice is durable: whoever leads next goes on with the same members.
+    /// Marks members for removal. The choice is logged, so the next leader continues with the same members.
     pub(super) fn leave(&mut self, leaving: &[Departure]) -> Answer {
         for departure in leaving {
             let Some(meta) = self.chunks.get(departure.chunk) else { continue };
@@ -246,7 +246,8 @@ impl State {
         self.note_what_is_left(departure.chunk);
     }
 
-    /// I15: as many as the goal stay; the primary alone numbers writes, and only a recovery takes its place.
+    /// Returns whether the member can be removed without falling below the goal (I15). The primary cannot: it alone
+    /// numbers the writes, and only a recovery replaces it.
     fn may_leave(&self, meta: &ChunkMeta, departure: &Departure) -> bool {
         let Departure { version, config, server, .. } = *departure;
         meta.is_active()

@@ -84,25 +84,25 @@ pub(crate) const INO_END: u64 = 1 << Ino::LIVE_BITS;
 #[derive(Clone, Debug)]
 pub struct Namespace {
     pub(crate) chunk_size: ChunkSize,
-    /// The number of the next inode; never goes back.
+    /// The next inode number to allocate. It never decreases.
     pub(crate) next_ino: u64,
     pub(crate) inodes: InodeTable,
     /// Entries of each directory that has any.
     pub(crate) directories: CowTable<Directory>,
-    /// Chunks, by index, of files that have another than one at index 0.
+    /// The chunks, by index, of each file that has a chunk at an index other than 0.
     pub(crate) chunk_lists: CowTable<CowTable<ChunkId>>,
     pub(crate) filled: Filled,
     pub(crate) symlinks: CowTable<Arc<[u8]>>,
     pub(crate) xattrs: CowTable<Xattrs>,
-    /// Says nothing that `xattrs` does not.
+    /// A deduplication cache for `xattrs`. It holds no state of its own.
     pub(crate) alike: Alike,
-    /// Of files and directories that have one of their own.
+    /// The explicit goals of files and directories.
     pub(crate) goals: Goals,
     /// Stored in the checkpoint's security section.
     pub(crate) subtrees: Subtrees,
     /// Inodes without a name that the trash does not hold.
     pub(crate) orphans: CowTable<()>,
-    /// Truncations that wait for their boundary chunk: a few at a time.
+    /// Truncations that wait for their boundary chunk to be zeroed. There are only a few at a time.
     pub(crate) intents: BTreeMap<Ino, Intent>,
     pub(crate) directory_count: u64,
     pub(crate) links: CowTable<Arc<Vec<Ino>>>,
@@ -116,7 +116,7 @@ pub struct Namespace {
     pub(crate) creators: Creators,
 }
 
-/// Of the root directory, when a namespace is made.
+/// The attributes of a new namespace's root directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RootSpec {
     pub uid: u32,
@@ -125,17 +125,17 @@ pub struct RootSpec {
     pub now: Timespec,
 }
 
-/// How many there are.
+/// The numbers of objects in a namespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Counts {
-    /// Of every kind, orphans too.
+    /// Inodes of every kind, including orphans.
     pub inodes: u64,
     pub directories: u64,
     pub orphans: u64,
 }
 
 impl Namespace {
-    /// A namespace with nothing but its root.
+    /// Creates a namespace that contains only its root.
     #[must_use]
     pub fn new(chunk_size: ChunkSize, root: RootSpec) -> Namespace {
         let mut namespace = Namespace::empty(chunk_size);
@@ -154,7 +154,7 @@ impl Namespace {
         namespace
     }
 
-    /// Not even a root: what a checkpoint is loaded into.
+    /// Creates a namespace without a root, into which a checkpoint is loaded.
     fn empty(chunk_size: ChunkSize) -> Namespace {
         Namespace {
             chunk_size,
@@ -187,13 +187,13 @@ impl Namespace {
         self.chunk_size
     }
 
-    /// The number that the next inode made will get.
+    /// Returns the number that the next new inode will get.
     #[must_use]
     pub fn next_ino(&self) -> Ino {
         Ino(self.next_ino)
     }
 
-    /// The next inode gets this number at least.
+    /// Skips the inode numbers below `below`.
     pub fn pass_inodes(&mut self, below: Ino) {
         self.next_ino = self.next_ino.max(below.0.min(INO_END));
     }
@@ -203,7 +203,7 @@ impl Namespace {
         Counts { inodes: self.inodes.len(), directories: self.directory_count, orphans: self.orphans.len() }
     }
 
-    /// Inodes that lost their last name, by number.
+    /// Returns the orphans in inode order.
     pub fn orphans(&self) -> impl Iterator<Item = Ino> {
         self.orphans.iter().map(|(ino, ())| Ino(ino))
     }
@@ -213,12 +213,12 @@ impl Namespace {
         self.orphans.contains(ino.0)
     }
 
-    /// Truncations whose boundary chunk has still to be zeroed: a new leader takes them up again.
+    /// Returns the truncations whose boundary chunk is not zeroed yet. A new leader resumes them.
     pub fn intents(&self) -> impl Iterator<Item = (Ino, &Intent)> {
         self.intents.iter().map(|(ino, intent)| (*ino, intent))
     }
 
-    /// The truncation of this inode that is under way.
+    /// Returns the inode's truncation in progress, if any.
     #[must_use]
     pub fn intent(&self, ino: Ino) -> Option<&Intent> {
         self.intents.get(&ino)
@@ -230,7 +230,7 @@ impl Namespace {
             .ok_or(Status::Stale)
     }
 
-    /// Changes an inode that is there.
+    /// Changes an inode if it exists.
     pub(crate) fn update(&mut self, ino: Ino, change: impl FnOnce(&mut Inode)) {
         if let Some(mut inode) = self.inodes.get(ino) {
             change(&mut inode);
@@ -259,7 +259,7 @@ impl Namespace {
         }
     }
 
-    /// A directory's inode.
+    /// Returns a directory's inode.
     pub(crate) fn dir(&self, ino: Ino) -> Result<Inode, Status> {
         let inode = self.inode(ino)?;
         if inode.kind == FileKind::Dir { Ok(inode) } else { Err(Status::NotDir) }

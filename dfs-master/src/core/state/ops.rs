@@ -60,7 +60,7 @@ pub use xattr::{Removexattr, Setxattr};
 
 use super::namespace::Namespace;
 
-/// One change. Only ever append.
+/// A namespace mutation. Variants are append-only.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NsCommand {
     Create(Create),
@@ -89,12 +89,12 @@ pub enum NsCommand {
     Publish(Box<Publish>),
 }
 
-/// What came of a command.
+/// The result of a namespace command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NsOutcome {
     /// Setxattr, Removexattr, SetChunk.
     Done,
-    /// Create, Mkdir, Mknod, Symlink, Link, Setattr, Commit: the inode as it is now.
+    /// Create, Mkdir, Mknod, Symlink, Link, Setattr, Commit: the inode's new attributes.
     Attr(Attr),
     /// Unlink, Rmdir. At 0 links the inode is in the trash or an orphan.
     Removed(Removed),
@@ -102,14 +102,14 @@ pub enum NsOutcome {
     Renamed(Renamed),
     /// Truncate, TruncateFinal, Share: the chunks that no longer belong to the file.
     Truncated { attr: Attr, dropped: Vec<ChunkId> },
-    /// TruncateIntent: what has to be zeroed before TruncateFinal.
+    /// TruncateIntent: the range that must be zeroed before TruncateFinal.
     Intended(Boundary),
     /// ClearChunk, FreeInodes: the inodes that are gone and the chunks that no longer belong to any.
     Freed { inos: Vec<Ino>, dropped: Vec<ChunkId> },
 }
 
 impl NsCommand {
-    /// The directories whose entries it changes; 0 for none.
+    /// Returns the directories whose entries the command changes. Inode 0 stands for none.
     #[must_use]
     pub fn parents(&self) -> [Ino; 2] {
         let one = |dir| [dir, Ino(0)];
@@ -161,11 +161,10 @@ impl NsCommand {
 }
 
 impl Namespace {
-    /// Whether the command would be accepted now. What the leader asks before it logs.
+    /// Checks that the command would be accepted now. The leader calls this before it logs the command.
     ///
     /// # Errors
-    /// The status that the caller gets; `NeedGroups` when the answer depends on groups that the command
-    /// does not name.
+    /// The status for the caller. It is `NeedGroups` if the result depends on groups that the command does not include.
     pub fn check(&self, command: &NsCommand) -> Result<(), Status> {
         self.check_without_quotas(command)?;
         self.check_quotas(command)
@@ -202,7 +201,7 @@ impl Namespace {
         }
     }
 
-    /// Checks the command and takes it into effect.
+    /// Checks the command and applies it.
     ///
     /// # Errors
     /// As [`Namespace::check`]; nothing has changed then.

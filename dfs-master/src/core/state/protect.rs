@@ -89,7 +89,8 @@ pub struct NewSnapshot {
     pub writable: Vec<ChunkId>,
     /// The clients whose buffered writes it may lack.
     pub unresponsive: Vec<String>,
-    /// The user who is charged, while the leader prepares it. The log has it in [`ProtectCommand::CreateUserSnapshot`].
+    /// The user to charge, while the leader prepares the snapshot. The log has it in
+    /// [`ProtectCommand::CreateUserSnapshot`].
     #[serde(skip)]
     pub creator: u32,
 }

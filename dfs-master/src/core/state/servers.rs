@@ -11,7 +11,7 @@ use dfs_proto::meta::{ServerAddr, Servers};
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
-/// What a registration says that must outlive this master's process.
+/// The parts of a registration that must survive a master restart.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ServerInfo {
     pub id: ServerId,
@@ -30,21 +30,21 @@ pub struct ServerInfo {
 pub struct Server {
     pub num: ServerNum,
     pub info: ServerInfo,
-    /// Every chunk that the map put there when this boot began was recovered or confirmed since: with
-    /// the same boot, an inventory that matches the map is then proof enough after a master's restart.
+    /// Every chunk that the map assigned to the server when this incarnation began has since been recovered or
+    /// confirmed. After a master restart, a matching inventory from the same incarnation is then sufficient proof.
     pub settled: bool,
-    /// An operator wants it empty: it gets no new replica, and those that it has go elsewhere.
+    /// An operator is draining the server. It gets no new replicas, and its existing ones are moved.
     pub draining: bool,
 }
 
 impl Server {
-    /// The value of a label.
+    /// Returns the value of a label.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         self.info.labels.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// The host that it is on. Servers without a label of their own are told apart by where they are reached.
+    /// Returns the server's host: its `host` label, or else the host part of its address.
     #[must_use]
     pub fn host(&self) -> String {
         let by_address = || self.info.tcp.rsplit_once(':').map(|(host, _)| host);
@@ -52,10 +52,10 @@ impl Server {
     }
 }
 
-/// A server is away for a while on purpose.
+/// A planned, temporary outage of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Maintenance {
-    /// When an operator said so, by the time of day of the leader of then.
+    /// The start of the maintenance, by the wall clock of the leader at that time.
     pub since: Timespec,
     pub for_ms: u64,
 }
@@ -69,7 +69,7 @@ pub struct Registry {
     /// Removed servers, and whether each stays drained if it returns. All of them are draining.
     removed: BTreeMap<ServerNum, bool>,
     last: ServerNum,
-    /// Raised by every change.
+    /// Incremented by every registration.
     epoch: u64,
 }
 
@@ -103,19 +103,19 @@ impl Registry {
         self.epoch
     }
 
-    /// The last number given.
+    /// Returns the last server number allocated.
     #[must_use]
     pub fn last(&self) -> ServerNum {
         self.last
     }
 
-    /// Whether every number is taken.
+    /// Returns whether all server numbers are allocated.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.last.0 == u16::MAX
     }
 
-    /// Takes a registration in. `None` when numbers ran out.
+    /// Records a registration and returns the server's number, or `None` if the numbers have run out.
     pub fn register(&mut self, info: ServerInfo) -> Option<ServerNum> {
         let num = match self.by_id.get(&info.id) {
             Some(num) => *num,
@@ -137,14 +137,14 @@ impl Registry {
         }
     }
 
-    /// Whether there is such a server.
+    /// Starts or stops draining a server. Returns whether the server exists.
     pub fn drain(&mut self, num: ServerNum, drain: bool) -> bool {
         if let Some(stays_drained) = self.removed.get_mut(&num) {
             *stays_drained = drain;
             return true;
         }
         if drain {
-            // What it has goes elsewhere now: nothing is kept for its return.
+            // Draining ends a maintenance, because the replicas move now instead of waiting for the server's return.
             self.maintained.remove(&num);
         }
         let server = self.list.get_mut(&num);
@@ -181,7 +181,7 @@ impl Registry {
         self.removed.insert(num, stays_drained);
     }
 
-    /// Begins, changes or ends a maintenance. Whether there is such a server.
+    /// Begins, changes or ends a maintenance. Returns whether the server exists.
     pub fn maintain(&mut self, num: ServerNum, maintenance: Option<Maintenance>) -> bool {
         match maintenance {
             Some(maintenance) if self.list.contains_key(&num) => {
@@ -202,13 +202,13 @@ impl Registry {
         self.maintained.iter().map(|(num, maintenance)| (*num, *maintenance))
     }
 
-    /// The directory as clients get it.
+    /// Returns the server directory for clients.
     #[must_use]
     pub fn directory(&self) -> Servers {
         Servers { epoch: self.epoch, list: self.iter().map(address).collect() }
     }
 
-    /// Puts back what a checkpoint held.
+    /// Restores a server from a checkpoint.
     pub(crate) fn restore(&mut self, server: Server) {
         self.last = self.last.max(server.num);
         self.by_id.insert(server.info.id, server.num);
@@ -224,7 +224,7 @@ impl Registry {
     }
 }
 
-/// How to reach a server.
+/// Returns the server's addresses.
 #[must_use]
 pub fn address(server: &Server) -> ServerAddr {
     ServerAddr {

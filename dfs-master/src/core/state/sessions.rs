@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Answer, Origin};
 
-/// How far a request id may lie above the lowest unanswered one: the most answers kept for a session. A change can wait for a
-/// mount that is dead for as long as a promise holds, and the session's other changes go on meanwhile.
+/// The size of a session's reply cache, and thus how far a request id may exceed the lowest one without a reply. It is
+/// large because a change can wait a full metadata lease for a dead client while the session's other changes continue.
 pub const KEPT_MAX: u64 = 1 << 16;
 
 /// A session.
@@ -20,24 +20,24 @@ pub const KEPT_MAX: u64 = 1 << 16;
 pub struct Session {
     pub name: String,
     pub os_boot: OsBootId,
-    /// Everything below has arrived at the client.
+    /// The client has received the replies to all lower request ids.
     done: RequestId,
     kept: BTreeMap<RequestId, Answer>,
 }
 
-/// What is known of a request id.
+/// The result of looking up a request id in the reply cache.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Known<'a> {
-    /// Not seen: it may take effect.
+    /// The request has not been applied, so it may take effect.
     New,
-    /// Its answer.
+    /// The request's cached result.
     Answered(&'a Answer),
-    /// The client had its answer: a copy that was late.
+    /// The client has already received the reply, so this is a late duplicate.
     Over,
 }
 
 impl Session {
-    /// What became of a request.
+    /// Looks up a request in the reply cache.
     #[must_use]
     pub fn known(&self, rid: RequestId) -> Known<'_> {
         match self.kept.get(&rid) {
@@ -47,19 +47,19 @@ impl Session {
         }
     }
 
-    /// Whether it was opened by that client.
+    /// Returns whether this client opened the session.
     #[must_use]
     pub fn is_of(&self, name: &str, os_boot: OsBootId) -> bool {
         (self.name.as_str(), self.os_boot) == (name, os_boot)
     }
 
-    /// How many answers are kept.
+    /// Returns the number of cached replies.
     #[must_use]
     pub fn kept_len(&self) -> usize {
         self.kept.len()
     }
 
-    /// Whether an answer is kept that the client has: no record leaves one.
+    /// Returns whether the cache holds a reply that the client has acknowledged. Applying records never causes that.
     #[must_use]
     pub fn keeps_arrived(&self) -> bool {
         self.kept.first_key_value().is_some_and(|(rid, _)| *rid < self.done)
@@ -80,7 +80,7 @@ impl Session {
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
     table: BTreeMap<SessionId, Arc<Session>>,
-    /// The last id given.
+    /// The last session id allocated.
     last: SessionId,
 }
 
@@ -104,7 +104,7 @@ impl Sessions {
         self.table.iter().map(|(id, session)| (*id, session.as_ref()))
     }
 
-    /// The last id given.
+    /// Returns the last session id allocated.
     #[must_use]
     pub fn last(&self) -> SessionId {
         self.last
@@ -117,19 +117,19 @@ impl Sessions {
         self.last
     }
 
-    /// Whether there was one.
+    /// Ends a session. Returns whether it existed.
     pub fn end(&mut self, id: SessionId) -> bool {
         self.table.remove(&id).is_some()
     }
 
-    /// Keeps an answer, if the session still lives.
+    /// Caches a result if its session still exists.
     pub fn keep(&mut self, origin: &Origin, answer: &Answer) {
         if let Some(session) = self.table.get_mut(&origin.session) {
             Arc::make_mut(session).keep(origin, answer.clone());
         }
     }
 
-    /// Puts back what a checkpoint held.
+    /// Restores a session from a checkpoint.
     pub(crate) fn restore(&mut self, id: SessionId, session: Session) {
         self.table.insert(id, Arc::new(session));
     }

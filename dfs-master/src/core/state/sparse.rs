@@ -1,5 +1,5 @@
 //! Maintains the block counts of sparse files. Only chunk servers know a chunk's holes, and report the count
-//! at finalization. The log records it if it differs from what the file size implies. Quotas use the counts.
+//! at finalization. The log records it if it differs from the count that the file size implies. Quotas use the counts.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;
@@ -19,10 +19,11 @@ impl State {
         Answer::Done
     }
 
-    /// The chunk's places that have another entry than they should, each with the right one.
+    /// Returns the chunk's slots whose block count is wrong, each with the correct entry.
     pub(crate) fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
         let meta = self.chunks.get(count.chunk).filter(|meta| meta.open_num == count.open_num);
-        // tar takes a file without blocks for zeros, unread; and a chunk that a recovery opened is written without a record.
+        // Count at least one block. tar treats a file without blocks as zeros and does not read it, and a chunk that a
+        // recovery has reopened can be written without a log record.
         let blocks = count.blocks.clamp(1, self.ns.chunk_size().blocks());
         let wrong = |place: Pointer| {
             // The slot may have this chunk only in a snapshot.
@@ -37,8 +38,8 @@ impl State {
         meta.map_or(Vec::new(), |meta| meta.pointers().filter_map(wrong).collect())
     }
 
-    /// Before a command is applied: the closed chunk that its file ends in, if the file may grow. What it gains there are holes, and
-    /// no close will say so.
+    /// Returns the block count of the file's last chunk if that is finalized and `command` would grow the file. Call it
+    /// before applying the command. The chunk gains only holes, and no finalization will report them.
     pub(crate) fn outgrown_by(&self, command: &Command) -> Option<BlockCount> {
         let (ino, new_size) = size_set_by(command)?;
         let size = self.ns.file(ino).ok()?.size;

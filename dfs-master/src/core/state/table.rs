@@ -43,7 +43,7 @@ impl<T: Clone> Page for SlotPage<T> {
     }
 }
 
-/// Where slot `slot` is, or would be put, among the entries of a page whose used slots are `used`.
+/// Returns the position that `slot` has, or would have, among the entries of a page with the bitmap `used`.
 pub(crate) fn rank(used: u64, slot: u32) -> usize {
     let below = used & ((1_u64 << slot) - 1);
     // At most 64.
@@ -51,13 +51,13 @@ pub(crate) fn rank(used: u64, slot: u32) -> usize {
 }
 
 impl<T: Clone> CowTable<T> {
-    /// An empty table.
+    /// Creates an empty table.
     #[must_use]
     pub fn new() -> CowTable<T> {
         CowTable::default()
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.len
@@ -82,9 +82,9 @@ impl<T: Clone> CowTable<T> {
         page.slots.get(rank(page.used, slot))
     }
 
-    /// The entry for changing; its page is copied first if a clone of the table shares it.
+    /// Returns a mutable entry. Copies its page first if a clone of the table shares it.
     pub fn get_mut(&mut self, id: u64) -> Option<&mut T> {
-        // Looked up for reading first, so that a miss copies nothing.
+        // Check first, so that a miss copies nothing.
         if !self.contains(id) {
             return None;
         }
@@ -93,7 +93,7 @@ impl<T: Clone> CowTable<T> {
         page.slots.get_mut(at)
     }
 
-    /// Puts an entry; gives back the one that it replaces.
+    /// Inserts an entry, and returns the one that it replaces.
     pub fn insert(&mut self, id: u64, value: T) -> Option<T> {
         let (page, slot) = self.tree.page_or_new(id);
         let at = rank(page.used, slot);
@@ -101,7 +101,7 @@ impl<T: Clone> CowTable<T> {
             return page.slots.get_mut(at).map(|old| std::mem::replace(old, value));
         }
         if page.slots.len() == page.slots.capacity() {
-            // Pages of a dense table end full; a sparse one should not pay for 64.
+            // Grow gradually: a dense table fills its pages, but a sparse one should not pay for 64 slots.
             page.slots.reserve_exact(page.slots.len().clamp(1, PAGE_SLOTS / 4));
         }
         page.slots.insert(at, value);
@@ -110,7 +110,7 @@ impl<T: Clone> CowTable<T> {
         None
     }
 
-    /// Takes an entry out.
+    /// Removes an entry.
     pub fn remove(&mut self, id: u64) -> Option<T> {
         if !self.contains(id) {
             return None;
@@ -128,12 +128,12 @@ impl<T: Clone> CowTable<T> {
         Some(old)
     }
 
-    /// All entries by rising id.
+    /// Returns all entries in id order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.iter_from(0)
     }
 
-    /// The entries from `id` on, by rising id.
+    /// Returns the entries from `id` on, in id order.
     pub fn iter_from(&self, id: u64) -> impl Iterator<Item = (u64, &T)> {
         self.tree.pages_from(id).flat_map(move |(base, page)| {
             ids_of(base, page.used).zip(&page.slots).skip_while(move |(at, _)| *at < id)
@@ -141,7 +141,7 @@ impl<T: Clone> CowTable<T> {
     }
 }
 
-/// The ids of a page that begins at `base`, by rising id.
+/// Returns the used ids of the page that starts at `base`, in order.
 pub(crate) fn ids_of(base: u64, used: u64) -> impl Iterator<Item = u64> {
     let mut rest = used;
     std::iter::from_fn(move || {

@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use super::table::CowTable;
 
-/// One chunk's end.
+/// The record of a chunk's deletion.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Tombstone {
-    /// The record that took the chunk away.
+    /// The log record that deleted the chunk.
     pub index: LogIndex,
-    /// When that was, in seconds of the master's time of day.
+    /// The time of the deletion, in seconds on the master's wall clock.
     pub sec: i64,
     pub version: ChunkVersion,
-    /// Its members and learners then; none when it is done.
+    /// The chunk's members and learners at that time. Empty once `done` is set.
     pub servers: Box<[ServerNum]>,
-    /// Every one of them said that its file is gone.
+    /// All of those servers have confirmed that their replica is deleted.
     pub done: bool,
 }
 
@@ -48,7 +48,7 @@ impl Tombstones {
         self.table.insert(chunk.0, tombstone);
     }
 
-    /// Notes that no server named has a replica any more.
+    /// Records that all listed servers have deleted their replicas.
     pub fn finish(&mut self, chunk: ChunkId) {
         if let Some(tombstone) = self.table.get_mut(chunk.0) {
             (tombstone.done, tombstone.servers) = (true, Box::default());
@@ -59,7 +59,7 @@ impl Tombstones {
         self.table.remove(chunk.0);
     }
 
-    /// The tombstones from `from` on, by rising chunk id.
+    /// Returns the tombstones from `from` on, in chunk id order.
     pub fn iter_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, &Tombstone)> {
         self.table.iter_from(from.0).map(|(id, tombstone)| (ChunkId(id), tombstone))
     }

@@ -8,7 +8,7 @@ use super::writer::{Temp, WRITEBACK_STEP};
 use super::{CheckpointError, CheckpointReader, CheckpointStore, DIR, TEMP, path};
 use crate::wal::entry::EntryId;
 
-/// A checkpoint being received. Dropped before [`Download::publish`], it leaves nothing.
+/// A checkpoint being received. Dropping it before [`Download::publish`] removes the file.
 #[derive(Debug)]
 pub struct Download<D: Disk> {
     store: CheckpointStore<D>,
@@ -23,7 +23,7 @@ impl<D: Disk> CheckpointStore<D> {
     /// Begins to receive the checkpoint at `id`.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn download(&self, id: EntryId) -> Result<Download<D>, CheckpointError> {
         let path = format!("{DIR}/fetching{TEMP}");
         let io = |source| CheckpointError::Io { path: path.clone(), source };
@@ -44,7 +44,7 @@ impl<D: Disk> Download<D> {
     }
 
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
         let io = |source| CheckpointError::Io { path: self.temp.path.clone(), source };
         self.file.write_at(&[IoSlice::new(bytes)], self.len).map_err(io)?;
@@ -59,7 +59,7 @@ impl<D: Disk> Download<D> {
     /// Syncs the file and opens it. Read all of its blocks before [`Download::publish`].
     ///
     /// # Errors
-    /// The failing call's, or `Damaged` if it is another checkpoint.
+    /// `Damaged` if the file is not the offered checkpoint, or an I/O error.
     pub fn read_back(&self) -> Result<CheckpointReader<D>, CheckpointError> {
         let path = self.temp.path.clone();
         self.file.sync_data().map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
@@ -75,10 +75,10 @@ impl<D: Disk> Download<D> {
         Ok(reader)
     }
 
-    /// Gives the file its name. From then on a restart continues from it, whatever the log contains.
+    /// Renames the file to its final name. From then on a restart continues from it, regardless of the log's contents.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn publish(mut self) -> Result<(), CheckpointError> {
         let path = path(self.id.index);
         let io = |source| CheckpointError::Io { path: path.clone(), source };

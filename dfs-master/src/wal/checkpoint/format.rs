@@ -14,8 +14,8 @@
 //! | 19..24 | zero |
 //! | 24.. | payload |
 //!
-//! The footer's payload: how many blocks u64, how many payload bytes u64, a chain over the blocks' CRCs u32
-//! (each link the CRC32C of the chain so far and the block's CRC, from 0), zero u32.
+//! The footer's payload: block count u64, total payload bytes u64, a chain over the blocks' CRCs u32, zero u32. The
+//! chain starts at 0, and each link is the CRC32C of the previous link and the block's CRC.
 
 use dfs_proto::checksum::{crc32c, crc32c_of_two};
 use dfs_proto::ids::{ClusterId, Generation};
@@ -27,13 +27,13 @@ use super::{BLOCK_MAX, CheckpointMeta};
 
 const MAGIC: &[u8; 8] = b"dfs-snp\n";
 const FORMAT: u32 = 1;
-/// Bytes of the header before its body.
+/// The length of the header before its body.
 pub(super) const PREFIX_LEN: usize = 24;
-/// Longest body: seven masters and a hundred sections take 600 bytes.
+/// The maximum length of the body. Seven masters and a hundred sections take 600 bytes.
 pub(super) const BODY_MAX: usize = 64 << 10;
-/// Bytes of a block before its payload.
+/// The length of a block header.
 pub(super) const HEAD_LEN: usize = 24;
-/// Bytes of the footer's payload.
+/// The length of the footer's payload.
 pub(super) const FOOTER_LEN: usize = 24;
 
 const KIND_BLOCK: u8 = 1;
@@ -46,7 +46,7 @@ pub struct Section {
     pub version: u16,
 }
 
-/// The header's body, format 1. Fields are only ever added under a new format.
+/// The header's body in format 1. Adding a field requires a new format.
 #[derive(Serialize, Deserialize)]
 struct Body {
     cluster: ClusterId,
@@ -56,7 +56,7 @@ struct Body {
     sections: Vec<Section>,
 }
 
-/// Why bytes are no header of ours.
+/// Why a checkpoint header is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BadHeader {
     Damaged,
@@ -64,7 +64,7 @@ pub(super) enum BadHeader {
     Newer(u32),
 }
 
-/// The header's bytes, and what every block's checksum begins with.
+/// Returns the encoded header and its CRC, which seeds every block's checksum.
 pub(super) fn encode_header(
     cluster: ClusterId,
     meta: &CheckpointMeta,
@@ -83,13 +83,13 @@ pub(super) fn encode_header(
     Ok((out, crc))
 }
 
-/// How long the body is, if `prefix` is to be believed so far.
+/// Returns the body length in `prefix` if the magic and the length are plausible. The checksum is not verified yet.
 pub(super) fn body_len(prefix: &[u8]) -> Option<usize> {
     let len = usize::try_from(u32_at(prefix, 16)).ok()?;
     (&prefix[..8] == MAGIC && len <= BODY_MAX).then_some(len)
 }
 
-/// The meta data and the seed of a whole header.
+/// Verifies a complete header, and returns its metadata and the checksum seed.
 pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(CheckpointMeta, u32), BadHeader> {
     let crc = u32_at(bytes, 12);
     if crc32c_of_two(&bytes[..12], &bytes[16..]).0 != crc {
@@ -110,7 +110,7 @@ pub(super) fn decode_header(bytes: &[u8], cluster: ClusterId) -> Result<(Checkpo
     Ok((CheckpointMeta { id, conf, generation, sections }, crc))
 }
 
-/// What a head says of the payload behind it.
+/// The header of a block or of the footer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Head {
     pub(super) len: usize,
@@ -121,7 +121,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// The head of `payload`.
+    /// Encodes the header for `payload`.
     pub(super) fn encode(
         seed: u32,
         number: u64,
@@ -139,7 +139,7 @@ impl Head {
         out
     }
 
-    /// Reads a head; whether to believe it, [`Head::covers`] says.
+    /// Decodes a header. Do not trust it until [`Head::covers`] has verified the checksum.
     pub(super) fn decode(bytes: &[u8; HEAD_LEN]) -> Option<Head> {
         let len = usize::try_from(u32_at(bytes, 0)).ok()?;
         let footer = bytes[18] == KIND_FOOTER;
@@ -155,7 +155,7 @@ impl Head {
         })
     }
 
-    /// Does the checksum of head and payload match?
+    /// Returns whether the checksum matches the header and the payload.
     pub(super) fn covers(&self, seed: u32, bytes: &[u8; HEAD_LEN], payload: &[u8]) -> bool {
         checksum(seed, bytes, payload) == self.crc
     }
@@ -169,7 +169,7 @@ fn checksum(seed: u32, head: &[u8; HEAD_LEN], payload: &[u8]) -> u32 {
     crc32c_of_two(&first, payload).0
 }
 
-/// What the footer counts: it tells a file cut between two blocks from a whole one.
+/// The totals in the footer. They detect a file that was truncated between two blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Totals {
     pub(super) blocks: u64,
@@ -188,7 +188,7 @@ impl Totals {
         self.chain = crc32c(&both).0;
     }
 
-    /// The footer's payload.
+    /// Encodes the footer's payload.
     pub(super) fn encode(&self) -> [u8; FOOTER_LEN] {
         let mut out = [0; FOOTER_LEN];
         out[..8].copy_from_slice(&self.blocks.to_le_bytes());

@@ -63,16 +63,16 @@ impl<D: Disk> CheckpointReader<D> {
         Ok(CheckpointReader { path, file, len, at, seed, meta, totals: Totals::default(), ended: false })
     }
 
-    /// What the checkpoint is of.
+    /// Returns the metadata from the checkpoint's header.
     #[must_use]
     pub fn meta(&self) -> &CheckpointMeta {
         &self.meta
     }
 
-    /// The next block; `None` behind the last, once the footer has confirmed that it was the last.
+    /// Returns the next block, or `None` once the footer has confirmed that all blocks were read.
     ///
     /// # Errors
-    /// `Damaged` with the offset; what was read before is then of no use.
+    /// `Damaged` with the offset. The caller must then discard the blocks that it has read.
     pub fn next_block(&mut self) -> Result<Option<Block>, CheckpointError> {
         if self.ended {
             return Ok(None);
@@ -97,7 +97,7 @@ impl<D: Disk> CheckpointReader<D> {
         Ok(Some(Block { section: head.section, bytes: payload }))
     }
 
-    /// Is there a footer where the file ends?
+    /// Checks that the file ends with a footer.
     pub(super) fn check_footer(&self) -> Result<(), CheckpointError> {
         let from = self.len.saturating_sub((HEAD_LEN + FOOTER_LEN) as u64);
         let (head, _) = self.read_part(from.max(self.at))?;
@@ -111,7 +111,7 @@ impl<D: Disk> CheckpointReader<D> {
             return Err(self.damaged(at, "truncated before the footer"));
         }
         let head = Head::decode(&bytes).ok_or_else(|| self.damaged(at, "invalid block header"))?;
-        // The length is not verified yet, so only the file's size may justify the allocation.
+        // The length is not verified yet, so bound the allocation by the file's size.
         if at + (HEAD_LEN + head.len) as u64 > self.len {
             return Err(self.damaged(at, "truncated block"));
         }

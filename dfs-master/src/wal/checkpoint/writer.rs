@@ -7,30 +7,29 @@ use dfs_disk::{Disk, DiskFile, Open};
 use super::format::{self, Head, Totals};
 use super::{BLOCK_MAX, CheckpointError, CheckpointMeta, CheckpointStore, DIR, TEMP, path};
 
-/// Written bytes are handed to the device in steps of this size: one sync of gigabytes at the end would
-/// stall the log's own.
+/// Writeback starts each time this many bytes have been written. A single sync of gigabytes at the end would stall the
+/// log's syncs.
 pub(super) const WRITEBACK_STEP: u64 = 8 << 20;
 
-/// The name of a file that is no checkpoint yet. The file goes with this: what came to nothing must not take the room that
-/// the log needs.
+/// Removes an unfinished checkpoint file on drop, so that it does not take disk space that the log needs.
 #[derive(Debug)]
 pub(super) struct Temp<D: Disk> {
     pub(super) disk: D,
     pub(super) path: String,
-    /// Until the file has its own name.
+    /// True until the file is renamed to its final name.
     pub(super) is_there: bool,
 }
 
 impl<D: Disk> Drop for Temp<D> {
     fn drop(&mut self) {
         if self.is_there {
-            // What can't be removed now is at the next start.
+            // If this fails, the next startup removes the file.
             self.disk.remove(&self.path).unwrap_or_default();
         }
     }
 }
 
-/// A checkpoint being written. Dropped before it is finished, it leaves nothing.
+/// A checkpoint being written. Dropping it before it is finished removes the file.
 #[derive(Debug)]
 pub struct CheckpointWriter<D: Disk> {
     store: CheckpointStore<D>,
@@ -65,10 +64,10 @@ impl<D: Disk> CheckpointWriter<D> {
     /// Appends a block of `section`.
     ///
     /// # Errors
-    /// The failing call's. Drop the writer then, and the file goes; the next checkpoint begins anew.
+    /// If a write fails. Drop the writer then, which removes the file. The next checkpoint starts from the beginning.
     ///
     /// # Panics
-    /// When the block is over [`BLOCK_MAX`] or of a section that was not declared.
+    /// If the block exceeds [`BLOCK_MAX`] or its section was not declared.
     pub fn block(&mut self, section: u16, payload: &[u8]) -> Result<(), CheckpointError> {
         assert!(payload.len() <= BLOCK_MAX, "a checkpoint block of {} bytes", payload.len());
         assert!(self.meta.sections.iter().any(|s| s.id == section), "undeclared section {section}");
@@ -89,11 +88,11 @@ impl<D: Disk> CheckpointWriter<D> {
         Ok(())
     }
 
-    /// Makes the checkpoint one: footer, sync, name, directory sync, and all of it read back. Then
-    /// [`CheckpointStore::prune`] may run.
+    /// Writes the footer, syncs and renames the file, syncs the directory, and verifies the file by reading it back.
+    /// Afterwards [`CheckpointStore::prune`] may run.
     ///
     /// # Errors
-    /// The failing call's, or what the reading back found: the file is removed then.
+    /// If a disk operation or the verification fails. A file that fails verification is removed.
     pub fn finish(mut self) -> Result<CheckpointMeta, CheckpointError> {
         let footer = self.totals.encode();
         let head = Head::encode(self.seed, self.totals.blocks, 0, true, &footer);

@@ -11,20 +11,20 @@ use super::super::identity::IdentityError;
 use super::super::order::Disorder;
 use super::super::record::Fault;
 
-/// What helps when this directory's own files don't: in every text that is about lost ones.
+/// The remedy that every message about lost files offers.
 const FROM_SERVERS: &str = "restore from the chunk servers' log mirrors with `dfs recover --from-servers` \
      (docs/guide/disaster-recovery.md)";
 
-/// Who says that a damaged record was durable.
+/// The record or segment header that proves a corrupt record was durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Witness {
     pub segment: String,
     pub offset: u64,
-    /// Everything up to this record was durable, it says.
+    /// The witness proves all records up to this one durable.
     pub durable: RecordNum,
 }
 
-/// A record that was durable and is not there any more.
+/// A record that was durable and is now corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
     pub segment: String,
@@ -34,7 +34,7 @@ pub struct Damage {
     /// The last entry before the damage.
     pub last: LogIndex,
     pub witness: Witness,
-    /// Whole records found behind the damage.
+    /// The number of intact records after the damage.
     pub later_records: u64,
     pub(super) used_to: u64,
 }
@@ -54,7 +54,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Why there is no starting from this log.
+/// Why the master cannot start from this log.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error("the directory is in use by another process")]
@@ -107,7 +107,7 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    /// Adds to a gap in the log why no checkpoint covers it.
+    /// Adds to a `Missing` error the reasons why checkpoints that might cover the gap were skipped.
     pub(super) fn with_skipped(mut self, passed_over: &[(LogIndex, CheckpointError)]) -> RecoverError {
         if let RecoverError::Missing { skipped, .. } = &mut self {
             let texts: Vec<String> = passed_over.iter().map(|(_, why)| why.to_string()).collect();

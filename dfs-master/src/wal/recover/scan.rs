@@ -16,15 +16,15 @@ use super::super::segment::{self, BadHeader, Header};
 use super::super::writer::Known;
 use super::error::{Damage, RecoverError, Witness};
 
-/// What is known of the segments, and after the walk of their records.
+/// The log's segments and, after [`Scan::walk`], the state of their records.
 #[derive(Debug)]
 pub(super) struct Scan {
     cluster: ClusterId,
-    /// Names, oldest first, and what the files say of themselves.
+    /// Each segment's first record according to its file name, oldest first. `headers` has the same order.
     pub(super) firsts: Vec<RecordNum>,
     headers: Vec<Option<Header>>,
     pub(super) known: Vec<Known>,
-    /// The first segment that was walked, and where the records end in each from there.
+    /// The first segment that was walked. `ends` holds the end of the records in each segment from there on.
     pub(super) start: usize,
     pub(super) ends: Vec<u64>,
     pub(super) shape: Shape,
@@ -33,11 +33,11 @@ pub(super) struct Scan {
     at_base: Option<EntryId>,
     /// The checkpoint has replaced all entries.
     pub(super) is_void: bool,
-    /// Records that no other says were durable, in their order: the last ones.
+    /// The records at the end of the log that no later record proves durable, in order.
     unvouched: VecDeque<Unvouched>,
 }
 
-/// Where a record is for which none vouches.
+/// The location of a record that is not proven durable.
 #[derive(Clone, Copy, Debug)]
 struct Unvouched {
     record: RecordNum,
@@ -45,21 +45,21 @@ struct Unvouched {
     offset: u64,
 }
 
-/// Where the walk came to an end: the first record that is due and not there.
+/// The location of the first missing or invalid record, at which the walk stopped.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stop {
     pub(super) segment: usize,
-    /// 0 when it is the segment's header that is bad.
+    /// 0 if the segment's header is corrupt.
     pub(super) offset: u64,
     /// `None` when the last segment ends in zeros.
     fault: Option<Fault>,
 }
 
-/// What the end is.
+/// The classification of the log's end.
 #[derive(Debug)]
 pub(super) enum Verdict {
     Clean,
-    /// Never durable: zeros up to `used_to` undo it.
+    /// No record proves the tail durable. Zeroing up to `used_to` removes it.
     Torn {
         dropped: u64,
         used_to: u64,
@@ -101,7 +101,7 @@ impl Scan {
         segment::path(self.firsts[segment])
     }
 
-    /// The last segment before whose start there is no entry after `after`.
+    /// Returns the last segment that starts early enough to reach all entries after `after`.
     pub(super) fn start_for(&self, after: LogIndex) -> Result<usize, RecoverError> {
         let begins_by = |header: &Option<Header>| header.is_some_and(|h| h.before.index <= after);
         if let Some(start) = self.headers.iter().rposition(begins_by) {
@@ -117,7 +117,7 @@ impl Scan {
         }
     }
 
-    /// Reads every record from segment `start` on, up to the first that is not as it must be.
+    /// Reads every record from segment `start` on, and stops at the first missing or invalid one.
     pub(super) fn walk<D: Disk>(
         &mut self,
         disk: &D,
@@ -161,7 +161,7 @@ impl Scan {
         Err(RecoverError::Empty)
     }
 
-    /// Reads one segment's records; where and why it ended.
+    /// Reads one segment's records. Returns the offset at which they end, and the fault there, if any.
     fn walk_segment<D: Disk>(
         &mut self,
         disk: &D,
@@ -182,7 +182,7 @@ impl Scan {
                 Decoded::Bad(fault) => return Ok((offset, Some(fault))),
                 Decoded::Record(stored, _) => stored,
             };
-            // A record cannot vouch for itself, so such a one is no record of ours either.
+            // A record cannot prove itself durable, so one that claims to is invalid too.
             if stored.num != due || stored.durable >= due {
                 return Ok((offset, Some(Fault::Misplaced { found: stored.num, due })));
             }
@@ -199,8 +199,8 @@ impl Scan {
         }
     }
 
-    /// The bytes of a segment that hold records for which none vouches; its header is among them if all do. What lies
-    /// before the first segment that was walked was durable before the checkpoint was begun.
+    /// Returns the byte range of a segment's records that are not proven durable. If that is all of them, the range
+    /// includes the header. Segments before the first walked one were durable before the checkpoint began.
     pub(super) fn unvouched(&self, segment: usize) -> Option<Range<u64>> {
         let first = self.unvouched.front().filter(|first| first.segment <= segment)?;
         let end = *self.ends.get(segment.checked_sub(self.start)?)?;
@@ -221,7 +221,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Damage or a torn tail: looks at everything behind the stop for a record that vouches for it.
+    /// Distinguishes corruption from a torn tail. It is corruption if a record or segment header after `stop` proves
+    /// that the expected record was durable.
     pub(super) fn judge<D: Disk>(&self, disk: &D, stop: &Stop) -> Result<Verdict, RecoverError> {
         let due = self.shape.record.next();
         let (mut dropped, mut used_to, mut witness) = (0, stop.offset, None::<Witness>);
@@ -256,7 +257,7 @@ impl Scan {
         }
     }
 
-    /// Forgets the segments from `keep` on and returns them.
+    /// Removes the segments from `keep` on from the scan, and returns them.
     pub(super) fn drop_from(&mut self, keep: usize) -> Vec<RecordNum> {
         self.headers.truncate(keep);
         self.known.truncate(keep);
@@ -273,7 +274,7 @@ impl Scan {
         }
     }
 
-    /// The log must continue the checkpoint, and agree with it on the entry that it ends with.
+    /// Checks that the log continues from the checkpoint and agrees with it on the checkpoint's last entry.
     pub(super) fn check_against(&self, base: &EntryId) -> Result<(), RecoverError> {
         if self.shape.floor > base.index {
             let have = LogIndex(self.shape.floor.0 + 1);
@@ -295,7 +296,7 @@ fn vouch(witness: &mut Option<Witness>, path: &str, claim: Option<(u64, RecordNu
     }
 }
 
-/// The segment's header; `None` when it is damaged, which the walk judges.
+/// Reads a segment's header. Returns `None` if it is corrupt, and leaves the consequences to the walk.
 fn read_header<D: Disk>(
     disk: &D,
     cluster: ClusterId,

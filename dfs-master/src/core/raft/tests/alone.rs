@@ -1,4 +1,4 @@
-//! A group of one.
+//! Tests of a sole voter.
 
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};
@@ -8,7 +8,7 @@ use crate::wal::entry::{EntryId, EntryKind, HardState, LogEntry, NodeId};
 
 const ME: NodeId = NodeId(1);
 
-/// A sole voter that leads, with its election persisted and committed.
+/// Returns a sole voter that leads, with its election entry persisted and committed.
 fn leader() -> RaftNode {
     let mut node = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     node.campaign();
@@ -40,7 +40,7 @@ fn an_election_then_a_command() {
     let id = node.propose(&b"one"[..]).unwrap();
     assert_eq!(id, EntryId { index: LogIndex(2), term: Term(1) });
     let out = node.ready().unwrap();
-    // The commit that the election moved comes along with the next entries.
+    // The election's commit index is persisted with the next entries.
     assert_eq!(out.hard_state.map(|state| state.commit), Some(LogIndex(1)));
     assert_eq!(data(&out.entries), [b"one"]);
     assert!(node.ready().is_none() && node.committed().is_empty());
@@ -63,7 +63,7 @@ fn the_next_batch_gathers_while_one_is_persisted() {
     node.propose(&b"d"[..]).unwrap();
     node.on_persisted(first.number);
     assert_eq!(data(&node.committed()), [b"a"]);
-    // What came before the report and what comes after it leave in one batch.
+    // Proposals from before and after the report go into one batch.
     node.propose(&b"e"[..]).unwrap();
     let third = node.ready().unwrap();
     assert_eq!(data(&third.entries), [b"d", b"e"]);
@@ -95,7 +95,7 @@ fn a_restart_hands_out_what_was_recovered() {
     node.on_persisted(out.number);
     assert_eq!(node.committed().len(), 1);
 
-    // All of it applied already: the node starts from the last entry.
+    // If all entries are already applied, the node starts from the last one.
     let applied = RaftStart { base: entry(13, 3).id(), entries: Vec::new(), ..start.clone() };
     let mut node = RaftNode::new(ME, applied).unwrap();
     assert!(node.committed().is_empty());
@@ -126,7 +126,7 @@ fn a_leader_that_is_swamped_says_so() {
     node.propose(&b"again"[..]).unwrap();
 }
 
-/// Prints what a proposal costs, from propose to commit. Run it in release mode.
+/// Prints the time from proposal to commit. Run it in release mode.
 #[test]
 #[ignore = "a measurement"]
 #[expect(clippy::disallowed_methods, reason = "it measures")]

@@ -1,5 +1,5 @@
-//! A group whose network loses, repeats and reorders, and whose nodes crash and forget what they had not
-//! persisted. What one node applied, every node applies: the same entry at the same index (I25).
+//! Tests of a group whose network loses, duplicates and reorders messages, and whose nodes crash and lose unpersisted
+//! state. All nodes must apply the same entry at each index (I25).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use dfs_proto::ids::LogIndex;
 use crate::core::raft::{MemberChange, RaftMessage, RaftNode, RaftStart, ReadyOut, Refused};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry, NodeId};
 
-/// What a node has on disk.
+/// A node's persisted state.
 #[derive(Clone, Debug, Default)]
 struct Disk {
     base: EntryId,
@@ -46,7 +46,7 @@ struct Member {
     id: NodeId,
     node: RaftNode,
     disk: Disk,
-    /// Handed out and not yet persisted, in order.
+    /// Batches that were taken but are not persisted yet, in order.
     pending: Vec<ReadyOut>,
 }
 
@@ -65,7 +65,7 @@ struct Group {
     rng: Rng,
     members: Vec<Member>,
     network: Vec<RaftMessage>,
-    /// What was applied at each index, by whoever was first.
+    /// The entry at each index, as recorded by the first node that applied it.
     applied: BTreeMap<u64, LogEntry>,
     proposed: u64,
     lossy: bool,
@@ -80,7 +80,7 @@ impl Group {
         Group { seed, rng, members, network: Vec::new(), applied, proposed: 0, lossy: true }
     }
 
-    /// One thing happens somewhere.
+    /// Runs one random event on a random node.
     fn step(&mut self) {
         let at = usize::try_from(self.rng.below(self.members.len() as u64)).unwrap();
         match self.rng.below(40) {
@@ -97,7 +97,7 @@ impl Group {
         self.collect(at);
     }
 
-    /// Takes what the node has to say.
+    /// Collects the node's batches and messages.
     fn collect(&mut self, at: usize) {
         let member = &mut self.members[at];
         while let Some(out) = member.node.ready() {
@@ -141,7 +141,7 @@ impl Group {
         if member.pending.is_empty() {
             return;
         }
-        // One report may cover several.
+        // One report may cover several batches.
         let upto = usize::try_from(self.rng.below(member.pending.len() as u64)).unwrap();
         let mut number = 0;
         for out in member.pending.drain(..=upto) {
@@ -165,7 +165,7 @@ impl Group {
         self.members[at] = Member::new(*id, disk.clone());
     }
 
-    /// The node takes a checkpoint of what it has applied, and forgets what came before.
+    /// Takes a checkpoint at the node's applied index, and compacts its log.
     fn checkpoint(&mut self, at: usize) {
         let member = &mut self.members[at];
         let index = member.node.applied();
@@ -178,7 +178,7 @@ impl Group {
         (member.disk.base, member.disk.conf) = (entry.id(), member.node.members().clone());
     }
 
-    /// No more faults: everybody must come to the same end.
+    /// Stops injecting faults, and checks that all nodes converge.
     fn heal(&mut self, expected: usize) {
         self.lossy = false;
         for round in 0..400 {
@@ -272,7 +272,7 @@ fn one_grows_into_three() {
     let changes = group.applied.values().filter(|entry| entry.kind == EntryKind::ConfChange).count();
     assert_eq!(changes, 4);
 
-    // Two at once, through a joint state that ends by itself.
+    // Two changes at once, through a joint configuration that ends automatically.
     let swap = [MemberChange::Remove(NodeId(3)), MemberChange::AddLearner(NodeId(4))];
     group.leader().node.propose_members(&swap).unwrap();
     assert_eq!(group.leader().node.propose_members(&swap), Err(Refused::Busy));

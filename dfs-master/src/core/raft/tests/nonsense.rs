@@ -1,4 +1,4 @@
-//! What a peer can send and must not kill us with.
+//! Tests that no message from a peer can crash the node.
 
 use bytes::Bytes;
 use dfs_disk::sim::Rng;
@@ -22,7 +22,7 @@ fn entry(index: u64, term: u64) -> LogEntry {
     }
 }
 
-/// A follower of three with entries 1..=5 of terms 1 and 2, three of them committed.
+/// Returns a follower in a group of three, with entries 1..=5 of terms 1 and 2. Three of them are committed.
 fn follower() -> RaftNode {
     let start = RaftStart {
         base: EntryId::default(),
@@ -99,7 +99,7 @@ fn each_kind_of_nonsense_has_a_name() {
         assert_eq!(node.step(message.clone()), Err(expected), "{message:?}");
         assert!(node.ready().is_none());
     }
-    // A leader that would count on an answer to what it never wrote.
+    // A leader must reject an acknowledgement of entries that it never wrote.
     let mut leader = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     leader.campaign();
     let answer =
@@ -121,7 +121,7 @@ const KINDS: [MessageKind; 10] = [
     MessageKind::RequestPreVoteResponse,
 ];
 
-/// A message whose numbers are near those that matter.
+/// Returns a random message whose numbers are mostly close to the node's.
 fn random(rng: &mut Rng) -> RaftMessage {
     let small = |rng: &mut Rng| if rng.below(20) == 0 { rng.bits() } else { rng.below(9) };
     let kind = KINDS[usize::try_from(rng.below(KINDS.len() as u64)).unwrap()];

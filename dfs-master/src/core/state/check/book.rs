@@ -8,30 +8,30 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use crate::core::state::namespace::{Namespace, Totals};
 use crate::core::state::table::CowTable;
 
-/// Findings kept until somebody takes them; a state that is worse than this needs no longer list.
+/// The maximum number of buffered findings. Further ones are only counted.
 const FOUND_MAX: usize = 10_000;
-/// Inodes whose path is told: finding one searches every directory on the way.
+/// The maximum number of findings that include a path. Resolving a path searches every directory on it.
 const PATHS_MAX: u32 = 32;
-/// Directories on the way that are searched for it.
+/// The maximum depth to which a path is resolved.
 const DEPTH_MAX: usize = 64;
 
-/// How an inode stands in the tree, as far as is known.
+/// Whether a directory is known to be reachable from the root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Reached {
     #[default]
     Unknown,
-    /// On the way that is being followed.
+    /// On the path that is being followed.
     OnWay,
     Yes,
     No,
 }
 
-/// What directories' entries say of an inode.
+/// Facts about an inode that the check has collected.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Seen {
-    /// Names it has.
+    /// The number of entries that refer to it.
     pub(super) names: u32,
-    /// Directories among its entries.
+    /// The number of its subdirectories.
     pub(super) subdirs: u32,
     pub(super) is_dir: bool,
     pub(super) reached: Reached,
@@ -41,12 +41,12 @@ pub(super) struct Seen {
 #[derive(Debug, Default)]
 pub(super) struct Book {
     pub(super) seen: CowTable<Seen>,
-    /// Pointers to each chunk.
+    /// The number of references to each chunk.
     pub(super) pointers: CowTable<u32>,
-    /// Replicas of each server.
+    /// The number of replicas on each server.
     pub(super) replicas: BTreeMap<ServerNum, u64>,
     pub(super) directories: u64,
-    /// Inodes that ask for each goal; 0: that have an entry, and ask for none.
+    /// The number of inodes with each explicit goal. Index 0 counts entries that set no goal.
     pub(super) goals: [u64; GOAL_MAX as usize + 1],
     pub(super) totals: Totals,
     pub(super) versions: u64,
@@ -81,13 +81,13 @@ impl Book {
         }
     }
 
-    /// A finding about an inode.
+    /// Records a finding about an inode.
     pub(super) fn find_ino(&mut self, ns: &Namespace, kind: FindingKind, ino: Ino, what: String) {
         let object = self.name_of(ns, ino);
         self.find(kind, object, what);
     }
 
-    /// A finding about a chunk.
+    /// Records a finding about a chunk.
     pub(super) fn find_chunk(&mut self, kind: FindingKind, chunk: ChunkId, what: String) {
         self.find(kind, format!("chunk {chunk}"), what);
     }
@@ -111,7 +111,7 @@ impl Book {
     }
 }
 
-/// The path, if it is found soon: the tree may have rings.
+/// Returns the inode's path. The depth is bounded, because a corrupt tree may have cycles.
 fn short_path(ns: &Namespace, ino: Ino) -> Option<String> {
     if ino.is_in_snapshot() {
         return ns.path_of(ino).map(|path| String::from_utf8_lossy(&path).into_owned());

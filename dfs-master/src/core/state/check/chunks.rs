@@ -10,7 +10,7 @@ use super::book::Book;
 use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX};
 
-/// Whether all chunks were looked at.
+/// Returns whether all chunks were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
     for (chunk, meta) in state.chunks.iter_from(ChunkId(*at)) {
         if *left == 0 {
@@ -25,7 +25,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usiz
         let Some(next) = chunk.0.checked_add(1) else { return true };
         *at = next;
     }
-    // Pointers to chunks that are not there were found with their files.
+    // References to missing chunks were already reported with their files.
     true
 }
 
@@ -62,7 +62,7 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     }
 }
 
-/// Numbers that fit each other.
+/// Checks that the chunk's versions and flags are consistent.
 fn versions(meta: &ChunkMeta) -> Vec<String> {
     let mut wrong = Vec::new();
     let zero = meta.version == ChunkVersion(0) || meta.config == ConfigNum(0) || meta.open_num == OpenNum(0);
@@ -90,7 +90,7 @@ fn versions(meta: &ChunkMeta) -> Vec<String> {
     wrong
 }
 
-/// A configuration and what is being filled for it.
+/// Checks the chunk's members and learners.
 fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
     let mut wrong = Vec::new();
     if meta.layout.replicas().is_empty() {
@@ -128,7 +128,7 @@ fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
     wrong
 }
 
-/// Whether all tombstones were looked at.
+/// Returns whether all tombstones were checked.
 pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
     for (chunk, tombstone) in state.tombstones.iter_from(ChunkId(*at)) {
         if *left == 0 {

@@ -10,7 +10,7 @@ use crate::core::state::State;
 use crate::core::state::chunks::Pointer;
 use crate::core::state::namespace::{Inode, Namespace, Payload};
 
-/// Whether all inodes were looked at.
+/// Returns whether all inodes were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
     for (ino, record) in state.ns.inodes.records_from(*at) {
         if *left == 0 {
@@ -56,7 +56,7 @@ fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
     }
 }
 
-/// A directory has one name, and a link for each of its own directories.
+/// Checks that a directory has one name, and a link for each subdirectory.
 fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     let mut wrong = Vec::new();
     let orphan = ns.is_orphan(ino) || ns.trash().holds(ino);
@@ -77,7 +77,7 @@ fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String>
     wrong
 }
 
-/// Anything else has as many names as it counts, and none exactly if it is an orphan or in the trash.
+/// Checks that a non-directory's link count matches its names, and is 0 exactly if it is an orphan or in the trash.
 fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     let mut wrong = Vec::new();
     if seen.names != inode.nlink {
@@ -93,7 +93,7 @@ fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
     wrong
 }
 
-/// What lies in other tables, and what must not.
+/// Checks that the side tables have exactly the rows that the inode requires.
 fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
     let mut wrong = Vec::new();
     let is_device = matches!(inode.kind, FileKind::BlockDev | FileKind::CharDev);
@@ -121,7 +121,7 @@ fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
     wrong
 }
 
-/// A file's pointer to a chunk, which must know it.
+/// Counts a file's reference to a chunk, and checks that the chunk refers back to that slot.
 pub(super) fn pointer(
     state: &State,
     book: &mut Book,

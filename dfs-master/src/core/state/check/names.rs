@@ -8,7 +8,7 @@ use super::book::Book;
 use crate::core::state::State;
 use crate::core::state::namespace::{Directory, NameEntry, check_name};
 
-/// The directory and the cookie to go on from, and the entries of it so far.
+/// The directory and cookie to resume from, and the number of that directory's entries seen so far.
 #[derive(Debug, Default)]
 pub(super) struct At {
     dir: u64,
@@ -16,7 +16,7 @@ pub(super) struct At {
     entries: u64,
 }
 
-/// Whether all directories were looked at.
+/// Returns whether all directories were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize) -> bool {
     while *left > 0 {
         let Some((dir, directory)) = state.ns.directories.iter_from(at.dir).next() else { return true };
@@ -49,7 +49,7 @@ fn begin(state: &State, book: &mut Book, dir: Ino, directory: &Directory) {
     book.find_ino(&state.ns, FindingKind::Names, dir, what.to_owned());
 }
 
-/// Whether the directory's last entry was looked at.
+/// Returns whether the directory's last entry was checked.
 fn entries(state: &State, book: &mut Book, at: &mut At, directory: &Directory, left: &mut usize) -> bool {
     let dir = Ino(at.dir);
     for entry in directory.from(at.cookie) {

@@ -7,16 +7,16 @@ use dfs_proto::ids::Ino;
 use super::book::{Book, Reached};
 use crate::core::state::State;
 
-/// The directory to begin with next, and the way up that is being followed.
+/// The next directory to start from, and the path being followed upwards.
 #[derive(Debug, Default)]
 pub(super) struct At {
     next: u64,
     way: Vec<Ino>,
-    /// Where the way goes on; `None` between two ways.
+    /// The next ancestor to visit, or `None` between two paths.
     up: Option<Ino>,
 }
 
-/// Whether all directories were looked at.
+/// Returns whether all directories were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize) -> bool {
     while *left > 0 {
         *left -= 1;
@@ -68,7 +68,7 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
         },
     };
     if let Some(verdict) = verdict {
-        // As many steps as the way took.
+        // This takes no more steps than following the path did.
         for ino in at.way.drain(..) {
             book.seen_mut(ino).reached = verdict;
         }

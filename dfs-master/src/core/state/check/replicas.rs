@@ -13,25 +13,25 @@ use crate::core::state::chunks::ChunkMeta;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Held<'a> {
     pub(crate) server: ServerNum,
-    /// From here on, inclusive.
+    /// The inclusive start of the range.
     pub(crate) from: ChunkId,
-    /// To here, exclusive; `None` for all that follow.
+    /// The exclusive end of the range, or `None` if it is unbounded.
     pub(crate) to: Option<ChunkId>,
     pub(crate) replicas: &'a [HeldReplica],
 }
 
-/// Chunks of the map that are compared with one answer: ten milliseconds in which nobody else is served.
+/// The maximum number of map entries compared with one reply. That blocks other requests for about 10 ms.
 const RANGE: usize = 1 << 16;
 
-/// Where a comparison from `from` on ends, which would go on to `to`: of a server that has little one answer is for
-/// much of the map.
+/// Returns the end of the next comparison: `to`, or earlier if the range has more than [`RANGE`] chunks. One reply from
+/// a nearly empty server can span much of the map.
 pub(crate) fn end_of(state: &State, from: ChunkId, to: Option<ChunkId>) -> Option<ChunkId> {
     let chunks = state.chunks.iter_from(from).map(|(chunk, _)| chunk);
     chunks.take_while(|chunk| to.is_none_or(|to| *chunk < to)).nth(RANGE).or(to)
 }
 
 impl Held<'_> {
-    /// What is not as the map says.
+    /// Returns the differences between these replicas and the chunk map.
     #[must_use]
     pub(crate) fn compare(&self, state: &State) -> Vec<Finding> {
         let within = |chunk: ChunkId| chunk >= self.from && self.to.is_none_or(|to| chunk < to);
@@ -69,14 +69,14 @@ impl Held<'_> {
         found
     }
 
-    /// What is wrong with a replica of a chunk in the map.
+    /// Describes the problem with a replica of a chunk that is in the map, if there is one.
     fn known(&self, meta: &ChunkMeta, replica: &HeldReplica) -> Option<String> {
         let (v, c) = (replica.version, replica.config);
         if v > meta.fence() || (meta.is_active() && v == meta.version && c > meta.config) {
             return Some(format!("is at {v} {c}, above the map's {} {}", meta.fence(), meta.config));
         }
         if !meta.layout.is_held_by(self.server) {
-            // Being filled, or left behind and on its way to the trash.
+            // The replica is being backfilled, or is obsolete and awaits deletion.
             return None;
         }
         match replica.state {

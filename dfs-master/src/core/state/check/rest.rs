@@ -79,8 +79,8 @@ fn servers(state: &State, book: &mut Book) {
     }
 }
 
-/// Chunks that are in tables of their own. Those whose replicas are kept for a person must stay known, or one that comes
-/// back looks like a lost log's.
+/// Checks the chunks in the auxiliary tables. A chunk with accepted data loss must stay known. Otherwise a returning
+/// replica would look like evidence of lost log records.
 fn named_besides(state: &State, book: &mut Book) {
     for chunk in state.for_load.iter().filter(|chunk| !state.chunks.contains(**chunk)) {
         book.find_chunk(FindingKind::Chunk, *chunk, "is marked as hot but does not exist".to_owned());
@@ -96,7 +96,7 @@ fn named_besides(state: &State, book: &mut Book) {
     }
 }
 
-/// Each counter beside what was counted.
+/// Compares each stored counter with the recount.
 fn counters(state: &State, book: &mut Book) {
     let looked = book.looked;
     let counts = [

@@ -11,14 +11,14 @@ use super::inodes::pointer;
 use crate::core::state::State;
 use crate::core::state::namespace::{Payload, has_goal};
 
-/// The file and the index to go on from.
+/// The file and chunk index to resume from.
 #[derive(Debug, Default)]
 pub(super) struct ListAt {
     ino: u64,
     index: u64,
 }
 
-/// Whether all lists of chunks were looked at.
+/// Returns whether all chunk lists were checked.
 pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut usize) -> bool {
     let (last, _) = state.ns.chunk_size.locate(FILE_SIZE_MAX - 1);
     while *left > 0 {
@@ -33,7 +33,7 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
                 Some(inode) if inode.payload != Payload::List => {
                     Some("has a chunk list but is marked as having none")
                 }
-                // One chunk at index 0 belongs into the inode.
+                // A sole chunk at index 0 must be stored in the inode.
                 Some(_) if list.is_empty() || (list.len() == 1 && list.contains(0)) => {
                     Some("has an unnecessary chunk list")
                 }
@@ -51,7 +51,7 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
             }
             *left -= 1;
             at.index = index.saturating_add(1);
-            // One that is being made for a place waits behind all of them.
+            // A private copy in progress has a spare index beyond the maximum, so check the index of its target slot.
             if ChunkIndex(index).awaited() > last {
                 let what = format!("has a chunk at index {index}, beyond the maximum file size");
                 book.find_ino(&state.ns, FindingKind::File, Ino(ino), what);
@@ -71,7 +71,7 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
     false
 }
 
-/// Which table, and from where.
+/// The table and inode to resume from.
 #[derive(Debug, Default)]
 pub(super) struct At {
     table: Table,
@@ -88,7 +88,7 @@ enum Table {
     Cuts,
 }
 
-/// Whether all these tables were looked at.
+/// Returns whether all side tables were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize) -> bool {
     let ns = &state.ns;
     let next = match at.table {
@@ -138,7 +138,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
             .then_some(Table::Cuts)
         }
         Table::Cuts => {
-            // A few at a time.
+            // This table is always small, so one step checks all of it.
             cuts(state, book);
             return true;
         }
@@ -164,7 +164,7 @@ fn goal(state: &State, book: &mut Book, ino: Ino) {
     book.find_ino(&state.ns, FindingKind::File, ino, what);
 }
 
-/// Whether the ids ended before the budget did.
+/// Visits ids until the budget is spent. Returns whether all were visited.
 fn walk(
     book: &mut Book,
     ids: impl Iterator<Item = u64>,

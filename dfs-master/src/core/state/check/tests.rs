@@ -1,4 +1,4 @@
-//! Every inconsistency that a check is for is planted, and found; and nothing else is.
+//! Tests that the check finds every injected inconsistency, and reports nothing in a consistent state.
 
 mod plants;
 mod replicas;
@@ -17,19 +17,19 @@ use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{self, NsCommand};
 use crate::core::state::servers::ServerInfo;
 
-/// A state that records made, with some of everything.
+/// A state built by applying records, with objects of every kind.
 pub(super) struct Sample {
     pub(super) state: State,
     pub(super) dir: Ino,
     pub(super) sub: Ino,
-    /// One chunk.
+    /// A file with one chunk.
     pub(super) small: Ino,
-    /// Chunks at 0 and 2.
+    /// A file with chunks at indices 0 and 2.
     pub(super) big: Ino,
-    /// Two names.
+    /// A file with two names.
     pub(super) linked: Ino,
     pub(super) symlink: Ino,
-    /// Lost its name.
+    /// An unlinked file.
     pub(super) orphan: Ino,
 }
 
@@ -158,7 +158,7 @@ pub(super) fn sample() -> Sample {
     let session = make.state.sessions.last();
     let origin = Origin { session, rid: RequestId(3), done: RequestId(3) };
     make.apply_of(Some(origin), unlink("orphan"));
-    // One that is gone, and has its tombstone.
+    // A deleted file, whose chunk has a tombstone.
     let gone = make.file(dir, "gone");
     make.chunk(gone, 0, 5, &[1, 2]);
     make.apply(unlink("gone"));
@@ -166,7 +166,7 @@ pub(super) fn sample() -> Sample {
     Sample { state: make.state, dir, sub, small, big, linked, symlink, orphan }
 }
 
-/// All findings, looked for in steps of `budget`.
+/// Runs a check in steps of `budget`, and returns the sorted findings.
 pub(super) fn findings(state: &State, budget: usize) -> Vec<Finding> {
     let mut checker = Checker::new(state.clone());
     while !checker.step(budget) {}

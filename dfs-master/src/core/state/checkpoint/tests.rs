@@ -1,4 +1,4 @@
-//! What a state's size has to do with its checkpoint.
+//! Tests of how the state's size affects its checkpoint.
 
 use dfs_proto::ids::Generation;
 use dfs_proto::units::ChunkIndex;
@@ -22,7 +22,7 @@ fn however_many_chunks_were_given_up_a_block_holds_them_and_all_come_back() {
                 reader.block(section, block)
             })
             .unwrap();
-        // As builds wrote it that knew of one head.
+        // Up to the limit there is a single head, as older builds expect.
         assert_eq!(heads, if count > GIVEN_UP_AT_ONCE as u64 { 2 } else { 1 });
         assert!(reader.finish().unwrap().state.given_up == image.state.given_up, "{count}");
     }

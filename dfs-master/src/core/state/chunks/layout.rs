@@ -68,10 +68,10 @@ pub struct Members {
 }
 
 impl Members {
-    /// The members of `list`.
+    /// Creates a member list from `list`.
     ///
     /// # Panics
-    /// When there are more than [`MEMBERS_MAX`]: placement and repair never ask for so many.
+    /// If there are more than [`MEMBERS_MAX`]. Placement and repair never request that many.
     #[must_use]
     pub fn of(list: &[ServerNum]) -> Members {
         let mut members = Members::default();

@@ -6,31 +6,31 @@ use dfs_proto::units::ChunkIndex;
 
 use super::{ChunkMeta, ChunkState, Layout, Members, Pointer};
 
-/// Members in the entry itself: goals above 4 are rare.
+/// The number of members stored inline. Goals above 4 are rare.
 const INLINE: usize = 4;
 
 const OPEN: u8 = 1;
 const SYNCED: u8 = 1 << 1;
 const WRITTEN: u8 = 1 << 2;
 
-/// No server has number 0: it marks a free place.
+/// A chunk's entry. Server number 0 is never assigned, so it marks an unused element of `members`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Packed {
-    /// As two halves, so that the entry is aligned to 4 bytes.
+    /// Split in halves, so that the entry needs only 4-byte alignment.
     ino: [u32; 2],
     version: ChunkVersion,
     config: ConfigNum,
     open_num: OpenNum,
     index: u32,
     members: [ServerNum; INLINE],
-    /// As quarters, for the same reason.
+    /// Split in quarters, for the same reason.
     digest: [u32; 4],
     flags: u8,
 }
 
 const _: () = assert!(size_of::<Packed>() == 52);
 
-/// What does not fit.
+/// The overflow entry, for fields that do not fit in [`Packed`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rest {
     fence: Option<ChunkVersion>,
@@ -45,7 +45,7 @@ pub(super) struct Rest {
     made_for: Option<Pointer>,
 }
 
-/// The halves of a 64-bit number, low first.
+/// Splits a 64-bit number into halves, low first.
 fn halves(value: u64) -> [u32; 2] {
     let bytes = value.to_le_bytes();
     [
@@ -54,7 +54,7 @@ fn halves(value: u64) -> [u32; 2] {
     ]
 }
 
-/// The quarters of a digest, low first.
+/// Splits a digest into quarters, low first.
 fn quarters(digest: u128) -> [u32; 4] {
     let bytes = digest.to_le_bytes();
     std::array::from_fn(|at| {

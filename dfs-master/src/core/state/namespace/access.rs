@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::inode::{Inode, S_ISGID, S_ISUID, S_IXGRP};
 
-/// Who asks: [`Creds`] in the form that the log can store.
+/// The caller's [`Creds`] in the form that the log stores.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Caller {
     pub uid: u32,
@@ -27,11 +27,11 @@ impl From<&Creds> for Caller {
 /// Rights as the three low bits of a mode.
 pub const READ: u16 = 4;
 pub const WRITE: u16 = 2;
-/// Of directories: look names up in them.
+/// The execute bit. For a directory, it permits name lookups.
 pub const SEARCH: u16 = 1;
 
 impl Caller {
-    /// Root by number. The kernel asks for capabilities, which do not cross the network.
+    /// Returns whether the uid is 0. The kernel checks capabilities instead, but those do not cross the network.
     #[must_use]
     pub fn is_root(&self) -> bool {
         self.uid == 0
@@ -68,7 +68,7 @@ impl Caller {
         self.is_root() || self.uid == inode.uid
     }
 
-    /// Whether the caller is in the group.
+    /// Returns whether the caller is in the group.
     pub(crate) fn in_group(&self, gid: u32) -> Result<bool, Status> {
         if self.gid == gid {
             return Ok(true);
@@ -79,12 +79,12 @@ impl Caller {
         }
     }
 
-    /// Whether the caller may keep a setgid bit of that group.
+    /// Returns whether the caller may keep a setgid bit for that group.
     pub(crate) fn keeps_setgid(&self, gid: u32) -> Result<bool, Status> {
         if self.is_root() { Ok(true) } else { self.in_group(gid) }
     }
 
-    /// Fails with `Access` unless the mode gives all `rights`. Who asks for an inode that may have an ACL asks
+    /// Fails with `Access` unless the mode grants all `rights`. For an inode that may have an ACL, use
     /// [`Namespace::may`](super::Namespace::may).
     pub(super) fn may(&self, inode: &Inode, rights: u16) -> Result<(), Status> {
         if self.is_root() {
@@ -103,8 +103,8 @@ impl Caller {
         if allowed { Ok(()) } else { Err(Status::Access) }
     }
 
-    /// The mode that a file has after the caller changed its data: without setuid, and without a setgid
-    /// that would run something or is of a group not the caller's.
+    /// Returns a file's mode after the caller has changed its data. Unless the caller is root, that clears setuid. It
+    /// also clears setgid if the file is group-executable or the caller is not in its group.
     pub(crate) fn mode_after_change(&self, inode: &Inode) -> Result<u16, Status> {
         if self.is_root() || inode.kind != FileKind::File {
             return Ok(inode.mode);
@@ -112,7 +112,8 @@ impl Caller {
         self.without_privileges(inode)
     }
 
-    /// The same after a change of owner or group, which clears them for root too.
+    /// Returns the mode with setuid and setgid cleared by the same rules. A change of owner or group does this even for
+    /// root.
     pub(crate) fn without_privileges(&self, inode: &Inode) -> Result<u16, Status> {
         let mode = inode.mode & !S_ISUID;
         if mode & S_ISGID != 0 && (mode & S_IXGRP != 0 || !self.keeps_setgid(inode.gid)?) {
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn the_first_class_that_matches_decides() {
         let cases = [
-            // mode, caller, rights, answer
+            // mode, caller, rights, expected result
             (0o077, caller(5, 5, None), READ, Err(Status::Access)),
             (0o707, caller(6, 5, None), READ, Err(Status::Access)),
             (0o770, caller(6, 5, None), READ, Ok(())),

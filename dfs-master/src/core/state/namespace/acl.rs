@@ -18,27 +18,27 @@ use dfs_proto::status::Status;
 use super::xattr::Xattrs;
 use super::{Caller, Inode, Namespace, S_ISGID, S_ISVTX, SEARCH, WRITE};
 
-/// The bits of a mode for the group, and the mask of an ACL.
+/// The group bits of a mode, which are also the mask of an ACL.
 const S_IRWXG: u16 = 0o070;
 
-/// Which of an inode's two lists.
+/// Selects one of an inode's two ACLs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AclKind {
-    /// Who may use it.
+    /// Controls access to the inode.
     Access,
-    /// What is made in it begins with.
+    /// Is inherited by inodes created in the directory.
     Default,
 }
 
-/// Whether the list gives `rights` to a caller who is neither root nor the owner.
+/// Returns whether the ACL grants `rights` to a caller that is neither root nor the owner.
 fn permits(acl: &Acl, gid: u32, by: &Caller, rights: u16) -> Result<bool, Status> {
     let grants = |bits: u16| bits & rights == rights;
     let mask = acl.mask.unwrap_or(dfs_proto::acl::ALL);
     if let Some(user) = acl.users.iter().find(|user| user.id == by.uid) {
         return Ok(grants(user.rights & mask));
     }
-    // Any group of the caller's that has the rights gives them, as far as the mask lets it. Who is in a group has not what
-    // others have.
+    // Any of the caller's groups can grant the rights, subject to the mask. The `other` entry does not apply to a
+    // member of a listed group.
     let mut member = false;
     let mut perhaps = Vec::new();
     let own = iter::once((gid, acl.group));
@@ -55,7 +55,7 @@ fn permits(acl: &Acl, gid: u32, by: &Caller, rights: u16) -> Result<bool, Status
 }
 
 impl Namespace {
-    /// A list of the inode. Only valid ones are stored.
+    /// Returns one of the inode's ACLs. Only valid ACLs are stored.
     pub(super) fn acl(&self, ino: Ino, inode: &Inode, kind: AclKind) -> Option<Acl> {
         if !inode.xattrs {
             return None;
@@ -69,8 +69,8 @@ impl Namespace {
 
     /// Fails with `Access` unless the caller has all `rights`.
     ///
-    /// As in the kernel, the owner's rights are those of the mode, and a list is not looked at whose mask gives nothing: who
-    /// is named there has what others have.
+    /// As in the kernel, the owner's rights come from the mode. An ACL with an empty mask is ignored, so the users that
+    /// it names get the rights of `other`.
     pub(crate) fn may(&self, by: &Caller, ino: Ino, inode: &Inode, rights: u16) -> Result<(), Status> {
         if by.is_kernel_checked() {
             return Ok(());
@@ -90,8 +90,8 @@ impl Namespace {
         if by.owns(&inode) { Ok(()) } else { self.may(by, dir, &inode, WRITE | SEARCH) }
     }
 
-    /// Whether the caller may take an entry that names `victim` out of the directory: write and search on it, and in a
-    /// sticky one ownership of either.
+    /// Checks that the caller may remove an entry for `victim` from the directory. That needs write and search
+    /// permission. In a sticky directory, the caller must also own the directory or the victim.
     pub(crate) fn may_remove(
         &self,
         by: &Caller,
@@ -105,7 +105,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// The inode has got another mode, and its list follows.
+    /// Updates the inode's access ACL after a change of its mode.
     pub(crate) fn acl_follows_mode(&mut self, ino: Ino, inode: &mut Inode) {
         if let Some(mut acl) = self.acl(ino, inode, AclKind::Access) {
             acl.set_mode(inode.mode);
@@ -113,16 +113,16 @@ impl Namespace {
         }
     }
 
-    /// What a command says of the mode of an inode that is to be made in the directory, so that [`Namespace::inherited`]
-    /// can judge. `umasked`: what the umask took of `mode`.
+    /// Returns the mode to log for a new inode in `parent`, with the information that [`Namespace::inherited`] needs.
+    /// `umasked` holds the bits that the umask removed from `mode`.
     pub(crate) fn new_mode(&self, parent: Ino, mode: u16, umasked: u16) -> NewMode {
         let counts = umasked != 0
             && self.inode(parent).is_ok_and(|dir| self.acl(parent, &dir, AclKind::Default).is_some());
         if counts { NewMode::new(mode | umasked, umasked) } else { NewMode::from(mode) }
     }
 
-    /// The mode of a new inode, and the lists that its directory's default ACL gives it. Where there is one, the program's
-    /// umask does not count.
+    /// Returns a new inode's mode, and the ACLs that it inherits from its directory's default ACL. If there is a
+    /// default ACL, the caller's umask is ignored.
     pub(crate) fn inherited(
         &self,
         (parent, dir): (Ino, &Inode),
@@ -145,8 +145,8 @@ impl Namespace {
     }
 }
 
-/// What setting a list comes to: the inode as it will be, and the value to keep. An access ACL that says no more than a mode
-/// becomes one.
+/// Returns the updated inode and the value to store when an ACL is set. An access ACL that is equivalent to a mode only
+/// changes the mode.
 pub(crate) fn set_acl(
     kind: AclKind,
     inode: Inode,
@@ -176,7 +176,7 @@ mod tests {
 
     pub(super) fn acl(group: u16, mask: u16, other: u16) -> Acl {
         let named = |id, rights| Named { id, rights };
-        // As `setfacl -m u:10:rwx,u:11:r,g:20:rw,g:21:x` has them.
+        // Equivalent to `setfacl -m u:10:rwx,u:11:r,g:20:rw,g:21:x`.
         let (users, groups) = (vec![named(10, 7), named(11, 4)], vec![named(20, 6), named(21, 1)]);
         Acl { owner: 7, users, group, groups, mask: Some(mask), other }
     }
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn the_entry_that_fits_best_decides() {
         let cases = [
-            // A named user has the entry's rights as far as the mask lets him, and no group's.
+            // A named user gets the entry's rights, subject to the mask, and none from groups.
             ((0, 7, 0), caller(10, 1, None), 7, Ok(true)),
             ((0, 5, 7), caller(10, 1, None), 2, Ok(false)),
             ((7, 7, 7), caller(11, 20, None), 2, Ok(false)),
@@ -195,11 +195,11 @@ mod tests {
             ((0, 7, 0), caller(12, 21, Some(&[20])), 7, Ok(false)),
             ((4, 7, 0), caller(12, 1, Some(&[5])), 4, Ok(true)),
             ((4, 3, 0), caller(12, 1, Some(&[5])), 4, Ok(false)),
-            // Who is in a group is none of the others.
+            // The `other` entry does not apply to a member of a listed group.
             ((0, 7, 7), caller(12, 1, Some(&[5])), 4, Ok(false)),
             ((0, 7, 7), caller(12, 1, Some(&[6])), 7, Ok(true)),
             ((0, 7, 4), caller(12, 1, Some(&[6])), 2, Ok(false)),
-            // Groups are asked for only where they make a difference.
+            // Groups are requested only if the result depends on them.
             ((0, 7, 0), caller(12, 1, None), 7, Ok(false)),
             ((0, 7, 0), caller(12, 1, None), 6, Err(Status::NeedGroups)),
             ((0, 3, 0), caller(12, 1, None), 6, Ok(false)),
@@ -214,7 +214,7 @@ mod tests {
         }
     }
 
-    /// An answer without groups is the one with them, whichever they are; and it is given wherever they make no difference.
+    /// Without the caller's groups, the check returns a result exactly if all possible groups would give that result.
     #[test]
     fn unknown_groups_are_asked_for_exactly_where_they_count() {
         let sets: Vec<Vec<u32>> = (0..8_u32)
@@ -256,7 +256,7 @@ mod tests {
         let full = acl(5, 6, 1);
         let kept = Some(full.to_value());
         assert_eq!(set(AclKind::Access, &full, owner()), Ok((Inode { mode: 0o2761, ..file }, kept.clone())));
-        // Who is not in the file's group can't keep its setgid bit.
+        // A caller outside the file's group cannot keep its setgid bit.
         assert_eq!(set(AclKind::Access, &full, caller(5, 6, None)), Err(Status::NeedGroups));
         let stranger = caller(5, 6, Some(&[]));
         assert_eq!(set(AclKind::Access, &full, stranger), Ok((Inode { mode: 0o761, ..file }, kept)));

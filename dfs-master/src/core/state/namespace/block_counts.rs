@@ -52,7 +52,7 @@ impl Filled {
         self.of(ino)?.get(index)
     }
 
-    /// `blocks` are at most a chunk's.
+    /// Sets or clears a chunk's count. `blocks` must not exceed the blocks of a full chunk.
     pub(crate) fn set(&mut self, ino: Ino, index: ChunkIndex, blocks: Option<u32>) {
         if self.get(ino, index) == blocks {
             return;
@@ -64,7 +64,7 @@ impl Filled {
         }
     }
 
-    /// By rising number and index.
+    /// Returns all entries, ordered by inode and index.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Ino, ChunkIndex, u32)> {
         self.files.iter().flat_map(|(ino, file)| {
             file.blocks.iter().map(move |(index, blocks)| (Ino(ino), ChunkIndex(index), *blocks))

@@ -18,15 +18,15 @@ pub(crate) use protection::Entry as ProtectionEntry;
 use super::Namespace;
 use super::varint::{put, put_string};
 
-/// Of the encoding. A reader knows this one and older ones.
+/// The version of the encoding. A reader must support this one and all older ones.
 const VERSION: u8 = 1;
-/// A block is given away when it reached this size: large enough for sequential writing, small enough to
-/// be checked and decoded from the processor's cache.
+/// A block is emitted at this size. It is large enough for sequential writes, and small enough to be verified and
+/// decoded within the CPU cache.
 const BLOCK_TARGET: usize = 128 << 10;
-/// Most entries of one item, so that a directory or file of any size streams.
+/// The maximum number of entries in one item, so that a directory or file of any size can be streamed.
 const RUN_MAX: usize = 1024;
 
-/// What a block holds. Only ever append; they are written in this order, but for the end, which is the last.
+/// The type of a block. Variants are append-only. Blocks are written in this order, except that `End` comes last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 enum Section {
@@ -36,7 +36,7 @@ enum Section {
     Inodes = 2,
     /// Directory, count, then for each entry its cookie (8 bytes, little-endian) and record.
     Entries = 3,
-    /// File, count, then for each chunk its index as difference to the one before and its id (8 bytes).
+    /// File, count, then for each chunk its index as a delta from the previous one, and its id (8 bytes).
     ChunkLists = 4,
     /// Number, target.
     Symlinks = 5,
@@ -44,12 +44,12 @@ enum Section {
     Xattrs = 6,
     /// Number, size, chunk, index, from, epoch.
     Intents = 7,
-    /// How many inodes and entries there were.
+    /// The total numbers of inodes and entries.
     End = 8,
-    /// Number, goal, bound; 0 for none. Before the end, and only where something has a goal of its own: builds that know
-    /// of none read what has none.
+    /// Number, goal, maximum; 0 means unset. It is written only if some inode has an explicit goal, so older builds can
+    /// read a namespace without goals.
     Goals = 9,
-    /// File, index, how many blocks are no holes. Like the goals only where there are any.
+    /// File, index, number of allocated blocks. Like `Goals`, it is written only if there are entries.
     Filled = 10,
 }
 
@@ -76,7 +76,7 @@ struct Blocks<'a, S> {
     section: Section,
     sink: &'a mut S,
     buffer: Vec<u8>,
-    /// Inode number of the item before in this block.
+    /// The inode number of the previous item in this block.
     last: u64,
 }
 
@@ -108,8 +108,8 @@ impl<S: FnMut(&[u8])> Blocks<'_, S> {
 }
 
 impl Namespace {
-    /// Encodes the whole namespace as blocks, given to `sink` one by one. A block has about 128 KiB, and
-    /// with large attributes at most about 400 KiB.
+    /// Encodes the namespace as blocks, and passes each to `sink`. A block has about 128 KiB, or up to about 400 KiB
+    /// with large attributes.
     pub fn write_sections(&self, sink: &mut impl FnMut(&[u8])) {
         let mut header = vec![Section::Header as u8, VERSION];
         put(&mut header, u64::from(self.chunk_size.bytes()));
@@ -210,7 +210,7 @@ impl Namespace {
         blocks.flush();
     }
 
-    /// A hash over the encoding: equal on every master that applied the same commands.
+    /// Returns a hash of the encoding. It is equal on all masters that have applied the same commands.
     #[must_use]
     pub fn state_hash(&self) -> u128 {
         let mut hash = Xxh3::new();

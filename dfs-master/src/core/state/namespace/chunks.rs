@@ -29,7 +29,7 @@ pub(super) fn stored_chunks<'a>(
 }
 
 impl Namespace {
-    /// A regular file's inode.
+    /// Returns a regular file's inode.
     pub(crate) fn file(&self, ino: Ino) -> Result<Inode, Status> {
         let inode = self.inode(ino)?;
         match inode.kind {
@@ -43,7 +43,7 @@ impl Namespace {
         }
     }
 
-    /// The chunks from `first` on, by rising index.
+    /// Returns the chunks from `first` on, in index order.
     pub(crate) fn chunks_from(
         &self,
         ino: Ino,
@@ -64,12 +64,13 @@ impl Namespace {
         }
     }
 
-    /// Bytes that the file's chunks hold below its size, in whole blocks; what they can hold, where that is not known.
+    /// Returns the bytes allocated below the file's size, in whole blocks. A chunk without a block count is taken to
+    /// have no holes.
     pub(crate) fn allocated_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
         let (each, filled) = (self.chunk_size.blocks(), self.blocks_of(ino));
         let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each)
             - filled.map_or(0, |filled| filled.holes(each));
-        // Chunks behind the last byte are few: allocated, and not yet committed to.
+        // Only a few chunks lie beyond the last byte: those that are allocated but not committed yet.
         let (last, _) = self.chunk_size.locate(inode.size);
         for (index, _) in stored_chunks(inode, self.list_of(ino), last) {
             let counted = filled.and_then(|filled| filled.get(index)).unwrap_or(each);
@@ -78,7 +79,7 @@ impl Namespace {
         blocks * u64::from(BLOCK_SIZE)
     }
 
-    /// How many blocks of the chunk at `index` a file of that size reaches.
+    /// Returns how many blocks of the chunk at `index` lie below `size`.
     pub(crate) fn blocks_below(&self, size: u64, index: ChunkIndex) -> u32 {
         let (last, rest) = self.chunk_size.locate(size);
         match index.cmp(&last) {
@@ -108,7 +109,7 @@ impl Namespace {
         }
     }
 
-    /// Takes one chunk out; the caller stores the inode.
+    /// Removes one chunk. The caller stores the inode.
     pub(crate) fn take_chunk(&mut self, ino: Ino, inode: &mut Inode, index: ChunkIndex) {
         self.filled.set(ino, index, None);
         match inode.payload {
@@ -123,7 +124,7 @@ impl Namespace {
         }
     }
 
-    /// Takes all chunks from an index on out; the caller stores the inode.
+    /// Removes all chunks from `first` on. The caller stores the inode.
     pub(crate) fn take_chunks(&mut self, ino: Ino, inode: &mut Inode, first: ChunkIndex) -> Vec<ChunkId> {
         let taken: Vec<(ChunkIndex, ChunkId)> = self.chunks_from(ino, inode, first).collect();
         if taken.is_empty() {
@@ -142,7 +143,7 @@ impl Namespace {
         taken.into_iter().map(|(_, chunk)| chunk).collect()
     }
 
-    /// Moves what is left of a list back into the inode if it fits there.
+    /// Moves the rest of a chunk list back into the inode if it fits there.
     fn settle_list(&mut self, ino: Ino, inode: &mut Inode) {
         let Some(list) = self.chunk_lists.get(ino.0) else { return };
         let payload = match (list.len(), list.get(0)) {

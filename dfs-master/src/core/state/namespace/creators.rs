@@ -1,5 +1,5 @@
-//! The users that snapshots and schedules are charged to, and what those snapshots hold. Root's are not listed, and neither
-//! are those from before format 8.
+//! The users that snapshots and schedules are charged to, and the resources that those snapshots hold. Root's are not
+//! listed, and neither are those from before format 8.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) fn assign<K: Ord + Clone>(map: &mut Arc<BTreeMap<K, u32>>, key: K, ui
     }
 }
 
-/// What snapshots keep that the live files do not.
+/// The resources that only snapshots hold, and live files do not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Held {
     /// File data.
@@ -57,7 +57,8 @@ impl Namespace {
         self.creators.limit.unwrap_or(USER_SNAPSHOTS_DEFAULT)
     }
 
-    /// Adds what users' snapshots hold of the inodes from `from` on, for about `budget` steps. Returns where to continue.
+    /// Adds the holdings of users' snapshots for the inodes from `from` on, in about `budget` steps. Returns where to
+    /// continue.
     pub(crate) fn count_holdings(&self, from: u64, mut budget: u64, holdings: &mut Holdings) -> Option<u64> {
         if self.creators.snapshots.is_empty() {
             return None;
@@ -96,7 +97,7 @@ impl Namespace {
         steps
     }
 
-    /// Returns what a version keeps that the next newer one does not share.
+    /// Returns the resources of a version that the next newer one does not share.
     fn held_beyond(&self, node: &Node, newer: Option<&Node>) -> Held {
         let mut held = Held { bytes: 0, metadata: INODE_BYTES };
         // Equal attributes count too: a checkpoint stores them for each version.

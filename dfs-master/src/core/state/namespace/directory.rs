@@ -14,34 +14,34 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::varint::{Reader, put};
 use crate::core::state::table::packed::Packed;
 
-/// Of the cookies' hash. Part of the checkpoint format: another seed would give other cookies.
+/// The seed of the cookie hash. It is part of the checkpoint format, because another seed would give other cookies.
 const SEED: u64 = 0x6466_735F_6E61_6D65;
-/// Bits that tell entries of one hash apart.
+/// The bits that distinguish entries with the same hash.
 const SAME_HASH_BITS: u32 = 7;
-/// At 128 entries a leaf of usual names is one page of memory, which is what a change has to copy while a
-/// checkpoint holds the old one.
+/// With 128 typical names, a leaf takes one page of memory. A change must copy that much while a checkpoint holds the
+/// old leaf.
 const LEAF_MAX: usize = 128;
 /// Leaves are loaded not quite full, so that the first new entries do not split them all.
 const LEAF_LOADED: usize = 104;
-/// A leaf with fewer is joined with a neighbour if both together stay below [`LEAF_LOADED`].
+/// A leaf with fewer entries is merged with a neighbour if together they have at most [`LEAF_LOADED`].
 const LEAF_MIN: usize = 32;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
     len: u64,
-    /// Each with the smallest cookie that belongs into it; the first one's is 0.
+    /// The leaves, each with the lowest cookie that it may hold. That is 0 for the first leaf.
     leaves: Vec<(u64, Arc<Leaf>)>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Leaf {
-    /// Cookies, rising.
+    /// The cookies, in ascending order.
     keys: Vec<u64>,
-    /// For each: the inode number above its kind, then the name.
+    /// One record per cookie: the inode number with the kind in its low bits, then the name.
     records: Packed,
 }
 
-/// An entry.
+/// A directory entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct NameEntry<'a> {
     pub(crate) cookie: u64,
@@ -66,7 +66,7 @@ fn record(ino: Ino, kind: FileKind, name: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The lowest cookie of names with this one's hash.
+/// Returns the lowest cookie for this name's hash.
 fn first_cookie(name: &[u8]) -> u64 {
     let hash = xxh3_64_with_seed(name, SEED) >> (u64::BITS - 56);
     hash.max(1) << SAME_HASH_BITS
@@ -78,7 +78,7 @@ pub(super) fn cookies_of(name: &[u8]) -> RangeInclusive<u64> {
     first..=first | ((1 << SAME_HASH_BITS) - 1)
 }
 
-/// Where an entry is.
+/// The position of an entry.
 #[derive(Clone, Copy)]
 struct Place {
     leaf: usize,
@@ -94,7 +94,7 @@ impl Directory {
         self.len == 0
     }
 
-    /// Entries from a cookie on, by rising cookie.
+    /// Returns the entries from `cookie` on, in cookie order.
     pub(crate) fn from(&self, cookie: u64) -> impl Iterator<Item = NameEntry<'_>> {
         self.places(cookie).map(|(_, entry)| entry)
     }
@@ -125,7 +125,7 @@ impl Directory {
             .find(|(_, entry)| entry.name == name)
     }
 
-    /// The cookie that a new name would get; `None` when 128 names of one hash are there.
+    /// Returns the cookie that a new name would get, or `None` if 128 names already have its hash.
     pub(crate) fn free_cookie(&self, name: &[u8]) -> Option<u64> {
         let mut free = first_cookie(name);
         let hash = free >> SAME_HASH_BITS;
@@ -138,7 +138,7 @@ impl Directory {
         (free >> SAME_HASH_BITS == hash).then_some(free)
     }
 
-    /// Adds a name that is not there; nothing happens when [`Directory::free_cookie`] has none for it.
+    /// Adds a name that must not exist yet. Does nothing if [`Directory::free_cookie`] finds no cookie for it.
     pub(crate) fn insert(&mut self, name: &[u8], ino: Ino, kind: FileKind) {
         let Some(cookie) = self.free_cookie(name) else { return };
         if self.leaves.is_empty() {
@@ -154,7 +154,7 @@ impl Directory {
         }
     }
 
-    /// Lets a name that is there stand for another inode; its cookie stays.
+    /// Points an existing name to another inode. The entry keeps its cookie.
     pub(crate) fn replace(&mut self, name: &[u8], ino: Ino, kind: FileKind) {
         let Some((place, _)) = self.locate(name) else { return };
         let leaf = Arc::make_mut(&mut self.leaves[place.leaf].1);
@@ -172,7 +172,7 @@ impl Directory {
         }
     }
 
-    /// Drops an empty leaf, or joins a small one with a neighbour that has room.
+    /// Drops an empty leaf, or merges a small one with a neighbour that has capacity.
     fn join(&mut self, at: usize) {
         let len = |at: usize| self.leaves.get(at).map_or(LEAF_MAX, |(_, leaf)| leaf.keys.len());
         let left = if len(at) + len(at + 1) <= LEAF_LOADED {
@@ -195,7 +195,7 @@ impl Directory {
         }
     }
 
-    /// Adds a record of a checkpoint behind all others; `None` if it cannot be one.
+    /// Appends a record from a checkpoint. Returns `None` if it is invalid or out of order.
     pub(crate) fn load<'a>(&mut self, cookie: u64, record: &'a [u8]) -> Option<NameEntry<'a>> {
         let entry = NameEntry::of(cookie, record)?;
         let last = self.leaves.last().and_then(|(_, leaf)| leaf.keys.last());
@@ -213,7 +213,7 @@ impl Directory {
         Some(entry)
     }
 
-    /// The stored records by rising cookie.
+    /// Returns the stored records in cookie order.
     pub(crate) fn records(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.leaves.iter().flat_map(|(_, leaf)| leaf.keys.iter().copied().zip(leaf.records.iter()))
     }
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn names_of_one_hash_get_cookies_of_their_own() {
-        // Two names with one 56-bit hash are hard to find; entries with the cookie taken stand in for them.
+        // Collisions of a 56-bit hash are hard to find, so the test inserts entries with those cookies directly.
         let mut directory = Directory::default();
         directory.insert(b"a", Ino(1), FileKind::File);
         let first = first_cookie(b"a");

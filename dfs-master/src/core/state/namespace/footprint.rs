@@ -13,7 +13,7 @@ pub const INODE_BYTES: u64 = 512;
 pub const TRASH_ENTRY_BYTES: u64 = 512;
 /// A further name, chunk or extended attribute, without the latter's name and value.
 pub(crate) const ROW_BYTES: u64 = 128;
-/// What each kind of metadata may take beyond a byte quota.
+/// The bytes by which each kind of metadata may exceed a byte quota.
 pub const QUOTA_MARGIN: u64 = 32 << 20;
 
 /// Estimated bytes.

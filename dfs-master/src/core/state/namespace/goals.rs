@@ -12,11 +12,12 @@ use crate::core::state::table::CowTable;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Goals {
     table: CowTable<Goal>,
-    /// How many ask for each goal; those that ask for none of their own at 0.
+    /// The number of entries with each goal. Index 0 counts entries that set no goal.
     asked: [u64; GOAL_MAX as usize + 1],
 }
 
-/// Whether an inode of that kind can have a goal: files have chunks, and directories files.
+/// Returns whether an inode of this kind can have a goal. Files apply it to their chunks, and directories pass it to
+/// new files.
 pub(crate) fn has_goal(kind: FileKind) -> bool {
     match kind {
         FileKind::File | FileKind::Dir => true,
@@ -27,7 +28,7 @@ pub(crate) fn has_goal(kind: FileKind) -> bool {
 }
 
 impl Goals {
-    /// What the inode asks for; nothing if it has no entry.
+    /// Returns the inode's explicit goal, which is empty if it has no entry.
     pub(crate) fn get(&self, ino: Ino) -> Goal {
         self.table.get(ino.0).copied().unwrap_or_default()
     }
@@ -36,7 +37,7 @@ impl Goals {
         self.table.len()
     }
 
-    /// `goal` is sound, and the inode there.
+    /// Sets or clears an inode's goal. `goal` must be valid, and the inode must exist.
     pub(crate) fn set(&mut self, ino: Ino, goal: Goal) {
         if goal.is_empty() {
             self.remove(ino);
@@ -54,7 +55,7 @@ impl Goals {
         }
     }
 
-    /// The highest goal that anything asks for.
+    /// Returns the highest explicit goal.
     pub(crate) fn highest(&self) -> Option<u8> {
         (1..=GOAL_MAX).rev().find(|goal| self.asked[usize::from(*goal)] > 0)
     }
@@ -63,7 +64,7 @@ impl Goals {
         self.asked
     }
 
-    /// By rising number.
+    /// Returns the entries from `ino` on, in inode order.
     pub(crate) fn iter_from(&self, ino: u64) -> impl Iterator<Item = (u64, &Goal)> {
         self.table.iter_from(ino)
     }
@@ -75,7 +76,7 @@ impl Goals {
         }
     }
 
-    /// Puts an entry there that no record could have made.
+    /// Stores an entry without counting it, to inject an inconsistency.
     #[cfg(test)]
     pub(crate) fn plant(&mut self, ino: Ino, goal: Goal) {
         self.table.insert(ino.0, goal);

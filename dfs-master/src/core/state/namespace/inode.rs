@@ -14,10 +14,10 @@ pub(crate) const S_ISUID: u16 = 0o4000;
 pub(crate) const S_ISGID: u16 = 0o2000;
 pub(crate) const S_ISVTX: u16 = 0o1000;
 pub(crate) const S_IXGRP: u16 = 0o0010;
-/// All bits that a mode may have beside the kind.
+/// All mode bits except the file type.
 pub(crate) const MODE_MASK: u16 = 0o7777;
 
-/// What an inode holds, besides what has a table of its own.
+/// The kind-specific data that is stored in the inode itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Payload {
     /// A directory, symlink, fifo or socket, or a file without chunks.
@@ -43,7 +43,7 @@ pub(crate) struct Inode {
     pub(crate) mtime: Timespec,
     pub(crate) ctime: Timespec,
     pub(crate) btime: Timespec,
-    /// Whether the table of attributes has an entry.
+    /// Whether the inode has extended attributes.
     pub(crate) xattrs: bool,
     /// A directory that names this inode, or the last one that did. [`super::links`] has the others.
     pub(crate) parent: Ino,
@@ -54,7 +54,7 @@ pub(crate) struct Inode {
 const HAS_XATTRS: u8 = 8;
 
 impl Inode {
-    /// An inode with one link and zeros elsewhere.
+    /// Returns an inode with one link and zeros elsewhere.
     pub(crate) fn new(kind: FileKind) -> Inode {
         Inode {
             kind,
@@ -74,7 +74,7 @@ impl Inode {
         }
     }
 
-    /// The device number; 0 for what is no device.
+    /// Returns the device number, or 0 if the inode is not a device.
     pub(crate) fn rdev(&self) -> u32 {
         match self.payload {
             Payload::Device(rdev) => rdev,
@@ -87,7 +87,7 @@ impl Inode {
         Inode { atime: now, mtime: now, ctime: now, btime: now, ..self }
     }
 
-    /// What a directory gets when its entries change.
+    /// Updates a directory's times after a change of its entries.
     pub(crate) fn touch(&mut self, now: Timespec) {
         self.mtime = now;
         self.ctime = now;
@@ -122,7 +122,7 @@ impl Inode {
         }
     }
 
-    /// Reads a record; `None` if the bytes are not one.
+    /// Decodes a record. Returns `None` if it is invalid.
     pub(crate) fn decode(record: &[u8]) -> Option<Inode> {
         let mut from = Reader(record);
         let head = u16::from_le_bytes(from.take()?);
@@ -162,8 +162,8 @@ impl Inode {
     }
 }
 
-/// Turning a chunk id by these puts its generation, mostly 0 or 1, under its counter, so that the varint
-/// is as short as the counter.
+/// Rotating a chunk id by this many bits moves its generation, usually 0 or 1, below its counter. The varint then grows
+/// only with the counter.
 const GENERATION_BITS: u32 = u64::BITS - ChunkId::COUNTER_BITS;
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ impl Page for RecordPage {
     }
 }
 
-/// Room for a record of any content, so that encoding one allocates once.
+/// An upper bound on a record's length, so that encoding allocates once.
 const RECORD_MAX: usize = 128;
 
 impl InodeTable {
@@ -50,7 +50,7 @@ impl InodeTable {
         self.record(ino).and_then(Inode::decode)
     }
 
-    /// Puts an inode, or replaces it.
+    /// Inserts or replaces an inode.
     pub(crate) fn set(&mut self, ino: Ino, inode: &Inode) {
         let mut record = Vec::with_capacity(RECORD_MAX);
         inode.encode(&mut record);
@@ -69,7 +69,7 @@ impl InodeTable {
         }
     }
 
-    /// Puts a record that a checkpoint holds; `None` if it is none.
+    /// Inserts a record from a checkpoint. Returns `None` if it is invalid.
     pub(crate) fn load(&mut self, ino: Ino, record: &[u8]) -> Option<Inode> {
         let inode = Inode::decode(record)?;
         self.set_record(ino, record);
@@ -89,12 +89,12 @@ impl InodeTable {
         self.len -= 1;
     }
 
-    /// All records by rising number.
+    /// Returns all records in inode order.
     pub(crate) fn records(&self) -> impl Iterator<Item = (Ino, &[u8])> {
         self.records_from(0)
     }
 
-    /// The records from `ino` on, by rising number.
+    /// Returns the records from `ino` on, in inode order.
     pub(crate) fn records_from(&self, ino: u64) -> impl Iterator<Item = (Ino, &[u8])> {
         self.tree.pages_from(ino).flat_map(move |(base, page)| {
             ids_of(base, page.used).map(Ino).zip(page.records.iter()).skip_while(move |(at, _)| at.0 < ino)

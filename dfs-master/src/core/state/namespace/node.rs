@@ -42,7 +42,8 @@ impl Node {
         self.filled.as_ref()?.get(index)
     }
 
-    /// Returns the node as an unprivileged user's copy: with that owner, and without what only root can set.
+    /// Returns the node as an unprivileged user's copy: with that owner, and without the bits and attributes that only
+    /// root can set.
     pub(crate) fn owned_by(mut self, owner: Option<(u32, u32)>) -> Node {
         let Some((uid, gid)) = owner else { return self };
         if (uid, gid) != (self.inode.uid, self.inode.gid) && self.inode.kind != FileKind::Dir {

@@ -1,6 +1,6 @@
 //! Quotas on directories, users and groups, and their enforcement on namespace commands.
 //!
-//! A limit refuses only a change that adds to its figure, so removals always work.
+//! A limit refuses only a change that adds to the limited usage, so removals always work.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::usage::excess;
 use super::{Caller, Namespace, S_ISGID};
 use crate::core::state::ops::{NsCommand, Publish, Rename, Setattr, Share};
 
-/// What a change adds to each quota that it affects.
+/// The usage that a change adds to each affected quota.
 pub(crate) type Growth = Vec<(Subject, Usage)>;
 
 fn each(subjects: impl IntoIterator<Item = Subject>, more: Usage) -> Growth {
@@ -134,7 +134,7 @@ impl Namespace {
         growth.into_iter().try_for_each(|(subject, more)| self.check_fits([subject], more))
     }
 
-    /// Returns what a command that is otherwise valid adds to quotas.
+    /// Returns the usage that an otherwise valid command adds to quotas.
     pub(crate) fn growth(&self, command: &NsCommand) -> Result<Growth, Status> {
         if self.quotas.is_empty() {
             return Ok(Growth::new());

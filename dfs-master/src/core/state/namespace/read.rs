@@ -1,4 +1,4 @@
-//! Reads of the namespace: lookups, attributes, listings, paths. Nothing here changes anything.
+//! Read-only queries of the namespace: lookups, attributes, listings and paths.
 
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{
@@ -11,12 +11,12 @@ use dfs_proto::units::{ChunkIndex, NAME_MAX};
 use super::xattr::Space;
 use super::{Caller, Directory, Inode, Namespace, SEARCH, snapshots_dir};
 
-/// What a directory shows as its size, as ext4 does for a small one: its entries are not in any block.
+/// The size that a directory reports, as ext4 does for a small one. It is nominal, because entries occupy no blocks.
 const DIR_SIZE: u64 = 4096;
 /// Unit of [`Attr::blocks`].
 const STAT_BLOCK: u64 = 512;
 
-/// Whether a name can be an entry's.
+/// Checks that `name` is a valid name for a directory entry.
 pub(crate) fn check_name(name: &[u8]) -> Result<(), Status> {
     if name.len() > NAME_MAX {
         return Err(Status::NameTooLong);
@@ -29,10 +29,10 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), Status> {
 }
 
 impl Namespace {
-    /// What a name stands for.
+    /// Looks up a name and returns its inode's attributes.
     ///
     /// # Errors
-    /// `NotFound`, `NotDir`, `Access`, `NeedGroups`, `Stale`; `NameTooLong` and `Invalid` for what is no name.
+    /// `NotFound`, `NotDir`, `Access`, `NeedGroups`, `Stale`; `NameTooLong` or `Invalid` for an invalid name.
     pub fn lookup(&self, parent: Ino, name: &[u8], by: &Caller) -> Result<Attr, Status> {
         check_name(name)?;
         self.may(by, parent, &self.dir(parent)?, SEARCH)?;
@@ -44,7 +44,7 @@ impl Namespace {
         }
     }
 
-    /// What a name stands for, whoever asks.
+    /// Looks up a name without checking permissions.
     #[must_use]
     pub fn child(&self, parent: Ino, name: &[u8]) -> Option<(Ino, FileKind)> {
         let entry = if parent.is_in_snapshot() {
@@ -55,7 +55,7 @@ impl Namespace {
         entry.map(|entry| (entry.ino, entry.kind))
     }
 
-    /// An inode's attributes.
+    /// Returns an inode's attributes.
     ///
     /// # Errors
     /// `Stale` when there is no such inode.
@@ -67,8 +67,8 @@ impl Namespace {
         let (size, blocks) = match inode.kind {
             FileKind::Dir => (DIR_SIZE, DIR_SIZE / STAT_BLOCK),
             FileKind::File => {
-                // A truncation under way is seen from its intent on, which has raised the size epoch: an old size under
-                // the new epoch would show what is being written behind the cut.
+                // A truncation is visible as soon as its intent has raised the size epoch. Reporting the old size under
+                // the new epoch would expose the bytes being zeroed beyond the new size.
                 let size = self.intents.get(&ino).map_or(inode.size, |intent| intent.size);
                 (size, self.allocated_bytes(ino, inode) / STAT_BLOCK)
             }
@@ -97,7 +97,8 @@ impl Namespace {
         }
     }
 
-    /// Whether the caller may use the inode so: any of [`super::READ`], [`super::WRITE`], [`SEARCH`].
+    /// Checks that the caller has `rights` on the inode: any combination of [`super::READ`], [`super::WRITE`] and
+    /// [`SEARCH`].
     ///
     /// # Errors
     /// `Access`, `NeedGroups`, `Stale`.
@@ -105,23 +106,23 @@ impl Namespace {
         self.may(by, ino, &self.inode(ino)?, rights)
     }
 
-    /// A symlink's target.
+    /// Returns a symlink's target.
     ///
     /// # Errors
-    /// `Invalid` for what is no symlink, `Stale`.
+    /// `Stale`; `Invalid` if the inode is not a symlink.
     pub fn readlink(&self, ino: Ino) -> Result<LinkTarget, Status> {
         self.inode(ino)?;
         let target = self.target_of(ino).ok_or(Status::Invalid)?;
         Ok(LinkTarget { target: Name::from(&target[..]) })
     }
 
-    /// The entries behind a cookie; see [`dfs_proto::meta::Readdir`].
+    /// Returns the entries after a cookie; see [`dfs_proto::meta::Readdir`].
     ///
     /// # Errors
     /// `NotDir`, `Stale`.
     pub fn readdir(&self, dir: Ino, cookie: u64, max: u32, plus: bool) -> Result<Listing, Status> {
         let inode = self.dir(dir)?;
-        // An orphan's parent may be gone before it.
+        // An orphan's parent may have been freed already.
         let parent = if self.inode(inode.parent).is_ok() { inode.parent } else { Ino::ROOT };
         let mut listing = Listing { parent, entries: Vec::new(), end: true };
         let Some(from) = cookie.checked_add(1) else { return Ok(listing) };
@@ -152,10 +153,10 @@ impl Namespace {
         Ok(self.directories.get(dir.0).map_or(0, Directory::len))
     }
 
-    /// An extended attribute's value. Who may see it is for the caller to know.
+    /// Returns an extended attribute's value. The caller is responsible for checking permissions.
     ///
     /// # Errors
-    /// `NoData`; `NotSupported`, `Range`, `Invalid` for what is no attribute's name; `Stale`.
+    /// `NoData`, `Stale`; `NotSupported`, `Range` or `Invalid` for an invalid attribute name.
     pub fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<XattrValue, Status> {
         let inode = self.inode(ino)?;
         if name == USAGE_XATTR {
@@ -173,7 +174,7 @@ impl Namespace {
         Ok(XattrValue { value: Name::from(&value[..]) })
     }
 
-    /// The names of all extended attributes, sorted.
+    /// Returns the names of all extended attributes, sorted.
     ///
     /// # Errors
     /// `Stale`.
@@ -190,7 +191,7 @@ impl Namespace {
         let mut parts: Vec<&[u8]> = Vec::new();
         let mut at = ino;
         while at != Ino::ROOT {
-            // Deeper than there are directories would be a ring, which no command makes.
+            // A depth above the number of directories would mean a cycle, which no command creates.
             if parts.len() as u64 > self.directory_count + self.saved_versions() + 2 {
                 return None;
             }
@@ -209,19 +210,19 @@ impl Namespace {
         Some(parts.iter().rev().flat_map(|part| [b"/", *part].concat()).collect())
     }
 
-    /// The chunk at one index; `None` for a hole.
+    /// Returns the chunk at `index`, or `None` for a hole.
     ///
     /// # Errors
-    /// `Stale`, `IsDir`, `Invalid` for what is no file.
+    /// `Stale`, `IsDir`; `Invalid` if the inode is not a regular file.
     pub fn chunk_at(&self, ino: Ino, index: ChunkIndex) -> Result<Option<ChunkId>, Status> {
         let inode = self.file(ino)?;
         Ok(self.chunks_from(ino, &inode, index).next().filter(|found| found.0 == index).map(|found| found.1))
     }
 
-    /// The chunks at `count` indices from `first` on, holes left out.
+    /// Returns the chunks at the `count` indices from `first` on, and skips holes.
     ///
     /// # Errors
-    /// `Stale`, `IsDir`, `Invalid` for what is no file.
+    /// `Stale`, `IsDir`; `Invalid` if the inode is not a regular file.
     pub fn chunks(
         &self,
         ino: Ino,
@@ -233,10 +234,10 @@ impl Namespace {
         Ok(self.chunks_from(ino, &inode, first).take_while(in_range).collect())
     }
 
-    /// At most `most` of the chunks that the file has from `first` on; like [`Namespace::chunks`] without spare ones.
+    /// Returns up to `most` of the file's chunks from `first` on. Like [`Namespace::chunks`], it skips spare indices.
     ///
     /// # Errors
-    /// `Stale`, `IsDir`, `Invalid` for what is no file.
+    /// `Stale`, `IsDir`; `Invalid` if the inode is not a regular file.
     pub fn chunks_after(
         &self,
         ino: Ino,
@@ -248,10 +249,10 @@ impl Namespace {
         Ok(chunks.take(most).collect())
     }
 
-    /// How many chunks the file has.
+    /// Returns the number of chunks in the file.
     ///
     /// # Errors
-    /// `Stale`, `IsDir`, `Invalid` for what is no file.
+    /// `Stale`, `IsDir`; `Invalid` if the inode is not a regular file.
     pub fn chunk_count(&self, ino: Ino) -> Result<u64, Status> {
         let inode = self.file(ino)?;
         Ok(self.allocated_chunks(ino, &inode))

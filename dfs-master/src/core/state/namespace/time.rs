@@ -5,7 +5,7 @@ use dfs_proto::units::Timespec;
 
 const NS_PER_S: i128 = 1_000_000_000;
 
-/// Whether the nanoseconds are less than a second: only such times enter the namespace.
+/// Checks that the nanoseconds are below one second. Only such times enter the namespace.
 pub(crate) fn check_time(time: Timespec) -> Result<(), Status> {
     if time.nsec < 1_000_000_000 { Ok(()) } else { Err(Status::Invalid) }
 }
@@ -14,9 +14,9 @@ pub(crate) fn to_ns(time: Timespec) -> i128 {
     i128::from(time.sec) * NS_PER_S + i128::from(time.nsec)
 }
 
-/// `None` when the seconds do not fit 64 bits.
+/// Converts nanoseconds to a time. Returns `None` if the seconds do not fit in 64 bits.
 pub(crate) fn from_ns(ns: i128) -> Option<Timespec> {
-    // Nearly every time is within 292 years of 1970, where 64-bit division does.
+    // Nearly every time is within 292 years of 1970, where 64-bit division suffices.
     if let Ok(near) = i64::try_from(ns) {
         let nsec = u32::try_from(near.rem_euclid(1_000_000_000)).ok()?;
         return Some(Timespec { sec: near.div_euclid(1_000_000_000), nsec });
@@ -26,8 +26,8 @@ pub(crate) fn from_ns(ns: i128) -> Option<Timespec> {
     Some(Timespec { sec, nsec })
 }
 
-/// `wanted`, or the nanosecond after `old` if that is later: a changed file never keeps its time. At the
-/// end of time it stays.
+/// Returns `wanted`, or the nanosecond after `old` if that is later, so a changed file never keeps its time. Saturates
+/// at the maximum time.
 pub(crate) fn advance(old: Timespec, wanted: Timespec) -> Timespec {
     if wanted > old { wanted } else { from_ns(to_ns(old) + 1).unwrap_or(old) }
 }

@@ -114,7 +114,7 @@ impl Trash {
         }
     }
 
-    /// Records who made an entry. Returns `None` if there is no such entry.
+    /// Records an entry's remover. Returns `None` if there is no such entry.
     pub(crate) fn set_remover(&mut self, id: u64, remover: Remover) -> Option<()> {
         self.entries.get_mut(id).map(|entry| entry.remover = Some(remover))
     }

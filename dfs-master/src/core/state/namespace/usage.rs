@@ -27,7 +27,7 @@ pub(crate) struct Totals {
     pub(crate) heights: CowTable<usize>,
 }
 
-/// What one inode adds to the totals.
+/// One inode's contribution to the totals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Charge {
     /// `None` for the root.
@@ -128,7 +128,7 @@ impl Namespace {
         Ok(combine(self.size_of(ino, &inode), self.used_by(Subject::Directory(ino)), u64::wrapping_add))
     }
 
-    /// Returns what counts against the subject's quota.
+    /// Returns the usage that counts against the subject's quota.
     #[must_use]
     pub fn used_by(&self, subject: Subject) -> Usage {
         let total = match subject {

@@ -15,7 +15,7 @@ fn low_byte(value: u64) -> u8 {
     value.to_le_bytes()[0] & 0x7F
 }
 
-/// Appends a signed number of up to 127 bits, near zero in few bytes.
+/// Appends a signed number of up to 127 bits. Values near zero take few bytes.
 pub(crate) fn put_wide(out: &mut Vec<u8>, value: i128) {
     // Zigzag: the sign moves to the lowest bit.
     let mut zigzag = (value << 1 ^ value >> 127).cast_unsigned();
@@ -26,7 +26,7 @@ pub(crate) fn put_wide(out: &mut Vec<u8>, value: i128) {
     put(out, u64::try_from(zigzag).unwrap_or(0));
 }
 
-/// What is left to read.
+/// A decoder over the remaining bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -43,7 +43,7 @@ impl<'a> Reader<'a> {
         Some(head)
     }
 
-    /// A byte string behind its length.
+    /// Reads a length-prefixed byte string.
     pub(crate) fn string(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.u64()?).ok()?;
         self.bytes(len)
@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
         for shift in (0..64).step_by(7) {
             let [byte] = self.take()?;
             let bits = u64::from(byte & 0x7F);
-            // The tenth byte has room for one bit, and no number ends in an empty byte.
+            // The tenth byte holds only one bit, and a trailing zero byte would be an overlong encoding.
             if (shift == 63 && bits > 1) || (shift > 0 && byte == 0) {
                 return None;
             }
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends a byte string behind its length.
+/// Appends a length-prefixed byte string.
 pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     put(out, bytes.len() as u64);
     out.extend_from_slice(bytes);

@@ -10,30 +10,29 @@ use dfs_proto::status::Status;
 
 use super::{AclKind, Caller, Inode, Namespace, S_ISVTX, WRITE};
 
-/// Longest name (Linux's XATTR_NAME_MAX).
+/// The maximum length of a name (Linux's XATTR_NAME_MAX).
 const XATTR_NAME_MAX: usize = 255;
-/// Most bytes of all names of an inode, each with its terminator: what listxattr can return (Linux's
-/// XATTR_LIST_MAX).
+/// The maximum total length of an inode's names, including terminators. It is the most that listxattr can return
+/// (Linux's XATTR_LIST_MAX).
 const XATTR_LIST_MAX: usize = 65_536;
-/// Most bytes of all values of an inode: sixteen of the largest, which bounds what one inode takes of the
-/// master's memory.
+/// The maximum total length of an inode's values: sixteen of the largest. It bounds the master's memory per inode.
 const XATTR_VALUES_MAX: usize = 1 << 20;
-/// The file capabilities of Linux, which a change of data or owner takes away.
+/// Linux file capabilities. A change of data or owner removes them.
 const CAPABILITY: &[u8] = b"security.capability";
 
 /// Extended attributes of one inode by name.
 pub(crate) type Xattrs = Arc<BTreeMap<Arc<[u8]>, Arc<[u8]>>>;
 
-/// Lists of attributes that were stored last, so that what whole trees have alike, as they do ACLs, is in memory once.
+/// Recently stored attribute sets. Sets that whole trees have in common, such as ACLs, are thus in memory only once.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Alike {
-    /// A directory's own list, those of what is made in it with this mode or that, and as much of another one's.
+    /// Eight sets cover two directories: each one's own set, and those of its new inodes with a few different modes.
     last: [Xattrs; 8],
     next: usize,
 }
 
 impl Alike {
-    /// The same attributes, shared with who has them already.
+    /// Returns an equal set from the cache if there is one. Otherwise caches and returns `all`.
     pub(crate) fn share(&mut self, all: Xattrs) -> Xattrs {
         if let Some(same) = self.last.iter().find(|last| **last == all) {
             return Arc::clone(same);
@@ -44,19 +43,19 @@ impl Alike {
     }
 }
 
-/// The part of a name before its first dot decides who may touch the attribute; and `system.`, which is the kernel's, has two
-/// names alone.
+/// An attribute's namespace, which determines the permission needed to change it. It is the prefix of the name up to
+/// the first dot. Of the kernel's `system.` namespace, only specific names are supported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Space {
-    /// Whoever may read or write the file.
+    /// Governed by the file's read and write permissions.
     User,
-    /// Root.
+    /// Restricted to root.
     Trusted,
-    /// Root, in place of the kernel's security modules.
+    /// Restricted to root, in place of the kernel's security modules.
     Security,
-    /// The file's owner.
+    /// Restricted to the file's owner.
     Acl(AclKind),
-    /// The inode flags: the owner, with a capability for those that protect.
+    /// The inode flags. Restricted to the owner, and the protecting flags also need a capability.
     Flags,
 }
 
@@ -81,7 +80,7 @@ impl Space {
         Err(Status::NotSupported)
     }
 
-    /// Whether the caller may set or remove such an attribute of the inode.
+    /// Checks that the caller may set or remove an attribute in this namespace.
     pub(crate) fn may_write(
         self,
         ns: &Namespace,
@@ -108,7 +107,7 @@ impl Space {
     }
 }
 
-/// Whether the attributes with `name` set to `len` bytes stay within the limits.
+/// Returns whether the attributes stay within the limits if `name` is set to `len` bytes.
 pub(crate) fn fits(all: Option<&Xattrs>, name: &[u8], len: usize) -> bool {
     let others = all.into_iter().flat_map(|all| all.iter()).filter(|(other, _)| other.as_ref() != name);
     let (names, values) = others.fold((name.len() + 1, len), |(names, values), (name, value)| {
@@ -124,7 +123,7 @@ impl Namespace {
         inode.xattrs = true;
     }
 
-    /// Sets an attribute of an inode that says that it has some.
+    /// Stores an attribute without updating the inode's `xattrs` flag.
     pub(super) fn keep_xattr(&mut self, ino: Ino, name: &[u8], value: &[u8]) {
         if !self.xattrs.contains(ino.0) {
             self.xattrs.insert(ino.0, Xattrs::default());
@@ -136,7 +135,7 @@ impl Namespace {
         }
     }
 
-    /// Removes an attribute if it is there; the caller stores the inode.
+    /// Removes an attribute if it exists. The caller stores the inode.
     pub(crate) fn take_xattr(&mut self, ino: Ino, inode: &mut Inode, name: &[u8]) {
         if !inode.xattrs {
             return;
@@ -149,7 +148,7 @@ impl Namespace {
         }
     }
 
-    /// Takes the file capabilities away; the caller stores the inode.
+    /// Removes the file capabilities. The caller stores the inode.
     pub(crate) fn take_capability(&mut self, ino: Ino, inode: &mut Inode) {
         self.take_xattr(ino, inode, CAPABILITY);
     }

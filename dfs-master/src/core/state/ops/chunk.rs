@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::NsOutcome;
 use crate::core::state::namespace::{Inode, Namespace};
 
-/// Puts a chunk where the file has a hole; `Exists` where it has none.
+/// Puts a chunk into a hole of a file. Fails with `Exists` if the slot has a chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetChunk {
     pub ino: Ino,
@@ -40,8 +40,8 @@ impl SetChunk {
     }
 }
 
-/// Takes a chunk out that holds no byte of the file: the index is a hole again. `NoChunk` if another or none is
-/// there; `Recovering` while a truncation is under way.
+/// Removes a chunk that holds no data of the file, and leaves a hole. Fails with `NoChunk` if the slot does not have
+/// this chunk, and with `Recovering` during a truncation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClearChunk {
     pub ino: Ino,

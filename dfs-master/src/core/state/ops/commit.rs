@@ -12,28 +12,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::state::namespace::{Inode, Namespace, S_ISGID, S_ISUID, S_IXGRP, advance, check_time};
 
-/// Takes over what a writer did.
+/// A writer's update of a file's size and times.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Commit {
     pub ino: Ino,
-    /// The epoch that the writes were made under; not looked at when only `atime` is set.
+    /// The size epoch under which the writes were made. It is ignored if only `atime` is set.
     pub size_epoch: SizeEpoch,
-    /// The file reaches at least to here.
+    /// The minimum size of the file.
     pub size_at_least: Option<u64>,
-    /// At least a nanosecond after the old one, whatever it says.
+    /// Raised if necessary to one nanosecond after the old `mtime`.
     pub mtime: Option<SetTime>,
     /// May be set on an inode of any kind.
     pub atime: Option<SetTime>,
-    /// Data was written by someone who is not root: setuid, setgid and file capabilities go.
+    /// A non-root user wrote data, so setuid, setgid and file capabilities are cleared.
     pub clear_privileges: bool,
     pub now: Timespec,
 }
 
-/// Whether what was written under the epoch counts: no truncation came in between, or is under way.
+/// Checks that writes under `epoch` are still valid: no truncation has happened since or is in progress.
 pub(super) fn check_epoch(ns: &Namespace, ino: Ino, inode: &Inode, epoch: SizeEpoch) -> Result<(), Status> {
     match epoch.cmp(&inode.size_epoch) {
         std::cmp::Ordering::Less if planted!(OldEpochCommit) => Ok(()),
-        // A higher one is that of a truncation which went with the last records of a master that lost its power.
+        // A higher epoch comes from a truncation that was lost with the log's tail in a power failure of the master.
         std::cmp::Ordering::Less | std::cmp::Ordering::Greater => Err(Status::OldEpoch),
         std::cmp::Ordering::Equal if ns.intent(ino).is_some() => Err(Status::Recovering),
         std::cmp::Ordering::Equal => Ok(()),
@@ -46,7 +46,7 @@ impl Commit {
         self.size_at_least.is_some() || self.mtime.is_some() || self.clear_privileges
     }
 
-    /// The inode as it will be.
+    /// Validates the command and returns the updated inode.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         for time in [self.atime, self.mtime].into_iter().flatten().chain([SetTime::At(self.now)]) {
             check_time(self.resolve(time))?;

@@ -14,7 +14,8 @@ use crate::core::state::namespace::{Caller, Namespace, Payload};
 pub struct Create {
     pub parent: Ino,
     pub name: Name,
-    /// What the umask has taken of it is left out where it can't come back, so that older builds read the record.
+    /// Omits the bits that the umask removed, unless a default ACL can restore them, so that older builds can read the
+    /// record.
     pub mode: NewMode,
     pub now: Timespec,
     pub by: Caller,

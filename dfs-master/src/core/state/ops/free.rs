@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::NsOutcome;
 use crate::core::state::namespace::{Namespace, assign};
 
-/// Frees inodes that have no name. What is no orphan is passed over, so the command cannot fail.
+/// Frees orphans. Other inodes are skipped, so the command cannot fail.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FreeInodes {
     pub inos: Vec<Ino>,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::state::namespace::{Namespace, has_goal};
 
-/// Gives all of them this goal. What is gone meanwhile, or can have none, is passed over.
+/// Sets the goal of all listed inodes. Skips those that no longer exist or cannot have a goal.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetGoal {
     pub inos: Vec<Ino>,

@@ -14,13 +14,13 @@ use crate::core::state::namespace::{Caller, Namespace, Payload};
 pub struct Mkdir {
     pub parent: Ino,
     pub name: Name,
-    /// As of [`Create`](super::Create); setuid and setgid are not the caller's to choose.
+    /// As in [`Create`](super::Create), except that setuid and setgid are ignored.
     pub mode: NewMode,
     pub now: Timespec,
     pub by: Caller,
 }
 
-/// What Linux takes over from mkdir's mode.
+/// The bits of mkdir's mode that Linux honours.
 const MKDIR_MODE: u16 = 0o1777;
 
 impl Mkdir {

@@ -1,4 +1,4 @@
-//! Makes a node of any kind but directory and symlink.
+//! Creates an inode of any kind except directory and symlink.
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind, Name, NewMode};
@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use super::node::NewNode;
 use crate::core::state::namespace::{Caller, Namespace, Payload};
 
-/// Makes a node of any kind but directory and symlink.
+/// Creates a regular file, fifo, socket or device node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Mknod {
     pub parent: Ino,
     pub name: Name,
     pub kind: FileKind,
-    /// As of [`Create`](super::Create).
+    /// As in [`Create`](super::Create).
     pub mode: NewMode,
-    /// Of device nodes; not looked at elsewhere.
+    /// The device number. It is ignored for other kinds.
     pub rdev: u32,
     pub now: Timespec,
     pub by: Caller,

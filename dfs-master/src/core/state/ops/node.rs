@@ -10,7 +10,7 @@ use crate::core::state::namespace::{
     check_name, check_time, has_goal,
 };
 
-/// The inode to make.
+/// The inode to create.
 pub(super) struct NewNode<'a> {
     pub(super) parent: Ino,
     pub(super) name: &'a [u8],
@@ -23,8 +23,8 @@ pub(super) struct NewNode<'a> {
     pub(super) by: &'a Caller,
 }
 
-/// Whether a name may be added to a directory, which is returned. The order is the kernel's: a name that
-/// is taken is reported before a directory that may not be written.
+/// Checks that a name may be added to a directory, and returns the directory. As in the kernel, an existing name is
+/// reported before missing write permission.
 pub(super) fn check_new_name(ns: &Namespace, parent: Ino, name: &[u8], by: &Caller) -> Result<Inode, Status> {
     check_name(name)?;
     let dir = ns.dir(parent)?;
@@ -36,7 +36,7 @@ pub(super) fn check_new_name(ns: &Namespace, parent: Ino, name: &[u8], by: &Call
     Ok(dir)
 }
 
-/// Whether the caller may add a name that is not there.
+/// Checks that the caller may add a name that is known not to exist.
 pub(super) fn may_add(
     ns: &Namespace,
     parent: Ino,
@@ -83,7 +83,7 @@ pub(super) fn add_name(ns: &mut Namespace, ino: Ino, parent: Ino, name: &[u8], n
 }
 
 impl NewNode<'_> {
-    /// The inode as it will be, and the ACLs that it inherits.
+    /// Validates the creation. Returns the new inode and the ACLs that it inherits.
     pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Option<Xattrs>), Status> {
         check_time(self.now)?;
         let dir = check_new_name(ns, self.parent, self.name, self.by)?;

@@ -9,7 +9,7 @@ use crate::core::state::namespace::{
     Caller, Directory, Inode, Label, Namespace, Removal, SEARCH, check_name,
 };
 
-/// An entry with both its ends.
+/// A directory entry to remove, with its directory and its inode.
 #[derive(Clone, Copy)]
 pub(super) struct Victim {
     pub(super) dir: Inode,
@@ -22,7 +22,7 @@ impl Victim {
         self.inode.kind == FileKind::Dir
     }
 
-    /// Finds the entry and asks whether the caller may remove it.
+    /// Finds the entry and checks that the caller may remove it.
     pub(super) fn find(ns: &Namespace, parent: Ino, name: &[u8], by: &Caller) -> Result<Victim, Status> {
         check_name(name)?;
         let dir = ns.dir(parent)?;

@@ -25,10 +25,10 @@ pub struct Rename {
     pub by: Caller,
 }
 
-/// What a rename that is allowed will do.
+/// The effect of a validated rename.
 #[derive(Clone, Copy)]
 pub(super) enum Plan {
-    /// Both names stand for one inode: POSIX wants nothing done.
+    /// Both names refer to one inode, so POSIX requires that nothing changes.
     Nothing(Ino),
     Move {
         source: Victim,
@@ -41,7 +41,7 @@ pub(super) enum Plan {
 }
 
 impl Rename {
-    /// The order of the checks is the kernel's.
+    /// Validates the rename, in the same order as the kernel.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Plan, Status> {
         check_time(self.now)?;
         check_name(&self.name)?;
@@ -87,8 +87,8 @@ impl Rename {
         Ok(Plan::Move { source, target: Some(target) })
     }
 
-    /// A directory that gets another parent has its `..` written, for which the caller needs the right;
-    /// and the parents must be able to count it.
+    /// Checks a move between directories. A moved directory's `..` changes, so the caller needs write permission on it.
+    /// The parents' link counts must not overflow.
     fn check_parents(
         &self,
         ns: &Namespace,
@@ -172,16 +172,16 @@ impl Rename {
     }
 }
 
-/// Whether `dir` is `ino` or lies below it.
+/// Returns whether `dir` is `ino` or lies below it.
 fn is_or_holds(ns: &Namespace, ino: Ino, dir: Ino) -> bool {
     let mut at = dir;
-    // Deeper than there are directories would be a ring, which no command makes.
+    // A depth above the number of directories would mean a cycle, which no command creates.
     for _ in 0..=ns.directory_count {
         if at == ino {
             return true;
         }
         match ns.inode(at) {
-            // An orphan lies below nothing; its parent is the one that it had.
+            // An orphan has no ancestors. Its `parent` is only its former directory.
             Ok(inode) if at != Ino::ROOT && inode.nlink > 0 => at = inode.parent,
             Ok(_) | Err(_) => return false,
         }

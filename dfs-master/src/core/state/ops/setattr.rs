@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::state::namespace::{Caller, Inode, MODE_MASK, Namespace, S_ISGID, WRITE, check_time};
 
-/// Changes attributes; what is `None` stays. The size has commands of its own.
+/// Changes the attributes that are not `None`. The size has its own commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Setattr {
     pub ino: Ino,
@@ -21,11 +21,11 @@ pub struct Setattr {
     pub by: Caller,
 }
 
-/// What chown takes for "leave it", and so no user or group can have.
+/// The id that means "unchanged" to chown, so no user or group can have it.
 const NOBODY: u32 = u32::MAX;
 
 impl Setattr {
-    /// The inode as it will be.
+    /// Validates the command and returns the updated inode.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         let inode = ns.inode(self.ino)?;
         let times = [self.atime, self.mtime].into_iter().flatten();
@@ -91,8 +91,8 @@ impl Setattr {
         Ok(())
     }
 
-    /// The mode as it will be: the one asked for, without a setgid of a group that the caller is not in;
-    /// after a change of owner or group, without what ran as the old one.
+    /// Returns the new mode. A requested mode loses setgid if the caller is not in the group. Without a requested mode,
+    /// a change of owner or group clears a non-directory's setuid and setgid.
     fn new_mode(&self, inode: &Inode) -> Result<u16, Status> {
         if let Some(mode) = self.mode {
             if inode.kind == FileKind::Symlink {
@@ -112,7 +112,7 @@ impl Setattr {
         Ok(inode.mode)
     }
 
-    /// Setting both times to now is for all who may write; any other time is for the owner.
+    /// Checks a change of times. Setting both to now needs only write permission. Any other change needs ownership.
     fn check_times(&self, ns: &Namespace, inode: &Inode) -> Result<(), Status> {
         match (self.atime, self.mtime) {
             (None, None) => Ok(()),

@@ -11,13 +11,14 @@ use super::commit::check_epoch;
 use super::truncate::next_epoch;
 use crate::core::state::namespace::{Inode, Namespace, advance, check_time};
 
-/// Puts a chunk of `from` in the place of what `ino` has at `index`, and lengthens the file to `size_at_least`. Like a cut it
-/// raises the size epoch, so that nothing that was sent to the chunk before counts. `Busy` when `from` has another there.
+/// Replaces the chunk of `ino` at `index` with a chunk of `from`, and extends the file to `size_at_least`. Like a
+/// truncation, it raises the size epoch, which invalidates earlier writes. Fails with `Busy` if the source slot no
+/// longer has this chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Share {
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// `OldEpoch` if the file was cut since.
+    /// The command fails with `OldEpoch` if the file was truncated after this epoch.
     pub size_epoch: SizeEpoch,
     pub size_at_least: u64,
     pub from: Ino,
@@ -27,7 +28,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// The inode as it will be, but for what it has at the index.
+    /// Validates the command and returns the updated inode, apart from its chunk at the index.
     pub(super) fn check(&self, ns: &Namespace) -> Result<Inode, Status> {
         check_time(self.now)?;
         let inode = ns.file(self.ino)?;

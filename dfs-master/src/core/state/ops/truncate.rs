@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::NsOutcome;
 use crate::core::state::namespace::{Caller, Inode, Namespace, WRITE, advance, check_time};
 
-/// Sets the size in one record: to a chunk border, or where no written byte is cut. `Recovering` if that
-/// is not so (any more); [`Namespace::truncate_step`] tells.
+/// Sets the size in one record. The new size must be on a chunk boundary, or need no zeroing within a chunk. Otherwise
+/// the command fails with `Recovering`; see [`Namespace::truncate_step`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Truncate {
     pub ino: Ino,
@@ -22,7 +22,7 @@ pub struct Truncate {
     pub by: TruncateBy,
 }
 
-/// First half of a truncation that cuts a chunk: from now on, older writes are refused.
+/// The first record of a truncation that ends inside a chunk. From this record on, older writes are rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TruncateIntent {
     pub ino: Ino,
@@ -31,32 +31,32 @@ pub struct TruncateIntent {
     pub by: TruncateBy,
 }
 
-/// Second half, after the boundary chunk was zeroed.
+/// The second record of a truncation, logged after the boundary chunk has been zeroed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TruncateFinal {
     pub ino: Ino,
-    /// The intent's; `OldEpoch` if another or no truncation is under way.
+    /// The intent's epoch. The command fails with `OldEpoch` unless that truncation is in progress.
     pub size_epoch: SizeEpoch,
     pub now: Timespec,
 }
 
-/// Who truncates.
+/// The caller of a truncation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TruncateBy {
     pub caller: Caller,
-    /// Through a descriptor open for writing, which is right enough.
+    /// The call came through a descriptor that is open for writing, so it needs no permission check.
     pub by_handle: bool,
 }
 
-/// A truncation under way.
+/// A truncation in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Intent {
-    /// The size to come.
+    /// The new size.
     pub size: u64,
     pub boundary: Boundary,
 }
 
-/// The chunk that a truncation cuts.
+/// The chunk in which a truncated file ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Boundary {
     pub chunk: ChunkId,
@@ -67,7 +67,7 @@ pub struct Boundary {
     pub size_epoch: SizeEpoch,
 }
 
-/// What a truncation takes.
+/// The steps that a truncation needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TruncateStep {
     /// [`Truncate`] alone.
@@ -77,10 +77,11 @@ pub enum TruncateStep {
 }
 
 impl Namespace {
-    /// What setting this size takes now.
+    /// Returns the steps that setting this size would need now.
     ///
     /// # Errors
-    /// `Stale`, `IsDir`, `Invalid` for what is no file, `TooBig`, `Recovering` while another is under way.
+    /// `Stale`, `IsDir`, `TooBig`; `Invalid` if the inode is not a regular file; `Recovering` during another
+    /// truncation.
     pub fn truncate_step(&self, ino: Ino, size: u64) -> Result<TruncateStep, Status> {
         let inode = self.file(ino)?;
         if size > FILE_SIZE_MAX {
@@ -90,7 +91,7 @@ impl Namespace {
             return Err(Status::Recovering);
         }
         let (index, from) = self.chunk_size.locate(size);
-        // Not when the size stays: what writers have put behind it and not committed is cut as well.
+        // An unchanged size needs zeroing too, because uncommitted writes beyond it must be truncated.
         if size > inode.size || from == 0 {
             return Ok(TruncateStep::Direct);
         }
@@ -100,10 +101,10 @@ impl Namespace {
         })
     }
 
-    /// Cuts or lengthens the file; the caller has decided that it is right.
+    /// Truncates or extends the file. The caller has validated the change.
     fn set_size(&mut self, ino: Ino, mut inode: Inode, size: u64, now: Timespec) -> NsOutcome {
         let mut dropped = Vec::new();
-        // Chunks behind the end of a file that grows belong to writers who have not committed them yet.
+        // When a file grows, keep the chunks beyond its end. They belong to uncommitted writes.
         if size <= inode.size {
             let first = ChunkIndex(self.chunk_size.chunks_for(size));
             dropped = self.take_chunks(ino, &mut inode, first);
@@ -116,19 +117,19 @@ impl Namespace {
         NsOutcome::Truncated { attr: self.attr(ino, &inode), dropped }
     }
 
-    /// Whether setting the size drops chunks or cuts bytes, so that older writes must be refused.
+    /// Returns whether setting the size drops chunks or bytes, so that older writes must be rejected.
     fn cuts(&self, ino: Ino, inode: &Inode, size: u64) -> bool {
         let first = ChunkIndex(self.chunk_size.chunks_for(size));
         size < inode.size || (size == inode.size && self.chunks_from(ino, inode, first).next().is_some())
     }
 }
 
-/// The epoch after this one. It runs out after 4 billion truncations of one file, which then fail.
+/// Returns the next size epoch. After 4 billion truncations of one file the epochs run out, and truncation fails.
 pub(super) fn next_epoch(epoch: SizeEpoch) -> Result<SizeEpoch, Status> {
     epoch.0.checked_add(1).map(SizeEpoch).ok_or(Status::NoSpace)
 }
 
-/// The inode with the mode that the caller's change leaves it.
+/// Checks the caller's permission. Returns the inode with setuid and setgid cleared as the change requires.
 fn check_caller(ns: &Namespace, ino: Ino, by: &TruncateBy) -> Result<Inode, Status> {
     let inode = ns.file(ino)?;
     if !by.by_handle {

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::state::namespace::{Caller, Inode, Namespace, Space, check_time, fits, set_acl};
 
-/// The value to keep, if one is.
+/// The value to store, if any.
 type Kept<'a> = Option<Cow<'a, [u8]>>;
 
-/// Sets an extended attribute; with an access ACL the mode, too.
+/// Sets an extended attribute. Setting an access ACL also changes the mode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Setxattr {
     pub ino: Ino,
@@ -24,7 +24,7 @@ pub struct Setxattr {
     pub by: Caller,
 }
 
-/// Removes an extended attribute. A mode stays as its ACL has made it.
+/// Removes an extended attribute. Removing an ACL leaves the mode unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Removexattr {
     pub ino: Ino,
@@ -34,7 +34,7 @@ pub struct Removexattr {
 }
 
 impl Setxattr {
-    /// The inode as it will be, and the value, if one is to be kept.
+    /// Validates the command. Returns the updated inode and the value to store, if any.
     pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Kept<'_>), Status> {
         check_time(self.now)?;
         let inode = ns.inode(self.ino)?;
@@ -91,7 +91,7 @@ impl Removexattr {
         let space = Space::of(&self.name)?;
         space.may_write(ns, self.ino, &inode, &self.by)?;
         let there = self.is_there(ns);
-        // Programs take ACLs away without a look whether there is one.
+        // Applications remove ACLs without checking that one exists.
         if there || matches!(space, Space::Acl(_)) { Ok(inode) } else { Err(Status::NoData) }
     }
 

@@ -3,12 +3,12 @@
 //! Records are opaque, ordered and unpadded. The owner must limit their number and length so that all end offsets fit
 //! in 16 bits.
 
-/// Most spare bytes that a growing list reserves: a reallocation each few records, and at most three bytes
-/// of waste for each record of a full list. Short lists reserve less: most directories are small.
+/// The maximum spare bytes that a growing list reserves. That gives a reallocation every few records, and wastes at
+/// most three bytes per record of a full list. Short lists reserve less, because most directories are small.
 const BYTES_STEP: usize = 192;
 const ENDS_STEP: usize = 16;
 
-/// The records, in an order that the holder gives.
+/// A list of records, in the order that the owner chooses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Packed {
     ends: Vec<u16>,
@@ -24,7 +24,7 @@ impl Packed {
         if at == 0 { 0 } else { usize::from(self.ends[at - 1]) }
     }
 
-    /// Record `at`.
+    /// Returns record `at`.
     ///
     /// # Panics
     /// When there is no such record.
@@ -36,7 +36,7 @@ impl Packed {
         (0..self.len()).map(|at| self.get(at))
     }
 
-    /// Puts a record before the one that is at `at` now.
+    /// Inserts a record at position `at`.
     pub(crate) fn insert(&mut self, at: usize, record: &[u8]) {
         if self.ends.len() == self.ends.capacity() {
             self.ends.reserve_exact((self.ends.len() / 4).clamp(2, ENDS_STEP));
@@ -56,7 +56,7 @@ impl Packed {
         }
     }
 
-    /// Takes a record out.
+    /// Removes a record.
     pub(crate) fn remove(&mut self, at: usize) {
         let (start, end) = (self.start(at), usize::from(self.ends[at]));
         self.splice(at, start, end, &[]);
@@ -67,7 +67,7 @@ impl Packed {
         }
     }
 
-    /// Takes the records from `at` on out into a list of their own.
+    /// Moves the records from `at` on into a new list.
     pub(crate) fn split_off(&mut self, at: usize) -> Packed {
         let mut right = Packed::default();
         right.ends.reserve_exact(self.len() - at);
@@ -106,7 +106,7 @@ impl Packed {
 }
 
 /// # Panics
-/// When the holder let a list grow past 64 KiB.
+/// If the owner has let the list grow beyond 64 KiB.
 fn end_of(end: usize) -> u16 {
     u16::try_from(end).expect("a list of records stays below 64 KiB")
 }

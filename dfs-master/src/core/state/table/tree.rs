@@ -5,22 +5,22 @@
 
 use std::sync::Arc;
 
-/// Ids of one page: the bits of one word.
+/// The number of ids in a page, so that its bitmap is one word.
 pub(crate) const PAGE_SLOTS: usize = 64;
 const PAGE_BITS: u32 = 6;
-/// Pages of one node: a clone of the table costs one count per node, the first change of a node after
-/// that one per page; 512 keeps both within microseconds at 10 million entries.
+/// A node has 512 pages. Cloning the table increments one reference count per node, and the first change to a node
+/// afterwards increments one per page. With 512, both take microseconds at 10 million entries.
 const NODE_BITS: u32 = 9;
 const NODE_WORDS: usize = 1 << (NODE_BITS - 6);
 
-/// What a table's leaf level has to tell the tree.
+/// The interface that the tree needs from a leaf page.
 pub(crate) trait Page: Clone + Default {
     fn is_empty(&self) -> bool;
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Tree<P> {
-    /// By rising number; the number is the id without its low 15 bits.
+    /// The nodes, sorted by number. A node's number is an id without its low 15 bits.
     roots: Vec<(u64, Arc<Node<P>>)>,
 }
 
@@ -37,7 +37,7 @@ impl<P> Default for Tree<P> {
     }
 }
 
-/// An id taken apart.
+/// An id split into its position at each level.
 #[derive(Clone, Copy)]
 struct Place {
     root: u64,
@@ -58,7 +58,7 @@ impl Place {
     }
 }
 
-/// The low `bits` of a value; `bits` is below 32.
+/// Returns the low `bits` of a value. `bits` must be below 32.
 fn low_bits(value: u64, bits: u32) -> u32 {
     u32::try_from(value & ((1 << bits) - 1)).unwrap_or(0)
 }
@@ -90,7 +90,7 @@ impl<P: Page> Tree<P> {
         self.roots.binary_search_by_key(&number, |root| root.0)
     }
 
-    /// The page of an id, and the id's slot in it.
+    /// Returns an id's page and its slot in that page.
     pub(crate) fn page(&self, id: u64) -> Option<(&P, u32)> {
         let place = Place::of(id);
         let node = &self.roots[self.root(place.root).ok()?].1;
@@ -100,7 +100,7 @@ impl<P: Page> Tree<P> {
         Some((&**node.pages.get(node.rank(place))?, place.slot))
     }
 
-    /// The same for changing.
+    /// Like [`Tree::page`], but mutable. Copies the node and the page if they are shared.
     pub(crate) fn page_mut(&mut self, id: u64) -> Option<(&mut P, u32)> {
         let place = Place::of(id);
         let root = self.root(place.root).ok()?;
@@ -112,7 +112,7 @@ impl<P: Page> Tree<P> {
         Some((Arc::make_mut(node.pages.get_mut(at)?), place.slot))
     }
 
-    /// The same, made if it is not there.
+    /// Like [`Tree::page_mut`], but creates a missing page.
     pub(crate) fn page_or_new(&mut self, id: u64) -> (&mut P, u32) {
         let place = Place::of(id);
         let root = self.root(place.root).unwrap_or_else(|at| {
@@ -146,7 +146,7 @@ impl<P: Page> Tree<P> {
         }
     }
 
-    /// Pages from the one of `id` on, each with its first id.
+    /// Returns the pages from the one that contains `id` on, each with its first id.
     pub(crate) fn pages_from(&self, id: u64) -> impl Iterator<Item = (u64, &P)> {
         let page = id >> PAGE_BITS;
         let first = self.roots.partition_point(|root| root.0 < page >> NODE_BITS);

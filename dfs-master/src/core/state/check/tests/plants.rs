@@ -1,4 +1,4 @@
-//! The table of plants in the logged state.
+//! The table of inconsistencies that are injected into the logged state.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ struct Plant {
     what: &'static str,
     plant: fn(&mut Sample),
     kind: FindingKind,
-    /// In the object and the words of a finding.
+    /// Strings that the finding's object and description must contain.
     says: &'static [&'static str],
 }
 

@@ -1,4 +1,4 @@
-//! Plants in what a server says it has.
+//! Injects inconsistencies into a server's inventory.
 
 use dfs_proto::control::{HeldReplica, HeldState};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, ServerNum};
@@ -20,9 +20,9 @@ fn held(counter: u64) -> HeldReplica {
     }
 }
 
-/// What server 1 should have.
+/// Returns the correct inventory of server 1.
 fn right() -> Vec<HeldReplica> {
-    // The last is of a deleted chunk, on its way to the trash.
+    // The last replica belongs to a deleted chunk and awaits deletion.
     vec![held(1), held(3), held(4), held(5)]
 }
 
@@ -35,7 +35,7 @@ fn compare(replicas: &[HeldReplica], from: ChunkId, to: Option<ChunkId>) -> Vec<
 #[test]
 fn what_a_server_should_have_is_right() {
     assert_eq!(compare(&right(), ChunkId(0), None), [] as [String; 0]);
-    // A replica that it was left behind with is not a finding either.
+    // An obsolete replica is not a finding either.
     let mut more = right();
     more.insert(1, held(2));
     assert_eq!(compare(&more, ChunkId(0), None), [] as [String; 0]);

@@ -16,7 +16,7 @@ use super::{Section, VERSION};
 use crate::core::state::ops::{Boundary, Intent};
 use crate::core::state::table::CowTable;
 
-/// Why blocks are no namespace.
+/// Why a namespace cannot be loaded from its blocks.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("the namespace has format version {0}, which this build does not support")]
@@ -25,24 +25,24 @@ pub enum LoadError {
     Damaged { block: u64, what: &'static str },
 }
 
-/// Builds a namespace from the blocks that [`Namespace::write_sections`] gave, in their order.
+/// Builds a namespace from the blocks of [`Namespace::write_sections`], in order.
 #[derive(Debug, Default)]
 pub struct NamespaceReader {
-    /// From the header on.
+    /// `None` until the header has been read.
     namespace: Option<Namespace>,
     blocks: u64,
     entries: u64,
-    /// The last block was the last.
+    /// The end marker has been read.
     complete: bool,
 }
 
-/// What is wrong with a block.
+/// Why a block is invalid.
 enum Fault {
     Version(u8),
     Damaged(&'static str),
 }
 
-/// An item cut short, or a number out of range.
+/// The fault for a truncated item or a number out of range.
 const TORN: Fault = Fault::Damaged("an item cannot be decoded");
 
 impl NamespaceReader {
@@ -51,10 +51,10 @@ impl NamespaceReader {
         NamespaceReader::default()
     }
 
-    /// Takes the next block.
+    /// Decodes the next block.
     ///
     /// # Errors
-    /// When it is not what `write_sections` gives; the reader is of no use after it.
+    /// If the block is not valid output of `write_sections`. The reader is unusable afterwards.
     pub fn block(&mut self, block: &[u8]) -> Result<(), LoadError> {
         self.blocks += 1;
         self.take(block).map_err(|fault| match fault {
@@ -63,7 +63,7 @@ impl NamespaceReader {
         })
     }
 
-    /// The namespace, after the last block.
+    /// Returns the namespace after the last block.
     ///
     /// # Errors
     /// When blocks are missing.
