@@ -14,14 +14,14 @@ mod removal;
 mod damage;
 
 use self::fsck::Checks;
-use self::scrub::Orders;
+use self::scrub::ScrubOrders;
 use crate::core::io::ConnId;
 
 /// Operator requests that are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Admin {
     checks: Checks,
-    scrubs: Orders,
+    scrubs: ScrubOrders,
 }
 
 impl Admin {

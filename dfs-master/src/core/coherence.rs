@@ -20,13 +20,13 @@ use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId, Term};
 use dfs_proto::meta::{Access, Grant};
 use dfs_proto::units::Micros;
 
-use self::abandoned_writes::Unsettled;
+use self::abandoned_writes::AbandonedWrites;
 use self::claims::ClaimReleases;
-use self::complete_dirs::Watched;
+use self::complete_dirs::CompleteDirs;
 use self::grace::Grace;
 use self::grants::{Grants, Refresh};
 use self::locks::FileLocks;
-use self::metadata_leases::Promises;
+use self::metadata_leases::MetadataLeases;
 use self::session_table::LiveSessions;
 use crate::core::config::CoreConfig;
 use crate::core::state::State;
@@ -41,9 +41,9 @@ pub(crate) struct Coherence {
     sessions: LiveSessions,
     grants: Grants,
     locks: FileLocks,
-    leases: Promises,
-    complete_dirs: Watched,
-    abandoned: Unsettled,
+    leases: MetadataLeases,
+    complete_dirs: CompleteDirs,
+    abandoned: AbandonedWrites,
     grace: Grace,
     releases: ClaimReleases,
 }
@@ -62,9 +62,9 @@ impl Coherence {
             sessions,
             grants: Grants::new(term.0 << GRANT_TERM_SHIFT),
             locks: FileLocks::default(),
-            leases: Promises::default(),
-            complete_dirs: Watched::default(),
-            abandoned: Unsettled::default(),
+            leases: MetadataLeases::default(),
+            complete_dirs: CompleteDirs::default(),
+            abandoned: AbandonedWrites::default(),
             grace: Grace::new(state.ns.next_ino(), leases, elected),
             releases: ClaimReleases::default(),
         }
@@ -89,22 +89,22 @@ impl Coherence {
         &self.locks
     }
 
-    pub(crate) fn leases(&self) -> &Promises {
+    pub(crate) fn leases(&self) -> &MetadataLeases {
         &self.leases
     }
 
-    pub(crate) fn abandoned(&self) -> &Unsettled {
+    pub(crate) fn abandoned(&self) -> &AbandonedWrites {
         &self.abandoned
     }
 
     /// Extends all session leases after the master has stalled for `ms`.
     pub(crate) fn extend_leases(&mut self, ms: u64) {
-        self.sessions.stood_still(ms);
+        self.sessions.extend_leases(ms);
     }
 
     /// Gives every session a fresh lease.
     pub(crate) fn restart_leases(&mut self, now: Micros) {
-        self.sessions.begin_anew(now);
+        self.sessions.restart_leases(now);
     }
 
     /// Records that the session has written a chunk that was allocated for it.
@@ -126,7 +126,7 @@ impl Coherence {
 
     /// Records that the session no longer waits for other sessions' grants.
     pub(crate) fn end_grant_wait(&mut self, ino: Ino, session: SessionId, write: bool) {
-        self.grants.passes(ino, session, write);
+        self.grants.remove_waiter(ino, session, write);
     }
 
     /// Drops the waiters that have stopped retrying.
@@ -147,7 +147,7 @@ impl Coherence {
     }
 
     /// Records that no abandoned write can reach the chunk any more.
-    pub(crate) fn settle_chunk(&mut self, chunk: ChunkId) {
-        self.abandoned.settled(chunk);
+    pub(crate) fn resolve_abandoned_writes(&mut self, chunk: ChunkId) {
+        self.abandoned.resolve(chunk);
     }
 }

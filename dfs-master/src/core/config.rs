@@ -55,7 +55,7 @@ pub struct CoreConfig {
     pub session_lease_ms: u64,
     /// The duration of a metadata lease. An unresponsive client delays a change for this long. 0 disables metadata
     /// leases and their callbacks.
-    pub promise_ms: u64,
+    pub metadata_lease_ms: u64,
     /// How long a dead server stays in the configs of idle chunks.
     pub repair_delay_ms: u64,
     /// How long a chunk must be idle before it is finalized.
@@ -115,7 +115,7 @@ impl CoreConfig {
             server_lease_ms: 6_000,
             heartbeat_ms: 1_000,
             session_lease_ms: 30_000,
-            promise_ms: 8_000,
+            metadata_lease_ms: 8_000,
             repair_delay_ms: 25_000,
             close_after_ms: 30_000,
             // About two milliseconds.
@@ -143,7 +143,7 @@ impl CoreConfig {
         Leases {
             server_ms: self.server_lease_ms,
             session_ms: self.session_lease_ms,
-            metadata_ms: self.promise_ms,
+            metadata_ms: self.metadata_lease_ms,
             cache_ms: self.cache_lease_ms,
         }
     }

@@ -22,9 +22,9 @@ use crate::core::replication::ReplicaEvent;
 
 /// Most requests deferred while the leader cannot serve. It exceeds the servers and clients of a cluster that reconnect
 /// together.
-const EARLY_MAX: usize = 4096;
+const DEFERRED_MAX: usize = 4096;
 /// Ticks arrive many times a second. A gap this long means that the whole master was stalled.
-const STOOD_STILL_MS: u64 = 1_000;
+const STALL_MS: u64 = 1_000;
 
 /// The dispatcher's own state.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Core {
             Input::Request { conn, req, op, rid, done, body } => {
                 self.admit(Deferred { caller: Caller::new(conn, req, op, rid), rid, done, body });
             }
-            Input::Answer { call, result } => self.answered(call, result),
+            Input::CallResult { call, result } => self.call_completed(call, result),
             Input::Persisted { number } => self.persisted(number),
             Input::Durable { index } => self.durable(index),
             Input::CheckpointDone { index, term } => self.checkpoint_done(index, term),
@@ -90,7 +90,7 @@ impl Core {
         }
         if self.is_serving() {
             self.request(caller, request.rid, request.done, &request.body);
-        } else if self.dispatcher.deferred.len() < EARLY_MAX {
+        } else if self.dispatcher.deferred.len() < DEFERRED_MAX {
             self.dispatcher.deferred.push(request);
         } else {
             self.fail(caller, Status::Overloaded);
@@ -107,22 +107,22 @@ impl Core {
     fn tick(&mut self) {
         self.group_tick();
         self.follow_role();
-        let still_ms =
+        let stall_ms =
             self.now.mono.ms_since(std::mem::replace(&mut self.dispatcher.last_tick, self.now.mono));
         if !self.is_serving() {
             self.replication.age_records(self.now.mono, self.state.applied, self.config.gc_delay_ms);
             return self.checkpoint_tick(false);
         }
-        if still_ms > STOOD_STILL_MS {
+        if stall_ms > STALL_MS {
             // The machine slept, or the process was stopped. The clients' messages from that time are still unread.
-            log::warn!("the master stalled for {still_ms} ms; extending session leases by that time");
-            self.coherence.extend_leases(still_ms);
+            log::warn!("the master stalled for {stall_ms} ms; extending session leases by that time");
+            self.coherence.extend_leases(stall_ms);
         }
         self.expire_sessions();
         self.coherence.expire_grant_waits(self.now.mono);
-        self.promises_tick();
+        self.metadata_leases_tick();
         self.claims_tick();
-        self.writers_tick();
+        self.size_queries_tick();
         self.closing_locks_tick();
         self.refresh_candidates();
         self.settle_lost_servers();
@@ -160,8 +160,8 @@ impl Core {
 
     /// Makes all servers register again in a new generation. They would otherwise attribute its records to the
     /// previous one, and miss a loss of those records.
-    fn register_anew(&mut self) {
-        self.end_look_only_sessions();
+    fn reregister_servers(&mut self) {
+        self.end_recovery_sessions();
         let conns: Vec<_> = self.cluster.servers().iter().filter_map(|(_, live)| live.conn).collect();
         for conn in conns {
             self.disconnected(conn);

@@ -32,7 +32,7 @@ use self::links::Link;
 use self::log::{LogProgress, Pending};
 use self::safe_mode::Hold;
 use crate::core::Core;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::{CallNum, ConnId, Effect};
 use crate::core::raft::RaftNode;
 use crate::core::state::State;
@@ -48,7 +48,7 @@ pub(crate) struct Engine {
     inflight: BTreeMap<(SessionId, RequestId), LogIndex>,
     links: BTreeMap<ConnId, Link>,
     /// Calls that have no result yet.
-    calls: BTreeMap<CallNum, Asked>,
+    calls: BTreeMap<CallNum, PendingCall>,
     last_call: CallNum,
     /// The output of the current step.
     effects: Vec<Effect>,
@@ -115,7 +115,7 @@ impl Engine {
     }
 
     /// Removes an outstanding call and returns its continuation.
-    pub(crate) fn end_call(&mut self, call: CallNum) -> Option<Asked> {
+    pub(crate) fn end_call(&mut self, call: CallNum) -> Option<PendingCall> {
         self.calls.remove(&call)
     }
 

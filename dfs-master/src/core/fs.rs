@@ -27,10 +27,10 @@ use dfs_proto::ids::{ChunkId, Ino};
 
 use self::allowances::Allowances;
 use self::freeze::Freeze;
-use self::holes::Drops;
+use self::holes::HoleWaiters;
 use self::recount::Recounts;
-use self::size_query::Writers;
-use self::truncate::Truncates;
+use self::size_query::SizeQueries;
+use self::truncate::Truncations;
 use self::unshare::Unsharing;
 use crate::core::engine::request::Caller;
 use crate::core::state::command::Origin;
@@ -40,10 +40,10 @@ use crate::core::state::command::Origin;
 pub(crate) struct Fs {
     /// Allocations that a proposed record drops. Their locations must not be handed out.
     dropping: BTreeSet<ChunkId>,
-    truncations: Truncates,
+    truncations: Truncations,
     unsharing: Unsharing,
-    hole_waiters: Drops,
-    size_queries: Writers,
+    hole_waiters: HoleWaiters,
+    size_queries: SizeQueries,
     allowances: Allowances,
     recounts: Recounts,
     freeze: Option<Freeze>,

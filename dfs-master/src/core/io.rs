@@ -80,7 +80,7 @@ pub enum Input {
         body: Bytes,
     },
     /// The result of a call. A call that timed out or lost its connection also gets one.
-    Answer {
+    CallResult {
         call: CallNum,
         result: Result<Bytes, Status>,
     },
@@ -154,10 +154,10 @@ pub enum Effect {
         /// The header words: log index, master's time, term, and number of records not yet durable.
         words: Words,
         /// The reply grants a metadata lease: the client is called back when its contents change.
-        promised: bool,
+        is_leased: bool,
         after: After,
     },
-    /// Send a request to a peer over its connection. The result arrives as [`Input::Answer`].
+    /// Send a request to a peer over its connection. The result arrives as [`Input::CallResult`].
     Call { conn: ConnId, call: CallNum, op: Op, body: Bytes, deadline_ms: u32, after: After },
     /// Send a message that has no reply.
     Notify { conn: ConnId, op: Op, body: Bytes, after: After },

@@ -200,7 +200,7 @@ impl Core {
             (Step::Background, _) => self.protection.in_flight -= 1,
             (Step::Reply(caller, event), Ok(())) => {
                 self.command_event(caller, &event);
-                self.answer(caller, answer, self.state.applied, true);
+                self.reply_with_result(caller, answer, self.state.applied, true);
             }
             (Step::Reply(caller, _), Err(status)) => self.fail(caller, status),
             (Step::Restored(request, entries), _) => self.trash_restored(&request, &entries),
@@ -237,7 +237,7 @@ impl Core {
     pub(crate) fn protect_tick(&mut self) {
         self.protection.barrier.wake();
         self.charges_tick();
-        if self.engine.hold().stands() || !self.state.ns.uses_protection() || self.protection.in_flight > 0 {
+        if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0 {
             return;
         }
         self.trash_tick();

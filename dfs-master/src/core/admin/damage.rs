@@ -11,7 +11,7 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::Caller;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Answer, Command, GiveUp};
@@ -19,7 +19,7 @@ use crate::core::state::command::{Answer, Command, GiveUp};
 /// Chunks examined per request.
 const SLICE: usize = 4096;
 /// A reply ends once it lists this many chunks.
-const NAMED_MAX: usize = 512;
+const LISTED_MAX: usize = 512;
 
 impl Core {
     /// Lists the chunks without a good replica, in one slice of the cluster's chunks or of one file's.
@@ -29,38 +29,38 @@ impl Core {
         match request.ino {
             Some(ino) => {
                 let all = self.state.ns.chunks(ino, ChunkIndex(request.from), u64::MAX)?;
-                let looked = all.into_iter().enumerate().filter_map(|(at, (index, chunk))| {
+                let scanned = all.into_iter().enumerate().filter_map(|(at, (index, chunk))| {
                     Some((at, index.0, chunk, self.state.chunks.get(chunk)?))
                 });
-                self.name_damaged(&mut part, Some(ino), looked);
+                self.collect_damaged(&mut part, Some(ino), scanned);
             }
             None => {
                 let all = self.state.chunks.iter_from(ChunkId(request.from)).enumerate();
-                let looked = all.map(|(at, (chunk, meta))| (at, chunk.0, chunk, meta));
-                self.name_damaged(&mut part, None, looked);
+                let scanned = all.map(|(at, (chunk, meta))| (at, chunk.0, chunk, meta));
+                self.collect_damaged(&mut part, None, scanned);
             }
         }
         Ok(part)
     }
 
-    fn name_damaged(
+    fn collect_damaged(
         &self,
         part: &mut DamagedPart,
         of: Option<Ino>,
         chunks: impl Iterator<Item = (usize, u64, ChunkId, ChunkMeta)>,
     ) {
         for (at, key, chunk, meta) in chunks {
-            if at >= SLICE || part.chunks.len() >= NAMED_MAX {
+            if at >= SLICE || part.chunks.len() >= LISTED_MAX {
                 part.next = Some(key);
                 return;
             }
             let Some(replicas) = self.faults(chunk, &meta) else { continue };
             // Report every file that references the chunk.
-            let places: Vec<Pointer> = match of {
+            let slots: Vec<Pointer> = match of {
                 Some(ino) => vec![Pointer { ino, index: ChunkIndex(key) }],
                 None => self.state.visible_slots(chunk, &meta).collect(),
             };
-            part.chunks.extend(places.into_iter().map(|Pointer { ino, index }| DamagedChunk {
+            part.chunks.extend(slots.into_iter().map(|Pointer { ino, index }| DamagedChunk {
                 ino,
                 index,
                 chunk,
@@ -77,8 +77,8 @@ impl Core {
     pub(crate) fn examine_chunk(&mut self, caller: Caller, request: ExamineChunk) -> Result<(), Status> {
         let ExamineChunk { chunk, server } = request;
         let request = Examine { term: self.term(), chunk };
-        let asked = Asked::Examine { caller };
-        if self.call(server, &request, asked, COMMAND_DEADLINE_MS, self.state.applied) {
+        let pending_call = PendingCall::Examine { caller };
+        if self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
             Ok(())
         } else {
             Err(Status::Disconnected)
@@ -101,7 +101,7 @@ impl Core {
         }
         // Refuse if a good replica still exists.
         let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
         let corrupt = |fault: &DamagedReplica| matches!(fault.why, ReplicaFault::Corrupt { .. });
@@ -145,12 +145,12 @@ impl Core {
     ) -> Result<Vec<ServerNum>, Status> {
         let kept = self.keeps_given_up(chunk);
         let now = self.now.mono;
-        let bare = |fault: &&DamagedReplica| {
+        let is_empty_member = |fault: &&DamagedReplica| {
             fault.why == ReplicaFault::Missing
                 && self.cluster.servers().is_up(fault.server, now)
                 && !kept.contains(&fault.server)
         };
-        let mut members: Vec<ServerNum> = faults.iter().filter(bare).map(|fault| fault.server).collect();
+        let mut members: Vec<ServerNum> = faults.iter().filter(is_empty_member).map(|fault| fault.server).collect();
         let mut holders = kept;
         holders.extend(meta.layout.holders().chain(meta.learners.iter().copied()));
         holders.extend(self.replication.gc().stale_holders(chunk));
@@ -164,7 +164,7 @@ impl Core {
     }
 
     /// Handles an applied `GiveUp` record: starts a recovery on the new members, and notifies the former ones.
-    pub(crate) fn chunk_given_up(&mut self, index: LogIndex, give_up: &GiveUp, answer: &Answer) {
+    pub(crate) fn data_loss_accepted(&mut self, index: LogIndex, give_up: &GiveUp, answer: &Answer) {
         let chunk = give_up.chunk;
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
         log::warn!(

@@ -33,7 +33,7 @@ impl Core {
     fn why_not_drained(&self, server: ServerNum, force: bool) -> Option<String> {
         let (others, goal) = (self.takers_beside(server), self.state.highest_goal());
         let least = min_write_for(goal);
-        let (accept, besides) = (others_accept(others), self.who_takes_nothing(server));
+        let (accept, besides) = (others_accept(others), self.describe_excluded_servers(server));
         if others < least {
             return Some(format!(
                 "{accept} replicas{besides}, and new chunks need {least}; start or add servers"
@@ -48,11 +48,11 @@ impl Core {
                  add servers, or use --force to move as many replicas as possible"
             ));
         }
-        self.why_spread_is_worse(server, goal).or_else(|| self.why_no_room(server))
+        self.why_spread_is_worse(server, goal).or_else(|| self.why_no_space(server))
     }
 
     /// Describes the other servers that are up but accept no replicas.
-    fn who_takes_nothing(&self, server: ServerNum) -> String {
+    fn describe_excluded_servers(&self, server: ServerNum) -> String {
         let idle = |other: &&crate::core::state::servers::Server| {
             let kept_out = self.is_emptied(other.num) || self.is_maintained(other.num);
             other.num != server && kept_out && self.cluster.servers().is_up(other.num, self.now.mono)
@@ -87,7 +87,7 @@ impl Core {
         worse("racks", &racks).or_else(|| worse("hosts", &hosts))
     }
 
-    fn why_no_room(&self, server: ServerNum) -> Option<String> {
+    fn why_no_space(&self, server: ServerNum) -> Option<String> {
         let bytes = self.cluster.census().stake(server)?.bytes;
         let others = self.cluster.candidates().iter().filter(|other| other.server != server);
         let free: u64 = others.map(Candidate::room).sum();

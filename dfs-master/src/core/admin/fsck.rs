@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::engine::request::Caller;
 use crate::core::io::ConnId;
 use crate::core::state::State;
@@ -35,7 +35,7 @@ impl Checks {
 
 /// A pending request for a server's inventory.
 #[derive(Clone, Debug)]
-pub(crate) struct Looking {
+pub(crate) struct InventoryCheck {
     caller: Caller,
     server: ServerNum,
     from: ChunkId,
@@ -96,9 +96,9 @@ impl Core {
             return Err(Status::NotFound);
         }
         let term = self.term();
-        let looking = Looking { caller, server, from, before: self.state.clone() };
-        let asked = Asked::Look(Box::new(looking));
-        if self.call(server, &Look { term, from }, asked, COMMAND_DEADLINE_MS, self.state.applied) {
+        let inventory_check = InventoryCheck { caller, server, from, before: self.state.clone() };
+        let pending_call = PendingCall::Inventory(Box::new(inventory_check));
+        if self.call(server, &Look { term, from }, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
             Ok(())
         } else {
             Err(Status::Disconnected)
@@ -122,8 +122,8 @@ impl Core {
     }
 
     /// Compares a server's inventory with the state, and replies with the findings.
-    pub(crate) fn looked(&mut self, looking: &Looking, result: Result<Holdings, Status>) {
-        let Looking { caller, server, from, before } = looking;
+    pub(crate) fn check_inventory(&mut self, inventory_check: &InventoryCheck, result: Result<Holdings, Status>) {
+        let InventoryCheck { caller, server, from, before } = inventory_check;
         let Holdings { mut replicas, next } = match result {
             Ok(holdings) => holdings,
             Err(status) => return self.fail(*caller, status),

@@ -75,12 +75,12 @@ impl Core {
 
     /// Returns why a goal is refused, with the valid range. `now`: also check it against the servers that accept
     /// replicas. A recursive change skips that check, so that it continues if a server fails.
-    fn refuse_goal(&self, asked: Goal, now: bool) -> Option<String> {
+    fn refuse_goal(&self, requested: Goal, now: bool) -> Option<String> {
         let (servers, _) = placement::takers(self.cluster.candidates());
         let known = self.listed_servers().count();
-        let goal = asked.goal.map_or(self.state.goal(), usize::from);
+        let goal = requested.goal.map_or(self.state.goal(), usize::from);
         let most = servers.min(usize::from(GOAL_MAX));
-        if now && asked.goal.is_some() && !(1..=most).contains(&goal) {
+        if now && requested.goal.is_some() && !(1..=most).contains(&goal) {
             return Some(match (goal, most) {
                 (_, 0) => "no server accepts replicas; check `dfs server list`".to_owned(),
                 (0, _) => format!("the goal cannot be 0; use 1 to {most}"),
@@ -89,7 +89,7 @@ impl Core {
                 ),
             });
         }
-        let max = usize::from(asked.max?);
+        let max = usize::from(requested.max?);
         if max < goal || max > usize::from(GOAL_MAX) {
             return Some(format!(
                 "a maximum of {max} replicas is invalid with a goal of {goal}; use {goal} to {GOAL_MAX}"

@@ -19,7 +19,7 @@ impl Core {
     pub(crate) fn maintain_server(&mut self, caller: Caller, order: MaintainServer) -> Result<(), Status> {
         let MaintainServer { server, for_ms, force } = order;
         self.state.servers.get(server).ok_or(Status::NotFound)?;
-        match self.means_of_maintenance(server, for_ms, force) {
+        match self.check_maintenance(server, for_ms, force) {
             Ok(notes) => {
                 let command = Command::MaintainServer { server, for_ms };
                 self.propose(None, command, Then::Ordered(caller, notes))?;
@@ -30,7 +30,7 @@ impl Core {
     }
 
     /// Returns notes on the order's consequences for chunks, or why it is refused.
-    fn means_of_maintenance(
+    fn check_maintenance(
         &self,
         server: ServerNum,
         for_ms: Option<u64>,

@@ -13,7 +13,7 @@ impl Core {
     pub(crate) fn remove_server(&mut self, caller: Caller, request: RemoveServer) -> Result<(), Status> {
         let server = request.server;
         let live = self.cluster.servers().get(server).ok_or(Status::NotFound)?;
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
         let may_be_connecting = !live.spoke && !live.lease.is_over(self.now.mono);

@@ -21,10 +21,10 @@ impl Core {
         let (blocks_damaged, blocks_hopeless) = self.damaged_blocks();
         let known: Vec<&Server> =
             self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
-        let away = known.iter().filter(|server| !self.cluster.servers().is_up(server.num, self.now.mono));
+        let offline = known.iter().filter(|server| !self.cluster.servers().is_up(server.num, self.now.mono));
         let waiting = known.iter().filter(|server| self.is_waiting(server.num)).count();
-        let away = away.filter(|server| !self.is_waiting(server.num));
-        let replicas_away = away.map(|server| self.state.chunks.replicas_on(server.num)).sum();
+        let offline = offline.filter(|server| !self.is_waiting(server.num));
+        let replicas_away = offline.map(|server| self.state.chunks.replicas_on(server.num)).sum();
         ClusterReport {
             cluster: self.config.cluster,
             generation: self.generation(),
@@ -72,11 +72,11 @@ impl Core {
 
     fn log_copy(&self, server: &Server) -> LogCopy {
         let live = self.cluster.servers().get(server.num);
-        let said = live.map(|live| &live.copy);
+        let reported = live.map(|live| &live.copy);
         let up = self.cluster.servers().is_up(server.num, self.now.mono);
         // The report of a server that is down keeps ageing.
         let report_age_ms = live.filter(|_| !up).map_or(0, |live| self.now.mono.ms_since(live.heard));
-        let ours = said.filter(|copy| copy.generation == self.generation());
+        let ours = reported.filter(|copy| copy.generation == self.generation());
         let index = ours.map_or(LogIndex(0), |copy| copy.index);
         LogCopy {
             server: server.info.name.clone(),
@@ -84,7 +84,7 @@ impl Core {
             index,
             behind: self.engine.log().durable.0.saturating_sub(index.0),
             whole_ms: ours.and_then(|copy| copy.whole_ms).map(|ms| ms.saturating_add(report_age_ms)),
-            trouble: said.and_then(|copy| copy.trouble.clone()),
+            trouble: reported.and_then(|copy| copy.trouble.clone()),
         }
     }
 

@@ -14,18 +14,18 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 
 /// Scrub orders that their servers have not acknowledged yet. They are not logged.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Orders {
-    owed: BTreeMap<ServerNum, Order>,
+pub(crate) struct ScrubOrders {
+    pending: BTreeMap<ServerNum, Order>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Order {
-    Owed,
-    Given,
+    Unsent,
+    Sent,
 }
 
 impl Core {
@@ -51,38 +51,38 @@ impl Core {
             Some(server) => vec![server],
             None => self.listed_servers().map(|server| server.num).collect(),
         };
-        self.admin.scrubs.owed.extend(wanted.iter().map(|server| (*server, Order::Owed)));
+        self.admin.scrubs.pending.extend(wanted.iter().map(|server| (*server, Order::Unsent)));
         let servers: Vec<ServerNum> = wanted.into_iter().filter(|server| self.order_scrub(*server)).collect();
         if servers.is_empty() { Err(Status::NoServers) } else { Ok(ScrubStarted { servers }) }
     }
 
     fn order_scrub(&mut self, server: ServerNum) -> bool {
         let request = StartScrub { term: self.term() };
-        let asked = Asked::StartScrub { server };
-        let sent = self.call(server, &request, asked, CALL_DEADLINE_MS, self.state.applied);
+        let pending_call = PendingCall::StartScrub { server };
+        let sent = self.call(server, &request, pending_call, CALL_DEADLINE_MS, self.state.applied);
         if sent {
-            self.admin.scrubs.owed.insert(server, Order::Given);
+            self.admin.scrubs.pending.insert(server, Order::Sent);
         }
         sent
     }
 
     pub(crate) fn scrub_ordered(&mut self, server: ServerNum, result: Result<Done, Status>) {
         match result {
-            Ok(Done {}) => drop(self.admin.scrubs.owed.remove(&server)),
+            Ok(Done {}) => drop(self.admin.scrubs.pending.remove(&server)),
             Err(status) => {
                 log::info!("cannot start a scrub on {server}: {status}; retrying");
-                self.admin.scrubs.owed.insert(server, Order::Owed);
+                self.admin.scrubs.pending.insert(server, Order::Unsent);
             }
         }
     }
 
     pub(crate) fn scrub_tick(&mut self) {
-        let owed = self.admin.scrubs.owed.iter();
+        let pending = self.admin.scrubs.pending.iter();
         let again: Vec<ServerNum> =
-            owed.filter(|(_, order)| **order == Order::Owed).map(|(server, _)| *server).collect();
+            pending.filter(|(_, order)| **order == Order::Unsent).map(|(server, _)| *server).collect();
         for server in again {
             if self.state.servers.get(server).is_none() {
-                self.admin.scrubs.owed.remove(&server);
+                self.admin.scrubs.pending.remove(&server);
             } else {
                 self.order_scrub(server);
             }

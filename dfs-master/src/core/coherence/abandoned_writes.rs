@@ -21,10 +21,10 @@ const WAIT_MS: u64 = 1_000;
 const WAIT_AGAIN_MS: u64 = 10_000;
 
 #[derive(Clone, Debug)]
-struct Left {
+struct FileInDoubt {
     chunks: BTreeSet<ChunkId>,
     /// No write is known to be in flight, but an earlier leader may have known of one.
-    by_default: bool,
+    is_presumed: bool,
     since: Micros,
     /// When an open began to wait.
     waited: Option<Micros>,
@@ -32,27 +32,27 @@ struct Left {
 
 /// The files with writes in doubt, and their affected chunks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unsettled {
-    inodes: BTreeMap<Ino, Left>,
+pub(crate) struct AbandonedWrites {
+    inodes: BTreeMap<Ino, FileInDoubt>,
     chunks: BTreeMap<ChunkId, Ino>,
 }
 
-impl Unsettled {
-    fn add(&mut self, ino: Ino, chunk: ChunkId, by_default: bool, now: Micros) {
-        let new = || Left { chunks: BTreeSet::new(), by_default: true, since: now, waited: None };
-        let left = self.inodes.entry(ino).or_insert_with(new);
-        left.since = now;
-        left.by_default &= by_default;
-        left.chunks.insert(chunk);
+impl AbandonedWrites {
+    fn add(&mut self, ino: Ino, chunk: ChunkId, is_presumed: bool, now: Micros) {
+        let new = || FileInDoubt { chunks: BTreeSet::new(), is_presumed: true, since: now, waited: None };
+        let file = self.inodes.entry(ino).or_insert_with(new);
+        file.since = now;
+        file.is_presumed &= is_presumed;
+        file.chunks.insert(chunk);
         self.chunks.insert(chunk, ino);
     }
 
     /// Records that no earlier write can reach the chunk any more.
-    pub(super) fn settled(&mut self, chunk: ChunkId) {
+    pub(super) fn resolve(&mut self, chunk: ChunkId) {
         let Some(ino) = self.chunks.remove(&chunk) else { return };
-        if let Some(left) = self.inodes.get_mut(&ino) {
-            left.chunks.remove(&chunk);
-            if left.chunks.is_empty() {
+        if let Some(file) = self.inodes.get_mut(&ino) {
+            file.chunks.remove(&chunk);
+            if file.chunks.is_empty() {
                 self.inodes.remove(&ino);
             }
         }
@@ -60,13 +60,13 @@ impl Unsettled {
 
     /// Returns the chunks of the file that an abandoned write can still reach.
     pub(crate) fn chunks_of(&self, ino: Ino) -> impl Iterator<Item = ChunkId> + '_ {
-        self.inodes.get(&ino).into_iter().flat_map(|left| left.chunks.iter().copied())
+        self.inodes.get(&ino).into_iter().flat_map(|file| file.chunks.iter().copied())
     }
 }
 
 /// Whether an abandoned write can still reach a file that is being opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Doubt {
+pub(crate) enum WriteDoubt {
     None,
     /// Its chunks were open under an earlier leader, and the open is for reading. It does not wait.
     Presumed,
@@ -78,7 +78,7 @@ pub(crate) enum Doubt {
 
 impl Core {
     /// Records that an abandoned write may still reach the file's open chunks.
-    pub(super) fn unsettle(&mut self, ino: Ino) {
+    pub(super) fn mark_writes_in_doubt(&mut self, ino: Ino) {
         for chunk in self.open_chunks_of(ino) {
             self.coherence.abandoned.add(ino, chunk, false, self.now.mono);
         }
@@ -92,15 +92,15 @@ impl Core {
     }
 
     /// Marks the files that a session had open for writing, after it ended without reporting the outcome of its writes.
-    pub(super) fn unsettle_all_of(&mut self, session: SessionId) {
+    pub(super) fn mark_session_writes_in_doubt(&mut self, session: SessionId) {
         for ino in self.coherence.grants.written_by(session) {
-            self.unsettle(ino);
+            self.mark_writes_in_doubt(ino);
         }
     }
 
     /// Marks an open chunk that an earlier leader allocated, during the first scan. That leader's table of abandoned
     /// writes is lost.
-    pub(crate) fn unsettle_from_before(&mut self, ino: Ino, chunk: ChunkId) {
+    pub(crate) fn presume_write_in_doubt(&mut self, ino: Ino, chunk: ChunkId) {
         if !self.engine.ids().is_ours(chunk.counter()) {
             self.coherence.abandoned.add(ino, chunk, true, self.now.mono);
         }
@@ -108,36 +108,36 @@ impl Core {
 
     /// Clears the chunks that the log does not record as written, after two session leases. Such a chunk may have no
     /// replica file and then cannot be finalized. Its writes end once their capabilities have certainly expired.
-    fn pass_over_unwritten(&mut self, ino: Ino) {
-        let Some(left) = self.coherence.abandoned.inodes.get(&ino) else { return };
-        if self.now.mono.ms_since(left.since) < 2 * self.config.session_lease_ms {
+    fn resolve_unwritten(&mut self, ino: Ino) {
+        let Some(file) = self.coherence.abandoned.inodes.get(&ino) else { return };
+        if self.now.mono.ms_since(file.since) < 2 * self.config.session_lease_ms {
             return;
         }
         let unwritten =
             |chunk: &ChunkId| self.state.chunks.get(*chunk).is_none_or(|meta| !meta.written && !meta.synced);
-        let over: Vec<ChunkId> = left.chunks.iter().copied().filter(unwritten).collect();
-        over.into_iter().for_each(|chunk| self.coherence.abandoned.settled(chunk));
+        let expired: Vec<ChunkId> = file.chunks.iter().copied().filter(unwritten).collect();
+        expired.into_iter().for_each(|chunk| self.coherence.abandoned.resolve(chunk));
     }
 
     /// Checks a file for an open that would receive a grant, and starts the timer of its wait.
-    pub(crate) fn writes_in_doubt(&mut self, ino: Ino, write: bool) -> Doubt {
+    pub(crate) fn writes_in_doubt(&mut self, ino: Ino, write: bool) -> WriteDoubt {
         if ino.is_in_snapshot() {
-            return Doubt::None;
+            return WriteDoubt::None;
         }
         if self.cluster.census().passes() == 0 {
-            self.open_chunks_of(ino).into_iter().for_each(|chunk| self.unsettle_from_before(ino, chunk));
+            self.open_chunks_of(ino).into_iter().for_each(|chunk| self.presume_write_in_doubt(ino, chunk));
         }
         if planted!(CacheUnsettled) || !self.coherence.abandoned.inodes.contains_key(&ino) {
-            return Doubt::None;
+            return WriteDoubt::None;
         }
-        self.pass_over_unwritten(ino);
+        self.resolve_unwritten(ino);
         let now = self.now.mono;
-        let Some(left) = self.coherence.abandoned.inodes.get_mut(&ino) else { return Doubt::None };
-        if left.by_default && !write {
-            return Doubt::Presumed;
+        let Some(file) = self.coherence.abandoned.inodes.get_mut(&ino) else { return WriteDoubt::None };
+        if file.is_presumed && !write {
+            return WriteDoubt::Presumed;
         }
-        let waited = left.waited.filter(|since| now.ms_since(*since) < WAIT_AGAIN_MS);
-        let waited = *left.waited.insert(waited.unwrap_or(now));
-        Doubt::Blocking { may_wait: now.ms_since(waited) < WAIT_MS }
+        let waited = file.waited.filter(|since| now.ms_since(*since) < WAIT_AGAIN_MS);
+        let waited = *file.waited.insert(waited.unwrap_or(now));
+        WriteDoubt::Blocking { may_wait: now.ms_since(waited) < WAIT_MS }
     }
 }

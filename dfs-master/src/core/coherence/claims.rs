@@ -8,7 +8,7 @@ use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::engine::lease::surely_over;
+use crate::core::engine::lease::expiry_bound;
 use crate::core::io::ConnId;
 use crate::core::state::command::Command;
 use crate::core::state::group::GroupCommand;
@@ -41,7 +41,7 @@ impl Core {
         self.coherence.releases.candidates.extend(self.state.claims.of(session).map(|ino| (session, ino)));
         let wanted = self.cache_lease_ms(conn) > 0 && !self.state.claims.tracks(session);
         let wait_ms = self.state.group.leases.max(self.config.leases()).longest_ms();
-        let due = if has_caches { surely_over(self.now.mono, wait_ms) } else { self.now.mono };
+        let due = if has_caches { expiry_bound(self.now.mono, wait_ms) } else { self.now.mono };
         if let Some(live) = self.coherence.sessions.get_mut(session) {
             live.tracking_due = wanted.then(|| live.tracking_due.unwrap_or(due));
         }

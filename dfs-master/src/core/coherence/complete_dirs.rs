@@ -15,15 +15,15 @@ use crate::core::Core;
 use crate::core::io::ConnId;
 
 /// The most complete directories at a time. It exceeds the size of any tree being created, and takes 4 MiB.
-const WATCHED_MAX: usize = 1 << 16;
+const COMPLETE_DIRS_MAX: usize = 1 << 16;
 
 /// The connection and session that hold each complete directory.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct CompleteDirs {
     dirs: BTreeMap<Ino, (ConnId, SessionId)>,
 }
 
-impl Watched {
+impl CompleteDirs {
     /// Removes and returns the complete directories of a closed connection.
     pub(crate) fn end_conn(&mut self, conn: ConnId) -> Vec<(Ino, SessionId)> {
         let ended = self.dirs.extract_if(.., |_, (holder, _)| *holder == conn);
@@ -33,11 +33,11 @@ impl Watched {
     /// Handles an rmdir over `conn`. Another client keeps the status if the directory can return from the trash.
     pub(super) fn removed(&mut self, dir: Ino, conn: ConnId, is_trashed: bool) {
         if self.dirs.get(&dir).is_some_and(|(holder, _)| *holder == conn || !is_trashed) {
-            self.forget(dir);
+            self.remove(dir);
         }
     }
 
-    fn forget(&mut self, dir: Ino) {
+    fn remove(&mut self, dir: Ino) {
         self.dirs.remove(&dir);
     }
 }
@@ -46,26 +46,26 @@ impl Core {
     /// Marks a new directory as complete for this connection, and returns whether it did. The client may then treat the
     /// directory as empty until a callback. A reply from the reply cache can be late, so this checks the current
     /// contents.
-    pub(super) fn watch(&mut self, conn: ConnId, dir: Ino) -> bool {
+    pub(super) fn mark_complete_dir(&mut self, conn: ConnId, dir: Ino) -> bool {
         let Some(session) = self.engine.link(conn).and_then(|link| link.session) else { return false };
         let is_empty =
             self.state.ns.readdir(dir, 0, 1, false).is_ok_and(|listing| listing.entries.is_empty());
-        let room = self.coherence.complete_dirs.dirs.len() < WATCHED_MAX;
-        let watched = is_empty && room && self.coherence.leases.is_listening(session);
-        if watched {
+        let has_capacity = self.coherence.complete_dirs.dirs.len() < COMPLETE_DIRS_MAX;
+        let is_complete = is_empty && has_capacity && self.coherence.leases.is_listening(session);
+        if is_complete {
             self.coherence.complete_dirs.dirs.insert(dir, (conn, session));
         }
-        watched
+        is_complete
     }
 
     /// Ends the complete status if `author`, which added or removed a name, is not its holder. Returns the holder to
     /// call back.
-    pub(super) fn stop_watching(&mut self, dir: Ino, author: Option<SessionId>) -> Option<SessionId> {
+    pub(super) fn end_complete_dir(&mut self, dir: Ino, author: Option<SessionId>) -> Option<SessionId> {
         let (_, holder) = *self.coherence.complete_dirs.dirs.get(&dir)?;
         if Some(holder) == author {
             return None;
         }
-        self.coherence.complete_dirs.forget(dir);
+        self.coherence.complete_dirs.remove(dir);
         Some(holder)
     }
 }

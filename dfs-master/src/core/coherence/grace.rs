@@ -9,7 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::engine::lease::surely_over;
+use crate::core::engine::lease::expiry_bound;
 use crate::core::state::group::Leases;
 
 #[derive(Clone, Copy, Debug)]
@@ -18,40 +18,40 @@ pub(super) struct Grace {
     floor: Ino,
     /// When the cache leases and the metadata leases of earlier leaders have ended.
     caches_end: Micros,
-    promises_end: Micros,
+    metadata_leases_end: Micros,
 }
 
 impl Grace {
     /// `leases` bounds the durations that earlier leaders granted.
     pub(super) fn new(floor: Ino, leases: Leases, elected: Micros) -> Grace {
-        let promises_end =
-            if leases.metadata_ms == 0 { elected } else { surely_over(elected, leases.metadata_ms) };
-        Grace { floor, caches_end: surely_over(elected, leases.cache_ms), promises_end }
+        let metadata_leases_end =
+            if leases.metadata_ms == 0 { elected } else { expiry_bound(elected, leases.metadata_ms) };
+        Grace { floor, caches_end: expiry_bound(elected, leases.cache_ms), metadata_leases_end }
     }
 }
 
 impl Core {
     /// Returns whether no session that has yet to resume can still serve anything from its cache.
-    pub(super) fn have_silent_caches_ended(&self) -> bool {
+    pub(super) fn have_unresumed_caches_expired(&self) -> bool {
         let sessions = &self.coherence.sessions;
-        sessions.all_spoke()
+        sessions.all_resumed()
             || (self.now.mono >= self.coherence.grace.caches_end
-                && sessions.silent().all(|session| self.state.claims.tracks(session)))
+                && sessions.unresumed().all(|session| self.state.claims.tracks(session)))
     }
 
-    pub(super) fn is_claimed_by_silent(&self, ino: Ino) -> bool {
-        self.coherence.sessions.silent().any(|session| self.state.claims.has(session, ino))
+    pub(super) fn is_claimed_by_unresumed(&self, ino: Ino) -> bool {
+        self.coherence.sessions.unresumed().any(|session| self.state.claims.has(session, ino))
     }
 
     /// Returns whether a session that has not resumed yet may hold a write open, a valid grant or a lock on the inode.
     pub(crate) fn is_in_grace(&self, ino: Ino) -> bool {
         ino < self.coherence.grace.floor
-            && (!self.have_silent_caches_ended() || self.is_claimed_by_silent(ino))
+            && (!self.have_unresumed_caches_expired() || self.is_claimed_by_unresumed(ino))
     }
 
     /// Returns whether a session that has not resumed yet may hold a metadata lease. Changes wait until none does.
-    pub(crate) fn old_promises_stand(&self) -> bool {
-        self.now.mono < self.coherence.grace.promises_end && !self.have_silent_caches_ended()
+    pub(crate) fn may_have_old_leases(&self) -> bool {
+        self.now.mono < self.coherence.grace.metadata_leases_end && !self.have_unresumed_caches_expired()
     }
 
     /// Restores a session's opens and grants from earlier leaders.
@@ -84,7 +84,7 @@ impl Core {
         if !self.state.claims.tracks(session) || !grants.is_open(ino, session, false) {
             return Ok(());
         }
-        if grants.held(ino, session).kind == GrantKind::None && self.is_claimed_by_silent(ino) {
+        if grants.held(ino, session).kind == GrantKind::None && self.is_claimed_by_unresumed(ino) {
             return Err(Status::Recalling);
         }
         if grants.has_other_write_grant(ino, session) {

@@ -20,7 +20,7 @@ pub(crate) const NO_GRANT: Grant = Grant { id: GrantId(0), kind: GrantKind::None
 /// The interval at which a recall is repeated until the grant is returned.
 const RECALL_EVERY_MS: u64 = 1000;
 /// How long a refused session counts as waiting. Clients retry within a second.
-const WAITS_MS: u64 = 3000;
+const WAITER_EXPIRY_MS: u64 = 3000;
 
 /// One open handle of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct Refresh {
     pub(crate) callback: u64,
     pub(crate) size: u64,
     /// Other clients have written since, and their callbacks were skipped.
-    pub(crate) passed: bool,
+    pub(crate) has_skipped_writes: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -163,7 +163,7 @@ impl Grants {
 
     /// Returns whether an open would receive a stronger grant than the session holds.
     #[must_use]
-    pub(crate) fn would_give(&self, ino: Ino, session: SessionId, write: bool) -> bool {
+    pub(crate) fn would_upgrade(&self, ino: Ino, session: SessionId, write: bool) -> bool {
         self.best_for(ino, session, write) > self.held(ino, session).kind
     }
 
@@ -173,10 +173,10 @@ impl Grants {
         let inode = self.inodes.get(&ino).unwrap_or(&unused);
         let best = inode.best_for(session, write);
         let mut waiters = self.waiters_for(ino);
-        let in_the_way =
+        let is_contended =
             waiters.any(|waiter| waiter.session != session && (waiter.write || best == GrantKind::Write));
         // A writer must not keep its Read grant, so a holder is still upgraded. The new grant is recalled once.
-        if in_the_way && inode.held_by(session).is_none() { GrantKind::None } else { best }
+        if is_contended && inode.held_by(session).is_none() { GrantKind::None } else { best }
     }
 
     fn waiters_for(&self, ino: Ino) -> impl Iterator<Item = Waiter> + '_ {
@@ -185,18 +185,18 @@ impl Grants {
     }
 
     /// Records that the session was refused because of [`Grants::conflicts`] and will retry.
-    pub(super) fn waits(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
+    pub(super) fn add_waiter(&mut self, ino: Ino, session: SessionId, write: bool, now: Micros) {
         self.waiters.insert(Waiter { ino, session, write }, now);
     }
 
     /// Removes a waiter whose retry has succeeded.
-    pub(crate) fn passes(&mut self, ino: Ino, session: SessionId, write: bool) {
+    pub(crate) fn remove_waiter(&mut self, ino: Ino, session: SessionId, write: bool) {
         self.waiters.remove(&Waiter { ino, session, write });
     }
 
-    /// Removes the waiters that have not retried for [`WAITS_MS`].
+    /// Removes the waiters that have not retried for [`WAITER_EXPIRY_MS`].
     pub(super) fn expire_waiters(&mut self, now: Micros) {
-        self.waiters.retain(|_, refused| now.ms_since(*refused) < WAITS_MS);
+        self.waiters.retain(|_, refused| now.ms_since(*refused) < WAITER_EXPIRY_MS);
     }
 
     /// Returns the number of the session's open handles. A file that is open twice counts twice.
@@ -260,7 +260,7 @@ impl Grants {
 
     /// Returns the other session, if any, that has the inode open under a Write grant and may buffer writes.
     #[must_use]
-    pub(crate) fn hidden_writer(&self, ino: Ino, session: SessionId) -> Option<SessionId> {
+    pub(crate) fn buffering_writer(&self, ino: Ino, session: SessionId) -> Option<SessionId> {
         let mut held = self.inodes.get(&ino)?.held.iter().filter(|held| held.session != session);
         let writer = held.find(|held| held.grant.kind == GrantKind::Write)?.session;
         self.is_open(ino, writer, true).then_some(writer)
@@ -326,7 +326,7 @@ impl Grants {
             // The grant is being recalled. Replacing it would let its holder starve other sessions.
             Some(held) if held.recalled.is_some() => NO_GRANT,
             Some(held) if held.grant.kind >= best => held.grant,
-            Some(_) | None => self.give(ino, session, best),
+            Some(_) | None => self.issue(ino, session, best),
         }
     }
 
@@ -353,7 +353,7 @@ impl Grants {
         }
     }
 
-    fn give(&mut self, ino: Ino, session: SessionId, kind: GrantKind) -> Grant {
+    fn issue(&mut self, ino: Ino, session: SessionId, kind: GrantKind) -> Grant {
         let inode = self.inodes.entry(ino).or_default();
         inode.held.retain(|held| held.session != session);
         if kind == GrantKind::None {
@@ -377,10 +377,10 @@ impl Grants {
         let inode = self.inodes.entry(ino).or_default();
         let open = inode.opened_by_others(session, wanted != GrantKind::Write || is_logged);
         if wanted == GrantKind::None || clash || open {
-            return self.give(ino, session, GrantKind::None);
+            return self.issue(ino, session, GrantKind::None);
         }
         let held = self.held(ino, session);
-        if held.kind == wanted { held } else { self.give(ino, session, wanted) }
+        if held.kind == wanted { held } else { self.issue(ino, session, wanted) }
     }
 
     /// Replaces the session's opens with those that it lists after a reconnect. Its grants on unlisted inodes are
@@ -424,7 +424,7 @@ impl Grants {
     }
 
     /// Removes a returned grant, if it is the session's current one.
-    pub(crate) fn give_back(&mut self, ino: Ino, session: SessionId, grant: GrantId) {
+    pub(crate) fn return_grant(&mut self, ino: Ino, session: SessionId, grant: GrantId) {
         if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.held.retain(|held| held.session != session || held.grant.id != grant);
             self.tidy(ino, session);
@@ -494,7 +494,7 @@ mod tests {
             assert!(grants.recall(recall, Micros(0)));
             assert!(!grants.recall(recall, Micros(999_000)));
             assert!(grants.recall(recall, Micros(1_000_000)));
-            grants.give_back(INO, recall.session, recall.grant);
+            grants.return_grant(INO, recall.session, recall.grant);
         }
         found.len()
     }
@@ -545,7 +545,7 @@ mod tests {
         let recall = grants.conflicts(INO, B, false)[0];
         grants.recall(&recall, Micros(0));
         assert_eq!(grants.open(INO, A, Handle(2), WRITE, true), NO_GRANT);
-        grants.give_back(INO, A, recall.grant);
+        grants.return_grant(INO, A, recall.grant);
         assert_eq!(grants.open(INO, B, Handle(1), READ, true).kind, GrantKind::None);
     }
 

@@ -46,9 +46,9 @@ impl Waiting {
 }
 
 /// Returns the lock that F_GETLK asks about.
-fn tested_lock(session: SessionId, ask: &TestLock) -> Locked<Owner> {
-    let owner = Owner { session, owner: ask.owner };
-    Locked { owner, pid: LockClass::Fcntl.tag(0), range: ask.range, kind: ask.kind }
+fn tested_lock(session: SessionId, lock_request: &TestLock) -> Locked<Owner> {
+    let owner = Owner { session, owner: lock_request.owner };
+    Locked { owner, pid: LockClass::Fcntl.tag(0), range: lock_request.range, kind: lock_request.kind }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -60,7 +60,7 @@ struct Inode {
 
 /// A lock that was granted to a waiter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Given {
+pub(crate) struct GrantedLock {
     session: SessionId,
     notice: LockGiven,
 }
@@ -77,9 +77,9 @@ pub(crate) struct FileLocks {
 }
 
 impl FileLocks {
-    /// Serves [`SetLock`]. Locks that this grants to waiters are appended to `given`.
-    fn set(&mut self, session: SessionId, ask: &SetLock, given: &mut Vec<Given>) -> Result<LockSet, Status> {
-        let SetLock { ino, owner, pid, range, kind, wait } = *ask;
+    /// Serves [`SetLock`]. Locks that this grants to waiters are appended to `granted`.
+    fn set(&mut self, session: SessionId, lock_request: &SetLock, granted: &mut Vec<GrantedLock>) -> Result<LockSet, Status> {
+        let SetLock { ino, owner, pid, range, kind, wait } = *lock_request;
         let owner = Owner { session, owner };
         let Some(kind) = kind else {
             if self.count(session) >= SESSION_SPLITS_MAX
@@ -87,7 +87,7 @@ impl FileLocks {
             {
                 return Err(Status::NoLocks);
             }
-            self.change(ino, session, given, |inode| inode.held.unlock(owner, range));
+            self.change(ino, session, granted, |inode| inode.held.unlock(owner, range));
             return Ok(LockSet { held: true });
         };
         if self.blockers(ino, Locked { owner, pid, range, kind }).next().is_some() {
@@ -97,22 +97,22 @@ impl FileLocks {
                 return Ok(LockSet { held: false });
             }
             // As on Linux, flock has no deadlock detection.
-            if LockClass::of(pid) != LockClass::Flock && self.would_wait_for_ever(ino, &new) {
+            if LockClass::of(pid) != LockClass::Flock && self.would_deadlock(ino, &new) {
                 return Err(Status::Deadlock);
             }
-            self.has_room(session)?;
-            self.change(ino, session, given, |inode| {
+            self.check_lock_limit(session)?;
+            self.change(ino, session, granted, |inode| {
                 inode.waiting.push(new);
                 false
             });
             return Ok(LockSet { held: false });
         }
-        if self.has_room(session).is_err()
+        if self.check_lock_limit(session).is_err()
             && !self.inodes.get(&ino).is_some_and(|inode| inode.held.would_replace(owner, range, kind))
         {
             return Err(Status::NoLocks);
         }
-        self.change(ino, session, given, |inode| {
+        self.change(ino, session, granted, |inode| {
             let weaker = kind == LockKind::Read && inode.held.has_any(owner, range);
             inode.held.lock(owner, pid, range, kind);
             inode.waiting.retain(|waiting| waiting.owner.session != session || Some(waiting.number) != wait);
@@ -122,33 +122,33 @@ impl FileLocks {
     }
 
     /// Serves [`CancelLock`].
-    fn cancel(&mut self, session: SessionId, ask: &CancelLock) -> LockSet {
-        let owner = Owner { session, owner: ask.owner };
+    fn cancel(&mut self, session: SessionId, lock_request: &CancelLock) -> LockSet {
+        let owner = Owner { session, owner: lock_request.owner };
         let mut held = false;
-        self.change(ask.ino, session, &mut Vec::new(), |inode| {
+        self.change(lock_request.ino, session, &mut Vec::new(), |inode| {
             let before = inode.waiting.len();
-            inode.waiting.retain(|waiting| (waiting.owner.session, waiting.number) != (session, ask.wait));
-            held = inode.waiting.len() == before && inode.held.has(owner, ask.range, ask.kind);
+            inode.waiting.retain(|waiting| (waiting.owner.session, waiting.number) != (session, lock_request.wait));
+            held = inode.waiting.len() == before && inode.held.has(owner, lock_request.range, lock_request.kind);
             false
         });
         LockSet { held }
     }
 
-    fn test(&self, session: SessionId, ask: &TestLock) -> LockTested {
-        let first = self.blockers(ask.ino, tested_lock(session, ask)).min_by_key(|held| held.range.start);
-        let told = |held: &Locked<Owner>| LockHeld {
+    fn test(&self, session: SessionId, lock_request: &TestLock) -> LockTested {
+        let first = self.blockers(lock_request.ino, tested_lock(session, lock_request)).min_by_key(|held| held.range.start);
+        let to_reply = |held: &Locked<Owner>| LockHeld {
             range: held.range,
             kind: held.kind,
             pid: if held.owner.session == session { held.pid } else { 0 },
         };
-        LockTested { held: first.map(told) }
+        LockTested { held: first.map(to_reply) }
     }
 
     /// Replaces the session's locks with those that it claims. Its waiters are dropped and repeat their requests.
     ///
     /// # Errors
     /// If a claim conflicts with another session's lock. The session must not continue as if it held the lock.
-    fn claim(&mut self, session: SessionId, claims: &[LockClaim], given: &mut Vec<Given>) -> Result<(), ()> {
+    fn claim(&mut self, session: SessionId, claims: &[LockClaim], granted: &mut Vec<GrantedLock>) -> Result<(), ()> {
         let had = self.inodes_of(session);
         for ino in &had {
             self.change(*ino, session, &mut Vec::new(), |inode| {
@@ -167,26 +167,26 @@ impl FileLocks {
             });
         }
         for (ino, claimed) in by_inode {
-            let mut kept_out = false;
+            let mut has_conflict = false;
             self.change(ino, session, &mut Vec::new(), |inode| {
-                kept_out = !inode.held.merge(&claimed);
+                has_conflict = !inode.held.merge(&claimed);
                 false
             });
-            if kept_out {
+            if has_conflict {
                 return Err(());
             }
         }
         // Serve the waiters only now, because the session has held the claimed ranges throughout.
         for ino in had {
-            self.change(ino, session, given, |_| true);
+            self.change(ino, session, granted, |_| true);
         }
         Ok(())
     }
 
     /// Drops the session's locks and waiters on an inode that it has closed.
-    pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, given: &mut Vec<Given>) {
+    pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, granted: &mut Vec<GrantedLock>) {
         if self.by_session.contains(&(session, ino)) {
-            self.change(ino, session, given, |inode| {
+            self.change(ino, session, granted, |inode| {
                 inode.waiting.retain(|waiting| waiting.owner.session != session);
                 inode.held.retain(|held| held.owner.session != session)
             });
@@ -194,9 +194,9 @@ impl FileLocks {
     }
 
     /// Releases all locks of a session and drops its waiters.
-    pub(super) fn end_session(&mut self, session: SessionId, given: &mut Vec<Given>) {
+    pub(super) fn end_session(&mut self, session: SessionId, granted: &mut Vec<GrantedLock>) {
         for ino in self.inodes_of(session) {
-            self.closed(ino, session, given);
+            self.closed(ino, session, granted);
         }
     }
 
@@ -214,7 +214,7 @@ impl FileLocks {
         self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX))).map(|(_, ino)| *ino).collect()
     }
 
-    fn has_room(&self, session: SessionId) -> Result<(), Status> {
+    fn check_lock_limit(&self, session: SessionId) -> Result<(), Status> {
         if self.count(session) < SESSION_LOCKS_MAX { Ok(()) } else { Err(Status::NoLocks) }
     }
 
@@ -224,7 +224,7 @@ impl FileLocks {
         &mut self,
         ino: Ino,
         session: SessionId,
-        given: &mut Vec<Given>,
+        granted: &mut Vec<GrantedLock>,
         how: impl FnOnce(&mut Inode) -> bool,
     ) {
         let inode = self.inodes.entry(ino).or_default();
@@ -233,7 +233,7 @@ impl FileLocks {
         let after = inode.count_of(session);
         self.note(ino, session, before, after);
         if freed {
-            self.pump(ino, given);
+            self.grant_to_waiters(ino, granted);
         }
         if self.inodes.get(&ino).is_some_and(|inode| inode.held.is_empty() && inode.waiting.is_empty()) {
             self.inodes.remove(&ino);
@@ -253,7 +253,7 @@ impl FileLocks {
         }
     }
 
-    fn pump(&mut self, ino: Ino, given: &mut Vec<Given>) {
+    fn grant_to_waiters(&mut self, ino: Ino, granted: &mut Vec<GrantedLock>) {
         loop {
             let Some(inode) = self.inodes.get_mut(&ino) else { return };
             let free = |next: &Waiting| inode.held.blockers(next.wanted()).next().is_none();
@@ -265,12 +265,12 @@ impl FileLocks {
             inode.held.lock(next.owner, next.pid, next.range, next.kind);
             let after = inode.count_of(session);
             self.note(ino, session, before, after);
-            given.push(Given { session, notice: LockGiven { ino, wait: next.number } });
+            granted.push(GrantedLock { session, notice: LockGiven { ino, wait: next.number } });
         }
     }
 
     /// Returns whether the request would deadlock: its blockers wait, directly or indirectly, for its own owner.
-    fn would_wait_for_ever(&self, ino: Ino, new: &Waiting) -> bool {
+    fn would_deadlock(&self, ino: Ino, new: &Waiting) -> bool {
         let mut waits: BTreeMap<Owner, Vec<(Ino, &Waiting)>> = BTreeMap::new();
         for (at, inode) in self.inodes.iter().filter(|(_, inode)| !inode.waiting.is_empty()) {
             for waiting in &inode.waiting {
@@ -278,7 +278,7 @@ impl FileLocks {
             }
         }
         let mut seen = BTreeSet::new();
-        let mut next: Vec<Owner> = self.in_the_way(ino, new);
+        let mut next: Vec<Owner> = self.blocking_owners(ino, new);
         while let Some(owner) = next.pop() {
             if owner == new.owner {
                 return true;
@@ -287,13 +287,13 @@ impl FileLocks {
                 continue;
             }
             for (at, waiting) in waits.get(&owner).into_iter().flatten() {
-                next.extend(self.in_the_way(*at, waiting));
+                next.extend(self.blocking_owners(*at, waiting));
             }
         }
         false
     }
 
-    fn in_the_way(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
+    fn blocking_owners(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
         self.blockers(ino, waiting.wanted()).map(|held| held.owner).collect()
     }
 
@@ -325,9 +325,9 @@ impl Core {
                 return Ok(());
             }
         }
-        let mut given = Vec::new();
-        let set = self.coherence.locks.set(client.session, request, &mut given)?;
-        self.locks_given(given);
+        let mut granted = Vec::new();
+        let set = self.coherence.locks.set(client.session, request, &mut granted)?;
+        self.notify_lock_waiters(granted);
         self.reply(client.caller, &set);
         Ok(())
     }
@@ -385,9 +385,9 @@ impl Core {
             self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
-        let mut given = Vec::new();
-        let claimed = self.coherence.locks.claim(session, &claims, &mut given);
-        self.locks_given(given);
+        let mut granted = Vec::new();
+        let claimed = self.coherence.locks.claim(session, &claims, &mut granted);
+        self.notify_lock_waiters(granted);
         claimed.map_err(|()| {
             log::error!(
                 session:%;
@@ -398,9 +398,9 @@ impl Core {
     }
 
     /// Notifies waiting and deferred requests after locks have changed.
-    pub(super) fn locks_given(&mut self, given: Vec<Given>) {
-        self.answer_deferred_locks();
-        for Given { session, notice } in given {
+    pub(super) fn notify_lock_waiters(&mut self, granted: Vec<GrantedLock>) {
+        self.serve_deferred_locks();
+        for GrantedLock { session, notice } in granted {
             self.notify_session(session, &notice);
         }
     }

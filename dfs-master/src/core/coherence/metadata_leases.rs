@@ -3,7 +3,7 @@
 //!
 //! A lease covers one inode. For a directory it also covers all entries, including negative ones. Leases are
 //! not logged and need not be returned. Each expires after
-//! [`CoreConfig::promise_ms`](crate::core::CoreConfig), and a session that resumes drops its cache. An
+//! [`CoreConfig::metadata_lease_ms`](crate::core::CoreConfig), and a session that resumes drops its cache. An
 //! unresponsive client therefore delays a change for at most that long.
 //!
 //! Invariant: the reply to a change is sent only after each session that may cache the old value has
@@ -30,7 +30,7 @@ use crate::core::state::table::CowTable;
 const INODES_MAX: u64 = 1 << 20;
 
 /// A client's lease on a directory is revoked after this many consecutive callbacks for its names without a renewal.
-const IN_A_ROW: u8 = 8;
+const NAME_CALLBACKS_MAX: u8 = 8;
 
 /// The sessions that hold a lease on one inode.
 #[derive(Clone, Debug)]
@@ -76,86 +76,86 @@ struct Listener {
     /// The number of its last callback.
     last: u64,
     /// It let a callback time out, so all its leases have expired, and it has sent no request since.
-    deaf: bool,
+    unresponsive: bool,
 }
 
 /// The table of metadata leases, in two generations.
 #[derive(Debug, Default)]
-pub(crate) struct Promises {
+pub(crate) struct MetadataLeases {
     listeners: BTreeMap<SessionId, Listener>,
-    /// Leases granted since `turned`.
-    young: CowTable<Holders>,
+    /// Leases granted since `rotated`.
+    current: CowTable<Holders>,
     /// Leases granted in the generation before.
-    old: CowTable<Holders>,
-    turned: Micros,
+    previous: CowTable<Holders>,
+    rotated: Micros,
 
     /// The number of consecutive callbacks for names in each directory.
-    in_a_row: BTreeMap<(SessionId, Ino), u8>,
+    name_callbacks: BTreeMap<(SessionId, Ino), u8>,
     /// For each directory lease being revoked, the callback whose acknowledgement ends it.
-    ending: BTreeMap<(SessionId, Ino), u64>,
+    revoking: BTreeMap<(SessionId, Ino), u64>,
 }
 
 /// The cached metadata that a record invalidates.
 #[derive(Debug, Default)]
-pub(crate) struct Touched {
+pub(crate) struct Invalidation {
     inos: Vec<Ino>,
     names: Vec<(Ino, Name)>,
     dirs: Vec<Ino>,
     files: Vec<(Ino, u64)>,
 }
 
-impl Promises {
+impl MetadataLeases {
     /// Starts a new generation if one is due. A lease stays in the tables for one to two lease periods.
-    fn turn(&mut self, now: Micros, life_ms: u64) {
-        if now < lease::surely_over(self.turned, life_ms) {
+    fn rotate(&mut self, now: Micros, lease_ms: u64) {
+        if now < lease::expiry_bound(self.rotated, lease_ms) {
             return;
         }
-        let skipped = now >= lease::surely_over(lease::surely_over(self.turned, life_ms), life_ms);
-        let young = std::mem::take(&mut self.young);
-        self.old = if skipped { CowTable::new() } else { young };
-        self.turned = now;
-        self.in_a_row.clear();
-        self.ending.clear();
+        let skipped = now >= lease::expiry_bound(lease::expiry_bound(self.rotated, lease_ms), lease_ms);
+        let current = std::mem::take(&mut self.current);
+        self.previous = if skipped { CowTable::new() } else { current };
+        self.rotated = now;
+        self.name_callbacks.clear();
+        self.revoking.clear();
     }
 
     /// Grants a lease. Returns false if the table is full.
-    fn give(&mut self, session: SessionId, ino: Ino) -> bool {
-        if !self.in_a_row.is_empty() {
-            self.in_a_row.remove(&(session, ino));
+    fn grant(&mut self, session: SessionId, ino: Ino) -> bool {
+        if !self.name_callbacks.is_empty() {
+            self.name_callbacks.remove(&(session, ino));
         }
-        if !self.ending.is_empty() {
+        if !self.revoking.is_empty() {
             // The client receives the revocation first and this lease after it, so the lease must stay.
-            self.ending.remove(&(session, ino));
+            self.revoking.remove(&(session, ino));
         }
-        if let Some(holders) = self.young.get_mut(ino.0) {
+        if let Some(holders) = self.current.get_mut(ino.0) {
             holders.add(session);
             return true;
         }
-        let room = self.young.len() < INODES_MAX;
-        if room {
-            self.young.insert(ino.0, Holders::One(session));
+        let has_capacity = self.current.len() < INODES_MAX;
+        if has_capacity {
+            self.current.insert(ino.0, Holders::One(session));
         }
-        room
+        has_capacity
     }
 
     /// Counts a callback for a name in the directory. Returns whether to revoke the directory's lease.
-    fn ends_dir(&mut self, session: SessionId, dir: Ino) -> bool {
-        let row = self.in_a_row.entry((session, dir)).or_default();
-        *row += 1;
-        if *row < IN_A_ROW {
+    fn count_name_callback(&mut self, session: SessionId, dir: Ino) -> bool {
+        let count = self.name_callbacks.entry((session, dir)).or_default();
+        *count += 1;
+        if *count < NAME_CALLBACKS_MAX {
             return false;
         }
-        self.in_a_row.remove(&(session, dir));
+        self.name_callbacks.remove(&(session, dir));
         true
     }
 
     /// Handles an acknowledged callback: removes the directory leases that it revoked. Until now the client could still
     /// use them.
-    fn confirmed(&mut self, session: SessionId, number: u64) {
+    fn acknowledged(&mut self, session: SessionId, number: u64) {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
-        let over = self.ending.extract_if(range, |_, last| *last == number);
-        for ((_, dir), _) in over {
-            for table in [&mut self.young, &mut self.old] {
+        let revoked = self.revoking.extract_if(range, |_, last| *last == number);
+        for ((_, dir), _) in revoked {
+            for table in [&mut self.current, &mut self.previous] {
                 if table.get_mut(dir.0).is_some_and(|holders| !holders.remove(session)) {
                     table.remove(dir.0);
                 }
@@ -164,7 +164,7 @@ impl Promises {
     }
 
     fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
-        [&self.young, &self.old].into_iter().filter_map(move |table| table.get(ino.0)).flat_map(Holders::iter)
+        [&self.current, &self.previous].into_iter().filter_map(move |table| table.get(ino.0)).flat_map(Holders::iter)
     }
 
     pub(crate) fn is_listening(&self, session: SessionId) -> bool {
@@ -172,28 +172,28 @@ impl Promises {
     }
 
     /// Marks a session as responsive again, because the reply to its new request may grant a lease.
-    pub(super) fn asks(&mut self, session: SessionId) {
+    pub(super) fn mark_responsive(&mut self, session: SessionId) {
         if let Some(listener) = self.listeners.get_mut(&session) {
-            listener.deaf = false;
+            listener.unresponsive = false;
         }
     }
 }
 
-impl Touched {
-    pub(super) fn of(inos: Vec<Ino>, names: Vec<(Ino, Name)>) -> Touched {
-        Touched { inos, names, ..Touched::default() }
+impl Invalidation {
+    pub(super) fn of(inos: Vec<Ino>, names: Vec<(Ino, Name)>) -> Invalidation {
+        Invalidation { inos, names, ..Invalidation::default() }
     }
 
     /// Builds the invalidation of open files, given with their sizes.
-    pub(super) fn files(files: Vec<(Ino, u64)>) -> Touched {
-        Touched { files, ..Touched::default() }
+    pub(super) fn files(files: Vec<(Ino, u64)>) -> Invalidation {
+        Invalidation { files, ..Invalidation::default() }
     }
 
     /// Returns the names and attributes that an applied command has changed.
-    fn by(command: &Command, answer: &Answer) -> Touched {
+    fn by(command: &Command, answer: &Answer) -> Invalidation {
         let name = |dir: Ino, name: &Name| (dir, name.clone());
         let (inos, names) = match (command, answer) {
-            (_, Answer::Failed(_)) => return Touched::default(),
+            (_, Answer::Failed(_)) => return Invalidation::default(),
             (Command::Create { create, .. }, _) => (Vec::new(), vec![name(create.parent, &create.name)]),
             (Command::Commit(file), _) => (vec![file.commit.ino], Vec::new()),
             (Command::Publish { publish, .. }, _) => {
@@ -227,12 +227,12 @@ impl Touched {
                 | NsCommand::FreeInodes(_)
                 | NsCommand::Stage(_)
                 | NsCommand::CreateUnnamed(_) => {
-                    return Touched::default();
+                    return Invalidation::default();
                 }
             },
-            _ => return Touched::default(),
+            _ => return Invalidation::default(),
         };
-        Touched { inos, names, ..Touched::default() }
+        Invalidation { inos, names, ..Invalidation::default() }
     }
 }
 
@@ -248,11 +248,11 @@ fn inos_of(answer: &Answer) -> Vec<Ino> {
 }
 
 impl Core {
-    /// Sets whether a new or resumed session answers callbacks (`promises`). Its cache is empty, so no reply
+    /// Sets whether a new or resumed session answers callbacks. Its cache is empty, so no reply
     /// waits for it.
-    pub(super) fn listens(&mut self, session: SessionId, promises: bool) {
-        if promises && self.config.promise_ms > 0 {
-            self.coherence.leases.listeners.entry(session).or_default().deaf = false;
+    pub(super) fn set_listening(&mut self, session: SessionId, answers_callbacks: bool) {
+        if answers_callbacks && self.config.metadata_lease_ms > 0 {
+            self.coherence.leases.listeners.entry(session).or_default().unresponsive = false;
             self.engine.cancel_callbacks(session);
         } else {
             self.end_callbacks(session);
@@ -267,62 +267,62 @@ impl Core {
 
     /// Grants a lease on a complete directory whose connection has closed. The client may not have noticed yet, and
     /// still serves negative lookups.
-    pub(super) fn still_believes(&mut self, session: SessionId, dir: Ino) {
-        self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
-        self.coherence.leases.give(session, dir);
+    pub(super) fn lease_complete_dir(&mut self, session: SessionId, dir: Ino) {
+        self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
+        self.coherence.leases.grant(session, dir);
     }
 
     /// Grants the caller a lease on these inodes. Returns false if any cannot be leased; the client must then not cache
     /// the reply.
-    pub(super) fn promise(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
+    pub(super) fn grant_leases(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
         let Some(session) = self.engine.link(to.conn).and_then(|link| link.session) else { return false };
         // A session that has not resumed may buffer writes to any file, unless its claims are known.
-        let known = !self.engine.hold().stands() && self.have_silent_caches_ended();
+        let known = !self.engine.hold().is_active() && self.have_unresumed_caches_expired();
         if !known || !self.coherence.leases.listeners.contains_key(&session) {
             return false;
         }
-        self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
+        self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
         inos.into_iter().all(|ino| {
             // Files that other sessions write get no lease: each write would cause a callback, and buffered writes are
             // reported late.
             let written =
-                self.coherence.grants.is_open_by_other_writer(ino, session) || self.is_claimed_by_silent(ino);
-            !written && self.coherence.leases.give(session, ino)
+                self.coherence.grants.is_open_by_other_writer(ino, session) || self.is_claimed_by_unresumed(ino);
+            !written && self.coherence.leases.grant(session, ino)
         })
     }
 
-    /// Calls back the sessions whose caches an applied record has invalidated. The reply to `asked` waits for them.
-    pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, asked: Option<RequestKey>) {
+    /// Calls back the sessions whose caches an applied record has invalidated. The reply to `request_key` waits for them.
+    pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, request_key: Option<RequestKey>) {
         if let Some(ino) =
             reader_callbacks::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_)))
         {
-            self.call_readers(ino, asked);
+            self.call_readers(ino, request_key);
         }
-        let author = asked.map(|(session, _)| session);
+        let author = request_key.map(|(session, _)| session);
         if self.coherence.leases.listeners.keys().all(|session| Some(*session) == author) {
             return;
         }
-        let mut touched = Touched::by(command, answer);
+        let mut invalidation = Invalidation::by(command, answer);
         // The result of an exchange names only the first inode. The second now has the first one's old name.
         if let (Command::Ns(NsCommand::Rename(op)), Answer::Renamed(_)) = (command, answer)
             && op.mode == RenameMode::Exchange
         {
-            touched.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));
+            invalidation.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));
         }
-        self.call_holders(touched, asked);
+        self.call_holders(invalidation, request_key);
     }
 
     /// Revokes the leases on a file whose writer begins to buffer writes. The reply to the writer's open waits for the
     /// callbacks.
-    pub(crate) fn writes_hidden(&mut self, ino: Ino, asked: Option<RequestKey>) {
-        self.call_holders(Touched { inos: vec![ino], ..Touched::default() }, asked);
+    pub(crate) fn revoke_leases_for_writer(&mut self, ino: Ino, request_key: Option<RequestKey>) {
+        self.call_holders(Invalidation { inos: vec![ino], ..Invalidation::default() }, request_key);
     }
 
-    pub(super) fn call_holders(&mut self, touched: Touched, asked: Option<RequestKey>) {
-        let author = asked.map(|(session, _)| session);
-        let mut callbacks: BTreeMap<SessionId, Touched> = BTreeMap::new();
-        self.coherence.leases.turn(self.now.mono, self.config.promise_ms);
-        for ino in touched.inos {
+    pub(super) fn call_holders(&mut self, invalidation: Invalidation, request_key: Option<RequestKey>) {
+        let author = request_key.map(|(session, _)| session);
+        let mut callbacks: BTreeMap<SessionId, Invalidation> = BTreeMap::new();
+        self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
+        for ino in invalidation.inos {
             for session in self.coherence.leases.holders(ino) {
                 let inos = &mut callbacks.entry(session).or_default().inos;
                 if inos.last() != Some(&ino) {
@@ -330,21 +330,21 @@ impl Core {
                 }
             }
         }
-        for (dir, name) in touched.names {
-            let watcher = self.stop_watching(dir, author);
-            for session in self.coherence.leases.holders(dir).chain(watcher) {
+        for (dir, name) in invalidation.names {
+            let complete_holder = self.end_complete_dir(dir, author);
+            for session in self.coherence.leases.holders(dir).chain(complete_holder) {
                 let names = &mut callbacks.entry(session).or_default().names;
                 if names.last().is_none_or(|(at, known)| *at != dir || *known != name) {
                     names.push((dir, name.clone()));
                 }
             }
         }
-        for (session, mut touched) in callbacks {
+        for (session, mut invalidation) in callbacks {
             if Some(session) != author {
-                let promises = &mut self.coherence.leases;
-                let ends = |(dir, _): &(Ino, Name)| promises.ends_dir(session, *dir).then_some(*dir);
-                touched.dirs = touched.names.iter().filter_map(ends).collect();
-                self.call_session_back(session, touched, asked);
+                let leases = &mut self.coherence.leases;
+                let ends = |(dir, _): &(Ino, Name)| leases.count_name_callback(session, *dir).then_some(*dir);
+                invalidation.dirs = invalidation.names.iter().filter_map(ends).collect();
+                self.call_session_back(session, invalidation, request_key);
             }
         }
     }
@@ -353,33 +353,33 @@ impl Core {
     pub(super) fn call_session_back(
         &mut self,
         session: SessionId,
-        touched: Touched,
-        asked: Option<RequestKey>,
+        invalidation: Invalidation,
+        request_key: Option<RequestKey>,
     ) -> Option<u64> {
-        let promises = &mut self.coherence.leases;
-        let listener = promises.listeners.get_mut(&session)?;
+        let leases = &mut self.coherence.leases;
+        let listener = leases.listeners.get_mut(&session)?;
         // Leases expire by themselves, but cached pages and sizes do not. An unresponsive client gets those callbacks
         // when it wakes up.
-        if listener.deaf && touched.files.is_empty() {
+        if listener.unresponsive && invalidation.files.is_empty() {
             return None;
         }
-        let asked = asked.filter(|_| !listener.deaf && !planted!(ChangeNotAwaited));
+        let request_key = request_key.filter(|_| !listener.unresponsive && !planted!(ChangeNotAwaited));
         listener.last += 1;
         let number = listener.last;
-        promises.ending.extend(touched.dirs.iter().map(|dir| ((session, *dir), number)));
-        if let Some(asked) = asked {
-            let until = lease::surely_over(self.now.mono, self.config.promise_ms);
-            self.engine.hold_reply(asked, (session, number), self.now.mono, until);
+        leases.revoking.extend(invalidation.dirs.iter().map(|dir| ((session, *dir), number)));
+        if let Some(request_key) = request_key {
+            let until = lease::expiry_bound(self.now.mono, self.config.metadata_lease_ms);
+            self.engine.hold_reply(request_key, (session, number), self.now.mono, until);
         }
         // A disconnected client misses the callback, but drops its cached metadata when it resumes.
-        let Touched { inos, names, dirs, files } = touched;
+        let Invalidation { inos, names, dirs, files } = invalidation;
         self.notify_session(session, &Callback { number, inos, names, dirs, files });
-        asked.map(|_| number)
+        request_key.map(|_| number)
     }
 
     pub(crate) fn called_back(&mut self, client: &Client, request: &CalledBack) -> Result<(), Status> {
         for number in &request.numbers {
-            self.coherence.leases.confirmed(client.session, *number);
+            self.coherence.leases.acknowledged(client.session, *number);
             self.engine.callback_acknowledged(client.session, *number);
         }
         self.reply(client.caller, &Done {});
@@ -388,11 +388,11 @@ impl Core {
 
     /// Releases overdue replies, and stops waiting for clients that have been unresponsive since their
     /// callback.
-    pub(crate) fn promises_tick(&mut self) {
+    pub(crate) fn metadata_leases_tick(&mut self) {
         for (session, sent) in self.engine.release_overdue_replies(self.now.mono) {
             let heard = self.coherence.sessions.get(session).map_or(Micros(0), |live| live.heard);
             if let Some(listener) = self.coherence.leases.listeners.get_mut(&session) {
-                listener.deaf |= heard <= sent;
+                listener.unresponsive |= heard <= sent;
             }
         }
     }

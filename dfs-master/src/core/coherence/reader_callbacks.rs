@@ -13,7 +13,7 @@ use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::GrantKind;
 
 use super::grants::Refresh;
-use super::metadata_leases::Touched;
+use super::metadata_leases::Invalidation;
 use crate::core::Core;
 use crate::core::engine::request::RequestKey;
 use crate::core::state::command::{Command, CommitFile};
@@ -37,8 +37,8 @@ pub(crate) fn written_by(command: &Command) -> Option<Ino> {
 
 impl Core {
     /// Calls back the readers of a written file that may cache its pages or a different size. The reply waits for them.
-    pub(super) fn call_readers(&mut self, ino: Ino, asked: Option<RequestKey>) {
-        let author = asked.map(|(session, _)| session);
+    pub(super) fn call_readers(&mut self, ino: Ino, request_key: Option<RequestKey>) {
+        let author = request_key.map(|(session, _)| session);
         let mut readers: BTreeMap<SessionId, Option<Refresh>> = BTreeMap::new();
         for (session, last) in self.coherence.grants.readers(ino) {
             // A handle that is newer than the last refresh has none.
@@ -49,23 +49,23 @@ impl Core {
             return;
         }
         let Ok(size) = self.state.ns.getattr(ino).map(|attr| attr.size) else { return };
-        let touched = || Touched::files(vec![(ino, size)]);
+        let invalidation = || Invalidation::files(vec![(ino, size)]);
         for (session, last) in readers {
-            let stands =
+            let is_current =
                 |last: &Refresh| last.size == size && !self.engine.replies().awaits(session, last.callback);
             let next = if Some(session) == author {
-                if last.is_some_and(|last| last.passed) {
+                if last.is_some_and(|last| last.has_skipped_writes) {
                     // Its kernel caches the pages that it wrote, and a skipped write may have overwritten them. The
                     // reply does not wait, because the writer's own write blocks the callback.
-                    self.call_session_back(session, touched(), None);
+                    self.call_session_back(session, invalidation(), None);
                 }
                 // The writer's kernel also tracks the size itself, so its last refresh no longer applies.
                 None
-            } else if let Some(last) = last.filter(stands) {
-                Some(Refresh { passed: true, ..last })
+            } else if let Some(last) = last.filter(is_current) {
+                Some(Refresh { has_skipped_writes: true, ..last })
             } else {
-                let awaited = self.call_session_back(session, touched(), asked);
-                awaited.map(|callback| Refresh { callback, size, passed: false })
+                let awaited = self.call_session_back(session, invalidation(), request_key);
+                awaited.map(|callback| Refresh { callback, size, has_skipped_writes: false })
             };
             self.coherence.grants.note_refresh(ino, session, next);
         }
@@ -83,7 +83,7 @@ impl Core {
             }
         }
         for some in files.chunks(FILES_MAX) {
-            self.call_session_back(session, Touched::files(some.to_vec()), None);
+            self.call_session_back(session, Invalidation::files(some.to_vec()), None);
         }
     }
 }

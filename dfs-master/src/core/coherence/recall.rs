@@ -24,7 +24,7 @@ impl Core {
             return Ok(());
         }
         if self.state.ns.getattr(ino).is_ok_and(|attr| !self.may_be_freed(&attr)) {
-            self.coherence.grants.waits(ino, session, writes, self.now.mono);
+            self.coherence.grants.add_waiter(ino, session, writes, self.now.mono);
         }
         Err(Status::Recalling)
     }

@@ -13,27 +13,27 @@ use crate::core::state::command::Answer;
 
 impl Core {
     /// Like [`Core::reply`], and grants a lease on these inodes.
-    pub(crate) fn reply_told<T: Serialize>(
+    pub(crate) fn reply_with_lease<T: Serialize>(
         &mut self,
         to: Caller,
         message: &T,
         inos: impl IntoIterator<Item = Ino>,
     ) {
-        self.reply_told_at(to, message, inos, self.state.applied, After::Now);
+        self.reply_with_lease_at(to, message, inos, self.state.applied, After::Now);
     }
 
     /// Replies with the result of an applied command.
-    pub(crate) fn answer(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
+    pub(crate) fn reply_with_result(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
         let after = if durable { self.after_durable(index) } else { After::Now };
         match answer {
             Answer::Failed(status) => self.fail(caller, *status),
             Answer::Attr(attr) if caller.op == Op::Mkdir => {
-                let watched = self.watch(caller.conn, attr.ino);
+                let watched = self.mark_complete_dir(caller.conn, attr.ino);
                 let made = meta::MadeDir { attr: *attr, watched };
-                self.reply_told_at(caller, &made, [attr.ino], index, after);
+                self.reply_with_lease_at(caller, &made, [attr.ino], index, after);
             }
             Answer::Attr(attr) | Answer::Created(attr) => {
-                self.reply_told_at(caller, attr, [attr.ino], index, after);
+                self.reply_with_lease_at(caller, attr, [attr.ino], index, after);
             }
             Answer::Removed(removed) => {
                 self.coherence.complete_dirs.removed(
@@ -41,27 +41,27 @@ impl Core {
                     caller.conn,
                     self.state.ns.trash().holds(removed.ino),
                 );
-                self.reply_told_at(caller, removed, [], index, after);
+                self.reply_with_lease_at(caller, removed, [], index, after);
             }
             Answer::Renamed(renamed) if caller.op == Op::Publish => {
                 match self.state.ns.getattr(renamed.ino) {
                     Ok(attr) => {
                         let published = meta::Published { attr, replaced: renamed.replaced };
-                        self.reply_told_at(caller, &published, [attr.ino], index, after);
+                        self.reply_with_lease_at(caller, &published, [attr.ino], index, after);
                     }
                     // A late retry, after the file was deleted and its handle released.
                     Err(_) => self.fail(caller, Status::BadHandle),
                 }
             }
-            Answer::Renamed(renamed) => self.reply_told_at(caller, renamed, [], index, after),
+            Answer::Renamed(renamed) => self.reply_with_lease_at(caller, renamed, [], index, after),
             Answer::Done | Answer::Placed(_) | Answer::Session(_) | Answer::Server(_) | Answer::Intended => {
-                self.reply_told_at(caller, &Done {}, [], index, after);
+                self.reply_with_lease_at(caller, &Done {}, [], index, after);
             }
         }
     }
 
     /// Like [`Core::reply_at`], and grants a lease on these inodes and on the directories that the request changed.
-    fn reply_told_at<T: Serialize>(
+    fn reply_with_lease_at<T: Serialize>(
         &mut self,
         to: Caller,
         message: &T,
@@ -69,8 +69,8 @@ impl Core {
         index: LogIndex,
         after: After,
     ) {
-        let mut told = inos.into_iter().chain(to.dirs).filter(|ino| ino.0 != 0).peekable();
-        let promised = told.peek().is_some() && self.promise(to, told);
-        self.reply_ok(to, message, index, after, promised);
+        let mut inodes = inos.into_iter().chain(to.dirs).filter(|ino| ino.0 != 0).peekable();
+        let is_leased = inodes.peek().is_some() && self.grant_leases(to, inodes);
+        self.reply_ok(to, message, index, after, is_leased);
     }
 }

@@ -4,7 +4,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::{SNAPSHOTS_DIR, SnapshotKind};
 
-use super::metadata_leases::Touched;
+use super::metadata_leases::Invalidation;
 use crate::core::Core;
 use crate::core::engine::request::RequestKey;
 use crate::core::state::command::Command;
@@ -32,7 +32,7 @@ impl Core {
         &mut self,
         command: &ProtectCommand,
         mut names: Vec<(Ino, Name)>,
-        asked: Option<RequestKey>,
+        request_key: Option<RequestKey>,
     ) {
         let mut inos = Vec::new();
         match command {
@@ -62,6 +62,6 @@ impl Core {
             }
             _ => {}
         }
-        self.call_holders(Touched::of(inos, names), asked);
+        self.call_holders(Invalidation::of(inos, names), request_key);
     }
 }

@@ -12,7 +12,7 @@ use crate::core::io::ConnId;
 use crate::core::state::command::Unused;
 
 /// The most allocations tracked per session. Any further unused chunk stays allocated until its file is deleted.
-const FRESH_MAX: usize = 65_536;
+const UNWRITTEN_MAX: usize = 65_536;
 
 /// The leader's state of one logged session.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct LiveSession {
     /// The session is evicted: its requests are refused, so its lease expires.
     pub(crate) evicted: bool,
     /// Chunks allocated for the session that are not known to be written.
-    pub(crate) fresh: BTreeMap<ChunkId, Unused>,
+    pub(crate) unwritten: BTreeMap<ChunkId, Unused>,
 }
 
 impl LiveSession {
@@ -46,20 +46,20 @@ impl LiveSession {
             ending: false,
             settled: false,
             evicted: false,
-            fresh: BTreeMap::new(),
+            unwritten: BTreeMap::new(),
         }
     }
 
     /// Returns whether the session's requests are served.
     #[must_use]
-    pub(super) fn goes_on(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         !self.ending && !self.evicted
     }
 
-    /// Tracks a new allocation, up to [`FRESH_MAX`].
+    /// Tracks a new allocation, up to [`UNWRITTEN_MAX`].
     pub(crate) fn allocated(&mut self, ino: Ino, index: ChunkIndex, chunk: ChunkId) {
-        if self.fresh.len() < FRESH_MAX {
-            self.fresh.insert(chunk, Unused { ino, index, chunk });
+        if self.unwritten.len() < UNWRITTEN_MAX {
+            self.unwritten.insert(chunk, Unused { ino, index, chunk });
         }
     }
 }
@@ -69,7 +69,7 @@ impl LiveSession {
 pub(crate) struct LiveSessions {
     table: BTreeMap<SessionId, LiveSession>,
     /// Sessions that have not resumed with this leader. Their opens and grants are unknown.
-    silent: BTreeSet<SessionId>,
+    unresumed: BTreeSet<SessionId>,
 }
 
 impl LiveSessions {
@@ -85,7 +85,7 @@ impl LiveSessions {
     /// Adds a logged session that has yet to resume with this leader, and gives it a fresh lease.
     pub(crate) fn expect(&mut self, id: SessionId, now: Micros, evicted: bool) {
         self.table.insert(id, LiveSession { evicted, ..LiveSession::new(now, None) });
-        self.silent.insert(id);
+        self.unresumed.insert(id);
     }
 
     pub(crate) fn opened(&mut self, id: SessionId, conn: ConnId, now: Micros) {
@@ -93,25 +93,25 @@ impl LiveSessions {
     }
 
     pub(crate) fn remove(&mut self, id: SessionId) -> Option<LiveSession> {
-        self.silent.remove(&id);
+        self.unresumed.remove(&id);
         self.table.remove(&id)
     }
 
     /// Attaches a session to a new connection. Returns whether this is its first resume with this leader, or `None` if
     /// the session is unknown or inactive.
     pub(super) fn resumed(&mut self, id: SessionId, conn: ConnId, now: Micros) -> Option<bool> {
-        let live = self.table.get_mut(&id).filter(|live| live.goes_on())?;
+        let live = self.table.get_mut(&id).filter(|live| live.is_active())?;
         (live.conn, live.last_conn, live.heard) = (Some(conn), conn, now);
-        Some(self.silent.remove(&id))
+        Some(self.unresumed.remove(&id))
     }
 
     /// Extends all leases by `ms`, the time for which this leader was stalled.
-    pub(super) fn stood_still(&mut self, ms: u64) {
+    pub(super) fn extend_leases(&mut self, ms: u64) {
         self.table.values_mut().for_each(|live| live.heard = live.heard.plus_ms(ms));
     }
 
     /// Gives every session a fresh lease, after a period in which none could resume.
-    pub(crate) fn begin_anew(&mut self, now: Micros) {
+    pub(crate) fn restart_leases(&mut self, now: Micros) {
         self.table.values_mut().for_each(|live| live.heard = now);
     }
 
@@ -122,27 +122,27 @@ impl LiveSessions {
     /// Returns whether every session has resumed with this leader. Until then, any file may have unknown opens, grants
     /// and locks.
     #[must_use]
-    pub(crate) fn all_spoke(&self) -> bool {
-        self.silent.is_empty()
+    pub(crate) fn all_resumed(&self) -> bool {
+        self.unresumed.is_empty()
     }
 
     /// Returns the sessions that have not resumed with this leader.
-    pub(super) fn silent(&self) -> impl Iterator<Item = SessionId> + '_ {
-        self.silent.iter().copied()
+    pub(super) fn unresumed(&self) -> impl Iterator<Item = SessionId> + '_ {
+        self.unresumed.iter().copied()
     }
 
     /// Returns the sessions whose lease has certainly expired and whose end is not proposed yet.
     #[must_use]
     pub(super) fn expired(&self, now: Micros, lease_ms: u64) -> Vec<SessionId> {
         let lease_ms = if planted!(SessionCutShort) { lease_ms / 2 } else { lease_ms };
-        let over = |live: &LiveSession| !live.ending && now >= lease::surely_over(live.heard, lease_ms);
-        self.table.iter().filter(|(_, live)| over(live)).map(|(id, _)| *id).collect()
+        let is_expired = |live: &LiveSession| !live.ending && now >= lease::expiry_bound(live.heard, lease_ms);
+        self.table.iter().filter(|(_, live)| is_expired(live)).map(|(id, _)| *id).collect()
     }
 
     /// Stops tracking an allocation that has been written.
     pub(crate) fn used(&mut self, session: SessionId, chunk: ChunkId) {
         if let Some(live) = self.table.get_mut(&session) {
-            live.fresh.remove(&chunk);
+            live.unwritten.remove(&chunk);
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::core::state::group::GroupCommand;
 use crate::core::state::security::SecurityCommand;
 
 /// Marks the ids of recovery sessions. The log never assigns an id with this bit.
-const LOOK_ONLY: u64 = 1 << 63;
+const RECOVERY_SESSION_BIT: u64 = 1 << 63;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
@@ -28,8 +28,8 @@ impl Core {
             request.clone();
         self.engine.set_cache_lease(caller.conn, cache_lease);
         self.engine.set_client_options(caller.conn, recover, promises);
-        if recover && self.engine.hold().stands() {
-            self.look_only_session(caller);
+        if recover && self.engine.hold().is_active() {
+            self.open_recovery_session(caller);
             return Ok(());
         }
         let then = Then::OpenSession { caller, tail_kept: !self.lost_tail(seen_term, seen_index) };
@@ -57,9 +57,9 @@ impl Core {
             return;
         };
 
-        let promises = link.promises;
+        let answers_callbacks = link.answers_callbacks;
         self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
-        self.listens(*session, promises);
+        self.set_listening(*session, answers_callbacks);
         let after = self.after_durable(index);
         let opened =
             SessionOpened { tail_kept, cache_ms: self.cache_lease_ms(caller.conn), ..self.opened(*session) };
@@ -77,7 +77,7 @@ impl Core {
             goal: u8::try_from(self.state.goal()).unwrap_or(u8::MAX),
             lease_ms: self.config.session_lease_ms,
             server_lease_ms: self.config.server_lease_ms,
-            promise_ms: self.config.promise_ms,
+            promise_ms: self.config.metadata_lease_ms,
             tail_kept: false,
             cache_ms: 0,
             servers: self.state.servers.directory(),
@@ -92,19 +92,19 @@ impl Core {
         is_owner: bool,
     ) -> Result<(), Status> {
         let session = request.session;
-        if self.may_be_of_a_later_log(session) && !request.recover {
+        if self.may_belong_to_newer_log(session) && !request.recover {
             return Err(Status::Hold);
         }
         let logged = self.state.sessions.get(session).ok_or(Status::NoSession)?;
-        let is_theirs = request.name.is_empty() || logged.is_of(&request.name, request.os_boot);
-        if !is_theirs || !is_owner {
+        let is_same_client = request.name.is_empty() || logged.is_of(&request.name, request.os_boot);
+        if !is_same_client || !is_owner {
             return Err(Status::NoSession);
         }
         self.check_newest(session, caller)?;
         let resumed = self.coherence.sessions.resumed(session, caller.conn, self.now.mono);
         let first = resumed.ok_or(Status::NoSession)?;
         self.engine.bind_resumed_session(caller.conn, session, request.recover);
-        self.listens(session, request.promises);
+        self.set_listening(session, request.promises);
         self.engine.set_cache_lease(caller.conn, request.cache_lease);
         if first {
             self.restore_opens(session, &request);
@@ -131,10 +131,10 @@ impl Core {
     /// its state, so the client waits instead:
     /// - Any session waits while the master is on hold.
     /// - An id that this log never assigned waits until the servers have had time to report that the log is old.
-    fn may_be_of_a_later_log(&self, session: SessionId) -> bool {
-        let was_never_given = session > self.state.sessions.last();
-        let servers_come = lease::surely_over(self.engine.elected(), self.config.server_lease_ms);
-        self.engine.hold().stands() || (was_never_given && self.now.mono < servers_come)
+    fn may_belong_to_newer_log(&self, session: SessionId) -> bool {
+        let was_never_assigned = session > self.state.sessions.last();
+        let servers_deadline = lease::expiry_bound(self.engine.elected(), self.config.server_lease_ms);
+        self.engine.hold().is_active() || (was_never_assigned && self.now.mono < servers_deadline)
     }
 
     /// Refuses a request that was delayed on a connection which the client has replaced. Serving it could repeat a
@@ -152,7 +152,7 @@ impl Core {
     fn reclaim(&mut self, session: SessionId, request: &ResumeSession) {
         for ino in self.coherence.grants.keep_opens(session, &request.opens) {
             // The release that reported the outcome of the file's writes was lost with the connection.
-            self.unsettle(ino);
+            self.mark_writes_in_doubt(ino);
         }
     }
 
@@ -189,23 +189,23 @@ impl Core {
     }
 
     pub(crate) fn release(&mut self, client: &Client, request: &Release) -> Result<(), Status> {
-        let mut given = Vec::new();
-        request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
+        let mut granted = Vec::new();
+        request.unsettled.iter().for_each(|ino| self.mark_writes_in_doubt(*ino));
         for (ino, handle) in &request.handles {
             self.coherence.grants.release(*ino, client.session, *handle);
             if !self.coherence.grants.is_open(*ino, client.session, false) {
-                self.coherence.locks.closed(*ino, client.session, &mut given);
+                self.coherence.locks.closed(*ino, client.session, &mut granted);
             }
         }
-        self.locks_given(given);
+        self.notify_lock_waiters(granted);
         self.reply(client.caller, &Done {});
         Ok(())
     }
 
     pub(crate) fn grant_back(&mut self, client: &Client, request: &GrantBack) -> Result<(), Status> {
-        request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
+        request.unsettled.iter().for_each(|ino| self.mark_writes_in_doubt(*ino));
         for (ino, grant) in &request.grants {
-            self.coherence.grants.give_back(*ino, client.session, *grant);
+            self.coherence.grants.return_grant(*ino, client.session, *grant);
         }
         self.reply(client.caller, &Done {});
         Ok(())
@@ -216,7 +216,7 @@ impl Core {
     ///
     /// # Errors
     /// `NoSession` if it has ended.
-    pub(crate) fn session_goes_on(&self, session: SessionId) -> Result<(), Status> {
+    pub(crate) fn check_session_exists(&self, session: SessionId) -> Result<(), Status> {
         self.coherence.sessions.get(session).map(|_| ()).ok_or(Status::NoSession)
     }
 
@@ -224,7 +224,7 @@ impl Core {
     pub(crate) fn evict_session(&mut self, caller: Caller, request: EvictSession) -> Result<(), Status> {
         let session = request.session;
         self.coherence.sessions.get(session).ok_or(Status::NotFound)?;
-        if self.state.group.is_replicated() && !self.engine.hold().stands() {
+        if self.state.group.is_replicated() && !self.engine.hold().is_active() {
             // A failover must not undo it.
             self.propose(None, Command::Group(GroupCommand::Evict { session }), Then::Reply(caller))?;
         } else {
@@ -259,24 +259,24 @@ impl Core {
     pub(crate) fn session_ended(&mut self, index: LogIndex, session: SessionId) -> Vec<Unused> {
         let live = self.coherence.sessions.remove(session);
         if !live.as_ref().is_some_and(|live| live.settled) {
-            self.unsettle_all_of(session);
+            self.mark_session_writes_in_doubt(session);
         }
         self.coherence.grants.end_session(session);
         self.end_callbacks(session);
-        let mut given = Vec::new();
-        self.coherence.locks.end_session(session, &mut given);
-        self.locks_given(given);
+        let mut granted = Vec::new();
+        self.coherence.locks.end_session(session, &mut granted);
+        self.notify_lock_waiters(granted);
         self.engine.unbind_session(session);
         let servers: Vec<_> = self.cluster.servers().iter().map(|(server, _)| server).collect();
         for server in servers {
             self.cluster.tell(server, index, ServerEvent::SessionEnded { session });
         }
-        live.map(|live| live.fresh.into_values().collect()).unwrap_or_default()
+        live.map(|live| live.unwritten.into_values().collect()).unwrap_or_default()
     }
 
     /// Opens a session for a client that reads during a hold. It is not logged, because the log must not change.
-    fn look_only_session(&mut self, caller: Caller) {
-        let session = SessionId(LOOK_ONLY | caller.conn.0);
+    fn open_recovery_session(&mut self, caller: Caller) {
+        let session = SessionId(RECOVERY_SESSION_BIT | caller.conn.0);
         self.engine.bind_session(caller.conn, session);
         self.coherence.sessions.opened(session, caller.conn, self.now.mono);
         let opened = self.opened(session);
@@ -284,7 +284,7 @@ impl Core {
     }
 
     /// Ends the unlogged recovery sessions, which last only as long as their hold.
-    pub(crate) fn end_look_only_sessions(&mut self) {
+    pub(crate) fn end_recovery_sessions(&mut self) {
         let all: Vec<SessionId> = self.coherence.sessions.iter().map(|(session, _)| session).collect();
         for session in all.into_iter().filter(|session| self.state.sessions.get(*session).is_none()) {
             self.coherence.sessions.remove(session);
@@ -301,17 +301,17 @@ impl Core {
             .coherence
             .sessions
             .get_mut(session)
-            .filter(|live| live.goes_on())
+            .filter(|live| live.is_active())
             .ok_or(Status::NoSession)?;
         live.heard = self.now.mono;
-        self.coherence.leases.asks(session);
+        self.coherence.leases.mark_responsive(session);
         Ok(())
     }
 
     /// Detaches a closed connection from its session and its complete directories.
     pub(crate) fn client_disconnected(&mut self, conn: ConnId, session: Option<SessionId>) {
         for (dir, session) in self.coherence.complete_dirs.end_conn(conn) {
-            self.still_believes(session, dir);
+            self.lease_complete_dir(session, dir);
         }
         if let Some(session) = session
             && let Some(live) = self.coherence.sessions.get_mut(session)

@@ -47,12 +47,12 @@ impl Core {
             self.lead_if_ready();
             self.serve_deferred();
             if self.dispatcher.leading {
-                self.serve_behind_cuts();
+                self.serve_truncation_queues();
                 self.recovery_pump();
                 self.send_report_requests();
                 self.push_events();
                 self.release_inventories();
-                self.answer_drops();
+                self.reply_to_hole_waiters();
                 quiet &= !(self.is_serving() && self.snapshot_pump());
             }
             // Followers sync a record while this master does.
@@ -93,7 +93,7 @@ impl Core {
         let trust = self.trust_version();
         let outcome = self.state.0.apply(entry.index, &record);
         match &record.command {
-            Command::StateHash(_) if self.dispatcher.leading => self.hold_if_it_differs(),
+            Command::StateHash(_) if self.dispatcher.leading => self.hold_on_hash_mismatch(),
             Command::Group(command) => self.group_applied(command, last_master),
             Command::Security(command) if self.dispatcher.leading => self.security_applied(command, trust),
             _ => {}
@@ -116,10 +116,10 @@ impl Core {
             let is_snapshot = matches!(&record.command, Command::Protect(it) if it.new_snapshot().is_some());
             let caller = if is_snapshot { self.snapshot_caller() } else { caller };
             let by_record = record.origin.map(|origin| (origin.session, origin.rid));
-            let asked = by_record.or_else(|| caller.and_then(|caller| self.asked_by(&caller)));
+            let request_key = by_record.or_else(|| caller.and_then(|caller| self.request_key_of(&caller)));
             match &record.command {
-                Command::Protect(command) => self.call_back_protect(command, removed, asked),
-                command => self.call_back(command, &outcome.answer, asked),
+                Command::Protect(command) => self.call_back_protect(command, removed, request_key),
+                command => self.call_back(command, &outcome.answer, request_key),
             }
         }
         if let Some(pending) = pending {
@@ -196,7 +196,7 @@ impl Core {
             Command::Protect(command) => self.protect_applied(command),
             Command::DropHoles { chunks } => self.holes_applied(chunks),
             Command::Reopen { chunk, .. } => self.replication.note_reopened(*chunk, index),
-            Command::NewGeneration { .. } => self.register_anew(),
+            Command::NewGeneration { .. } => self.reregister_servers(),
             Command::FreeInodes(_) => self.replication.orphans_freed(),
             Command::Tombstones { .. } => self.replication.tombstones_updated(),
             Command::Create { first: Some(chunk), .. } | Command::Stage { first: Some(chunk), .. } => {
@@ -208,9 +208,9 @@ impl Core {
             }
             Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.answer),
             Command::Unshare(unshare) => self.unshared(unshare, &outcome.answer),
-            Command::GiveUp(give_up) => self.chunk_given_up(index, give_up, &outcome.answer),
+            Command::GiveUp(give_up) => self.data_loss_accepted(index, give_up, &outcome.answer),
             Command::Commit(commit) | Command::Publish { commit, .. } => {
-                self.committed_sizes(record.origin, commit)
+                self.commit_applied(record.origin, commit)
             }
             Command::DropUnused { chunks } => self.unused_dropped(chunks),
             Command::Genesis { .. }
@@ -239,6 +239,6 @@ impl Core {
     pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
         self.replication.forget_chunk(chunk);
         self.balancing.forget_chunk(chunk);
-        self.coherence.settle_chunk(chunk);
+        self.coherence.resolve_abandoned_writes(chunk);
     }
 }

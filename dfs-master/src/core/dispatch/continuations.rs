@@ -1,5 +1,5 @@
 //! Continuations: the work that follows an applied proposal ([`Then`]) or a completed call to a chunk server
-//! ([`Asked`]).
+//! ([`PendingCall`]).
 //!
 //! The engine stores these values without interpreting them.
 
@@ -15,12 +15,12 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
-use crate::core::admin::fsck::Looking;
+use crate::core::admin::fsck::InventoryCheck;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::control::registration::Registration;
 use crate::core::engine::request::Caller;
 use crate::core::fs::open::OpenFlow;
-use crate::core::fs::truncate::Cut;
+use crate::core::fs::truncate::Truncation;
 use crate::core::io::{After, CallNum};
 use crate::core::protect::Step;
 use crate::core::replication::finalize::Opening;
@@ -43,7 +43,7 @@ pub(crate) enum Then {
     /// Continues an open or a create.
     Open(Box<OpenFlow>),
     /// Replies with the write location of the chunk that is now in the slot.
-    Place {
+    WriteLocation {
         caller: Caller,
         session: SessionId,
         ino: Ino,
@@ -69,7 +69,7 @@ pub(crate) enum Then {
     },
     Promote(Promotion),
     /// The next step of a truncation.
-    Cut(Box<Cut>),
+    Truncation(Box<Truncation>),
     /// Serves the same request again, which now finds its record applied.
     Again(Caller, Bytes),
     /// The driver may certify this identity.
@@ -86,7 +86,7 @@ impl Then {
             Then::Nothing | Then::SecurityWork => None,
             Then::Reply(caller)
             | Then::ReplyDurable(caller)
-            | Then::Place { caller, .. }
+            | Then::WriteLocation { caller, .. }
             | Then::OpenSession { caller, .. }
             | Then::CloseSession(caller)
             | Then::Recovered(caller)
@@ -99,7 +99,7 @@ impl Then {
             Then::Open(flow) => Some(&mut flow.caller),
             Then::Register(registration) => Some(&mut registration.caller),
             Then::Promote(promotion) => Some(&mut promotion.caller),
-            Then::Cut(cut) => cut.caller.as_mut(),
+            Then::Truncation(truncation) => truncation.caller.as_mut(),
             Then::Protect(step) => step.caller_mut(),
         }
     }
@@ -107,18 +107,18 @@ impl Then {
 
 /// The continuation of a call to a chunk server.
 #[derive(Clone, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum PendingCall {
     Apply { server: ServerNum, incarnation: Incarnation },
     Fence { process: Process, chunks: Vec<(ChunkId, ChunkVersion)> },
     Reconcile { process: Process, chunk: ChunkId, version: ChunkVersion, settle: Settle },
     AddLearner { chunk: ChunkId, learner: Member },
     Delete { server: ServerNum, chunks: Vec<ChunkId> },
     Zero { ino: Ino, size_epoch: SizeEpoch, version: ChunkVersion },
-    Close { server: ServerNum, chunks: Vec<(ChunkId, Opening)> },
+    Finalize { server: ServerNum, chunks: Vec<(ChunkId, Opening)> },
     Withdraw { process: Process, chunks: Vec<WithdrawChunk> },
     StartScrub { server: ServerNum },
-    Clone { place: Pointer, own: ChunkId, server: ServerNum },
-    Look(Box<Looking>),
+    Clone { slot: Pointer, own: ChunkId, server: ServerNum },
+    Inventory(Box<InventoryCheck>),
     Examine { caller: Caller },
     Report { server: ServerNum, incarnation: Incarnation, chunks: Vec<ChunkId> },
 }
@@ -137,15 +137,15 @@ impl Core {
             Then::Protect(step) => self.protect_step(*step, answer),
             Then::Again(caller, body) => self.request(caller, RequestId(0), RequestId(0), &body),
             Then::Certified(caller, identity) => self.reply_when_durable(caller, &Redeemed::Ok(identity)),
-            Then::Reply(caller) => self.answer(caller, answer, index, false),
-            Then::ReplyDurable(caller) => self.answer(caller, answer, index, true),
-            Then::Open(flow) => self.open_goes_on(*flow, answer),
-            Then::Place { caller, session, ino, index: at, only } => {
+            Then::Reply(caller) => self.reply_with_result(caller, answer, index, false),
+            Then::ReplyDurable(caller) => self.reply_with_result(caller, answer, index, true),
+            Then::Open(flow) => self.continue_open(*flow, answer),
+            Then::WriteLocation { caller, session, ino, index: at, only } => {
                 let result = match answer {
                     // The chunk was deleted while the record was in flight. The retry finds the slot's current chunk.
                     Answer::Failed(Status::NoChunk) => Err(Status::Recovering),
                     Answer::Failed(status) => Err(*status),
-                    _ => self.write_place(caller, session, ino, (at, only), index),
+                    _ => self.reply_write_location(caller, session, ino, (at, only), index),
                 };
                 if let Err(status) = result {
                     self.fail(caller, status);
@@ -166,38 +166,38 @@ impl Core {
             Then::Register(registration) => self.server_logged(*registration, answer, index),
             Then::Joined { caller, token } => self.master_joined(caller, token, index),
             Then::Promote(promotion) => self.promoted(&promotion, answer, index),
-            Then::Cut(cut) => self.cut_goes_on(*cut, origin, answer, index),
+            Then::Truncation(truncation) => self.continue_truncation(*truncation, origin, answer, index),
         }
     }
 
     /// Resumes the continuation of a call with its result.
-    pub(crate) fn answered(&mut self, call: CallNum, result: Result<Bytes, Status>) {
-        let Some(asked) = self.engine.end_call(call) else { return };
+    pub(crate) fn call_completed(&mut self, call: CallNum, result: Result<Bytes, Status>) {
+        let Some(pending_call) = self.engine.end_call(call) else { return };
         if !self.dispatcher.leading {
             return;
         }
-        match asked {
-            Asked::Apply { server, incarnation } => {
+        match pending_call {
+            PendingCall::Apply { server, incarnation } => {
                 self.events_applied(server, incarnation, decode(result));
             }
-            Asked::Fence { process, chunks } => self.fenced(process, &chunks, decode(result)),
-            Asked::Reconcile { process, chunk, version, settle } => {
+            PendingCall::Fence { process, chunks } => self.fenced(process, &chunks, decode(result)),
+            PendingCall::Reconcile { process, chunk, version, settle } => {
                 self.reconciled(process, (chunk, version), settle, decode(result));
             }
-            Asked::AddLearner { chunk, learner } => self.learner_taken(chunk, learner, decode(result)),
-            Asked::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
-            Asked::Close { server, chunks } => self.closed(server, &chunks, decode(result)),
-            Asked::Zero { ino, size_epoch, version } => {
+            PendingCall::AddLearner { chunk, learner } => self.learner_taken(chunk, learner, decode(result)),
+            PendingCall::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
+            PendingCall::Finalize { server, chunks } => self.closed(server, &chunks, decode(result)),
+            PendingCall::Zero { ino, size_epoch, version } => {
                 self.zeroed(ino, (size_epoch, version), decode(result))
             }
-            Asked::Withdraw { process, chunks } => self.withdrew(process, &chunks, decode(result)),
-            Asked::Clone { place, own, server } => self.cloned(place, own, server, decode(result)),
-            Asked::StartScrub { server } => self.scrub_ordered(server, decode(result)),
-            Asked::Examine { caller } => self.examined(caller, decode(result)),
-            Asked::Report { server, incarnation, chunks } => {
+            PendingCall::Withdraw { process, chunks } => self.withdrew(process, &chunks, decode(result)),
+            PendingCall::Clone { slot, own, server } => self.cloned(slot, own, server, decode(result)),
+            PendingCall::StartScrub { server } => self.scrub_ordered(server, decode(result)),
+            PendingCall::Examine { caller } => self.examined(caller, decode(result)),
+            PendingCall::Report { server, incarnation, chunks } => {
                 self.replicas_reported((server, incarnation), &chunks, decode(result));
             }
-            Asked::Look(looking) => self.looked(&looking, decode(result)),
+            PendingCall::Inventory(inventory_check) => self.check_inventory(&inventory_check, decode(result)),
         }
     }
 }

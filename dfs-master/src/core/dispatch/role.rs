@@ -58,13 +58,13 @@ impl Core {
         }
         self.enable_default_trash();
         self.reserve_ids();
-        self.hold_if_it_differs();
+        self.hold_on_hash_mismatch();
         if self.state.group.detached {
             self.enter_hold(
                 "this log was taken out of a group of masters, and may lack its last records".to_owned(),
             );
         }
-        self.take_up_truncations();
+        self.resume_truncations();
     }
 
     /// Turns the trash on in a new cluster. The first id reservation follows this record, so a leader that finds none

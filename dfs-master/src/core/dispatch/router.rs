@@ -78,15 +78,15 @@ impl Core {
         let body = rewritten.as_deref().unwrap_or(body);
         let origin = (rid.0 != 0).then_some(Origin { session, rid, done });
         let client = Client { caller, session, origin };
-        if origin.is_some() && self.old_promises_stand() {
+        if origin.is_some() && self.may_have_old_leases() {
             return Err(Status::Recalling);
         }
         if let Some(origin) = origin
-            && self.asked_before(&client, limits, origin, body)?
+            && self.handle_retry(&client, limits, origin, body)?
         {
             return Ok(());
         }
-        if self.waits_for_cut(&client, body) {
+        if self.queue_behind_truncation(&client, body) {
             return Ok(());
         }
         self.check_freeze(caller.op, body)?;
@@ -110,7 +110,7 @@ impl Core {
 
     /// Returns whether the mutation is a retry. If so, it is answered from the reply cache or when its record
     /// is applied.
-    fn asked_before(
+    fn handle_retry(
         &mut self,
         client: &Client,
         limits: Limits,
@@ -135,13 +135,13 @@ impl Core {
             // The client has already acknowledged the reply. This is a late duplicate.
             Known::Over => return Err(Status::Invalid),
             Known::New => {
-                let under_way = match self.engine.continuation_of(origin) {
+                let in_flight = match self.engine.continuation_of(origin) {
                     Some(then) => {
                         Some(then.caller_mut().map(|caller| std::mem::replace(caller, client.caller)))
                     }
                     None => self.fs.truncation_caller(origin).map(|caller| caller.replace(client.caller)),
                 };
-                if let Some(before) = under_way {
+                if let Some(before) = in_flight {
                     before.into_iter().for_each(|before| self.fail(before, SUPERSEDED));
                     return Ok(true);
                 }
@@ -172,7 +172,7 @@ impl Core {
             Op::Publish => Then::ReplyDurable(client.caller),
             Op::MapWrite => {
                 let meta::MapWrite { ino, index, only, .. } = decode(body)?;
-                Then::Place { caller: client.caller, session: client.session, ino, index, only }
+                Then::WriteLocation { caller: client.caller, session: client.session, ino, index, only }
             }
             Op::Commit if decode::<meta::Commit>(body)?.durable => Then::ReplyDurable(client.caller),
             _ => Then::Reply(client.caller),
@@ -208,7 +208,7 @@ impl Core {
             Op::TestLock => self.test_lock(client, &decode(body)?),
             Op::CancelLock => self.cancel_lock(client, &decode(body)?),
             Op::CalledBack => self.called_back(client, &decode(body)?),
-            Op::TellSize => self.size_told(client, decode(body)?),
+            Op::TellSize => self.size_reported(client, decode(body)?),
             Op::Reserve => self.reserve(client, decode(body)?),
             Op::ReturnAllowances => self.return_allowances(client, &decode(body)?),
             Op::Paused => self.paused(client, decode(body)?),

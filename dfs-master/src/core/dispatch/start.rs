@@ -26,7 +26,7 @@ use crate::core::state::command::{BadCommand, version_of};
 use crate::wal::entry::{ConfState, EntryKind, HardState, LogEntry};
 
 /// Returns the hard state with which a sole voter starts, `skip` terms later. No other member counts its vote.
-fn pass_terms(old: HardState, skip: u64) -> HardState {
+fn skip_terms(old: HardState, skip: u64) -> HardState {
     if skip == 0 { old } else { HardState { term: Term(old.term.0 + skip), vote: None, ..old } }
 }
 
@@ -63,7 +63,7 @@ impl Core {
             let plain = entries.iter().take_while(|entry| entry.kind != EntryKind::ConfChange).count();
             entries.drain(..plain).try_for_each(|entry| replayed.apply(&entry))?;
             if entries.is_empty() {
-                hard_state = pass_terms(hard_state, config.term_skip);
+                hard_state = skip_terms(hard_state, config.term_skip);
             }
         }
         check_versions(&entries, config.record_version)?;

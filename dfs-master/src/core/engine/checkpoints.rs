@@ -12,7 +12,7 @@ use crate::wal::entry::EntryId;
 
 /// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every server
 /// copies every checkpoint.
-const INODES_A_MS: u64 = 100;
+const INODES_PER_MS: u64 = 100;
 /// That pause is this many times shorter while a writer needs the space.
 const URGENT_SPEEDUP: u64 = 10;
 
@@ -35,7 +35,7 @@ impl Engine {
 impl Core {
     /// Returns the minimum time between a checkpoint and an early one that deletions need.
     pub(crate) fn checkpoint_pause_ms(&self) -> u64 {
-        self.state.ns.counts().inodes / INODES_A_MS
+        self.state.ns.counts().inodes / INODES_PER_MS
     }
 
     /// Takes a checkpoint if enough was logged since the last one, or on request. `is_urgent`: a writer waits for deletions

@@ -20,9 +20,9 @@ pub(crate) struct Ids {
     /// Ids below this are durably reserved.
     below: u64,
     /// An applied reservation that may not be durable yet: its record, and the end of its range.
-    coming: Option<(LogIndex, u64)>,
+    applied: Option<(LogIndex, u64)>,
     /// A reservation is proposed.
-    asked: bool,
+    is_proposed: bool,
 }
 
 impl Ids {
@@ -31,7 +31,7 @@ impl Ids {
     #[must_use]
     pub(crate) fn after(below: u64) -> Ids {
         let next = if planted!(ReuseIds) { below.saturating_sub(ID_RANGE) } else { below };
-        Ids { floor: below, next, below, coming: None, asked: false }
+        Ids { floor: below, next, below, applied: None, is_proposed: false }
     }
 
     /// Returns whether only this leader can have allocated the id.
@@ -42,7 +42,7 @@ impl Ids {
 
     /// Allocates the next id from a durably reserved range (I1).
     pub(crate) fn take(&mut self, durable: LogIndex) -> Option<u64> {
-        if let Some((_, below)) = self.coming.take_if(|(index, _)| *index <= durable) {
+        if let Some((_, below)) = self.applied.take_if(|(index, _)| *index <= durable) {
             self.below = below;
         }
         if self.next >= self.below {
@@ -56,18 +56,18 @@ impl Ids {
     #[must_use]
     pub(crate) fn wanted(&self) -> Option<u64> {
         let left = self.below - self.next;
-        let due = !self.asked && self.coming.is_none() && left < ID_RANGE / 2;
+        let due = !self.is_proposed && self.applied.is_none() && left < ID_RANGE / 2;
         due.then(|| self.below + ID_RANGE)
     }
 
-    pub(crate) fn ask(&mut self) {
-        self.asked = true;
+    pub(crate) fn mark_proposed(&mut self) {
+        self.is_proposed = true;
     }
 
     /// Records an applied reservation. Its ids are allocated once the record is durable.
     pub(super) fn reserved(&mut self, index: LogIndex, below: u64) {
-        self.asked = false;
-        self.coming = Some((index, below));
+        self.is_proposed = false;
+        self.applied = Some((index, below));
     }
 
     /// Returns the ids of a leader that starts from `state`.
@@ -92,7 +92,7 @@ impl Core {
         if let Some(below) = self.engine.ids.wanted()
             && self.propose_own(Command::ReserveIds { below })
         {
-            self.engine.ids.ask();
+            self.engine.ids.mark_proposed();
         }
     }
 }
@@ -106,7 +106,7 @@ mod tests {
         let mut ids = Ids::after(100);
         assert_eq!(ids.take(LogIndex(50)), None);
         assert_eq!(ids.wanted(), Some(100 + ID_RANGE));
-        ids.ask();
+        ids.mark_proposed();
         assert_eq!(ids.wanted(), None);
         ids.reserved(LogIndex(7), 100 + ID_RANGE);
         assert_eq!(ids.take(LogIndex(6)), None);

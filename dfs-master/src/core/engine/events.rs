@@ -74,7 +74,7 @@ impl Core {
     /// Proposes the queued events, one record at a time.
     pub(crate) fn flush_events(&mut self) {
         let Recorder { in_flight, queued, .. } = &self.engine.events;
-        if queued.is_empty() || !in_flight.is_empty() || self.engine.hold.stands() {
+        if queued.is_empty() || !in_flight.is_empty() || self.engine.hold.is_active() {
             return;
         }
         let events: Vec<_> = queued.iter().take(BATCH).cloned().collect();

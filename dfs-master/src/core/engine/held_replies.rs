@@ -22,9 +22,9 @@ struct Held {
 
 /// Turns a reply into a refusal with [`SUPERSEDED`].
 pub(crate) fn superseded(mut reply: Effect) -> Effect {
-    if let Effect::Reply { status, detail, body, dirs, promised, .. } = &mut reply {
+    if let Effect::Reply { status, detail, body, dirs, is_leased, .. } = &mut reply {
         (*status, *detail) = (SUPERSEDED, SUPERSEDED.text().to_owned());
-        (*body, *dirs, *promised) = (Bytes::new(), Bytes::new(), false);
+        (*body, *dirs, *is_leased) = (Bytes::new(), Bytes::new(), false);
     }
     reply
 }
@@ -38,24 +38,24 @@ pub(crate) struct HeldReplies {
 }
 
 impl HeldReplies {
-    fn all_answered(&mut self, session: SessionId) -> Vec<Effect> {
+    fn acknowledge_all(&mut self, session: SessionId) -> Vec<Effect> {
         let range = (session, 0)..=(session, u64::MAX);
         let calls: Vec<u64> = self.calls.range(range).map(|((_, number), _)| *number).collect();
-        calls.into_iter().filter_map(|number| self.answered(session, number)).collect()
+        calls.into_iter().filter_map(|number| self.acknowledge(session, number)).collect()
     }
 
     /// Removes a callback, and returns the reply that waited only for it.
-    fn answered(&mut self, session: SessionId, number: u64) -> Option<Effect> {
-        let (asked, _) = self.calls.remove(&(session, number))?;
-        let held = self.held.get_mut(&asked)?;
+    fn acknowledge(&mut self, session: SessionId, number: u64) -> Option<Effect> {
+        let (request_key, _) = self.calls.remove(&(session, number))?;
+        let held = self.held.get_mut(&request_key)?;
         held.calls.remove(&(session, number));
-        if held.calls.is_empty() { self.held.remove(&asked)?.reply } else { None }
+        if held.calls.is_empty() { self.held.remove(&request_key)?.reply } else { None }
     }
 
     /// Holds a reply if it has to wait, and otherwise returns it. A retry replaces the earlier reply, which is
     /// returned as superseded.
-    pub(crate) fn hold(&mut self, asked: RequestKey, reply: Effect) -> Option<Effect> {
-        match self.held.get_mut(&asked) {
+    pub(crate) fn hold(&mut self, request_key: RequestKey, reply: Effect) -> Option<Effect> {
+        match self.held.get_mut(&request_key) {
             Some(held) => held.reply.replace(reply).map(superseded),
             None => Some(reply),
         }
@@ -89,12 +89,12 @@ impl Engine {
 
     /// Sends the reply that waited only for this callback.
     pub(crate) fn callback_acknowledged(&mut self, session: SessionId, number: u64) {
-        self.effects.extend(self.replies.answered(session, number));
+        self.effects.extend(self.replies.acknowledge(session, number));
     }
 
     /// Stops waiting for all callbacks of a session that has dropped its cache.
     pub(crate) fn cancel_callbacks(&mut self, session: SessionId) {
-        self.effects.extend(self.replies.all_answered(session));
+        self.effects.extend(self.replies.acknowledge_all(session));
     }
 
     /// Sends the replies whose time limit has passed. Returns the session and time of sending of each unacknowledged callback.

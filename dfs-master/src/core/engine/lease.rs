@@ -11,7 +11,7 @@ const MARGIN_MS: u64 = 100;
 
 /// Returns when a lease of `lease_ms` has certainly expired, if its holder started counting no later than `from`.
 #[must_use]
-pub(crate) fn surely_over(from: Micros, lease_ms: u64) -> Micros {
+pub(crate) fn expiry_bound(from: Micros, lease_ms: u64) -> Micros {
     let drift_us = lease_ms.saturating_mul(1000 * 2 * CLOCK_ERROR_PERCENT) / 100;
     Micros(from.0.saturating_add(lease_ms.saturating_mul(1000)).saturating_add(drift_us)).plus_ms(MARGIN_MS)
 }
@@ -33,14 +33,14 @@ impl Lease {
         if planted!(NewMasterDoesNotWait) {
             Lease::Over
         } else {
-            Lease::Until(surely_over(elected, lease_ms))
+            Lease::Until(expiry_bound(elected, lease_ms))
         }
     }
 
     /// Renews the lease for a heartbeat that is answered at `now`. An existing lease is never shortened.
     #[must_use]
     pub(crate) fn renewed(self, now: Micros, lease_ms: u64) -> Lease {
-        let until = surely_over(now, lease_ms);
+        let until = expiry_bound(now, lease_ms);
         match self {
             Lease::Until(old) => Lease::Until(old.max(until)),
             Lease::Over => Lease::Until(until),
@@ -71,16 +71,16 @@ mod tests {
         for (from, lease, over) in
             [(0, 6_000, 6_220), (1_000, 6_000, 7_220), (0, 1_000, 1_120), (0, 500, 610), (7, 0, 107)]
         {
-            assert_eq!(surely_over(ms(from), lease), ms(over), "{from} {lease}");
+            assert_eq!(expiry_bound(ms(from), lease), ms(over), "{from} {lease}");
         }
-        assert_eq!(surely_over(Micros(u64::MAX), 6_000), Micros(u64::MAX));
+        assert_eq!(expiry_bound(Micros(u64::MAX), 6_000), Micros(u64::MAX));
     }
 
     /// A holder with the slowest permitted clock has ended its lease by the bound.
     #[test]
     fn expiry_bound_covers_slowest_holder_clock() {
         for lease_ms in [100, 1_000, 6_000, 30_000] {
-            let bound_us = surely_over(Micros(0), lease_ms).0;
+            let bound_us = expiry_bound(Micros(0), lease_ms).0;
             let slowest_us = lease_ms * 1000 * 101 / 99;
             assert!(bound_us >= slowest_us, "{lease_ms}: {bound_us} < {slowest_us}");
         }

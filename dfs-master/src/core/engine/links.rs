@@ -14,7 +14,7 @@ pub(crate) struct Link {
     /// Its client may also read during a hold.
     pub(crate) recover: bool,
     /// Its client answers callbacks.
-    pub(crate) promises: bool,
+    pub(crate) answers_callbacks: bool,
     /// Its last goal request was part of a recursive change.
     pub(crate) in_goal_walk: bool,
     /// Its client obeys the cache lease.
@@ -40,7 +40,7 @@ impl Engine {
             session: None,
             server: None,
             recover: false,
-            promises: false,
+            answers_callbacks: false,
             in_goal_walk: false,
             cache_lease: false,
             subscribed: false,
@@ -80,9 +80,9 @@ impl Engine {
     }
 
     /// Records the options of a client that opens a session.
-    pub(crate) fn set_client_options(&mut self, conn: ConnId, recover: bool, promises: bool) {
+    pub(crate) fn set_client_options(&mut self, conn: ConnId, recover: bool, answers_callbacks: bool) {
         if let Some(link) = self.links.get_mut(&conn) {
-            (link.recover, link.promises) = (recover, promises);
+            (link.recover, link.answers_callbacks) = (recover, answers_callbacks);
         }
     }
 

@@ -211,7 +211,7 @@ impl Core {
         command: Command,
         then: Then,
     ) -> Result<LogIndex, Status> {
-        if self.engine.hold.stands() {
+        if self.engine.hold.is_active() {
             return Err(Status::Hold);
         }
         if self.engine.pending.len() >= self.config.inflight_max {

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::request::Caller;
 use crate::core::Core;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::{After, CallNum, ConnId, Effect};
 
 /// The status for an attempt that its retry has replaced. The client has abandoned the attempt, but without a reply it
@@ -57,29 +57,29 @@ impl Core {
         self.reply_ok(to, message, index, after, false);
     }
 
-    /// Sends a successful reply. `promised`: the client holds a metadata lease on the inodes in it.
+    /// Sends a successful reply. `is_leased`: the client holds a metadata lease on the inodes in it.
     pub(crate) fn reply_ok<T: Serialize>(
         &mut self,
         to: Caller,
         message: &T,
         index: LogIndex,
         after: After,
-        promised: bool,
+        is_leased: bool,
     ) {
         let words = self.words(index, after);
         let Caller { conn, req, op, .. } = to;
         let (status, detail, body, dirs) = (Status::Ok, String::new(), encode(message), self.dirs_of(to));
         self.send_reply(
             to,
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after },
+            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after },
         );
     }
 
     /// Sends a reply, or holds it while its callbacks are unacknowledged.
     fn send_reply(&mut self, to: Caller, reply: Effect) {
-        let asked = if self.engine.replies.holds_any() { self.asked_by(&to) } else { None };
-        let reply = match asked {
-            Some(asked) => self.engine.replies.hold(asked, reply),
+        let request_key = if self.engine.replies.holds_any() { self.request_key_of(&to) } else { None };
+        let reply = match request_key {
+            Some(request_key) => self.engine.replies.hold(request_key, reply),
             None => Some(reply),
         };
         self.engine.effects.extend(reply);
@@ -103,10 +103,10 @@ impl Core {
         let after = After::Now;
         let words = self.words(self.state.applied, after);
         let Caller { conn, req, op, .. } = to;
-        let (body, dirs, promised) = (Bytes::new(), Bytes::new(), false);
+        let (body, dirs, is_leased) = (Bytes::new(), Bytes::new(), false);
         self.send_reply(
             to,
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after },
+            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after },
         );
     }
 
@@ -115,18 +115,18 @@ impl Core {
         self.engine.effects.push(Effect::Notify { conn, op, body, after });
     }
 
-    /// Sends a request once the log is durable up to `index`. The dispatcher resumes `asked` with the result.
+    /// Sends a request once the log is durable up to `index`. The dispatcher resumes `pending_call` with the result.
     pub(crate) fn call_on<R: Request>(
         &mut self,
         conn: ConnId,
         request: &R,
-        asked: Asked,
+        pending_call: PendingCall,
         deadline_ms: u32,
         index: LogIndex,
     ) {
         self.engine.last_call = CallNum(self.engine.last_call.0 + 1);
         let call = self.engine.last_call;
-        self.engine.calls.insert(call, asked);
+        self.engine.calls.insert(call, pending_call);
         let (op, body, after) = (R::OP, encode(request), self.after_durable(index));
         self.engine.effects.push(Effect::Call { conn, call, op, body, deadline_ms, after });
     }

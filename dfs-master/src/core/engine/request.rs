@@ -57,7 +57,7 @@ pub(crate) type RequestKey = (SessionId, RequestId);
 
 impl Core {
     /// Returns the key of the caller's request, if it is a mutation or a tool's change of names.
-    pub(crate) fn asked_by(&self, caller: &Caller) -> Option<RequestKey> {
+    pub(crate) fn request_key_of(&self, caller: &Caller) -> Option<RequestKey> {
         if matches!(caller.op, Op::RestoreTrash | Op::CreateSnapshot | Op::DeleteSnapshot | Op::CopyTree) {
             // A tool has no session. No session has an id this high.
             return Some((SessionId(u64::MAX - caller.conn.0), RequestId(caller.req.0)));

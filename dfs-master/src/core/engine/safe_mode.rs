@@ -33,7 +33,7 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    pub(crate) fn stands(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.why.is_some()
     }
 
@@ -56,7 +56,7 @@ impl Hold {
     }
 
     pub(super) fn note_attempt(&mut self, server: ServerNum, now: Micros) {
-        if self.stands() {
+        if self.is_active() {
             self.attempts.insert(server, now);
         }
     }
@@ -77,7 +77,7 @@ impl Hold {
 
 impl Core {
     pub(crate) fn enter_hold(&mut self, why: String) {
-        if !self.engine.hold.stands() {
+        if !self.engine.hold.is_active() {
             self.event(Severity::Error, "hold", &format!("the master is on hold: {why}; run `dfs recover`"));
             self.engine.hold.why = Some(why);
         }
@@ -91,10 +91,10 @@ impl Core {
             columns::Hold::Recovery => self.engine.link(caller.conn).is_some_and(|link| link.recover),
             columns::Hold::Refuse => false,
         };
-        if is_served || !self.engine.hold.stands() { Ok(()) } else { Err(Status::Hold) }
+        if is_served || !self.engine.hold.is_active() { Ok(()) } else { Err(Status::Hold) }
     }
 
-    pub(crate) fn hold_if_it_differs(&mut self) {
+    pub(crate) fn hold_on_hash_mismatch(&mut self) {
         if let Some(index) = self.state.trail.differs() {
             self.enter_hold(format!(
                 "state hash mismatch at record {index}: this build replays the log differently, or memory is faulty"
@@ -115,7 +115,7 @@ impl Core {
     /// Ends the hold by starting a new generation after record `accepted`.
     pub(crate) fn accept_metadata_loss(&mut self, caller: Caller, accepted: LogIndex) -> Result<(), Status> {
         // The operator names the log's last record, so that a log which has changed since the report is not accepted.
-        if !self.engine.hold.stands() || accepted != self.engine.raft.last() {
+        if !self.engine.hold.is_active() || accepted != self.engine.raft.last() {
             return Err(Status::Invalid);
         }
         let newest = self.engine.hold.newest_generation().unwrap_or_default().max(self.generation());

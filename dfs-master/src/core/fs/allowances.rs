@@ -17,7 +17,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::recount::{Asker, Demand};
+use super::recount::{Requester, Demand};
 use crate::core::Core;
 use crate::core::engine::request::Client;
 
@@ -146,7 +146,7 @@ impl Core {
         self.set_reservation(holder, uncommitted);
         let needed = uncommitted.saturating_add(request.bytes);
         let bytes = subjects.iter().map(|subject| (*subject, needed)).collect();
-        let demand = Demand { asker: Asker::Client(session, Op::Reserve), bytes, sources: Vec::new() };
+        let demand = Demand { requester: Requester::Client(session, Op::Reserve), bytes, sources: Vec::new() };
         let free = self.make_room(&demand, Some(holder))?;
         // Shares shrink with the number of holders, so that all of them together leave most of the room free.
         let holders = match holder {
@@ -170,7 +170,7 @@ impl Core {
         let needed = self.allocated_bytes(ino).saturating_add(uncommitted).saturating_add(bytes);
         let all = subjects.iter().map(|subject| (*subject, needed)).collect();
         let free = self.fit_alone(&Demand {
-            asker: Asker::Client(session, Op::Reserve),
+            requester: Requester::Client(session, Op::Reserve),
             bytes: all,
             sources: vec![ino],
         })?;
@@ -197,7 +197,7 @@ impl Core {
         client: &Client,
         request: &ReturnAllowances,
     ) -> Result<(), Status> {
-        self.session_goes_on(client.session)?;
+        self.check_session_exists(client.session)?;
         for PoolUse { pool, uncommitted } in &request.pools {
             let (key, pools) = ((client.session, *pool), &mut self.fs.allowances.pools);
             if *uncommitted == 0 {
@@ -274,7 +274,7 @@ impl Core {
         let has_allowance = self.fs.allowances.writers.contains_key(&(session, ino));
         let slack = if has_allowance { u64::from(ns.chunk_size().bytes()) } else { 0 };
         let bytes = ns.byte_quotas(ino).map(|(subject, _)| (subject, 1)).collect();
-        let demand = Demand { asker: Asker::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
+        let demand = Demand { requester: Requester::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
         self.check_counted(&demand, slack)
     }
 
@@ -329,7 +329,7 @@ impl Core {
     /// `Recalling` while their holders may still be reconnecting.
     pub(super) fn inherit_allowances(&mut self) -> Result<(), Status> {
         if !self.fs.allowances.is_inherited {
-            if self.old_promises_stand() {
+            if self.may_have_old_leases() {
                 return Err(Status::Recalling);
             }
             self.fs.allowances.is_inherited = true;

@@ -24,7 +24,7 @@ impl Core {
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
             let attr = self.state.ns.getattr(ino)?;
-            self.answer(client.caller, &Answer::Attr(attr), self.state.applied, false);
+            self.reply_with_result(client.caller, &Answer::Attr(attr), self.state.applied, false);
             return Ok(());
         }
         if self.state.ns.intent(ino).is_some() {
@@ -38,10 +38,10 @@ impl Core {
         let commit = ops::Commit { ino, size_epoch, size_at_least, mtime, atime, clear_privileges, now: at };
         let checked = self.state.ns.check(&NsCommand::Commit(commit.clone()));
         if checked == Err(Status::OldEpoch) {
-            self.write_is_lost(ino, client.session);
+            self.give_writer_turn(ino, client.session);
         }
         checked?;
-        self.write_counts(ino, client.session);
+        self.end_writer_turn(ino, client.session);
         let set = set.filter(|_| !self.state.ns.flags(ino).intersects(InodeFlags::PROTECTED)).map(|set| {
             let CommitSet { mode, uid, gid, atime, mtime, creds } = set;
             ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: By::from(&creds) }
@@ -59,7 +59,7 @@ impl Core {
         if nothing && unused.is_empty() && synced.iter().all(|chunk| self.is_synced(*chunk)) {
             // Nothing is left to commit, so an fsync waits only for the log to be durable.
             let attr = self.state.ns.getattr(ino)?;
-            self.answer(client.caller, &Answer::Attr(attr), self.state.applied, durable);
+            self.reply_with_result(client.caller, &Answer::Attr(attr), self.state.applied, durable);
             return Ok(());
         }
         let then = if durable { Then::ReplyDurable(client.caller) } else { Then::Reply(client.caller) };
@@ -107,7 +107,7 @@ impl Core {
 
     /// Handles an applied commit: removes its written chunks from the session's allocations, and its unused ones from
     /// `dropping`.
-    pub(crate) fn committed_sizes(&mut self, origin: Option<Origin>, file: &CommitFile) {
+    pub(crate) fn commit_applied(&mut self, origin: Option<Origin>, file: &CommitFile) {
         for (_, chunk) in &file.unused {
             self.fs.dropping.remove(chunk);
         }

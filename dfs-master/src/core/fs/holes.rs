@@ -26,12 +26,12 @@ use crate::core::state::command::CloseDone;
 struct Waiting {
     caller: Caller,
     ino: Ino,
-    left: BTreeSet<ChunkId>,
+    pending: BTreeSet<ChunkId>,
 }
 
 /// The waiting requests. Their number is bounded by the requests in flight.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Drops {
+pub(crate) struct HoleWaiters {
     waiting: Vec<Waiting>,
 }
 
@@ -44,43 +44,43 @@ impl Core {
         self.state.ns.getattr(*ino)?;
         let alone = self.coherence.grants().held(*ino, client.session).kind == GrantKind::Write
             || planted!(DropBesideOthers);
-        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {
             if let Some(primary) = self.begin_drop(*ino, hole) {
-                asks.entry(primary).or_default().push(hole.chunk);
+                by_primary.entry(primary).or_default().push(hole.chunk);
             }
         }
-        self.ask_to_close(asks);
-        let left = chunks.iter().map(|hole| hole.chunk).collect();
-        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, left });
+        self.ask_to_close(by_primary);
+        let pending = chunks.iter().map(|hole| hole.chunk).collect();
+        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, pending });
         Ok(())
     }
 
     fn begin_drop(&mut self, ino: Ino, hole: &HoleChunk) -> Option<ServerNum> {
         let HoleChunk { index, chunk, version } = *hole;
-        let there = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
-        let meta = self.state.chunks.get(chunk).filter(|meta| there && meta.version == version)?;
+        let is_in_slot = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
+        let meta = self.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
         let may = meta.closes_at(version, meta.open_num)
             && !self.replication.finalizer().is_closing(chunk)
             && !self.replication.recovery().is_running(chunk)
-            && self.coherence.sessions().all_spoke()
-            && !self.engine.hold().stands()
+            && self.coherence.sessions().all_resumed()
+            && !self.engine.hold().is_active()
             && self.state.ns.intent(ino).is_none();
         if may { self.begin_close(chunk, &meta, Why::Hole) } else { None }
     }
 
     /// Replies to the requests that have no chunk left in finalization.
-    pub(crate) fn answer_drops(&mut self) {
+    pub(crate) fn reply_to_hole_waiters(&mut self) {
         if self.fs.hole_waiters.waiting.is_empty() {
             return;
         }
         let closing = self.replication.finalizer();
-        let over = |waiting: &mut Waiting| {
-            waiting.left.retain(|chunk| closing.is_closing(*chunk));
-            waiting.left.is_empty()
+        let finished = |waiting: &mut Waiting| {
+            waiting.pending.retain(|chunk| closing.is_closing(*chunk));
+            waiting.pending.is_empty()
         };
-        let over: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., over).collect();
-        for Waiting { caller, ino, .. } in over {
+        let finished: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., finished).collect();
+        for Waiting { caller, ino, .. } in finished {
             match self.state.ns.getattr(ino) {
                 Ok(attr) => self.reply(caller, &attr),
                 Err(status) => self.fail(caller, status),

@@ -22,7 +22,7 @@ use crate::core::state::command::{Command, Unused};
 use crate::core::state::min_write_for;
 
 /// The most chunks that one `OpenChunks` request examines: 256 GiB of a file.
-const LOOKED_AT: usize = 4096;
+const OPEN_CHUNKS_SCAN_MAX: usize = 4096;
 /// Preceding chunks whose servers a new chunk avoids. Clients prefetch from about as many.
 const SPREAD_CHUNKS: u64 = 11;
 
@@ -42,7 +42,7 @@ impl Core {
         for (index, chunk) in chunks {
             // Every chunk in the file table is in the chunk map (I18).
             let place =
-                self.place_to_read(client.session, Pointer { ino, index }, chunk).ok_or(Status::Io)?;
+                self.read_location(client.session, Pointer { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
                 let failed = |meta: ChunkMeta| self.is_failed_everywhere(chunk, &meta);
                 if self.state.chunks.get(chunk).is_some_and(failed) {
@@ -64,10 +64,10 @@ impl Core {
     /// Lists the open chunks that an fsync must sync in addition to its own client's writes (F3).
     pub(crate) fn open_chunks(&mut self, client: &Client, request: &OpenChunks) -> Result<(), Status> {
         let OpenChunks { ino, first } = *request;
-        let found = self.state.ns.chunks_after(ino, first, LOOKED_AT + 1)?;
-        let next = found.get(LOOKED_AT).map(|(index, _)| *index);
+        let found = self.state.ns.chunks_after(ino, first, OPEN_CHUNKS_SCAN_MAX + 1)?;
+        let next = found.get(OPEN_CHUNKS_SCAN_MAX).map(|(index, _)| *index);
         let mut chunks = Vec::new();
-        for (index, chunk) in found.into_iter().take(LOOKED_AT) {
+        for (index, chunk) in found.into_iter().take(OPEN_CHUNKS_SCAN_MAX) {
             let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.open) else { continue };
             if !self.replication.finalizer().others_wrote(chunk, client.session) {
                 continue;
@@ -106,14 +106,14 @@ impl Core {
         if self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
-        let there = self.state.ns.chunk_at(ino, index)?;
-        if only.is_some() && there != only {
+        let current = self.state.ns.chunk_at(ino, index)?;
+        if only.is_some() && current != only {
             return Err(Status::Stale);
         }
-        if failed.is_some_and(|failed| Some(failed.chunk) != there) {
-            self.write_is_lost(ino, session);
+        if failed.is_some_and(|failed| Some(failed.chunk) != current) {
+            self.give_writer_turn(ino, session);
         }
-        match there {
+        match current {
             Some(chunk) => {
                 match failed.filter(|failed| failed.chunk == chunk) {
                     Some(failed) if failed.full => self.leave_full(&failed)?,
@@ -125,7 +125,7 @@ impl Core {
                 {
                     return Err(Status::Recovering);
                 }
-                let place = self.write_place(client.caller, session, ino, (index, only), self.state.applied);
+                let place = self.reply_write_location(client.caller, session, ino, (index, only), self.state.applied);
                 if place == Err(Status::DiskFailed)
                     && acked.is_none()
                     && self.is_unwritten(ino, index, chunk)?
@@ -141,7 +141,7 @@ impl Core {
                 self.check_quota_for_chunk(ino, session)?;
                 let before = self.servers_before(ino, index)?;
                 let chunk = self.new_chunk(self.state.goal_at(ino), &before)?;
-                let then = Then::Place { caller: client.caller, session, ino, index, only };
+                let then = Then::WriteLocation { caller: client.caller, session, ino, index, only };
                 self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
                 Ok(())
             }
@@ -198,8 +198,8 @@ impl Core {
         };
         let gone = !meta.layout.holders().any(can_take);
         // A client that has not resumed with this leader may have written to the chunk.
-        let heard = !self.is_in_grace(ino);
-        let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
+        let is_past_grace = !self.is_in_grace(ino);
+        let is_new = self.is_unwritten(ino, index, chunk)? && is_past_grace && self.is_unused(&unused, session);
         let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
         if !droppable || !self.has_servers_for(ino) {
             return Ok(false);
@@ -214,7 +214,7 @@ impl Core {
     }
 
     /// Replies with the write location of the chunk now at index `at`. If `only` is set, it must be that chunk.
-    pub(crate) fn write_place(
+    pub(crate) fn reply_write_location(
         &mut self,
         caller: Caller,
         session: SessionId,
@@ -222,7 +222,7 @@ impl Core {
         (at, only): (ChunkIndex, Option<ChunkId>),
         index: LogIndex,
     ) -> Result<(), Status> {
-        self.session_goes_on(session)?;
+        self.check_session_exists(session)?;
         if self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
@@ -245,11 +245,11 @@ impl Core {
                 self.replication.note_synced(chunk);
             }
             let open_num = OpenNum(meta.open_num.0 + 1);
-            let then = Then::Place { caller, session, ino, index: at, only };
+            let then = Then::WriteLocation { caller, session, ino, index: at, only };
             self.propose(None, Command::Reopen { chunk, open_num }, then)?;
             return Ok(());
         }
-        let place = self.place_to_write(session, chunk)?;
+        let place = self.write_location(session, chunk)?;
         let after = self.after_opening(chunk);
         self.reply_at(caller, &place, index, after);
         Ok(())
@@ -257,7 +257,7 @@ impl Core {
 
     /// Returns a read location with the members that serve now, which may be none. Returns `None` if the chunk does not
     /// exist.
-    pub(super) fn place_to_read(
+    pub(super) fn read_location(
         &mut self,
         session: SessionId,
         at: Pointer,
@@ -269,14 +269,14 @@ impl Core {
         if members.is_empty() {
             self.recover_on_demand(chunk, &meta);
         }
-        Some(self.place(session, at, chunk, &meta, members, Rights { read: true, write: false }))
+        Some(self.build_location(session, at, chunk, &meta, members, Rights { read: true, write: false }))
     }
 
     /// Returns a write location. [`Core::after_opening`] gives the record that must be durable before it is sent.
     ///
     /// # Errors
     /// `Recovering` while the chunk is finalized or a member does not serve. `NoServers` if there are too few servers.
-    pub(super) fn place_to_write(
+    pub(super) fn write_location(
         &mut self,
         session: SessionId,
         chunk: ChunkId,
@@ -305,7 +305,7 @@ impl Core {
         members.retain(|member| meta.leaving != Some(member.server));
         let rights = Rights { read: true, write: true };
         let at = Pointer { ino: meta.ino, index: meta.index };
-        let mut place = self.place(session, at, chunk, &meta, members, rights);
+        let mut place = self.build_location(session, at, chunk, &meta, members, rights);
         place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {
             place.note = self.note_of(meta.ino);
@@ -316,11 +316,11 @@ impl Core {
 
     /// Returns the members that serve now, each with its confirmed incarnation. The primary is first if it serves.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
-        let standing = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
-            let standing = self.member_standing(chunk, meta, at, server);
-            (server, standing)
+        let states = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
+            let state = self.member_standing(chunk, meta, at, server);
+            (server, state)
         });
-        let serving = standing.filter_map(|(server, standing)| match standing {
+        let serving = states.filter_map(|(server, state)| match state {
             MemberStanding::Serving(boot) => Some(Member { server, boot }),
             MemberStanding::Waiting | MemberStanding::Unconfirmed | MemberStanding::Gone => None,
         });
@@ -339,7 +339,7 @@ impl Core {
         self.state.session_owners.get(&session).copied().or_else(of_link)
     }
 
-    fn place(
+    fn build_location(
         &self,
         session: SessionId,
         at: Pointer,

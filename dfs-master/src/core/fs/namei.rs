@@ -8,7 +8,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
-use super::size_query::Size;
+use super::size_query::WriterSize;
 use crate::core::Core;
 use crate::core::cluster::liveness::Standing;
 use crate::core::dispatch::continuations::Then;
@@ -74,7 +74,7 @@ impl Core {
                 Err(Status::NotFound)
             }
             Some(command) => self.change(client, command),
-            None => self.name_read(client, body, Size::Unasked),
+            None => self.name_read(client, body, WriterSize::NotQueried),
         }
     }
 
@@ -122,22 +122,22 @@ impl Core {
     }
 
     /// Serves a read of names or attributes. `size` is the result of a size query to the file's writer.
-    pub(super) fn name_read(&mut self, client: &Client, body: &[u8], size: Size) -> Result<(), Status> {
+    pub(super) fn name_read(&mut self, client: &Client, body: &[u8], size: WriterSize) -> Result<(), Status> {
         let (caller, ns) = (client.caller, &self.state.ns);
         match caller.op {
             Op::Lookup => {
                 let meta::Lookup { parent, name, creds } = decode(body)?;
                 let attr = ns.lookup(parent, &name, &By::from(&creds))?;
                 self.replication.remember_name(attr.kind, attr.ino, &name);
-                if let Some(attr) = self.as_written(client, body, attr, size) {
-                    self.reply_told(caller, &attr, [attr.ino, parent]);
+                if let Some(attr) = self.with_writer_size(client, body, attr, size) {
+                    self.reply_with_lease(caller, &attr, [attr.ino, parent]);
                 }
             }
             Op::Getattr => {
                 let meta::Getattr { ino } = decode(body)?;
                 let attr = ns.getattr(ino)?;
-                if let Some(attr) = self.as_written(client, body, attr, size) {
-                    self.reply_told(caller, &attr, [ino]);
+                if let Some(attr) = self.with_writer_size(client, body, attr, size) {
+                    self.reply_with_lease(caller, &attr, [ino]);
                 }
             }
             Op::Readlink => {
@@ -157,8 +157,8 @@ impl Core {
                     let written = self.coherence.grants().is_open_by_other_writer(entry.ino, client.session);
                     entry.attr = entry.attr.filter(|_| !written);
                 }
-                let told = listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
-                self.reply_told(caller, &listing, [dir].into_iter().chain(told));
+                let with_attrs = listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
+                self.reply_with_lease(caller, &listing, [dir].into_iter().chain(with_attrs));
             }
             Op::Getxattr => {
                 let meta::Getxattr { ino, name } = decode(body)?;
@@ -189,9 +189,9 @@ impl Core {
     /// Returns whether a new leader still awaits the first heartbeat of some server. Without it the cluster may look full.
     fn may_have_more_space(&self) -> bool {
         let now = self.now.mono;
-        let mut untold = self.cluster.servers().iter().filter(|(_, live)| !live.spoke);
+        let mut unreported = self.cluster.servers().iter().filter(|(_, live)| !live.spoke);
         let is_young = now.ms_since(self.engine.elected()) < SERVERS_BACK_MS;
-        (is_young || self.space().0 == 0) && untold.any(|(_, live)| live.standing(now) == Standing::Silent)
+        (is_young || self.space().0 == 0) && unreported.any(|(_, live)| live.standing(now) == Standing::Silent)
     }
 
     fn statfs(&self) -> FsStats {

@@ -34,7 +34,7 @@ pub(crate) struct OpenFlow {
     ino: Option<Ino>,
     /// The request, if it may create the file.
     create: Option<meta::Create>,
-    made: bool,
+    created: bool,
 }
 
 impl OpenFlow {
@@ -50,7 +50,7 @@ impl OpenFlow {
             allocated: false,
             ino: Some(request.ino),
             create: None,
-            made: false,
+            created: false,
         }
     }
 
@@ -66,7 +66,7 @@ impl OpenFlow {
             allocated: false,
             ino: None,
             create: Some(request.clone()),
-            made: false,
+            created: false,
         }
     }
 
@@ -109,8 +109,8 @@ impl OpenFlow {
 impl Core {
     pub(crate) fn open(&mut self, client: &Client, request: &meta::Open) -> Result<(), Status> {
         let flow = OpenFlow::of_open(client, request);
-        if self.engine.hold().stands() {
-            return self.open_to_look(&flow, request.ino);
+        if self.engine.hold().is_active() {
+            return self.open_during_hold(&flow, request.ino);
         }
         self.open_existing(flow, request.ino)
     }
@@ -188,11 +188,11 @@ impl Core {
     }
 
     /// Continues an open after one of its records was applied.
-    pub(crate) fn open_goes_on(&mut self, mut flow: OpenFlow, answer: &Answer) {
+    pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &Answer) {
         let caller = flow.caller;
         let found = match (answer, &flow.create) {
             // Another request created the file between the check and the record.
-            (Answer::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.made => {
+            (Answer::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.created => {
                 self.state.ns.child(create.parent, &create.name).map(|(ino, _)| ino)
             }
             _ => None,
@@ -201,7 +201,7 @@ impl Core {
             (_, Some(ino)) => self.open_existing(flow, ino),
             (Answer::Failed(status), None) => Err(*status),
             (Answer::Created(attr), None) => {
-                (flow.made, flow.truncate, flow.allocated) = (true, false, true);
+                (flow.created, flow.truncate, flow.allocated) = (true, false, true);
                 flow.ino = Some(attr.ino);
                 self.open_next(flow, attr.ino)
             }
@@ -231,7 +231,7 @@ impl Core {
     }
 
     fn open_next(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
-        self.session_goes_on(flow.session)?;
+        self.check_session_exists(flow.session)?;
         let attr = self.state.ns.getattr(ino)?;
         let writes = flow.access.write || flow.truncate;
         if writes && self.state.ns.intent(ino).is_some() {
@@ -275,7 +275,7 @@ impl Core {
     /// # Errors
     /// `Recalling` while the open waits for writes in doubt.
     fn may_cache(&mut self, ino: Ino, session: SessionId, write: bool) -> Result<bool, Status> {
-        if !self.coherence.grants().would_give(ino, session, write) {
+        if !self.coherence.grants().would_upgrade(ino, session, write) {
             return Ok(true);
         }
         match self.settle(ino, write) {
@@ -296,18 +296,18 @@ impl Core {
         self.coherence.end_grant_wait(ino, flow.session, write);
         let grant = self.coherence.open_handle(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
-            self.writes_hidden(ino, self.asked_by(&flow.caller));
+            self.revoke_leases_for_writer(ino, self.request_key_of(&flow.caller));
         }
         let first = match self.state.ns.chunk_at(ino, ChunkIndex(0))? {
             // The first write asks for its location, which removes the surplus replicas.
             Some(chunk) if write && self.state.for_load.contains(&chunk) => None,
             Some(chunk) if write && self.after_opening(chunk) == After::Now => {
-                self.place_to_write(flow.session, chunk).ok()
+                self.write_location(flow.session, chunk).ok()
             }
             Some(_) if write => None,
             Some(chunk) => {
                 let at = Pointer { ino, index: ChunkIndex(0) };
-                self.place_to_read(flow.session, at, chunk).filter(|place| !place.members.is_empty())
+                self.read_location(flow.session, at, chunk).filter(|place| !place.members.is_empty())
             }
             None => None,
         };
@@ -315,15 +315,15 @@ impl Core {
         let quotas = if write { self.quota_hints(ino) } else { None };
         let opened = Opened { attr, grant, first, allowance, quotas };
         if flow.create.is_some() {
-            self.reply_told(flow.caller, &Created { opened, new: flow.made }, [ino]);
+            self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);
         } else {
-            self.reply_told(flow.caller, &opened, [ino]);
+            self.reply_with_lease(flow.caller, &opened, [ino]);
         }
         Ok(())
     }
 
     /// Opens a file for reading during a hold. It gets no grant, because the metadata may be stale.
-    fn open_to_look(&mut self, flow: &OpenFlow, ino: Ino) -> Result<(), Status> {
+    fn open_during_hold(&mut self, flow: &OpenFlow, ino: Ino) -> Result<(), Status> {
         if flow.writes() {
             return Err(Status::Hold);
         }

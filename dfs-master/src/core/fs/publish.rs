@@ -70,7 +70,7 @@ impl Core {
 
     /// Fails with `Recalling` until no other client can have acknowledged writes to the file that are not committed.
     fn recall_buffered_writes(&mut self, ino: Ino, client: &Client) -> Result<(), Status> {
-        if self.is_in_grace(ino) || self.coherence.grants().hidden_writer(ino, client.session).is_some() {
+        if self.is_in_grace(ino) || self.coherence.grants().buffering_writer(ino, client.session).is_some() {
             self.clear_grants(ino, client.session, false)?;
         }
         self.coherence.end_grant_wait(ino, client.session, false);

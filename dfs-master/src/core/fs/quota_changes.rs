@@ -8,7 +8,7 @@ use dfs_proto::protect::{Subject, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::recount::{Asker, Demand};
+use super::recount::{Requester, Demand};
 use crate::core::Core;
 use crate::core::engine::request::Client;
 use crate::core::state::command::{Answer, Command};
@@ -68,7 +68,7 @@ impl Core {
             return Ok(());
         }
         self.inherit_allowances()?;
-        let demand = Demand { asker: Asker::Client(client.session, client.caller.op), bytes, sources };
+        let demand = Demand { requester: Requester::Client(client.session, client.caller.op), bytes, sources };
         let ns = &self.state.ns;
         if demand.bytes.iter().any(|(subject, bytes)| ns.room(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
         {
@@ -103,15 +103,15 @@ impl Core {
         for bytes in bytes.values_mut() {
             *bytes = bytes.saturating_add(uncommitted.saturating_mul(BLOCK_SIZE.into()));
         }
-        let asker = Asker::Client(client.session, client.caller.op);
-        self.prepare_room(&Demand { asker, bytes, sources: vec![ino] })
+        let requester = Requester::Client(client.session, client.caller.op);
+        self.prepare_room(&Demand { requester, bytes, sources: vec![ino] })
     }
 
     /// Checks the clone of a chunk. Its client cannot flush the file meanwhile, so this never waits: after `Quota` the
     /// client copies the data, and those writes are checked exactly.
     pub(super) fn check_share(&self, command: &NsCommand) -> Result<(), Status> {
         self.state.ns.check_without_quotas(command)?;
-        let demand = Demand { asker: Asker::Leader, bytes: self.added_bytes(command)?, sources: Vec::new() };
+        let demand = Demand { requester: Requester::Leader, bytes: self.added_bytes(command)?, sources: Vec::new() };
         if demand.bytes.is_empty() || self.fits_now(&demand) { Ok(()) } else { Err(Status::Quota) }
     }
 

@@ -34,7 +34,7 @@ const FLUSH_EVERY_MS: u64 = 1_000;
 
 /// The source of a request, which stays the same when the request is repeated.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     Client(SessionId, Op),
     Tool(ConnId, Op),
     Leader,
@@ -43,17 +43,17 @@ pub(crate) enum Asker {
 /// The room that a request needs.
 #[derive(Debug)]
 pub(crate) struct Demand {
-    pub(crate) asker: Asker,
+    pub(crate) requester: Requester,
     pub(crate) bytes: BTreeMap<Subject, u64>,
     /// The files and trees whose usage `bytes` was computed from.
     pub(crate) sources: Vec<Ino>,
 }
 
-type Key = (Asker, Vec<Subject>, Option<Ino>);
+type Key = (Requester, Vec<Subject>, Option<Ino>);
 
 impl Demand {
     fn key(&self) -> Key {
-        (self.asker, self.bytes.keys().copied().collect(), self.sources.first().copied())
+        (self.requester, self.bytes.keys().copied().collect(), self.sources.first().copied())
     }
 }
 
@@ -61,8 +61,8 @@ impl Demand {
 #[derive(Debug, Default)]
 struct Flushes {
     files: BTreeSet<(SessionId, Ino)>,
-    answered: BTreeSet<SessionId>,
-    asked: Option<Micros>,
+    responded: BTreeSet<SessionId>,
+    last_sent: Option<Micros>,
 }
 
 /// A request that waits for exact usage.
@@ -103,7 +103,7 @@ impl Recounts {
     pub(super) fn note_flushed(&mut self, session: SessionId, inos: &[Ino]) {
         let inos: BTreeSet<Ino> = inos.iter().copied().collect();
         for flushes in self.0.values_mut().filter_map(|waiter| waiter.flushes.as_mut()) {
-            flushes.answered.insert(session);
+            flushes.responded.insert(session);
             flushes.files.retain(|(writer, ino)| *writer != session || !inos.contains(ino));
         }
     }
@@ -252,7 +252,7 @@ impl Core {
     /// Recounts a quota that looks full, without delaying its writers. Returns true when that has ended.
     pub(crate) fn recount_once(&mut self, subject: Subject) -> bool {
         let demand =
-            Demand { asker: Asker::Leader, bytes: BTreeMap::from([(subject, 1)]), sources: Vec::new() };
+            Demand { requester: Requester::Leader, bytes: BTreeMap::from([(subject, 1)]), sources: Vec::new() };
         let is_over = match self.fs.recounts.0.get(&demand.key()) {
             Some(waiter) if waiter.chunks.is_empty() => true,
             _ => self.check_counted(&demand, 0) != Err(Status::Recovering),
@@ -288,8 +288,8 @@ impl Core {
 
     /// Fails with `Recovering` while a request depends on the chunk's block count.
     pub(super) fn check_not_recounted(&self, chunk: ChunkId) -> Result<(), Status> {
-        let holds = |((asker, ..), waiter): (&Key, &Waiter)| {
-            *asker != Asker::Leader && !waiter.is_stuck && waiter.chunks.contains(&chunk)
+        let holds = |((requester, ..), waiter): (&Key, &Waiter)| {
+            *requester != Requester::Leader && !waiter.is_stuck && waiter.chunks.contains(&chunk)
         };
         if self.fs.recounts.0.iter().any(holds) { Err(Status::Recovering) } else { Ok(()) }
     }
@@ -307,17 +307,17 @@ impl Core {
         let files =
             if waiter.is_some_and(|it| it.flushes.is_some()) { BTreeSet::new() } else { buffered(self) };
         let (waiter, waited_ms) = self.fs.recounts.waiter(demand, now);
-        let Flushes { files, answered, asked } =
+        let Flushes { files, responded, last_sent } =
             waiter.flushes.get_or_insert(Flushes { files, ..Flushes::default() });
         files.retain(|(session, ino)| {
-            let wait_ms = if answered.contains(session) { WAIT_MS } else { 2 * FLUSH_EVERY_MS };
+            let wait_ms = if responded.contains(session) { WAIT_MS } else { 2 * FLUSH_EVERY_MS };
             waited_ms < wait_ms && self.coherence.grants().is_open(*ino, *session, true)
         });
         if files.is_empty() {
             return Ok(());
         }
-        if asked.is_none_or(|at| now.ms_since(at) >= FLUSH_EVERY_MS) {
-            *asked = Some(now);
+        if last_sent.is_none_or(|at| now.ms_since(at) >= FLUSH_EVERY_MS) {
+            *last_sent = Some(now);
             let mut notices: BTreeMap<SessionId, QuotaNotice> = BTreeMap::new();
             files.iter().for_each(|(session, ino)| notices.entry(*session).or_default().flush.push(*ino));
             self.send_notices(notices);
@@ -328,10 +328,10 @@ impl Core {
     pub(crate) fn recounts_tick(&mut self) {
         let (mut waiters, now) = (std::mem::take(&mut self.fs.recounts.0), self.now.mono);
         waiters.retain(|_, waiter| now.ms_since(waiter.last_retry) < IDLE_MS);
-        for ((asker, ..), waiter) in &mut waiters {
+        for ((requester, ..), waiter) in &mut waiters {
             let is_open = |chunk: &ChunkId| self.state.chunks.get(*chunk).is_some_and(|meta| meta.open);
             let open: Vec<ChunkId> = waiter.chunks.iter().copied().filter(is_open).collect();
-            if *asker == Asker::Leader {
+            if *requester == Requester::Leader {
                 // Nothing prevents their reopening, so each gets one attempt.
                 waiter.chunks.retain(|chunk| self.replication.finalizer().is_closing(*chunk));
             } else {

@@ -23,11 +23,11 @@ impl Core {
         }
         let chunk = self.state.ns.chunk_at(from, from_index)?.ok_or(Status::Busy)?;
         // Servers of another version may be unable to clone a chunk. The shared chunk could then never be written.
-        let knows = |server| {
+        let can_clone = |server| {
             self.state.servers.get(server).is_some_and(|server| server.info.version == self.config.version)
         };
         let meta = self.state.chunks.get(chunk).filter(|meta| meta.can_be_shared());
-        if !meta.is_some_and(|meta| meta.layout.replicas().iter().all(knows)) {
+        if !meta.is_some_and(|meta| meta.layout.replicas().iter().all(can_clone)) {
             return Err(Status::Busy);
         }
         let now = self.now.wall;

@@ -14,97 +14,97 @@ use crate::core::engine::lease;
 use crate::core::engine::request::Client;
 
 /// The interval at which a query is repeated.
-const ASK_EVERY_MS: u64 = 1_000;
+const RESEND_EVERY_MS: u64 = 1_000;
 
 /// A stat that waits for the writer to report the file's size.
 #[derive(Debug)]
-struct Question {
+struct SizeQuery {
     client: Client,
     body: Bytes,
     ino: Ino,
     writer: SessionId,
     since: Micros,
-    asked: Micros,
+    last_sent: Micros,
 }
 
 /// The size queries in flight, by number.
 #[derive(Debug, Default)]
-pub(crate) struct Writers {
+pub(crate) struct SizeQueries {
     last: u64,
-    questions: BTreeMap<u64, Question>,
+    queries: BTreeMap<u64, SizeQuery>,
 }
 
 /// The result of a size query.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Size {
-    Unasked,
-    Told(Ino, u64),
+pub(crate) enum WriterSize {
+    NotQueried,
+    Reported(Ino, u64),
     /// The writer did not reply, so the committed size is used.
-    Unsaid(Ino),
+    Unavailable(Ino),
 }
 
 impl Core {
     /// Returns the attributes with the size of another client's buffered writes. Returns `None` if it has to query the
     /// writer; the request is then served again with the result.
-    pub(super) fn as_written(
+    pub(super) fn with_writer_size(
         &mut self,
         client: &Client,
         body: &[u8],
         mut attr: Attr,
-        size: Size,
+        size: WriterSize,
     ) -> Option<Attr> {
-        let writer = self.coherence.grants().hidden_writer(attr.ino, client.session);
+        let writer = self.coherence.grants().buffering_writer(attr.ino, client.session);
         let Some(writer) = writer.filter(|writer| self.coherence.leases().is_listening(*writer)) else {
             return Some(attr);
         };
         match size {
-            Size::Told(ino, size) if ino == attr.ino => {
+            WriterSize::Reported(ino, size) if ino == attr.ino => {
                 attr.size = attr.size.max(size);
                 Some(attr)
             }
-            Size::Unsaid(ino) if ino == attr.ino => Some(attr),
-            Size::Unasked | Size::Told(..) | Size::Unsaid(_) => {
+            WriterSize::Unavailable(ino) if ino == attr.ino => Some(attr),
+            WriterSize::NotQueried | WriterSize::Reported(..) | WriterSize::Unavailable(_) => {
                 let (ino, now) = (attr.ino, self.now.mono);
                 let body = Bytes::copy_from_slice(body);
                 self.fs.size_queries.last += 1;
                 let number = self.fs.size_queries.last;
-                let question = Question { client: *client, body, ino, writer, since: now, asked: now };
-                self.fs.size_queries.questions.insert(number, question);
+                let query = SizeQuery { client: *client, body, ino, writer, since: now, last_sent: now };
+                self.fs.size_queries.queries.insert(number, query);
                 self.notify_session(writer, &AskSize { ino, number });
                 None
             }
         }
     }
 
-    pub(crate) fn size_told(&mut self, client: &Client, told: TellSize) -> Result<(), Status> {
-        let TellSize { ino, number, size } = told;
+    pub(crate) fn size_reported(&mut self, client: &Client, report: TellSize) -> Result<(), Status> {
+        let TellSize { ino, number, size } = report;
         self.reply(client.caller, &Done {});
-        let questions = &mut self.fs.size_queries.questions;
-        if questions.get(&number).is_some_and(|question| question.writer == client.session) {
-            self.look_again(number, Size::Told(ino, size));
+        let queries = &mut self.fs.size_queries.queries;
+        if queries.get(&number).is_some_and(|query| query.writer == client.session) {
+            self.finish_size_query(number, WriterSize::Reported(ino, size));
         }
         Ok(())
     }
 
-    fn look_again(&mut self, number: u64, size: Size) {
-        let Some(question) = self.fs.size_queries.questions.remove(&number) else { return };
-        if let Err(status) = self.name_read(&question.client, &question.body, size) {
-            self.fail(question.client.caller, status);
+    fn finish_size_query(&mut self, number: u64, size: WriterSize) {
+        let Some(query) = self.fs.size_queries.queries.remove(&number) else { return };
+        if let Err(status) = self.name_read(&query.client, &query.body, size) {
+            self.fail(query.client.caller, status);
         }
     }
 
     /// Repeats size queries, which can be lost, and ends those whose writer is gone or unresponsive.
-    pub(crate) fn writers_tick(&mut self) {
+    pub(crate) fn size_queries_tick(&mut self) {
         let now = self.now.mono;
-        let numbers: Vec<u64> = self.fs.size_queries.questions.keys().copied().collect();
+        let numbers: Vec<u64> = self.fs.size_queries.queries.keys().copied().collect();
         for number in numbers {
-            let Some(question) = self.fs.size_queries.questions.get_mut(&number) else { continue };
-            let (ino, writer) = (question.ino, question.writer);
-            let over = now >= lease::surely_over(question.since, self.config.promise_ms);
-            if over || self.coherence.grants().hidden_writer(ino, question.client.session) != Some(writer) {
-                self.look_again(number, Size::Unsaid(ino));
-            } else if now.ms_since(question.asked) >= ASK_EVERY_MS {
-                question.asked = now;
+            let Some(query) = self.fs.size_queries.queries.get_mut(&number) else { continue };
+            let (ino, writer) = (query.ino, query.writer);
+            let timed_out = now >= lease::expiry_bound(query.since, self.config.metadata_lease_ms);
+            if timed_out || self.coherence.grants().buffering_writer(ino, query.client.session) != Some(writer) {
+                self.finish_size_query(number, WriterSize::Unavailable(ino));
+            } else if now.ms_since(query.last_sent) >= RESEND_EVERY_MS {
+                query.last_sent = now;
                 self.notify_session(writer, &AskSize { ino, number });
             }
         }

@@ -19,7 +19,7 @@ use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::recovery::MemberStanding;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
@@ -28,11 +28,11 @@ use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand, TruncateBy, TruncateStep};
 
 /// The delay before a failed ZERO is retried.
-const AGAIN_MS: u64 = 200;
+const ZERO_RETRY_MS: u64 = 200;
 
 /// A size change that spans several records.
 #[derive(Clone, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct Truncation {
     pub(crate) caller: Option<Caller>,
     ino: Ino,
     /// Attributes to set along with the size.
@@ -52,26 +52,26 @@ enum Phase {
 
 /// Truncations whose boundary chunk is being zeroed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Truncates {
-    jobs: BTreeMap<Ino, (Cut, Phase)>,
+pub(crate) struct Truncations {
+    jobs: BTreeMap<Ino, (Truncation, Phase)>,
     queues: queue::Queues,
     delays: full_disk::Delays,
 }
 
-impl Truncates {
+impl Truncations {
     /// Returns the caller of the truncation that this request started, if it is in progress.
     pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
-        let same = |cut: &&mut (Cut, Phase)| {
-            cut.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
+        let same = |truncation: &&mut (Truncation, Phase)| {
+            truncation.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
         };
-        self.jobs.values_mut().find(same).map(|(cut, _)| &mut cut.caller)
+        self.jobs.values_mut().find(same).map(|(truncation, _)| &mut truncation.caller)
     }
 
     /// Removes the inode's job if `origin` started it. Another request's job stays: a second intent fails, and the
     /// first continues.
-    fn end(&mut self, ino: Ino, origin: Option<Origin>) -> Option<Cut> {
-        let mine = self.jobs.get(&ino).is_some_and(|(cut, _)| cut.origin == origin);
-        if mine { self.jobs.remove(&ino).map(|(cut, _)| cut) } else { None }
+    fn end(&mut self, ino: Ino, origin: Option<Origin>) -> Option<Truncation> {
+        let mine = self.jobs.get(&ino).is_some_and(|(truncation, _)| truncation.origin == origin);
+        if mine { self.jobs.remove(&ino).map(|(truncation, _)| truncation) } else { None }
     }
 }
 
@@ -85,11 +85,11 @@ impl Core {
         let rest = ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: by.clone() };
         let Some(size) = size else {
             let command = NsCommand::Setattr(rest);
-            let hidden = || {
-                let writer = self.coherence.grants().hidden_writer(ino, client.session);
-                writer.is_some() || !self.coherence.sessions().all_spoke()
+            let may_buffer = || {
+                let writer = self.coherence.grants().buffering_writer(ino, client.session);
+                writer.is_some() || !self.coherence.sessions().all_resumed()
             };
-            if matches!(mtime, Some(SetTime::At(_))) && hidden() {
+            if matches!(mtime, Some(SetTime::At(_))) && may_buffer() {
                 self.state.ns.check(&command)?;
                 // A client with buffered writes must commit them first, or their mtime would overwrite this one.
                 self.clear_grants(ino, client.session, false)?;
@@ -124,7 +124,7 @@ impl Core {
                 return Err(Status::Io);
             }
         }
-        let (command, cuts) = match step {
+        let (command, needs_zeroing) = match step {
             TruncateStep::Direct => (NsCommand::Truncate(ops::Truncate { ino, size, now, by }), false),
             TruncateStep::Boundary { .. } => {
                 (NsCommand::TruncateIntent(ops::TruncateIntent { ino, size, now, by }), true)
@@ -140,16 +140,16 @@ impl Core {
         self.clear_grants(ino, client.session, true)?;
         self.coherence.end_grant_wait(ino, client.session, true);
         self.rewind_future_mtime(ino)?;
-        if alone && !cuts {
+        if alone && !needs_zeroing {
             self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
             return Ok(());
         }
         let rest = (!alone).then_some(rest);
-        let cut = Cut { caller: Some(client.caller), ino, rest, origin: client.origin };
+        let truncation = Truncation { caller: Some(client.caller), ino, rest, origin: client.origin };
         // If attributes follow, their record carries the request id and provides the reply.
         let origin = if alone { client.origin } else { None };
-        let index = self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
-        self.fs.truncations.queues.cut_begins(ino, index);
+        let index = self.propose(origin, Command::Ns(command), Then::Truncation(Box::new(truncation)))?;
+        self.fs.truncations.queues.begin_truncation(ino, index);
         Ok(())
     }
 
@@ -161,27 +161,27 @@ impl Core {
     }
 
     /// Continues a truncation after one of its records was applied.
-    pub(crate) fn cut_goes_on(&mut self, cut: Cut, _: Option<Origin>, answer: &Answer, index: LogIndex) {
-        let ino = cut.ino;
+    pub(crate) fn continue_truncation(&mut self, truncation: Truncation, _: Option<Origin>, answer: &Answer, index: LogIndex) {
+        let ino = truncation.ino;
         match answer {
             Answer::Intended => {
                 if let Some(intent) = self.state.ns.intent(ino) {
                     let chunk = intent.boundary.chunk;
                     self.replication.note_reopened(chunk, index);
                 }
-                self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
+                self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
                 self.zero(ino);
                 return;
             }
             Answer::Failed(status) => {
-                let mine = self.fs.truncations.end(ino, cut.origin).is_some();
+                let mine = self.fs.truncations.end(ino, truncation.origin).is_some();
                 if mine && self.state.ns.intent(ino).is_some() {
                     // The session's end was logged before the truncation's last record. The truncation must still
                     // finish, without a caller.
-                    let cut = Cut { caller: None, ino, rest: None, origin: None };
-                    self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
+                    let truncation = Truncation { caller: None, ino, rest: None, origin: None };
+                    self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
                 }
-                if let Some(caller) = cut.caller {
+                if let Some(caller) = truncation.caller {
                     self.fail(caller, *status);
                 }
                 return;
@@ -196,15 +196,15 @@ impl Core {
             | Answer::Server(_) => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.
-        let caller = self.fs.truncations.end(ino, cut.origin).and_then(|job| job.caller).or(cut.caller);
-        match (cut.rest, caller) {
+        let caller = self.fs.truncations.end(ino, truncation.origin).and_then(|job| job.caller).or(truncation.caller);
+        match (truncation.rest, caller) {
             (Some(rest), Some(caller)) => {
                 let command = Command::Ns(NsCommand::Setattr(rest));
-                if let Err(status) = self.propose(cut.origin, command, Then::Reply(caller)) {
+                if let Err(status) = self.propose(truncation.origin, command, Then::Reply(caller)) {
                     self.fail(caller, status);
                 }
             }
-            (_, Some(caller)) => self.answer(caller, answer, index, false),
+            (_, Some(caller)) => self.reply_with_result(caller, answer, index, false),
             (_, None) => {}
         }
     }
@@ -216,13 +216,13 @@ impl Core {
             return;
         }
         let Some(boundary) = self.state.ns.intent(ino).map(|intent| intent.boundary) else {
-            return self.cut_is_void(ino);
+            return self.abort_truncation(ino);
         };
         let (chunk, size_epoch) = (boundary.chunk, boundary.size_epoch);
         if planted!(SkipZero) {
-            return self.end_cut(ino, size_epoch);
+            return self.finish_truncation(ino, size_epoch);
         }
-        let Some(meta) = self.state.chunks.get(chunk) else { return self.cut_is_void(ino) };
+        let Some(meta) = self.state.chunks.get(chunk) else { return self.abort_truncation(ino) };
         let primary = meta.layout.replicas().primary().filter(|server| {
             meta.is_active()
                 && matches!(self.member_standing(chunk, &meta, 0, *server), MemberStanding::Serving(_))
@@ -231,8 +231,8 @@ impl Core {
             let (version, config, open_num) = (meta.version, meta.config, meta.open_num);
             let offset = boundary.from;
             let request = Zero { term: self.term(), chunk, version, config, open_num, offset, size_epoch };
-            let asked = Asked::Zero { ino, size_epoch, version };
-            self.call(primary, &request, asked, COMMAND_DEADLINE_MS, self.state.applied)
+            let pending_call = PendingCall::Zero { ino, size_epoch, version };
+            self.call(primary, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied)
         });
         if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = if sent { Phase::Zeroing(meta.version) } else { Phase::Waiting(self.now.mono) };
@@ -243,8 +243,8 @@ impl Core {
     }
 
     /// Ends a truncation whose inode or boundary chunk was deleted meanwhile.
-    fn cut_is_void(&mut self, ino: Ino) {
-        if let Some((Cut { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
+    fn abort_truncation(&mut self, ino: Ino) {
+        if let Some((Truncation { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
             self.fail(caller, Status::Stale);
         }
     }
@@ -261,9 +261,9 @@ impl Core {
         if *phase != Phase::Zeroing(version) {
             return;
         }
-        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { AGAIN_MS };
+        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
         *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
-        let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
+        let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.abort_truncation(ino) };
         let is_stuck =
             match (meta.layout.replicas().primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
                 (Some(primary), Some(full_disk::Delay::Since(since))) => {
@@ -272,7 +272,7 @@ impl Core {
                 _ => false,
             };
         match result {
-            Ok(Done {}) => self.end_cut(ino, size_epoch),
+            Ok(Done {}) => self.finish_truncation(ino, size_epoch),
             // The chunk was never written. A recovery revokes the old capabilities, so that no late write of an older
             // epoch creates the replica file. The primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
@@ -294,15 +294,15 @@ impl Core {
         }
     }
 
-    fn end_cut(&mut self, ino: Ino, size_epoch: SizeEpoch) {
-        let Some((cut, _)) = self.fs.truncations.jobs.get(&ino) else { return };
-        let cut = cut.clone();
-        let origin = if cut.rest.is_none() { cut.origin } else { None };
+    fn finish_truncation(&mut self, ino: Ino, size_epoch: SizeEpoch) {
+        let Some((truncation, _)) = self.fs.truncations.jobs.get(&ino) else { return };
+        let truncation = truncation.clone();
+        let origin = if truncation.rest.is_none() { truncation.origin } else { None };
         let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
         // The record carries the client's request id only if its session still exists. The truncation must finish
         // either way.
         let origin = origin.filter(|origin| self.state.sessions.get(origin.session).is_some());
-        let proposed = self.propose(origin, Command::Ns(ends), Then::Cut(Box::new(cut))).is_ok();
+        let proposed = self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok();
         if proposed && let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = Phase::Ending;
         }
@@ -316,7 +316,7 @@ impl Core {
         for (ino, phase) in jobs {
             match phase {
                 Phase::Waiting(until) if until <= now => self.zero(ino),
-                Phase::Zeroing(version) => self.look_at_zeroing(ino, version),
+                Phase::Zeroing(version) => self.check_zeroing(ino, version),
                 Phase::Waiting(_) | Phase::Ending => {}
             }
         }
@@ -324,9 +324,9 @@ impl Core {
 
     /// Checks on a ZERO in flight. A primary that hangs with its connection open delays the truncation only until its
     /// lease expires, not until the ZERO's deadline.
-    fn look_at_zeroing(&mut self, ino: Ino, asked: ChunkVersion) {
+    fn check_zeroing(&mut self, ino: Ino, version: ChunkVersion) {
         if let Some(chunk) = self.state.ns.intent(ino).map(|intent| intent.boundary.chunk)
-            && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == asked)
+            && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == version)
         {
             self.recover_on_demand(chunk, &meta);
         } else if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
@@ -336,13 +336,13 @@ impl Core {
     }
 
     /// Resumes the truncations that an earlier leader left unfinished.
-    pub(crate) fn take_up_truncations(&mut self) {
+    pub(crate) fn resume_truncations(&mut self) {
         let now = self.now.mono;
         let inos: Vec<Ino> = self.state.ns.intents().map(|(ino, _)| ino).collect();
         for ino in inos {
             let origin = self.state.cuts.get(&ino).copied();
-            let cut = Cut { caller: None, ino, rest: None, origin };
-            self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(now)));
+            let truncation = Truncation { caller: None, ino, rest: None, origin };
+            self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(now)));
         }
     }
 }

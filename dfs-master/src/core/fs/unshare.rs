@@ -21,7 +21,7 @@ use dfs_proto::units::Micros;
 
 use self::plan::{Fault, Plan};
 use crate::core::Core;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::{ChunkMeta, Pointer};
 use crate::core::state::command::{Answer, Command, LearnerChange, NewChunk, Unshare, Unused};
 
@@ -292,8 +292,8 @@ impl Core {
             (to.index, to.closed) = (slot.index, true);
             let (term, version, note) = (self.term(), source.version, self.note_of(slot.ino));
             let request = CloneChunk { term, from, version, digest, to, note };
-            let asked = Asked::Clone { place: slot, own, server };
-            if !self.call(server, &request, asked, CLONE_DEADLINE_MS, self.state.applied) {
+            let pending_call = PendingCall::Clone { slot, own, server };
+            if !self.call(server, &request, pending_call, CLONE_DEADLINE_MS, self.state.applied) {
                 return Progress::Failed;
             }
             wait.due = None;

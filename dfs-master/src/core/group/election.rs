@@ -10,7 +10,7 @@ use dfs_proto::planted;
 use dfs_proto::units::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::core::engine::lease::surely_over;
+use crate::core::engine::lease::expiry_bound;
 
 /// The other members heard the same last heartbeat slightly later, and must be free to vote.
 const HEAD_START_MS: u64 = 38;
@@ -34,7 +34,7 @@ pub(super) struct Election {
 impl Election {
     pub(super) fn new(seed: u64, lease_ms: u64, now: Micros) -> Election {
         // The previous process may have supported a lease until just now.
-        let supports_until = if planted!(VoteAfterRestart) { now } else { surely_over(now, lease_ms) };
+        let supports_until = if planted!(VoteAfterRestart) { now } else { expiry_bound(now, lease_ms) };
         let mut election = Election {
             seed,
             lease_ms,
@@ -59,7 +59,7 @@ impl Election {
     /// Restarts the election timeout.
     pub(super) fn postpone(&mut self, now: Micros) {
         let backoff_ms = self.failures.saturating_sub(1).min(BACKOFF_MAX) * self.lease_ms;
-        self.due = surely_over(now, self.lease_ms).plus_ms(HEAD_START_MS + self.jitter_ms + backoff_ms);
+        self.due = expiry_bound(now, self.lease_ms).plus_ms(HEAD_START_MS + self.jitter_ms + backoff_ms);
     }
 
     /// Records a message from the current leader.
@@ -69,7 +69,7 @@ impl Election {
         }
         self.heard = self.heard.max(Some((term, leader, sent)));
         self.failures = 0;
-        self.supports_until = surely_over(now, self.lease_ms);
+        self.supports_until = expiry_bound(now, self.lease_ms);
         self.postpone(now);
     }
 

@@ -39,7 +39,7 @@ impl Core {
         } else if master.leaving {
             Some("is being removed".to_owned())
         } else if self.group.peers.silent_ms(id, self.now.mono).is_none_or(|ms| ms >= RESPONSIVE_MS)
-            || self.is_master_deaf(id)
+            || self.is_master_unreachable(id)
         {
             Some("does not respond".to_owned())
         } else if self.is_catching_up(id) {

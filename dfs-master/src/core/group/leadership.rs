@@ -27,8 +27,8 @@ impl Core {
     pub(crate) fn leader_lease_end(&self) -> Option<Micros> {
         let raft = self.engine.raft();
         // The successor skips the wait for this lease.
-        let is_given_up = self.group.term.transfer.is_some() && !planted!(LeaseSurvivesHandOver);
-        if !raft.leads() || is_given_up {
+        let is_released = self.group.term.transfer.is_some() && !planted!(LeaseSurvivesHandOver);
+        if !raft.leads() || is_released {
             return None;
         }
         if raft.members().is_sole_voter(self.config.node) || planted!(ReadWithoutLeaderLease) {

@@ -74,11 +74,11 @@ pub(super) fn majority<T: Ord + Copy + Default>(conf: &ConfState, value: impl Fn
 impl Core {
     /// Returns whether the member can take part in the group. A leader also requires that it receives messages.
     pub(super) fn is_master_up(&self, id: NodeId) -> bool {
-        self.is_master_heard(id) && !self.is_master_deaf(id)
+        self.is_master_heard(id) && !self.is_master_unreachable(id)
     }
 
     /// Returns whether this leader's last message from the member came long after its last echo.
-    pub(super) fn is_master_deaf(&self, id: NodeId) -> bool {
+    pub(super) fn is_master_unreachable(&self, id: NodeId) -> bool {
         let Some(Peer { heard: Some(heard), echo, .. }) = self.group.peers.get(id) else { return false };
         let since = if echo.0 == self.term() { echo.1 } else { self.group.term.since };
         self.engine.raft().leads() && heard.ms_since(since) >= DOWN_MS

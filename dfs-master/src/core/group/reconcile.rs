@@ -11,7 +11,7 @@ use super::orders::{TEXT_MAX, is_dialable};
 use super::peers::DOWN_MS;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
-use crate::core::engine::lease::surely_over;
+use crate::core::engine::lease::expiry_bound;
 use crate::core::raft::MemberChange;
 use crate::core::state::command::Command;
 use crate::core::state::group::GroupCommand;
@@ -23,7 +23,7 @@ const NAMED_MAX: usize = 8;
 
 impl Core {
     pub(crate) fn reconcile_group(&mut self) {
-        if !self.state.group.is_formed() || self.engine.hold().stands() {
+        if !self.state.group.is_formed() || self.engine.hold().is_active() {
             return;
         }
         self.observe_masters();
@@ -79,8 +79,8 @@ impl Core {
             }
             let Some(status) = status(*node).filter(|_| self.is_master_up(*node)) else { continue };
             let (name, address) = (printable(&status.name), &status.address);
-            let is_news = name != master.name || *address != master.address;
-            if is_news && name.len() <= TEXT_MAX && is_dialable(address) {
+            let has_changed = name != master.name || *address != master.address;
+            if has_changed && name.len() <= TEXT_MAX && is_dialable(address) {
                 return Some(GroupCommand::Update {
                     node: *node,
                     name: name.into_owned(),
@@ -92,7 +92,7 @@ impl Core {
         let supported =
             |id: &NodeId| status(*id).filter(|_| self.is_master_up(*id)).map_or(0, |it| it.record_version);
         let version = group.masters.keys().map(supported).min()?;
-        let has_outwaited = self.now.mono >= surely_over(self.engine.elected(), group.leases.longest_ms());
+        let has_outwaited = self.now.mono >= expiry_bound(self.engine.elected(), group.leases.longest_ms());
         if version > group.record_version {
             Some(GroupCommand::SetRecordVersion(version))
         } else if group.leases != self.config.leases() && has_outwaited {
@@ -182,13 +182,13 @@ impl Core {
 
     /// Records events for members that stop or resume responding.
     fn observe_masters(&mut self) {
-        let is_settled = self.now.mono.ms_since(self.group.term.since) >= DOWN_MS;
+        let is_past_startup = self.now.mono.ms_since(self.group.term.since) >= DOWN_MS;
         for id in self.master_ids() {
             let is_down = !self.is_master_up(id);
             // A learner's process is started some time after its join.
             let is_expected =
                 self.engine.raft().members().voters.contains(&id) || self.group.peers.status(id).is_some();
-            if id == self.config.node || (is_down && !(is_settled && is_expected)) {
+            if id == self.config.node || (is_down && !(is_past_startup && is_expected)) {
                 continue;
             }
             if std::mem::replace(&mut self.group.peers.entry(id).reported_down, is_down) != is_down {

@@ -75,14 +75,14 @@ impl Core {
                 false => is_me && !self.has_caught_up(),
             },
             version: status.map(|status| status.version.clone()).unwrap_or_default(),
-            trouble: status.and_then(|status| status.trouble.clone()).or_else(|| self.deafness(id)),
+            trouble: status.and_then(|status| status.trouble.clone()).or_else(|| self.unreachable_reason(id)),
         }
     }
 
-    fn deafness(&self, id: NodeId) -> Option<String> {
+    fn unreachable_reason(&self, id: NodeId) -> Option<String> {
         // Such a member is heard only once per election timeout.
         let is_running = self.group.peers.silent_ms(id, self.now.mono)? < 2 * DOWN_MS;
-        let address = self.master_address(id).filter(|_| is_running && self.is_master_deaf(id))?;
+        let address = self.master_address(id).filter(|_| is_running && self.is_master_unreachable(id))?;
         Some(format!(
             "it runs, but the leader cannot reach it at {address}; check its --advertise and the firewall"
         ))
@@ -103,7 +103,7 @@ impl Core {
     /// `Hold`: a mirror may be the better log, and must not follow this one. `NotLeader`: this follower's log may be old.
     pub fn copyable(&self) -> Result<Copyable, Status> {
         let (raft, log) = (self.engine.raft(), self.engine.log());
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
         let is_formed = self.state.group.is_formed();

@@ -137,7 +137,7 @@ impl Core {
             Phase::Proposed => Ok(()),
             _ if now >= job.deadline => Err(self.timeout_reason()),
             // A session that has not resumed since the election may buffer writes to any file.
-            Phase::Idle if now < barrier.rests_until || !self.coherence.sessions().all_spoke() => Ok(()),
+            Phase::Idle if now < barrier.rests_until || !self.coherence.sessions().all_resumed() => Ok(()),
             Phase::Idle => {
                 let may_wait = now.ms_since(*job.turn.get_or_insert(now)) < PREPARE_MAX_MS;
                 self.awaits_truncation(root)?;

@@ -16,7 +16,7 @@ use super::paths::Paths;
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::engine::request::decode;
-use crate::core::fs::recount::{Asker, Demand};
+use crate::core::fs::recount::{Requester, Demand};
 use crate::core::state::namespace::{READ, SEARCH, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 
@@ -169,7 +169,7 @@ impl Core {
             Op::RestoreTrash => self.undelete_bound(request, &decode(body)?),
             _ => return Ok(()),
         };
-        self.prepare_room(&Demand { asker: Asker::Tool(request.caller.conn, op), bytes, sources })
+        self.prepare_room(&Demand { requester: Requester::Tool(request.caller.conn, op), bytes, sources })
     }
 
     fn may_add_to(&self, request: &Request, dir: Ino) -> bool {

@@ -79,7 +79,7 @@ impl Core {
             return Ok(());
         }
         self.state.check_snapshot(&snapshot).map_err(explain)?;
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return Err(Status::Hold.into());
         }
         self.check_snapshot_limits(&snapshot, request.user.gid)?;

@@ -128,7 +128,7 @@ impl Core {
         self.send_trust([caller.conn]);
         let known = self.state.security.principals.get(&identity.principal);
         let known =
-            known.filter(|known| known.generation >= identity.generation && !self.engine.hold().stands());
+            known.filter(|known| known.generation >= identity.generation && !self.engine.hold().is_active());
         // A clock that went back also makes the key due, which resets its age.
         let age_s = known.map_or(0, |known| known.renewed_s.abs_diff(self.now.wall.sec));
         let renew_in_ms = self.config.renew_after_ms.saturating_sub(age_s.saturating_mul(1000));

@@ -102,7 +102,7 @@ impl Core {
         let group = &self.state.group;
         Err(if self.security().settings.authority.is_none() {
             "this cluster is open; secure it with `dfs secure begin`"
-        } else if self.engine.hold().stands() {
+        } else if self.engine.hold().is_active() {
             "the master is on hold; run `dfs recover` first"
         } else if group.is_formed() && group.record_version < SECURITY_VERSION {
             "some masters are too old for a secure cluster; upgrade them first"

@@ -75,7 +75,7 @@ impl Core {
         defers
     }
 
-    pub(super) fn answer_deferred_locks(&mut self) {
+    pub(super) fn serve_deferred_locks(&mut self) {
         for request in std::mem::take(&mut self.coherence.locks.closing.deferred) {
             let Deferred { caller, ino, wanted, query, deadline } = request;
             let blocked = self.coherence.locks.blockers(ino, wanted).next().is_some();
@@ -86,8 +86,8 @@ impl Core {
                 Query::Set if blocked => self.fail(caller, Status::Locked),
                 // The client retries. Granting the lock here could overtake its later requests.
                 Query::Set => self.fail(caller, Status::Recalling),
-                Query::Test(ask) => {
-                    let tested = self.coherence.locks.test(wanted.owner.session, &ask);
+                Query::Test(lock_request) => {
+                    let tested = self.coherence.locks.test(wanted.owner.session, &lock_request);
                     self.reply(caller, &tested);
                 }
             }
@@ -96,6 +96,6 @@ impl Core {
 
     pub(crate) fn closing_locks_tick(&mut self) {
         self.coherence.locks.closing.announced.retain(|_, expiry| self.now.mono < *expiry);
-        self.answer_deferred_locks();
+        self.serve_deferred_locks();
     }
 }

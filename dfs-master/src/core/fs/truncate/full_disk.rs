@@ -11,7 +11,7 @@ use dfs_proto::meta::SetTime;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::{Cut, Phase, Truncates};
+use super::{Truncation, Phase, Truncations};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::state::command::Command;
@@ -34,7 +34,7 @@ pub(super) enum Delay {
 impl Core {
     /// Returns why the file's truncation is deferred, if it is.
     pub(crate) fn zeroing_obstacle(&self, ino: Ino) -> Option<Status> {
-        let Truncates { jobs, delays, .. } = &self.fs.truncations;
+        let Truncations { jobs, delays, .. } = &self.fs.truncations;
         let is_ending = jobs.get(&ino).is_none_or(|(_, phase)| *phase == Phase::Ending);
         let delay =
             self.state.ns.intent(ino).and_then(|intent| delays.get(&(ino, intent.boundary.size_epoch)));
@@ -52,10 +52,10 @@ impl Core {
             log::warn!(ino:%; "cannot zero the end of a truncated file, which is read-only until then: {why}");
         }
         let job = self.fs.truncations.jobs.get_mut(&ino).filter(|(_, phase)| *phase != Phase::Ending);
-        let Some((cut, _)) = job else { return };
-        let Some(caller) = cut.caller else { return };
-        let Cut { rest, origin, .. } =
-            std::mem::replace(cut, Cut { caller: None, ino, rest: None, origin: None });
+        let Some((truncation, _)) = job else { return };
+        let Some(caller) = truncation.caller else { return };
+        let Truncation { rest, origin, .. } =
+            std::mem::replace(truncation, Truncation { caller: None, ino, rest: None, origin: None });
         let (now, mtime) = (self.now.wall, Some(SetTime::Now));
         let by = By { uid: 0, gid: 0, groups: None };
         let touch = ops::Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime, now, by };

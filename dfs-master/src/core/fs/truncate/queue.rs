@@ -45,7 +45,7 @@ struct Queue {
 
 #[derive(Clone, Debug)]
 struct Waiting {
-    came: Micros,
+    arrived: Micros,
     session: SessionId,
     truncates: bool,
     request: Deferred,
@@ -84,7 +84,7 @@ impl Queue {
 }
 
 impl Queues {
-    pub(super) fn cut_begins(&mut self, ino: Ino, intent: LogIndex) {
+    pub(super) fn begin_truncation(&mut self, ino: Ino, intent: LogIndex) {
         let queue = self.0.entry(ino).or_default();
         queue.intent = intent;
         queue.writers.clear();
@@ -94,7 +94,7 @@ impl Queues {
 impl Core {
     /// Queues a request that a truncation or a turn blocks, or refuses it if the zeroing is deferred. Returns false if
     /// it can be served now.
-    pub(crate) fn waits_for_cut(&mut self, client: &Client, body: &[u8]) -> bool {
+    pub(crate) fn queue_behind_truncation(&mut self, client: &Client, body: &[u8]) -> bool {
         if self.fs.truncations.queues.0.is_empty() && self.fs.truncations.delays.is_empty() {
             return false;
         }
@@ -104,12 +104,12 @@ impl Core {
             self.fail(caller, status);
             return true;
         }
-        let is_being_cut = self.is_being_cut(ino);
+        let is_being_truncated = self.is_being_truncated(ino);
         let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) else { return false };
-        if is_being_cut || queue.holds_back(session, truncates) {
+        if is_being_truncated || queue.holds_back(session, truncates) {
             let done = origin.map(|origin| origin.done).unwrap_or_default();
             let request = Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) };
-            queue.waiting.push_back(Waiting { came: now, session, truncates, request });
+            queue.waiting.push_back(Waiting { arrived: now, session, truncates, request });
             return true;
         }
         if caller.op == Op::MapWrite {
@@ -124,12 +124,12 @@ impl Core {
     }
 
     /// Gives the session a turn, because a truncation has invalidated a write that it will repeat.
-    pub(in crate::core::fs) fn write_is_lost(&mut self, ino: Ino, session: SessionId) {
+    pub(in crate::core::fs) fn give_writer_turn(&mut self, ino: Ino, session: SessionId) {
         self.fs.truncations.queues.0.entry(ino).or_default().give_turn(session, self.now.mono);
     }
 
     /// Ends the session's turn, because it commits in the file's current size epoch.
-    pub(in crate::core::fs) fn write_counts(&mut self, ino: Ino, session: SessionId) {
+    pub(in crate::core::fs) fn end_writer_turn(&mut self, ino: Ino, session: SessionId) {
         if let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) {
             queue.writers.remove(&session);
         }
@@ -155,16 +155,16 @@ impl Core {
     }
 
     /// Returns whether a truncation's first record is proposed and its last is not applied yet.
-    fn is_being_cut(&self, ino: Ino) -> bool {
+    fn is_being_truncated(&self, ino: Ino) -> bool {
         let queue = self.fs.truncations.queues.0.get(&ino);
         queue.is_some_and(|queue| self.state.applied < queue.intent || self.state.ns.intent(ino).is_some())
     }
 
     /// Serves the requests that waited for a finished truncation or turn, until one starts the next truncation.
-    pub(crate) fn serve_behind_cuts(&mut self) {
+    pub(crate) fn serve_truncation_queues(&mut self) {
         let inos: Vec<Ino> = self.fs.truncations.queues.0.keys().copied().collect();
         for ino in inos {
-            while !self.is_being_cut(ino) {
+            while !self.is_being_truncated(ino) {
                 let Entry::Occupied(mut queue) = self.fs.truncations.queues.0.entry(ino) else { break };
                 let Some(next) = queue.get_mut().next() else {
                     if queue.get().writers.is_empty() {
@@ -185,7 +185,7 @@ impl Core {
             if now.ms_since(queue.turn_began) >= TURN_MAX_MS {
                 queue.writers.clear();
             }
-            let count = queue.waiting.partition_point(|next| now.ms_since(next.came) >= WAIT_MAX_MS);
+            let count = queue.waiting.partition_point(|next| now.ms_since(next.arrived) >= WAIT_MAX_MS);
             overdue.extend(queue.waiting.drain(..count).map(|next| next.request.caller));
         }
         overdue.into_iter().for_each(|caller| self.fail(caller, Status::Recovering));

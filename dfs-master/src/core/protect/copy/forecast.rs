@@ -63,7 +63,7 @@ pub(super) struct Forecast {
 }
 
 /// Returns the limit and the usage in each of the [`UNITS`].
-fn figures(ns: &Namespace, subject: Subject) -> [(Option<u64>, u64); 2] {
+fn limits_and_usage(ns: &Namespace, subject: Subject) -> [(Option<u64>, u64); 2] {
     let (limit, used) = (ns.limit(subject), ns.used_by(subject));
     [(limit.bytes, used.bytes), (limit.inodes, used.inodes)]
 }
@@ -135,7 +135,7 @@ impl Forecast {
     pub(super) fn has_room(&self, ns: &Namespace, dir: Ino, size: Usage) -> bool {
         ns.quotas_above(dir).all(|subject| {
             let changes = self.changes.get(&subject).copied().unwrap_or_default();
-            let mut all = figures(ns, subject).into_iter().zip(changes).zip([size.bytes, size.inodes]);
+            let mut all = limits_and_usage(ns, subject).into_iter().zip(changes).zip([size.bytes, size.inodes]);
             all.all(|(((limit, used), change), more)| {
                 limit.is_none_or(|limit| change.result(used).saturating_add(more) <= limit)
             })
@@ -155,7 +155,7 @@ impl Forecast {
         }
         let mut removes_first = false;
         for (&subject, changes) in &self.changes {
-            for (at, (limit, used)) in figures(ns, subject).into_iter().enumerate() {
+            for (at, (limit, used)) in limits_and_usage(ns, subject).into_iter().enumerate() {
                 let change = changes[at];
                 let Some(limit) = limit.filter(|_| change.created > 0) else { continue };
                 let shared = others.iter().filter_map(|other| other.changes.get(&subject));
