@@ -1,5 +1,5 @@
-//! A cluster of real processes with a mount, for tests: `dfs dev` under a temporary directory, taken down
-//! when dropped. Each uses free ports and a directory of its own, so copies run side by side.
+//! A test cluster of real processes with a mount: `dfs dev` in a temporary directory, shut down on drop. Each cluster
+//! has its own ports and directory, so several can run in parallel.
 
 mod group;
 mod secure;
@@ -17,8 +17,8 @@ use tempfile::TempDir;
 
 pub use self::group::{MountProcess, is_healthy, names};
 
-/// A test's cluster lives no longer than this. A mount waits for its servers as long as it takes, so that what is
-/// wrong with them shows as a system call that never returns.
+/// The maximum lifetime of a test's cluster. A client waits for its servers indefinitely, so a server bug shows as a
+/// system call that never returns.
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// A running cluster.
@@ -26,8 +26,8 @@ const LIMIT: Duration = Duration::from_secs(300);
 pub struct Cluster {
     dir: TempDir,
     bin: PathBuf,
-    /// Dropped with the cluster: its watch ends.
-    _over: Sender<()>,
+    /// Dropping this ends the thread that enforces [`LIMIT`].
+    _alive: Sender<()>,
 }
 
 /// Returns the directory of the programs under test: `DFS_BIN`, or else that of a build of the current sources.
@@ -51,19 +51,20 @@ impl Cluster {
     /// Starts a cluster with a mount; `args` go to `dfs dev up`.
     #[must_use]
     pub fn up(args: &[&str]) -> Cluster {
-        // On a disk: tmpfs refuses what the chunk store asks of a filesystem.
+        // Use a real disk: tmpfs lacks features that the chunk store needs.
         let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let dir = TempDir::with_prefix_in("dfs-test.", base).expect("temporary directory");
-        let (over, watched) = channel();
-        let cluster = Cluster { dir, bin: binaries(), _over: over };
+        let (alive, watched) = channel();
+        let cluster = Cluster { dir, bin: binaries(), _alive: alive };
         let (dir, bin) = (cluster.dir.path().to_path_buf(), cluster.bin.clone());
         thread::spawn(move || {
             if watched.recv_timeout(LIMIT) == Err(RecvTimeoutError::Timeout) {
-                // Past what the harness keeps of a test until it ends: this one may not.
-                let said =
+                // Bypass the test harness's output capture, which prints only when a test ends. This one may never end.
+                let message =
                     format!("a test has not ended within {LIMIT:?}; its cluster goes down\n{}", logs(&dir));
-                drop(std::io::stderr().write_all(said.as_bytes()));
-                // A new process closes what this one has open on the mount, and may wait for it too.
+                drop(std::io::stderr().write_all(message.as_bytes()));
+                // Kill the client first: a new process closes its copies of this one's descriptors on the mount, and
+                // could block there too.
                 signal(&dir, "mount", Signal::KILL);
                 down(&bin, &dir);
             }
@@ -75,19 +76,19 @@ impl Cluster {
         cluster
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn mount(&self) -> PathBuf {
         self.dir.path().join("mnt")
     }
 
-    /// A path on the mount.
+    /// Returns a path on the mount.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.mount().join(name)
     }
 
-    /// A directory beside the mount, on a local disk.
+    /// Returns a path beside the mount, on a local disk.
     #[must_use]
     pub fn local(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -104,7 +105,7 @@ impl Cluster {
         command
     }
 
-    /// `dfs dev COMMAND --dir ... ARGS`; what it prints.
+    /// Runs `dfs dev COMMAND --dir ... ARGS`, and returns its output.
     ///
     /// # Panics
     /// When it fails.
@@ -115,18 +116,18 @@ impl Cluster {
         text(run.output().expect("dfs runs"), command)
     }
 
-    /// Lets a paused member go on, without a new process: that one would first close what this one has open on the mount,
-    /// and may wait for the member.
+    /// Resumes a paused member without starting a process. A new process would first close its copies of this one's
+    /// descriptors on the mount, and could wait for the paused member.
     pub fn resume(&self, member: &str) {
         signal(self.dir.path(), member, Signal::CONT);
     }
 
-    /// Kills or stops a member in microseconds: without a new process, and without waiting for what comes of it.
-    pub fn strike(&self, member: &str, with: Signal) {
+    /// Sends a signal to a member within microseconds. It starts no process, and does not wait for the effect.
+    pub fn send_signal(&self, member: &str, with: Signal) {
         signal(self.dir.path(), member, with);
     }
 
-    /// `dfs ARGS` with the cluster's master; what it prints.
+    /// Runs `dfs ARGS` against the cluster's master, and returns its output.
     ///
     /// # Panics
     /// When it fails.
@@ -135,10 +136,10 @@ impl Cluster {
         text(self.try_dfs(args), &args.join(" "))
     }
 
-    /// `dfs ARGS`, however it ends.
+    /// Runs `dfs ARGS`, which may fail.
     ///
     /// # Panics
-    /// When there is no such program.
+    /// When `dfs` cannot be run.
     #[must_use]
     pub fn try_dfs(&self, args: &[&str]) -> Output {
         let master = self.dev("addr", &[]);
@@ -146,7 +147,7 @@ impl Cluster {
         run.args(args).env("DFS_MASTER", master.trim()).output().expect("dfs runs")
     }
 
-    /// `dfs --json ARGS`, parsed.
+    /// Runs `dfs --json ARGS`, and parses its output.
     ///
     /// # Panics
     /// When it fails or prints no JSON.
@@ -157,15 +158,15 @@ impl Cluster {
         serde_json::from_str(&self.dfs(&all)).expect("JSON")
     }
 
-    /// Turns the trash off, for a test of what a deletion frees.
+    /// Turns the trash off, so that a deletion frees space.
     pub fn turn_trash_off(&self) {
         _ = self.dfs(&["trash", "set", &self.mount().display().to_string(), "--keep", "off"]);
     }
 
-    /// `dfs COMMAND --disk ... ARGS` with these servers' disks.
+    /// Runs `dfs COMMAND --disk ... ARGS` on these servers' disks.
     ///
     /// # Panics
-    /// When there is no `dfs` to run.
+    /// When `dfs` cannot be run.
     #[must_use]
     pub fn offline(&self, command: &[&str], servers: &[&str], args: &[&str]) -> Output {
         let mut run = self.command("dfs");
@@ -176,10 +177,10 @@ impl Cluster {
         run.args(args).output().expect("dfs runs")
     }
 
-    /// Where each chunk server listens, as the master knows it.
+    /// Returns each chunk server's address, as the master knows it.
     ///
     /// # Panics
-    /// When the master does not say it.
+    /// When the master does not report one.
     #[must_use]
     pub fn server_addrs(&self) -> Vec<String> {
         let list = self.json(&["server", "list"]);
@@ -188,12 +189,12 @@ impl Cluster {
         servers.iter().map(|server| addr(server).unwrap_or_else(|| panic!("{server}"))).collect()
     }
 
-    /// `dfs` with this command that asks these servers, of which some may not answer.
+    /// Runs `dfs COMMAND --server ... ARGS` against these servers, which need not all respond.
     ///
     /// # Panics
-    /// When it can't be run.
+    /// When `dfs` cannot be run.
     #[must_use]
-    pub fn ask_servers(&self, command: &[&str], addrs: &[String], args: &[&str]) -> Output {
+    pub fn query_servers(&self, command: &[&str], addrs: &[String], args: &[&str]) -> Output {
         let mut run = self.command("dfs");
         run.args(command);
         for addr in addrs {
@@ -202,13 +203,13 @@ impl Cluster {
         run.args(args).output().expect("dfs runs")
     }
 
-    /// The master's directory.
+    /// Returns the master's data directory.
     #[must_use]
     pub fn master_dir(&self) -> PathBuf {
         self.local("cluster/master")
     }
 
-    /// Mounts it once more.
+    /// Mounts the cluster again, with another client.
     ///
     /// # Panics
     /// When that fails.
@@ -217,7 +218,7 @@ impl Cluster {
         self.mount_again_with("defaults")
     }
 
-    /// Mounts it once more with these options. Without `credential=FILE`, it shares the first mount's credential.
+    /// Mounts the cluster again with these options. Without `credential=FILE`, it shares the first mount's credential.
     ///
     /// # Panics
     /// When that fails.
@@ -237,7 +238,7 @@ impl Cluster {
         SecondMount(second)
     }
 
-    /// The names of the servers that hold the first chunk of the file, the primary first.
+    /// Returns the names of the servers that hold the file's first chunk, the primary first.
     ///
     /// # Panics
     /// When the file has no chunk.
@@ -248,7 +249,7 @@ impl Cluster {
         members.iter().map(|m| m["name"].as_str().unwrap_or("?").to_owned()).collect()
     }
 
-    /// Polls `dfs status` until `ready` holds; a minute is the bound for anything that repairs itself.
+    /// Polls `dfs status` until `ready` holds. Any automatic repair must finish within the limit of a minute.
     ///
     /// # Panics
     /// When it does not hold in time.
@@ -262,7 +263,7 @@ impl Cluster {
         panic!("not within a minute: {what}; {}", self.json(&["status"]));
     }
 
-    /// The last lines of every process's log, for a failing test's message.
+    /// Returns the last lines of every process's log, for a failing test's message.
     #[must_use]
     pub fn logs(&self) -> String {
         logs(self.dir.path())
@@ -304,7 +305,7 @@ fn down(bin: &Path, dir: &Path) {
     }
 }
 
-/// A mount beside the cluster's own, unmounted when dropped.
+/// An additional mount, which is unmounted on drop.
 #[derive(Debug)]
 pub struct SecondMount(pub PathBuf);
 
@@ -317,16 +318,16 @@ impl Drop for SecondMount {
     }
 }
 
-/// The one line that a command that failed has to say.
+/// Returns the one-line error message of a failed command.
 ///
 /// # Panics
-/// When it did not fail, or said more or less.
+/// When the command succeeded, or did not print exactly one line.
 #[must_use]
 pub fn refusal(output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "{output:?}");
-    assert_eq!(said.lines().count(), 1, "{said}");
-    said
+    assert_eq!(message.lines().count(), 1, "{message}");
+    message
 }
 
 fn text(output: Output, what: &str) -> String {
@@ -340,7 +341,7 @@ fn text(output: Output, what: &str) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// Runs a shell command in a directory; fails the test when it does.
+/// Runs a shell script in a directory, and returns its output.
 ///
 /// # Panics
 /// When the command fails.

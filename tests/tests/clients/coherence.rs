@@ -1,6 +1,6 @@
-//! Two mounts of one cluster: what one has changed is what the other sees from then on, whatever it had looked at before.
-//! The pairs are made of two lists: each change is looked at in each way, from either mount, and compared with the same on a
-//! local directory.
+//! Cache coherence between two clients: a change by one is visible to the other at once, whatever that one has cached.
+//!
+//! Each change is combined with each probe, in both directions, and compared with the result in a local directory.
 
 #![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
@@ -20,23 +20,23 @@ use rustix::fs::{
     utimensat,
 };
 
-/// Something to look at in a directory, time and again, as it is each time.
-type Look = Box<dyn FnMut() -> String>;
-/// Begins to look at something in a directory.
-type Watch = fn(&Path) -> Look;
+/// Observes the current state of something in a directory. It can be called repeatedly.
+type Probe = Box<dyn FnMut() -> String>;
+/// Creates a probe for a directory.
+type NewProbe = fn(&Path) -> Probe;
 /// Changes something in a directory.
-type Touch = fn(&Path);
-/// Changes a file, which stays open.
-type Hold = fn(&Path) -> File;
-/// A change, and the file if it stays open.
+type ClosedChange = fn(&Path);
+/// Changes a file and returns it, still open.
+type OpenChange = fn(&Path) -> File;
+/// Makes a change, and returns the file if it stays open.
 type Change = Box<dyn Fn(&Path) -> Option<File>>;
 
 fn error(error: &io::Error) -> String {
     format!("errno {}", error.raw_os_error().unwrap_or(0))
 }
 
-/// What stat(2) says that is the same on every filesystem.
-fn said(meta: io::Result<fs::Metadata>) -> String {
+/// Formats the fields of stat(2) that are the same on every filesystem.
+fn describe_stat(meta: io::Result<fs::Metadata>) -> String {
     let meta = match meta {
         Ok(meta) => meta,
         Err(failed) => return error(&failed),
@@ -63,19 +63,20 @@ fn names(dir: &Path) -> String {
     names.join(" ")
 }
 
-/// Names with their attributes, from the mount: its kernel lists by itself only while few files are opened.
-fn long_listing(dir: &Path, said: fn(io::Result<fs::Metadata>) -> String) -> String {
+/// Lists names with their attributes. It first opens a file many times, so that the listing comes from the client: the
+/// kernel serves listings from its own cache only while few files are opened.
+fn long_listing(dir: &Path, describe_stat: fn(io::Result<fs::Metadata>) -> String) -> String {
     let opened = dir.with_extension("opened");
     for _ in 0..40 {
         File::options().create(true).append(true).open(&opened).unwrap();
     }
-    let line = |entry: fs::DirEntry| format!("{:?} {}", entry.file_name(), said(entry.metadata()));
+    let line = |entry: fs::DirEntry| format!("{:?} {}", entry.file_name(), describe_stat(entry.metadata()));
     let mut lines: Vec<String> = fs::read_dir(dir).unwrap().map(|entry| line(entry.unwrap())).collect();
     lines.sort();
     lines.join(", ")
 }
 
-/// Bytes as runs of equal ones.
+/// Formats bytes as runs of equal values.
 fn bytes(read: io::Result<Vec<u8>>) -> String {
     match read {
         Ok(bytes) => {
@@ -86,7 +87,7 @@ fn bytes(read: io::Result<Vec<u8>>) -> String {
     }
 }
 
-/// Opening a pipe would wait for a writer.
+/// Reads a file, unless it is a pipe, whose open would wait for a writer.
 fn read(path: &Path) -> String {
     match fs::metadata(path) {
         Ok(meta) if meta.file_type().is_fifo() => "a pipe".to_owned(),
@@ -102,28 +103,28 @@ fn attribute(path: &Path) -> String {
     }
 }
 
-/// Ways to look. An open file is opened once, before the change.
-const LOOKS: &[(&str, Watch)] = &[
-    ("stat f", |dir| looking(dir, "f", |path| said(fs::symlink_metadata(path)))),
-    ("stat g", |dir| looking(dir, "g", |path| said(fs::symlink_metadata(path)))),
-    ("stat the other link of f", |dir| looking(dir, "h", |path| said(fs::symlink_metadata(path)))),
-    ("stat d", |dir| looking(dir, "d", |path| said(fs::symlink_metadata(path)))),
-    ("stat d/x", |dir| looking(dir, "d/x", |path| said(fs::symlink_metadata(path)))),
-    ("stat new", |dir| looking(dir, "new", |path| said(fs::symlink_metadata(path)))),
-    ("stat through the symlink", |dir| looking(dir, "l", |path| said(fs::metadata(path)))),
-    ("list the directory", |dir| looking(dir, "", names)),
-    ("list with attributes", |dir| looking(dir, "", |dir| long_listing(dir, said))),
-    ("list d", |dir| looking(dir, "d", names)),
-    ("read f", |dir| looking(dir, "f", read)),
-    ("read g", |dir| looking(dir, "g", read)),
-    ("read new", |dir| looking(dir, "new", read)),
-    ("an attribute of f", |dir| looking(dir, "f", attribute)),
+/// The probes. Those of an open file open it once, before the change.
+const PROBES: &[(&str, NewProbe)] = &[
+    ("stat f", |dir| path_probe(dir, "f", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat g", |dir| path_probe(dir, "g", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat the other link of f", |dir| path_probe(dir, "h", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat d", |dir| path_probe(dir, "d", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat d/x", |dir| path_probe(dir, "d/x", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat new", |dir| path_probe(dir, "new", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat through the symlink", |dir| path_probe(dir, "l", |path| describe_stat(fs::metadata(path)))),
+    ("list the directory", |dir| path_probe(dir, "", names)),
+    ("list with attributes", |dir| path_probe(dir, "", |dir| long_listing(dir, describe_stat))),
+    ("list d", |dir| path_probe(dir, "d", names)),
+    ("read f", |dir| path_probe(dir, "f", read)),
+    ("read g", |dir| path_probe(dir, "g", read)),
+    ("read new", |dir| path_probe(dir, "new", read)),
+    ("an attribute of f", |dir| path_probe(dir, "f", attribute)),
     ("the symlink's target", |dir| {
-        looking(dir, "l", |path| fs::read_link(path).map_or_else(|e| error(&e), |to| format!("{to:?}")))
+        path_probe(dir, "l", |path| fs::read_link(path).map_or_else(|e| error(&e), |to| format!("{to:?}")))
     }),
     ("fstat the open f", |dir| {
         let file = File::open(dir.join("f")).unwrap();
-        Box::new(move || said(file.metadata()))
+        Box::new(move || describe_stat(file.metadata()))
     }),
     ("read the open f", |dir| {
         let file = File::open(dir.join("f")).unwrap();
@@ -134,9 +135,9 @@ const LOOKS: &[(&str, Watch)] = &[
     }),
 ];
 
-fn looking(dir: &Path, name: &str, look: fn(&Path) -> String) -> Look {
+fn path_probe(dir: &Path, name: &str, probe: fn(&Path) -> String) -> Probe {
     let path = dir.join(name);
-    Box::new(move || look(&path))
+    Box::new(move || probe(&path))
 }
 
 fn write_at(path: &Path, at: u64, len: usize) {
@@ -152,8 +153,8 @@ fn fallocate(path: &Path, mode: FallocateFlags, at: u64, len: u64) {
     rustix::fs::fallocate(file, mode, at, len).unwrap();
 }
 
-/// Ways to change something.
-const CHANGES: &[(&str, Touch)] = &[
+/// Changes that leave no file open.
+const CHANGES: &[(&str, ClosedChange)] = &[
     ("make a file", |dir| drop(File::create_new(dir.join("new")).unwrap())),
     ("write a new file", |dir| fs::write(dir.join("new"), [5; 9000]).unwrap()),
     ("make a directory", |dir| fs::create_dir(dir.join("new")).unwrap()),
@@ -198,8 +199,8 @@ const CHANGES: &[(&str, Touch)] = &[
     ("remove an attribute", |dir| rustix::fs::removexattr(dir.join("f"), c"user.a").unwrap()),
 ];
 
-/// Ways to change a file that stays open until all was looked at.
-const UNCLOSED: &[(&str, Hold)] = &[
+/// Changes whose file stays open until the probe has run.
+const UNCLOSED: &[(&str, OpenChange)] = &[
     ("make and write, unclosed", |dir| {
         let mut file = File::create_new(dir.join("new")).unwrap();
         file.write_all(&[5; 9000]).unwrap();
@@ -238,7 +239,7 @@ fn all_changes() -> impl Iterator<Item = (&'static str, Change)> {
     closed.chain(unclosed)
 }
 
-fn lay_out(dir: &Path) {
+fn create_tree(dir: &Path) {
     fs::create_dir(dir).unwrap();
     fs::write(dir.join("f"), [1; 5000]).unwrap();
     rustix::fs::setxattr(dir.join("f"), c"user.a", b"one", XattrFlags::empty()).unwrap();
@@ -249,18 +250,18 @@ fn lay_out(dir: &Path) {
     fs::write(dir.join("d/x"), "x").unwrap();
 }
 
-/// What is seen before and after the change: `changes` and `looks` are the same directory.
-fn pair(changes: &Path, looks: &Path, look: Watch, change: &dyn Fn(&Path) -> Option<File>) -> [String; 3] {
-    lay_out(changes);
-    let mut look = look(looks);
-    let before = [look(), look()];
-    let _unclosed = change(changes);
+/// Returns the results of two probes before the change and one after it. Both paths name the same directory.
+fn pair(changed: &Path, probed: &Path, probe: NewProbe, change: &dyn Fn(&Path) -> Option<File>) -> [String; 3] {
+    create_tree(changed);
+    let mut probe = probe(probed);
+    let before = [probe(), probe()];
+    let _unclosed = change(changed);
     let [first, again] = before;
-    [first, again, look()]
+    [first, again, probe()]
 }
 
 #[test]
-fn whatever_one_mount_changes_the_other_sees_at_once_in_every_way() {
+fn every_change_is_visible_to_every_probe_on_another_client() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let (one, two) = (cluster.mount(), second.0.clone());
@@ -269,34 +270,35 @@ fn whatever_one_mount_changes_the_other_sees_at_once_in_every_way() {
     let mut wrong = Vec::new();
     let mut pairs = 0;
     for (change_name, change) in all_changes() {
-        for (look_name, look) in LOOKS {
+        for (probe_name, probe) in PROBES {
             let name = format!("{pairs}");
-            let expected = pair(&local.join(&name), &local.join(&name), *look, &change);
+            let expected = pair(&local.join(&name), &local.join(&name), *probe, &change);
             for (turn, (by, at)) in [(&one, &two), (&two, &one)].into_iter().enumerate() {
                 let name = format!("{pairs}.{turn}");
-                let seen = pair(&by.join(&name), &at.join(&name), *look, &change);
+                let seen = pair(&by.join(&name), &at.join(&name), *probe, &change);
                 if seen != expected {
-                    wrong.push(format!("{change_name}, {look_name}: {seen:?}, and locally {expected:?}"));
+                    wrong.push(format!("{change_name}, {probe_name}: {seen:?}, and locally {expected:?}"));
                 }
             }
             pairs += 1;
         }
     }
     let changes = CHANGES.len() + UNCLOSED.len();
-    println!("{changes} changes, {} ways to look, {pairs} pairs from either mount", LOOKS.len());
+    println!("{changes} changes, {} probes, {pairs} pairs from either mount", PROBES.len());
     assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), 2 * pairs, wrong.join("\n"));
 }
 
-/// Nobody calls a mount back for what it does itself. What it has just made it believes for a moment only: so another makes it.
+/// A client gets no invalidation for its own changes. It caches the files that it has just created only briefly, so the
+/// second client creates them.
 #[test]
-fn a_listing_that_a_mount_keeps_shows_what_it_has_changed_itself() {
+fn cached_listing_shows_the_clients_own_changes() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    // All before the first: nothing is promised of files until the master has heard that they are closed.
-    (0..all_changes().count()).for_each(|n| lay_out(&second.0.join(n.to_string())));
+    // Create all trees first: the master grants no lease on a file until it has learned of its close.
+    (0..all_changes().count()).for_each(|n| create_tree(&second.0.join(n.to_string())));
     let with_times = |meta: io::Result<fs::Metadata>| {
         let times = meta.as_ref().map(|meta| (meta.mtime_nsec(), meta.ctime_nsec())).unwrap();
-        format!("{} {times:?}", said(meta))
+        format!("{} {times:?}", describe_stat(meta))
     };
     for (n, (name, change)) in all_changes().enumerate() {
         let list = |top: &Path| long_listing(&top.join(n.to_string()), with_times);
@@ -306,22 +308,22 @@ fn a_listing_that_a_mount_keeps_shows_what_it_has_changed_itself() {
     }
 }
 
-/// Both mounts make and remove names in one directory all the time, so that its lock is held on both by operations that wait
-/// for each other's kernel.
+/// Both clients keep creating and removing names in one directory. In each kernel, the directory's lock is therefore
+/// held by operations that wait for the other kernel.
 #[test]
-fn a_directory_that_both_mounts_fill_at_once_shows_each_change_at_once() {
+fn contended_directory_shows_each_change_at_once() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let (one, two) = (cluster.path("shared"), second.0.join("shared"));
     fs::create_dir(&one).unwrap();
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
-        for (dir, who) in [(&one, "a"), (&two, "b"), (&one, "c"), (&two, "d")] {
+        for (dir, writer_id) in [(&one, "a"), (&two, "b"), (&one, "c"), (&two, "d")] {
             let over = &over;
             scope.spawn(move || {
-                let path = dir.join(who);
+                let path = dir.join(writer_id);
                 while !over.load(Ordering::Relaxed) {
-                    fs::write(&path, who).unwrap();
+                    fs::write(&path, writer_id).unwrap();
                     fs::remove_file(&path).unwrap();
                 }
             });
@@ -348,13 +350,13 @@ fn a_directory_that_both_mounts_fill_at_once_shows_each_change_at_once() {
     });
 }
 
-/// The kernel keeps what it has read of a directory, and goes by the directory's time of change when it reads that again: here
-/// that is set back each time.
+/// The kernel caches a directory's entries, and validates them by its mtime on the next read. The test resets the mtime
+/// after each change.
 #[test]
-fn a_directory_that_was_just_listed_shows_what_another_mount_has_done_since() {
+fn cached_listing_shows_remote_changes_despite_an_unchanged_mtime() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    // Beside a descriptor that stays open, others do not use what the kernel keeps.
+    // The two cases are separate: while one descriptor stays open, others do not use the kernel's cache.
     for (dir, rewinds) in [("opened", false), ("rewound", true)] {
         let (by, at) = (cluster.path(dir), second.0.join(dir));
         fs::create_dir(&by).unwrap();
@@ -386,7 +388,7 @@ fn a_directory_that_was_just_listed_shows_what_another_mount_has_done_since() {
     }
 }
 
-/// A directory that is read a page of memory at a time.
+/// Reads a directory one page at a time.
 struct Reader {
     dir: File,
     names: Vec<String>,
@@ -397,7 +399,7 @@ impl Reader {
         Reader { dir: File::open(dir).unwrap(), names: Vec::new() }
     }
 
-    /// One getdents(2). False at the end.
+    /// Calls getdents(2) once. Returns false at the end.
     fn step(&mut self) -> bool {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut entries = RawDir::new(&self.dir, &mut buffer);
@@ -411,7 +413,7 @@ impl Reader {
         false
     }
 
-    /// All names, in the order in which they came.
+    /// Reads to the end, and returns all names in the order of their arrival.
     fn finish(mut self) -> Vec<String> {
         while self.step() {}
         self.names
@@ -425,20 +427,20 @@ fn fill(dir: &Path, files: usize) {
     }
 }
 
-/// The kernel keeps one list of a directory, to which any reader adds who goes on where it ends.
+/// The kernel caches one listing per directory. Any reader that continues at the end of that listing extends it.
 #[test]
-fn a_listing_from_before_a_change_hides_it_from_no_later_one() {
+fn older_listing_does_not_hide_a_change_from_later_listings() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let (by, at) = (cluster.path("dir"), second.0.join("dir"));
     fill(&by, 200);
     for n in 0..20 {
         let name = format!("new{n}");
-        // So that the kernel has no list that stands.
+        // Invalidate the kernel's cached listing.
         fs::write(by.join(format!("other{n}")), "").unwrap();
         let mut earlier = Reader::open(&at);
         earlier.step();
-        // It begins a list anew only after it had a whole one.
+        // The kernel restarts its cached listing only after it had a complete one.
         Reader::open(&at).finish();
         fs::write(by.join(&name), "").unwrap();
         let mut later = Reader::open(&at);
@@ -449,24 +451,24 @@ fn a_listing_from_before_a_change_hides_it_from_no_later_one() {
     }
 }
 
-/// Entries that were fetched before their reader gets to them are shown although other names have changed since.
+/// Prefetched entries are returned even if other names have changed since the prefetch.
 #[test]
-fn what_another_mount_changes_ahead_of_a_listing_is_seen_by_name() {
+fn lookups_see_remote_changes_to_prefetched_entries() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let (by, at) = (cluster.path("dir"), second.0.join("dir"));
     fill(&by, 600);
-    // Among what the kernel is being given, and behind that.
-    for place in [100, 400, 110, 410] {
+    // The positions are both within and beyond the batch that the kernel is receiving.
+    for position in [100, 400, 110, 410] {
         let before = Reader::open(&by).finish();
-        let (moved, replaced, linked) = (&before[place], &before[place + 1], &before[place + 2]);
-        fs::hard_link(by.join(linked), cluster.path(&format!("link{place}"))).unwrap();
+        let (moved, replaced, linked) = (&before[position], &before[position + 1], &before[position + 2]);
+        fs::hard_link(by.join(linked), cluster.path(&format!("link{position}"))).unwrap();
         let mut reader = Reader::open(&at);
         reader.step();
         fs::rename(by.join(moved), by.join(replaced)).unwrap();
         fs::remove_file(by.join(linked)).unwrap();
-        // Its attributes are believed again, which says nothing of that name.
-        fs::metadata(second.0.join(format!("link{place}"))).unwrap();
+        // This renews the lease on the inode's attributes, which must not revalidate the removed name.
+        fs::metadata(second.0.join(format!("link{position}"))).unwrap();
         let listed = reader.finish();
         for name in &before {
             let ino = |dir: &Path| fs::metadata(dir.join(name)).map(|meta| meta.ino()).ok();
@@ -478,39 +480,39 @@ fn what_another_mount_changes_ahead_of_a_listing_is_seen_by_name() {
 }
 
 #[test]
-fn what_both_mounts_append_to_one_file_is_all_there() {
+fn concurrent_appends_from_two_clients_lose_nothing() {
     const LINES: usize = 300;
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let paths = [cluster.path("log"), second.0.join("log")];
     File::create_new(&paths[0]).unwrap();
     thread::scope(|scope| {
-        for who in 0..4 {
-            let path = &paths[who % 2];
+        for writer_id in 0..4 {
+            let path = &paths[writer_id % 2];
             scope.spawn(move || {
                 let mut log = OpenOptions::new().append(true).open(path).unwrap();
                 for line in 0..LINES {
-                    log.write_all(format!("{who} {line}\n").as_bytes()).unwrap();
+                    log.write_all(format!("{writer_id} {line}\n").as_bytes()).unwrap();
                 }
             });
         }
     });
     let text = fs::read_to_string(&paths[0]).unwrap();
-    for who in 0..4 {
-        let prefix = format!("{who} ");
+    for writer_id in 0..4 {
+        let prefix = format!("{writer_id} ");
         let lines: Vec<usize> =
             text.lines().filter_map(|line| line.strip_prefix(&prefix)).map(|n| n.parse().unwrap()).collect();
-        assert!(lines.iter().copied().eq(0..LINES), "{who}: {} of {LINES} lines", lines.len());
+        assert!(lines.iter().copied().eq(0..LINES), "{writer_id}: {} of {LINES} lines", lines.len());
     }
     assert_eq!(text.lines().count(), 4 * LINES);
 }
 
-/// The kernel throws away the attributes that it asks for before a read if something else touches the file meanwhile.
+/// The kernel discards the attributes that it requests before a read if another call touches the file meanwhile.
 #[test]
-fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on_beside_it() {
+fn descriptor_opened_before_sharing_reads_new_data_despite_concurrent_calls() {
     const ROUNDS: u64 = 200;
-    type Beside = fn(&Path, &File);
-    let besides: [(&str, Beside); 4] = [
+    type ConcurrentCall = fn(&Path, &File);
+    let concurrent_calls: [(&str, ConcurrentCall); 4] = [
         ("stat", |_, file| assert!(file.metadata().unwrap().is_file())),
         ("write", |_, file| file.write_all_at(b"x", 0).unwrap()),
         ("open", |path, _| drop(File::open(path).unwrap())),
@@ -520,7 +522,7 @@ fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on
     let second = cluster.mount_again();
     let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut stale = Vec::new();
-    for (name, beside) in besides {
+    for (name, concurrent_call) in concurrent_calls {
         let path = cluster.path(name);
         fs::write(&path, [0; 8192]).unwrap();
         let (reader, writer) = (open(&path), open(&second.0.join(name)));
@@ -536,11 +538,11 @@ fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on
         thread::scope(|scope| {
             let rounds = scope.spawn(|| {
                 let over = (1..=ROUNDS).filter(|round| misses(4096, *round)).count();
-                let behind = (1..=ROUNDS).filter(|round| misses(8192 + 8 * round, *round)).count();
-                (over, behind)
+                let beyond = (1..=ROUNDS).filter(|round| misses(8192 + 8 * round, *round)).count();
+                (over, beyond)
             });
             while !rounds.is_finished() {
-                beside(&path, &reader);
+                concurrent_call(&path, &reader);
             }
             stale.push((name, rounds.join().unwrap()));
         });
@@ -548,6 +550,6 @@ fn a_descriptor_from_before_a_file_was_shared_reads_what_is_new_whatever_goes_on
     }
     assert!(
         stale.iter().all(|(_, missed)| *missed == (0, 0)),
-        "of {ROUNDS} over and behind the end: {stale:?}"
+        "of {ROUNDS} overwrites and appends: {stale:?}"
     );
 }

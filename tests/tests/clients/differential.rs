@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use dfs_tests::cluster::binaries;
 use dfs_tests::real::differential::{Options, Report, Workload, run};
 
-fn is_as_a_local_directory(options: Options) -> Report {
+fn assert_matches_local(options: Options) -> Report {
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
     let report = run(&Options { dir, bin: binaries(), ..options }).unwrap();
     assert!(report.difference.is_none(), "{}", report.difference.unwrap());
@@ -21,34 +21,34 @@ fn options(mounts: u16, steps: u64) -> Options {
     Options { seed: 1, steps, mounts, workload: Workload::Names, defaults: false, faults: false, dir, bin }
 }
 
-/// Step 10,303 looks at a file whose mode waits for its close.
+/// Step 10,303 inspects a file whose mode change is deferred until its close.
 #[test]
-fn names_and_files_on_three_mounts() {
-    is_as_a_local_directory(options(3, 11_000));
+fn namespace_matches_a_local_directory_on_three_mounts() {
+    assert_matches_local(options(3, 11_000));
 }
 
 /// Step 14,210 renames onto a directory that the other mount has moved, with a file open in it.
 #[test]
-fn names_and_files_on_two_mounts() {
-    is_as_a_local_directory(options(2, 15_000));
+fn namespace_matches_a_local_directory_on_two_mounts() {
+    assert_matches_local(options(2, 15_000));
 }
 
 /// Seed 2 has chunks of 2 MiB, and seed 3 of 256 KiB.
 #[test]
-fn bytes_of_files_on_two_mounts() {
+fn bytes_of_files_on_two_mounts_match_a_local_directory() {
     for seed in [2, 3] {
-        is_as_a_local_directory(Options { seed, workload: Workload::Files, ..options(2, 2000) });
+        assert_matches_local(Options { seed, workload: Workload::Files, ..options(2, 2000) });
     }
 }
 
 #[test]
-fn while_daemons_and_mounts_are_killed_and_paused() {
-    is_as_a_local_directory(Options { faults: true, ..options(3, 2000) });
+fn namespace_matches_a_local_directory_with_kills_and_pauses() {
+    assert_matches_local(Options { faults: true, ..options(3, 2000) });
 }
 
 fn data_matches_ext4(options: Options) {
     let kills = options.faults;
-    let report = is_as_a_local_directory(Options { workload: Workload::Data, ..options });
+    let report = assert_matches_local(Options { workload: Workload::Data, ..options });
     assert!(report.exclusive_bytes.min(report.shared_bytes) > 8 << 20, "too little was written: {report}");
     // The rotation of kills reaches every kind of process within four turns.
     assert_eq!(report.faults >= 4, kills, "{report}");

@@ -1,4 +1,4 @@
-//! Locks of files between mounts of one cluster: fcntl(2), flock(2), waits, signals, deaths, a master that restarts.
+//! File locks between clients: fcntl(2), flock(2), waits, signals, killed processes and a master restart.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "what is measured is the machine's own time")]
@@ -24,12 +24,12 @@ fn open(path: &Path) -> File {
     File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
 }
 
-/// fcntl(2) on bytes `start..start + len`, 0 for all that is behind.
+/// Calls fcntl(2) on bytes `start..start + len`. A `len` of 0 extends to the end of the file.
 fn fcntl(file: &File, command: i32, kind: i32, (start, len): (i64, i64)) -> io::Result<libc::flock> {
     let kind = i16::try_from(kind).unwrap();
     let whence = i16::try_from(libc::SEEK_SET).unwrap();
     let mut lock = libc::flock { l_type: kind, l_whence: whence, l_start: start, l_len: len, l_pid: 0 };
-    // SAFETY: the descriptor is open, and the structure is one for these commands.
+    // SAFETY: the descriptor is open, and all lock commands take this structure.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
     if result == 0 { Ok(lock) } else { Err(io::Error::last_os_error()) }
 }
@@ -48,8 +48,8 @@ fn flock(file: &File, how: i32) -> Result<(), i32> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error().raw_os_error().unwrap()) }
 }
 
-/// Asks until it is so: a close by the last descriptor is not waited for by its program.
-fn soon(what: &str, ready: impl Fn() -> bool) {
+/// Polls until `ready` holds. A process does not wait for the release that follows its last close.
+fn eventually(what: &str, ready: impl Fn() -> bool) {
     let began = Instant::now();
     while !ready() {
         assert!(began.elapsed() < Duration::from_secs(10), "not within 10 s: {what}");
@@ -58,7 +58,7 @@ fn soon(what: &str, ready: impl Fn() -> bool) {
 }
 
 #[test]
-fn ranges_are_locked_for_both_mounts() {
+fn ranges_are_locked_across_clients() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let (one, two) = (open(&cluster.path("f")), open(&mounted.0.join("f")));
@@ -69,7 +69,7 @@ fn ranges_are_locked_for_both_mounts() {
     assert_eq!((i32::from(seen.l_type), seen.l_start, seen.l_len), (WRITE, 0, 100));
     let seen = fcntl(&one, libc::F_GETLK, READ, (50, 0)).unwrap();
     assert_eq!((i32::from(seen.l_type), seen.l_start, seen.l_len), (WRITE, 100, 0));
-    // A hole in the middle of it, and a weaker part.
+    // Unlock the middle of the range, and downgrade another part.
     assert_eq!(set(&one, NONE, (10, 10)), Ok(()));
     assert_eq!(set(&one, READ, (50, 50)), Ok(()));
     assert_eq!(set(&two, WRITE, (10, 10)), Ok(()));
@@ -77,13 +77,13 @@ fn ranges_are_locked_for_both_mounts() {
     assert_eq!(set(&one, WRITE, (50, 1)), Err(libc::EAGAIN));
     let free = fcntl(&one, libc::F_GETLK, WRITE, (20, 30)).unwrap();
     assert_eq!(i32::from(free.l_type), NONE);
-    // The close of any descriptor ends what its process has locked.
+    // Closing any descriptor of a file releases the process's locks on it.
     drop(open(&mounted.0.join("f")));
     assert_eq!(set(&one, WRITE, (0, 0)), Ok(()));
 }
 
 #[test]
-fn whole_files_are_locked_for_both_mounts() {
+fn whole_files_are_locked_across_clients() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let (one, two) = (open(&cluster.path("f")), File::open(mounted.0.join("f")).unwrap());
@@ -93,53 +93,53 @@ fn whole_files_are_locked_for_both_mounts() {
     assert_eq!(flock(&two, libc::LOCK_UN), Ok(()));
     assert_eq!(flock(&one, libc::LOCK_EX | libc::LOCK_NB), Ok(()));
     assert_eq!(flock(&two, libc::LOCK_SH | libc::LOCK_NB), Err(libc::EWOULDBLOCK));
-    // Within a mount it is the open file that has it, and a copy of its descriptor has it as well.
+    // The lock belongs to the open file description, so duplicated descriptors share it.
     let again = open(&cluster.path("f"));
     assert_eq!(flock(&again, libc::LOCK_EX | libc::LOCK_NB), Err(libc::EWOULDBLOCK));
     let copy = one.try_clone().unwrap();
     drop(one);
     assert_eq!(flock(&two, libc::LOCK_EX | libc::LOCK_NB), Err(libc::EWOULDBLOCK));
     drop(copy);
-    soon("the last close ends it", || flock(&two, libc::LOCK_EX | libc::LOCK_NB) == Ok(()));
+    eventually("release at the last close", || flock(&two, libc::LOCK_EX | libc::LOCK_NB) == Ok(()));
 }
 
-/// What became of a wait, and when.
-type Waited = (Result<(), i32>, Instant);
+/// The result of a lock wait, and the time at which it ended.
+type WaitResult = (Result<(), i32>, Instant);
 
-/// A thread that waits for a lock and says when it has it, or what came instead.
-fn waiter(file: File, kind: i32) -> (thread::JoinHandle<File>, mpsc::Receiver<Waited>) {
-    let (tell, told) = mpsc::channel();
+/// Spawns a thread that waits for a lock and sends the result.
+fn waiter(file: File, kind: i32) -> (thread::JoinHandle<File>, mpsc::Receiver<WaitResult>) {
+    let (sender, results) = mpsc::channel();
     let thread = thread::spawn(move || {
         let result = wait(&file, kind, (0, 0));
-        tell.send((result, Instant::now())).unwrap();
+        sender.send((result, Instant::now())).unwrap();
         file
     });
-    (thread, told)
+    (thread, results)
 }
 
-/// The cluster's mounts have so many locks and waits, together.
+/// Returns the number of locks, held or awaited, of each session.
 fn locks_of(cluster: &Cluster) -> Vec<u64> {
     let sessions = cluster.json(&["session", "list"]);
     sessions["sessions"].as_array().unwrap().iter().map(|s| s["locks"].as_u64().unwrap()).collect()
 }
 
 #[test]
-fn who_waits_goes_on_when_it_is_free() {
+fn waiter_gets_the_lock_promptly_after_its_release() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let one = open(&cluster.path("f"));
     let mut slowest = Duration::ZERO;
     for _ in 0..20 {
         assert_eq!(set(&one, WRITE, (0, 0)), Ok(()));
-        let (thread, told) = waiter(open(&mounted.0.join("f")), WRITE);
-        soon("two locks", || locks_of(&cluster).iter().sum::<u64>() == 2);
+        let (thread, results) = waiter(open(&mounted.0.join("f")), WRITE);
+        eventually("two locks", || locks_of(&cluster).iter().sum::<u64>() == 2);
         let freed = Instant::now();
         assert_eq!(set(&one, NONE, (0, 0)), Ok(()));
-        let (result, at) = told.recv_timeout(Duration::from_secs(10)).unwrap();
+        let (result, at) = results.recv_timeout(Duration::from_secs(10)).unwrap();
         assert_eq!(result, Ok(()));
         slowest = slowest.max(at - freed);
         drop(thread.join().unwrap());
-        soon("no lock", || locks_of(&cluster).iter().sum::<u64>() == 0);
+        eventually("no lock", || locks_of(&cluster).iter().sum::<u64>() == 0);
     }
     println!("woken within {} us", slowest.as_micros());
     assert!(slowest < Duration::from_millis(500), "{slowest:?}");
@@ -148,10 +148,10 @@ fn who_waits_goes_on_when_it_is_free() {
 extern "C" fn nothing(_signal: i32) {}
 
 #[test]
-fn a_signal_ends_a_wait() {
+fn signal_interrupts_a_lock_wait() {
     let action = libc::sigaction {
         sa_sigaction: nothing as *const () as usize,
-        // SAFETY: a set of no signals is all zeros.
+        // SAFETY: an empty signal set is all zeros.
         sa_mask: unsafe { std::mem::zeroed() },
         sa_flags: 0,
         sa_restorer: None,
@@ -162,36 +162,36 @@ fn a_signal_ends_a_wait() {
     let mounted = cluster.mount_again();
     let one = open(&cluster.path("f"));
     assert_eq!(set(&one, WRITE, (0, 0)), Ok(()));
-    let (thread, told) = waiter(open(&mounted.0.join("f")), READ);
-    soon("it waits", || locks_of(&cluster).iter().sum::<u64>() == 2);
+    let (thread, results) = waiter(open(&mounted.0.join("f")), READ);
+    eventually("a waiter", || locks_of(&cluster).iter().sum::<u64>() == 2);
     let sent = Instant::now();
     // SAFETY: the thread has not been joined.
     assert_eq!(unsafe { libc::pthread_kill(thread.as_pthread_t(), libc::SIGUSR1) }, 0);
-    let (result, at) = told.recv_timeout(Duration::from_secs(10)).unwrap();
+    let (result, at) = results.recv_timeout(Duration::from_secs(10)).unwrap();
     assert_eq!(result, Err(libc::EINTR));
     println!("let go after {} us", (at - sent).as_micros());
     assert!(at - sent < Duration::from_millis(500), "{:?}", at - sent);
-    soon("it waits no more", || locks_of(&cluster).iter().sum::<u64>() == 1);
+    eventually("the wait is cancelled", || locks_of(&cluster).iter().sum::<u64>() == 1);
     drop(thread.join().unwrap());
 }
 
 #[test]
-fn who_would_wait_for_each_other_is_told() {
+fn deadlock_across_clients_returns_edeadlk() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let at = |dir: &Path| (open(&dir.join("a")), open(&dir.join("b")));
     let (one, two) = (at(&cluster.mount()), at(&mounted.0));
     assert_eq!(set(&one.0, WRITE, (0, 0)), Ok(()));
     assert_eq!(set(&two.1, WRITE, (0, 0)), Ok(()));
-    let (thread, told) = waiter(open(&cluster.path("b")), WRITE);
-    soon("it waits", || locks_of(&cluster).iter().sum::<u64>() == 3);
+    let (thread, results) = waiter(open(&cluster.path("b")), WRITE);
+    eventually("a waiter", || locks_of(&cluster).iter().sum::<u64>() == 3);
     assert_eq!(wait(&two.0, WRITE, (0, 0)), Err(libc::EDEADLK));
     assert_eq!(set(&two.1, NONE, (0, 0)), Ok(()));
-    assert_eq!(told.recv_timeout(Duration::from_secs(10)).unwrap().0, Ok(()));
+    assert_eq!(results.recv_timeout(Duration::from_secs(10)).unwrap().0, Ok(()));
     drop(thread.join().unwrap());
 }
 
-/// A program on `path` that has locked the file when this returns, and keeps it until it is killed.
+/// Starts a process that locks `path` until it is killed. Returns once it holds the lock.
 fn holder(path: &Path) -> std::process::Child {
     let mut child = Command::new("flock")
         .arg(path)
@@ -206,50 +206,50 @@ fn holder(path: &Path) -> std::process::Child {
 }
 
 #[test]
-fn a_killed_program_leaves_no_lock() {
+fn killed_process_leaves_no_lock() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let file = open(&cluster.path("f"));
     let mut child = holder(&mounted.0.join("f"));
     assert_eq!(flock(&file, libc::LOCK_EX | libc::LOCK_NB), Err(libc::EWOULDBLOCK));
-    // The shell that `flock` runs has the open file too.
+    // The shell that `flock` runs has inherited the descriptor.
     sh(&cluster.mount(), &format!("pkill -KILL -P {} || true", child.id()));
     child.kill().unwrap();
     child.wait().unwrap();
-    soon("its end ends its lock", || flock(&file, libc::LOCK_EX | libc::LOCK_NB) == Ok(()));
-    // One that waits is let go as well.
+    eventually("release at the holder's exit", || flock(&file, libc::LOCK_EX | libc::LOCK_NB) == Ok(()));
+    // Killing a waiting process cancels its wait.
     let mut waiting = Command::new("flock").arg(mounted.0.join("f")).args(["-c", "true"]).spawn().unwrap();
-    soon("it waits", || locks_of(&cluster).iter().sum::<u64>() == 2);
+    eventually("a waiter", || locks_of(&cluster).iter().sum::<u64>() == 2);
     waiting.kill().unwrap();
     waiting.wait().unwrap();
-    soon("it waits no more", || locks_of(&cluster).iter().sum::<u64>() == 1);
+    eventually("the wait is cancelled", || locks_of(&cluster).iter().sum::<u64>() == 1);
 }
 
 #[test]
-fn locks_outlive_the_master_and_end_with_their_mount() {
+fn locks_survive_a_master_restart_and_end_with_their_session() {
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();
     let (one, two) = (open(&cluster.path("f")), open(&mounted.0.join("f")));
     assert_eq!(set(&one, WRITE, (0, 100)), Ok(()));
-    let (thread, told) = waiter(open(&mounted.0.join("f")), WRITE);
-    soon("it waits", || locks_of(&cluster).iter().sum::<u64>() == 2);
+    let (thread, results) = waiter(open(&mounted.0.join("f")), WRITE);
+    eventually("a waiter", || locks_of(&cluster).iter().sum::<u64>() == 2);
     cluster.dev("kill", &["master"]);
     cluster.dev("start", &["master"]);
-    assert_eq!(set(&two, READ, (0, 1)), Err(libc::EAGAIN), "the new master knows");
+    assert_eq!(set(&two, READ, (0, 1)), Err(libc::EAGAIN), "the restarted master knows the lock");
     assert_eq!(set(&two, READ, (200, 1)), Ok(()));
-    assert!(told.try_recv().is_err(), "it waits still");
+    assert!(results.try_recv().is_err(), "the wait ended early");
     assert_eq!(set(&one, NONE, (0, 50)), Ok(()));
     assert_eq!(set(&two, WRITE, (0, 50)), Ok(()));
-    // The mount that holds the rest dies, and does not come back.
+    // The client that holds the rest of the range dies for good.
     cluster.dev("kill", &["mount"]);
-    let (result, _at) = told.recv_timeout(Duration::from_secs(60)).unwrap();
-    assert_eq!(result, Ok(()), "with its session its locks are over");
+    let (result, _at) = results.recv_timeout(Duration::from_secs(60)).unwrap();
+    assert_eq!(result, Ok(()), "locks end with their session");
     drop(thread.join().unwrap());
     drop(one);
 }
 
 #[test]
-fn programs_count_up_together_under_locks_of_both_kinds() {
+fn fcntl_and_flock_each_protect_a_shared_counter() {
     const EACH: u64 = 100;
     let cluster = Cluster::up(&[]);
     let mounted = cluster.mount_again();

@@ -1,4 +1,4 @@
-//! Two mounts with one file open, and the ways to read for which the kernel asks nobody: it goes by its pages and its size.
+//! Two clients with one file open, and reads that the kernel serves from its cached pages and size without a request.
 
 #![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
@@ -30,7 +30,7 @@ struct Mapping(*mut u8);
 impl Mapping {
     fn of(file: &File) -> Mapping {
         let rights = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a new mapping, wherever there is room.
+        // SAFETY: the kernel chooses the address.
         Mapping(unsafe { mmap(std::ptr::null_mut(), ALL, rights, MapFlags::SHARED, file, 0) }.unwrap().cast())
     }
 
@@ -40,17 +40,17 @@ impl Mapping {
     }
 
     fn get(&self, offset: usize) -> u8 {
-        // SAFETY: it is mapped.
+        // SAFETY: `at` checks that the offset is within the mapping.
         unsafe { self.at(offset).read_volatile() }
     }
 
     fn set(&self, offset: usize, byte: u8) {
-        // SAFETY: it is mapped.
+        // SAFETY: as in `get`.
         unsafe { self.at(offset).write_volatile(byte) };
     }
 
     fn sync(&self) {
-        // SAFETY: it is mapped.
+        // SAFETY: the range is exactly the mapping.
         unsafe { msync(self.0.cast(), ALL, MsyncFlags::SYNC) }.unwrap();
     }
 }
@@ -78,18 +78,18 @@ fn by_copy(file: &File, scratch: &Path) -> Vec<u8> {
     fs::read(scratch).unwrap()
 }
 
-/// One read by io_submit(2), as libaio makes it.
-fn asynchronously(file: &File, _: &Path) -> Vec<u8> {
+/// Reads once with io_submit(2), as libaio does.
+fn by_aio(file: &File, _: &Path) -> Vec<u8> {
     #[repr(align(4096))]
     struct Aligned([u8; ALL]);
     let mut bytes = Box::new(Aligned([0; ALL]));
-    // SAFETY: all zeros is a read of nothing.
+    // SAFETY: all zeros is a valid, empty read request.
     let mut read: libc::iocb = unsafe { std::mem::zeroed() };
     read.aio_fildes = file.as_raw_fd().cast_unsigned();
     (read.aio_buf, read.aio_nbytes) = (bytes.0.as_mut_ptr() as u64, ALL as u64);
     // `struct io_event`, whose third word is the result.
     let (mut context, mut event, reads) = (0_u64, [0_i64; 4], [&raw mut read]);
-    // SAFETY: the structures are those of these calls, and the read has ended when they and its buffer go.
+    // SAFETY: the structures match these calls, and the read ends before they and its buffer are dropped.
     unsafe {
         assert_eq!(libc::syscall(libc::SYS_io_setup, 1, &raw mut context), 0);
         assert_eq!(libc::syscall(libc::SYS_io_submit, context, 1_i64, reads.as_ptr()), 1);
@@ -103,11 +103,11 @@ fn asynchronously(file: &File, _: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn reads_for_which_the_kernel_does_not_ask_find_what_another_mount_has_written() {
-    type Way = fn(&File, &Path) -> Vec<u8>;
+fn sendfile_copy_and_aio_see_remote_writes() {
+    type ReadMethod = fn(&File, &Path) -> Vec<u8>;
     type Change = fn(&File);
-    let ways: [(&str, Way, i32); 3] =
-        [("sendfile", by_sendfile, 0), ("copy", by_copy, 0), ("aio", asynchronously, libc::O_DIRECT)];
+    let methods: [(&str, ReadMethod, i32); 3] =
+        [("sendfile", by_sendfile, 0), ("copy", by_copy, 0), ("aio", by_aio, libc::O_DIRECT)];
     let changes: [(&str, Change); 8] = [
         ("over", |file| file.write_all_at(b"over", 10).unwrap()),
         ("over again", |file| file.write_all_at(b"again", 12).unwrap()),
@@ -123,9 +123,9 @@ fn reads_for_which_the_kernel_does_not_ask_find_what_another_mount_has_written()
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let (scratch, mut stale) = (cluster.path("scratch"), Vec::new());
-    for (way, read, flags) in ways {
+    for (method, read, flags) in methods {
         for first in ["reader", "writer"] {
-            let name = format!("{way}, {first} first");
+            let name = format!("{method}, {first} first");
             let paths = [cluster.path(&name), second.0.join(&name), cluster.local(&name)];
             paths[1..].iter().for_each(|path| fs::write(path, [b'-'; 5000]).unwrap());
             let early = (first == "reader").then(|| open(&paths[0], flags));
@@ -144,7 +144,7 @@ fn reads_for_which_the_kernel_does_not_ask_find_what_another_mount_has_written()
 }
 
 #[test]
-fn a_mapping_shows_what_another_mount_has_written() {
+fn mapping_shows_remote_writes() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     fs::write(cluster.path("f"), [0; ALL]).unwrap();
@@ -158,9 +158,9 @@ fn a_mapping_shows_what_another_mount_has_written() {
     }
 }
 
-/// Each mount's kernel takes its own append for the one that came first.
+/// Each kernel assumes that its own append came first.
 #[test]
-fn after_appends_at_the_same_moment_both_kernels_know_the_end() {
+fn both_kernels_know_the_size_after_simultaneous_appends() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     File::create_new(cluster.path("log")).unwrap();
@@ -177,22 +177,22 @@ fn after_appends_at_the_same_moment_both_kernels_know_the_end() {
     }
 }
 
-/// Each write holds pages that the other mount's write waits to be dropped.
+/// Each writeback holds pages whose invalidation the other client's write waits for.
 #[test]
-fn mounts_that_write_through_mappings_do_not_wait_for_each_other() {
+fn mapped_writes_on_two_clients_do_not_deadlock() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     fs::write(cluster.path("f"), [0; ALL]).unwrap();
     let files = [cluster.path("f"), second.0.join("f")].map(|path| open(&path, 0));
     thread::scope(|scope| {
-        for (who, file) in files.iter().enumerate() {
+        for (index, file) in files.iter().enumerate() {
             scope.spawn(move || {
                 let mapped = Mapping::of(file);
                 for round in 1..=100 {
                     let began = Instant::now();
-                    mapped.set(who * PAGE, round);
+                    mapped.set(index * PAGE, round);
                     mapped.sync();
-                    // The master gives up after 8 s.
+                    // The master stops waiting after 8 s.
                     assert!(began.elapsed() < Duration::from_secs(7), "round {round}");
                 }
             });
@@ -202,12 +202,13 @@ fn mounts_that_write_through_mappings_do_not_wait_for_each_other() {
     assert_eq!((bytes[0], bytes[PAGE]), (100, 100));
 }
 
-/// The kernel takes the size in the answers to these calls whatever it has learned since it asked, and when their thread runs.
+/// The kernel applies the size in the replies to these calls when the calling thread next runs, even if it has learned
+/// a newer size since the request.
 #[test]
-fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
+fn attribute_change_does_not_hide_a_remote_extension() {
     const ROUNDS: usize = 150;
-    type Beside = fn(&Path, &File);
-    let besides: [(&str, Beside); 3] = [
+    type ConcurrentCall = fn(&Path, &File);
+    let concurrent_calls: [(&str, ConcurrentCall); 3] = [
         ("chmod", |_, file| file.set_permissions(Permissions::from_mode(0o644)).unwrap()),
         ("utimes", |_, file| file.set_modified(UNIX_EPOCH).unwrap()),
         ("link", |path, _| {
@@ -217,7 +218,7 @@ fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
     ];
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    let short = besides.map(|(name, beside)| {
+    let short = concurrent_calls.map(|(name, concurrent_call)| {
         let path = cluster.path(name);
         fs::write(&path, "a").unwrap();
         let (reader, writer) = (open(&path, 0), open(&second.0.join(name), 0));
@@ -229,7 +230,7 @@ fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
             let rounds = scope.spawn(|| (1..=ROUNDS).filter(is_short).count());
             late(|| {
                 while !rounds.is_finished() {
-                    beside(&path, &reader);
+                    concurrent_call(&path, &reader);
                 }
             });
             (name, rounds.join().unwrap())
@@ -238,16 +239,17 @@ fn a_change_of_attributes_does_not_take_back_what_another_mount_has_added() {
     assert!(short.iter().all(|(_, short)| *short == 0), "of {ROUNDS} ended early: {short:?}");
 }
 
-/// Only an answer makes the kernel's size smaller, and it throws that away if it is told anything else while it waits.
+/// Only a reply can reduce the kernel's cached size. The kernel discards that reply if any other update arrives while
+/// it waits.
 #[test]
-fn a_file_that_another_mount_has_cut_ends_there_whoever_looks_at_it_meanwhile() {
+fn remote_truncation_is_visible_despite_concurrent_reads_and_stats() {
     const ROUNDS: usize = 150;
-    type Beside = fn(&File);
-    let besides: [(&str, Beside); 2] =
+    type ConcurrentCall = fn(&File);
+    let concurrent_calls: [(&str, ConcurrentCall); 2] =
         [("read", |file| drop(file.read_at(&mut [0], PAGE as u64))), ("fstat", |file| drop(file.metadata()))];
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    let long = besides.map(|(name, beside)| {
+    let long = concurrent_calls.map(|(name, concurrent_call)| {
         let path = cluster.path(name);
         fs::write(&path, "a").unwrap();
         let (reader, writer) = (open(&path, 0), open(&second.0.join(name), 0));
@@ -261,7 +263,7 @@ fn a_file_that_another_mount_has_cut_ends_there_whoever_looks_at_it_meanwhile() 
             let rounds = scope.spawn(|| (0..ROUNDS).filter(is_long).count());
             late(|| {
                 while !rounds.is_finished() {
-                    beside(&reader);
+                    concurrent_call(&reader);
                 }
             });
             (name, rounds.join().unwrap())

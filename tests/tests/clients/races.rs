@@ -1,5 +1,5 @@
-//! Programs of two mounts that use one name at the same time. A call is several requests of the kernel's, and the other mount
-//! does not wait for the last.
+//! Applications on two clients that use one name at the same time. One system call takes several FUSE requests, and the
+//! other client can act between them.
 
 #![allow(clippy::disallowed_methods, reason = "programs write to a mount as they like")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
@@ -22,9 +22,9 @@ use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 
 #[test]
-fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
-    /// A recall takes some ten milliseconds.
-    const PATIENCE: Duration = Duration::from_secs(30);
+fn constant_opens_do_not_starve_another_client() {
+    /// A recall takes some tens of milliseconds.
+    const TIMEOUT: Duration = Duration::from_secs(30);
     type Use = fn(&Path);
     let uses: [(&str, Use); 3] = [
         ("read", |path| drop(File::open(path).unwrap())),
@@ -33,7 +33,7 @@ fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
     ];
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    for ((busy, all_the_time), (other, now_and_then)) in
+    for ((busy, busy_call), (other, other_call)) in
         uses.iter().flat_map(|busy| uses.map(|other| (*busy, other)))
     {
         let name = format!("{busy}-{other}");
@@ -44,37 +44,37 @@ fn a_mount_that_opens_a_file_all_the_time_keeps_no_other_out() {
         thread::scope(|scope| {
             scope.spawn(|| {
                 let tick = tick;
-                while !done.load(Ordering::Relaxed) && began.elapsed() < PATIENCE {
-                    all_the_time(&here);
+                while !done.load(Ordering::Relaxed) && began.elapsed() < TIMEOUT {
+                    busy_call(&here);
                     let _ = tick.try_send(());
                 }
             });
-            ticks.iter().take(10).for_each(|()| now_and_then(&there));
+            ticks.iter().take(10).for_each(|()| other_call(&there));
             done.store(true, Ordering::Relaxed);
         });
-        assert!(began.elapsed() < PATIENCE, "who would {other} the file waited for who did {busy} it");
+        assert!(began.elapsed() < TIMEOUT, "{other} was starved by {busy}");
     }
 }
 
-/// Counted in truncations, which a busy machine makes slower too.
+/// The bound is a number of truncations and not a time, because a busy machine slows those down too.
 #[test]
-fn programs_that_truncate_a_file_all_the_time_keep_no_writer_out() {
-    /// Of each, for fifty times open, write and close: about a thousand are usual.
-    const CUTS_MAX: usize = 15_000;
+fn constant_truncations_do_not_starve_a_writer() {
+    /// The limit for each thread during fifty rounds of open, write and close. About a thousand is usual.
+    const TRUNCATIONS_MAX: usize = 15_000;
     let cluster = Cluster::up(&[]);
     let (second, third) = (cluster.mount_again(), cluster.mount_again());
     let open = |path: &Path| OpenOptions::new().write(true).open(path).unwrap();
-    // Inside a chunk a truncation is a cut of two records; to nothing it is one, and drops the chunk.
+    // A truncation inside a chunk takes two log records. A truncation to zero takes one, and drops the chunk.
     for size in [5000, 0] {
         fs::write(cluster.path("f"), [7; 9000]).unwrap();
-        let (cutters, written) =
+        let (truncators, written) =
             ([open(&cluster.path("f")), open(&second.0.join("f"))], AtomicBool::new(false));
         thread::scope(|scope| {
-            for file in &cutters {
+            for file in &truncators {
                 scope.spawn(|| {
-                    let turns = (0..CUTS_MAX).take_while(|_| !written.load(Ordering::Relaxed));
+                    let turns = (0..TRUNCATIONS_MAX).take_while(|_| !written.load(Ordering::Relaxed));
                     assert!(
-                        turns.map(|_| file.set_len(size).unwrap()).count() < CUTS_MAX,
+                        turns.map(|_| file.set_len(size).unwrap()).count() < TRUNCATIONS_MAX,
                         "the writer waited for all to {size}"
                     );
                 });
@@ -86,37 +86,37 @@ fn programs_that_truncate_a_file_all_the_time_keep_no_writer_out() {
 }
 
 #[test]
-fn a_file_that_another_mount_replaces_all_the_time_is_always_there_and_whole() {
-    const LOOKS: usize = 80;
+fn constantly_replaced_file_is_always_present_and_complete() {
+    const PROBES: usize = 80;
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let (here, there) = (cluster.path("f"), second.0.join("f"));
     fs::write(&here, "whole").unwrap();
-    let look = || -> io::Result<bool> {
+    let probe = || -> io::Result<bool> {
         fs::set_permissions(&there, Permissions::from_mode(0o600))?;
         OpenOptions::new().write(true).open(&there)?;
         Ok(fs::read(&there)? == b"whole" && fs::metadata(&there)?.len() == 5)
     };
     let wrong: Vec<_> = thread::scope(|scope| {
-        let looks = scope
-            .spawn(|| late(|| (0..LOOKS).map(|_| look()).filter(|seen| !matches!(seen, Ok(true))).collect()));
-        while !looks.is_finished() {
+        let prober = scope
+            .spawn(|| late(|| (0..PROBES).map(|_| probe()).filter(|seen| !matches!(seen, Ok(true))).collect()));
+        while !prober.is_finished() {
             fs::write(cluster.path("new"), "whole").unwrap();
             fs::rename(cluster.path("new"), &here).unwrap();
         }
-        looks.join().unwrap()
+        prober.join().unwrap()
     });
-    assert!(wrong.is_empty(), "{} of {LOOKS}, the first: {:?}", wrong.len(), wrong[0]);
+    assert!(wrong.is_empty(), "{} of {PROBES}, the first: {:?}", wrong.len(), wrong[0]);
 }
 
 #[test]
-fn who_is_in_a_directory_that_another_mount_has_removed_finds_nothing_there() {
+fn open_dir_is_empty_after_rmdir_by_another_client() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let local = cluster.local("here");
     fs::create_dir(&local).unwrap();
     let inodes = || rustix::fs::statvfs(&second.0).map(|fs| fs.f_files - fs.f_ffree).unwrap();
-    let answers = |here: &Path, there: &Path, is_trashed: bool| {
+    let results = |here: &Path, there: &Path, is_trashed: bool| {
         fs::write(there.join("f"), "").unwrap();
         let before = inodes();
         fs::create_dir(there.join("d")).unwrap();
@@ -136,15 +136,15 @@ fn who_is_in_a_directory_that_another_mount_has_removed_finds_nothing_there() {
             Dir::read_from(&dir).and_then(|mut names| names.try_for_each(|name| name.map(drop))),
         ]
     };
-    let expected = answers(&local, &local, false);
-    assert_eq!(answers(&cluster.mount(), &second.0, true), expected, "in the trash");
+    let expected = results(&local, &local, false);
+    assert_eq!(results(&cluster.mount(), &second.0, true), expected, "in the trash");
     cluster.turn_trash_off();
-    assert_eq!(answers(&cluster.mount(), &second.0, false), expected, "freed");
+    assert_eq!(results(&cluster.mount(), &second.0, false), expected, "freed");
 }
 
-/// As workers take jobs from a queue, and readers their mail.
+/// Workers claim jobs from a queue this way, and mail readers their messages.
 #[test]
-fn of_two_mounts_that_rename_one_name_one_succeeds() {
+fn exactly_one_of_two_racing_renames_succeeds() {
     const NAMES: usize = 150;
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
@@ -160,7 +160,7 @@ fn of_two_mounts_that_rename_one_name_one_succeeds() {
         let take = |n| {
             let from = mount.join(format!("new/{n}"));
             let to = mount.join(if n % 2 == 0 { format!("taken/{n}") } else { format!("new/{n}.taken") });
-            // Of some the kernel knows the name already.
+            // Put some of the names into the kernel's cache first.
             let known = if n % 5 < 3 { fs::metadata(&from).map(drop) } else { Ok(()) };
             together.wait();
             known.and_then(|()| fs::rename(from, to)).map_err(|error| error.kind())
@@ -172,15 +172,16 @@ fn of_two_mounts_that_rename_one_name_one_succeeds() {
         (late(|| take_all(&cluster.mount())), there.join().unwrap())
     });
     let lost = Err(io::ErrorKind::NotFound);
-    let answers = here.into_iter().zip(there).enumerate();
+    let results = here.into_iter().zip(there).enumerate();
     let wrong: Vec<_> =
-        answers.filter(|(_, both)| ![(Ok(()), lost), (lost, Ok(()))].contains(both)).collect();
+        results.filter(|(_, both)| ![(Ok(()), lost), (lost, Ok(()))].contains(both)).collect();
     assert!(wrong.is_empty(), "{} of {NAMES}: {wrong:?}", wrong.len());
 }
 
-/// The kernel moves the inode that it has found under the name, and the master the one that is there by then.
+/// The kernel moves the inode that its lookup found. The master moves the inode that has the name when the request
+/// arrives.
 #[test]
-fn a_rename_of_a_name_that_another_mount_has_just_replaced_shows_what_it_has_moved() {
+fn rename_racing_with_a_replacement_shows_the_moved_inode() {
     const ROUNDS: u32 = 300;
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
@@ -191,7 +192,7 @@ fn a_rename_of_a_name_that_another_mount_has_just_replaced_shows_what_it_has_mov
         fs::create_dir(there.join(n.to_string())).unwrap();
         fs::write(there.join(&new), "").unwrap();
         fs::write(there.join(&old), "").unwrap();
-        // Else it would be gone, which has the kernel look again.
+        // Keep the replaced inode alive. If it were gone, the kernel would repeat the lookup.
         let _open = File::open(here.join(&old)).unwrap();
         let together = Barrier::new(2);
         thread::scope(|scope| {
@@ -207,46 +208,47 @@ fn a_rename_of_a_name_that_another_mount_has_just_replaced_shows_what_it_has_mov
     assert_eq!((0..ROUNDS).filter(differ).count(), 0, "of {ROUNDS}");
 }
 
-/// What is done against those races takes nothing from who is alone.
+/// The protection against rename races must not affect calls that do not race.
 #[test]
-fn renames_among_the_links_of_one_file_are_as_on_a_local_disk() {
+fn renames_among_hard_links_match_a_local_filesystem() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let local = cluster.local("here");
     fs::create_dir(&local).unwrap();
-    let answers = [(&cluster.mount(), &second.0), (&local, &local)].map(|(here, there)| {
+    let results = [(&cluster.mount(), &second.0), (&local, &local)].map(|(here, there)| {
         fs::write(there.join("a"), "").unwrap();
         for name in ["b", "c", "d", "e"] {
             fs::hard_link(there.join("a"), there.join(name)).unwrap();
         }
         let rename = |from, to| fs::rename(here.join(from), here.join(to));
         let unlink = |name| fs::remove_file(there.join(name));
-        let look = |name| fs::metadata(here.join(name)).map(drop);
+        let probe = |name| fs::metadata(here.join(name)).map(drop);
         let steps = [
             rename("b", "a"),
             unlink("a"),
-            look("c"),
+            probe("c"),
             unlink("c"),
             rename("d", "x"),
             rename("b", "y"),
             rename("e", "x"),
         ];
-        let names = ["a", "b", "c", "d", "e", "x", "y"].map(look);
-        [steps, names].map(|answers| answers.map(|answer| answer.map_err(|error| error.kind())))
+        let names = ["a", "b", "c", "d", "e", "x", "y"].map(probe);
+        [steps, names].map(|results| results.map(|result| result.map_err(|error| error.kind())))
     });
-    assert_eq!(answers[0], answers[1]);
+    assert_eq!(results[0], results[1]);
 }
 
-/// Both make files in one directory and list it, for which a kernel is told to forget all names if it may be.
+/// Creates files in one directory and lists it, on both mounts. Where that is allowed, this makes a client invalidate
+/// all of its kernel's dentries.
 fn fill_a_directory(mounts: [&Path; 2]) {
     const BUSY: Duration = Duration::from_secs(3);
     fs::create_dir(mounts[0].join("busy")).unwrap();
     let began = Instant::now();
     thread::scope(|scope| {
-        for (who, busy) in mounts.map(|mount| mount.join("busy")).into_iter().enumerate() {
+        for (client, busy) in mounts.map(|mount| mount.join("busy")).into_iter().enumerate() {
             scope.spawn(move || {
                 for n in (0_u32..).take_while(|_| began.elapsed() < BUSY) {
-                    fs::write(busy.join(format!("{who}.{n}")), "").unwrap();
+                    fs::write(busy.join(format!("{client}.{n}")), "").unwrap();
                     assert!(fs::read_dir(&busy).unwrap().count() > 0);
                 }
             });
@@ -255,7 +257,7 @@ fn fill_a_directory(mounts: [&Path; 2]) {
 }
 
 #[test]
-fn what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
+fn submount_survives_contention_on_a_directory() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let inside = second.0.join("inside");
@@ -263,16 +265,16 @@ fn what_is_mounted_inside_stays_while_two_mounts_fill_a_directory() {
     rustix::mount::mount("none", &inside, "tmpfs", MountFlags::empty(), None).unwrap();
     fill_a_directory([&cluster.path(""), &second.0]);
     fs::metadata(&inside).unwrap();
-    rustix::mount::unmount(&inside, UnmountFlags::empty()).expect("it is mounted still");
+    rustix::mount::unmount(&inside, UnmountFlags::empty()).expect("the submount survives");
 }
 
 #[test]
-fn what_a_container_has_mounted_inside_stays_with_the_option_for_it() {
+fn submount_in_a_container_survives_with_the_submounts_option() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again_with("submounts");
     let inside = second.0.join("inside");
     fs::create_dir(&inside).unwrap();
-    // It lets go of other tests' mounts, which could not end else.
+    // The namespace drops its copies of other tests' mounts, which otherwise could not end.
     let script = r#"for other in $(findmnt -rn -o TARGET -t fuse.dfs); do [ "$other" = "$1" ] || umount -lc "$other"; done
         mount -t tmpfs none "$1/inside" && : >"$1/inside/own" && echo && read -r _ && test -e "$1/inside/own""#;
     let mut container = Command::new("unshare")
@@ -282,15 +284,15 @@ fn what_a_container_has_mounted_inside_stays_with_the_option_for_it() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    container.stdout.take().unwrap().read_exact(&mut [0]).expect("it has mounted");
+    container.stdout.take().unwrap().read_exact(&mut [0]).expect("the container mounts its tmpfs");
     assert!(!inside.join("own").exists(), "the mount can't see that");
     fill_a_directory([&cluster.path(""), &second.0]);
     container.stdin.take().unwrap().write_all(b"\n").unwrap();
-    assert!(container.wait().unwrap().success(), "it is mounted still");
+    assert!(container.wait().unwrap().success(), "the submount survives");
 }
 
 #[test]
-fn who_reads_a_tree_sees_what_another_mount_has_changed_just_ahead_of_him() {
+fn tree_walk_sees_remote_changes_to_prefetched_files() {
     const DIRS: usize = 100;
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
@@ -303,7 +305,7 @@ fn who_reads_a_tree_sees_what_another_mount_has_changed_just_ahead_of_him() {
     for (nth, dir) in listed(&second.0).iter().enumerate() {
         let mut wanted: BTreeMap<OsString, String> =
             (0..5).map(|file| (file.to_string().into(), "old".to_owned())).collect();
-        // Seldom, so that the reader stays one for whom files are fetched ahead.
+        // Change directories rarely, so that the client keeps prefetching for the reader.
         if nth > DIRS / 2 && nth % 8 == 0 {
             let other = cluster.path("").join(dir);
             for (name, bytes) in [("0", "new"), ("1", "longer"), ("2", ""), ("5", "made")] {

@@ -73,10 +73,10 @@ fn daemons_serve_under_idle_connections() {
         }
     }
     for (rpc, admin) in [("127.0.0.1:9400", "127.0.0.1:9401"), ("127.0.0.1:9720", "127.0.0.1:9721")] {
-        let silent: Vec<_> = (0..IDLE_CONNECTIONS).map(|_| connect(rpc, "")).collect();
+        let idle_connections: Vec<_> = (0..IDLE_CONNECTIONS).map(|_| connect(rpc, "")).collect();
         assert_healthy(admin);
         write_files(&sandbox, "a", 3);
-        drop(silent);
+        drop(idle_connections);
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (endpoint, hello) = (Endpoint::parse(rpc, 0).unwrap(), Hello::new(Role::Tool, "idle", None));

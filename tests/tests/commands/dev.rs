@@ -24,7 +24,7 @@ fn voters(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn the_leader_is_selected_by_its_role() {
+fn leader_is_selected_by_its_role() {
     let cluster = Cluster::group(3, &["--servers", "2"]);
     assert_eq!(voters(&cluster), 3);
     let addrs = ["master1", "master2", "master3"].map(|name| cluster.addr_of(name));
@@ -55,7 +55,7 @@ fn the_leader_is_selected_by_its_role() {
 }
 
 #[test]
-fn a_removed_master_joins_again_once_its_directory_is_deleted() {
+fn removed_master_joins_again_once_its_directory_is_deleted() {
     let cluster = Cluster::group(3, &["--servers", "2"]);
     sh(&cluster.mount(), "echo data > file");
     assert!(cluster.dfs(&["master", "remove", "master1"]).contains("was removed"));
@@ -71,7 +71,7 @@ fn a_removed_master_joins_again_once_its_directory_is_deleted() {
 }
 
 #[test]
-fn a_single_master_keeps_its_name_until_the_cluster_grows() {
+fn single_master_keeps_its_name_until_the_cluster_grows() {
     let cluster = Cluster::up(&["--servers", "2"]);
     sh(&cluster.mount(), "echo data > file");
     let addr = cluster.addr_of("master");

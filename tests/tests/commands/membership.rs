@@ -82,7 +82,7 @@ impl Drop for Site {
 }
 
 #[test]
-fn a_cluster_in_use_grows_to_five_masters_and_shrinks_to_one() {
+fn cluster_in_use_grows_to_five_masters_and_shrinks_to_one() {
     let mut site = Site::new();
     // The writer keeps one descriptor and its lock through all changes.
     site.sandbox.sh("(exec 3>> mnt/count; flock 3; n=0
@@ -116,7 +116,7 @@ fn a_cluster_in_use_grows_to_five_masters_and_shrinks_to_one() {
 }
 
 #[test]
-fn a_removed_master_rejoins_under_a_new_id() {
+fn removed_master_rejoins_under_a_new_id() {
     let mut site = Site::new();
     site.join("m2", "m1");
     site.join("m3", "m1");
@@ -137,7 +137,7 @@ fn a_removed_master_rejoins_under_a_new_id() {
 }
 
 #[test]
-fn a_group_is_found_by_name_by_mount_and_by_local_masters() {
+fn group_is_found_by_name_by_mount_and_by_local_masters() {
     let mut site = Site::new();
     site.join("m2", "m1");
     site.join("m3", "m1");
@@ -204,7 +204,7 @@ fn promotion_waits_for_an_old_client_until_it_is_forced() {
 }
 
 #[test]
-fn the_first_address_that_responds_decides_the_cluster() {
+fn first_address_that_responds_decides_the_cluster() {
     let mut site = Site::new();
     site.sandbox.sh("dfs-master init --data m2");
     site.run("m2");

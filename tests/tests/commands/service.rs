@@ -1,4 +1,4 @@
-//! What a service manager hears of the daemons, and options from files.
+//! The daemons' notifications to a service manager, and their configuration files.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "a file of a test need not survive")]
@@ -14,11 +14,11 @@ use dfs_tests::real::clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Of the watchdog: long enough that a busy machine keeps it, short enough to see its silence.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The watchdog interval: long enough for a busy machine, and short enough to wait for a missed ping.
 const WATCHDOG: Duration = Duration::from_secs(6);
 
-/// A daemon that believes that a service manager started it.
+/// A daemon whose service manager is the test.
 struct Service {
     child: Child,
     manager: UnixDatagram,
@@ -42,14 +42,14 @@ impl Service {
         Service { child, manager, log }
     }
 
-    /// Listens until a message has a line that begins so; that line.
-    fn hears(&self, wanted: &str) -> String {
+    /// Waits for a notification with a line that starts with `wanted`, and returns that line.
+    fn wait_for(&self, wanted: &str) -> String {
         let line = |message: &str| message.lines().find(|line| line.starts_with(wanted)).map(str::to_owned);
         self.listen(wanted, line)
     }
 
-    /// The same for each, whatever their order.
-    fn hears_all(&self, wanted: &[&str]) {
+    /// Waits for a line with each of these prefixes, in any order.
+    fn wait_for_all(&self, wanted: &[&str]) {
         let mut left = wanted.to_vec();
         self.listen(&wanted.join(" and "), |message| {
             left.retain(|wanted| !message.lines().any(|line| line.starts_with(wanted)));
@@ -58,14 +58,14 @@ impl Service {
     }
 
     fn listen<T>(&self, wanted: &str, mut found: impl FnMut(&str) -> Option<T>) -> T {
-        let end = clock::now() + PATIENCE;
+        let end = clock::now() + TIMEOUT;
         while let Some(left) = end.checked_sub(clock::now()).filter(|left| !left.is_zero()) {
             let Some(message) = self.message(left) else { break };
             if let Some(found) = found(&message) {
                 return found;
             }
         }
-        panic!("no {wanted} within {PATIENCE:?}; it logged\n{}", self.logged());
+        panic!("no {wanted} within {TIMEOUT:?}; it logged\n{}", self.logged());
     }
 
     fn message(&self, within: Duration) -> Option<String> {
@@ -83,33 +83,33 @@ impl Service {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    fn logs(&self, what: &str) {
-        let seen = clock::poll(PATIENCE, || Ok(self.logged().contains(what).then_some(())));
+    fn wait_for_log(&self, what: &str) {
+        let seen = clock::poll(TIMEOUT, || Ok(self.logged().contains(what).then_some(())));
         assert!(seen.unwrap().is_some(), "{what:?} is not in\n{}", self.logged());
     }
 
-    /// Silent while it is stopped, and no longer.
-    fn is_watched(&self) {
-        self.hears("WATCHDOG=1");
+    /// Asserts that watchdog pings cease while the process is stopped, and then resume.
+    fn assert_watchdog(&self) {
+        self.wait_for("WATCHDOG=1");
         self.signal(Signal::STOP);
         while self.message(Duration::from_millis(100)).is_some() {}
         assert_eq!(self.message(WATCHDOG), None, "a process that does not run has pinged");
         self.signal(Signal::CONT);
-        self.hears("WATCHDOG=1");
+        self.wait_for("WATCHDOG=1");
     }
 
-    fn ends_cleanly(mut self) {
-        // The kernel keeps ten messages that nobody has read, and drops what comes then.
+    fn assert_clean_exit(mut self) {
+        // Drain the socket: the kernel queues ten unread messages and drops later ones.
         while self.message(Duration::from_millis(1)).is_some() {}
         self.signal(Signal::TERM);
-        self.hears("STOPPING=1");
+        self.wait_for("STOPPING=1");
         assert!(self.child.wait().unwrap().success(), "{}", self.logged());
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
-        // It may have ended.
+        // The daemon may have exited already.
         drop(self.child.kill());
         drop(self.child.wait());
     }
@@ -120,7 +120,7 @@ fn directory() -> TempDir {
     TempDir::with_prefix_in("dfs-test.", base).unwrap()
 }
 
-/// A master with its options in a file, and where it serves.
+/// Starts a master from a configuration file, and returns it with its address.
 fn master(dir: &Path) -> (Service, String) {
     let data = dir.join("master");
     let mut init = Command::new(binaries().join("dfs-master"));
@@ -131,85 +131,85 @@ fn master(dir: &Path) -> (Service, String) {
     let text = format!("data = {data:?}\nlisten = '127.0.0.1:0'\nport-file = {port:?}\n");
     fs::write(&file, text).unwrap();
     let master = Service::start(dir, "dfs-master", &["run", "--config", &file.display().to_string()]);
-    // However long it reads.
-    master.hears_all(&["STATUS=reading the log", "EXTEND_TIMEOUT_USEC="]);
-    master.hears("READY=1");
+    // The master extends the start timeout for as long as it reads the log.
+    master.wait_for_all(&["STATUS=reading the log", "EXTEND_TIMEOUT_USEC="]);
+    master.wait_for("READY=1");
     let at = fs::read_to_string(port).unwrap().trim().to_owned();
     (master, at)
 }
 
 #[test]
-fn the_manager_hears_of_all_three_daemons() {
+fn all_three_daemons_notify_the_service_manager() {
     let dir = directory();
     let dir = dir.path();
     let (master, at) = master(dir);
-    master.is_watched();
+    master.assert_watchdog();
 
     let disk = dir.join("disk");
     fs::create_dir(&disk).unwrap();
     let file = dir.join("chunkserver.toml");
     fs::write(&file, format!("master = {at:?}\nlisten = '127.0.0.1:0'\ndisk = [{disk:?}]\n")).unwrap();
     let server = Service::start(dir, "dfs-chunkserver", &["--config", &file.display().to_string()]);
-    // Different threads say so.
-    server.hears_all(&["EXTEND_TIMEOUT_USEC=", &format!("STATUS=opening disk {}", disk.display())]);
-    server.hears("READY=1");
-    server.is_watched();
+    // Different threads send these two.
+    server.wait_for_all(&["EXTEND_TIMEOUT_USEC=", &format!("STATUS=opening disk {}", disk.display())]);
+    server.wait_for("READY=1");
+    server.assert_watchdog();
 
     let point = dir.join("mnt");
     fs::create_dir(&point).unwrap();
     let file = dir.join("fuse.toml");
     fs::write(&file, format!("master = {at:?}\nmount-point = {point:?}\nforeground = true\n")).unwrap();
     let mount = Service::start(dir, "dfs-fuse", &["--config", &file.display().to_string()]);
-    mount.hears("READY=1");
+    mount.wait_for("READY=1");
     fs::write(point.join("file"), b"bytes").unwrap();
-    mount.is_watched();
-    // A master that is away does not make a mount that waits for it look dead.
+    mount.assert_watchdog();
+    // A client that waits for an unresponsive master keeps pinging the watchdog.
     master.signal(Signal::STOP);
     for _ in 0..3 {
-        mount.hears("WATCHDOG=1");
+        mount.wait_for("WATCHDOG=1");
     }
     master.signal(Signal::CONT);
     assert_eq!(fs::read(point.join("file")).unwrap(), b"bytes");
-    mount.ends_cleanly();
-    server.ends_cleanly();
-    master.ends_cleanly();
+    mount.assert_clean_exit();
+    server.assert_clean_exit();
+    master.assert_clean_exit();
 }
 
 #[test]
-fn a_server_that_waits_for_its_master_is_given_time() {
+fn server_extends_its_start_timeout_while_waiting_for_the_master() {
     let dir = directory();
     let dir = dir.path();
     let disk = dir.join("disk");
     fs::create_dir(&disk).unwrap();
     let disk = disk.display().to_string();
-    // Port 1 is nobody's.
+    // Nothing listens on port 1.
     let args = ["--master", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--disk", &disk];
     let server = Service::start(dir, "dfs-chunkserver", &args);
-    assert!(server.hears("STATUS=waiting for the master").contains("127.0.0.1:1"));
-    server.hears("EXTEND_TIMEOUT_USEC=");
-    server.hears("EXTEND_TIMEOUT_USEC=");
+    assert!(server.wait_for("STATUS=waiting for the master").contains("127.0.0.1:1"));
+    server.wait_for("EXTEND_TIMEOUT_USEC=");
+    server.wait_for("EXTEND_TIMEOUT_USEC=");
 }
 
 #[test]
-fn a_hangup_takes_what_can_change_and_names_what_cannot() {
+fn sighup_applies_reloadable_options_and_logs_the_others() {
     let dir = directory();
     let (master, _) = master(dir.path());
     let file = dir.path().join("master.toml");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, format!("{text}log-level = 'debug'\ngc-delay = 7\n")).unwrap();
     master.signal(Signal::HUP);
-    master.logs("log-level = \"debug\" applied; it was \"info\"");
-    master.logs("gc-delay = 7 needs a restart; the current value is 3600");
+    master.wait_for_log("log-level = \"debug\" applied; it was \"info\"");
+    master.wait_for_log("gc-delay = 7 needs a restart; the current value is 3600");
     fs::write(&file, format!("{text}gc_delay = 7\n")).unwrap();
     master.signal(Signal::HUP);
-    master.logs("unknown key \"gc_delay\"");
-    master.hears("RELOADING=1");
-    master.hears("READY=1");
-    master.ends_cleanly();
+    master.wait_for_log("unknown key \"gc_delay\"");
+    master.wait_for("RELOADING=1");
+    master.wait_for("READY=1");
+    master.assert_clean_exit();
 }
 
 #[test]
-fn wrong_options_end_it_with_code_2() {
+fn invalid_configuration_exits_with_code_2() {
     let dir = directory();
     let file = dir.path().join("x.toml");
     for (program, before) in [("dfs-master", Some("run")), ("dfs-chunkserver", None), ("dfs-fuse", None)] {
@@ -220,8 +220,8 @@ fn wrong_options_end_it_with_code_2() {
             let mut run = Command::new(binaries().join(program));
             let output = run.args(before).arg("--config").arg(&file).output().unwrap();
             assert_eq!(output.status.code(), Some(2), "{program}: {output:?}");
-            let said = refusal(&output);
-            assert!(said.contains(word) && said.contains("x.toml"), "{said}");
+            let error = refusal(&output);
+            assert!(error.contains(word) && error.contains("x.toml"), "{error}");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use dfs_tests::crash::{Options, run};
 
 #[test]
-fn images_of_a_cut_hold_what_was_synced() {
+fn crash_images_contain_all_synced_data() {
     let report = run(&Options { images: 50, seed: 1, dir: PathBuf::from("/dev/shm") }).unwrap();
     assert!(report.violations.is_empty(), "{:#?}", report.violations);
     assert_eq!((report.images, report.unmountable), (50, 0), "{report}");

@@ -1,5 +1,5 @@
-//! Damage, with real processes: `dfs fsck` finds what is not as it has to be, `dfs damaged` names the bytes that are
-//! lost, and `dfs repair-file` makes the file readable after asking.
+//! Data loss with real processes: `dfs fsck` finds inconsistencies, `dfs damaged` lists the lost bytes, and `dfs
+//! repair-file` makes the file readable after a confirmation.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -20,21 +20,21 @@ const CHUNK: usize = 65_536;
 const BLOCK: usize = 4096;
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
-/// `dfs ARGS`, told `answer` on its standard input: its exit code and what it says.
-fn dfs(cluster: &Cluster, args: &[&str], answer: &str) -> (i32, String) {
+/// Runs `dfs ARGS` with `input` on its standard input. Returns its exit code and output.
+fn dfs(cluster: &Cluster, args: &[&str], input: &str) -> (i32, String) {
     let master = cluster.dev("addr", &[]);
     let mut run = Command::new(binaries().join("dfs"));
     run.args(args).env("DFS_MASTER", master.trim());
     run.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = run.spawn().unwrap();
-    // One that asks nothing may have ended.
-    let _ = child.stdin.take().unwrap().write_all(answer.as_bytes());
+    // A command that does not prompt may have exited already.
+    let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.code().unwrap(), text)
 }
 
-/// Bytes that tell their place.
+/// Returns bytes that depend on their offset.
 fn bytes(len: usize) -> Vec<u8> {
     (0..len).map(|at| u8::try_from(at / 7 % 251 + 1).unwrap()).collect()
 }
@@ -45,7 +45,7 @@ fn write(path: &Path, bytes: &[u8]) {
     file.sync_all().unwrap();
 }
 
-/// A mount that has nothing in memory.
+/// Restarts the client to drop its caches.
 fn remount(cluster: &Cluster) {
     cluster.dev("stop", &["mount"]);
     cluster.dev("start", &["mount"]);
@@ -65,7 +65,7 @@ fn wipe(cluster: &Cluster, servers: &[&str]) {
     cluster.dev("start", &["mount"]);
 }
 
-/// The names of the members of each chunk.
+/// Returns the names of each chunk's members.
 fn members(cluster: &Cluster, path: &Path) -> Vec<Vec<String>> {
     let info = cluster.json(&["file", "info", &path.display().to_string()]);
     let names = |chunk: &Value| {
@@ -107,7 +107,7 @@ fn until_repaired(cluster: &Cluster) {
     until("fsck has no findings", || dfs(cluster, &["fsck"], ""), |(code, _)| *code != 1);
 }
 
-/// A read that does not hang; what it gave.
+/// Reads a range, and asserts that the read does not hang.
 #[expect(clippy::disallowed_methods, reason = "a test measures real time")]
 fn read_at(path: &Path, at: usize, len: usize) -> std::io::Result<Vec<u8>> {
     let began = Instant::now();
@@ -117,26 +117,26 @@ fn read_at(path: &Path, at: usize, len: usize) -> std::io::Result<Vec<u8>> {
     read.map(|()| buf)
 }
 
-/// The line of a daemon's log that has all these words.
+/// Returns the first line of a daemon's log that contains all these words.
 fn line_with(cluster: &Cluster, daemon: &str, words: &[&str]) -> String {
     let log = fs::read_to_string(cluster.local("cluster/log").join(format!("{daemon}.log"))).unwrap();
     let line = log.lines().find(|line| words.iter().all(|word| line.contains(word)));
     line.unwrap_or_else(|| panic!("no line with {words:?} in\n{log}")).to_owned()
 }
 
-/// The id of a chunk, as people see it.
+/// Returns a chunk's id as the commands print it.
 fn chunk_name(info: &Value, index: usize) -> String {
     info["chunks"][index]["chunk"].as_str().unwrap().to_owned()
 }
 
-/// The file of a replica.
+/// Returns the path of a replica's file.
 fn replica(cluster: &Cluster, server: &str, chunk: &str) -> PathBuf {
     let low = &chunk[chunk.len() - 2..];
     cluster.local("cluster").join(server).join(format!("disk/chunks/{low}/{chunk}.chunk"))
 }
 
 #[test]
-fn what_lost_servers_held_is_named_and_given_up_by_name_only() {
+fn lost_chunks_are_listed_and_discarded_only_after_confirmation() {
     let cluster = Cluster::up(&[
         "--servers",
         "4",
@@ -175,16 +175,16 @@ fn what_lost_servers_held_is_named_and_given_up_by_name_only() {
         assert_eq!(damage["ranges"], serde_json::json!([{ "from": from, "to": to }]), "{damage}");
     }
     assert_eq!(damaged(&cluster, &[&name]).0, 1);
-    // Reading it is an error in time; what is not lost is there.
+    // Reading a lost chunk fails promptly, and the other chunks are intact.
     read_at(&path, 10, 100).unwrap_err();
     for index in (0..holders.len()).filter(|index| !lost.contains(index)) {
         let (from, to) = (index * CHUNK, ((index + 1) * CHUNK).min(content.len()));
         assert!(read_at(&path, from, to - from).unwrap() == content[from..to], "chunk {index}");
     }
-    // Anything but its name changes nothing.
-    for answer in ["", "y\n", "Precious\n"] {
-        let (code, text) = dfs(&cluster, &["repair-file", &name], answer);
-        assert!(code == 1 && text.contains("nothing was changed"), "{answer:?}: {text}");
+    // Only the file's exact name confirms the repair.
+    for input in ["", "y\n", "Precious\n"] {
+        let (code, text) = dfs(&cluster, &["repair-file", &name], input);
+        assert!(code == 1 && text.contains("nothing was changed"), "{input:?}: {text}");
     }
     assert_eq!(damaged(&cluster, &[&name]).0, 1);
     let (code, text) = dfs(&cluster, &["repair-file", &name], "precious\n");
@@ -196,7 +196,7 @@ fn what_lost_servers_held_is_named_and_given_up_by_name_only() {
         expected[index * CHUNK..to].fill(0);
     }
     assert!(read_at(&path, 0, expected.len()).unwrap() == expected);
-    // And it is a file like any other.
+    // The repaired file is writable.
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(b"once more", 5).unwrap();
     file.sync_all().unwrap();
@@ -204,12 +204,12 @@ fn what_lost_servers_held_is_named_and_given_up_by_name_only() {
     expected[5..14].copy_from_slice(b"once more");
     remount(&cluster);
     assert!(read_at(&path, 0, expected.len()).unwrap() == expected);
-    // The servers that are no more had replicas; nobody can look at those.
+    // The replaced servers had replicas, which fsck cannot check.
     until_repaired(&cluster);
 }
 
 #[test]
-fn a_rotten_block_of_the_only_replica_costs_that_block() {
+fn corruption_of_the_only_replica_loses_only_the_corrupt_blocks() {
     let cluster =
         Cluster::up(&["--servers", "2", "--replicas", "1", "--chunk-size", "65536", "-o", "soft,timeo=30"]);
     let path = cluster.path("rotten");
@@ -226,9 +226,9 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
     }
     cluster.dev("start", &["mount"]);
     read_at(&path, CHUNK + 5 * BLOCK, BLOCK).unwrap_err();
-    // The mount says what the program was told, and the server why, under one number.
-    let told = line_with(&cluster, "mount", &["system call failed", "op=read", "pid=", " ino="]);
-    let request = told.split(' ').find(|word| word.starts_with("request=")).unwrap();
+    // The client logs the failed call and the server logs its cause, with the same request id.
+    let client_line = line_with(&cluster, "mount", &["system call failed", "op=read", "pid=", " ino="]);
+    let request = client_line.split(' ').find(|word| word.starts_with("request=")).unwrap();
     line_with(
         &cluster,
         &holder,
@@ -238,7 +238,7 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
     let from = CHUNK + 5 * BLOCK;
     let first = &found[0]["damage"][0]["ranges"][0];
     assert_eq!(first["from"], from, "{found:?}");
-    // The repair looks at all of it, and shows all three.
+    // The repair checks the whole file, and reports all three blocks.
     let (code, text) = dfs(&cluster, &["repair-file", "--yes", &name], "");
     let ranges =
         format!("bytes {from}-{}, {}-{}", from + 2 * BLOCK - 1, from + 4 * BLOCK, from + 5 * BLOCK - 1);
@@ -252,7 +252,7 @@ fn a_rotten_block_of_the_only_replica_costs_that_block() {
 }
 
 #[test]
-fn fsck_sums_up_chunks_below_their_goal() {
+fn fsck_summarizes_chunks_below_their_goal() {
     let cluster = Cluster::up(&["--chunk-size", "65536", "--servers", "3", "--replicas", "3"]);
     cluster.dev("stop", &["cs1"]);
     cluster.wait_for("two servers", |status| status["servers_up"] == 2);
@@ -265,7 +265,7 @@ fn fsck_sums_up_chunks_below_their_goal() {
 }
 
 #[test]
-fn fsck_finds_a_file_that_somebody_removed_and_changes_nothing() {
+fn fsck_finds_a_missing_replica_file_and_changes_nothing() {
     // Too large for packs.
     let cluster = Cluster::up(&["--chunk-size", "131072"]);
     let path = cluster.path("file");
@@ -276,17 +276,17 @@ fn fsck_finds_a_file_that_somebody_removed_and_changes_nothing() {
     let info = cluster.json(&["file", "info", &path.display().to_string()]);
     let chunk = chunk_name(&info, 2);
     let holder = members(&cluster, &path)[2][1].clone();
-    let kept = cluster.local("kept");
-    fs::rename(replica(&cluster, &holder, &chunk), &kept).unwrap();
+    let moved = cluster.local("kept");
+    fs::rename(replica(&cluster, &holder, &chunk), &moved).unwrap();
     let (code, text) = dfs(&cluster, &["fsck"], "");
     let line = text.lines().find(|line| line.contains(&chunk)).unwrap_or_else(|| panic!("{text}"));
     assert!(code == 1 && line.starts_with("replica: ") && line.contains("gone from the disk"), "{text}");
     let (code, text) = dfs(&cluster, &["--json", "fsck"], "");
     let report: Value = serde_json::from_str(&text).unwrap();
     assert_eq!((code, report["found"].as_array().unwrap().len()), (1, 1), "{report}");
-    fs::rename(&kept, replica(&cluster, &holder, &chunk)).unwrap();
+    fs::rename(&moved, replica(&cluster, &holder, &chunk)).unwrap();
     assert_eq!(dfs(&cluster, &["fsck"], "").0, 0);
-    // The log, without its master; which has it locked while it runs.
+    // The offline check reads the master's log, which is locked while the master runs.
     let data = cluster.local("cluster/master").display().to_string();
     let (code, text) = dfs(&cluster, &["fsck", "--master-dir", &data], "");
     assert!(code == 2 && text.contains("process"), "{code}: {text}");
@@ -299,6 +299,6 @@ fn fsck_finds_a_file_that_somebody_removed_and_changes_nothing() {
     assert_eq!(sh(Path::new(&data), sums), before);
     let (code, text) = dfs(&cluster, &["fsck", "--master-dir", "/nowhere"], "");
     assert!(code == 2 && text.contains("is not a master data directory"), "{code}: {text}");
-    // Nobody to ask is no clean cluster.
+    // An unreachable master must not be reported as a clean cluster.
     assert_eq!(dfs(&cluster, &["fsck"], "").0, 2);
 }

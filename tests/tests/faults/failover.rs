@@ -21,19 +21,19 @@ use self::workload::Workload;
 /// The second failover starts from state that the clients restored after the first.
 const FAILOVERS: usize = 2;
 
-/// Runs the workload on two mounts while `strike` removes the leader. `heal` brings it back once work has continued.
-fn survive(strike: impl Fn(&Cluster, &str), heal: impl Fn(&Cluster, &str)) {
+/// Runs the workload on two mounts while `fail` removes the leader. `restore` brings it back once work has continued.
+fn survive(fail: impl Fn(&Cluster, &str), restore: impl Fn(&Cluster, &str)) {
     let cluster = Cluster::group(3, &[]);
     let second = cluster.mount_process("second", &cluster.dev("addr", &[]));
     let files = OpenFiles::open(&cluster.mount(), second.root());
     let workload = Workload::start(&[&cluster.mount(), second.root()]);
     for _ in 0..FAILOVERS {
         let old = cluster.leader();
-        strike(&cluster, &old);
+        fail(&cluster, &old);
         cluster.wait_for_successor(&old);
         workload.wait_for_progress();
         files.verify();
-        heal(&cluster, &old);
+        restore(&cluster, &old);
         cluster.wait_for_masters();
     }
     files.verify();
@@ -62,7 +62,7 @@ fn applications_survive_a_killed_leader() {
 
 #[test]
 fn applications_survive_a_frozen_leader() {
-    survive(|cluster, leader| cluster.strike(leader, Signal::STOP), Cluster::resume);
+    survive(|cluster, leader| cluster.send_signal(leader, Signal::STOP), Cluster::resume);
 }
 
 #[test]

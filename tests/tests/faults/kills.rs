@@ -1,4 +1,4 @@
-//! kill -9 of real processes under a mount: what was acknowledged is there, and work goes on.
+//! Kills and pauses of real processes under a mount: acknowledged data survives, and work continues.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -13,19 +13,19 @@ use std::time::Duration;
 use dfs_tests::cluster::{Cluster, sh};
 use rustix::process::Signal;
 
-/// A write and its sync may stall until a silent server is excluded: its lease (6 s) and the change of
-/// config (2 s), and one more for a machine that is busy with other tests.
+/// A write and its sync may stall until an unresponsive server is excluded: 6 s for its lease, 2 s for the
+/// reconfiguration, and 1 s for a machine that is busy with other tests.
 const STALL_MAX: Duration = Duration::from_secs(9);
-/// A read that no write is in the way of may stall for a second, and one more for a busy machine.
+/// A read that conflicts with no write may stall for 1 s, plus 1 s for a busy machine.
 const READ_STALL_MAX: Duration = Duration::from_secs(2);
-/// Chunks of a file of which each server holds some.
+/// Enough chunks that every server holds some of the file.
 const CHUNKS: u64 = 12;
 
-/// 64 KiB of bytes that tell their place and round.
-fn block(place: u64, round: u64) -> Vec<u8> {
+/// Returns 64 KiB that encode the block's index and round.
+fn block(index: u64, round: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(65536);
     while bytes.len() < 65536 {
-        bytes.extend_from_slice(&place.to_le_bytes());
+        bytes.extend_from_slice(&index.to_le_bytes());
         bytes.extend_from_slice(&round.to_le_bytes());
     }
     bytes
@@ -40,9 +40,9 @@ fn drop_page_cache(path: &Path) {
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 }
 
-/// Whether every chunk of the file has two members that are up. The status counts what the master's last
-/// pass over all chunks saw, which may be older than the last death.
-fn is_whole(cluster: &Cluster, path: &Path) -> bool {
+/// Returns whether every chunk of the file has two members that are up. The status would not do: its counts come from
+/// the master's last scan of all chunks, which may predate the last kill.
+fn is_at_goal(cluster: &Cluster, path: &Path) -> bool {
     let info = cluster.json(&["file", "info", &path.display().to_string()]);
     let chunks = info["chunks"].as_array().expect("chunks");
     chunks.iter().all(|chunk| {
@@ -52,12 +52,12 @@ fn is_whole(cluster: &Cluster, path: &Path) -> bool {
 }
 
 #[test]
-fn reads_go_on_while_a_holder_is_killed() {
+fn reads_continue_while_a_holder_is_killed() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let path = cluster.path("file");
     let file = create(&path);
-    for place in 0..128 {
-        file.write_all_at(&block(place, 0), place * 65536).unwrap();
+    for index in 0..128 {
+        file.write_all_at(&block(index, 0), index * 65536).unwrap();
     }
     file.sync_all().unwrap();
     drop(file);
@@ -70,9 +70,9 @@ fn reads_go_on_while_a_holder_is_killed() {
             while !stop.load(Ordering::Relaxed) || rounds < 2 {
                 drop_page_cache(&path);
                 let file = fs::File::open(&path).unwrap();
-                for place in 0..128 {
-                    file.read_exact_at(&mut buf, place * 65536).unwrap();
-                    assert!(buf == block(place, 0), "block {place}");
+                for index in 0..128 {
+                    file.read_exact_at(&mut buf, index * 65536).unwrap();
+                    assert!(buf == block(index, 0), "block {index}");
                 }
                 rounds += 1;
             }
@@ -84,39 +84,39 @@ fn reads_go_on_while_a_holder_is_killed() {
     });
 }
 
-/// How long files are in the reading that were written in the 20 ms before a server died, in which a primary has not yet told
-/// the other member that both have the bytes. Nobody writes to them again.
+/// Returns how long it takes to read files that were written in the 20 ms before a server died. In that window, a
+/// primary has not yet notified the other member that both have the data. The files are not written again.
 fn stall_after_last_writes(stay_open: bool, signal: Signal) -> Duration {
     let cluster = Cluster::up(&["--servers", "2"]);
     let second = cluster.mount_again();
     let name = |n| format!("f{n}");
     let files: Vec<_> = (0..8).map(|n| create(&cluster.path(&name(n)))).collect();
-    // With a reader on another mount nobody has a grant, and writes go through.
+    // With a reader on another client, neither has a grant, and writes go straight to the servers.
     let _readers: Vec<_> =
         (0..8).filter(|_| stay_open).map(|n| fs::File::open(second.0.join(name(n))).unwrap()).collect();
     (0..).zip(&files).for_each(|(n, file)| file.write_all_at(&block(n, 0), 0).unwrap());
     let _writers = stay_open.then_some(files);
-    cluster.strike("cs1", signal);
+    cluster.send_signal("cs1", signal);
     if signal == Signal::KILL {
-        // Who still finds the primary named has proof of its death, on this machine.
+        // A reader that is still directed to the primary has proof of its death, because both are on this machine.
         cluster.wait_for("a server down", |status| status["servers_up"] == 1);
     }
     let clock = stopwatch();
-    // The last ones first: each read that finds the primary silent takes its time.
+    // Read the newest files first, because each read that finds the primary unresponsive takes time.
     (0..8).rev().for_each(|n| assert!(fs::read(second.0.join(name(n))).unwrap() == block(n, 0)));
     let stalled = clock();
-    cluster.strike("cs1", Signal::KILL);
+    cluster.send_signal("cs1", Signal::KILL);
     stalled
 }
 
 #[test]
-fn files_closed_just_before_their_primary_died_are_read_at_once() {
+fn files_closed_just_before_their_primary_dies_are_readable_at_once() {
     let stalled = stall_after_last_writes(false, Signal::KILL);
     assert!(stalled < READ_STALL_MAX, "stalled {stalled:?}");
 }
 
 #[test]
-fn files_that_are_being_written_when_their_primary_dies_are_read_after_its_lease() {
+fn open_files_are_readable_once_their_dead_primarys_lease_expires() {
     for signal in [Signal::KILL, Signal::STOP] {
         let stalled = stall_after_last_writes(true, signal);
         assert!(stalled < STALL_MAX, "{signal:?}: stalled {stalled:?}");
@@ -124,7 +124,7 @@ fn files_that_are_being_written_when_their_primary_dies_are_read_after_its_lease
 }
 
 #[test]
-fn writes_go_on_after_each_server_is_killed_in_turn() {
+fn writes_continue_after_each_server_is_killed_in_turn() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let path = cluster.path("file");
     let file = create(&path);
@@ -132,8 +132,8 @@ fn writes_go_on_after_each_server_is_killed_in_turn() {
     let mut round = 0;
     let mut write_all = |file: &fs::File, acknowledged: &mut Vec<u64>| {
         round += 1;
-        for place in 0..64u64 {
-            file.write_all_at(&block(place, round), place * 65536).unwrap();
+        for index in 0..64u64 {
+            file.write_all_at(&block(index, round), index * 65536).unwrap();
         }
         file.sync_all().unwrap();
         acknowledged.fill(round);
@@ -144,21 +144,21 @@ fn writes_go_on_after_each_server_is_killed_in_turn() {
         write_all(&file, &mut acknowledged);
         cluster.dev("start", &[server]);
         write_all(&file, &mut acknowledged);
-        // With two replicas only one may be missing at a time: the next goes when this one is filled again.
-        cluster.wait_for("every chunk at its goal", |_| is_whole(&cluster, &path));
+        // With two replicas, only one may be missing at a time. Wait for the backfill before the next kill.
+        cluster.wait_for("every chunk at its goal", |_| is_at_goal(&cluster, &path));
     }
     drop(file);
     drop_page_cache(&path);
     let file = fs::File::open(&path).unwrap();
     let mut buf = vec![0; 65536];
-    for place in 0..64 {
-        file.read_exact_at(&mut buf, place * 65536).unwrap();
-        assert!(buf == block(place, acknowledged[usize::try_from(place).unwrap()]), "block {place}");
+    for index in 0..64 {
+        file.read_exact_at(&mut buf, index * 65536).unwrap();
+        assert!(buf == block(index, acknowledged[usize::try_from(index).unwrap()]), "block {index}");
     }
 }
 
 #[test]
-fn a_killed_master_loses_nothing_and_the_mount_waits() {
+fn killed_master_loses_nothing_and_the_client_waits() {
     let cluster = Cluster::up(&[]);
     let mount = cluster.mount();
     for round in 0..3 {
@@ -169,19 +169,19 @@ fn a_killed_master_loses_nothing_and_the_mount_waits() {
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let worker = scope.spawn(|| {
-                let mut made = 0;
-                while !stop.load(Ordering::Relaxed) || made < 20 {
-                    let mut file = create(&mount.join(format!("w{round}-{made}")));
-                    file.write_all(made.to_string().as_bytes()).unwrap();
-                    made += 1;
+                let mut created = 0;
+                while !stop.load(Ordering::Relaxed) || created < 20 {
+                    let mut file = create(&mount.join(format!("w{round}-{created}")));
+                    file.write_all(created.to_string().as_bytes()).unwrap();
+                    created += 1;
                 }
-                made
+                created
             });
             cluster.dev("kill", &["master"]);
             cluster.dev("start", &["master"]);
             stop.store(true, Ordering::Relaxed);
-            let made = worker.join().unwrap();
-            for i in 0..made {
+            let created = worker.join().unwrap();
+            for i in 0..created {
                 assert_eq!(fs::read_to_string(mount.join(format!("w{round}-{i}"))).unwrap(), i.to_string());
             }
         });
@@ -190,12 +190,12 @@ fn a_killed_master_loses_nothing_and_the_mount_waits() {
 }
 
 #[test]
-fn all_servers_killed_at_once_come_back_with_everything_synced() {
+fn synced_data_survives_a_kill_of_all_servers() {
     let cluster = Cluster::up(&["--chunk-size", "65536"]);
     let path = cluster.path("file");
     let file = create(&path);
-    for place in 0..40 {
-        file.write_all_at(&block(place, 1), place * 65536).unwrap();
+    for index in 0..40 {
+        file.write_all_at(&block(index, 1), index * 65536).unwrap();
     }
     file.sync_all().unwrap();
     for server in ["cs1", "cs2", "cs3"] {
@@ -206,22 +206,22 @@ fn all_servers_killed_at_once_come_back_with_everything_synced() {
     }
     drop_page_cache(&path);
     let mut buf = vec![0; 65536];
-    for place in 0..40 {
-        file.read_exact_at(&mut buf, place * 65536).unwrap();
-        assert!(buf == block(place, 1), "block {place}");
+    for index in 0..40 {
+        file.read_exact_at(&mut buf, index * 65536).unwrap();
+        assert!(buf == block(index, 1), "block {index}");
     }
     file.write_all_at(&block(3, 2), 3 * 65536).unwrap();
     file.sync_all().unwrap();
 }
 
-/// Writes to a file of one chunk and syncs, while the holder at `place` is paused.
-fn write_past_a_paused_holder(place: usize) {
+/// Writes to a file of one chunk and syncs it, while the holder at `index` is paused.
+fn write_past_a_paused_holder(index: usize) {
     let cluster = Cluster::up(&["--servers", "3"]);
     let path = cluster.path("file");
     let file = create(&path);
     file.write_all_at(&block(0, 1), 0).unwrap();
     file.sync_all().unwrap();
-    let paused = cluster.holders(&path).remove(place);
+    let paused = cluster.holders(&path).remove(index);
     cluster.dev("pause", &[&paused]);
     let clock = stopwatch();
     file.write_all_at(&block(0, 2), 0).unwrap();
@@ -238,17 +238,17 @@ fn write_past_a_paused_holder(place: usize) {
 }
 
 #[test]
-fn a_paused_primary_stalls_writes_no_longer_than_its_lease() {
+fn paused_primary_stalls_writes_no_longer_than_its_lease() {
     write_past_a_paused_holder(0);
 }
 
 #[test]
-fn a_paused_secondary_stalls_writes_no_longer_than_its_lease() {
+fn paused_secondary_stalls_writes_no_longer_than_its_lease() {
     write_past_a_paused_holder(1);
 }
 
 #[test]
-fn a_paused_server_stalls_a_sync_of_many_chunks_once() {
+fn paused_server_stalls_a_sync_of_many_chunks_once() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let path = cluster.path("file");
     let file = create(&path);
@@ -276,34 +276,34 @@ fn a_paused_server_stalls_a_sync_of_many_chunks_once() {
 }
 
 #[test]
-fn a_paused_server_stalls_reads_only_shortly() {
+fn paused_server_stalls_reads_only_briefly() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let path = cluster.path("file");
     let file = create(&path);
-    for place in 0..CHUNKS * 16 {
-        file.write_all_at(&block(place, 1), place * 65536).unwrap();
+    for index in 0..CHUNKS * 16 {
+        file.write_all_at(&block(index, 1), index * 65536).unwrap();
     }
     file.sync_all().unwrap();
     let mut buf = vec![0; 65536];
     for holder in cluster.holders(&path) {
         cluster.dev("pause", &[&holder]);
         drop_page_cache(&path);
-        for place in 0..CHUNKS * 16 {
+        for index in 0..CHUNKS * 16 {
             let clock = stopwatch();
-            file.read_exact_at(&mut buf, place * 65536).unwrap();
+            file.read_exact_at(&mut buf, index * 65536).unwrap();
             let stalled = clock();
-            assert!(stalled < READ_STALL_MAX, "{holder} paused: stalled {stalled:?} at block {place}");
-            assert!(buf == block(place, 1), "block {place}");
+            assert!(stalled < READ_STALL_MAX, "{holder} paused: stalled {stalled:?} at block {index}");
+            assert!(buf == block(index, 1), "block {index}");
         }
         cluster.dev("resume", &[&holder]);
     }
 }
 
 #[test]
-fn files_made_while_a_server_dies_find_another() {
+fn new_files_move_from_an_unresponsive_server_to_another() {
     let cluster = Cluster::up(&["--servers", "2", "--replicas", "1"]);
     cluster.dev("pause", &["cs1"]);
-    // The master has new chunks made there until the server's lease is over.
+    // The master places new chunks on the paused server until its lease expires.
     let write = "for n in 1 2 3 4 5 6 7 8; do (echo $n > f$n) & done; wait; cat f*";
     let all = "1\n2\n3\n4\n5\n6\n7\n8\n";
     let elapsed = stopwatch();
@@ -315,7 +315,7 @@ fn files_made_while_a_server_dies_find_another() {
 }
 
 #[test]
-fn a_killed_program_whose_servers_are_away_ends() {
+fn killed_process_exits_while_its_servers_are_unresponsive() {
     let cluster = Cluster::up(&["--servers", "2"]);
     let path = cluster.path("file");
     create(&path).write_all_at(&block(0, 1), 0).unwrap();
@@ -323,19 +323,19 @@ fn a_killed_program_whose_servers_are_away_ends() {
     for server in ["cs1", "cs2"] {
         cluster.dev("pause", &[server]);
     }
-    // It waits for its sync, and once that is let go for what closing the file asks for.
+    // `dd` waits in fsync and, once that is interrupted, in the flush at close.
     let of = format!("of={}", path.display());
     let mut dd = Command::new("dd");
     dd.args(["if=/dev/zero", "bs=64k", "count=1", "conv=notrunc,fsync"]).arg(of).stderr(Stdio::null());
-    let mut program = dd.spawn().unwrap();
+    let mut child = dd.spawn().unwrap();
     let clock = stopwatch();
     while clock() < Duration::from_secs(2) {
-        assert!(program.try_wait().unwrap().is_none(), "no server took its bytes");
+        assert!(child.try_wait().unwrap().is_none(), "dd ended although no server has its data");
         std::thread::sleep(Duration::from_millis(50));
     }
-    program.kill().unwrap();
+    child.kill().unwrap();
     let clock = stopwatch();
-    while program.try_wait().unwrap().is_none() {
+    while child.try_wait().unwrap().is_none() {
         assert!(clock() < Duration::from_secs(8), "a killed program waits");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -345,7 +345,7 @@ fn a_killed_program_whose_servers_are_away_ends() {
 }
 
 #[test]
-fn a_killed_mount_is_replaced_and_what_was_closed_is_there() {
+fn closed_files_survive_a_killed_client() {
     let cluster = Cluster::up(&[]);
     sh(&cluster.mount(), "for i in $(seq 50); do echo $i > f$i; done");
     cluster.dev("kill", &["mount"]);
@@ -356,7 +356,7 @@ fn a_killed_mount_is_replaced_and_what_was_closed_is_there() {
     );
 }
 
-/// Time since it was made, from the kernel's clock: tests may measure, cores may not.
+/// Returns a function that gives the time since this call. Tests may read the kernel's clock, unlike the cores.
 fn stopwatch() -> impl Fn() -> Duration {
     let now = || {
         let t = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);

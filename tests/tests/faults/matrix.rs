@@ -9,12 +9,12 @@ use std::time::Duration;
 use dfs_tests::cluster::binaries;
 use dfs_tests::real::matrix::{Options, rows, run};
 
-/// What other tests beside this one may cost.
+/// The allowance for delays that concurrent tests cause.
 const SLACK: Duration = Duration::from_secs(4);
 /// Leaves processor time for those tests.
 const PACE: u32 = 2;
 
-fn is_green(name: &str) {
+fn assert_passes(name: &str) {
     let row = rows().find(|row| row.name == name).unwrap();
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
     let report = run(row, &Options { seed: 1, dir, bin: binaries(), slack: SLACK, pace: PACE }).unwrap();
@@ -23,46 +23,46 @@ fn is_green(name: &str) {
 }
 
 #[test]
-fn a_killed_primary_that_comes_back_at_once() {
-    is_green("restart-primary");
+fn workload_survives_a_primary_restart() {
+    assert_passes("restart-primary");
 }
 
 #[test]
-fn a_killed_master() {
-    is_green("kill-master");
+fn workload_survives_a_killed_master() {
+    assert_passes("kill-master");
 }
 
 #[test]
 fn protected_files_change_with_corrupt_headers_and_a_failover() {
-    is_green("failover-headers");
+    assert_passes("failover-headers");
 }
 
 #[test]
-fn a_disk_whose_writes_fail() {
-    is_green("eio-write");
+fn workload_survives_disk_write_errors() {
+    assert_passes("eio-write");
 }
 
 #[test]
-fn servers_that_reach_all_but_each_other() {
-    is_green("cut-servers");
+fn workload_survives_a_partition_between_servers() {
+    assert_passes("cut-servers");
 }
 
 #[test]
 fn protected_files_change_while_a_disk_is_full() {
-    is_green("protected-full");
+    assert_passes("protected-full");
 }
 
 #[test]
-fn a_server_that_is_left_out_while_disks_are_full() {
-    is_green("full-pause");
+fn workload_survives_a_paused_server_while_disks_are_full() {
+    assert_passes("full-pause");
 }
 
 #[test]
-fn a_leader_that_is_cut_off_from_its_followers() {
-    is_green("leader-cut");
+fn workload_survives_a_partitioned_leader() {
+    assert_passes("leader-cut");
 }
 
 #[test]
-fn a_leader_whose_disk_hangs() {
-    is_green("leader-disk-hung");
+fn workload_survives_a_hung_disk_on_the_leader() {
+    assert_passes("leader-disk-hung");
 }

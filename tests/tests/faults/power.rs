@@ -28,7 +28,7 @@ fn synced_data_survives_cuts_of_everything_on_xfs() {
 }
 
 #[test]
-fn a_group_survives_cuts_of_its_leader_and_of_everything() {
+fn group_survives_cuts_of_its_leader_and_of_everything() {
     let report = three_cuts(FsKind::Ext4, Spread::Each, 3);
     assert!(report.of_leader > 0 && report.of_all > 0, "{report}");
 }

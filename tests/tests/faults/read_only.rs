@@ -1,6 +1,7 @@
-//! Disks whose syncs fail, under real processes on a mount of `hard` kind: what is whole there can be read, its writer
-//! gets an error or another server, nothing is tried for ever, and a server that starts again on a disk that is well goes
-//! on. As root, with FUSE.
+//! Disks whose syncs fail, with real processes and a `hard` mount. Needs root and FUSE.
+//!
+//! Intact data stays readable, a writer gets an error or another server, and nothing is retried forever. A server that
+//! restarts on a healthy disk resumes service.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "a test measures time")]
@@ -15,8 +16,8 @@ use dfs_tests::cluster::Cluster;
 use dfs_tests::real::faulty::{Fault, Faulty};
 
 const CHUNK: usize = 65_536;
-/// Longer than leases and sessions last: nobody waits for one of them.
-const PATIENCE: Duration = Duration::from_secs(45);
+/// Longer than leases and sessions last. No call may keep waiting for one of them.
+const TIMEOUT: Duration = Duration::from_secs(45);
 
 fn up(servers: &str, disks: &str) -> Cluster {
     let size = CHUNK.to_string();
@@ -40,21 +41,21 @@ fn bytes(len: usize) -> Vec<u8> {
     (0..len).map(|at| u8::try_from(at / 7 % 251 + 1).unwrap()).collect()
 }
 
-/// A file that is synced and closed on every member.
-fn make(cluster: &Cluster, name: &str) {
+/// Creates a file and syncs it on every member.
+fn create_file(cluster: &Cluster, name: &str) {
     let mut file = File::create(cluster.path(name)).unwrap();
     file.write_all(&bytes(10_000)).unwrap();
     file.sync_all().unwrap();
 }
 
-fn until_closed(cluster: &Cluster) {
+fn wait_until_finalized(cluster: &Cluster) {
     std::thread::sleep(Duration::from_secs(4));
-    cluster.wait_for("every chunk closed", |status| {
+    cluster.wait_for("every chunk finalized", |status| {
         status["chunks_open"] == 0 && status["chunks_recovering"] == 0
     });
 }
 
-/// A cluster, and disks of it that can be broken. The servers end before their disks do.
+/// A cluster with disks that can be made to fail. The servers stop before their disks are removed.
 struct Rig {
     cluster: Cluster,
     disks: Vec<Faulty>,
@@ -73,8 +74,8 @@ impl Rig {
     }
 }
 
-/// From here on the disk of this name of these servers can be broken.
-fn on_faulty(cluster: Cluster, servers: &[&str], name: &str) -> Rig {
+/// Moves the disk `name` of each of these servers onto a filesystem that can inject faults.
+fn with_faulty_disks(cluster: Cluster, servers: &[&str], name: &str) -> Rig {
     let mut disks = Vec::new();
     for server in servers {
         cluster.dev("stop", &[server]);
@@ -92,7 +93,7 @@ fn on_faulty(cluster: Cluster, servers: &[&str], name: &str) -> Rig {
 }
 
 /// Writes to the file's first block and syncs it.
-fn write_over(path: &Path) -> std::io::Result<()> {
+fn overwrite(path: &Path) -> std::io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.write_at(b"over", 0)?;
     file.sync_all()
@@ -104,102 +105,102 @@ fn remount(cluster: &Cluster) {
 }
 
 #[test]
-fn with_every_disk_broken_writers_get_errors_and_readers_what_is_there() {
+fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
     let cluster = up("2", "1");
-    ["kept", "first", "second"].iter().for_each(|name| make(&cluster, name));
-    until_closed(&cluster);
-    let rig = on_faulty(cluster, &["cs1", "cs2"], "disk");
+    ["kept", "first", "second"].iter().for_each(|name| create_file(&cluster, name));
+    wait_until_finalized(&cluster);
+    let rig = with_faulty_disks(cluster, &["cs1", "cs2"], "disk");
     let cluster = &rig.cluster;
     rig.set(Fault::Sync);
     let began = Instant::now();
-    // The disks are found out by this one, whose chunk is lost: it says so.
-    let error = write_over(&cluster.path("first")).unwrap_err();
+    // This write reveals the disk failures. Its chunk is lost, and it reports that.
+    let error = overwrite(&cluster.path("first")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
     for _ in 0..2 {
-        let error = write_over(&cluster.path("second")).unwrap_err();
+        let error = overwrite(&cluster.path("second")).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
     }
-    // A program that starts another while it writes: its copy of the descriptor is closed, and nobody asks what
-    // that close said.
+    // Imitate a writer that starts a child process: a duplicate of the descriptor is closed, and the result of that
+    // close is ignored.
     let file = OpenOptions::new().write(true).open(cluster.path("second")).unwrap();
     file.write_at(b"over", 0).unwrap();
     drop(file.try_clone().unwrap());
     assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
     drop(file);
-    let cut = OpenOptions::new().write(true).open(cluster.path("second")).unwrap().set_len(77);
-    assert_eq!(cut.unwrap_err().raw_os_error(), Some(libc::EIO));
+    let truncation = OpenOptions::new().write(true).open(cluster.path("second")).unwrap().set_len(77);
+    assert_eq!(truncation.unwrap_err().raw_os_error(), Some(libc::EIO));
     let new = File::create(cluster.path("new")).and_then(|mut file| {
         file.write_all(b"new")?;
         file.sync_all()
     });
     assert_eq!(new.unwrap_err().raw_os_error(), Some(libc::EIO));
-    assert!(began.elapsed() < PATIENCE, "{:?}", began.elapsed());
-    // What nobody could write to is there, on disk, not only in caches.
+    assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
+    // The files whose writes were refused are intact on disk, and not only in caches.
     remount(cluster);
     for name in ["kept", "second"] {
         assert!(fs::read(cluster.path(name)).unwrap() == bytes(10_000), "{name}");
     }
     assert_eq!(fs::read(cluster.path("first")).unwrap_err().raw_os_error(), Some(libc::EIO));
-    // With the next heartbeat.
+    // The next heartbeat reports the failed disks.
     std::thread::sleep(Duration::from_secs(3));
     let list = cluster.json(&["server", "list"]);
     for server in list["servers"].as_array().unwrap() {
         assert!(server["disks"][0]["failed"].is_string(), "{server}");
     }
-    // Nothing goes on by itself.
+    // No background retries keep adding log records.
     let records = |cluster: &Cluster| cluster.json(&["status"])["last_index"].as_u64().unwrap();
     let before = records(cluster);
     std::thread::sleep(Duration::from_secs(10));
     assert!(records(cluster) < before + 20, "{before}, then {}", records(cluster));
-    // The disks are well again, and their servers' next processes find them so.
+    // Repair the disks, and restart their servers.
     rig.set(Fault::None);
     for server in ["cs1", "cs2"] {
         cluster.dev("kill", &[server]);
         cluster.dev("start", &[server]);
     }
     cluster.wait_for("the servers", |status| status["servers_up"] == 2);
-    // What this kernel has in its cache may not be on the disks, and a process of theirs knows.
-    assert_eq!(write_over(&cluster.path("second")).unwrap_err().raw_os_error(), Some(libc::EIO));
+    // The kernel's page cache may hold data that is not on the disks, and the restarted servers know that.
+    assert_eq!(overwrite(&cluster.path("second")).unwrap_err().raw_os_error(), Some(libc::EIO));
     assert!(fs::read(cluster.path("kept")).unwrap() == bytes(10_000));
-    // An operator mounts them anew and says so.
+    // An operator remounts the disks, and confirms it by deleting the marker files.
     for server in ["cs1", "cs2"] {
         cluster.dev("kill", &[server]);
         let disk = cluster.local("cluster").join(server).join("disk");
-        let notes = fs::read_dir(disk).unwrap().map(|entry| entry.unwrap().path());
-        let notes = notes.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("suspect-"));
-        let notes: Vec<_> = notes.collect();
-        assert_eq!(notes.len(), 1);
-        fs::remove_file(&notes[0]).unwrap();
+        let markers = fs::read_dir(disk).unwrap().map(|entry| entry.unwrap().path());
+        let markers = markers.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("suspect-"));
+        let markers: Vec<_> = markers.collect();
+        assert_eq!(markers.len(), 1);
+        fs::remove_file(&markers[0]).unwrap();
         cluster.dev("start", &[server]);
     }
     cluster.wait_for("the servers", |status| status["servers_up"] == 2);
-    write_over(&cluster.path("second")).unwrap();
-    write_over(&cluster.path("kept")).unwrap();
+    overwrite(&cluster.path("second")).unwrap();
+    overwrite(&cluster.path("kept")).unwrap();
     assert!(fs::read(cluster.path("second")).unwrap().starts_with(b"over"));
     rig.end();
 }
 
 #[test]
-fn a_chunk_whose_disks_are_all_broken_goes_to_another_server() {
+fn chunk_moves_to_another_server_when_all_its_disks_have_failed() {
     let cluster = up("3", "1");
-    // How many it takes depends on the servers' load: one that has less to do gets more of what is new.
+    // The number of files needed depends on load, because a less busy server gets more of the new chunks.
     let without_third = (0..500).map(|n| format!("f{n}")).filter(|name| {
-        make(&cluster, name);
+        create_file(&cluster, name);
         !cluster.holders(&cluster.path(name)).contains(&"cs3".to_owned())
     });
     let [first, kept] = &without_third.take(2).collect::<Vec<_>>()[..] else {
         panic!("500 files, and the good server has a part of all but one")
     };
-    until_closed(&cluster);
-    let rig = on_faulty(cluster, &["cs1", "cs2"], "disk");
+    wait_until_finalized(&cluster);
+    let rig = with_faulty_disks(cluster, &["cs1", "cs2"], "disk");
     let cluster = &rig.cluster;
     rig.set(Fault::Sync);
-    // The disks are found out by this one.
-    let error = write_over(&cluster.path(first)).unwrap_err();
+    // This write reveals the disk failures.
+    let error = overwrite(&cluster.path(first)).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
     let began = Instant::now();
-    write_over(&cluster.path(kept)).unwrap();
-    assert!(began.elapsed() < PATIENCE, "{:?}", began.elapsed());
+    overwrite(&cluster.path(kept)).unwrap();
+    assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
     assert_eq!(cluster.holders(&cluster.path(kept)), ["cs3"]);
     remount(cluster);
     let mut expected = bytes(10_000);
@@ -210,24 +211,24 @@ fn a_chunk_whose_disks_are_all_broken_goes_to_another_server() {
 }
 
 #[test]
-fn what_is_on_one_disk_that_fails_to_sync_goes_elsewhere() {
-    goes_elsewhere(Fault::Sync, 1);
+fn replicas_leave_a_disk_whose_sync_fails() {
+    assert_replicas_leave(Fault::Sync, 1);
 }
 
 #[test]
-fn what_is_on_one_disk_that_fails_writes_again_goes_elsewhere() {
-    goes_elsewhere(Fault::Write, 2);
+fn replicas_leave_a_disk_whose_writes_fail_repeatedly() {
+    assert_replicas_leave(Fault::Write, 2);
 }
 
-/// The disk is found out by so many writers.
-fn goes_elsewhere(fault: Fault, writers: usize) {
+/// Checks that replicas leave a failed disk. It takes `writers` writes to reveal the failure.
+fn assert_replicas_leave(fault: Fault, writers: usize) {
     let cluster = up("3", "2");
     let names: Vec<String> = (0..64).map(|n| format!("f{n}")).collect();
-    names.iter().for_each(|name| make(&cluster, name));
-    until_closed(&cluster);
-    let rig = on_faulty(cluster, &["cs1"], "disk2");
+    names.iter().for_each(|name| create_file(&cluster, name));
+    wait_until_finalized(&cluster);
+    let rig = with_faulty_disks(cluster, &["cs1"], "disk2");
     let cluster = &rig.cluster;
-    until_closed(cluster);
+    wait_until_finalized(cluster);
     let packed = dfs_tests::rot::packs::packed(&cluster.local("cluster/cs1/under"));
     let on_it = |name: &String| {
         let info = cluster.json(&["file", "info", &cluster.path(name).display().to_string()]);
@@ -236,19 +237,19 @@ fn goes_elsewhere(fault: Fault, writers: usize) {
     };
     let stranded: Vec<&String> = names.iter().filter(|name| on_it(name)).collect();
     let holds = |name: &String| cluster.holders(&cluster.path(name)).contains(&"cs1".to_owned());
-    let well: Vec<&String> = names.iter().filter(|name| holds(name) && !stranded.contains(name)).collect();
-    assert!(stranded.len() > writers && well.len() > 1, "{stranded:?}, {well:?}");
+    let on_healthy_disk: Vec<&String> = names.iter().filter(|name| holds(name) && !stranded.contains(name)).collect();
+    assert!(stranded.len() > writers && on_healthy_disk.len() > 1, "{stranded:?}, {on_healthy_disk:?}");
     rig.set(fault);
-    // The other replica takes the write, and a new one may be on the good disk.
+    // The other replica accepts the write, and a new replica may be placed on the server's healthy disk.
     let (written, idle) = stranded.split_at(writers);
-    written.iter().for_each(|name| write_over(&cluster.path(name)).unwrap());
+    written.iter().for_each(|name| overwrite(&cluster.path(name)).unwrap());
     let began = Instant::now();
     while idle.iter().any(|name| holds(name)) {
-        assert!(began.elapsed() < PATIENCE, "{:?}", cluster.json(&["status"]));
+        assert!(began.elapsed() < TIMEOUT, "{:?}", cluster.json(&["status"]));
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert!(well.iter().all(|name| holds(name)), "nothing else moves");
-    // Those that were idle had all their replicas all the time; the others get theirs back.
+    assert!(on_healthy_disk.iter().all(|name| holds(name)), "nothing else moves");
+    // The idle files never lacked a replica. The written ones are re-replicated.
     cluster.wait_for("the goal", |status| status["chunks_below_goal"] == 0);
     remount(cluster);
     for name in idle {

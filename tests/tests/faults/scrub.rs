@@ -1,5 +1,5 @@
-//! Bits that rot on the disks of running servers: no wrong byte is ever read, `dfs scrub now` finds every flip, and
-//! all of it is mended from other members, with what was there kept as evidence.
+//! Corruption on the disks of running servers. No read returns wrong data, and `dfs scrub now` finds every flipped bit.
+//! Each block is repaired from another member, and its corrupt contents are kept as evidence.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -26,44 +26,44 @@ fn assert_reads(path: &Path) {
     let file = fs::File::open(path).unwrap();
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     let mut bytes = vec![0; BLOCK_LEN];
-    for place in 0..CHUNKS * rot::CHUNK / BLOCK {
-        file.read_exact_at(&mut bytes, place * BLOCK).unwrap();
-        assert!(bytes == block(place), "block {place}");
+    for index in 0..CHUNKS * rot::CHUNK / BLOCK {
+        file.read_exact_at(&mut bytes, index * BLOCK).unwrap();
+        assert!(bytes == block(index), "block {index}");
     }
 }
 
-/// Scrubs everything, and waits until nothing is left to mend.
+/// Scrubs everything, waits until no block awaits repair, and returns the scrub status.
 fn scrub(cluster: &Cluster) -> serde_json::Value {
     let _found = rot::scrub(cluster);
-    cluster.wait_for("everything mended", |status| status["blocks_damaged"] == 0);
+    cluster.wait_for("all blocks repaired", |status| status["blocks_damaged"] == 0);
     cluster.json(&["scrub", "status"])
 }
 
-/// Writes other bytes over block 7 of a file, and syncs them.
-fn write_over(path: &Path) {
+/// Overwrites block 7 of a file, and syncs it.
+fn overwrite(path: &Path) {
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(&block(999), 7 * BLOCK).unwrap();
     file.sync_all().unwrap();
 }
 
-/// Block 7 of a chunk file and its sector of the table become again what they were in `old`.
-fn go_back(chunk: &Path, old: &[u8]) {
+/// Restores block 7 of a chunk file, and its sector of the checksum table, from `old`.
+fn roll_back(chunk: &Path, old: &[u8]) {
     let (table, data) = (usize::try_from(TABLE_AT).unwrap(), usize::try_from(DATA_AT).unwrap());
     let file = fs::OpenOptions::new().write(true).open(chunk).unwrap();
     file.write_all_at(&old[table..table + 512], TABLE_AT).unwrap();
     file.write_all_at(&old[data + 7 * 4096..data + 8 * 4096], DATA_AT + 7 * BLOCK).unwrap();
 }
 
-/// `flips` does it by the thousand.
+/// The `flips` program runs thousands of these.
 #[test]
-fn every_flipped_bit_is_found_and_mended_and_no_wrong_byte_is_read() {
+fn every_flipped_bit_is_found_and_repaired_and_no_wrong_byte_is_read() {
     let report = rot::flips::run(400, 1).unwrap();
     assert!(report.violations.is_empty(), "{report}\n{:#?}", report.violations);
     assert!(report.mended > 300 && report.rewritten > 0 && report.refused > 0, "{report}");
 }
 
 #[test]
-fn a_block_that_no_member_has_is_told_of_and_not_made_up() {
+fn unrecoverable_block_is_reported_and_fails_reads() {
     let cluster = Cluster::up(&["--chunk-size", "1048576", "--replicas", "2"]);
     let path = cluster.path("file");
     write_file(&path);
@@ -71,48 +71,47 @@ fn a_block_that_no_member_has_is_told_of_and_not_made_up() {
     for server in &held.holders {
         flip(&chunk_file(&cluster, server, held.chunk), DATA_AT + 3 * BLOCK + 5);
     }
-    let _said = cluster.dfs(&["scrub", "now"]);
-    cluster.wait_for("the block is told of", |status| status["blocks_hopeless"] == 1);
+    let _output = cluster.dfs(&["scrub", "now"]);
+    cluster.wait_for("the block is reported", |status| status["blocks_hopeless"] == 1);
     let text = cluster.dfs(&["scrub", "status"]);
     assert!(text.contains(&format!("chunk {:016x} block 3", held.chunk)), "{text}");
     assert!(cluster.dfs(&["status"]).contains("1 unrecoverable"));
     for server in &held.holders {
         assert_eq!(evidence(&cluster, server), 0, "nothing was replaced");
     }
-    // The rest of the file is as it was, and the block is an error, not something else.
+    // The rest of the file is intact, and reading the block fails instead of returning other data.
     let file = fs::File::open(&path).unwrap();
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).unwrap();
     let mut bytes = vec![0; BLOCK_LEN];
-    for place in [0, 2, 4, 255, 256] {
-        file.read_exact_at(&mut bytes, place * BLOCK).unwrap();
-        assert!(bytes == block(place), "block {place}");
+    for index in [0, 2, 4, 255, 256] {
+        file.read_exact_at(&mut bytes, index * BLOCK).unwrap();
+        assert!(bytes == block(index), "block {index}");
     }
     let error = file.read_exact_at(&mut bytes, 3 * BLOCK).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
-    // A new block is a good one.
+    // Overwriting the block repairs it.
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(&block(3), 3 * BLOCK).unwrap();
     file.sync_all().unwrap();
     drop(file);
-    let _said = cluster.dfs(&["scrub", "now"]);
+    let _output = cluster.dfs(&["scrub", "now"]);
     cluster.wait_for("nothing is damaged", |status| status["blocks_damaged"] == 0);
     assert_reads(&path);
 }
 
 #[test]
-fn a_file_that_went_back_in_time_under_its_server_is_brought_up_to_date() {
+fn block_rolled_back_under_a_running_server_is_repaired() {
     let cluster = Cluster::up(&["--chunk-size", "1048576", "--replicas", "3"]);
     let path = cluster.path("file");
     write_file(&path);
     let held = chunks_of(&cluster, &path).remove(0);
     let server = held.holders[1].clone();
     let old = fs::read(chunk_file(&cluster, &server, held.chunk)).unwrap();
-    write_over(&path);
+    overwrite(&path);
     let now = fs::read(chunk_file(&cluster, &server, held.chunk)).unwrap();
     assert!(old != now);
-    // The running server's memory does not go back, so what it reads next does not match, and what it has in memory
-    // is right.
-    go_back(&chunk_file(&cluster, &server, held.chunk), &old);
+    // The running server still has the current checksums in memory, so its next read detects the old data.
+    roll_back(&chunk_file(&cluster, &server, held.chunk), &old);
     let status = scrub(&cluster);
     assert_eq!(
         (sum(&status, "found"), sum(&status, "mended"), sum(&status, "rewritten")),
@@ -123,10 +122,10 @@ fn a_file_that_went_back_in_time_under_its_server_is_brought_up_to_date() {
     assert!(bodies.iter().all(|body| *body == bodies[0]));
 }
 
-/// A disk lost a write with its checksum, so that all that is there matches: only the digest of the chunk's close tells
-/// which of two replicas is right.
+/// A disk lost a write together with its checksum, so the replica is self-consistent. Only the digest recorded at
+/// finalization shows which of the two replicas is right.
 #[test]
-fn a_primary_whose_disk_lost_a_write_is_filled_from_the_other() {
+fn primary_whose_disk_lost_a_write_is_backfilled_from_the_secondary() {
     let cluster = Cluster::up(&[
         "--chunk-size",
         "1048576",
@@ -144,20 +143,20 @@ fn a_primary_whose_disk_lost_a_write_is_filled_from_the_other() {
     let held = chunks_of(&cluster, &path).remove(0);
     let server = held.holders[0].clone();
     let old = fs::read(chunk_file(&cluster, &server, held.chunk)).unwrap();
-    write_over(&path);
+    overwrite(&path);
     cluster.wait_for("the chunk is closed", |_| {
         let info = cluster.json(&["file", "info", &path.display().to_string()]);
         info["chunks"][0]["open"] == false
     });
     cluster.dev("kill", &[&server]);
-    go_back(&chunk_file(&cluster, &server, held.chunk), &old);
+    roll_back(&chunk_file(&cluster, &server, held.chunk), &old);
     cluster.dev("start", &[&server]);
     cluster.wait_for("all chunks have their members", |status| status["chunks_below_goal"] == 0);
-    let still = chunks_of(&cluster, &path).remove(0);
-    assert_eq!(still.holders[0], server, "it leads no more, so that this tests nothing");
+    let after_restart = chunks_of(&cluster, &path).remove(0);
+    assert_eq!(after_restart.holders[0], server, "the server is no longer primary, so this tests nothing");
     let _status = scrub(&cluster);
     cluster
-        .wait_for("that they differ is seen", |_| sum(&cluster.json(&["scrub", "status"]), "diverged") == 1);
+        .wait_for("the divergence is detected", |_| sum(&cluster.json(&["scrub", "status"]), "diverged") == 1);
     cluster.wait_for("all chunks have their members", |status| status["chunks_below_goal"] == 0);
     let bodies = bodies(&cluster, &chunks_of(&cluster, &path).remove(0));
     let at = usize::try_from(DATA_AT - TABLE_AT + 7 * BLOCK).unwrap();

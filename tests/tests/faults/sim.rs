@@ -1,4 +1,4 @@
-//! The simulator itself: seeds that must hold on every commit, and that a seed is one run.
+//! The simulator: seeds that must pass on every commit, and the determinism of a run.
 
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
@@ -7,7 +7,7 @@ use dfs_tests::sim::{self, Options};
 const SEEDS: u64 = 50;
 
 #[test]
-fn a_seed_is_one_run() {
+fn same_seed_gives_the_same_run() {
     for seed in 1..=4 {
         let runs = [0, 1].map(|_| sim::run(seed, &Options::default()));
         assert_eq!(runs[0].hash, runs[1].hash, "seed {seed}");
@@ -16,7 +16,7 @@ fn a_seed_is_one_run() {
 }
 
 #[test]
-fn seeds_keep_every_promise() {
+fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
     let mut judged = Judged::default();
     let (mut unpackings, mut beats_during_inventory) = (0, 0);

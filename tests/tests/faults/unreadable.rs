@@ -22,8 +22,8 @@ fn run(cluster: &Cluster, script: &str) -> String {
 }
 
 /// Finalizes all chunks with a snapshot, and restarts the servers so that they have no file open.
-fn put_to_rest(cluster: &Cluster) {
-    let _said = cluster.dfs(&["snapshot", "create", &cluster.mount().display().to_string(), "s"]);
+fn finalize_and_restart(cluster: &Cluster) {
+    let _output = cluster.dfs(&["snapshot", "create", &cluster.mount().display().to_string(), "s"]);
     cluster.dev("stop", &["mount"]);
     restart(cluster, &SERVERS, || {});
     cluster.dev("start", &["mount"]);
@@ -74,7 +74,7 @@ fn unreadable_files_and_packs_are_reported_and_repaired_without_a_scrub() {
     );
     let scrubbed = rot::scrub(&cluster);
     assert_eq!([rot::sum(&scrubbed, "rewritten"), rot::sum(&scrubbed, "found")], [0, 0]);
-    put_to_rest(&cluster);
+    finalize_and_restart(&cluster);
     assert_eq!(cluster.json(&["status"])["replicas_failed_total"], 0);
     assert!(!cluster.dfs(&["events"]).contains("replica-damaged"));
 
@@ -125,16 +125,16 @@ fn unreadable_files_and_packs_are_reported_and_repaired_without_a_scrub() {
 fn data_without_a_good_replica_is_neither_served_nor_deleted() {
     let cluster = production();
     run(&cluster, "head -c 1M /dev/urandom > src; cp src $M/corrupt; cp src $M/away");
-    put_to_rest(&cluster);
+    finalize_and_restart(&cluster);
 
     // All replicas are unreadable for a while.
-    let away = SERVERS.map(|server| file_on(&cluster, "away", server));
-    away.iter().for_each(|file| fs::rename(file, file.with_extension("away")).unwrap());
+    let replica_files = SERVERS.map(|server| file_on(&cluster, "away", server));
+    replica_files.iter().for_each(|file| fs::rename(file, file.with_extension("away")).unwrap());
     fs::read(cluster.path("away")).unwrap_err();
     cluster.wait_for("the loss", |status| status["chunks_unavailable"] == 1);
     wait_for_findings(&cluster);
     assert!(cluster.dfs(&["file", "info", &cluster.path("away").display().to_string()]).contains("damaged"));
-    away.iter().for_each(|file| fs::rename(file.with_extension("away"), file).unwrap());
+    replica_files.iter().for_each(|file| fs::rename(file.with_extension("away"), file).unwrap());
     wait_for_repair(&cluster);
     run(&cluster, "cmp src $M/away");
 

@@ -87,7 +87,7 @@ fn deep_nesting_is_refused_before_the_stack_overflows() {
 }
 
 #[test]
-fn a_checkpoint_block_longer_than_its_file_is_not_allocated() {
+fn checkpoint_block_longer_than_its_file_is_not_allocated() {
     let target = TARGETS.iter().find(|target| target.name == "checkpoints").unwrap();
     let mut input = (target.seeds)().remove(0);
     let footer = input.len() - 48;
@@ -96,7 +96,7 @@ fn a_checkpoint_block_longer_than_its_file_is_not_allocated() {
 }
 
 #[test]
-fn a_segment_that_begins_at_the_last_index_is_refused() {
+fn segment_that_begins_at_the_last_index_is_refused() {
     let target = TARGETS.iter().find(|target| target.name == "log").unwrap();
     let mut input = (target.seeds)().remove(1);
     input[1 + 40..][..8].fill(0xff);
@@ -104,7 +104,7 @@ fn a_segment_that_begins_at_the_last_index_is_refused() {
 }
 
 #[test]
-fn a_checkpoint_that_lists_a_chunk_twice_is_refused() {
+fn checkpoint_that_lists_a_chunk_twice_is_refused() {
     let target = TARGETS.iter().find(|target| target.name == "state").unwrap();
     // Chunk 1 with one member, in a block of section 3.
     let block = [3, 17, 0, 1, 1, 1, 1, 0, 1, 1, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0];
@@ -115,6 +115,6 @@ fn a_checkpoint_that_lists_a_chunk_twice_is_refused() {
 
 #[test]
 #[should_panic(expected = "over the limit of 1000")]
-fn the_memory_check_notices_an_unused_allocation() {
+fn memory_check_notices_an_unused_allocation() {
     memory::bounded(1000, || drop(std::hint::black_box(vec![0_u8; 1001])));
 }

@@ -20,7 +20,7 @@ fn trash(cluster: &Cluster) -> Vec<serde_json::Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_appears_complete_and_replaces_like_an_overwrite() {
+async fn file_appears_complete_and_replaces_like_an_overwrite() {
     let cluster = Cluster::up(&[]);
     let (fs, mount) = (connect(&cluster).await, cluster.mount());
     let modified = SystemTime::UNIX_EPOCH + Duration::new(1_000, 7);
@@ -204,7 +204,7 @@ fn stage_and_die(address: String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unpublished_file_leaves_nothing_and_the_session_recovers() {
+async fn unpublished_file_leaves_nothing_and_the_session_recovers() {
     let cluster = Cluster::up(&["--", "master", "--session-lease-ms", "5000"]);
     let fs = connect(&cluster).await;
     let kept = put(&fs, "f", "old").await.unwrap();

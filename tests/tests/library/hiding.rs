@@ -51,7 +51,7 @@ async fn assert_hidden(fs: &Filesystem, dir: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hidden_directory_is_unreachable() {
+async fn hidden_directory_is_unreachable() {
     let cluster = Cluster::up(&[]);
     let (all, mount) = (connect(&cluster).await, cluster.mount());
     sh(

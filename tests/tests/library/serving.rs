@@ -1,4 +1,4 @@
-//! What a server needs besides atomic files: extended attributes, copies, locations, and many streams at once.
+//! Features for servers besides atomic files: extended attributes, copies, locations, and many streams at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The documented procedures for failing disks, machines and mounts, and the findings of `dfs doctor`.
-//! spread.rs adds a server.
+//! rebalance.rs adds a server.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -25,7 +25,7 @@ fn up() -> Cluster {
     cluster
 }
 
-fn assert_whole(cluster: &Cluster) {
+fn assert_intact(cluster: &Cluster) {
     for n in 0..20_u8 {
         let path = cluster.path(&format!("f{n}"));
         rustix::fs::fadvise(fs::File::open(&path).unwrap(), 0, None, rustix::fs::Advice::DontNeed).unwrap();
@@ -38,8 +38,8 @@ fn servers(cluster: &Cluster) -> Vec<Value> {
     cluster.json(&["server", "list"])["servers"].as_array().unwrap().clone()
 }
 
-/// Nothing is below its goal, by a look that began after now.
-fn wait_whole(cluster: &Cluster) {
+/// Waits until a scan that started after this call finds every chunk finalized and at its goal.
+fn wait_for_goal(cluster: &Cluster) {
     let passes = || cluster.json(&["server", "list"])["passes"].as_u64().unwrap();
     let begun = passes();
     cluster.wait_for("every chunk at its goal", |status| {
@@ -60,7 +60,7 @@ fn empty(dir: &Path) {
 }
 
 #[test]
-fn a_disk_is_replaced() {
+fn replaced_disk_is_backfilled() {
     let cluster = up();
     let on = |server: &Value| -> Vec<u64> {
         let disks = server["disks"].as_array().unwrap();
@@ -71,17 +71,17 @@ fn a_disk_is_replaced() {
     empty(&disk(&cluster, "cs2/disk2"));
     cluster.dev("start", &["cs2"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3);
-    wait_whole(&cluster);
-    // It is the server that it was, with one disk more.
+    wait_for_goal(&cluster);
+    // The server keeps its identity, and has gained the new disk.
     let list = servers(&cluster);
     assert_eq!(list.len(), 3);
     let cs2 = list.iter().find(|server| server["name"] == "cs2").unwrap();
     assert_eq!(on(cs2).len(), 2, "{cs2}");
-    assert_whole(&cluster);
+    assert_intact(&cluster);
 }
 
 #[test]
-fn a_server_is_replaced() {
+fn replaced_server_is_backfilled() {
     let cluster = up();
     cluster.wait_for("closed chunks", |status| status["chunks_open"] == 0);
     let old = servers(&cluster).into_iter().find(|server| server["name"] == "cs3").unwrap();
@@ -91,17 +91,17 @@ fn a_server_is_replaced() {
     }
     cluster.dev("start", &["cs3"]);
     cluster.wait_for("the replacement", |status| status["servers_up"] == 3 && status["servers_known"] == 3);
-    wait_whole(&cluster);
+    wait_for_goal(&cluster);
     assert_eq!(servers(&cluster).iter().filter(|server| server["name"] == "cs3").count(), 1);
     // Release 0.2.0 required this step.
     let drained = cluster.dfs(&["server", "drain", &format!("s{}", old["addr"]["num"]), "--wait"]);
     assert!(drained.contains("safe to remove"), "{drained}");
     assert!(refusal(&cluster.try_dfs(&["server", "drain", "s99"])).contains("no server \"s99\""));
     assert_eq!(cluster.json(&["status"])["copies"].as_array().unwrap().len(), 3);
-    assert_whole(&cluster);
+    assert_intact(&cluster);
 }
 
-/// What `dfs doctor` says of a thing, by the level; `None` if it does not speak of it.
+/// Returns the level and the text of the `dfs doctor` finding about `what`, or `None` if there is none.
 fn doctor(cluster: &Cluster, etc: &Path, what: &str) -> Option<(String, String)> {
     let master = cluster.dev("addr", &[]);
     let mut run = Command::new(binaries().join("dfs"));
@@ -117,7 +117,7 @@ fn doctor(cluster: &Cluster, etc: &Path, what: &str) -> Option<(String, String)>
 }
 
 #[test]
-fn the_doctor_says_what_is_wrong() {
+fn doctor_reports_misconfiguration_and_dead_processes() {
     let cluster = up();
     let etc = cluster.local("etc");
     let drop_ins = etc.join("systemd/system/dfs-chunkserver@a.service.d");
@@ -130,33 +130,33 @@ fn the_doctor_says_what_is_wrong() {
     let disk = disk(&cluster, "cs1/disk").display().to_string();
     let (of_file, of_disk) = (file.display().to_string(), format!("disk {disk}"));
     let of_mount = format!("mount {}", cluster.mount().display());
-    let said = |what: &str| doctor(&cluster, &etc, what).unwrap_or_else(|| panic!("nothing of {what}"));
-    let level = |what: &str| said(what).0;
+    let finding = |what: &str| doctor(&cluster, &etc, what).unwrap_or_else(|| panic!("nothing of {what}"));
+    let level = |what: &str| finding(what).0;
 
     names(&format!("disk = [\"{disk}\"]"));
     assert!(level(&of_file) == "good" && level("server cs1") == "good" && level(&of_mount) == "good");
-    assert_eq!(said(&of_disk), ("wrong".to_owned(), "is read-only for the systemd unit".to_owned()));
+    assert_eq!(finding(&of_disk), ("wrong".to_owned(), "is read-only for the systemd unit".to_owned()));
     write(drop_ins.join("disks.conf"), &format!("[Service]\nReadWritePaths={disk}\n"));
-    // On the machine's own file system, which works.
-    assert_eq!(said(&of_disk), ("advice".to_owned(), "is not a mount point".to_owned()));
+    // The disk is on the machine's own filesystem, which works.
+    assert_eq!(finding(&of_disk), ("advice".to_owned(), "is not a mount point".to_owned()));
     write(etc.join("passwd"), "root:x:0:0::/:/bin/sh\ndfs-chunkserver:x:4711:4711::/:/bin/false\n");
-    assert!(said(&of_disk).1.contains("belongs to user 0, not 4711"));
+    assert!(finding(&of_disk).1.contains("belongs to user 0, not 4711"));
     fs::remove_file(etc.join("passwd")).unwrap();
     names("disk = [\"/dev/shm\"]");
-    assert_eq!(said("disk /dev/shm"), ("wrong".to_owned(), "is on tmpfs".to_owned()));
+    assert_eq!(finding("disk /dev/shm"), ("wrong".to_owned(), "is on tmpfs".to_owned()));
     names("dsik = [\"/x\"]");
-    assert!(level(&of_file) == "wrong" && said(&of_file).1.contains("dsik"));
+    assert!(level(&of_file) == "wrong" && finding(&of_file).1.contains("dsik"));
 
-    // A port of this process, then a chunk server's own.
+    // First a port that this process holds, then a chunk server's own port.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().to_string();
     names(&format!("disk = [\"{disk}\"]\nlisten = \"{port}\""));
-    assert!(said(&format!("port {port}")).1.contains(&format!("process {}", std::process::id())));
+    assert!(finding(&format!("port {port}")).1.contains(&format!("process {}", std::process::id())));
     let port = cluster.server_addrs()[0].clone();
     names(&format!("disk = [\"{disk}\"]\nlisten = \"{port}\""));
-    assert_eq!(said(&format!("port {port}")), ("good".to_owned(), "is in use by dfs-chunkserver".to_owned()));
+    assert_eq!(finding(&format!("port {port}")), ("good".to_owned(), "is in use by dfs-chunkserver".to_owned()));
     assert_eq!(level("port of cs1"), "good");
-    // One that has hardly a descriptor left.
+    // A server that has almost no descriptors left.
     let pid = fs::read_to_string(cluster.local("cluster/run/cs3.pid")).unwrap().trim().to_owned();
     let server = format!("dfs-chunkserver {pid}");
     assert_ne!(level(&server), "wrong");
@@ -166,7 +166,7 @@ fn the_doctor_says_what_is_wrong() {
     cluster.dev("kill", &["cs2"]);
     cluster.dev("kill", &["mount"]);
     cluster.wait_for("one down", |status| status["servers_up"] == 2);
-    assert_eq!(said("server cs2"), ("wrong".to_owned(), "is down".to_owned()));
+    assert_eq!(finding("server cs2"), ("wrong".to_owned(), "is down".to_owned()));
     assert_eq!(level(&of_mount), "wrong");
     cluster.dev("kill", &["master"]);
     assert_eq!(level("master"), "wrong");
@@ -176,7 +176,7 @@ fn the_doctor_says_what_is_wrong() {
 
 /// Eviction fails the descriptor that had buffered writes. The other one reopens.
 #[test]
-fn a_mount_is_evicted() {
+fn evicted_client_loses_buffered_writes_and_reconnects() {
     let cluster = Cluster::up(&["--", "master", "--session-lease-ms", "4000"]);
     let second = cluster.mount_again();
     let mut file = fs::File::create(cluster.path("kept")).unwrap();
@@ -191,24 +191,24 @@ fn a_mount_is_evicted() {
     let mut evict = Command::new(binaries().join("dfs"));
     evict.args(["--master", cluster.dev("addr", &[]).trim(), "session", "evict", &number]);
     let mut evict = evict.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut asked, mut answers) = (Vec::new(), evict.stdout.take().unwrap());
-    while !asked.ends_with(b"): ") {
+    let (mut prompt, mut prompts) = (Vec::new(), evict.stdout.take().unwrap());
+    while !prompt.ends_with(b"): ") {
         let mut byte = [0];
-        answers.read_exact(&mut byte).unwrap();
-        asked.push(byte[0]);
+        prompts.read_exact(&mut byte).unwrap();
+        prompt.push(byte[0]);
     }
-    // Not before: the start of a process closes its copy of the descriptor, which writes back.
+    // Write only now: starting a process closes its copy of the descriptor, which flushes the file.
     file.write_all(b", and not").unwrap();
     writeln!(evict.stdin.take().unwrap(), "{number}").unwrap();
     assert!(evict.wait().unwrap().success());
-    // It is another one that the mount has now, if any; the other mount, which did nothing, kept its own.
+    // The evicted client has a new session or none. The idle client has kept its own.
     let left: Vec<String> = sessions().iter().map(|session| session["session"].to_string()).collect();
     let other =
         before.iter().map(|session| session["session"].to_string()).find(|other| *other != number).unwrap();
     assert!(left.contains(&other) && !left.contains(&number), "{left:?}");
     assert_eq!(fs::read(second.0.join("kept")).unwrap(), b"synced");
     assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
-    assert!(file.write_all(b"more").is_err(), "the descriptor is of a session that is no more");
+    assert!(file.write_all(b"more").is_err(), "the descriptor belongs to the evicted session");
     drop(file);
     fs::File::create(second.0.join("kept")).unwrap().write_all(b"theirs").unwrap();
     cluster.wait_for("the mount's new session", |status| status["sessions"] == 2);
@@ -219,7 +219,7 @@ fn a_mount_is_evicted() {
 }
 
 #[test]
-fn what_a_helper_needs_is_in_one_file() {
+fn support_bundle_collects_diagnostics_in_one_file() {
     let cluster = up();
     let etc = cluster.local("etc");
     fs::create_dir_all(etc.join("dfs")).unwrap();
@@ -231,12 +231,12 @@ fn what_a_helper_needs_is_in_one_file() {
     fs::File::create(etc.join("dfs/master.toml")).unwrap().write_all(options.as_bytes()).unwrap();
     let bundle = |name: &str| {
         let file = cluster.local(name);
-        let said =
+        let output =
             cluster.try_dfs(&["support-bundle", file.to_str().unwrap(), "--etc", etc.to_str().unwrap()]);
-        (file, said)
+        (file, output)
     };
-    let (file, said) = bundle("one.tar.gz");
-    assert!(said.status.success(), "{said:?}");
+    let (file, output) = bundle("one.tar.gz");
+    assert!(output.status.success(), "{output:?}");
     assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
     let unpacked = cluster.local("unpacked");
     fs::create_dir(&unpacked).unwrap();
@@ -250,35 +250,35 @@ fn what_a_helper_needs_is_in_one_file() {
     assert!(text("daemons/master/metrics.txt").contains("dfs_master_"));
     assert!(text("daemons/master/options.toml").contains("admin"));
     assert!(text("machine/uname.txt").contains("Linux"));
-    // What is there is not written over.
+    // An existing file is not overwritten.
     assert!(refusal(&bundle("one.tar.gz").1).contains("exists"));
-    // A master that is away is when it is needed most.
+    // A bundle is needed most when the master is down.
     cluster.dev("kill", &["master"]);
-    let (_, said) = bundle("two.tar.gz");
-    let words = String::from_utf8(said.stdout).unwrap();
-    assert!(said.status.success() && words.contains("not collected: cluster status"), "{words}");
-    assert!(words.contains("not collected: daemons/master/metrics.txt"), "{words}");
+    let (_, output) = bundle("two.tar.gz");
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && printed.contains("not collected: cluster status"), "{printed}");
+    assert!(printed.contains("not collected: daemons/master/metrics.txt"), "{printed}");
     cluster.dev("start", &["master"]);
 }
 
 #[test]
-fn top_shows_what_is_moved_now() {
+fn top_lists_servers_with_dead_ones_first() {
     let cluster = up();
-    let looks = cluster.dfs(&["top", "--number", "2"]);
-    assert_eq!(looks.matches("3 of 3 servers up").count(), 2, "{looks}");
-    // Busy chunks name it, too, further to the right.
-    assert_eq!(looks.lines().filter(|line| line.starts_with("cs2")).count(), 2, "{looks}");
-    let look = cluster.json(&["top"]);
-    assert_eq!(look["servers"].as_array().unwrap().len(), 3);
-    assert_eq!(look["status"]["servers_up"], 3);
-    // Whoever is down comes first.
+    let screens = cluster.dfs(&["top", "--number", "2"]);
+    assert_eq!(screens.matches("3 of 3 servers up").count(), 2, "{screens}");
+    // The list of busy chunks names the server too, but not at the start of a line.
+    assert_eq!(screens.lines().filter(|line| line.starts_with("cs2")).count(), 2, "{screens}");
+    let screen = cluster.json(&["top"]);
+    assert_eq!(screen["servers"].as_array().unwrap().len(), 3);
+    assert_eq!(screen["status"]["servers_up"], 3);
+    // Servers that are down come first.
     cluster.dev("kill", &["cs2"]);
     cluster.wait_for("its end", |status| status["servers_up"] == 2);
     assert_eq!(cluster.json(&["top"])["servers"][0]["name"], "cs2");
 }
 
 #[test]
-fn who_sits_at_a_terminal_sees_how_far_a_command_is() {
+fn progress_is_shown_only_on_a_terminal() {
     let cluster = up();
     let master = cluster.dev("addr", &[]);
     let line = format!("{} fsck", binaries().join("dfs").display());
@@ -287,14 +287,14 @@ fn who_sits_at_a_terminal_sees_how_far_a_command_is() {
         let output = run.args(args).env("DFS_MASTER", master.trim()).env("TERM", "xterm").output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    // It gives its command a terminal.
+    // `script` gives its command a terminal.
     let seen = run("script", &["-qec", &line, "/dev/null"]);
     assert!(seen.contains("checking the master's state") && seen.contains("clean: "), "{seen}");
     let read = run("sh", &["-c", &line]);
     assert!(read.starts_with("clean: ") && read.lines().count() == 1, "{read}");
 }
 
-/// Each process that `dfs ops` names, and what it is at; none of who does not answer.
+/// Returns the in-flight operations of each process in `dfs ops`, or `None` for an unresponsive process.
 fn ops(cluster: &Cluster, args: &[&str]) -> BTreeMap<String, Option<Vec<Value>>> {
     let report = cluster.json(&[&["ops"], args].concat());
     let daemons = report["daemons"].as_array().unwrap().iter();
@@ -303,8 +303,9 @@ fn ops(cluster: &Cluster, args: &[&str]) -> BTreeMap<String, Option<Vec<Value>>>
 }
 
 #[test]
-fn ops_shows_who_waits_for_whom() {
-    // A write waits at the servers only while their leases last, and for a chunk that was closed at the master instead.
+fn ops_shows_blocked_calls_and_unresponsive_servers() {
+    // A write waits at the servers only while their leases last. For a finalized chunk, it would wait at the master
+    // instead.
     let cluster = Cluster::up(&["--", "master", "--lease-ms", "20000", "--close-after", "600"]);
     let at = cluster.path("f");
     sh(&cluster.mount(), "head -c 100000 /dev/urandom >f; sync f");
@@ -312,33 +313,33 @@ fn ops_shows_who_waits_for_whom() {
     let quiet = ops(&cluster, &["--min", "900"]);
     assert_eq!(quiet.len(), 5, "{quiet:?}");
     assert!(quiet.values().flatten().all(Vec::is_empty), "{quiet:?}");
-    // A file has two of the three servers: with two of them stopped every one misses at least one.
+    // A file is on two of the three servers, so pausing two affects every file.
     for server in ["cs1", "cs2"] {
         cluster.dev("pause", &[server]);
     }
-    // A process of its own: from this one the start of `dfs` would close a copy of the descriptor, and wait as well.
+    // Write from another process. In this one, starting `dfs` would close a copy of the descriptor, and block too.
     let mut writer =
         Command::new("sh").args(["-c", "echo more >>\"$0\" && sync \"$0\""]).arg(at).spawn().unwrap();
-    // Each look waits for those that do not answer.
+    // Each poll waits for the unresponsive servers.
     let seen = (0..10).map(|_| ops(&cluster, &[])).find(|seen| {
         println!("{seen:?}");
         let mount = seen.iter().find(|(name, _)| name.starts_with("mount "));
         let flights = mount.and_then(|(_, flights)| flights.clone()).unwrap();
         let is = |flight: &Value, side: &str, op: &str| flight["side"] == side && flight["op"] == op;
-        let program = flights.iter().any(|flight| {
+        let application_waits = flights.iter().any(|flight| {
             (is(flight, "program", "fsync") || is(flight, "program", "flush"))
                 && flight["peer"].as_str().unwrap().starts_with("process ")
         });
-        program && flights.iter().any(|flight| is(flight, "calls", "Write") && flight["ino"] == ino)
+        application_waits && flights.iter().any(|flight| is(flight, "calls", "Write") && flight["ino"] == ino)
     });
-    let seen = seen.expect("a program that waits, and what it waits for");
-    let silent: Vec<&str> =
+    let seen = seen.expect("a blocked application and its write");
+    let unresponsive: Vec<&str> =
         seen.iter().filter(|(_, at)| at.is_none()).map(|(name, _)| name.as_str()).collect();
-    assert_eq!(silent, ["chunk server cs1", "chunk server cs2"]);
-    let words = cluster.dfs(&["ops"]);
+    assert_eq!(unresponsive, ["chunk server cs1", "chunk server cs2"]);
+    let printed = cluster.dfs(&["ops"]);
     assert!(
-        words.contains("chunk server cs1 is not responding") && words.contains("in progress: "),
-        "{words}"
+        printed.contains("chunk server cs1 is not responding") && printed.contains("in progress: "),
+        "{printed}"
     );
     for server in ["cs1", "cs2"] {
         cluster.resume(server);

@@ -1,4 +1,4 @@
-//! A server is emptied with real processes, while a program writes and reads, and turned off: nobody notices.
+//! Draining a server and turning it off, with real processes, does not disturb an application that writes and reads.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -20,7 +20,7 @@ fn server<'a>(list: &'a serde_json::Value, name: &str) -> &'a serde_json::Value 
     list["servers"].as_array().unwrap().iter().find(|server| server["name"] == name).unwrap()
 }
 
-/// Writes a file anew and reads it back, over and over, with a sync each time. How often it did.
+/// Repeatedly rewrites a file, syncs it and reads it back. Counts the repetitions in `rounds`.
 fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         let round = usize::try_from(rounds.load(Ordering::Relaxed)).unwrap();
@@ -35,7 +35,7 @@ fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) {
 }
 
 #[test]
-fn a_drained_server_can_be_turned_off() {
+fn drained_server_can_be_turned_off() {
     let cluster = Cluster::up(&["--servers", "4", "--replicas", "2", "--chunk-size", "65536"]);
     for n in 0..20 {
         fs::File::create(cluster.path(&format!("f{n}")))
@@ -49,10 +49,10 @@ fn a_drained_server_can_be_turned_off() {
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let path = cluster.path("busy");
     std::thread::scope(|scope| {
-        let program = scope.spawn(|| churn(&path, &stop, &rounds));
+        let application = scope.spawn(|| churn(&path, &stop, &rounds));
         let three_more = || {
             let then = rounds.load(Ordering::Relaxed);
-            while rounds.load(Ordering::Relaxed) < then + 3 && !program.is_finished() {
+            while rounds.load(Ordering::Relaxed) < then + 3 && !application.is_finished() {
                 std::thread::yield_now();
             }
         };
@@ -63,7 +63,7 @@ fn a_drained_server_can_be_turned_off() {
         let list = cluster.json(&["server", "list"]);
         assert_eq!(server(&list, &name)["replicas"], 0, "{list}");
         assert_eq!(server(&list, &name)["draining"], true);
-        // What it had is on others, as often as it should be: it can go.
+        // All its chunks have their goal on other servers, so it can be turned off.
         cluster.dev("kill", &[&name]);
         three_more();
         stop.store(true, Ordering::Relaxed);
@@ -85,7 +85,7 @@ fn a_drained_server_can_be_turned_off() {
 }
 
 #[test]
-fn the_last_that_take_replicas_are_not_drained() {
+fn drain_is_refused_when_too_few_servers_would_remain() {
     let cluster = Cluster::up(&["--servers", "2", "--replicas", "2"]);
     let path = cluster.path("f");
     fs::File::create(&path).unwrap().write_all(b"x").unwrap();
@@ -98,12 +98,12 @@ fn the_last_that_take_replicas_are_not_drained() {
         drain.args(["server", "drain", server]).env("DFS_MASTER", cluster.dev("addr", &[]).trim());
         refusal(&drain.output().unwrap())
     };
-    let said = refused(one);
-    assert!(said.contains("only 1 other server accepts replicas, and the goal is 2"), "{said}");
-    let said = cluster.dfs(&["server", "drain", one, "--force"]);
-    assert!(said.contains("is being drained: 1 replicas left"), "{said}");
-    let said = refused(other);
-    assert!(said.contains("no other server accepts replicas"), "nobody would be left to write to: {said}");
+    let message = refused(one);
+    assert!(message.contains("only 1 other server accepts replicas, and the goal is 2"), "{message}");
+    let message = cluster.dfs(&["server", "drain", one, "--force"]);
+    assert!(message.contains("is being drained: 1 replicas left"), "{message}");
+    let message = refused(other);
+    assert!(message.contains("no other server accepts replicas"), "no server would be left for writes: {message}");
     let list = cluster.json(&["server", "list"]);
     assert_eq!(
         (&server(&list, one)["draining"], &server(&list, other)["draining"]),
@@ -112,6 +112,6 @@ fn the_last_that_take_replicas_are_not_drained() {
     assert_eq!(
         server(&list, one)["replicas"],
         server(&list, other)["replicas"],
-        "what has no other place stays"
+        "a replica without a target stays"
     );
 }

@@ -1,4 +1,4 @@
-//! Goals of files and directories with real processes: what is written gets so many replicas, and they follow.
+//! Goals of files and directories, with real processes: inheritance, changes and refusals.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -28,15 +28,16 @@ fn write(path: &Path, seed: usize) {
     file.sync_all().unwrap();
 }
 
-/// The replicas of each chunk of the file.
+/// Returns the number of replicas of each chunk of the file.
 fn replicas(cluster: &Cluster, path: &Path) -> Vec<usize> {
     let info = cluster.json(&["file", "info", &text(path)]);
     let chunks = info["chunks"].as_array().unwrap().iter();
     chunks.map(|chunk| chunk["members"].as_array().unwrap().len()).collect()
 }
 
-/// Each of the file's three chunks gets so many replicas, much sooner than surplus of a load would go.
-fn comes_to(cluster: &Cluster, path: &Path, count: usize) {
+/// Waits until each of the file's three chunks has `count` replicas. The limit is much shorter than the time after
+/// which load-driven replicas are removed.
+fn wait_for_replicas(cluster: &Cluster, path: &Path, count: usize) {
     for _ in 0..450 {
         if replicas(cluster, path) == [count; 3] {
             return;
@@ -63,14 +64,14 @@ fn replicas_follow_the_goal_of_a_directory() {
     let (old, outside) = (sub.join("old"), cluster.path("outside"));
     write(&old, 1);
     write(&outside, 2);
-    // What is made from here on begins with it, by directories made from here on too.
+    // New files inherit the goal, also through new directories.
     let report = cluster.json(&["goal", "set", &text(&dir), "3", "--max", "4"]);
     assert_eq!(changed(&report), (0, 1), "{report}");
     fs::create_dir(dir.join("later")).unwrap();
     let new = dir.join("later/new");
     write(&new, 3);
-    comes_to(&cluster, &new, 3);
-    comes_to(&cluster, &old, 2);
+    wait_for_replicas(&cluster, &new, 3);
+    wait_for_replicas(&cluster, &old, 2);
     let explained = cluster.json(&["chunk", "explain", &format!("{}:1", text(&new))]);
     assert_eq!((&explained["goal"], &explained["max_replicas"]), (&3.into(), &4.into()), "{explained}");
     assert_eq!(explained["replicas"].as_array().unwrap().len(), 3);
@@ -81,17 +82,17 @@ fn replicas_follow_the_goal_of_a_directory() {
     );
     assert!(cluster.dfs(&["goal", "show", &text(&outside)]).contains("2 (cluster default)"));
 
-    // All that is there, and a second time nothing.
+    // A recursive change covers all existing entries, and repeating it changes nothing.
     let report = cluster.json(&["goal", "set", &text(&dir), "4", "--recursive"]);
     assert_eq!(changed(&report), (2, 3), "{report}");
     assert_eq!(changed(&cluster.json(&["goal", "set", &text(&dir), "4", "--recursive"])), (0, 0));
-    comes_to(&cluster, &old, 4);
-    comes_to(&cluster, &new, 4);
-    comes_to(&cluster, &outside, 2);
-    let said = cluster.dfs(&["goal", "set", &text(&dir), "1", "--recursive"]);
-    assert!(said.contains("2 files and 3 directories changed"), "{said}");
-    comes_to(&cluster, &old, 1);
-    comes_to(&cluster, &new, 1);
+    wait_for_replicas(&cluster, &old, 4);
+    wait_for_replicas(&cluster, &new, 4);
+    wait_for_replicas(&cluster, &outside, 2);
+    let output = cluster.dfs(&["goal", "set", &text(&dir), "1", "--recursive"]);
+    assert!(output.contains("2 files and 3 directories changed"), "{output}");
+    wait_for_replicas(&cluster, &old, 1);
+    wait_for_replicas(&cluster, &new, 1);
     let why = cluster.dfs(&["chunk", "explain", &text(&new)]);
     // The second applies if the chunk was not finalized yet.
     let reasons = [
@@ -100,7 +101,7 @@ fn replicas_follow_the_goal_of_a_directory() {
     ];
     assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
 
-    // It is in the master's log.
+    // Goals are in the master's log, so they survive a restart.
     cluster.dev("kill", &["master"]);
     cluster.dev("start", &["master"]);
     cluster.wait_for("the servers are back", |status| status["servers_up"] == 4);
@@ -110,8 +111,8 @@ fn replicas_follow_the_goal_of_a_directory() {
     assert_eq!(cluster.json(&["goal", "show", &text(&sub)])["own_goal"], 1);
     let report = cluster.json(&["goal", "set", &text(&dir), "cluster", "--recursive"]);
     assert_eq!(changed(&report), (2, 3), "{report}");
-    comes_to(&cluster, &old, 2);
-    comes_to(&cluster, &new, 2);
+    wait_for_replicas(&cluster, &old, 2);
+    wait_for_replicas(&cluster, &new, 2);
     for (path, seed) in [(&old, 1), (&outside, 2), (&new, 3)] {
         assert!(fs::read(path).unwrap() == bytes(seed, 2 * CHUNK + seed), "{}", path.display());
     }
@@ -119,14 +120,14 @@ fn replicas_follow_the_goal_of_a_directory() {
 }
 
 #[test]
-fn what_can_not_be_is_refused_in_words() {
+fn invalid_goals_are_refused_with_an_explanation() {
     let cluster = Cluster::up(&["--servers", "2", "--replicas", "1"]);
     let file = cluster.path("f");
     fs::File::create(&file).unwrap().write_all(b"x").unwrap();
     cluster.wait_for("both servers take replicas", |status| status["servers_up"] == 2);
     let path = text(&file);
     let refused = |args: &[&str]| refusal(&run(&cluster, &[&["goal", "set"], args].concat()));
-    // One that is up takes replicas when its first heartbeat has told of its disks.
+    // A server that is up accepts replicas only after its first heartbeat has reported its disks.
     let mut why = String::new();
     let both = (0..400).any(|_| {
         why = refused(&[&path, "3"]);
@@ -140,8 +141,8 @@ fn what_can_not_be_is_refused_in_words() {
     assert!(refused(&[&path, "0"]).contains("use 1 to 2"));
     assert!(refused(&[&path, "2", "--max", "1"]).contains("use 2 to 16"));
     assert!(refused(&[&path, "many"]).contains("from 1 to 16, or cluster"));
-    let nobody = text(&cluster.path("nobody"));
-    assert!(refused(&[&nobody, "2"]).contains("No such file"));
+    let missing = text(&cluster.path("nobody"));
+    assert!(refused(&[&missing, "2"]).contains("No such file"));
     std::os::unix::fs::symlink("f", cluster.path("link")).unwrap();
     assert!(refused(&[&text(&cluster.path("link")), "2"]).contains("only files and directories have goals"));
     assert_eq!(cluster.json(&["status"])["goals_own"], 0);

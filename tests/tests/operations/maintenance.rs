@@ -1,4 +1,4 @@
-//! A server is stopped on purpose while a program writes and reads, and comes back: nobody waits, and nothing is copied.
+//! A planned stop and restart of a server under a writing application: no write stalls, and nothing is re-replicated.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(
@@ -17,7 +17,8 @@ use dfs_tests::cluster::{Cluster, binaries, refusal};
 
 const CHUNK: usize = 65_536;
 
-/// Writes over a file with a sync each time; how often, and the longest time that one took, in ms.
+/// Repeatedly appends to a file and syncs it. Counts the repetitions in `rounds`, and returns the longest one's time in
+/// ms.
 fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) -> u128 {
     let mut file = fs::File::create(path).unwrap();
     let mut slowest = 0;
@@ -32,7 +33,7 @@ fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) -> u128 {
 }
 
 #[test]
-fn a_server_goes_and_comes_back_and_nothing_is_made_anew() {
+fn restart_during_maintenance_causes_no_stall_or_re_replication() {
     let cluster = Cluster::up(&["--servers", "4", "--replicas", "3", "--chunk-size", "65536"]);
     for n in 0..20 {
         fs::write(cluster.path(&format!("f{n}")), vec![7_u8; 2 * CHUNK + n]).unwrap();
@@ -40,11 +41,11 @@ fn a_server_goes_and_comes_back_and_nothing_is_made_anew() {
     let path = cluster.path("busy");
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let slowest = std::thread::scope(|scope| {
-        let program = scope.spawn(|| churn(&path, &stop, &rounds));
-        while rounds.load(Ordering::Relaxed) < 3 && !program.is_finished() {
+        let application = scope.spawn(|| churn(&path, &stop, &rounds));
+        while rounds.load(Ordering::Relaxed) < 3 && !application.is_finished() {
             std::thread::yield_now();
         }
-        // The primary of what is written.
+        // The primary of the file that is being written.
         let name = cluster.holders(&path)[0].clone();
         let text = cluster.dfs(&["server", "maintenance", &name, "--for", "10m"]);
         assert!(text.contains("it can be stopped now"), "{text}");
@@ -56,10 +57,10 @@ fn a_server_goes_and_comes_back_and_nothing_is_made_anew() {
         };
         let had = replicas(&name);
         assert!(had > 5, "{had}");
-        // Killed, and silent for longer than a lease.
+        // The server stays down for longer than a lease.
         cluster.dev("kill", &[&name]);
         std::thread::sleep(Duration::from_secs(8));
-        assert_eq!(replicas(&name), had, "what it has is kept");
+        assert_eq!(replicas(&name), had, "its replicas are kept");
         assert!(cluster.dfs(&["server", "list"]).contains("down, maintenance for 9 min"));
         cluster.dev("start", &[&name]);
         cluster.wait_for("the server is back", |status| status["servers_up"] == 4);
@@ -67,14 +68,14 @@ fn a_server_goes_and_comes_back_and_nothing_is_made_anew() {
         assert!(text.contains("no longer in maintenance"), "{text}");
         cluster.wait_for("all as it was", |status| status["chunks_below_goal"] == 0);
         stop.store(true, Ordering::Relaxed);
-        program.join().unwrap()
+        application.join().unwrap()
     });
     assert!(slowest < 3_000, "a write waited {slowest} ms for a lease");
     assert!(!cluster.dfs(&["fsck"]).is_empty());
 }
 
 #[test]
-fn the_only_replica_is_not_let_go_unasked() {
+fn maintenance_of_the_only_replicas_server_needs_force() {
     let cluster = Cluster::up(&["--servers", "3", "--replicas", "1", "--chunk-size", "65536"]);
     let path = cluster.path("f");
     fs::write(&path, b"x").unwrap();
@@ -86,8 +87,8 @@ fn the_only_replica_is_not_let_go_unasked() {
     });
     let mut order = Command::new(binaries().join("dfs"));
     order.args(["server", "maintenance", &name]).env("DFS_MASTER", cluster.dev("addr", &[]).trim());
-    let said = refusal(&order.output().unwrap());
-    assert!(said.contains("holds the only available replica"), "{said}");
+    let message = refusal(&order.output().unwrap());
+    assert!(message.contains("holds the only available replica"), "{message}");
     let text = cluster.dfs(&["server", "maintenance", &name, "--force"]);
     assert!(text.contains("will be unreadable while the server is down"), "{text}");
 }

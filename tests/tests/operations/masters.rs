@@ -139,10 +139,10 @@ fn fsck_continues_after_a_failover() {
     sh(&cluster.mount(), "echo data > file; sync file");
     let leader = cluster.leader();
     // The check cannot get past a paused server.
-    cluster.strike("cs3", Signal::STOP);
+    cluster.send_signal("cs3", Signal::STOP);
     let mut fsck = Running::start(&cluster.addr_of(&leader), &["fsck", "--verbose"]);
     fsck.expect("tombstones");
-    cluster.strike(&leader, Signal::KILL);
+    cluster.send_signal(&leader, Signal::KILL);
     cluster.resume("cs3");
     fsck.expect("clean: 2 inodes, 1 chunks, 3 replicas");
 }
@@ -201,7 +201,7 @@ fn changes_that_would_lose_the_quorum_are_refused() {
 }
 
 #[test]
-fn without_a_quorum_the_masters_are_asked_directly() {
+fn masters_are_queried_directly_without_a_quorum() {
     let cluster = Cluster::group(3, &[]);
     let (leader, followers) = (cluster.leader(), cluster.followers());
     let (paused, left) = (&followers[0], &followers[1]);

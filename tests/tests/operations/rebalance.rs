@@ -1,5 +1,5 @@
-//! Space evens out with real processes on disks of their own: a server is added to three that are a third full, and gets its
-//! share while a program writes and reads; nobody notices. As root, with FUSE and loop devices.
+//! Rebalancing with real processes on separate disks. A server joins three that are a third full, and gets its share
+//! without disturbing an application that writes and reads. Needs root, FUSE and loop devices.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -21,9 +21,9 @@ const DISK_MIB: usize = 320;
 const FILES: usize = 150;
 const MOUNT: Who = Who::Mount(0);
 const NEW: Who = Who::Server(3);
-/// What is promised: points between the fullest and the emptiest.
+/// The guaranteed bound on the gap between the fullest and the emptiest server, in percentage points.
 const POINTS: u64 = 5;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn bytes(seed: usize, len: usize) -> Vec<u8> {
     (0..len).map(|at| u8::try_from((at / 3 + seed) % 251).unwrap()).collect()
@@ -47,7 +47,7 @@ fn cluster(root: &Path) -> Nodes {
     Nodes::new(root, &binaries(), shape, place).unwrap()
 }
 
-/// Replicas of each server that is up. All are of one MiB, but for what the busy program has.
+/// Returns each server's number of replicas. All hold 1 MiB, except for those of the busy file.
 fn replicas(nodes: &Nodes) -> BTreeMap<String, u64> {
     let list = nodes.tool(MOUNT, &["server", "list"]).unwrap();
     let servers = list["servers"].as_array().unwrap().iter();
@@ -61,7 +61,7 @@ fn points(replicas: &BTreeMap<String, u64>) -> u64 {
     (most - least) * 100 / DISK_MIB as u64
 }
 
-/// Writes a file anew and reads it back, over and over, with a sync each time.
+/// Repeatedly rewrites a file, syncs it and reads it back.
 fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         let expected = bytes(usize::try_from(rounds.load(Ordering::Relaxed)).unwrap(), 3 * MIB / 2);
@@ -75,7 +75,7 @@ fn churn(path: &Path, stop: &AtomicBool, rounds: &AtomicU64) {
 }
 
 #[test]
-fn a_server_that_is_added_gets_its_share() {
+fn added_server_gets_its_share_of_replicas() {
     let dir = tempfile::TempDir::with_prefix_in("dfs-spread.", "/var/tmp").unwrap();
     let root = dir.path();
     let mut nodes = cluster(root);
@@ -100,10 +100,10 @@ fn a_server_that_is_added_gets_its_share() {
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let even = std::thread::scope(|scope| {
         scope.spawn(|| churn(&mount.join("busy"), &stop, &rounds));
-        let even = clock::poll(PATIENCE, || {
+        let even = clock::poll(TIMEOUT, || {
             let status = nodes.tool(MOUNT, &["status"])?;
-            let whole = status["moving"] == 0 && status["chunks_below_goal"] == 0;
-            Ok((whole && points(&replicas(&nodes)) <= POINTS).then_some(()))
+            let converged = status["moving"] == 0 && status["chunks_below_goal"] == 0;
+            Ok((converged && points(&replicas(&nodes)) <= POINTS).then_some(()))
         });
         stop.store(true, Ordering::Relaxed);
         even
@@ -114,7 +114,7 @@ fn a_server_that_is_added_gets_its_share() {
     for n in 0..FILES {
         assert!(fs::read(mount.join(format!("f{n}"))).unwrap() == bytes(n, MIB), "f{n}");
     }
-    // What was left behind is deleted, and nothing of it is missed.
+    // The moved replicas are deleted at their source, and fsck misses none of them.
     nodes.tool(MOUNT, &["fsck"]).unwrap();
     nodes.unmount(MOUNT).unwrap();
     drop(nodes);

@@ -1,4 +1,4 @@
-//! Routine operations with real processes: events, disk replacement, server removal, unknown replicas and space figures.
+//! Routine operations with real processes: events, disk replacement, server removal, unknown replicas and space usage.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

@@ -1,5 +1,5 @@
-//! What open descriptors promise on a mount, and between two: synchronous and direct writes, appended lines, times and
-//! permissions that another mount sets meanwhile.
+//! Guarantees of open descriptors, on one client and between two: synchronous and direct writes, appends, and
+//! concurrent changes of times and permissions.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -16,21 +16,21 @@ use dfs_tests::cluster::{Cluster, sh};
 
 const NOBODY: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
 
-fn make(path: &Path, bytes: &[u8]) -> File {
+fn create_file(path: &Path, bytes: &[u8]) -> File {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path).unwrap();
     file.write_all_at(bytes, 0).unwrap();
     file
 }
 
 #[test]
-fn what_a_synchronous_write_acknowledged_outlives_its_mount() {
+fn synchronous_write_acknowledged_before_a_client_crash_survives() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let path = cluster.path("log");
-    let made = make(&path, b"old\n");
-    // Its next opening bypasses the kernel's pages.
-    made.set_permissions(Permissions::from_mode(0o666)).unwrap();
-    drop(made);
+    let created = create_file(&path, b"old\n");
+    // The file's next open bypasses the page cache.
+    created.set_permissions(Permissions::from_mode(0o666)).unwrap();
+    drop(created);
     let mut log = OpenOptions::new().append(true).custom_flags(libc::O_DSYNC).open(&path).unwrap();
     log.write_all(b"committed\n").unwrap();
     cluster.dev("kill", &["mount"]);
@@ -38,11 +38,11 @@ fn what_a_synchronous_write_acknowledged_outlives_its_mount() {
 }
 
 #[test]
-fn a_program_killed_in_a_synchronous_write_keeps_nobody_from_the_file() {
+fn process_killed_in_a_synchronous_write_does_not_block_the_file() {
     let cluster = Cluster::up(&["--servers", "1", "--replicas", "1"]);
     let second = cluster.mount_again();
     let path = cluster.path("log");
-    make(&path, b"old\n").sync_all().unwrap();
+    create_file(&path, b"old\n").sync_all().unwrap();
     let server = cluster.holders(&path).remove(0);
     cluster.dev("pause", &[&server]);
     let write = "dd if=/dev/zero of=log bs=4096 count=1 conv=notrunc oflag=append,dsync status=none";
@@ -55,17 +55,17 @@ fn a_program_killed_in_a_synchronous_write_keeps_nobody_from_the_file() {
     dd.kill().unwrap();
     assert!(!dd.wait().unwrap().success(), "it was done without the server");
     cluster.resume(&server);
-    // What it wrote had been taken, or not.
+    // The interrupted write may or may not have taken effect.
     let len: usize = sh(&second.0, "timeout 60 cat log | wc -c").trim().parse().unwrap();
     assert!([4, 4100].contains(&len), "{len}");
 }
 
-/// The kernel sets a file's size back after a write that went wrong, to what it knows of it.
+/// After a failed write, the kernel resets the file's size to the one that it has cached.
 #[test]
-fn a_direct_write_that_fails_cuts_nothing() {
+fn failed_direct_write_does_not_truncate() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
-    drop(make(&cluster.path("f"), &[b'a'; 4096]));
+    drop(create_file(&cluster.path("f"), &[b'a'; 4096]));
     let rw = |path: &Path, flags| {
         OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).unwrap()
     };
@@ -82,40 +82,40 @@ fn a_direct_write_that_fails_cuts_nothing() {
 }
 
 #[test]
-fn a_copy_whose_program_was_killed_writes_nothing_any_more() {
+fn range_copy_stops_writing_once_its_process_is_killed() {
     let cluster = Cluster::up(&["--servers", "2", "--replicas", "1"]);
     let source = cluster.path("source");
-    make(&source, &[b'a'; 500_000]).sync_all().unwrap();
-    let away = cluster.holders(&source).remove(0);
+    create_file(&source, &[b'a'; 500_000]).sync_all().unwrap();
+    let paused = cluster.holders(&source).remove(0);
     let mut names = (0..40).map(|n| cluster.path(&format!("target{n}")));
     let target = names.find(|path| {
-        make(path, b"old").sync_all().unwrap();
-        cluster.holders(path)[0] != away
+        create_file(path, b"old").sync_all().unwrap();
+        cluster.holders(path)[0] != paused
     });
     let target = target.expect("a file on the other server");
-    cluster.dev("pause", &[&away]);
+    cluster.dev("pause", &[&paused]);
     let mut cp = Command::new("cp").arg(&source).arg(&target).stderr(Stdio::null()).spawn().unwrap();
     while fs::metadata(&target).unwrap().len() == 3 {
         thread::sleep(Duration::from_millis(5));
     }
-    // It has cut the file, and waits for the server now.
+    // `cp` has truncated the target, and now waits for the server.
     thread::sleep(Duration::from_millis(200));
     assert!(cp.try_wait().unwrap().is_none(), "the source was read from somewhere");
     cp.kill().unwrap();
     cp.wait().unwrap();
-    drop(make(&target, b"new"));
-    cluster.resume(&away);
+    drop(create_file(&target, b"new"));
+    cluster.resume(&paused);
     assert_eq!(fs::read(&source).unwrap().len(), 500_000);
     thread::sleep(Duration::from_millis(500));
     assert_eq!(fs::read(&target).unwrap(), b"new");
 }
 
-/// As `rsync --inplace` and builds with fixed times do.
+/// `rsync --inplace` and builds with fixed timestamps do this.
 #[test]
-fn a_write_shows_although_its_program_set_the_time_back() {
+fn write_is_visible_although_the_mtime_was_reset() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
-    drop(make(&cluster.path("f"), &[b'a'; 10_000]));
+    drop(create_file(&cluster.path("f"), &[b'a'; 10_000]));
     let one = File::open(cluster.path("f")).unwrap();
     let two = OpenOptions::new().write(true).open(second.0.join("f")).unwrap();
     let before = two.metadata().unwrap().modified().unwrap();
@@ -131,39 +131,39 @@ fn a_write_shows_although_its_program_set_the_time_back() {
 }
 
 #[test]
-fn lines_that_two_mounts_append_are_whole() {
+fn lines_appended_by_two_clients_are_not_torn() {
     const LINES: usize = 400;
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let append = |path: &Path| OpenOptions::new().append(true).create(true).open(path).unwrap();
-    // Who opens it first has it alone then.
+    // The first client to open the file has it to itself until the second does.
     let logs = [append(&cluster.path("log")), append(&second.0.join("log"))];
     thread::scope(|scope| {
-        for (mut log, who) in logs.into_iter().zip(["one", "two"]) {
+        for (mut log, writer_name) in logs.into_iter().zip(["one", "two"]) {
             scope.spawn(move || {
                 for line in 0..LINES {
-                    // Of 101 bytes, so that each ends elsewhere in its page.
-                    log.write_all(format!("{who}{line:0>97}\n").as_bytes()).unwrap();
+                    // Lines have 101 bytes, so that each ends at another offset in its page.
+                    log.write_all(format!("{writer_name}{line:0>97}\n").as_bytes()).unwrap();
                 }
             });
         }
     });
     let text = fs::read_to_string(cluster.path("log")).unwrap();
-    for who in ["one", "two"] {
-        let lines = text.lines().filter_map(|line| line.strip_prefix(who)?.parse::<usize>().ok());
-        assert!(lines.eq(0..LINES), "{who}: not all of its lines, in their order");
+    for writer_name in ["one", "two"] {
+        let lines = text.lines().filter_map(|line| line.strip_prefix(writer_name)?.parse::<usize>().ok());
+        assert!(lines.eq(0..LINES), "{writer_name}: not all of its lines, in their order");
     }
     assert_eq!(text.len(), 2 * LINES * 101);
 }
 
 #[test]
-fn bits_that_another_mount_has_set_go_with_the_next_write() {
+fn write_clears_a_setuid_bit_set_by_another_client() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let path = cluster.path("program");
-    drop(make(&path, b"one"));
+    drop(create_file(&path, b"one"));
     fs::set_permissions(&path, Permissions::from_mode(0o777)).unwrap();
-    // Its descriptor is open before, and it looks at nothing.
+    // The writer opens the file before the chmod, and makes no call that would refresh its attributes.
     let script = format!("exec {NOBODY} sh -c 'exec 3>>program; echo open; read go; echo two >&3'");
     let mut writer = Command::new("sh")
         .args(["-c", &script])
@@ -181,10 +181,10 @@ fn bits_that_another_mount_has_set_go_with_the_next_write() {
 }
 
 #[test]
-fn a_time_that_is_set_stands_until_the_next_write() {
+fn explicit_mtime_lasts_until_the_next_write() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
-    let one = make(&cluster.path("f"), b"one");
+    let one = create_file(&cluster.path("f"), b"one");
     one.sync_all().unwrap();
     let there = second.0.join("f");
     fs::metadata(&there).unwrap();
@@ -194,7 +194,7 @@ fn a_time_that_is_set_stands_until_the_next_write() {
     sh(&second.0, "touch -d @1000000000 f");
     assert_eq!(fs::metadata(&there).unwrap().modified().unwrap(), then);
     assert_eq!(one.metadata().unwrap().modified().unwrap(), then);
-    // From one in the future a write brings it back.
+    // A write also replaces an mtime that is in the future.
     let future = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
     set(future);
     one.write_all_at(b"three", 0).unwrap();
@@ -203,9 +203,9 @@ fn a_time_that_is_set_stands_until_the_next_write() {
 }
 
 #[test]
-fn what_is_open_is_there_when_its_name_is_gone() {
+fn open_fifo_and_directory_outlive_their_names() {
     let cluster = Cluster::up(&[]);
-    // The kernel believes for 8 s what it was told of them.
+    // The kernel caches their attributes for 8 s.
     let script = r#"
         mkfifo p; exec 3<>p; rm p; mkdir d; cd d; rmdir ../d
         sleep 9
@@ -222,7 +222,7 @@ fn write_across_request_boundary_is_complete_while_another_mount_reads() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
     let mut expected = vec![b'.'; 3 * MIB];
-    drop(make(&cluster.path("f"), &expected));
+    drop(create_file(&cluster.path("f"), &expected));
     let reader = File::open(second.0.join("f")).unwrap();
     let writer = OpenOptions::new().write(true).open(cluster.path("f")).unwrap();
     let writes = [(MIB - 4, 8), (MIB - 1, 1), (MIB, 1), (2 * MIB - 1, 2), (17, 4 * MIB - 20)];

@@ -1,5 +1,6 @@
-//! A program that executes another closes files on the way, and the kernel asks the mount to flush them while it holds a lock of
-//! that program. Alone in its process: every other test's new processes would have the file too.
+//! An exec closes files, and the kernel has the client flush them while it holds a lock of the executing process.
+//!
+//! This test needs a process of its own, because the children of other tests would inherit its file.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -11,10 +12,10 @@ use std::time::Duration;
 
 use dfs_tests::cluster::Cluster;
 
-/// Readers of `/proc/PID/stat` wait for that lock. A mount that looked there while it was asked to flush waited for itself, and
-/// everybody for it.
+/// Readers of `/proc/PID/stat` wait for that lock. A client that read that file during the flush would deadlock, and
+/// block all its callers.
 #[test]
-fn an_exec_that_closes_a_file_goes_on_once_the_servers_do() {
+fn exec_blocked_in_a_flush_continues_when_the_servers_resume() {
     let cluster = Cluster::up(&["--servers", "2"]);
     let path = cluster.path("file");
     let file = fs::File::create(&path).unwrap();
@@ -24,11 +25,11 @@ fn an_exec_that_closes_a_file_goes_on_once_the_servers_do() {
         cluster.dev("pause", &[server]);
     }
     file.write_all_at(&[2; 65536], 0).unwrap();
-    // It has the descriptor until it executes.
+    // The child has the descriptor until its exec.
     let mut child = Command::new("true").spawn().unwrap();
-    // Long enough for the mount to look at it, which it does each second.
+    // Wait long enough for the client to inspect the caller, which it does every second.
     for _ in 0..60 {
-        assert!(child.try_wait().unwrap().is_none(), "what it closes is on no server");
+        assert!(child.try_wait().unwrap().is_none(), "the exec ended although no server has the data");
         thread::sleep(Duration::from_millis(50));
     }
     for server in ["cs1", "cs2"] {

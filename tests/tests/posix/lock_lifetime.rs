@@ -72,7 +72,7 @@ fn kinds_are_independent(path: &Path, probe: &File) {
     }
 }
 
-fn a_failed_flock_upgrade_drops_the_shared_lock(path: &Path, probe: &File) {
+fn failed_flock_upgrade_drops_the_shared_lock(path: &Path, probe: &File) {
     let file = open(path);
     file.try_lock_shared().unwrap();
     probe.try_lock_shared().unwrap();
@@ -90,7 +90,7 @@ fn locks_behave_as_on_a_local_filesystem() {
         let probe = open(probed);
         locks_end_at_close(path, &probe);
         kinds_are_independent(path, &probe);
-        a_failed_flock_upgrade_drops_the_shared_lock(path, &probe);
+        failed_flock_upgrade_drops_the_shared_lock(path, &probe);
     }
     // Both kinds survive a master restart side by side.
     let (one, two) = (open(&near), open(&far));

@@ -1,4 +1,4 @@
-//! What a user does on a mount, with real processes: trees, programs, attributes, errors in words.
+//! Everyday use of a mount, with real processes: trees, programs, attributes and error messages.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use dfs_tests::cluster::{Cluster, binaries, sh};
 
-/// 64 KiB chunks, so that files of a few hundred KiB cross borders.
+/// 64 KiB chunks, so that files of a few hundred KiB cross chunk boundaries.
 const SMALL_CHUNKS: [&str; 2] = ["--chunk-size", "65536"];
 
 #[test]
-fn a_tree_survives_the_way_in_and_a_restart_of_everything() {
+fn copied_tree_is_identical_and_survives_a_full_restart() {
     let cluster = Cluster::up(&SMALL_CHUNKS);
     let source = cluster.local("source");
     sh(
@@ -80,7 +80,7 @@ fn random_writes_across_chunks_read_back() {
 }
 
 #[test]
-fn names_links_and_attributes() {
+fn names_links_and_attributes_follow_posix() {
     let cluster = Cluster::up(&[]);
     let at = |name: &str| cluster.path(name);
     write_file(&at("a"), b"one");
@@ -127,7 +127,7 @@ fn git_and_a_second_mount_agree() {
         &work,
         "git init -q r && cd r && git config user.email a@b && git config user.name t && for i in $(seq 50); do echo $i > f$i; done && git add . && git commit -qm one && git gc -q && git fsck --strict 2>&1 && cd .. && git clone -q r c && diff -r -x .git r c",
     );
-    // A second mount sees what the first closed, and the first sees the second's changes.
+    // Each client sees the files that the other has written and closed.
     let mounted = cluster.mount_again();
     let second = &mounted.0;
     for round in 0..20 {
@@ -151,7 +151,7 @@ fn both_mounts_keep_a_file_open_and_read_each_others_writes() {
     let two = open(&second.join("shared"));
     let mut buf = vec![0; 10_000];
     two.read_exact_at(&mut buf, 0).unwrap();
-    assert!(buf.iter().all(|b| *b == b'a'), "what one wrote before two opened");
+    assert!(buf.iter().all(|b| *b == b'a'), "writes from before the second open");
     for round in 0..50u8 {
         let (writer, reader) = if round % 2 == 0 { (&two, &one) } else { (&one, &two) };
         let at = u64::from(round) * 37 % 9000;
@@ -163,7 +163,7 @@ fn both_mounts_keep_a_file_open_and_read_each_others_writes() {
 }
 
 #[test]
-fn a_change_of_attributes_hides_no_write_of_another_mount() {
+fn attribute_change_does_not_hide_a_remote_write() {
     let cluster = Cluster::production(&[]);
     let mounted = cluster.mount_again();
     let open = |path: &Path| fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
@@ -173,7 +173,7 @@ fn a_change_of_attributes_hides_no_write_of_another_mount() {
         let mut buf = [0; 10_000];
         one.read_exact_at(&mut buf, 0).unwrap();
         two.write_all_at(&[round; 10_000], 0).unwrap();
-        // The kernel learns the time of that write with this answer.
+        // The reply to this call gives the kernel the mtime of that write.
         one.set_permissions(fs::Permissions::from_mode(0o600 + u32::from(round))).unwrap();
         one.read_exact_at(&mut buf, 0).unwrap();
         assert!(buf == [round; 10_000], "round {round}: {}", buf[0]);
@@ -181,7 +181,7 @@ fn a_change_of_attributes_hides_no_write_of_another_mount() {
 }
 
 #[test]
-fn names_made_by_another_mount_in_a_new_directory_show() {
+fn remote_creates_are_visible_in_a_new_directory() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     for round in 0..20 {
@@ -197,11 +197,11 @@ fn names_made_by_another_mount_in_a_new_directory_show() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "how long it takes is what is tested")]
-fn who_reads_a_directory_slowly_gets_to_its_end() {
+fn slow_readdir_reaches_the_end() {
     const FILES: usize = 600;
     let cluster = Cluster::production(&[]);
     sh(&cluster.mount(), &format!("mkdir dir && cd dir && touch $(seq {FILES})"));
-    // More than the kernel is given at once, and than the library keeps it fresh for.
+    // The directory has more entries than one reply to the kernel, and the pauses outlast the client's cached listing.
     let mut names = fs::read_dir(cluster.path("dir")).unwrap();
     let mut seen = BTreeSet::new();
     for _ in 0..3 {
@@ -249,10 +249,10 @@ fn attributes_set_before_the_first_close_hold_on_both_mounts() {
     }
 }
 
-/// The kernel leaves it to the mount: what a write, a truncation or a change of owner takes away is what it takes away on
-/// a local filesystem.
+/// The kernel leaves it to the client to clear these bits. A write, a truncation or a change of owner must clear the
+/// same bits as on a local filesystem.
 #[test]
-fn setuid_and_setgid_go_as_they_go_on_a_local_filesystem() {
+fn setuid_and_setgid_are_cleared_as_on_a_local_filesystem() {
     let cluster = Cluster::up(&SMALL_CHUNKS);
     let script = r#"
         nobody="setpriv --reuid 65534 --regid 65534 --clear-groups"
@@ -272,7 +272,7 @@ fn setuid_and_setgid_go_as_they_go_on_a_local_filesystem() {
                     rm -f f; printf abc > f; chown 0:0 f; chmod $mode f
                     change $how "$who" 2>/dev/null || echo refused
                     echo $mode $how ${who:+nobody} $(stat -c %a f)
-                    # What was taken may come back by another mount or by root, and goes again.
+                    # Another client or root can restore the bits, and they are cleared again.
                     chmod $mode f; change $how "$who" 2>/dev/null || echo refused
                     echo $mode $how ${who:+nobody} again $(stat -c %a f)
                 done
@@ -288,7 +288,7 @@ fn setuid_and_setgid_go_as_they_go_on_a_local_filesystem() {
     assert_eq!(expected.lines().filter(|line| *line == "6777 write nobody 777").count(), 1, "{expected}");
     assert_eq!(sh(&cluster.path("there"), script), expected);
 
-    // Another mount's chmod is heard of in a second.
+    // Another client's chmod is visible within a second.
     let second = cluster.mount_again();
     let (here, there) = (cluster.path("there/f"), second.0.join("there/f"));
     sh(&cluster.mount(), "printf abc > there/f && stat there/f");
@@ -302,16 +302,16 @@ fn setuid_and_setgid_go_as_they_go_on_a_local_filesystem() {
     }
 }
 
-/// The kernel refuses to cut a running program, and it finds out when the open has reached the mount.
+/// The kernel refuses to truncate a running executable, but checks only after the open has reached the client.
 #[test]
-fn an_open_that_is_refused_cuts_nothing() {
+fn refused_open_does_not_truncate() {
     let cluster = Cluster::production(&[]);
     let program = cluster.path("sleep");
     fs::copy("/usr/bin/sleep", &program).unwrap();
     let size = fs::metadata(&program).unwrap().len();
     let mut running = Command::new(&program).arg("60").spawn().unwrap();
-    for (write, cut) in [(true, 0), (false, libc::O_TRUNC), (true, libc::O_TRUNC)] {
-        let opened = fs::OpenOptions::new().read(!write).write(write).custom_flags(cut).open(&program);
+    for (write, flags) in [(true, 0), (false, libc::O_TRUNC), (true, libc::O_TRUNC)] {
+        let opened = fs::OpenOptions::new().read(!write).write(write).custom_flags(flags).open(&program);
         assert_eq!(opened.unwrap_err().raw_os_error(), Some(libc::ETXTBSY));
     }
     assert!(running.try_wait().unwrap().is_none(), "the program died");
@@ -322,9 +322,9 @@ fn an_open_that_is_refused_cuts_nothing() {
     assert_eq!(fs::metadata(&program).unwrap().len(), 0);
 }
 
-/// A program that only writes makes the kernel ask for nothing, so that it does not hear of a capability.
+/// For an application that only writes, the kernel requests no attributes, so it does not learn of a new capability.
 #[test]
-fn a_capability_that_another_mount_gave_goes_with_the_next_write() {
+fn write_clears_a_capability_set_by_another_client() {
     let cluster = Cluster::production(&[]);
     let second = cluster.mount_again();
     let mut file = fs::File::create(cluster.path("program")).unwrap();
@@ -337,14 +337,14 @@ fn a_capability_that_another_mount_gave_goes_with_the_next_write() {
 }
 
 #[test]
-fn errors_say_what_to_do() {
+fn startup_errors_name_the_cause() {
     let bin = binaries();
     let dir = tempfile::tempdir().unwrap();
     let fails = |binary: &str, args: &[&str], wants: &str| {
         let out = Command::new(bin.join(binary)).args(args).output().unwrap();
-        let said = String::from_utf8_lossy(&out.stderr).into_owned();
+        let message = String::from_utf8_lossy(&out.stderr).into_owned();
         assert!(!out.status.success(), "{binary} {args:?} succeeded");
-        assert!(said.contains(wants), "{binary} {args:?} said: {said}");
+        assert!(message.contains(wants), "{binary} {args:?} said: {message}");
     };
     let path = dir.path().display().to_string();
     let missing = format!("{path}/missing");
@@ -389,7 +389,7 @@ fn ranges_are_copied_between_files_and_within_one() {
         fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap()
     };
     let (from, to) = (rw(&cluster.path("from")), rw(&cluster.path("to")));
-    // Some of it is not written back yet.
+    // Part of the source is still buffered.
     from.write_all_at(b"new", 100_000).unwrap();
     let mut model = bytes;
     model[100_000..100_003].copy_from_slice(b"new");
@@ -404,7 +404,7 @@ fn ranges_are_copied_between_files_and_within_one() {
     assert!(fs::read(second.0.join("from")).unwrap() == model);
 }
 
-/// What `echo > file` does. (`std::fs::write` is not allowed in this workspace, see clippy.toml.)
+/// Writes a file as `echo > file` does. (`std::fs::write` is not allowed in this workspace, see clippy.toml.)
 fn write_file(path: &Path, bytes: &[u8]) {
     fs::File::create(path).expect("create").write_all(bytes).expect("write");
 }

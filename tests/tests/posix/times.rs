@@ -1,24 +1,24 @@
-//! Times of access and of birth, on two mounts.
+//! Access and birth times, on two mounts.
 
 use dfs_tests::cluster::{Cluster, sh};
 
 #[test]
-fn with_relatime_the_first_read_after_a_change_moves_the_time_of_access() {
+fn relatime_updates_atime_on_the_first_read_after_a_change() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again_with("relatime");
     let (plain, relative) = (cluster.mount(), second.0.clone());
     sh(&relative, "mkdir dir; echo a >file");
     let moves = |mount, name: &str, command: &str| {
-        let look = |format: &str| {
+        let stat = |format: &str| {
             let [one, other] =
                 [&plain, &relative].map(|mount| sh(mount, &format!("stat -c {format} {name}")));
             assert_eq!(one, other, "around {command}");
             one
         };
-        let (accessed, changed) = (look("%x"), look("%y%z"));
+        let (accessed, changed) = (stat("%x"), stat("%y%z"));
         sh(mount, command);
-        assert_eq!(look("%y%z"), changed, "{command}");
-        look("%x") != accessed
+        assert_eq!(stat("%y%z"), changed, "{command}");
+        stat("%x") != accessed
     };
     assert!(!moves(&plain, "file", "cat file"));
     assert!(!moves(&relative, "file", ": <file"));
@@ -28,17 +28,17 @@ fn with_relatime_the_first_read_after_a_change_moves_the_time_of_access() {
     {
         assert!(moves(&relative, name, read), "{read}");
         assert!(!moves(&relative, name, read), "{read} once more");
-        // Its pages stay in the kernel.
+        // A chmod leaves the file's pages in the kernel's cache.
         sh(&plain, &format!("chmod +x {name}"));
     }
 }
 
 #[test]
-fn the_time_of_birth_is_an_attribute_that_nothing_changes_or_copies() {
+fn birth_time_is_an_immutable_unlisted_xattr() {
     let cluster = Cluster::up(&[]);
     let second = cluster.mount_again();
-    let made = sh(&cluster.mount(), ": >file; stat --printf %.9X file");
+    let birth_time = sh(&cluster.mount(), ": >file; stat --printf %.9X file");
     sh(&cluster.mount(), "echo a >>file; touch -d 2001-01-01 file; ! setfattr -n dfs.btime -v 1 file 2>&1");
-    assert_eq!(sh(&second.0, "getfattr --only-values -n dfs.btime file"), made);
+    assert_eq!(sh(&second.0, "getfattr --only-values -n dfs.btime file"), birth_time);
     assert_eq!(sh(&second.0, "getfattr -d -m - file"), "");
 }

@@ -101,7 +101,7 @@ fn shared_chunks_stay_writable_with_corrupt_paused_and_dead_servers() {
 }
 
 #[test]
-fn a_write_after_a_snapshot_uses_other_servers_and_the_space_of_a_deleted_snapshot() {
+fn write_after_a_snapshot_uses_other_servers_and_the_space_of_a_deleted_snapshot() {
     let images = TempDir::with_prefix_in("dfs-test.", "/var/tmp").unwrap();
     let volumes = SERVERS.map(|name| {
         let at = images.path().join(name);

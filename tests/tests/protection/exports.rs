@@ -14,7 +14,7 @@ fn export(cluster: &Cluster, name: &str, options: &[&str]) -> (PathBuf, SecondMo
 }
 
 #[test]
-fn a_credential_is_confined_to_its_export() {
+fn credential_is_confined_to_its_export() {
     let cluster = Cluster::secure(&[]);
     let admin = Shell::new(&cluster).with_credential(cluster.admin_credential());
     admin.run(

@@ -5,7 +5,7 @@ use dfs_tests::cluster::Cluster;
 use crate::shell::Shell;
 
 #[test]
-fn a_user_is_stopped_before_the_master_is() {
+fn user_is_stopped_before_the_master_is() {
     let cluster = Cluster::production(&[]);
     let shell = Shell::for_users(&cluster);
     shell.run(
@@ -39,7 +39,7 @@ fn a_user_is_stopped_before_the_master_is() {
 }
 
 #[test]
-fn a_master_near_its_memory_limit_serves_reads_and_deletions() {
+fn master_near_its_memory_limit_serves_reads_and_deletions() {
     let cluster = Cluster::production(&["--", "master", "--memory-limit", "64MiB"]);
     let shell = Shell::for_users(&cluster);
     // Root has no share of its own, so only the master's limit stops it.
@@ -61,7 +61,7 @@ fn a_master_near_its_memory_limit_serves_reads_and_deletions() {
 }
 
 #[test]
-fn a_user_cannot_take_all_locks_of_a_mount() {
+fn user_cannot_take_all_locks_of_a_mount() {
     let cluster = Cluster::production(&[]);
     Shell::for_users(&cluster).run(
         r#"install -d -m 777 shared; /usr/bin/python3 -c 'if True:

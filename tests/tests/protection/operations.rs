@@ -47,7 +47,7 @@ fn protect(cluster: &Cluster, dir: &str) {
 }
 
 #[test]
-fn a_backup_keeps_quotas_trash_and_snapshots() {
+fn backup_keeps_quotas_trash_and_snapshots() {
     let cluster = Cluster::up(&["--", "master", "--snapshot-records", "60", "--close-after", "1"]);
     run(&cluster, "head -c 1M /dev/urandom >../one; head -c 2M /dev/urandom >../two");
     protect(&cluster, "checkpoint");
@@ -72,7 +72,7 @@ fn a_backup_keeps_quotas_trash_and_snapshots() {
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
 
     assert_eq!(run(&cluster, describe), before);
-    let said = run(
+    let output = run(
         &cluster,
         "for dir in checkpoint log; do
             cmp $dir/.snapshots/before/changed ../one; head -n 1 $dir/changed
@@ -80,7 +80,7 @@ fn a_backup_keeps_quotas_trash_and_snapshots() {
             dfs quota remove $dir >&2; dfs trash restore $dir/deleted >&2; cmp $dir/deleted ../two
         done",
     );
-    assert_eq!(said, "new\nDisk quota exceeded\n".repeat(2));
+    assert_eq!(output, "new\nDisk quota exceeded\n".repeat(2));
     assert!(cluster.dfs(&["fsck"]).contains("clean"));
 }
 
@@ -180,7 +180,7 @@ fn damage_in_snapshots_and_the_trash_is_named_and_can_be_cleared() {
 }
 
 #[test]
-fn a_rebuild_prefers_live_data_to_that_of_snapshots_and_the_trash() {
+fn rebuild_prefers_live_data_to_that_of_snapshots_and_the_trash() {
     let cluster = Cluster::up(&["--chunk-size", "65536", "--", "master", "--close-after", "1"]);
     // The same changes are made to a local directory, as the reference.
     let change = "echo new | dd of=overwritten bs=1 seek=70000 conv=notrunc status=none

@@ -52,14 +52,14 @@ fn fill(files: &[File], gap: u64) -> u64 {
 }
 
 #[track_caller]
-fn assert_fills(files: Vec<File>, gap: u64, room: u64) {
+fn assert_fills(files: Vec<File>, gap: u64, capacity: u64) {
     let accepted = fill(&files, gap);
     files.into_iter().for_each(|file| close(file).unwrap());
-    assert!((room - PIECE as u64..=room + MIB).contains(&accepted), "{accepted} bytes accepted of {room}");
+    assert!((capacity - PIECE as u64..=capacity + MIB).contains(&accepted), "{accepted} bytes accepted of {capacity}");
 }
 
 #[test]
-fn quotas_hold_and_refuse_only_by_exact_figures() {
+fn quotas_hold_and_refuse_only_by_exact_usage() {
     let cluster = Cluster::secure(&["--masters", "3", "--tcp"]);
     let second = cluster.mount_again();
     let shell = Shell::new(&cluster).with_credential(cluster.admin_credential());
@@ -141,18 +141,18 @@ fn estimates_refuse_nothing(site: &Site) {
 fn df_shows_the_usage(site: &Site) {
     let dir = site.limited("huge", "1000T");
     fs::write(dir.join("f"), vec![1; 1 << 20]).unwrap();
-    let figures = |dir: &Path| {
+    let df = |dir: &Path| {
         let stats = statvfs(dir).unwrap();
         [stats.f_blocks, stats.f_blocks - stats.f_bfree, stats.f_bavail].map(|blocks| blocks * stats.f_frsize)
     };
-    let [size, used, available] = figures(&dir);
+    let [size, used, available] = df(&dir);
     assert_eq!((size, used), (1000 << 40, MIB));
     assert!(available < size / 2);
     let inner = site.limited("huge/inner", "1G");
     site.shell.run("dfs quota set huge --bytes 3M");
-    assert_eq!(figures(&inner), [1 << 30, 0, 2 * MIB]);
+    assert_eq!(df(&inner), [1 << 30, 0, 2 * MIB]);
     site.shell.run("dfs quota set huge --bytes 512K");
-    assert_eq!(figures(&dir), [MIB, MIB, 0]);
+    assert_eq!(df(&dir), [MIB, MIB, 0]);
 }
 
 fn changes_end_a_future_mtime(site: &Site) {
@@ -178,7 +178,7 @@ fn failover(site: &Site) {
     let (dir, leader) = (site.limited("failover", "4M"), site.cluster.leader());
     let (early, late) = (create_many(&dir, "a", 8), create_many(&site.second.join("failover"), "b", 8));
     early.iter().for_each(|file| file.write_all_at(&vec![1; 256 << 10], 0).unwrap());
-    site.cluster.strike(&leader, rustix::process::Signal::KILL);
+    site.cluster.send_signal(&leader, rustix::process::Signal::KILL);
     assert_fills(late, 0, 2 * MIB);
     early.into_iter().for_each(|file| close(file).unwrap());
     let stored: u64 = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().metadata().unwrap().size()).sum();

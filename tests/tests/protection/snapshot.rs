@@ -16,7 +16,7 @@ const CHANGES: &str = r#"
 "#;
 
 #[test]
-fn a_snapshot_is_read_only_and_never_changes() {
+fn snapshot_is_read_only_and_never_changes() {
     let cluster = Cluster::up(&["--", "master", "--snapshot-records", "1000"]);
     let shell = Shell::new(&cluster);
     shell.run(
@@ -67,7 +67,7 @@ fn a_snapshot_is_read_only_and_never_changes() {
 }
 
 #[test]
-fn a_restore_returns_a_tree_or_one_path() {
+fn restore_returns_a_tree_or_one_path() {
     let cluster = Cluster::up(&[]);
     let shell = Shell::new(&cluster);
     shell.run("sample t; remember t first; dfs snapshot create t first; dfs trash set t --keep off");

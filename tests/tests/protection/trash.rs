@@ -5,7 +5,7 @@ use dfs_tests::cluster::Cluster;
 use crate::shell::Shell;
 
 #[test]
-fn a_deleted_tree_returns_after_the_master_is_killed() {
+fn deleted_tree_returns_after_the_master_is_killed() {
     let cluster = Cluster::up(&[]);
     let shell = Shell::new(&cluster);
     // `many` has more entries than one batch of a restore.
@@ -42,7 +42,7 @@ fn a_deleted_tree_returns_after_the_master_is_killed() {
 }
 
 #[test]
-fn a_file_that_was_replaced_a_hundred_times_has_every_version() {
+fn file_that_was_replaced_a_hundred_times_has_every_version() {
     let cluster = Cluster::up(&[]);
     let shell = Shell::new(&cluster);
     shell.run(

@@ -76,7 +76,7 @@ fn databases_and_repositories_survive_their_restore() {
 }
 
 #[test]
-fn the_trash_shows_only_what_the_live_tree_would() {
+fn trash_discloses_no_more_than_the_live_tree() {
     let cluster = Cluster::production(&[]);
     let shell = Shell::for_users(&cluster);
     shell.run(

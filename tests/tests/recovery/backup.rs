@@ -1,4 +1,4 @@
-//! The master's state is backed up while programs work, and put back where its directory is lost: with real processes.
+//! Backup of a running master's state, and its restore after the loss of the master's directory, with real processes.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -19,7 +19,7 @@ fn up() -> Cluster {
     Cluster::up(&[&["--chunk-size", "65536", "--", "master"], &options[..]].concat())
 }
 
-fn make(cluster: &Cluster, round: u32) {
+fn populate(cluster: &Cluster, round: u32) {
     let dir = cluster.path(&format!("r{round}"));
     fs::create_dir(&dir).unwrap();
     for n in 0..20 {
@@ -30,7 +30,7 @@ fn make(cluster: &Cluster, round: u32) {
     sh(&dir, "chmod 4751 f2; ln f3 f3-too; mv f4 empty/; sync -f .");
 }
 
-/// Names, modes, links and contents, in one text.
+/// Returns all names, modes, links and content checksums as one text.
 fn tree(cluster: &Cluster) -> String {
     let names = "find . -printf '%p %m %n %s %l\\n' | sort";
     sh(&cluster.mount(), &format!("{names}; find . -type f -print0 | sort -z | xargs -0 cksum"))
@@ -48,10 +48,10 @@ fn files(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_master_whose_directory_is_lost_comes_back_from_a_backup() {
+fn lost_master_directory_is_restored_from_a_backup() {
     let cluster = up();
     for round in 0..3 {
-        make(&cluster, round);
+        populate(&cluster, round);
     }
     // The backup must contain a checkpoint and finalized chunks.
     cluster.wait_for("a snapshot, and closed chunks", |status| {
@@ -63,20 +63,20 @@ fn a_master_whose_directory_is_lost_comes_back_from_a_backup() {
     let dir = cluster.local("backup");
     let to = dir.display().to_string();
     let last_index = || cluster.json(&["status"])["last_index"].as_u64().unwrap();
-    let (earliest, made) = (last_index(), cluster.json(&["backup", &to]));
-    assert!((earliest..=last_index()).contains(&made["index"].as_u64().unwrap()), "{earliest} {made}");
+    let (earliest, backup) = (last_index(), cluster.json(&["backup", &to]));
+    assert!((earliest..=last_index()).contains(&backup["index"].as_u64().unwrap()), "{earliest} {backup}");
     assert!(refusal(&cluster.try_dfs(&["backup", &to])).contains("not empty"));
 
     for member in ["mount", "master"] {
         cluster.dev("kill", &[member]);
     }
     fs::remove_dir_all(cluster.master_dir()).unwrap();
-    let looked = cluster.json(&["restore", &to]);
-    assert_eq!(looked["best"], to.as_str(), "{looked}");
-    assert!(!cluster.master_dir().exists(), "looking writes nothing");
+    let inspection = cluster.json(&["restore", &to]);
+    assert_eq!(inspection["best"], to.as_str(), "{inspection}");
+    assert!(!cluster.master_dir().exists(), "an inspection writes nothing");
     let master = cluster.master_dir().display().to_string();
-    let said = cluster.dfs(&["restore", &to, "--to", &master]);
-    assert!(said.contains("metadata restored to"), "{said}");
+    let output = cluster.dfs(&["restore", &to, "--to", &master]);
+    assert!(output.contains("metadata restored to"), "{output}");
     assert!(refusal(&cluster.try_dfs(&["restore", &to, "--to", &master])).contains("not empty"));
     for member in ["master", "mount"] {
         cluster.dev("start", &[member]);
@@ -87,14 +87,14 @@ fn a_master_whose_directory_is_lost_comes_back_from_a_backup() {
 }
 
 #[test]
-fn a_backup_of_a_busy_master_is_of_one_moment() {
+fn backup_of_a_busy_master_is_consistent() {
     let cluster = up();
-    make(&cluster, 0);
+    populate(&cluster, 0);
     let (at, mount) = (cluster.local("backups"), cluster.mount());
     fs::create_dir(&at).unwrap();
     let over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Snapshots come every 40 records, so files go while they are copied.
+        // The master writes a checkpoint every 40 records, so it deletes files while they are being copied.
         scope.spawn(|| {
             let mut n = 0;
             while !over.load(std::sync::atomic::Ordering::Relaxed) {
@@ -107,22 +107,22 @@ fn a_backup_of_a_busy_master_is_of_one_moment() {
             .map(|n| cluster.json(&["backup", &at.join(n.to_string()).display().to_string()]))
             .collect();
         over.store(true, std::sync::atomic::Ordering::Relaxed);
-        let indexes: Vec<u64> = backups.iter().map(|made| made["index"].as_u64().unwrap()).collect();
+        let indexes: Vec<u64> = backups.iter().map(|backup| backup["index"].as_u64().unwrap()).collect();
         assert!(indexes.is_sorted() && indexes[0] < indexes[7], "{indexes:?}");
     });
     for n in 0..8 {
         let from = at.join(n.to_string()).display().to_string();
         let to = cluster.local(&format!("made{n}")).display().to_string();
         let _ = cluster.dfs(&["restore", &from, "--to", &to]);
-        // Reads it as a start does, and compares the state with itself.
+        // This loads the state as a master's start does, and checks its consistency.
         let _ = cluster.dfs(&["fsck", "--master-dir", &to]);
     }
 }
 
 #[test]
-fn a_backup_that_is_damaged_or_not_finished_is_refused() {
+fn corrupt_or_incomplete_backup_is_refused() {
     let cluster = up();
-    make(&cluster, 0);
+    populate(&cluster, 0);
     let dir = cluster.local("backup");
     let to = dir.display().to_string();
     let _ = cluster.dfs(&["backup", &to]);
@@ -135,10 +135,10 @@ fn a_backup_that_is_damaged_or_not_finished_is_refused() {
     }
     let master = cluster.local("new").display().to_string();
     let refused = cluster.try_dfs(&["restore", &to, "--to", &master]);
-    let said = String::from_utf8_lossy(&refused.stdout);
-    assert!(!refused.status.success() && said.contains("unusable: "), "{refused:?}");
+    let output = String::from_utf8_lossy(&refused.stdout);
+    assert!(!refused.status.success() && output.contains("unusable: "), "{refused:?}");
     assert!(!Path::new(&master).exists(), "nothing was to be written");
-    // A master that is away: one line, and no directory that looks like a backup.
+    // With the master down, the command prints one line and leaves no directory that looks like a backup.
     cluster.dev("kill", &["master"]);
     let other = cluster.local("other").display().to_string();
     assert!(refusal(&cluster.try_dfs(&["backup", &other])).contains("cannot connect to the master"));

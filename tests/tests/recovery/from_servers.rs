@@ -1,6 +1,6 @@
-//! All masters are gone, with real processes: the copies of the master's log that chunk servers keep bring the namespace
-//! back as it was, empty files, links, modes and attributes included; and a copy that lacks the last records leads to HOLD,
-//! from which the operator is led out.
+//! Recovery from the loss of all masters, with real processes. The log mirrors on the chunk servers restore the exact
+//! namespace, including empty files, links, modes and attributes. A mirror that lacks the last records puts the master
+//! on hold, until the operator accepts the loss.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -16,9 +16,9 @@ use serde_json::Value;
 
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
 
-/// What a program can tell of a name.
+/// Everything that an application can observe about a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Seen {
+struct Entry {
     mode: u32,
     owner: (u32, u32),
     links: u64,
@@ -29,7 +29,7 @@ struct Seen {
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// The users' attributes of a name; those of a link are not theirs to set.
+/// Returns the `user.` attributes of a path. Users cannot set them on a symbolic link.
 fn xattrs(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut names = vec![0; 4096];
     let n = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
@@ -47,9 +47,9 @@ fn set_xattr(path: &Path, name: &str, value: &str) {
     rustix::fs::setxattr(path, name, value.as_bytes(), rustix::fs::XattrFlags::empty()).unwrap();
 }
 
-/// Every name below the mount.
-fn tree(cluster: &Cluster) -> BTreeMap<PathBuf, Seen> {
-    fn walk(root: &Path, dir: &Path, into: &mut BTreeMap<PathBuf, Seen>) {
+/// Describes every path below the mount.
+fn tree(cluster: &Cluster) -> BTreeMap<PathBuf, Entry> {
+    fn walk(root: &Path, dir: &Path, into: &mut BTreeMap<PathBuf, Entry>) {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             let meta = fs::symlink_metadata(&path).unwrap();
@@ -60,7 +60,7 @@ fn tree(cluster: &Cluster) -> BTreeMap<PathBuf, Seen> {
             } else {
                 Vec::new()
             };
-            let seen = Seen {
+            let described = Entry {
                 mode: meta.mode(),
                 owner: (meta.uid(), meta.gid()),
                 links: meta.nlink(),
@@ -70,7 +70,7 @@ fn tree(cluster: &Cluster) -> BTreeMap<PathBuf, Seen> {
                 content,
                 xattrs: xattrs(&path),
             };
-            into.insert(path.strip_prefix(root).unwrap().to_path_buf(), seen);
+            into.insert(path.strip_prefix(root).unwrap().to_path_buf(), described);
             if meta.is_dir() {
                 walk(root, &path, into);
             }
@@ -87,8 +87,8 @@ fn write(cluster: &Cluster, name: &str, content: &[u8]) {
     file.sync_all().unwrap();
 }
 
-/// Some of everything, `round` after `round`.
-fn make(cluster: &Cluster, round: u32) {
+/// Creates entries of every kind in a directory for this `round`.
+fn populate(cluster: &Cluster, round: u32) {
     let at = |name: &str| cluster.path(&format!("r{round}/{name}"));
     fs::create_dir_all(at("deep/er")).unwrap();
     fs::create_dir(at("empty-dir")).unwrap();
@@ -106,8 +106,8 @@ fn make(cluster: &Cluster, round: u32) {
     sh(&cluster.path(&format!("r{round}")), script);
 }
 
-/// What the servers of the cluster say that they lack of the log, all up and in this generation.
-fn all_whole(status: &Value) -> bool {
+/// Returns whether all three servers are up, and report up-to-date mirrors of this generation's log.
+fn mirrors_up_to_date(status: &Value) -> bool {
     let copies = status["copies"].as_array().unwrap();
     status["servers_up"] == 3
         && copies.len() == 3
@@ -141,34 +141,34 @@ fn assert_clean(cluster: &Cluster) {
 }
 
 #[test]
-fn a_lost_master_comes_back_as_it_was() {
+fn lost_master_is_recovered_exactly_from_log_mirrors() {
     let cluster = Cluster::up(&["--chunk-size", "65536", "--", "master", "--snapshot-records", "40"]);
     for round in 0..6 {
-        make(&cluster, round);
+        populate(&cluster, round);
     }
-    // The last records go with the log, not with a snapshot.
+    // The last records are recovered from the log, not from a checkpoint.
     cluster.wait_for("two snapshots", |status| status["snapshot_index"].as_u64().unwrap() > 80);
-    cluster.wait_for("copies of all", all_whole);
+    cluster.wait_for("current mirrors", mirrors_up_to_date);
     let before = tree(&cluster);
     assert!(refusal(&recover(&cluster, &SERVERS, &[])).contains("another process uses this disk"));
     kill(&cluster, &["master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
     kill(&cluster, &["mount", "cs1", "cs2", "cs3"]);
 
-    let looked = report(&recover(&cluster, &SERVERS, &["--json"]));
-    assert_eq!(looked["copies"].as_array().unwrap().len(), 3, "{looked}");
-    for copy in looked["copies"].as_array().unwrap() {
-        assert!(copy["usable"]["snapshot"].as_u64().unwrap() > 0, "{looked}");
+    let inspection = report(&recover(&cluster, &SERVERS, &["--json"]));
+    assert_eq!(inspection["copies"].as_array().unwrap().len(), 3, "{inspection}");
+    for copy in inspection["copies"].as_array().unwrap() {
+        assert!(copy["usable"]["snapshot"].as_u64().unwrap() > 0, "{inspection}");
     }
-    assert_eq!(looked["missing"], 0, "{looked}");
-    assert!(!cluster.master_dir().exists(), "looking writes nothing");
-    // Damage in the best one: another is as good.
-    let best = PathBuf::from(looked["best"].as_str().unwrap());
+    assert_eq!(inspection["missing"], 0, "{inspection}");
+    assert!(!cluster.master_dir().exists(), "an inspection writes nothing");
+    // With the best mirror corrupt, another one serves as well.
+    let best = PathBuf::from(inspection["best"].as_str().unwrap());
     damage(&best);
     let to = cluster.master_dir().display().to_string();
-    let made = recover(&cluster, &SERVERS, &["--to", &to]);
-    let screen = String::from_utf8(made.stdout.clone()).unwrap();
-    assert!(made.status.success() && screen.contains("unusable: "), "{made:?}");
+    let recovered = recover(&cluster, &SERVERS, &["--to", &to]);
+    let screen = String::from_utf8(recovered.stdout.clone()).unwrap();
+    assert!(recovered.status.success() && screen.contains("unusable: "), "{recovered:?}");
     assert!(screen.contains("none of these servers has seen a later record"), "{screen}");
     assert!(refusal(&recover(&cluster, &SERVERS, &["--to", &to])).contains("not empty"));
 
@@ -176,9 +176,9 @@ fn a_lost_master_comes_back_as_it_was() {
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
     assert_eq!(tree(&cluster), before);
     assert_clean(&cluster);
-    // The copies follow the new master, the damaged one's server with another.
-    make(&cluster, 6);
-    cluster.wait_for("copies of all", all_whole);
+    // The mirrors follow the new master. The server with the corrupt mirror starts another.
+    populate(&cluster, 6);
+    cluster.wait_for("current mirrors", mirrors_up_to_date);
     let after = tree(&cluster);
     kill(&cluster, &["mount", "cs1", "cs2", "cs3", "master"]);
     start(&cluster, &["master", "cs1", "cs2", "cs3", "mount"]);
@@ -186,8 +186,9 @@ fn a_lost_master_comes_back_as_it_was() {
     assert_eq!(tree(&cluster), after);
 }
 
-/// Flips bytes in the middle of what each segment and each snapshot of a copy holds: of the log it may need only a few
-/// records at the end. More of them than a record's padding has, whose damage harms nothing.
+/// Flips bytes in the middle of the used part of each segment and each checkpoint of a mirror. The checkpoints are
+/// included because a recovery may need only the last few log records. It flips more bytes than a record's padding has,
+/// because corrupt padding is harmless.
 fn damage(copy: &Path) {
     let files = ["log", "snapshot"].map(|dir| fs::read_dir(copy.join(dir)).unwrap());
     for file in files.into_iter().flatten() {
@@ -200,23 +201,23 @@ fn damage(copy: &Path) {
 }
 
 #[test]
-fn a_copy_without_the_last_records_leads_to_hold_and_out_of_it() {
+fn outdated_mirror_causes_a_hold_until_the_loss_is_accepted() {
     let cluster = Cluster::up(&["--chunk-size", "65536", "--", "master", "--close-after", "1"]);
-    make(&cluster, 0);
-    // Chunks that are open when a server dies are recovered to a version of which the copy does not know.
-    cluster.wait_for("copies of all, of closed chunks", |status| {
-        all_whole(status) && status["chunks_open"] == 0 && status["chunks"].as_u64().unwrap() > 0
+    populate(&cluster, 0);
+    // Chunks that are not finalized when a server dies are recovered to a version that its mirror does not know.
+    cluster.wait_for("current mirrors and finalized chunks", |status| {
+        mirrors_up_to_date(status) && status["chunks_open"] == 0 && status["chunks"].as_u64().unwrap() > 0
     });
-    // One server's copy stays as it is; the others hear of more, and their disks are lost with the master.
+    // One server's mirror stops here. The others receive more records, and their mirrors are lost with the master.
     kill(&cluster, &["cs3"]);
     let before = tree(&cluster);
     let known = cluster.json(&["status"])["last_index"].as_u64().unwrap();
-    make(&cluster, 1);
-    cluster.wait_for("the others go on", |status| {
+    populate(&cluster, 1);
+    cluster.wait_for("the other mirrors advance", |status| {
         let ahead = |copy: &&Value| copy["index"].as_u64().unwrap() > known && copy["behind"] == 0;
         status["copies"].as_array().unwrap().iter().filter(ahead).count() == 2
     });
-    // A server that stops keeps what it heard; a killed one may have heard of some seconds' records more than it kept.
+    // A clean stop persists the latest index that a server has seen. A kill could lose the last few seconds of it.
     stop(&cluster, &["mount", "cs1", "cs2"]);
     kill(&cluster, &["master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
@@ -226,12 +227,12 @@ fn a_copy_without_the_last_records_leads_to_hold_and_out_of_it() {
     let to = cluster.master_dir().display().to_string();
     let lacking = report(&recover(&cluster, &SERVERS, &["--json"]));
     assert!(lacking["missing"].as_u64().unwrap() > 20, "{lacking}");
-    let made = recover(&cluster, &SERVERS, &["--to", &to]);
-    let screen = String::from_utf8(made.stdout.clone()).unwrap();
-    assert!(made.status.success() && screen.contains("will be on hold"), "{made:?}");
+    let recovered = recover(&cluster, &SERVERS, &["--to", &to]);
+    let screen = String::from_utf8(recovered.stdout.clone()).unwrap();
+    assert!(recovered.status.success() && screen.contains("will be on hold"), "{recovered:?}");
 
     start(&cluster, &["master"]);
-    // Servers that know more are not served before somebody decides, so their start does not end.
+    // Servers that have seen later records are refused until the operator decides, so their start blocks.
     let dir = cluster.local("cluster").display().to_string();
     let dfs = binaries().join("dfs");
     let waiting: Vec<_> = SERVERS
@@ -246,9 +247,9 @@ fn a_copy_without_the_last_records_leads_to_hold_and_out_of_it() {
     start(&cluster, &["mount"]);
     assert_eq!(tree(&cluster), before);
     assert_eq!(cluster.json(&["status"])["generation"], 2);
-    // The copies are of the new generation; the server's old one is set aside, not lost.
-    make(&cluster, 2);
-    cluster.wait_for("copies of all", all_whole);
+    // The mirrors now belong to the new generation. The server's old mirror is set aside, not deleted.
+    populate(&cluster, 2);
+    cluster.wait_for("current mirrors", mirrors_up_to_date);
     kill(&cluster, &["mount", "master", "cs1", "cs2", "cs3"]);
     let both = report(&recover(&cluster, &["cs3"], &["--json"]));
     let generations: Vec<&Value> =
@@ -261,46 +262,46 @@ fn a_copy_without_the_last_records_leads_to_hold_and_out_of_it() {
 }
 
 #[test]
-fn running_servers_that_have_lost_their_master_give_their_copies() {
+fn running_servers_without_a_master_serve_their_mirrors() {
     let cluster = Cluster::up(&["--chunk-size", "65536", "--", "master", "--snapshot-records", "40"]);
     for round in 0..3 {
-        make(&cluster, round);
+        populate(&cluster, round);
     }
-    cluster.wait_for("copies of all, with a snapshot", |status| {
-        all_whole(status) && status["snapshot_index"].as_u64().unwrap() > 0
+    cluster.wait_for("current mirrors with a checkpoint", |status| {
+        mirrors_up_to_date(status) && status["snapshot_index"].as_u64().unwrap() > 0
     });
     let before = tree(&cluster);
     let addrs = cluster.server_addrs();
-    let ask =
-        |addrs: &[String], args: &[&str]| cluster.ask_servers(&["recover", "--from-servers"], addrs, args);
+    let query =
+        |addrs: &[String], args: &[&str]| cluster.query_servers(&["recover", "--from-servers"], addrs, args);
     let scratch = cluster.local("scratch");
     fs::create_dir(&scratch).unwrap();
     let scratch_arg = scratch.display().to_string();
-    let said = refusal(&ask(&addrs, &["--scratch", &scratch_arg]));
-    assert!(said.contains("has a master"), "{said}");
+    let message = refusal(&query(&addrs, &["--scratch", &scratch_arg]));
+    assert!(message.contains("has a master"), "{message}");
     kill(&cluster, &["mount", "master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
-    // Until their leases are over they say that they have a master.
-    let mut looked = ask(&addrs, &["--json", "--scratch", &scratch_arg]);
+    // The servers report that they have a master until their leases expire.
+    let mut inspection = query(&addrs, &["--json", "--scratch", &scratch_arg]);
     for _ in 0..60 {
-        if looked.status.success() {
+        if inspection.status.success() {
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(250));
-        looked = ask(&addrs, &["--json", "--scratch", &scratch_arg]);
+        inspection = query(&addrs, &["--json", "--scratch", &scratch_arg]);
     }
-    let looked = report(&looked);
-    assert_eq!(looked["copies"].as_array().unwrap().len(), 3, "{looked}");
-    assert_eq!(looked["missing"], 0, "{looked}");
-    let nobody = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();
+    let inspection = report(&inspection);
+    assert_eq!(inspection["copies"].as_array().unwrap().len(), 3, "{inspection}");
+    assert_eq!(inspection["missing"], 0, "{inspection}");
+    let with_unreachable = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();
     let to = cluster.master_dir().display().to_string();
-    let said = refusal(&ask(&nobody, &["--to", &to]));
-    assert!(said.contains("127.0.0.1:9") && said.contains("omit this server"), "{said}");
+    let message = refusal(&query(&with_unreachable, &["--to", &to]));
+    assert!(message.contains("127.0.0.1:9") && message.contains("omit this server"), "{message}");
     assert!(!cluster.master_dir().exists(), "nothing was to be written");
-    let made = ask(&addrs, &["--to", &to, "--scratch", &scratch_arg]);
-    assert!(made.status.success(), "{made:?}");
-    assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0, "what was fetched is removed");
-    // The servers ran all the while.
+    let recovered = query(&addrs, &["--to", &to, "--scratch", &scratch_arg]);
+    assert!(recovered.status.success(), "{recovered:?}");
+    assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0, "the fetched mirrors are removed");
+    // The servers have kept running throughout.
     start(&cluster, &["master", "mount"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
     assert_eq!(tree(&cluster), before);

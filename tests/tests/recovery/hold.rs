@@ -1,5 +1,5 @@
-//! A master whose metadata was rolled back or lost, and a disk that came back from an older image, with real
-//! processes: nothing is deleted, the operator is told, and the way out works.
+//! A master whose metadata was rolled back or lost, and a disk restored from an older image, with real processes.
+//! Nothing is deleted, the operator is informed, and the recovery procedure works.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -11,7 +11,7 @@ use std::process::Command;
 
 use dfs_tests::cluster::{Cluster, binaries, sh};
 
-/// Every chunk file of every server, with its length.
+/// Returns every chunk file of every server, with its length.
 fn chunk_files(cluster: &Cluster) -> BTreeMap<PathBuf, u64> {
     let mut files = BTreeMap::new();
     for server in ["cs1", "cs2", "cs3"] {
@@ -32,7 +32,7 @@ fn write(cluster: &Cluster, name: &str, byte: u8, len: usize) {
     file.sync_all().unwrap();
 }
 
-/// `dfs recover ARGS`: its exit code and what it says.
+/// Runs `dfs recover ARGS`. Returns whether it succeeded, and its output.
 fn recover(cluster: &Cluster, args: &[&str]) -> (bool, String) {
     let master = cluster.dev("addr", &[]);
     let mut run = Command::new(binaries().join("dfs"));
@@ -41,8 +41,8 @@ fn recover(cluster: &Cluster, args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8(text).unwrap())
 }
 
-/// What the log knows can be seen meanwhile, by who asks for what may be old.
-fn look_at_what_is_old(cluster: &Cluster) {
+/// Asserts that during the hold, a mount with `ro,recover` shows the rolled-back namespace and a plain one is refused.
+fn assert_recovery_mount(cluster: &Cluster) {
     let at = cluster.local("old-view");
     fs::create_dir(&at).unwrap();
     let master = fs::read_to_string(cluster.local("cluster/run/master.addr")).unwrap();
@@ -65,14 +65,14 @@ fn look_at_what_is_old(cluster: &Cluster) {
 }
 
 #[test]
-fn a_rolled_back_master_stands_still_and_the_operator_leads_it_out() {
+fn rolled_back_master_is_on_hold_until_the_loss_is_accepted() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let dir = cluster.local("");
     write(&cluster, "kept", 1, 3 << 20);
     cluster.dev("stop", &["master"]);
     sh(&dir, "cp -a cluster/master old");
     cluster.dev("start", &["master"]);
-    // Else what is written goes to those that are back, and is fewer files than these.
+    // Otherwise the next file would go only to the servers that are back, and have fewer replicas than expected.
     cluster.wait_for("three servers", |status| status["servers_up"] == 3);
     write(&cluster, "later", 2, 3 << 20);
     cluster.dev("stop", &["mount"]);
@@ -82,7 +82,7 @@ fn a_rolled_back_master_stands_still_and_the_operator_leads_it_out() {
     sh(&dir, "mv cluster/master newest && mv old cluster/master");
     cluster.dev("start", &["master"]);
     cluster.wait_for("on hold", |status| status["hold"].is_string());
-    // By a server's marks if it heard of later records, else by a chunk that this log never gave out.
+    // The hold comes from a server that has seen later records, or else from a chunk id that this log never allocated.
     let last = cluster.json(&["recover"])["last_index"].as_u64().unwrap();
     let (shown, screen) = recover(&cluster, &[]);
     assert!(
@@ -91,17 +91,17 @@ fn a_rolled_back_master_stands_still_and_the_operator_leads_it_out() {
             && screen.contains(&format!("--accept-metadata-loss {last}")),
         "{screen}"
     );
-    look_at_what_is_old(&cluster);
-    // Not by a number that is not on the screen.
-    let (went_on, why) = recover(&cluster, &["--accept-metadata-loss", &(last + 1).to_string()]);
-    assert!(!went_on && why.contains(&last.to_string()), "{why}");
-    let (went_on, why) = recover(&cluster, &["--accept-metadata-loss", &last.to_string()]);
-    assert!(went_on, "{why}");
+    assert_recovery_mount(&cluster);
+    // Only the index that the command printed is accepted.
+    let (accepted, why) = recover(&cluster, &["--accept-metadata-loss", &(last + 1).to_string()]);
+    assert!(!accepted && why.contains(&last.to_string()), "{why}");
+    let (accepted, why) = recover(&cluster, &["--accept-metadata-loss", &last.to_string()]);
+    assert!(accepted, "{why}");
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
     cluster.dev("start", &["mount"]);
     assert!(fs::read(cluster.path("kept")).unwrap() == vec![1; 3 << 20]);
     assert!(!cluster.path("later").exists());
-    // New files do not run into what the lost records had made.
+    // New files do not collide with the chunks that the lost records created.
     for n in 0..4 {
         write(&cluster, &format!("new{n}"), 3 + n, 3 << 20);
     }
@@ -125,7 +125,7 @@ fn a_rolled_back_master_stands_still_and_the_operator_leads_it_out() {
 }
 
 #[test]
-fn an_emptied_master_deletes_nothing_and_its_old_directory_brings_all_back() {
+fn reinitialized_master_deletes_nothing_and_its_old_directory_still_works() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let dir = cluster.local("");
     write(&cluster, "kept", 1, 3 << 20);
@@ -140,7 +140,7 @@ fn an_emptied_master_deletes_nothing_and_its_old_directory_brings_all_back() {
         .unwrap();
     assert!(init.status.success(), "{init:?}");
     cluster.dev("start", &["master"]);
-    // The servers know that it is another cluster, and say so; they stay as they are.
+    // The servers log that the master belongs to another cluster, and change nothing.
     cluster.wait_for("the servers say so", |_| cluster.logs().contains("another cluster"));
     assert_eq!(cluster.json(&["status"])["servers_up"], 0);
     assert_eq!(chunk_files(&cluster), files);
@@ -154,7 +154,7 @@ fn an_emptied_master_deletes_nothing_and_its_old_directory_brings_all_back() {
 }
 
 #[test]
-fn a_disk_restored_from_an_older_image_serves_nothing_old() {
+fn disk_restored_from_an_older_image_serves_no_stale_data() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let dir = cluster.local("");
     write(&cluster, "file", 1, 3 << 20);
@@ -177,11 +177,11 @@ fn a_disk_restored_from_an_older_image_serves_nothing_old() {
 }
 
 #[test]
-fn records_that_only_names_tell_of_are_missed_after_a_kill_of_everything() {
+fn loss_of_namespace_only_records_is_detected_after_a_kill_of_everything() {
     let cluster = Cluster::up(&["--chunk-size", "1048576"]);
     let dir = cluster.local("");
     write(&cluster, "kept", 1, 1 << 20);
-    let whole = |status: &serde_json::Value| {
+    let mirrors_up_to_date = |status: &serde_json::Value| {
         status["servers_up"] == 3
             && status["copies"].as_array().is_some_and(|copies| {
                 copies.len() == 3
@@ -191,28 +191,28 @@ fn records_that_only_names_tell_of_are_missed_after_a_kill_of_everything() {
     cluster.dev("stop", &["master"]);
     sh(&dir, "cp -a cluster/master old");
     cluster.dev("start", &["master"]);
-    // Whatever servers remember of it, they do a while after they registered.
+    // Wait out anything that the servers persist about the log shortly after they register.
     std::thread::sleep(std::time::Duration::from_secs(12));
-    // One record more than a start adds, each without a chunk.
+    // Add more records than a master's start does. None of them involves a chunk.
     for n in 0..40 {
         fs::create_dir(cluster.path(&format!("d{n}"))).unwrap();
     }
     std::thread::sleep(std::time::Duration::from_secs(3));
-    cluster.wait_for("the log is on every server", whole);
+    cluster.wait_for("the log is on every server", mirrors_up_to_date);
     for member in ["mount", "cs1", "cs2", "cs3", "master"] {
         cluster.dev("kill", &[member]);
     }
     sh(&dir, "mv cluster/master newest && mv old cluster/master");
     cluster.dev("start", &["master"]);
     for member in ["cs1", "cs2", "cs3"] {
-        // It never says that it is ready: it is refused.
+        // Start it in the background: the master refuses it, so it never becomes ready.
         let dfs = binaries().join("dfs").display().to_string();
         sh(&dir, &format!("({dfs} dev start --dir cluster {member} > /dev/null 2>&1 &)"));
     }
     cluster.wait_for("on hold", |status| status["hold"].is_string());
-    let (_, said) = recover(&cluster, &[]);
-    assert!(said.contains("record"), "{said}");
-    // The right one is no reason to hold.
+    let (_, screen) = recover(&cluster, &[]);
+    assert!(screen.contains("record"), "{screen}");
+    // The up-to-date directory causes no hold.
     for member in ["cs1", "cs2", "cs3", "master"] {
         cluster.dev("kill", &[member]);
     }

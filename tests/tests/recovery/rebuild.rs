@@ -1,5 +1,5 @@
-//! All masters are gone, with real processes: the namespace comes back from the headers on chunk servers' disks, byte
-//! for byte, and the cluster goes on.
+//! Recovery from the loss of all masters, with real processes. The namespace is rebuilt from the chunk headers on the
+//! servers' disks, the files match byte for byte, and the cluster keeps working.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -22,7 +22,7 @@ fn bytes(len: usize, seed: usize) -> Vec<u8> {
     (0..len).map(|at| (at * 7 + at / 253 + seed * 31).to_le_bytes()[0]).collect()
 }
 
-fn make(cluster: &Cluster, tree: &mut Tree, name: &str, content: Vec<u8>) {
+fn create_file(cluster: &Cluster, tree: &mut Tree, name: &str, content: Vec<u8>) {
     let path = cluster.path(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let mut file = fs::File::create(&path).unwrap();
@@ -31,7 +31,7 @@ fn make(cluster: &Cluster, tree: &mut Tree, name: &str, content: Vec<u8>) {
     tree.insert(PathBuf::from(name), content);
 }
 
-/// Every regular file below the mount.
+/// Reads every regular file below the mount.
 fn read_tree(cluster: &Cluster) -> Tree {
     fn walk(root: &Path, dir: &Path, into: &mut Tree) {
         for entry in fs::read_dir(dir).unwrap() {
@@ -62,24 +62,24 @@ fn assert_same(found: &Tree, expected: &Tree) {
     }
 }
 
-/// `dfs rebuild-namespace` of these servers' disks.
+/// Runs `dfs rebuild-namespace` on these servers' disks.
 fn rebuild(cluster: &Cluster, servers: &[&str], args: &[&str]) -> Output {
     cluster.offline(&["rebuild-namespace"], servers, args)
 }
 
-/// Makes the master's directory anew; the report.
+/// Deletes the master's directory, rebuilds it, and returns the report.
 fn lose_master_and_rebuild(cluster: &Cluster, servers: &[&str], args: &[&str]) -> Value {
     let dir = cluster.master_dir();
     fs::remove_dir_all(&dir).unwrap();
     let to = dir.display().to_string();
     let output = rebuild(cluster, servers, &[&["--to", &to, "--json"], args].concat());
     assert!(output.status.success(), "{output:?}");
-    let whole = fsck(Command::new(binaries().join("dfs")).args(["--json", "fsck", "--master-dir", &to]));
-    assert!(whole.iter().all(|kind| kind == "below-goal"), "{whole:?}");
+    let findings = fsck(Command::new(binaries().join("dfs")).args(["--json", "fsck", "--master-dir", &to]));
+    assert!(findings.iter().all(|kind| kind == "below-goal"), "{findings:?}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The kinds of what a check found.
+/// Runs a check, and returns the kinds of its findings.
 fn fsck(check: &mut Command) -> Vec<String> {
     let output = check.output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -96,16 +96,16 @@ fn remarks<'a>(report: &'a Value, kind: &str) -> Vec<&'a Value> {
     report["remarks"].as_array().unwrap().iter().filter(|remark| remark["kind"] == kind).collect()
 }
 
-/// Files of many sizes, with a renamed directory, a file written over, and one that ends in a hole.
-fn make_tree(cluster: &Cluster) -> Tree {
+/// Creates files of many sizes, with a renamed directory, an overwritten file, and a file that ends in a hole.
+fn create_tree(cluster: &Cluster) -> Tree {
     let mut tree = Tree::new();
     for n in 0..20 {
-        make(cluster, &mut tree, &format!("many/f{n}"), bytes(n * 7 + 1, n));
+        create_file(cluster, &mut tree, &format!("many/f{n}"), bytes(n * 7 + 1, n));
     }
-    make(cluster, &mut tree, "a/b/c/big", bytes(5 * CHUNK + 77, 3));
-    make(cluster, &mut tree, "a/first-name/in", bytes(CHUNK, 4));
-    make(cluster, &mut tree, "a/rewritten", bytes(2 * CHUNK + 5, 5));
-    // Written since the renaming, so that the next close tells its replicas.
+    create_file(cluster, &mut tree, "a/b/c/big", bytes(5 * CHUNK + 77, 3));
+    create_file(cluster, &mut tree, "a/first-name/in", bytes(CHUNK, 4));
+    create_file(cluster, &mut tree, "a/rewritten", bytes(2 * CHUNK + 5, 5));
+    // Write after the rename, so that the next finalization stores the new path in the replicas.
     fs::rename(cluster.path("a/first-name"), cluster.path("a/moved")).unwrap();
     let content = tree.remove(Path::new("a/first-name/in")).unwrap();
     let mut file = OpenOptions::new().write(true).open(cluster.path("a/moved/in")).unwrap();
@@ -117,7 +117,7 @@ fn make_tree(cluster: &Cluster) -> Tree {
     file.write_all(&[0xee; 300]).unwrap();
     file.sync_all().unwrap();
     tree.get_mut(Path::new("a/rewritten")).unwrap()[CHUNK - 100..CHUNK + 200].fill(0xee);
-    // Its end is a hole: only the master knew of it.
+    // This file ends in a hole, which only the master knew of.
     file = OpenOptions::new().write(true).create_new(true).open(cluster.path("a/sparse")).unwrap();
     file.write_all(b"begins").unwrap();
     file.set_len(3 * CHUNK as u64 + 9).unwrap();
@@ -126,7 +126,7 @@ fn make_tree(cluster: &Cluster) -> Tree {
     tree
 }
 
-/// What is refused, in one line, of a cluster that is stopped.
+/// Asserts the one-line refusals of the command on a stopped cluster.
 fn assert_refusals(cluster: &Cluster) {
     let elsewhere = cluster.local("elsewhere");
     let to = elsewhere.display().to_string();
@@ -145,15 +145,15 @@ fn assert_refusals(cluster: &Cluster) {
     assert!(refusal(&no_disk).contains("disk.json"));
 }
 
-/// Old files are written, new ones come into old directories, through a kill of everything.
-fn go_on(cluster: &Cluster, tree: &mut Tree) {
+/// Writes to a rebuilt file, creates files in rebuilt directories, and then kills and restarts every process.
+fn modify_and_restart(cluster: &Cluster, tree: &mut Tree) {
     let mut file = OpenOptions::new().append(true).open(cluster.path("a/b/c/big")).unwrap();
     file.write_all(&bytes(CHUNK, 8)).unwrap();
     file.sync_all().unwrap();
     drop(file);
     tree.get_mut(Path::new("a/b/c/big")).unwrap().extend(bytes(CHUNK, 8));
     for n in 0..5 {
-        make(cluster, tree, &format!("a/b/new{n}"), bytes(CHUNK + n, 20 + n));
+        create_file(cluster, tree, &format!("a/b/new{n}"), bytes(CHUNK + n, 20 + n));
     }
     fs::remove_file(cluster.path("many/f0")).unwrap();
     tree.remove(Path::new("many/f0"));
@@ -167,17 +167,17 @@ fn go_on(cluster: &Cluster, tree: &mut Tree) {
 }
 
 #[test]
-fn a_tree_comes_back_and_the_cluster_goes_on() {
+fn tree_is_rebuilt_and_the_cluster_keeps_working() {
     let size = CHUNK.to_string();
     let cluster = Cluster::up(&["--chunk-size", &size, "--", "master", "--close-after", "1"]);
     fs::create_dir(cluster.path("many")).unwrap();
     let many = cluster.path("many").display().to_string();
     assert_eq!(cluster.json(&["goal", "set", &many, "3", "--max", "9"])["directories"], 1);
-    let mut tree = make_tree(&cluster);
-    let all_closed = |status: &Value| status["chunks_open"] == 0 && status["chunks_recovering"] == 0;
-    // The count is of the last walk over all chunks, which may have been before.
+    let mut tree = create_tree(&cluster);
+    let all_finalized = |status: &Value| status["chunks_open"] == 0 && status["chunks_recovering"] == 0;
+    // The count comes from the last scan of all chunks, which may predate the writes.
     std::thread::sleep(std::time::Duration::from_secs(3));
-    cluster.wait_for("every chunk closed", all_closed);
+    cluster.wait_for("every chunk finalized", all_finalized);
     assert_same(&read_tree(&cluster), &tree);
     let running = refusal(&rebuild(&cluster, &SERVERS, &[]));
     assert!(running.contains("another process uses this disk"), "{running}");
@@ -207,30 +207,30 @@ fn a_tree_comes_back_and_the_cluster_goes_on() {
     assert_eq!((mode("a"), mode("a/rewritten"), mode("")), (0o700, 0o600, 0o700));
     cluster.wait_for("nothing to recover", |status| status["chunks_recovering"] == 0);
     let _ = cluster.dfs(&["fsck"]);
-    go_on(&cluster, &mut tree);
+    modify_and_restart(&cluster, &mut tree);
     assert_same(&read_tree(&cluster), &tree);
     let _ = cluster.dfs(&["fsck"]);
 }
 
 #[test]
-fn what_was_synced_just_before_comes_back_from_the_servers_that_are_left() {
+fn recently_synced_files_are_rebuilt_from_the_remaining_servers() {
     let size = CHUNK.to_string();
     let cluster = Cluster::up(&["--chunk-size", &size, "--", "master", "--close-after", "3600"]);
     let mut tree = Tree::new();
     for n in 0..12 {
-        make(&cluster, &mut tree, &format!("d{}/f{n}", n % 3), bytes(n * 11_003 + 1, n));
+        create_file(&cluster, &mut tree, &format!("d{}/f{n}", n % 3), bytes(n * 11_003 + 1, n));
     }
-    // Longer before: what was cut off is on the disks still.
-    make(&cluster, &mut tree, "cut", bytes(4 * CHUNK, 1));
-    make(&cluster, &mut tree, "cut", bytes(100, 2));
-    // In a kernel's page cache only: killed processes leave it there.
+    // This file was longer at first, and its truncated chunks are still on the disks.
+    create_file(&cluster, &mut tree, "cut", bytes(4 * CHUNK, 1));
+    create_file(&cluster, &mut tree, "cut", bytes(100, 2));
+    // Data that is only in the page cache survives a kill of the processes.
     for member in ["mount", "cs1", "cs2", "cs3", "master"] {
         cluster.dev("kill", &[member]);
     }
     let left = &SERVERS[..2];
     let report = lose_master_and_rebuild(&cluster, left, &["--accept-missing-replicas"]);
     assert!(!remarks(&report, "missing").is_empty(), "{report}");
-    // Each chunk has a replica on one of any two servers.
+    // Any two servers have a replica of every chunk between them.
     assert_eq!(report["files"].as_u64(), Some(tree.len() as u64), "{report}");
     assert!(remarks(&report, "hole").is_empty(), "{report}");
     assert!(!remarks(&report, "left").is_empty(), "{report}");
@@ -242,12 +242,12 @@ fn what_was_synced_just_before_comes_back_from_the_servers_that_are_left() {
     cluster.wait_for("every chunk twice", |status| {
         status["chunks_below_goal"] == 0 && status["chunks_recovering"] == 0
     });
-    // The third comes back: nothing of what it has is believed over what was rebuilt, and nothing stands still.
+    // The third server returns. Its replicas do not override the rebuilt state, and cause no hold.
     cluster.dev("start", &["cs3"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
-    make(&cluster, &mut tree, "d0/more", bytes(3 * CHUNK, 9));
+    create_file(&cluster, &mut tree, "d0/more", bytes(3 * CHUNK, 9));
     assert_same(&read_tree(&cluster), &tree);
-    // What was cut off has no place, and nothing deletes it.
+    // The truncated chunks belong to no file, and are not deleted.
     let master = cluster.dev("addr", &[]);
     let found =
         fsck(Command::new(binaries().join("dfs")).args(["--json", "fsck"]).env("DFS_MASTER", master.trim()));
@@ -255,15 +255,15 @@ fn what_was_synced_just_before_comes_back_from_the_servers_that_are_left() {
 }
 
 #[test]
-fn running_servers_that_have_lost_their_master_are_asked() {
+fn namespace_is_rebuilt_from_running_servers_without_a_master() {
     let size = CHUNK.to_string();
     let cluster = Cluster::up(&["--chunk-size", &size, "--", "master", "--close-after", "1"]);
-    let mut tree = make_tree(&cluster);
+    let mut tree = create_tree(&cluster);
     std::thread::sleep(std::time::Duration::from_secs(3));
-    cluster.wait_for("every chunk closed", |status| {
+    cluster.wait_for("every chunk finalized", |status| {
         status["chunks_open"] == 0 && status["chunks_recovering"] == 0
     });
-    // More than one answer takes, of which some are open.
+    // More chunks than fit in one reply. Some of them are not finalized.
     for n in 0..600 {
         let path = cluster.path(&format!("few/f{n}"));
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -274,26 +274,26 @@ fn running_servers_that_have_lost_their_master_are_asked() {
     tree.retain(|name, content| !(name.starts_with("few") && content.is_empty()));
     let addrs = cluster.server_addrs();
     assert_eq!(addrs.len(), 3);
-    let ask_servers =
-        |addrs: &[String], args: &[&str]| cluster.ask_servers(&["rebuild-namespace"], addrs, args);
-    let said = refusal(&ask_servers(&addrs, &[]));
-    assert!(said.contains("has a master"), "{said}");
+    let query_servers =
+        |addrs: &[String], args: &[&str]| cluster.query_servers(&["rebuild-namespace"], addrs, args);
+    let message = refusal(&query_servers(&addrs, &[]));
+    assert!(message.contains("has a master"), "{message}");
     cluster.dev("stop", &["mount"]);
     cluster.dev("kill", &["master"]);
-    // Their leases end.
+    // Wait for the servers' leases to expire.
     std::thread::sleep(std::time::Duration::from_secs(7));
     let new = cluster.local("new").display().to_string();
-    let nobody = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();
-    let said = refusal(&ask_servers(&nobody, &["--to", &new]));
-    assert!(said.contains("127.0.0.1:9") && said.contains("--accept-missing-replicas"), "{said}");
+    let with_unreachable = [addrs.clone(), vec!["127.0.0.1:9".to_owned()]].concat();
+    let message = refusal(&query_servers(&with_unreachable, &["--to", &new]));
+    assert!(message.contains("127.0.0.1:9") && message.contains("--accept-missing-replicas"), "{message}");
     assert!(!Path::new(&new).exists(), "nothing was to be written");
-    assert!(ask_servers(&nobody, &["--accept-missing-replicas"]).status.success());
-    let made = ask_servers(&addrs, &["--json", "--to", &new]);
-    assert!(made.status.success(), "{made:?}");
-    let report: Value = serde_json::from_slice(&made.stdout).unwrap();
+    assert!(query_servers(&with_unreachable, &["--accept-missing-replicas"]).status.success());
+    let rebuilt = query_servers(&addrs, &["--json", "--to", &new]);
+    assert!(rebuilt.status.success(), "{rebuilt:?}");
+    let report: Value = serde_json::from_slice(&rebuilt.stdout).unwrap();
     assert_eq!(report["files"].as_u64(), Some(tree.len() as u64), "{}", report["remarks"]);
     assert_eq!((&report["servers"], &report["disks"]), (&Value::from(3), &Value::from(3)));
-    // What the disks of the stopped servers say is the same.
+    // The disks of the stopped servers yield the same report.
     for member in SERVERS {
         cluster.dev("stop", &[member]);
     }

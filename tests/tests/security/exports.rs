@@ -53,7 +53,7 @@ fn restart_master(cluster: &Cluster) {
 }
 
 #[test]
-fn a_client_reaches_no_inode_outside_its_export() {
+fn client_reaches_no_inode_outside_its_export() {
     let cluster = Cluster::secure(&SMALL);
     let [inside, second, outside] = ["a/one", "a/two", "outside"].map(|path| Tree::create(&cluster, path));
     let (credential, before) = (export(&cluster, "limited", "/a", &[]), snapshot(&cluster, "outside"));
@@ -103,7 +103,7 @@ fn assert_covers_all_operations(requests: &[Message]) {
 }
 
 #[test]
-fn a_read_only_client_changes_nothing() {
+fn read_only_client_changes_nothing() {
     let cluster = Cluster::secure(&SMALL);
     let [one, two] = ["a/one", "a/two"].map(|path| Tree::create(&cluster, path));
     let (subtree, whole) =
@@ -123,7 +123,7 @@ fn a_read_only_client_changes_nothing() {
 
 /// A restarted master knows no opens or locks, and learns them from the sessions that resume.
 #[test]
-fn a_resumed_session_claims_only_what_its_export_allows() {
+fn resumed_session_claims_only_what_its_export_allows() {
     let cluster = Cluster::secure(&SMALL);
     let [inside, readable, outside] =
         ["a/one", "a/two", "outside"].map(|path| Tree::create(&cluster, path).file);

@@ -95,7 +95,7 @@ fn server_options(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Runs `dfs ARGS SERVERS` once the servers' leases have expired, and returns its output.
-fn ask_servers(cluster: &Cluster, credential: &Path, args: &[&str], servers: &[String]) -> String {
+fn query_servers(cluster: &Cluster, credential: &Path, args: &[&str], servers: &[String]) -> String {
     let args: Vec<&str> = args.iter().copied().chain(servers.iter().map(String::as_str)).collect();
     let mut output = String::new();
     wait_until("the end of the leases", || {
@@ -111,7 +111,7 @@ fn ask_servers(cluster: &Cluster, credential: &Path, args: &[&str], servers: &[S
 }
 
 #[test]
-fn a_restored_backup_accepts_the_old_credentials() {
+fn restored_backup_accepts_the_old_credentials() {
     let cluster = cluster_with_file();
     let monitor = cluster.join("monitor", &["--role", "monitor"]);
     let revoked = cluster.join("revoked", &["--role", "admin"]);
@@ -160,10 +160,10 @@ fn recovery_from_servers_needs_the_saved_ca_or_a_reset() {
     assert!(refusal(&stranger).contains("--ca"));
     let with_ca = cluster.local("with-ca");
     let args = ["recover", "--from-servers", "--ca", text(&ca), "--to", text(&with_ca)];
-    assert!(ask_servers(&cluster, Path::new("none"), &args, &servers).contains("the CA is included"));
+    assert!(query_servers(&cluster, Path::new("none"), &args, &servers).contains("the CA is included"));
     assert_eq!(read_json(&with_ca.join("security/ca.key")), read_json(&ca));
 
-    let advice = ask_servers(&cluster, &cluster.admin_credential(), &recover, &servers);
+    let advice = query_servers(&cluster, &cluster.admin_credential(), &recover, &servers);
     let start = master(&["run", "--data", text(&data), "--listen", "127.0.0.1:0", "--admin", "off"]);
     assert_eq!(start.status.code(), Some(2), "{start:?}");
     let begin = refusal(&master(&["secure", "begin", "--data", text(&data)]));
@@ -190,12 +190,12 @@ fn recovery_from_servers_needs_the_saved_ca_or_a_reset() {
 }
 
 #[test]
-fn a_rebuilt_namespace_stays_secure() {
+fn rebuilt_namespace_stays_secure() {
     let cluster = cluster_with_file();
     let (data, servers) = (cluster.master_dir(), server_options(&cluster));
     lose_master(&cluster);
     let args = ["rebuild-namespace", "--to", text(&data)];
-    assert!(ask_servers(&cluster, &cluster.admin_credential(), &args, &servers).contains("new CA"));
+    assert!(query_servers(&cluster, &cluster.admin_credential(), &args, &servers).contains("new CA"));
 
     // Disks do not show that their cluster was secure.
     SERVERS.iter().for_each(|server| _ = cluster.dev("kill", &[server]));

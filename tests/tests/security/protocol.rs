@@ -113,7 +113,7 @@ impl Peer {
 
     /// Sends a request, and repeats it while the reply asks for that.
     #[track_caller]
-    pub(crate) fn ask(&self, message: &Message) -> Result<Frame, Status> {
+    pub(crate) fn call_with_retries(&self, message: &Message) -> Result<Frame, Status> {
         wait_for(&message.text, || {
             let id = if message.is_mutation { unique() } else { 0 };
             let out = message.out.clone().with_words(Words { word0: id, word1: id, ..Words::default() });
@@ -124,12 +124,12 @@ impl Peer {
 
     #[track_caller]
     pub(crate) fn status(&self, message: &Message) -> Status {
-        self.ask(message).err().unwrap_or(Status::Ok)
+        self.call_with_retries(message).err().unwrap_or(Status::Ok)
     }
 
     #[track_caller]
     pub(crate) fn call<R: Request>(&self, request: &R) -> Result<R::Reply, Status> {
-        self.ask(&message(request)).map(|reply| reply.decode().unwrap())
+        self.call_with_retries(&message(request)).map(|reply| reply.decode().unwrap())
     }
 
     #[track_caller]
@@ -181,7 +181,7 @@ struct NoCache;
 impl Handler for NoCache {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
         reply.send(Outgoing::reply_to(&frame.header));
-        let answer = match frame.header.op {
+        let response = match frame.header.op {
             Op::Recall => {
                 let Recall { ino, grant } = frame.decode().unwrap();
                 message(&GrantBack { grants: vec![(ino, grant)], unsettled: Vec::new() })
@@ -193,6 +193,6 @@ impl Handler for NoCache {
             _ => return,
         };
         let conn = conn.clone();
-        tokio::spawn(async move { conn.call_frame(answer.out, LIMIT).await });
+        tokio::spawn(async move { conn.call_frame(response.out, LIMIT).await });
     }
 }

@@ -72,13 +72,13 @@ fn keys_of_all_processes_change_under_load() {
 }
 
 #[test]
-fn an_interrupted_or_impossible_renewal_leaves_a_working_credential() {
+fn interrupted_or_impossible_renewal_leaves_a_working_credential() {
     let cluster = small_cluster();
     let [certified, stored, read_only] =
         ["certified", "stored", "read-only"].map(|name| cluster.join(name, &["--role", "monitor"]));
-    a_certificate_that_was_never_stored_does_no_harm(&cluster, &certified);
-    a_stored_key_replaces_the_old_one_at_its_first_use(&cluster, &stored);
-    a_read_only_directory_keeps_its_key(&cluster, &read_only);
+    certificate_that_was_never_stored_does_no_harm(&cluster, &certified);
+    stored_key_replaces_the_old_one_at_its_first_use(&cluster, &stored);
+    read_only_directory_keeps_its_key(&cluster, &read_only);
 }
 
 /// Runs the first step of a renewal.
@@ -88,7 +88,7 @@ fn certify(peer: &Peer, credential: &Path) -> Result<Credential, Status> {
     Ok(Credential { certificate: issued.certificate, key, ..load(credential) })
 }
 
-fn a_certificate_that_was_never_stored_does_no_harm(cluster: &Cluster, credential: &Path) {
+fn certificate_that_was_never_stored_does_no_harm(cluster: &Cluster, credential: &Path) {
     wait_until_due(cluster, credential);
     certify(&Peer::master(cluster, Role::Tool, credential), credential).unwrap();
     let old = copy_of(credential);
@@ -100,7 +100,7 @@ fn a_certificate_that_was_never_stored_does_no_harm(cluster: &Cluster, credentia
     assert!(refused.contains("has expired") && refused.contains("dfs credential revoke"), "{refused}");
 }
 
-fn a_stored_key_replaces_the_old_one_at_its_first_use(cluster: &Cluster, credential: &Path) {
+fn stored_key_replaces_the_old_one_at_its_first_use(cluster: &Cluster, credential: &Path) {
     wait_until_due(cluster, credential);
     let old = copy_of(credential);
     let renewed = certify(&Peer::master(cluster, Role::Tool, credential), credential).unwrap();
@@ -115,7 +115,7 @@ fn a_stored_key_replaces_the_old_one_at_its_first_use(cluster: &Cluster, credent
     assert_eq!(certify(&with_old_key, &old).err(), Some(Status::Access), "an expired key got a successor");
 }
 
-fn a_read_only_directory_keeps_its_key(cluster: &Cluster, credential: &Path) {
+fn read_only_directory_keeps_its_key(cluster: &Cluster, credential: &Path) {
     wait_until_due(cluster, credential);
     let before = load(credential);
     let dfs = cluster.command("dfs").get_program().display().to_string();

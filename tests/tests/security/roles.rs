@@ -114,16 +114,16 @@ fn plaintext_peers_of_a_mixed_cluster_cannot_manage_credentials() {
 }
 
 #[test]
-fn a_principal_cannot_act_as_another() {
+fn principal_cannot_act_as_another() {
     let cluster = Cluster::secure(&["--servers", "1", "--replicas", "1"]);
     let clients = ["one", "other"].map(|name| cluster.join(name, &["--role", "client"]));
-    a_monitor_changes_nothing(&cluster);
-    a_session_belongs_to_its_principal(&cluster, &clients);
-    a_capability_belongs_to_its_principal(&cluster, &clients);
-    a_server_id_belongs_to_its_principal(&cluster);
+    monitor_changes_nothing(&cluster);
+    session_belongs_to_its_principal(&cluster, &clients);
+    capability_belongs_to_its_principal(&cluster, &clients);
+    server_id_belongs_to_its_principal(&cluster);
 }
 
-fn a_monitor_changes_nothing(cluster: &Cluster) {
+fn monitor_changes_nothing(cluster: &Cluster) {
     let monitor = Peer::master(cluster, Role::Tool, &cluster.join("monitor", &["--role", "monitor"]));
     let admin = Peer::master(cluster, Role::Tool, &cluster.admin_credential());
     let before = monitor.call(&Policy::default()).unwrap().set;
@@ -137,7 +137,7 @@ fn a_monitor_changes_nothing(cluster: &Cluster) {
     assert_ne!(admin.status(&message(&accept)), Status::WrongRole);
 }
 
-fn a_session_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[PathBuf; 2]) {
+fn session_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[PathBuf; 2]) {
     let owner = Peer::client(cluster, one);
     let (resume, getattr) = (resume(owner.session.unwrap()), message(&Getattr { ino: ino(cluster, "") }));
     for credential in [other, &cluster.admin_credential()] {
@@ -178,7 +178,7 @@ impl Holder {
     }
 }
 
-fn a_capability_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[PathBuf; 2]) {
+fn capability_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[PathBuf; 2]) {
     sh(&cluster.mount(), "echo secret > source; echo ...... | tee one > other; sync source one other");
     let (one, other) = (Holder::new(cluster, one, "one"), Holder::new(cluster, other, "other"));
     let (server, range) = (one.source.members[0].server, Range { offset: 0, len: 6 });
@@ -214,7 +214,7 @@ fn a_capability_belongs_to_its_principal(cluster: &Cluster, [one, other]: &[Path
     assert_eq!(copy(&other, &other), Status::Ok);
 }
 
-fn a_server_id_belongs_to_its_principal(cluster: &Cluster) {
+fn server_id_belongs_to_its_principal(cluster: &Cluster) {
     let credential = cluster.join("newcomer", &["--role", "chunkserver"]);
     // A running server's id is refused in an open cluster too.
     cluster.dev("stop", &["cs1"]);

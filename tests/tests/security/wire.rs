@@ -50,7 +50,7 @@ fn work(cluster: &Cluster, capture: &Capture<'_>, phase: &str) -> Traffic {
 
 /// The control for the next test: the capture sees every link.
 #[test]
-fn an_open_cluster_shows_names_and_contents_on_the_network() {
+fn open_cluster_shows_names_and_contents_on_the_network() {
     let sandbox = Sandbox::enter(HOSTS);
     let capture = Capture::start(&sandbox);
     let traffic = work(&Cluster::up(&GROUP), &capture, "open");
@@ -60,7 +60,7 @@ fn an_open_cluster_shows_names_and_contents_on_the_network() {
 }
 
 #[test]
-fn a_secure_cluster_shows_no_name_or_content_unless_its_data_path_is_plain() {
+fn secure_cluster_shows_no_name_or_content_unless_its_data_path_is_plain() {
     let sandbox = Sandbox::enter(HOSTS);
     let capture = Capture::start(&sandbox);
     let cluster = Cluster::secure(&GROUP);

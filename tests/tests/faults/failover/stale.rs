@@ -31,7 +31,7 @@ fn resumed_leader_answers_no_queued_read() {
         || async { conn.call(&ShowGoal { ino: Ino::ROOT }, LIMIT).await.map(|reply| reply.body.goal) };
     assert_eq!(runtime.block_on(read_goal()).unwrap(), 2);
 
-    cluster.strike(&old, Signal::STOP);
+    cluster.send_signal(&old, Signal::STOP);
     cluster.wait_for_successor(&old);
     let root = cluster.mount().display().to_string();
     drop(cluster.dfs(&["goal", "set", &root, "3"]));
@@ -39,8 +39,8 @@ fn resumed_leader_answers_no_queued_read() {
         tokio::time::sleep(QUEUE_TIME).await;
         cluster.resume(&old);
     };
-    let (answer, ()) = runtime.block_on(async { tokio::join!(read_goal(), resume) });
-    assert!(matches!(answer, Err(CallError::Closed | CallError::Status(..))), "{answer:?}");
+    let (result, ()) = runtime.block_on(async { tokio::join!(read_goal(), resume) });
+    assert!(matches!(result, Err(CallError::Closed | CallError::Status(..))), "{result:?}");
 
     cluster.wait_for_masters();
     let redirected = cluster.try_dfs_at(&cluster.addr_of(&old), &["--json", "goal", "show", &root]);
@@ -98,7 +98,7 @@ fn freeze_mount_and_leader(signal: Signal) {
     writer.run(|(file, _)| file.write_all_at(b"buffered", 0).unwrap());
 
     frozen.signal(Signal::STOP);
-    cluster.strike(&old, signal);
+    cluster.send_signal(&old, signal);
     sh(&cluster.mount(), CHANGES);
     // The kernel still runs, and must not answer these from its own caches.
     let early = read_all();

@@ -65,7 +65,7 @@ fn survivor_recovers_the_cluster_under_a_live_mount_and_grows_back_to_three() {
 }
 
 #[test]
-fn a_mount_that_was_given_only_a_lost_master_stays_with_the_survivor() {
+fn mount_that_was_given_only_a_lost_master_stays_with_the_survivor() {
     let cluster = Cluster::group(3, &[]);
     let mount = cluster.mount_process("through-one", &cluster.addr_of("master1"));
     sh(mount.root(), "echo before > file; sync file");

@@ -34,8 +34,8 @@ fn backup_of_a_group_restores_to_a_single_master() {
     // An interrupted restore is repeated into the same directory.
     let dir = cluster.dir_of("master1");
     sh(&backup, &format!("mkdir {0}; cp -r log snapshot {0}; touch {0}/restore-incomplete", dir.display()));
-    let said = cluster.dfs(&["restore", utf8(&backup), "--to", utf8(&dir)]);
-    assert!(said.contains("starts on hold") && said.contains("dfs-master join"), "{said}");
+    let printed = cluster.dfs(&["restore", utf8(&backup), "--to", utf8(&dir)]);
+    assert!(printed.contains("starts on hold") && printed.contains("dfs-master join"), "{printed}");
     assert!(!dir.join("restore-incomplete").exists());
     cluster.dev("start", &["master1"]);
     end_hold(&cluster);
@@ -60,7 +60,7 @@ fn backup_starts_again_when_the_leader_fails() {
         let command = scope.spawn(|| dfs_master(&args));
         let begun = || Ok(backup.join("snapshot/0000000000000000.snap").exists().then_some(()));
         clock::poll(std::time::Duration::from_secs(60), begun).unwrap().unwrap();
-        cluster.strike(&leader, Signal::KILL);
+        cluster.send_signal(&leader, Signal::KILL);
         assert!(stdout(command.join().unwrap()).contains("backup verified"));
     });
     assert!(cluster.dfs(&["restore", utf8(&backup)]).contains("selected"));
@@ -105,12 +105,12 @@ fn all_masters_are_recovered_from_the_newest_mirror() {
     let args = ["--disk", utf8(&stopped), "--to", utf8(&dir)];
     // Running servers refuse until their leases have expired.
     let restore = || {
-        let output = cluster.ask_servers(&["recover", "--from-servers"], &running, &args);
+        let output = cluster.query_servers(&["recover", "--from-servers"], &running, &args);
         Ok(Some(output).filter(|output| !String::from_utf8_lossy(&output.stderr).contains("has a master")))
     };
-    let said = stdout(clock::poll(std::time::Duration::from_secs(60), restore).unwrap().unwrap());
-    let selected = said.lines().find(|line| line.starts_with("selected")).unwrap();
-    assert!(!selected.contains("cs3") && said.contains("starts on hold"), "{said}");
+    let printed = stdout(clock::poll(std::time::Duration::from_secs(60), restore).unwrap().unwrap());
+    let selected = printed.lines().find(|line| line.starts_with("selected")).unwrap();
+    assert!(!selected.contains("cs3") && printed.contains("starts on hold"), "{printed}");
     cluster.dev("start", &["master2"]);
     std::thread::scope(|scope| {
         // The server may have to wait for the end of the hold.

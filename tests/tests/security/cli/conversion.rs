@@ -13,7 +13,7 @@ use super::{arg, assert_refused, try_join};
 use crate::wait_until;
 
 #[test]
-fn a_secure_group_survives_a_leader_kill_and_grows() {
+fn secure_group_survives_a_leader_kill_and_grows() {
     let cluster = Cluster::secure(&["--masters", "3", "--servers", "1", "--replicas", "1"]);
     sh(&cluster.mount(), "echo before > file; sync file");
     let (monitor, leader) = (cluster.token("monitor", &["--role", "monitor"]), cluster.leader());
@@ -42,7 +42,7 @@ fn a_secure_group_survives_a_leader_kill_and_grows() {
 }
 
 #[test]
-fn a_group_is_converted_under_load_without_failed_io() {
+fn group_is_converted_under_load_without_failed_io() {
     let cluster = Cluster::group(3, &["--servers", "2", "--tcp"]);
     let (mount, rounds) = (cluster.mount(), AtomicU32::new(0));
     std::thread::scope(|scope| {

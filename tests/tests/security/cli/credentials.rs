@@ -19,13 +19,13 @@ fn tokens_and_credentials_are_managed() {
     for file in [cluster.admin_credential(), cluster.credential_of("cs1"), cluster.credential_of("mount")] {
         assert_eq!(mode(&file), 0o600, "{file:?}");
     }
-    a_failed_join_keeps_the_token(&cluster);
+    failed_join_keeps_the_token(&cluster);
     wrong_tokens_are_explained(&cluster);
     tokens_are_listed_and_revoked(&cluster);
     credentials_are_listed_and_revoked(&cluster);
-    a_monitor_only_reads(&cluster);
+    monitor_only_reads(&cluster);
     path_commands_stay_in_the_export(&cluster);
-    the_data_path_is_shown(&cluster);
+    data_path_is_shown(&cluster);
 
     while tokens(&cluster).iter().any(|token| token["role"] == "client" && token["name"].is_null()) {
         std::thread::sleep(Duration::from_millis(100));
@@ -46,7 +46,7 @@ fn write(path: &Path, text: &str) {
     std::io::Write::write_all(&mut fs::File::create(path).unwrap(), text.as_bytes()).unwrap();
 }
 
-fn a_failed_join_keeps_the_token(cluster: &Cluster) {
+fn failed_join_keeps_the_token(cluster: &Cluster) {
     let (token, file) = (cluster.token("once", &CLIENT), cluster.local("once.credential"));
     assert_eq!(mode(&token), 0o600);
     assert_refused(
@@ -132,7 +132,7 @@ fn credentials_are_listed_and_revoked(cluster: &Cluster) {
     );
 }
 
-fn a_monitor_only_reads(cluster: &Cluster) {
+fn monitor_only_reads(cluster: &Cluster) {
     let monitor = cluster.join("monitor", &["--role", "monitor"]);
     assert!(cluster.dfs_as(&monitor, &["status"]).contains("1 of 1 up"));
     let doctor = cluster.try_dfs_as(&monitor, &["doctor"]);
@@ -170,7 +170,7 @@ fn path_commands_stay_in_the_export(cluster: &Cluster) {
     assert!(output.as_ref().unwrap().status.success(), "{output:?}");
 }
 
-fn the_data_path_is_shown(cluster: &Cluster) {
+fn data_path_is_shown(cluster: &Cluster) {
     let loss = "can be read and altered on the network path";
     assert!(!cluster.dfs(&["status"]).contains(loss));
     assert!(cluster.dfs(&["secure", "data-path", "authenticate-only"]).contains(loss));

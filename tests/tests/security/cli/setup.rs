@@ -68,7 +68,7 @@ fn three_commands_set_up_a_secure_cluster() {
 }
 
 #[test]
-fn an_open_cluster_warns_and_checks_the_owner_of_a_path() {
+fn open_cluster_warns_and_checks_the_owner_of_a_path() {
     let mut sandbox = machine();
     sandbox.master(1, "");
     sandbox.server("cs1", "--master localhost --listen localhost");

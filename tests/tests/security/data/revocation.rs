@@ -116,8 +116,8 @@ fn unusable_credentials_are_refused_with_the_remedy() {
     ];
 
     for (credential, remedy) in shared.into_iter().chain([(client.as_path(), "was revoked")]) {
-        let said = refusal(&try_mount(&cluster, "refused", credential));
-        assert!(said.contains(remedy), "{said}");
+        let message = refusal(&try_mount(&cluster, "refused", credential));
+        assert!(message.contains(remedy), "{message}");
         let error = runtime().block_on(connect(&cluster, credential)).unwrap_err();
         assert!(error.errno() == libc::EACCES && error.to_string().contains(remedy), "{error}");
     }
@@ -133,8 +133,8 @@ fn unusable_credentials_are_refused_with_the_remedy() {
             .arg(credential)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && said.contains(remedy), "{output:?}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && message.contains(remedy), "{output:?}");
     }
     assert_eq!(cluster.server_addrs().len(), 1);
 }
@@ -142,8 +142,8 @@ fn unusable_credentials_are_refused_with_the_remedy() {
 #[test]
 fn client_with_a_credential_refuses_an_open_master() {
     let [secure, open] = [Cluster::secure, Cluster::up].map(|up| up(&["--servers", "1", "--replicas", "1"]));
-    let said = refusal(&try_mount(&open, "refused", &secure.credential_of("mount")));
-    assert!(said.contains("cannot authenticate") && said.contains("--credential none"), "{said}");
+    let message = refusal(&try_mount(&open, "refused", &secure.credential_of("mount")));
+    assert!(message.contains("cannot authenticate") && message.contains("--credential none"), "{message}");
     let missing = runtime().block_on(connect(&open, &open.local("missing"))).unwrap_err();
     assert!(missing.errno() == libc::EACCES && missing.to_string().contains("does not exist"), "{missing}");
 }

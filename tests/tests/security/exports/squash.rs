@@ -80,7 +80,7 @@ fn assert_denied(client: &Peer, requests: &[Message]) {
 }
 
 #[test]
-fn a_squashed_client_has_none_of_roots_rights() {
+fn squashed_client_has_none_of_roots_rights() {
     let cluster = Cluster::secure(&SMALL);
     let [private, public] = ["a/roots/private", "a/roots/public"].map(|path| Tree::create(&cluster, path));
     sh(&cluster.mount(), "chmod -R go=u,o= a/roots/private; chmod -R go=rX a/roots/public; chmod 777 a");
