@@ -37,7 +37,7 @@ pub use identity::{Identity, IdentityError, PATH as IDENTITY};
 pub use reader::{Replay, ReplayError};
 pub use record::{Marker, Record};
 pub use recover::{Options, RecoverError, Recovered, TornTail, recover, recover_as};
-pub use sync::{Place, SyncHandle, Synced};
+pub use sync::{SegmentOffset, SyncHandle, Synced};
 pub use writer::{LogWriter, Prune};
 
 use std::io::{self, IoSlice};

@@ -7,7 +7,7 @@ use dfs_proto::ids::{LogIndex, NodeId, Term};
 
 use crate::core::config::{Recovered, StartError};
 use crate::core::state::State;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::Record;
 use crate::wal::entry::{ConfState, EntryId, EntryKind, LogEntry};
 
@@ -90,7 +90,7 @@ pub fn replay(recovered: Recovered) -> Result<State, StartError> {
 ///
 /// # Errors
 /// As [`replay`].
-pub fn detach(recovered: Recovered, term_skip: u64) -> Result<Option<(EntryId, StateImage)>, StartError> {
+pub fn detach(recovered: Recovered, term_skip: u64) -> Result<Option<(EntryId, StateCheckpoint)>, StartError> {
     let voted_in = recovered.hard_state.term;
     let mut replayed = replay_all(recovered)?;
     if !replayed.state.group.is_formed() {
@@ -104,5 +104,5 @@ pub fn detach(recovered: Recovered, term_skip: u64) -> Result<Option<(EntryId, S
     state.claims.clear();
     state.applied = id.index;
     terms.drain(..terms.len().saturating_sub(TERMS_KEPT));
-    Ok(Some((id, StateImage::new(state, ConfState::of(&[NodeId(1)])).with_terms(terms))))
+    Ok(Some((id, StateCheckpoint::new(state, ConfState::of(&[NodeId(1)])).with_terms(terms))))
 }

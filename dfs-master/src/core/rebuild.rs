@@ -23,13 +23,13 @@ use dfs_proto::listing::{ListedDisk, ListedReplica, ListedUnfit};
 use dfs_proto::units::{ChunkSize, Timespec};
 
 use super::state::State;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::chunks::MEMBERS_MAX;
 use crate::wal::entry::EntryId;
 
 pub use report::{Remark, RemarkKind, Report};
 
-use choose::Held;
+use choose::FoundReplica;
 use files::Files;
 use report::Remarks;
 
@@ -74,7 +74,7 @@ pub enum RebuildError {
     #[error("inode numbers are exhausted at {0}")]
     Inodes(Ino),
     #[error("the rebuilt metadata is inconsistent: {}", first(.0))]
-    NotWhole(Vec<Finding>),
+    Inconsistent(Vec<Finding>),
 }
 
 fn first(found: &[Finding]) -> String {
@@ -86,7 +86,7 @@ fn first(found: &[Finding]) -> String {
 pub struct Rebuilt {
     /// The state's log entry. It is above any entry that the disks have seen.
     pub at: EntryId,
-    pub image: StateImage,
+    pub checkpoint: StateCheckpoint,
     pub report: Report,
 }
 
@@ -114,11 +114,11 @@ pub fn rebuild(disks: &[Disk], options: Options, now: Timespec) -> Result<Rebuil
     for disk in disks {
         remarks.unfit(disk);
     }
-    let mut chunks: BTreeMap<ChunkId, Vec<Held<'_>>> = BTreeMap::new();
+    let mut chunks: BTreeMap<ChunkId, Vec<FoundReplica<'_>>> = BTreeMap::new();
     for disk in disks {
         let server = servers[&disk.disk.server];
         for replica in &disk.replicas {
-            let held = Held { server, disk: &disk.disk.path, replica };
+            let held = FoundReplica { server, disk: &disk.disk.path, replica };
             chunks.entry(replica.chunk).or_default().push(held);
         }
     }
@@ -127,12 +127,12 @@ pub fn rebuild(disks: &[Disk], options: Options, now: Timespec) -> Result<Rebuil
     let goal = options.goal.unwrap_or_else(|| usual_members(&chosen));
     let frame = Frame { goal, ..frame };
     let files = files::gather(chosen, frame.chunk_size, &mut remarks);
-    let names = names::place(&files, &mut remarks);
+    let names = names::assign_paths(&files, &mut remarks);
     let state = state::build(&frame, &files, &names, &servers, disks)?;
-    state.check().map_err(RebuildError::NotWhole)?;
+    state.check().map_err(RebuildError::Inconsistent)?;
     let report = report(&frame, disks, &servers, &files, &state, remarks);
-    let image = state::image(frame.cluster, state);
-    Ok(Rebuilt { at: frame.at, image, report })
+    let checkpoint = state::checkpoint(frame.cluster, state);
+    Ok(Rebuilt { at: frame.at, checkpoint, report })
 }
 
 fn check_disks(disks: &[Disk]) -> Result<(), RebuildError> {
@@ -168,7 +168,7 @@ fn number_servers(disks: &[Disk]) -> Result<BTreeMap<ServerId, ServerNum>, Rebui
 
 fn frame(
     disks: &[Disk],
-    chunks: &BTreeMap<ChunkId, Vec<Held<'_>>>,
+    chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'_>>>,
     options: Options,
     now: Timespec,
 ) -> Result<Frame, RebuildError> {
@@ -189,7 +189,7 @@ fn frame(
 }
 
 fn chunk_size(
-    chunks: &BTreeMap<ChunkId, Vec<Held<'_>>>,
+    chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'_>>>,
     options: Options,
 ) -> Result<ChunkSize, RebuildError> {
     if let Some(given) = options.chunk_size {
@@ -212,7 +212,7 @@ fn chunk_size(
 /// there are no others, because they do not reflect the cluster's goal.
 fn usual_members(chosen: &choose::Chosen<'_>) -> u8 {
     let has_own =
-        |chunk: &&choose::Chunk<'_>| chunk.notes.iter().any(|(_, note)| note.goals.file.goal.is_some());
+        |chunk: &&choose::Chunk<'_>| chunk.backrefs.iter().any(|(_, backref)| backref.goals.file.goal.is_some());
     let (own, others): (Vec<&choose::Chunk<'_>>, Vec<_>) = chosen.chunks.iter().partition(has_own);
     let mut counts: BTreeMap<usize, u64> = BTreeMap::new();
     for chunk in if others.is_empty() { own } else { others } {

@@ -42,7 +42,7 @@ use self::sessions::Sessions;
 use self::tombstones::Tombstones;
 use crate::core::policy::Thresholds;
 
-pub use self::hash::{EVERY as HASH_EVERY, Mark, Trail};
+pub use self::hash::{EVERY as HASH_EVERY, Mark, RunningHash};
 pub use apply::Outcome;
 
 /// The cluster's identity and settings.
@@ -73,21 +73,21 @@ pub struct State {
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
     /// The client request behind each truncation whose intent is logged but not completed.
-    pub cuts: Arc<BTreeMap<Ino, Origin>>,
+    pub truncations: Arc<BTreeMap<Ino, Origin>>,
     /// Chunks for which an operator accepted data loss, each with its former members. Surviving replicas of such a
     /// chunk are neither deleted nor backfilled, so that the operator can inspect them.
-    pub given_up: Arc<BTreeMap<ChunkId, Vec<ServerNum>>>,
+    pub accepted_losses: Arc<BTreeMap<ChunkId, Vec<ServerNum>>>,
     /// The thresholds of load-driven replication.
     pub policy: Thresholds,
     /// Hot chunks, which have or are getting replicas above their goal because of read load. Any other chunk's replicas
     /// above its goal are surplus and get removed.
-    pub for_load: Arc<BTreeSet<ChunkId>>,
+    pub hot_chunks: Arc<BTreeSet<ChunkId>>,
     /// The newest events, oldest first.
     pub events: Arc<VecDeque<ClusterEvent>>,
     /// The last record applied.
     pub applied: LogIndex,
     /// The running hash of all applied records.
-    pub trail: Trail,
+    pub running_hash: RunningHash,
 }
 
 impl State {
@@ -105,13 +105,13 @@ impl State {
             claims: Claims::default(),
             security: Arc::default(),
             session_owners: Arc::default(),
-            cuts: Arc::default(),
+            truncations: Arc::default(),
             policy: Thresholds::default(),
-            for_load: Arc::default(),
+            hot_chunks: Arc::default(),
             events: Arc::default(),
-            given_up: Arc::default(),
+            accepted_losses: Arc::default(),
             applied: LogIndex(0),
-            trail: Trail::default(),
+            running_hash: RunningHash::default(),
         }
     }
 
@@ -124,7 +124,7 @@ impl State {
     /// Returns the chunk's goal: the highest among the files that reference it.
     #[must_use]
     pub fn goal_of(&self, meta: &ChunkMeta) -> usize {
-        let others = meta.others.iter().map(|place| self.goal_at(place.ino));
+        let others = meta.others.iter().map(|slot| self.goal_at(slot.ino));
         others.fold(self.goal_at(meta.ino), usize::max)
     }
 

@@ -96,7 +96,7 @@ impl<D: Disk> CheckpointStore<D> {
         Ok(found)
     }
 
-    /// Checks that the disk has space for another checkpoint as large as the newest, plus `beside` bytes of log. Call
+    /// Checks that the disk has space for another checkpoint as large as the newest, plus `log_reserve` bytes of log. Call
     /// this before [`CheckpointStore::begin`]: a checkpoint that fills the disk fails and also stops the log.
     ///
     /// The reserve for the log is capped at the checkpoint's size. A small checkpoint completes before the log needs a
@@ -104,11 +104,11 @@ impl<D: Disk> CheckpointStore<D> {
     ///
     /// # Errors
     /// `StorageFull` with advice for the operator, or an I/O error.
-    pub fn check_room(&self, beside: u64) -> Result<(), CheckpointError> {
+    pub fn check_free_space(&self, log_reserve: u64) -> Result<(), CheckpointError> {
         let io = |source| CheckpointError::Io { path: DIR.to_owned(), source };
         let checkpoints = self.disk.list(DIR).map_err(io)?.into_iter().filter(|entry| !entry.is_dir);
         let newest = checkpoints.filter_map(|entry| Some((parse_name(&entry.name)?, entry.len))).max();
-        let need = newest.map_or(0, |(_, len)| len + beside.min(len));
+        let need = newest.map_or(0, |(_, len)| len + log_reserve.min(len));
         let free = self.disk.space().map_err(io)?.free;
         if free >= need {
             return Ok(());

@@ -15,7 +15,7 @@ use dfs_proto::ids::LogIndex;
 use super::checkpoint::{CheckpointError, CheckpointStore};
 use super::entry::RecordNum;
 use super::identity::Identity;
-use super::sync::Place;
+use super::sync::SegmentOffset;
 use super::{DIR, checkpoint, segment};
 
 /// The files that may be copied.
@@ -45,7 +45,7 @@ pub enum Part {
 ///
 /// # Errors
 /// `InvalidData` if there are more files than a listing can hold, or an I/O error.
-pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: Place, verified: LogIndex) -> io::Result<Files> {
+pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: SegmentOffset, verified: LogIndex) -> io::Result<Files> {
     let entries = disk.list(DIR)?;
     let lens: BTreeMap<RecordNum, u64> = entries
         .iter()
@@ -81,7 +81,7 @@ pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: Place, verified: Log
 pub fn read<D: Disk>(
     disk: &D,
     file: LogFile,
-    end: Place,
+    end: SegmentOffset,
     (offset, len): (u64, u32),
     before: Option<Crc>,
 ) -> Result<Part, ReadError> {
@@ -98,8 +98,8 @@ pub fn read<D: Disk>(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(ReadError::Gone(path)),
         Err(error) => return Err(error.into()),
     };
-    let whole = if file == LogFile::Segment(end.segment.0) { end.end } else { opened.len()? };
-    if offset > whole {
+    let readable_len = if file == LogFile::Segment(end.segment.0) { end.end } else { opened.len()? };
+    if offset > readable_len {
         return Ok(Part::Differs);
     }
     if let Some(before) = before {
@@ -108,14 +108,14 @@ pub fn read<D: Disk>(
             return Ok(Part::Differs);
         }
     }
-    Ok(Part::Bytes(bytes_at(&opened, offset, u64::from(len.min(LOG_READ_MAX)).min(whole - offset))?))
+    Ok(Part::Bytes(bytes_at(&opened, offset, u64::from(len.min(LOG_READ_MAX)).min(readable_len - offset))?))
 }
 
 /// Copies the segments and the good checkpoints from `from` into a directory set up by [`super::prepare`].
 ///
 /// # Errors
 /// If a disk operation fails.
-pub fn put_back<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Result<(), CheckpointError> {
+pub fn restore_files<F: Disk, T: Disk>(from: &F, to: &T, identity: &Identity) -> Result<(), CheckpointError> {
     let io = |path: &str| {
         let path = path.to_owned();
         move |source| CheckpointError::Io { path, source }

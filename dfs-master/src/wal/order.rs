@@ -13,9 +13,9 @@ use super::record::{Marker, Record};
 
 /// A record that is invalid at its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Disorder {
-    #[error("found entry {found}, expected at most {due}")]
-    Gap { found: LogIndex, due: LogIndex },
+pub enum OrderViolation {
+    #[error("found entry {found}, expected at most {expected}")]
+    Gap { found: LogIndex, expected: LogIndex },
     #[error("duplicate entry {0} in one term")]
     Repeated(LogIndex),
     #[error("entry {found} overwrites a committed entry (commit index {commit})")]
@@ -34,7 +34,7 @@ pub enum Disorder {
 
 /// The state of the log after the records seen so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Shape {
+pub(super) struct LogState {
     /// The last record.
     pub(super) record: RecordNum,
     /// The last entry that has not been replaced.
@@ -48,16 +48,16 @@ pub(super) struct Shape {
     appended_in: Term,
 }
 
-impl Shape {
+impl LogState {
     /// Returns the state at the start of a segment. The hard state is left empty because the segment's first record
     /// repeats it.
-    pub(super) fn at_start(record_before: RecordNum, before: EntryId) -> Shape {
-        Shape { record: record_before, last: before, floor: before.index, ..Shape::default() }
+    pub(super) fn at_start(record_before: RecordNum, before: EntryId) -> LogState {
+        LogState { record: record_before, last: before, floor: before.index, ..LogState::default() }
     }
 
     /// Validates and applies the next record. Returns `Some(index)` if it invalidates all earlier entries from `index`
     /// on.
-    pub(super) fn follow(&mut self, record: &Record) -> Result<Option<LogIndex>, Disorder> {
+    pub(super) fn follow(&mut self, record: &Record) -> Result<Option<LogIndex>, OrderViolation> {
         let void = match record {
             Record::Entry(entry) => self.entry(entry)?,
             Record::HardState(state) => self.hard_state(*state)?,
@@ -68,25 +68,25 @@ impl Shape {
         Ok(void)
     }
 
-    fn entry(&mut self, entry: &LogEntry) -> Result<Option<LogIndex>, Disorder> {
+    fn entry(&mut self, entry: &LogEntry) -> Result<Option<LogIndex>, OrderViolation> {
         let index = entry.index;
-        let due = LogIndex(self.last.index.0 + 1);
-        let replaces = index < due;
-        if index > due {
-            return Err(Disorder::Gap { found: index, due });
+        let expected = LogIndex(self.last.index.0 + 1);
+        let replaces = index < expected;
+        if index > expected {
+            return Err(OrderViolation::Gap { found: index, expected });
         }
         if replaces && index <= self.hard.commit.max(self.installed) {
-            return Err(Disorder::Committed { found: index, commit: self.hard.commit.max(self.installed) });
+            return Err(OrderViolation::Committed { found: index, commit: self.hard.commit.max(self.installed) });
         }
         if replaces && self.appended_in >= self.hard.term {
-            return Err(Disorder::Repeated(index));
+            return Err(OrderViolation::Repeated(index));
         }
         let from = if replaces { Term(1) } else { self.last.term };
         if entry.term < from || entry.term > self.hard.term {
-            return Err(Disorder::Term { index, found: entry.term, from, to: self.hard.term });
+            return Err(OrderViolation::Term { index, found: entry.term, from, to: self.hard.term });
         }
         if entry.kind == EntryKind::Election && !entry.data.is_empty() {
-            return Err(Disorder::Election(index));
+            return Err(OrderViolation::Election(index));
         }
         self.last = entry.id();
         self.floor = self.floor.min(LogIndex(index.0 - 1));
@@ -94,22 +94,22 @@ impl Shape {
         Ok(replaces.then_some(index))
     }
 
-    fn hard_state(&mut self, state: HardState) -> Result<Option<LogIndex>, Disorder> {
+    fn hard_state(&mut self, state: HardState) -> Result<Option<LogIndex>, OrderViolation> {
         let old = self.hard;
         let votes_again = state.term == old.term && old.vote.is_some() && state.vote != old.vote;
         if state.term < old.term || votes_again {
-            return Err(Disorder::HardState { term: state.term });
+            return Err(OrderViolation::HardState { term: state.term });
         }
         self.hard = state;
         Ok(None)
     }
 
-    fn installed(&mut self, id: EntryId) -> Result<Option<LogIndex>, Disorder> {
+    fn installed(&mut self, id: EntryId) -> Result<Option<LogIndex>, OrderViolation> {
         if id.index < self.hard.commit.min(self.last.index).max(self.installed) {
-            return Err(Disorder::Installed { found: id.index, last: self.last.index });
+            return Err(OrderViolation::Installed { found: id.index, last: self.last.index });
         }
         if !id.is_plausible() {
-            return Err(Disorder::Implausible(id.index));
+            return Err(OrderViolation::Implausible(id.index));
         }
         self.last = id;
         (self.floor, self.installed) = (id.index, id.index);

@@ -15,7 +15,7 @@ use super::record::{self, Decoded, Fault, Record, Stored};
 use super::segment::{self, BadHeader, Header};
 
 /// The size of one read, large enough to make the system call overhead negligible.
-const READ_AT_ONCE: usize = 1 << 20;
+const READ_BYTES: usize = 1 << 20;
 
 /// A read position in one segment.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl<F: DiskFile> Cursor<F> {
         {
             return Ok(self.buf.slice(from..));
         }
-        let mut bytes = vec![0; n.max(READ_AT_ONCE).min(left)];
+        let mut bytes = vec![0; n.max(READ_BYTES).min(left)];
         let got = self.file.read_at(&mut bytes, self.at)?;
         bytes.truncate(got);
         self.buf = Bytes::from(bytes);
@@ -72,10 +72,10 @@ impl<F: DiskFile> Cursor<F> {
     /// Decodes the bytes at the current position, and advances if they are a record.
     pub(super) fn step(&mut self) -> io::Result<Decoded> {
         let mut bytes = self.window(record::HEADER_LEN)?;
-        if let Some(wanted) = record::wanted(&bytes)
-            && wanted > bytes.len()
+        if let Some(claimed_len) = record::claimed_len(&bytes)
+            && claimed_len > bytes.len()
         {
-            bytes = self.window(wanted)?;
+            bytes = self.window(claimed_len)?;
         }
         let decoded = record::decode(self.seed, &bytes);
         if let Decoded::Record(_, size) = &decoded {
@@ -92,7 +92,7 @@ impl<F: DiskFile> Cursor<F> {
             if bytes.is_empty() {
                 break;
             }
-            let zeros = zeros_in_front(&bytes);
+            let zeros = leading_zeros(&bytes);
             if zeros > 0 {
                 self.at += zeros as u64;
                 continue;
@@ -115,7 +115,7 @@ impl<F: DiskFile> Cursor<F> {
 }
 
 /// Returns the length of the leading zeros in whole words. A partial word at the end of `bytes` counts too.
-fn zeros_in_front(bytes: &[u8]) -> usize {
+fn leading_zeros(bytes: &[u8]) -> usize {
     const WIDE: usize = 512;
     let wide = bytes.chunks(WIDE).take_while(|part| part.iter().all(|b| *b == 0)).count() * WIDE;
     let wide = wide.min(bytes.len());
@@ -135,7 +135,7 @@ pub(super) struct Sweep {
 
 /// A truncation of the log: entries from index `from` on are invalid if they were written before record `by`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Cut {
+pub(super) struct Truncation {
     pub(super) by: RecordNum,
     pub(super) from: LogIndex,
 }
@@ -156,17 +156,17 @@ pub struct Replay<'a, D: Disk> {
     pub(super) cluster: ClusterId,
     /// Segments still to be read, the current one first.
     pub(super) segments: &'a [RecordNum],
-    pub(super) cuts: &'a [Cut],
+    pub(super) truncations: &'a [Truncation],
     pub(super) after: LogIndex,
     /// The next record to read, and the last.
-    pub(super) due: RecordNum,
+    pub(super) expected: RecordNum,
     pub(super) end: RecordNum,
     pub(super) cursor: Option<Cursor<D::File>>,
 }
 
 impl<D: Disk> Replay<'_, D> {
     fn advance(&mut self) -> Result<Option<LogEntry>, ReplayError> {
-        while self.due <= self.end {
+        while self.expected <= self.end {
             let Some(segment) = self.segments.first().copied() else { return Ok(None) };
             let io = |offset| move |source| ReplayError::Io { segment, offset, source };
             let cursor = match &mut self.cursor {
@@ -178,14 +178,14 @@ impl<D: Disk> Replay<'_, D> {
             };
             let offset = cursor.at;
             let fault = match cursor.step().map_err(io(offset))? {
-                Decoded::Record(stored, _) if stored.num == self.due => {
-                    self.due = self.due.next();
+                Decoded::Record(stored, _) if stored.num == self.expected => {
+                    self.expected = self.expected.next();
                     match self.live(stored) {
                         Some(entry) => return Ok(Some(entry)),
                         None => continue,
                     }
                 }
-                Decoded::Record(stored, _) => Fault::Misplaced { found: stored.num, due: self.due },
+                Decoded::Record(stored, _) => Fault::Misplaced { found: stored.num, expected: self.expected },
                 Decoded::Nothing if self.segments.len() > 1 => {
                     self.segments = &self.segments[1..];
                     self.cursor = None;
@@ -194,15 +194,15 @@ impl<D: Disk> Replay<'_, D> {
                 Decoded::Nothing => Fault::Missing,
                 Decoded::Bad(fault) => fault,
             };
-            return Err(ReplayError::Changed { segment, offset, record: self.due, fault });
+            return Err(ReplayError::Changed { segment, offset, record: self.expected, fault });
         }
         Ok(None)
     }
 
     fn live(&self, stored: Stored) -> Option<LogEntry> {
         let Record::Entry(entry) = stored.record else { return None };
-        let void = |cut: &Cut| stored.num < cut.by && entry.index >= cut.from;
-        (entry.index > self.after && !self.cuts.iter().any(void)).then_some(entry)
+        let void = |truncation: &Truncation| stored.num < truncation.by && entry.index >= truncation.from;
+        (entry.index > self.after && !self.truncations.iter().any(void)).then_some(entry)
     }
 }
 

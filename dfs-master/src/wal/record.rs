@@ -79,8 +79,8 @@ pub enum Fault {
     Length,
     #[error("checksum mismatch")]
     Checksum,
-    #[error("found record {}, expected {}", found.0, due.0)]
-    Misplaced { found: RecordNum, due: RecordNum },
+    #[error("found record {}, expected {}", found.0, expected.0)]
+    Misplaced { found: RecordNum, expected: RecordNum },
     #[error("corrupt segment header")]
     SegmentHeader,
     #[error("the record is missing")]
@@ -177,7 +177,7 @@ fn checksum(seed: u32, length: u32, rest: &[u8]) -> u32 {
 /// Returns the record's encoded length according to `header`, which is not verified yet. Returns `None` if the header
 /// is incomplete or the length is too large.
 #[must_use]
-pub fn wanted(header: &[u8]) -> Option<usize> {
+pub fn claimed_len(header: &[u8]) -> Option<usize> {
     if header.len() < HEADER_LEN {
         return None;
     }
@@ -195,7 +195,7 @@ pub fn decode(seed: u32, bytes: &Bytes) -> Decoded {
     if u64_at(bytes, 0) == 0 && bytes[8..HEADER_LEN].iter().all(|b| *b == 0) {
         return Decoded::Nothing;
     }
-    let Some(size) = wanted(bytes).filter(|size| *size <= bytes.len()) else {
+    let Some(size) = claimed_len(bytes).filter(|size| *size <= bytes.len()) else {
         return Decoded::Bad(Fault::Length);
     };
     let length = u32_at(bytes, 0);
@@ -251,7 +251,7 @@ fn contents(bytes: &Bytes, end: usize) -> Result<Record, Fault> {
 /// Returns whether a record numbered `from` or higher could start here. The check is cheap and has no false negatives.
 #[must_use]
 pub(super) fn plausible(header: &[u8], from: RecordNum) -> bool {
-    wanted(header).is_some()
+    claimed_len(header).is_some()
         && header[41] == FORMAT
         && header[42..HEADER_LEN].iter().all(|b| *b == 0)
         && u64_at(header, 8) >= from.0

@@ -25,8 +25,8 @@ use super::segment;
 use super::writer::{LogWriter, Tail};
 use super::{DIR, LogConfig};
 
-/// The maximum size of one write in [`write_again`]. The range is small unless the log was not synced for a long time.
-const AT_ONCE: usize = 1 << 20;
+/// The maximum size of one write in [`rewrite`]. The range is small unless the log was not synced for a long time.
+const REWRITE_BYTES: usize = 1 << 20;
 
 /// Operator overrides for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -106,7 +106,7 @@ fn recover_without<D: Disk>(
     let mut scan = Scan::open(disk, identity.cluster)?;
     let start = scan.start_for(base.index).map_err(|error| error.with_skipped(&skipped))?;
     let stop = scan.walk(disk, start, base)?;
-    let torn = match scan.judge(disk, &stop)? {
+    let torn = match scan.classify_tail(disk, &stop)? {
         Verdict::Clean => None,
         Verdict::Torn { dropped, used_to } => Some(repair(disk, &mut scan, &stop, dropped, used_to)?),
         Verdict::Damaged(damage) if options.accept_loss == Some(damage.last) => {
@@ -118,7 +118,7 @@ fn recover_without<D: Disk>(
         scan.yield_to(&base);
     }
     scan.check_against(&base).map_err(|error| error.with_skipped(&skipped))?;
-    let (at, len) = settle(disk, &scan)?;
+    let (at, len) = make_durable(disk, &scan)?;
     Ok(Recovered { disk: disk.clone(), identity, options, skipped, checkpoint, scan, torn, at, len })
 }
 
@@ -148,7 +148,7 @@ fn newest_usable<D: Disk>(
 }
 
 /// Removes the torn tail: deletes later segments and zeroes the rest of the segment in which it began. If the power
-/// fails before [`settle`] has made this durable, the next recovery treats any remainder as a torn tail again.
+/// fails before [`make_durable`] has made this durable, the next recovery treats any remainder as a torn tail again.
 fn repair<D: Disk>(
     disk: &D,
     scan: &mut Scan,
@@ -164,8 +164,8 @@ fn repair<D: Disk>(
     let torn = TornTail {
         segment: path.clone(),
         offset: stop.offset,
-        record: scan.shape.record.next(),
-        last: scan.shape.last.index,
+        record: scan.log_state.record.next(),
+        last: scan.log_state.last.index,
         dropped,
     };
     // A segment with a torn header counts as never started. The tail then begins at the end of the previous segment.
@@ -187,14 +187,14 @@ fn repair<D: Disk>(
 ///
 /// Records that no later record proves durable are rewritten first. The previous process may have exited because a sync
 /// failed. The kernel then marks the unwritten pages clean, so a sync alone would write nothing and still succeed.
-fn settle<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
+fn make_durable<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
     let mut len = 0;
-    for at in 0..scan.known.len() {
+    for at in 0..scan.infos.len() {
         let path = scan.path(at);
         let io = |source| RecoverError::Io { what: path.clone(), source };
         let file = disk.open(&path, Open::Existing).map_err(io)?;
-        if let Some(unvouched) = scan.unvouched(at) {
-            write_again(&file, unvouched).map_err(io)?;
+        if let Some(unproven) = scan.unproven(at) {
+            rewrite(&file, unproven).map_err(io)?;
         }
         file.sync_data().map_err(io)?;
         len = file.len().map_err(io)?;
@@ -205,10 +205,10 @@ fn settle<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
 }
 
 /// Reads `range` and writes it back in place, which marks its pages dirty.
-fn write_again<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
+fn rewrite<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
     let mut at = range.start;
     while at < range.end {
-        let mut bytes = vec![0; usize::try_from(range.end - at).map_or(AT_ONCE, |left| left.min(AT_ONCE))];
+        let mut bytes = vec![0; usize::try_from(range.end - at).map_or(REWRITE_BYTES, |left| left.min(REWRITE_BYTES))];
         let read = file.read_at(&mut bytes, at)?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -273,15 +273,15 @@ impl<D: Disk> Recovered<D> {
     /// Returns the end of the log. The entire log is durable.
     #[must_use]
     pub fn last(&self) -> Position {
-        let (base, last) = (self.base(), self.scan.shape.last);
+        let (base, last) = (self.base(), self.scan.log_state.last);
         let entry = if base.index > last.index || self.scan.is_void { base } else { last };
-        Position { record: self.scan.shape.record, entry }
+        Position { record: self.scan.log_state.record, entry }
     }
 
     /// Returns the hard state, adjusted to agree with the checkpoint and the surviving entries.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
-        let (hard, base, last) = (self.scan.shape.hard, self.base(), self.last().entry);
+        let (hard, base, last) = (self.scan.log_state.hard, self.base(), self.last().entry);
         let commit = hard.commit.min(last.index).max(base.index);
         // A checkpoint can be ahead of the hard state if it came from the leader, or if a sole voter lost the end of
         // its log. Neither has voted for another master in that term.
@@ -304,10 +304,10 @@ impl<D: Disk> Recovered<D> {
             disk: &self.disk,
             cluster: self.identity.cluster,
             segments: &self.scan.firsts[start..],
-            cuts: &self.scan.cuts,
+            truncations: &self.scan.truncations,
             after,
-            due: self.scan.firsts[start],
-            end: self.scan.shape.record,
+            expected: self.scan.firsts[start],
+            end: self.scan.log_state.record,
             cursor: None,
         }
     }
@@ -321,16 +321,16 @@ impl<D: Disk> Recovered<D> {
         remove_temps(&self.disk).map_err(io)?;
         let (hard, last, base) = (self.hard_state(), self.last().entry, self.base());
         let Recovered { disk, identity, scan, at, len, .. } = self;
-        let file = disk.open(&scan.path(scan.known.len() - 1), Open::Existing).map_err(io)?;
+        let file = disk.open(&scan.path(scan.infos.len() - 1), Open::Existing).map_err(io)?;
         let mut opening = vec![Record::Marker(Marker::Opened)];
         // Before the commit index, which must not cover the replaced entries if this write is torn.
-        if last == base && scan.shape.last != base {
+        if last == base && scan.log_state.last != base {
             opening.push(Record::Marker(Marker::Installed(base)));
         }
-        if hard != scan.shape.hard {
+        if hard != scan.log_state.hard {
             opening.push(Record::HardState(hard));
         }
-        let tail = Tail { segments: scan.known, file, at, len, shape: scan.shape };
+        let tail = Tail { segments: scan.infos, file, at, len, log_state: scan.log_state };
         let mut writer = LogWriter::resume(disk, identity.cluster, config, tail);
         writer.append(&opening).map_err(io)?;
         Ok(writer)

@@ -22,10 +22,10 @@ const FORMAT: u32 = 1;
 pub(super) const TEMP: &str = ".tmp";
 /// The size of each write of zeros. A write creates page cache folios of its own size, and the cost of appending a
 /// record grows with the folio size. With 1 MiB, appends cost twice as much.
-const ZEROS_AT_ONCE: usize = 64 << 10;
+const ZERO_WRITE_BYTES: usize = 64 << 10;
 /// Writeback starts each time this many zeros have been written, so a commit's fdatasync never waits behind 64 MiB of
 /// them.
-const HANDED_OVER: u64 = 1 << 20;
+const WRITEBACK_STEP: u64 = 1 << 20;
 
 /// A segment's header.
 ///
@@ -193,15 +193,15 @@ impl<D: Disk> SparePlan<D> {
 }
 
 fn fill<F: DiskFile>(file: &F, len: u64) -> io::Result<()> {
-    let zeros = vec![0; ZEROS_AT_ONCE];
-    let (mut at, mut handed) = (0, 0);
+    let zeros = vec![0; ZERO_WRITE_BYTES];
+    let (mut at, mut written_back) = (0, 0);
     while at < len {
         let n = usize::try_from(len - at).map_or(zeros.len(), |left| left.min(zeros.len()));
         file.write_at(&[IoSlice::new(&zeros[..n])], at)?;
         at += n as u64;
-        if at - handed >= HANDED_OVER || at == len {
-            file.start_writeback(handed, at - handed)?;
-            handed = at;
+        if at - written_back >= WRITEBACK_STEP || at == len {
+            file.start_writeback(written_back, at - written_back)?;
+            written_back = at;
         }
     }
     file.sync_data()

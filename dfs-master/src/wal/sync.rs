@@ -43,12 +43,12 @@ impl Latch {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Synced {
     pub(super) position: Position,
-    pub(super) place: Place,
+    pub(super) segment_offset: SegmentOffset,
 }
 
 /// A byte position in the log's files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct SegmentOffset {
     pub segment: RecordNum,
     /// The offset from the segment's start.
     pub end: u64,
@@ -71,7 +71,7 @@ pub struct SyncHandle<D: Disk> {
     /// A segment's name is not durable yet, so the directory needs a sync too.
     pub(super) names: bool,
     pub(super) position: Position,
-    pub(super) place: Place,
+    pub(super) segment_offset: SegmentOffset,
     pub(super) latch: Arc<Latch>,
 }
 
@@ -92,7 +92,7 @@ impl<D: Disk> SyncHandle<D> {
         let result = if planted!(LogNotSynced) { Ok(()) } else { self.sync_all() };
         match result {
             // Check again: a concurrent write may have failed, and the sync would not report that.
-            Ok(()) => self.latch.check().map(|()| Synced { position: self.position, place: self.place }),
+            Ok(()) => self.latch.check().map(|()| Synced { position: self.position, segment_offset: self.segment_offset }),
             Err(error) => Err(self.latch.fail(error)),
         }
     }

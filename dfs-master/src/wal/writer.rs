@@ -1,4 +1,4 @@
-//! The log's only writer: appends batches, starts segments, and reports what must be synced and what can be pruned. It
+//! The log's only writer: appends batches, starts segments, and reports which files to sync and which to prune. It
 //! never syncs or reads; [`super::sync`] and [`mod@super::recover`] do.
 //!
 //! Invariant: an append is a single write of complete, consecutively numbered records. Each carries a record number
@@ -12,11 +12,11 @@ use dfs_disk::{Disk, DiskFile};
 use dfs_proto::ids::{ClusterId, LogIndex};
 
 use super::entry::{EntryId, HardState, Position, RecordNum};
-use super::order::Shape;
-use super::reader::Cut;
+use super::order::LogState;
+use super::reader::Truncation;
 use super::record::{self, Marker, Record};
 use super::segment::{self, Header, Spare, SparePlan};
-use super::sync::{Latch, Place, SyncHandle, Synced};
+use super::sync::{Latch, SegmentOffset, SyncHandle, Synced};
 use super::{DIR, LogConfig};
 
 const PAGE: usize = 4096;
@@ -24,7 +24,7 @@ static ZEROS: [u8; PAGE] = [0; PAGE];
 
 /// An existing segment: its first record, and the last entry before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Known {
+pub(super) struct SegmentInfo {
     pub(super) first: RecordNum,
     pub(super) before: LogIndex,
 }
@@ -44,18 +44,18 @@ pub struct LogWriter<D: Disk> {
     cluster: ClusterId,
     config: LogConfig,
     /// All segments, oldest first; the last is being written.
-    segments: Vec<Known>,
+    segments: Vec<SegmentInfo>,
     seed: u32,
     /// The offset of the next record in the current segment, and the segment's length.
     at: u64,
     end: u64,
-    shape: Shape,
+    log_state: LogState,
     durable: Position,
     /// The file position that corresponds to `durable`.
-    durable_end: Place,
+    durable_end: SegmentOffset,
     /// Truncations after the durable position. A sync that began before one must not report the replaced entries as
     /// durable.
-    cuts: Vec<Cut>,
+    truncations: Vec<Truncation>,
     /// The last is the current segment.
     unsynced: VecDeque<Unsynced<D::File>>,
     /// The first record of the newest segment whose name is not durable yet.
@@ -65,7 +65,7 @@ pub struct LogWriter<D: Disk> {
     /// The number of spares started, which makes their names unique.
     spares_begun: u64,
     /// The last marker that [`LogWriter::note_idle`] wrote.
-    noted: RecordNum,
+    idle_marker: RecordNum,
     latch: Arc<Latch>,
     buf: Vec<u8>,
 }
@@ -73,11 +73,11 @@ pub struct LogWriter<D: Disk> {
 /// The end of a recovered log.
 #[derive(Debug)]
 pub(super) struct Tail<F> {
-    pub(super) segments: Vec<Known>,
+    pub(super) segments: Vec<SegmentInfo>,
     pub(super) file: F,
     pub(super) at: u64,
     pub(super) len: u64,
-    pub(super) shape: Shape,
+    pub(super) log_state: LogState,
 }
 
 impl<D: Disk> LogWriter<D> {
@@ -88,8 +88,8 @@ impl<D: Disk> LogWriter<D> {
         config: LogConfig,
         tail: Tail<D::File>,
     ) -> LogWriter<D> {
-        let Tail { segments, file, at, len, shape } = tail;
-        let first = segments.last().map_or(RecordNum(1), |known| known.first);
+        let Tail { segments, file, at, len, log_state } = tail;
+        let first = segments.last().map_or(RecordNum(1), |info| info.first);
         LogWriter {
             disk,
             cluster,
@@ -98,16 +98,16 @@ impl<D: Disk> LogWriter<D> {
             seed: segment::seed(cluster, first),
             at,
             end: len,
-            durable: Position { record: shape.record, entry: shape.last },
-            durable_end: Place { segment: first, end: at },
-            cuts: Vec::new(),
-            unsynced: VecDeque::from([Unsynced { file: Arc::new(file), last: shape.record }]),
+            durable: Position { record: log_state.record, entry: log_state.last },
+            durable_end: SegmentOffset { segment: first, end: at },
+            truncations: Vec::new(),
+            unsynced: VecDeque::from([Unsynced { file: Arc::new(file), last: log_state.record }]),
             unnamed: None,
             spares: Vec::new(),
             spares_begun: 0,
-            noted: RecordNum(0),
+            idle_marker: RecordNum(0),
             latch: Arc::default(),
-            shape,
+            log_state,
             buf: Vec::new(),
         }
     }
@@ -115,7 +115,7 @@ impl<D: Disk> LogWriter<D> {
     /// Returns the end of the written log, which may not be durable yet.
     #[must_use]
     pub fn written(&self) -> Position {
-        Position { record: self.shape.record, entry: self.shape.last }
+        Position { record: self.log_state.record, entry: self.log_state.last }
     }
 
     /// Returns the position up to which the log is durable.
@@ -127,16 +127,16 @@ impl<D: Disk> LogWriter<D> {
     /// Returns the segments that hold durable records, oldest first, and the end of the durable part in the last of
     /// them.
     #[must_use]
-    pub fn durable_files(&self) -> (Vec<RecordNum>, Place) {
+    pub fn durable_files(&self) -> (Vec<RecordNum>, SegmentOffset) {
         let last = self.durable_end.segment;
-        let firsts = self.segments.iter().map(|known| known.first);
+        let firsts = self.segments.iter().map(|info| info.first);
         (firsts.filter(|first| *first <= last).collect(), self.durable_end)
     }
 
     /// Returns the last hard state written.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
-        self.shape.hard
+        self.log_state.hard
     }
 
     /// Returns whether a write or sync has failed. If so, every append and sync fails until a restart.
@@ -156,23 +156,23 @@ impl<D: Disk> LogWriter<D> {
     /// Any other error is permanent; see [`LogWriter::is_failed`].
     ///
     /// # Panics
-    /// If the records violate the ordering rules; see [`super::order::Disorder`].
+    /// If the records violate the ordering rules; see [`super::order::OrderViolation`].
     pub fn append(&mut self, batch: &[Record]) -> io::Result<()> {
         self.latch.check()?;
-        self.make_room(batch)?;
+        self.prepare_append(batch)?;
         for record in batch {
             let need = record::encoded_len(record) as u64;
             if self.at + self.buf.len() as u64 + need > self.end {
                 self.write_out().and_then(|()| self.roll()).map_err(|error| self.latch.fail(error))?;
             }
-            self.gather(record);
+            self.buffer_record(record);
         }
         self.write_out().map_err(|error| self.latch.fail(error))
     }
 
     /// Checks the record sizes and creates a spare segment if the batch needs one, before anything is written.
-    fn make_room(&mut self, batch: &[Record]) -> io::Result<()> {
-        let hard_state = record::encoded_len(&Record::HardState(self.shape.hard));
+    fn prepare_append(&mut self, batch: &[Record]) -> io::Result<()> {
+        let hard_state = record::encoded_len(&Record::HardState(self.log_state.hard));
         let segment = self.config.segment_bytes - segment::HEADER_LEN as u64 - hard_state as u64;
         let mut total = 0;
         for record in batch {
@@ -190,17 +190,17 @@ impl<D: Disk> LogWriter<D> {
         Ok(())
     }
 
-    fn gather(&mut self, record: &Record) {
-        let void = match self.shape.follow(record) {
+    fn buffer_record(&mut self, record: &Record) {
+        let void = match self.log_state.follow(record) {
             Ok(void) => void,
-            Err(disorder) => panic!("log records out of order: {disorder}"),
+            Err(violation) => panic!("log records out of order: {violation}"),
         };
         // Entries that an installed checkpoint replaces need no tracking, because the checkpoint is already durable.
         if let (Some(from), Record::Entry(_)) = (void, record) {
-            self.cuts.push(Cut { by: self.shape.record, from });
+            self.truncations.push(Truncation { by: self.log_state.record, from });
             self.lower_durable(from);
         }
-        record::encode(self.seed, self.shape.record, self.durable.record, record, &mut self.buf);
+        record::encode(self.seed, self.log_state.record, self.durable.record, record, &mut self.buf);
     }
 
     fn write_out(&mut self) -> io::Result<()> {
@@ -215,7 +215,7 @@ impl<D: Disk> LogWriter<D> {
         let begins_page = page_end > self.at.next_multiple_of(PAGE as u64);
         let rest = usize::try_from(page_end.saturating_sub(after)).ok().filter(|_| begins_page).unwrap_or(0);
         current.file.write_at(&[IoSlice::new(&self.buf), IoSlice::new(&ZEROS[..rest])], self.at)?;
-        current.last = self.shape.record;
+        current.last = self.log_state.record;
         self.at = after;
         self.buf.clear();
         Ok(())
@@ -228,17 +228,17 @@ impl<D: Disk> LogWriter<D> {
             Some(spare) => spare,
             None => self.spare_plan().run()?,
         };
-        let first = self.shape.record.next();
+        let first = self.log_state.record.next();
         self.disk.rename(&spare.path, &segment::path(first))?;
-        let before = self.shape.last;
+        let before = self.log_state.last;
         let header = Header { cluster: self.cluster, first, before, durable: self.durable.record };
-        self.segments.push(Known { first, before: before.index });
-        self.unsynced.push_back(Unsynced { file: Arc::new(spare.file), last: self.shape.record });
+        self.segments.push(SegmentInfo { first, before: before.index });
+        self.unsynced.push_back(Unsynced { file: Arc::new(spare.file), last: self.log_state.record });
         self.unnamed = Some(first);
         self.seed = segment::seed(self.cluster, first);
         (self.at, self.end) = (0, spare.len);
         self.buf.extend_from_slice(&header.encode());
-        self.gather(&Record::HardState(self.shape.hard));
+        self.buffer_record(&Record::HardState(self.log_state.hard));
         Ok(())
     }
 
@@ -269,20 +269,20 @@ impl<D: Disk> LogWriter<D> {
             files: self.unsynced.iter().filter(dirty).map(|part| part.file.clone()).collect(),
             names: self.unnamed.is_some(),
             position: self.written(),
-            place: Place { segment: self.segments.last().map_or(RecordNum(1), |k| k.first), end: self.at },
+            segment_offset: SegmentOffset { segment: self.segments.last().map_or(RecordNum(1), |k| k.first), end: self.at },
             latch: self.latch.clone(),
         }
     }
 
     /// Records a completed sync, and returns the new durable position.
     pub fn synced(&mut self, synced: Synced) -> Position {
-        let Synced { position, place } = synced;
+        let Synced { position, segment_offset } = synced;
         if position.record > self.durable.record {
             self.durable = position;
-            self.durable_end = place;
-            self.cuts.retain(|cut| cut.by > position.record);
-            for at in 0..self.cuts.len() {
-                self.lower_durable(self.cuts[at].from);
+            self.durable_end = segment_offset;
+            self.truncations.retain(|truncation| truncation.by > position.record);
+            for at in 0..self.truncations.len() {
+                self.lower_durable(self.truncations[at].from);
             }
             while self.unsynced.len() > 1 && self.unsynced.front().is_some_and(|f| f.last <= position.record)
             {
@@ -318,10 +318,10 @@ impl<D: Disk> LogWriter<D> {
     /// # Errors
     /// As [`LogWriter::append`].
     pub fn note_idle(&mut self) -> io::Result<()> {
-        let written = self.shape.record;
-        if self.durable.record == written && self.noted != written {
+        let written = self.log_state.record;
+        if self.durable.record == written && self.idle_marker != written {
             self.append(&[Record::Marker(Marker::Synced)])?;
-            self.noted = self.shape.record;
+            self.idle_marker = self.log_state.record;
         }
         Ok(())
     }
@@ -333,7 +333,7 @@ impl<D: Disk> LogWriter<D> {
         // A segment may become the first one only when it is durable, so that a power loss cannot remove it.
         let durable = self.durable.record;
         let keep = self.segments.iter().rposition(|s| s.before <= upto && s.first <= durable).unwrap_or(0);
-        let paths = self.segments.drain(..keep).map(|known| segment::path(known.first)).collect();
+        let paths = self.segments.drain(..keep).map(|info| segment::path(info.first)).collect();
         Prune { disk: self.disk.clone(), paths }
     }
 }

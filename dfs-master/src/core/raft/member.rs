@@ -24,7 +24,7 @@ pub enum BadConf {
     #[error("it has too many members")]
     TooMany,
     #[error("member id 0 is invalid")]
-    Nobody,
+    ZeroId,
     #[error("member {0:?} has two roles")]
     Twice(NodeId),
     #[error("its joint configuration is incomplete")]
@@ -45,7 +45,7 @@ pub(super) fn check_conf(conf: &ConfState) -> Result<(), BadConf> {
         let mut sorted = set.clone();
         sorted.sort_unstable();
         if sorted.first() == Some(&NodeId(0)) {
-            return Err(BadConf::Nobody);
+            return Err(BadConf::ZeroId);
         }
         if let Some(pair) = sorted.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(BadConf::Twice(pair[0]));

@@ -87,18 +87,18 @@ pub enum BadMessage {
     NotInCheckpoint,
     /// The leader claims that this node acknowledged entries that it does not have, so its log was rolled back. The
     /// node must not vote. Empty its directory and let the leader resend the state.
-    #[error("it requires entry {said}, but the local log is truncated at {ours}")]
-    BehindItself { said: LogIndex, ours: LogIndex },
+    #[error("it requires entry {claimed}, but the local log is truncated at {ours}")]
+    LogRolledBack { claimed: LogIndex, ours: LogIndex },
     /// A follower claims to have entries that this leader never wrote.
-    #[error("the peer says it has entry {said}, and our log ends at {ours}")]
-    AheadOfLeader { said: LogIndex, ours: LogIndex },
+    #[error("the peer says it has entry {claimed}, and our log ends at {ours}")]
+    AheadOfLeader { claimed: LogIndex, ours: LogIndex },
     #[error("raft rejected it")]
     Refused,
 }
 
 /// The local node's state, as far as validation needs it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ours {
+pub(super) struct LocalState {
     pub(super) id: NodeId,
     pub(super) term: Term,
     pub(super) last: LogIndex,
@@ -114,7 +114,7 @@ impl RaftMessage {
     }
 
     /// Rejects any message that would make raft-rs panic or overflow.
-    pub(super) fn check(&self, ours: Ours) -> Result<(), BadMessage> {
+    pub(super) fn check(&self, ours: LocalState) -> Result<(), BadMessage> {
         if self.to != ours.id {
             return Err(BadMessage::NotForUs(self.to));
         }
@@ -148,19 +148,19 @@ impl RaftMessage {
         Ok(())
     }
 
-    fn check_kind(&self, ours: Ours) -> Result<(), BadMessage> {
+    fn check_kind(&self, ours: LocalState) -> Result<(), BadMessage> {
         let current = self.term >= ours.term;
         match self.kind {
             // The first entries do not identify the first voter, so a new member must begin with a checkpoint.
             MessageKind::Append if ours.is_joining && self.index.0 == 0 => Err(BadMessage::Refused),
             MessageKind::Append => self.check_entries(),
             MessageKind::Heartbeat if current && self.commit > ours.last => {
-                Err(BadMessage::BehindItself { said: self.commit, ours: ours.last })
+                Err(BadMessage::LogRolledBack { claimed: self.commit, ours: ours.last })
             }
             MessageKind::AppendResponse
                 if ours.leads && self.term == ours.term && !self.reject && self.index > ours.last =>
             {
-                Err(BadMessage::AheadOfLeader { said: self.index, ours: ours.last })
+                Err(BadMessage::AheadOfLeader { claimed: self.index, ours: ours.last })
             }
             MessageKind::Checkpoint => self.check_checkpoint(ours),
             MessageKind::Heartbeat
@@ -191,7 +191,7 @@ impl RaftMessage {
         Ok(())
     }
 
-    fn check_checkpoint(&self, ours: Ours) -> Result<(), BadMessage> {
+    fn check_checkpoint(&self, ours: LocalState) -> Result<(), BadMessage> {
         let Some(CheckpointOffer { id, conf }) = &self.checkpoint else { return Err(BadMessage::StrayField) };
         let named = id.index.0 > 0 && id.index.0 <= NUMBER_MAX && id.term.0 > 0 && id.term <= self.term;
         if !named {

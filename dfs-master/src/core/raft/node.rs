@@ -10,7 +10,7 @@ use raft::{RawNode, StateRole, Storage as _};
 
 use super::convert;
 use super::member::{MemberChange, decode_changes};
-use super::message::{BadMessage, CheckpointOffer, MessageKind, Ours, RaftMessage};
+use super::message::{BadMessage, CheckpointOffer, MessageKind, LocalState, RaftMessage};
 use super::start::{self, RaftStart};
 use super::store::Store;
 use super::{Install, RaftStartError, ReadyOut, Refused};
@@ -37,7 +37,7 @@ pub struct RaftNode {
     messages: Vec<RaftMessage>,
     committed: Vec<LogEntry>,
     /// A hard state in which only the commit index changed. That is a hint, so it is written with the next batch.
-    lazy: Option<HardState>,
+    deferred_hard_state: Option<HardState>,
 }
 
 impl fmt::Debug for RaftNode {
@@ -62,8 +62,8 @@ impl RaftNode {
         let (options, members) = (start::options(id, start.base.index.0), start.conf.clone());
         let store = start.into_store(id)?;
         // Discard raft-rs's log lines, whose time and target format would differ from the rest of the process.
-        let silent = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&options, store, &silent)
+        let discard = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&options, store, &discard)
             .map_err(|error| RaftStartError::Raft(error.to_string()))?;
         Ok(RaftNode {
             raw,
@@ -77,14 +77,14 @@ impl RaftNode {
             installs: VecDeque::new(),
             messages: Vec::new(),
             committed: Vec::new(),
-            lazy: None,
+            deferred_hard_state: None,
         })
     }
 
     /// Starts an election if this node is a voter. The recovered entries must have been taken by
     /// [`RaftNode::committed`] first.
     pub fn campaign(&mut self) {
-        if self.is_settled() && self.members.is_voter(self.id) {
+        if self.is_quiescent() && self.members.is_voter(self.id) {
             // This fails only while a membership change is committed but not applied. The election timeout retries.
             self.raw.campaign().unwrap_or_default();
         } else if self.raw.raft.state == StateRole::Follower {
@@ -108,7 +108,7 @@ impl RaftNode {
     /// Returns whether nothing is being persisted or installed. An election must not start otherwise, because raft-rs
     /// would panic. It requires a sole voter's log to be persisted, and it searches entries that a checkpoint has
     /// replaced.
-    fn is_settled(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         self.waiting.is_empty() && log.unstable_entries().is_empty() && log.unstable_snapshot().is_none()
     }
@@ -159,9 +159,9 @@ impl RaftNode {
     pub fn step(&mut self, message: RaftMessage) -> Result<(), BadMessage> {
         let is_joining = self.members.voters.is_empty();
         let ours =
-            Ours { id: self.id, term: self.term(), last: self.last(), leads: self.leads(), is_joining };
+            LocalState { id: self.id, term: self.term(), last: self.last(), leads: self.leads(), is_joining };
         message.check(ours)?;
-        if message.kind == MessageKind::TimeoutNow && !self.is_settled() {
+        if message.kind == MessageKind::TimeoutNow && !self.is_quiescent() {
             return Err(BadMessage::Refused);
         }
         self.raw.step(convert::message_in(message)).map_err(|_error| BadMessage::Refused)
@@ -297,7 +297,7 @@ impl RaftNode {
         if !held.is_empty() {
             self.held.push_back((number, held));
         }
-        self.lazy = hard_state.or(self.lazy);
+        self.deferred_hard_state = hard_state.or(self.deferred_hard_state);
         if must_sync {
             self.queue(number, install, persist);
         } else if self.waiting.is_empty() {
@@ -308,7 +308,7 @@ impl RaftNode {
     /// Queues a batch to persist. Unless it installs a checkpoint, it is merged into the last batch that the driver has
     /// not taken.
     fn queue(&mut self, number: u64, install: Option<CheckpointOffer>, entries: Vec<LogEntry>) {
-        let hard_state = self.lazy.take();
+        let hard_state = self.deferred_hard_state.take();
         let install = install.map(|CheckpointOffer { id, conf }| Install { id, conf });
         if let Some(offer) = &install {
             self.installs.push_back((number, offer.id.index.0));

@@ -46,7 +46,7 @@ impl Store {
     }
 
     /// Returns the position of `index` in `entries`. `index` must be after the base.
-    fn place(&self, index: u64) -> usize {
+    fn position(&self, index: u64) -> usize {
         usize::try_from(index - self.base.0 - 1).unwrap_or(usize::MAX)
     }
 
@@ -57,7 +57,7 @@ impl Store {
     pub(super) fn append(&mut self, entries: impl IntoIterator<Item = pb::Entry>) {
         for entry in entries {
             assert!(entry.index > self.base.0 && entry.index <= self.last() + 1, "a gap in raft's entries");
-            let replaced: usize = self.entries.drain(self.place(entry.index)..).map(|it| it.data.len()).sum();
+            let replaced: usize = self.entries.drain(self.position(entry.index)..).map(|it| it.data.len()).sum();
             self.bytes = self.bytes - replaced + entry.data.len();
             self.entries.push_back(entry);
         }
@@ -69,7 +69,7 @@ impl Store {
         if index <= self.base.0 {
             return;
         }
-        let at = self.place(index);
+        let at = self.position(index);
         self.base = (index, self.entries[at].term);
         self.bytes -= self.entries.drain(..=at).map(|entry| entry.data.len()).sum::<usize>();
     }
@@ -126,7 +126,7 @@ impl Storage for Store {
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        let range = self.entries.range(self.place(low)..self.place(high));
+        let range = self.entries.range(self.position(low)..self.position(high));
         let Some(max) = max_size.into() else { return Ok(range.cloned().collect()) };
         let mut size = 0u64;
         let fits = |entry: &&pb::Entry| {
@@ -144,7 +144,7 @@ impl Storage for Store {
         if index < self.base.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
-        match self.entries.get(self.place(index)) {
+        match self.entries.get(self.position(index)) {
             Some(entry) => Ok(entry.term),
             None => Err(Error::Store(StorageError::Unavailable)),
         }

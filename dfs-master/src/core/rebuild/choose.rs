@@ -20,7 +20,7 @@ use crate::core::state::chunks::MEMBERS_MAX;
 
 /// A replica and its location.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Held<'a> {
+pub(super) struct FoundReplica<'a> {
     pub(super) server: ServerNum,
     pub(super) disk: &'a str,
     pub(super) replica: &'a ListedReplica,
@@ -45,7 +45,7 @@ pub(super) struct Chunk<'a> {
     pub(super) extent: u32,
     pub(super) modified: Timespec,
     /// The members' back-references to the file, each with its modification time.
-    pub(super) notes: Vec<(Timespec, &'a ListedFile)>,
+    pub(super) backrefs: Vec<(Timespec, &'a ListedFile)>,
 }
 
 /// A chunk whose remaining replicas are all unusable.
@@ -63,7 +63,7 @@ pub(super) struct Chosen<'a> {
     pub(super) lost: Vec<Lost>,
 }
 
-pub(super) fn all<'a>(chunks: &BTreeMap<ChunkId, Vec<Held<'a>>>, remarks: &mut Remarks) -> Chosen<'a> {
+pub(super) fn all<'a>(chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'a>>>, remarks: &mut Remarks) -> Chosen<'a> {
     let mut chosen = Chosen::default();
     for (id, held) in chunks {
         match one(*id, held, remarks) {
@@ -78,14 +78,14 @@ pub(super) fn all<'a>(chunks: &BTreeMap<ChunkId, Vec<Held<'a>>>, remarks: &mut R
     chosen
 }
 
-fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chunk<'a>> {
-    let aside = |remarks: &mut Remarks, held: &Held<'_>, what: &str| {
+fn one<'a>(id: ChunkId, held: &[FoundReplica<'a>], remarks: &mut Remarks) -> Option<Chunk<'a>> {
+    let aside = |remarks: &mut Remarks, held: &FoundReplica<'_>, what: &str| {
         remarks.add(RemarkKind::Aside, format!("chunk {id} on {}", held.disk), what.to_owned());
     };
     // A server with replicas on several disks will serve the newest.
     let mut newest_first = held.to_vec();
     newest_first.sort_by_key(|held| Reverse((held.replica.version, held.replica.config)));
-    let mut usable: Vec<Held<'a>> = Vec::with_capacity(held.len());
+    let mut usable: Vec<FoundReplica<'a>> = Vec::with_capacity(held.len());
     for held in &newest_first {
         if held.replica.failed {
             aside(remarks, held, "it had a disk error");
@@ -98,7 +98,7 @@ fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chun
         }
     }
     let best = usable.iter().max_by_key(|held| (held.replica.config, held.replica.version))?.replica;
-    let is_member = |held: &Held<'_>| {
+    let is_member = |held: &FoundReplica<'_>| {
         let replica = held.replica;
         let equal =
             replica.digest.is_some() && (replica.digest, replica.open_num) == (best.digest, best.open_num);
@@ -119,8 +119,8 @@ fn one<'a>(id: ChunkId, held: &[Held<'a>], remarks: &mut Remarks) -> Option<Chun
 
 fn chunk_of<'a>(
     id: ChunkId,
-    all: &[Held<'a>],
-    members: &[Held<'a>],
+    all: &[FoundReplica<'a>],
+    members: &[FoundReplica<'a>],
     best: &ListedReplica,
     named: u8,
 ) -> Chunk<'a> {
@@ -135,7 +135,7 @@ fn chunk_of<'a>(
     let digest = best.digest.filter(|_| together);
     // Some members may have finalized a write epoch that others have not, so start a new one.
     let open_num = if digest.is_some() { newest } else { OpenNum(newest.0 + 1) };
-    let notes = members.iter().filter_map(|held| Some((held.replica.modified, held.replica.file.as_ref()?)));
+    let backrefs = members.iter().filter_map(|held| Some((held.replica.modified, held.replica.file.as_ref()?)));
     Chunk {
         id,
         ino: best.ino,
@@ -149,13 +149,13 @@ fn chunk_of<'a>(
         size_epoch: members.iter().map(|held| held.replica.size_epoch).max().unwrap_or_default(),
         extent: extent(members),
         modified: members.iter().map(|held| held.replica.modified).max().unwrap_or_default(),
-        notes: notes.collect(),
+        backrefs: backrefs.collect(),
     }
 }
 
 /// Returns the end of the chunk's data. Prefers an exact value, because a backfilled member knows the end only to the
 /// block.
-fn extent(members: &[Held<'_>]) -> u32 {
+fn extent(members: &[FoundReplica<'_>]) -> u32 {
     let extents = || members.iter().map(|held| held.replica.extent);
     let blocks = extents().map(|extent| extent.div_ceil(BLOCK_SIZE)).max().unwrap_or(0);
     extents().filter(|extent| extent.div_ceil(BLOCK_SIZE) == blocks).min().unwrap_or(0)

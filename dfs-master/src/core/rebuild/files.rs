@@ -93,22 +93,22 @@ impl<'a> Parts<'a> {
                 left(remarks, &old, "a newer chunk replaced it and is lost");
             }
         }
-        let notes: Vec<(Timespec, &'a ListedFile)> =
-            self.chunks.values().flat_map(|chunk| chunk.notes.iter().copied()).collect();
+        let backrefs: Vec<(Timespec, &'a ListedFile)> =
+            self.chunks.values().flat_map(|chunk| chunk.backrefs.iter().copied()).collect();
         let start = |index: ChunkIndex| index.0 * u64::from(chunk_size.bytes());
-        let is_cut = |chunk: &Chunk<'_>| {
-            notes.iter().any(|(_, note)| note.epoch > chunk.size_epoch && note.size <= start(chunk.index))
+        let is_truncated = |chunk: &Chunk<'_>| {
+            backrefs.iter().any(|(_, backref)| backref.epoch > chunk.size_epoch && backref.size <= start(chunk.index))
         };
-        let cut: Vec<ChunkIndex> =
-            self.chunks.values().filter(|chunk| is_cut(chunk)).map(|chunk| chunk.index).collect();
-        for index in cut {
+        let truncated: Vec<ChunkIndex> =
+            self.chunks.values().filter(|chunk| is_truncated(chunk)).map(|chunk| chunk.index).collect();
+        for index in truncated {
             if let Some(old) = self.chunks.remove(&index) {
                 left(remarks, &old, "a truncation removed it");
             }
         }
         let epochs = self.chunks.values().map(|chunk| chunk.size_epoch);
-        let size_epoch = epochs.chain(notes.iter().map(|(_, note)| note.epoch)).max().unwrap_or_default();
-        let size = size_of(self.chunks.values(), &notes, size_epoch, chunk_size);
+        let size_epoch = epochs.chain(backrefs.iter().map(|(_, backref)| backref.epoch)).max().unwrap_or_default();
+        let size = size_of(self.chunks.values(), &backrefs, size_epoch, chunk_size);
         // Drop chunks without data. Either their first write never arrived, or a truncation removed all of it.
         let empty: Vec<ChunkIndex> =
             self.chunks.keys().copied().filter(|index| start(*index) >= size).collect();
@@ -122,7 +122,7 @@ impl<'a> Parts<'a> {
         }
         let last = chunk_size.chunks_for(size);
         let lost = self.lost.iter().filter(|lost| !self.chunks.contains_key(&lost.index));
-        let told = last_told(&notes);
+        let recorded = newest_backref(&backrefs);
         Some(File {
             ino,
             size,
@@ -130,8 +130,8 @@ impl<'a> Parts<'a> {
             modified: self.chunks.values().map(|chunk| chunk.modified).max().unwrap_or_default(),
             holes: holes(self.chunks.keys().copied(), last),
             lost: lost.map(|lost| lost.index).collect(),
-            path: told.map(|note| note.path.as_bytes()).filter(|path| !path.is_empty()),
-            goals: told.map(|note| note.goals).unwrap_or_default(),
+            path: recorded.map(|backref| backref.path.as_bytes()).filter(|path| !path.is_empty()),
+            goals: recorded.map(|backref| backref.goals).unwrap_or_default(),
             chunks: self.chunks.into_values().collect(),
         })
     }
@@ -142,20 +142,20 @@ impl<'a> Parts<'a> {
 /// finalization how much of it belonged to the file.
 fn size_of<'c, 'a: 'c>(
     chunks: impl Iterator<Item = &'c Chunk<'a>>,
-    notes: &[(Timespec, &'a ListedFile)],
+    backrefs: &[(Timespec, &'a ListedFile)],
     size_epoch: SizeEpoch,
     chunk_size: ChunkSize,
 ) -> u64 {
-    let told = notes.iter().filter(|(_, note)| note.epoch == size_epoch).map(|(_, note)| note.size);
+    let recorded = backrefs.iter().filter(|(_, backref)| backref.epoch == size_epoch).map(|(_, backref)| backref.size);
     let reaches = |chunk: &Chunk<'_>| {
         let end = chunk.index.0 * u64::from(chunk_size.bytes()) + u64::from(chunk.extent);
-        let closed_at = chunk.notes.iter().map(|(_, note)| note.size).max();
-        match (chunk.digest, closed_at) {
+        let finalized_size = chunk.backrefs.iter().map(|(_, backref)| backref.size).max();
+        match (chunk.digest, finalized_size) {
             (Some(_), Some(size)) => end.min(size),
             (Some(_), None) | (None, _) => end,
         }
     };
-    chunks.map(reaches).chain(told).max().unwrap_or(0).min(FILE_SIZE_MAX)
+    chunks.map(reaches).chain(recorded).max().unwrap_or(0).min(FILE_SIZE_MAX)
 }
 
 fn holes(indices: impl Iterator<Item = ChunkIndex>, last: u64) -> Vec<(u64, u64)> {
@@ -171,8 +171,8 @@ fn holes(indices: impl Iterator<Item = ChunkIndex>, last: u64) -> Vec<(u64, u64)
 }
 
 /// Returns the newest back-reference. Prefers one with a full path, and then one with a partial path.
-fn last_told<'a>(notes: &[(Timespec, &'a ListedFile)]) -> Option<&'a ListedFile> {
+fn newest_backref<'a>(backrefs: &[(Timespec, &'a ListedFile)]) -> Option<&'a ListedFile> {
     let known =
-        |note: &ListedFile| (note.path.as_bytes().starts_with(b"/"), !note.path.as_bytes().is_empty());
-    notes.iter().max_by_key(|(at, note)| (known(note), *at)).map(|(_, note)| *note)
+        |backref: &ListedFile| (backref.path.as_bytes().starts_with(b"/"), !backref.path.as_bytes().is_empty());
+    backrefs.iter().max_by_key(|(at, backref)| (known(backref), *at)).map(|(_, backref)| *backref)
 }

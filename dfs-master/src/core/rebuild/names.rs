@@ -27,11 +27,11 @@ pub(super) fn shown(path: &[Vec<u8>]) -> String {
 }
 
 /// Returns a unique path for each file, in the order of `files`.
-pub(super) fn place(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
+pub(super) fn assign_paths(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
     let wanted: Vec<Path> = files.list.iter().map(wanted).collect();
     let mut taken = Taken::default();
     taken.dirs.insert(vec![LOST.to_vec()]);
-    wanted.iter().for_each(|path| taken.make_way(path));
+    wanted.iter().for_each(|path| taken.reserve_parents(path));
     let mut placed = vec![Path::new(); wanted.len()];
     // Start with the highest inode, so that the newest file keeps a contested path.
     for (at, file) in files.list.iter().enumerate().rev() {
@@ -39,7 +39,7 @@ pub(super) fn place(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
         if path != wanted[at] {
             let what = format!("inode {}: its path {} is taken", file.ino, shown(&wanted[at]));
             remarks.add(RemarkKind::Renamed, shown(&path), what);
-        } else if path.first().is_some_and(|part| part == LOST) && !is_whole(file) {
+        } else if path.first().is_some_and(|part| part == LOST) && !has_full_path(file) {
             let what = match file.path {
                 Some(end) => format!("only the end of its path is known, {}", String::from_utf8_lossy(end)),
                 None => "its path is not known".to_owned(),
@@ -69,7 +69,7 @@ fn parts_of(path: &[u8]) -> Option<Path> {
     parts.iter().all(|part| check_name(part).is_ok()).then_some(parts)
 }
 
-fn is_whole(file: &File<'_>) -> bool {
+fn has_full_path(file: &File<'_>) -> bool {
     file.path.and_then(parts_of).is_some()
 }
 
@@ -95,7 +95,7 @@ struct Taken {
 }
 
 impl Taken {
-    fn make_way(&mut self, path: &[Vec<u8>]) {
+    fn reserve_parents(&mut self, path: &[Vec<u8>]) {
         for end in 1..path.len() {
             self.dirs.insert(path[..end].to_vec());
         }
@@ -119,7 +119,7 @@ impl Taken {
         });
         let mut candidates = [wanted.clone(), beside].into_iter().chain(apart);
         let path = candidates.find(|path| self.is_free(path)).unwrap_or_else(|| wanted.clone());
-        self.make_way(&path);
+        self.reserve_parents(&path);
         self.files.insert(path.clone());
         path
     }

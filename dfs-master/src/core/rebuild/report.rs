@@ -56,7 +56,7 @@ impl RemarkKind {
     }
 }
 
-/// An observation for the operator who runs the rebuild.
+/// An observation for the operator.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Remark {
     pub kind: RemarkKind,

@@ -12,7 +12,7 @@ use super::files::{File, Files};
 use super::names::Path;
 use super::{Disk, Frame, RebuildError};
 use crate::core::config::CoreConfig;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::chunks::{ChunkMeta, ChunkState, Layout, Members};
 use crate::core::state::namespace::{INO_END, Inode, Namespace, RootSpec};
 use crate::core::state::servers::{Server, ServerInfo};
@@ -50,7 +50,7 @@ pub(super) fn build(
     state.servers.restore_epoch(1);
     let root = RootSpec { uid: 0, gid: 0, mode: DIR_MODE, now: frame.now };
     let ns = Namespace::new(frame.chunk_size, root);
-    let mut tree = Tree { ns, dirs: BTreeMap::new(), told: BTreeMap::new(), frame };
+    let mut tree = Tree { ns, dirs: BTreeMap::new(), dir_goals: BTreeMap::new(), frame };
     tree.ns.next_ino = files.last.0.max(Ino::ROOT.0).saturating_add(INO_GAP);
     for (file, path) in files.list.iter().zip(names) {
         tree.add(file, path)?;
@@ -58,7 +58,7 @@ pub(super) fn build(
             state.chunks.insert(chunk.id, &meta_of(chunk));
         }
     }
-    for (dir, (_, goal)) in tree.told {
+    for (dir, (_, goal)) in tree.dir_goals {
         tree.ns.goals.set(dir, goal);
     }
     tree.ns.recount();
@@ -67,8 +67,8 @@ pub(super) fn build(
 }
 
 /// Wraps the state as the checkpoint of a single master.
-pub(super) fn image(cluster: ClusterId, state: State) -> StateImage {
-    StateImage::new(state, ConfState::of(&[CoreConfig::new(cluster).node]))
+pub(super) fn checkpoint(cluster: ClusterId, state: State) -> StateCheckpoint {
+    StateCheckpoint::new(state, ConfState::of(&[CoreConfig::new(cluster).node]))
 }
 
 /// Returns a placeholder entry for a server, which its next registration replaces.
@@ -85,7 +85,7 @@ fn server(id: ServerId, num: ServerNum, disks: &[Disk]) -> Server {
         labels: Vec::new(),
         version: String::new(),
     };
-    Server { num, info, settled: false, draining: false }
+    Server { num, info, reconciled: false, draining: false }
 }
 
 fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
@@ -114,7 +114,7 @@ struct Tree<'a> {
     ns: Namespace,
     dirs: BTreeMap<Path, Ino>,
     /// Each directory's goal, according to its most recently written file.
-    told: BTreeMap<Ino, (Timespec, Goal)>,
+    dir_goals: BTreeMap<Ino, (Timespec, Goal)>,
     frame: &'a Frame,
 }
 
@@ -139,9 +139,9 @@ impl Tree<'_> {
         let was_in =
             file.path.and_then(|path| path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]));
         let is_in: Vec<u8> = dir.iter().flat_map(|part| [b"/", &part[..]].concat()).collect();
-        let told = (file.modified, file.goals.dir);
-        if was_in == Some(&is_in[..]) && self.told.get(&parent).is_none_or(|(at, _)| *at <= told.0) {
-            self.told.insert(parent, told);
+        let recorded = (file.modified, file.goals.dir);
+        if was_in == Some(&is_in[..]) && self.dir_goals.get(&parent).is_none_or(|(at, _)| *at <= recorded.0) {
+            self.dir_goals.insert(parent, recorded);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use dfs_proto::note::NotedGoals;
 use dfs_proto::units::ChunkIndex;
 
 use super::*;
-use crate::core::state::checkpoint::ImageReader;
+use crate::core::state::checkpoint::CheckpointDecoder;
 
 const CHUNK: u32 = 64 << 10;
 const NOW: Timespec = Timespec { sec: 1000, nsec: 0 };
@@ -70,7 +70,7 @@ fn open(replica: ListedReplica) -> ListedReplica {
 }
 
 /// Sets the size and size epoch in the replica's back-reference.
-fn told(mut replica: ListedReplica, size: u64, epoch: u32) -> ListedReplica {
+fn with_backref(mut replica: ListedReplica, size: u64, epoch: u32) -> ListedReplica {
     if let Some(file) = &mut replica.file {
         (file.size, file.epoch) = (size, SizeEpoch(epoch));
     }
@@ -78,19 +78,19 @@ fn told(mut replica: ListedReplica, size: u64, epoch: u32) -> ListedReplica {
 }
 
 /// The result of a rebuild, with the state read back from its checkpoint blocks.
-struct Made {
+struct RebuildResult {
     report: Report,
     state: State,
 }
 
-impl Made {
-    fn of(disks: &[Disk]) -> Made {
+impl RebuildResult {
+    fn of(disks: &[Disk]) -> RebuildResult {
         let rebuilt = rebuild(disks, Options::default(), NOW).unwrap();
-        let mut reader = ImageReader::new(&rebuilt.image.sections()).unwrap();
-        rebuilt.image.write(&mut |section, block| reader.block(section, block)).unwrap();
+        let mut reader = CheckpointDecoder::new(&rebuilt.checkpoint.sections()).unwrap();
+        rebuilt.checkpoint.write(&mut |section, block| reader.block(section, block)).unwrap();
         let state = reader.finish().unwrap().into_state();
         state.check().unwrap();
-        Made { report: rebuilt.report, state }
+        RebuildResult { report: rebuilt.report, state }
     }
 
     fn ino(&self, path: &str) -> Option<Ino> {
@@ -110,38 +110,38 @@ impl Made {
 }
 
 #[test]
-fn files_are_where_they_were_and_nobody_gains_access() {
+fn files_keep_their_paths_and_get_root_only_modes() {
     let all = vec![
         replica(1, 5, 0, "/a/b/one", 10),
         replica(2, 6, 0, "/a/two", 100_000),
         replica(3, 6, 1, "/a/two", 100_000),
     ];
-    let made = Made::of(&disks(&[all.clone(), all]));
-    assert_eq!((made.ino("/a/b/one"), made.ino("/a/two")), (Some(Ino(5)), Some(Ino(6))));
-    assert_eq!((made.size("/a/b/one"), made.size("/a/two")), (10, 100_000));
-    assert_eq!(made.chunks("/a/two"), [(0, 2), (1, 3)]);
+    let rebuilt = RebuildResult::of(&disks(&[all.clone(), all]));
+    assert_eq!((rebuilt.ino("/a/b/one"), rebuilt.ino("/a/two")), (Some(Ino(5)), Some(Ino(6))));
+    assert_eq!((rebuilt.size("/a/b/one"), rebuilt.size("/a/two")), (10, 100_000));
+    assert_eq!(rebuilt.chunks("/a/two"), [(0, 2), (1, 3)]);
     for (path, mode) in [("/a", 0o700), ("/a/b", 0o700), ("/a/two", 0o600)] {
-        let attr = made.state.ns.getattr(made.ino(path).unwrap()).unwrap();
+        let attr = rebuilt.state.ns.getattr(rebuilt.ino(path).unwrap()).unwrap();
         assert_eq!((attr.mode, attr.uid, attr.gid), (mode, 0, 0), "{path}");
     }
-    assert_eq!(made.state.ns.getattr(Ino::ROOT).unwrap().mode, 0o700);
-    assert!(made.state.ns.next_ino() > Ino(6));
-    let cluster = made.state.cluster.unwrap();
+    assert_eq!(rebuilt.state.ns.getattr(Ino::ROOT).unwrap().mode, 0o700);
+    assert!(rebuilt.state.ns.next_ino() > Ino(6));
+    let cluster = rebuilt.state.cluster.unwrap();
     assert_eq!((cluster.generation, cluster.goal, cluster.ids_below), (Generation(2), 2, 4));
-    assert_eq!(made.state.applied, LogIndex(501));
-    let meta = made.state.chunks.get(chunk_id(2)).unwrap();
+    assert_eq!(rebuilt.state.applied, LogIndex(501));
+    let meta = rebuilt.state.chunks.get(chunk_id(2)).unwrap();
     assert!(!meta.open && meta.digest == 2 && meta.layout.replicas().len() == 2, "{meta:?}");
-    assert_eq!(made.report.remarks, []);
-    assert_eq!((made.report.files, made.report.bytes, made.report.chunks), (2, 100_010, 3));
+    assert_eq!(rebuilt.report.remarks, []);
+    assert_eq!((rebuilt.report.files, rebuilt.report.bytes, rebuilt.report.chunks), (2, 100_010, 3));
 }
 
 #[test]
-fn goals_come_back_and_are_not_taken_for_the_clusters() {
+fn explicit_goals_are_restored_and_do_not_set_cluster_goal() {
     let goal = |goal| Goal { goal: Some(goal), max: None };
     let with = |mut replica: ListedReplica, at: i64, file: Goal, dir: Goal| {
         replica.modified.sec = at;
-        if let Some(told) = &mut replica.file {
-            told.goals = NotedGoals { file, dir };
+        if let Some(backref) = &mut replica.file {
+            backref.goals = NotedGoals { file, dir };
         }
         replica
     };
@@ -156,195 +156,195 @@ fn goals_come_back_and_are_not_taken_for_the_clusters() {
         .into_iter()
         .map(|replica| ListedReplica { members: if replica.ino == Ino(7) { 2 } else { 3 }, ..replica })
         .collect();
-    let made = Made::of(&disks(&[all.clone(), all]));
-    assert_eq!(made.state.cluster.unwrap().goal, 2, "three of four have another");
+    let rebuilt = RebuildResult::of(&disks(&[all.clone(), all]));
+    assert_eq!(rebuilt.state.cluster.unwrap().goal, 2, "three of four have another");
     let goals = ["/a/one", "/a/two", "/a", "/b/c/three", "/b/c", "/b"]
-        .map(|path| made.state.ns.goals.get(made.ino(path).unwrap()));
+        .map(|path| rebuilt.state.ns.goals.get(rebuilt.ino(path).unwrap()));
     let none = Goal::default();
     assert_eq!(goals, [goal(3), Goal { max: Some(9), ..goal(3) }, goal(4), none, none, none]);
-    assert_eq!(made.state.ns.goals.len(), 4);
+    assert_eq!(rebuilt.state.ns.goals.len(), 4);
 }
 
 #[test]
-fn of_two_files_with_one_path_the_later_one_keeps_it() {
+fn newer_file_keeps_contested_path() {
     let all = vec![replica(1, 5, 0, "/f", 1), replica(2, 9, 0, "/f", 2), replica(3, 7, 0, "/f.dfs-5", 3)];
-    let made = Made::of(&disks(&[all]));
-    assert_eq!(made.ino("/f"), Some(Ino(9)));
-    assert_eq!(made.ino("/f.dfs-5"), Some(Ino(7)), "whose it is");
-    assert_eq!(made.ino("/lost+found/ino-5/f"), Some(Ino(5)));
-    assert_eq!(made.report.count(RemarkKind::Renamed), 1);
+    let rebuilt = RebuildResult::of(&disks(&[all]));
+    assert_eq!(rebuilt.ino("/f"), Some(Ino(9)));
+    assert_eq!(rebuilt.ino("/f.dfs-5"), Some(Ino(7)), "a real name wins over a generated one");
+    assert_eq!(rebuilt.ino("/lost+found/ino-5/f"), Some(Ino(5)));
+    assert_eq!(rebuilt.report.count(RemarkKind::Renamed), 1);
 }
 
 #[test]
-fn a_name_of_a_file_and_a_directory_is_the_directorys() {
+fn directory_wins_name_conflict_with_file() {
     let all =
         vec![replica(1, 5, 0, "/a/f", 1), replica(2, 9, 0, "/a", 2), replica(3, 10, 0, "/lost+found", 3)];
-    let made = Made::of(&disks(&[all]));
-    assert_eq!((made.ino("/a/f"), made.ino("/a.dfs-9")), (Some(Ino(5)), Some(Ino(9))));
-    assert_eq!(made.ino("/lost+found.dfs-10"), Some(Ino(10)));
+    let rebuilt = RebuildResult::of(&disks(&[all]));
+    assert_eq!((rebuilt.ino("/a/f"), rebuilt.ino("/a.dfs-9")), (Some(Ino(5)), Some(Ino(9))));
+    assert_eq!(rebuilt.ino("/lost+found.dfs-10"), Some(Ino(10)));
 }
 
 #[test]
-fn a_long_name_has_room_for_its_suffix() {
+fn long_name_is_shortened_to_fit_suffix() {
     let path = format!("/{}", "n".repeat(255));
-    let made = Made::of(&disks(&[vec![replica(1, 5, 0, &path, 1), replica(2, 9, 0, &path, 2)]]));
-    assert_eq!(made.ino(&path), Some(Ino(9)));
-    assert_eq!(made.ino(&format!("/{}.dfs-5", "n".repeat(249))), Some(Ino(5)));
+    let rebuilt = RebuildResult::of(&disks(&[vec![replica(1, 5, 0, &path, 1), replica(2, 9, 0, &path, 2)]]));
+    assert_eq!(rebuilt.ino(&path), Some(Ino(9)));
+    assert_eq!(rebuilt.ino(&format!("/{}.dfs-5", "n".repeat(249))), Some(Ino(5)));
 }
 
 #[test]
-fn what_has_no_whole_path_is_in_lost_and_found() {
-    let mut bare = replica(4, 8, 0, "", 4);
-    bare.file = None;
+fn files_without_full_path_go_to_lost_and_found() {
+    let mut without_backref = replica(4, 8, 0, "", 4);
+    without_backref.file = None;
     let all = vec![
         replica(1, 5, 0, "", 1),
         replica(2, 6, 0, "nd/of/a/path", 2),
         replica(3, 7, 0, "/a/../b", 3),
-        bare,
+        without_backref,
     ];
-    let made = Made::of(&disks(&[all]));
-    assert_eq!(made.ino("/lost+found/ino-5/file"), Some(Ino(5)));
-    assert_eq!(made.ino("/lost+found/ino-6/nd/of/a/path"), Some(Ino(6)));
-    assert_eq!(made.ino("/lost+found/ino-7/a/b"), Some(Ino(7)), "no name, no way out");
-    assert_eq!((made.ino("/lost+found/ino-8/file"), made.size("/lost+found/ino-8/file")), (Some(Ino(8)), 4));
-    assert_eq!(made.report.count(RemarkKind::LostAndFound), 4);
+    let rebuilt = RebuildResult::of(&disks(&[all]));
+    assert_eq!(rebuilt.ino("/lost+found/ino-5/file"), Some(Ino(5)));
+    assert_eq!(rebuilt.ino("/lost+found/ino-6/nd/of/a/path"), Some(Ino(6)));
+    assert_eq!(rebuilt.ino("/lost+found/ino-7/a/b"), Some(Ino(7)), "invalid components are dropped");
+    assert_eq!((rebuilt.ino("/lost+found/ino-8/file"), rebuilt.size("/lost+found/ino-8/file")), (Some(Ino(8)), 4));
+    assert_eq!(rebuilt.report.count(RemarkKind::LostAndFound), 4);
 }
 
 #[test]
-fn the_path_that_was_told_last_counts() {
+fn newest_backref_determines_path() {
     let later =
         ListedReplica { modified: Timespec { sec: 11, nsec: 0 }, ..replica(2, 5, 1, "/new/f", 100_000) };
-    let made = Made::of(&disks(&[vec![replica(1, 5, 0, "/old/f", 100_000), later]]));
-    assert_eq!((made.ino("/new/f"), made.ino("/old")), (Some(Ino(5)), None));
+    let rebuilt = RebuildResult::of(&disks(&[vec![replica(1, 5, 0, "/old/f", 100_000), later]]));
+    assert_eq!((rebuilt.ino("/new/f"), rebuilt.ino("/old")), (Some(Ino(5)), None));
 }
 
 #[test]
-fn a_missing_chunk_is_a_hole_and_is_told() {
+fn missing_chunk_becomes_reported_hole() {
     let size = 4 * u64::from(CHUNK);
     let all = vec![replica(1, 5, 0, "/f", size), replica(4, 5, 3, "/f", size)];
-    let made = Made::of(&disks(&[all.clone(), all]));
-    assert_eq!((made.size("/f"), made.chunks("/f")), (size, vec![(0, 1), (3, 4)]));
-    let holes: Vec<_> = made.report.remarks.iter().filter(|one| one.kind == RemarkKind::Hole).collect();
+    let rebuilt = RebuildResult::of(&disks(&[all.clone(), all]));
+    assert_eq!((rebuilt.size("/f"), rebuilt.chunks("/f")), (size, vec![(0, 1), (3, 4)]));
+    let holes: Vec<_> = rebuilt.report.remarks.iter().filter(|one| one.kind == RemarkKind::Hole).collect();
     assert_eq!(holes.len(), 1);
     assert!(holes[0].what.contains("1 to 2"), "{holes:?}");
 }
 
 #[test]
-fn a_chunk_of_which_nobody_has_a_members_copy_is_lost_and_an_older_one_does_not_stand_in() {
+fn chunk_without_usable_replica_is_lost_despite_older_chunk() {
     let old = replica(1, 5, 0, "/f", 10);
     let failed = ListedReplica { failed: true, ..replica(2, 5, 0, "/f", 10) };
     let learner = ListedReplica { learner: true, ..replica(2, 5, 0, "/f", 10) };
     let rest = replica(3, 5, 1, "/f", 100_000);
-    let made = Made::of(&disks(&[vec![old, failed, rest], vec![learner]]));
-    assert_eq!(made.chunks("/f"), [(1, 3)]);
-    assert_eq!((made.report.count(RemarkKind::Lost), made.report.count(RemarkKind::Aside)), (1, 2));
-    assert_eq!(made.report.count(RemarkKind::Left), 1);
+    let rebuilt = RebuildResult::of(&disks(&[vec![old, failed, rest], vec![learner]]));
+    assert_eq!(rebuilt.chunks("/f"), [(1, 3)]);
+    assert_eq!((rebuilt.report.count(RemarkKind::Lost), rebuilt.report.count(RemarkKind::Aside)), (1, 2));
+    assert_eq!(rebuilt.report.count(RemarkKind::Left), 1);
 }
 
 #[test]
-fn replicas_of_older_configurations_are_no_members() {
+fn replicas_of_older_configurations_are_excluded() {
     let new = ListedReplica { config: ConfigNum(3), members: 1, ..open(replica(1, 5, 0, "/f", 10)) };
     // Fenced at a version that never became a configuration.
     let old = ListedReplica { version: ChunkVersion(9), ..open(replica(1, 5, 0, "/f", 4000)) };
-    let made = Made::of(&disks(&[vec![old], vec![new]]));
-    let meta = made.state.chunks.get(chunk_id(1)).unwrap();
+    let rebuilt = RebuildResult::of(&disks(&[vec![old], vec![new]]));
+    let meta = rebuilt.state.chunks.get(chunk_id(1)).unwrap();
     assert_eq!(meta.layout.replicas().as_slice(), [ServerNum(2)]);
-    assert_eq!((meta.version, meta.config), (ChunkVersion(9), ConfigNum(3)), "nobody is met by less");
+    assert_eq!((meta.version, meta.config), (ChunkVersion(9), ConfigNum(3)), "the highest of any replica");
     assert!(meta.open && meta.open_num > OpenNum(1));
-    assert_eq!(made.size("/f"), 10);
-    assert_eq!((made.report.count(RemarkKind::Aside), made.report.count(RemarkKind::Missing)), (1, 0));
+    assert_eq!(rebuilt.size("/f"), 10);
+    assert_eq!((rebuilt.report.count(RemarkKind::Aside), rebuilt.report.count(RemarkKind::Missing)), (1, 0));
 }
 
 #[test]
-fn of_two_disks_of_a_server_the_newer_replica_counts() {
+fn newer_of_duplicate_replicas_on_a_server_wins() {
     let old = vec![replica(1, 5, 0, "/f", 10)];
     let new = ListedReplica { version: ChunkVersion(2), config: ConfigNum(2), ..replica(1, 5, 0, "/f", 20) };
     let new = vec![open(ListedReplica { members: 1, ..new })];
     for both in [[old.clone(), new.clone()], [new, old]] {
         let mut both = disks(&both);
         both[1].disk.server = both[0].disk.server;
-        let made = Made::of(&both);
-        let meta = made.state.chunks.get(chunk_id(1)).unwrap();
-        assert_eq!((made.size("/f"), meta.layout.replicas().as_slice()), (20, &[ServerNum(1)][..]));
-        assert_eq!((made.report.count(RemarkKind::Aside), made.report.count(RemarkKind::Missing)), (1, 0));
+        let rebuilt = RebuildResult::of(&both);
+        let meta = rebuilt.state.chunks.get(chunk_id(1)).unwrap();
+        assert_eq!((rebuilt.size("/f"), meta.layout.replicas().as_slice()), (20, &[ServerNum(1)][..]));
+        assert_eq!((rebuilt.report.count(RemarkKind::Aside), rebuilt.report.count(RemarkKind::Missing)), (1, 0));
     }
 }
 
 #[test]
-fn members_that_were_not_closed_together_are_compared_by_a_recovery() {
+fn chunk_stays_open_unless_members_were_finalized_together() {
     for other in [
         open(replica(1, 5, 0, "/f", 10)),
         ListedReplica { digest: Some(Digest(99)), ..replica(1, 5, 0, "/f", 10) },
         ListedReplica { open_num: OpenNum(2), ..replica(1, 5, 0, "/f", 10) },
         ListedReplica { version: ChunkVersion(2), ..replica(1, 5, 0, "/f", 10) },
     ] {
-        let made = Made::of(&disks(&[vec![replica(1, 5, 0, "/f", 10)], vec![other]]));
-        let meta = made.state.chunks.get(chunk_id(1)).unwrap();
+        let rebuilt = RebuildResult::of(&disks(&[vec![replica(1, 5, 0, "/f", 10)], vec![other]]));
+        let meta = rebuilt.state.chunks.get(chunk_id(1)).unwrap();
         assert!(meta.open && meta.digest == 0 && meta.layout.replicas().len() == 2, "{meta:?}");
     }
 }
 
 #[test]
-fn fewer_replicas_than_members_are_told() {
-    let made = Made::of(&disks(&[vec![replica(1, 5, 0, "/f", 10)]]));
-    assert_eq!(made.report.count(RemarkKind::Missing), 1);
-    assert_eq!(made.report.goal, 2, "as the configuration says");
+fn missing_replicas_are_reported() {
+    let rebuilt = RebuildResult::of(&disks(&[vec![replica(1, 5, 0, "/f", 10)]]));
+    assert_eq!(rebuilt.report.count(RemarkKind::Missing), 1);
+    assert_eq!(rebuilt.report.goal, 2, "as the configuration says");
 }
 
 #[test]
-fn what_a_truncation_cut_off_does_not_come_back() {
+fn truncated_chunks_do_not_reappear() {
     let size = 3 * u64::from(CHUNK);
     // The file was rewritten after a truncation to zero, and its former chunks still await deletion.
     let old: Vec<_> = (0..3).map(|index| replica(1 + index, 5, index, "/f", size)).collect();
     let new = ListedReplica { size_epoch: SizeEpoch(1), extent: 7, ..open(replica(9, 5, 0, "/f", 0)) };
-    let made = Made::of(&disks(&[[old.clone(), vec![told(new, 0, 1)]].concat()]));
-    assert_eq!((made.size("/f"), made.chunks("/f")), (7, vec![(0, 9)]));
-    assert_eq!(made.report.count(RemarkKind::Left), 3);
+    let rebuilt = RebuildResult::of(&disks(&[[old.clone(), vec![with_backref(new, 0, 1)]].concat()]));
+    assert_eq!((rebuilt.size("/f"), rebuilt.chunks("/f")), (7, vec![(0, 9)]));
+    assert_eq!(rebuilt.report.count(RemarkKind::Left), 3);
     // Truncated within the second chunk: that one was zeroed, the first is unchanged, and the third is dropped.
-    let mut cut = old;
-    cut[1] = told(
-        ListedReplica { size_epoch: SizeEpoch(1), extent: 5, ..cut[1].clone() },
+    let mut truncated = old;
+    truncated[1] = with_backref(
+        ListedReplica { size_epoch: SizeEpoch(1), extent: 5, ..truncated[1].clone() },
         u64::from(CHUNK) + 5,
         1,
     );
-    let made = Made::of(&disks(&[cut.clone()]));
-    assert_eq!((made.size("/f"), made.chunks("/f")), (u64::from(CHUNK) + 5, vec![(0, 1), (1, 2)]));
+    let rebuilt = RebuildResult::of(&disks(&[truncated.clone()]));
+    assert_eq!((rebuilt.size("/f"), rebuilt.chunks("/f")), (u64::from(CHUNK) + 5, vec![(0, 1), (1, 2)]));
     // A file that has grown since keeps all its chunks.
-    cut[1] = told(cut[1].clone(), size, 1);
-    let made = Made::of(&disks(&[cut]));
-    assert_eq!((made.size("/f"), made.chunks("/f").len()), (size, 3));
+    truncated[1] = with_backref(truncated[1].clone(), size, 1);
+    let rebuilt = RebuildResult::of(&disks(&[truncated]));
+    assert_eq!((rebuilt.size("/f"), rebuilt.chunks("/f").len()), (size, 3));
 }
 
 #[test]
-fn the_end_of_a_file_is_known_to_the_byte() {
+fn file_size_is_restored_exactly() {
     // A backfilled member knows the end only to the block.
-    let filled = ListedReplica { extent: 4096, ..replica(1, 5, 0, "/f", 10) };
-    let made = Made::of(&disks(&[vec![filled.clone()], vec![filled.clone()]]));
-    assert_eq!(made.size("/f"), 10, "the master's word at the close");
-    let made = Made::of(&disks(&[vec![open(filled)], vec![open(replica(1, 5, 0, "/f", 10))]]));
-    assert_eq!(made.size("/f"), 10, "the other member's");
+    let backfilled = ListedReplica { extent: 4096, ..replica(1, 5, 0, "/f", 10) };
+    let rebuilt = RebuildResult::of(&disks(&[vec![backfilled.clone()], vec![backfilled.clone()]]));
+    assert_eq!(rebuilt.size("/f"), 10, "the size recorded at finalization");
+    let rebuilt = RebuildResult::of(&disks(&[vec![open(backfilled)], vec![open(replica(1, 5, 0, "/f", 10))]]));
+    assert_eq!(rebuilt.size("/f"), 10, "the other member's");
     // The chunk was written after its back-reference.
     let grown = ListedReplica { extent: 5000, ..open(replica(1, 5, 0, "/f", 10)) };
-    assert_eq!(Made::of(&disks(&[vec![grown]])).size("/f"), 5000);
+    assert_eq!(RebuildResult::of(&disks(&[vec![grown]])).size("/f"), 5000);
     // The file ends with a hole.
-    let sparse = told(replica(1, 5, 0, "/f", 10), 1 << 40, 0);
-    assert_eq!(Made::of(&disks(&[vec![sparse]])).size("/f"), 1 << 40);
+    let sparse = with_backref(replica(1, 5, 0, "/f", 10), 1 << 40, 0);
+    assert_eq!(RebuildResult::of(&disks(&[vec![sparse]])).size("/f"), 1 << 40);
 }
 
 #[test]
-fn headers_that_make_no_sense_are_set_aside() {
+fn invalid_headers_are_skipped() {
     let mut all =
         vec![replica(1, 0, 0, "/a", 1), replica(2, 1, 0, "/b", 1), replica(3, u64::MAX, 0, "/c", 1)];
     all.push(ListedReplica { index: ChunkIndex(u64::MAX), ..replica(4, 5, 0, "/d", 1) });
     all.push(ListedReplica { extent: CHUNK + 1, ..replica(5, 6, 0, "/e", 1) });
-    all.push(ListedReplica { extent: 0, ..told(replica(6, 7, 0, "/g", 0), 0, 0) });
-    let made = Made::of(&disks(&[all]));
-    assert_eq!((made.report.files, made.report.count(RemarkKind::Unfit)), (0, 5));
-    assert_eq!(made.report.count(RemarkKind::Left), 1, "without a byte it is no file's chunk");
+    all.push(ListedReplica { extent: 0, ..with_backref(replica(6, 7, 0, "/g", 0), 0, 0) });
+    let rebuilt = RebuildResult::of(&disks(&[all]));
+    assert_eq!((rebuilt.report.files, rebuilt.report.count(RemarkKind::Unfit)), (0, 5));
+    assert_eq!(rebuilt.report.count(RemarkKind::Left), 1, "without a byte it is no file's chunk");
 }
 
 #[test]
-fn disks_that_do_not_belong_together_are_refused() {
+fn mismatched_disks_are_rejected() {
     let mut two = disks(&[Vec::new(), Vec::new()]);
     two[1].disk.cluster = ClusterId(8);
     assert!(matches!(rebuild(&two, Options::default(), NOW), Err(RebuildError::Clusters { .. })));

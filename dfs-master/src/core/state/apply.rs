@@ -11,8 +11,8 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, S
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
-use super::chunks::{ChunkMeta, Members, Pointer};
-use super::command::{Answer, CloseDone, Command, CommitFile, NewChunk, Record, Unshare, Unused};
+use super::chunks::{ChunkMeta, Members, ChunkSlot};
+use super::command::{CommandResult, FinalizedChunk, Command, CommitFile, NewChunk, Record, Unshare, Unused};
 use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
 use super::tombstones::Tombstone;
@@ -21,22 +21,22 @@ use super::{Cluster, State, namespace};
 /// The effect of applying a record.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Outcome {
-    pub answer: Answer,
+    pub result: CommandResult,
     /// The chunks for which this record created a tombstone.
     pub dropped: Vec<ChunkId>,
 }
 
 impl Outcome {
-    fn of(answer: Answer) -> Outcome {
-        Outcome { answer, dropped: Vec::new() }
+    fn of(result: CommandResult) -> Outcome {
+        Outcome { result, dropped: Vec::new() }
     }
 
     /// Returns the file that the command created. Its session claims it without a further record.
     #[must_use]
     pub fn created_by(&self, command: &Command) -> Option<Ino> {
-        match (&self.answer, command) {
-            (Answer::Created(attr), _)
-            | (Answer::Attr(attr), Command::Ns(NsCommand::CreateUnnamed(_)) | Command::Stage { .. }) => {
+        match (&self.result, command) {
+            (CommandResult::Created(attr), _)
+            | (CommandResult::Attr(attr), Command::Ns(NsCommand::CreateUnnamed(_)) | Command::Stage { .. }) => {
                 Some(attr.ino)
             }
             _ => None,
@@ -60,40 +60,40 @@ impl State {
         let before = self.applied;
         assert!(index > before, "record {index} applied after {before}");
         self.applied = index;
-        let outcome = self.take_record(index, record);
-        self.trail.note(before, index, &outcome, self.chunks.sum());
+        let outcome = self.apply_record(index, record);
+        self.running_hash.add_record(before, index, &outcome, self.chunks.sum());
         outcome
     }
 
-    fn take_record(&mut self, index: LogIndex, record: &Record) -> Outcome {
+    fn apply_record(&mut self, index: LogIndex, record: &Record) -> Outcome {
         let at = At { index, wall: record.wall };
         if let Some(origin) = &record.origin
             && self.sessions.get(origin.session).is_none()
         {
             // The session ended while the record was in flight. Its client has been or will be notified.
-            return Outcome::of(Answer::Failed(Status::NoSession));
+            return Outcome::of(CommandResult::Failed(Status::NoSession));
         }
-        let outcome = self.take(at, &record.command);
+        let outcome = self.apply_command(at, &record.command);
         if let Some(origin) = &record.origin {
             if let Some(ino) = outcome.created_by(&record.command) {
                 self.claims.add(origin.session, ino);
             }
-            match (&outcome.answer, &record.command) {
+            match (&outcome.result, &record.command) {
                 // The client's reply comes from the truncation's final record.
-                (Answer::Intended, Command::Ns(NsCommand::TruncateIntent(intent))) => {
-                    Arc::make_mut(&mut self.cuts).insert(intent.ino, *origin);
+                (CommandResult::Intended, Command::Ns(NsCommand::TruncateIntent(intent))) => {
+                    Arc::make_mut(&mut self.truncations).insert(intent.ino, *origin);
                 }
                 // Do not cache a transient failure, so that the client's retry is executed. The command passed its
                 // check against a state that another record has changed since.
-                (Answer::Failed(status), _) if status.passes() => {}
-                _ => self.sessions.keep(origin, &outcome.answer),
+                (CommandResult::Failed(status), _) if status.passes() => {}
+                _ => self.sessions.cache_reply(origin, &outcome.result),
             }
         }
         outcome
     }
 
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
-    fn take(&mut self, at: At, command: &Command) -> Outcome {
+    fn apply_command(&mut self, at: At, command: &Command) -> Outcome {
         match command {
             Command::Genesis { cluster, generation, chunk_size, goal } => {
                 assert!(self.cluster.is_none(), "a second genesis at {}", at.index);
@@ -101,12 +101,12 @@ impl State {
                 self.cluster =
                     Some(Cluster { id, generation, chunk_size: *chunk_size, goal: *goal, ids_below: 0 });
                 self.ns = namespace(*chunk_size, at.wall);
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
-            Command::Ns(command) => self.take_ns(at, command),
+            Command::Ns(command) => self.apply_ns(at, command),
             Command::Remove { command, remover } => {
                 let id = self.ns.trash.clock.next_id;
-                let outcome = self.take_ns(at, command);
+                let outcome = self.apply_ns(at, command);
                 // There is no entry if the removal failed, or if the trash was turned off meanwhile.
                 self.ns.trash.set_remover(id, *remover);
                 outcome
@@ -118,49 +118,49 @@ impl State {
             Command::Commit(commit) => self.commit(at, commit),
             Command::DropUnused { chunks } => {
                 let dropped = self.drop_unused(at, chunks);
-                Outcome { answer: Answer::Done, dropped }
+                Outcome { result: CommandResult::Done, dropped }
             }
             Command::OpenSession { name, os_boot } => {
-                Outcome::of(Answer::Session(self.sessions.open(name.clone(), *os_boot)))
+                Outcome::of(CommandResult::Session(self.sessions.open(name.clone(), *os_boot)))
             }
             Command::EndSession { session } => {
                 self.claims.end_session(*session);
                 self.group.evicted.remove(session);
                 Arc::make_mut(&mut self.session_owners).remove(session);
                 let was = self.sessions.end(*session);
-                Outcome::of(if was { Answer::Done } else { Answer::Failed(Status::NoSession) })
+                Outcome::of(if was { CommandResult::Done } else { CommandResult::Failed(Status::NoSession) })
             }
             Command::RegisterServer(info) => Outcome::of(match self.servers.register(info.clone()) {
-                Some(num) => Answer::Server(num),
-                None => Answer::Failed(Status::TooBig),
+                Some(num) => CommandResult::Server(num),
+                None => CommandResult::Failed(Status::TooBig),
             }),
-            Command::SettleServer { server, boot } => {
-                self.servers.settle(*server, *boot);
-                Outcome::of(Answer::Done)
+            Command::ServerReconciled { server, boot } => {
+                self.servers.mark_reconciled(*server, *boot);
+                Outcome::of(CommandResult::Done)
             }
             Command::NewGeneration { generation } => {
                 if let Some(cluster) = &mut self.cluster {
                     assert!(*generation > cluster.generation, "I1: the generation falls at {}", at.index);
                     cluster.generation = *generation;
                 }
-                self.trail.accept();
+                self.running_hash.accept();
                 self.group.detached = false;
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
             Command::ReserveIds { below } => {
                 if let Some(cluster) = &mut self.cluster {
                     assert!(*below >= cluster.ids_below, "I1: the id range shrinks at {}", at.index);
                     cluster.ids_below = *below;
                 }
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
-            Command::PassSessions { last } => {
+            Command::SkipSessions { last } => {
                 self.sessions.restore_last(self.sessions.last().max(*last));
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
-            Command::PassInodes { below } => {
-                self.ns.pass_inodes(*below);
-                Outcome::of(Answer::Done)
+            Command::SkipInodes { below } => {
+                self.ns.skip_inodes(*below);
+                Outcome::of(CommandResult::Done)
             }
             Command::Recovering { chunks } => Outcome::of(self.recovering(chunks)),
             Command::Activate { chunks } => Outcome::of(self.activate(chunks)),
@@ -171,71 +171,71 @@ impl State {
             Command::CommitLearner { chunk, version, config, server } => {
                 Outcome::of(self.commit_learner(*chunk, *version, *config, *server))
             }
-            Command::Leave { leaving } => Outcome::of(self.leave(leaving)),
-            Command::Left { left } => Outcome::of(self.left(left)),
+            Command::BeginRemovals { leaving } => Outcome::of(self.begin_removals(leaving)),
+            Command::FinishRemovals { left } => Outcome::of(self.finish_removals(left)),
             Command::DrainServer { server, drain } => {
                 let known = self.servers.drain(*server, *drain);
-                Outcome::of(if known { Answer::Done } else { Answer::Failed(Status::NotFound) })
+                Outcome::of(if known { CommandResult::Done } else { CommandResult::Failed(Status::NotFound) })
             }
             Command::MaintainServer { server, for_ms } => {
                 let maintenance = for_ms.map(|for_ms| Maintenance { since: at.wall, for_ms });
                 let known = self.servers.maintain(*server, maintenance);
-                Outcome::of(if known { Answer::Done } else { Answer::Failed(Status::NotFound) })
+                Outcome::of(if known { CommandResult::Done } else { CommandResult::Failed(Status::NotFound) })
             }
             Command::RemoveServer { server, removed } => {
                 self.servers.set_removed(*server, *removed);
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
             Command::LogEvents { events } => {
                 events.iter().for_each(|event| self.add_event(event.clone()));
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
             Command::Group(command) => Outcome::of(self.apply_group(command)),
             Command::Security(command) => Outcome::of(self.apply_security(command, at.wall.sec)),
             Command::Protect(command) => match self.apply_protect(command, at.wall) {
-                Ok(released) => Outcome { answer: Answer::Done, dropped: self.bury(at, released) },
-                Err(status) => Outcome::of(Answer::Failed(status)),
+                Ok(released) => Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, released) },
+                Err(status) => Outcome::of(CommandResult::Failed(status)),
             },
             Command::DeleteUnknown { chunks } => self.delete_unknown(at, chunks),
             Command::SetPolicy(policy) => {
                 self.policy = *policy;
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
             Command::SetGoal(set) => Outcome::of(match set.apply(&mut self.ns) {
-                Ok(()) => Answer::Done,
-                Err(status) => Answer::Failed(status),
+                Ok(()) => CommandResult::Done,
+                Err(status) => CommandResult::Failed(status),
             }),
-            Command::CloseChunks { chunks } => Outcome::of(self.close(chunks)),
+            Command::FinalizeChunks { chunks } => Outcome::of(self.finalize(chunks)),
             Command::CountBlocks { chunks } => Outcome::of(self.count_blocks(chunks)),
-            Command::Dismiss(departure) => Outcome::of(self.dismiss(departure)),
+            Command::Dismiss(removal) => Outcome::of(self.dismiss(removal)),
             Command::Unshare(unshare) => self.unshare(at, unshare),
             Command::DropHoles { chunks } => self.drop_holes(at, chunks),
             Command::Reopen { chunk, open_num } => Outcome::of(self.reopen(*chunk, *open_num)),
-            Command::GiveUp(give_up) => Outcome::of(self.give_up(give_up)),
+            Command::AcceptDataLoss(order) => Outcome::of(self.accept_data_loss(order)),
             Command::StateHash(mark) => {
-                self.trail.compare(*mark);
-                Outcome::of(Answer::Done)
+                self.running_hash.compare(*mark);
+                Outcome::of(CommandResult::Done)
             }
-            Command::FreeInodes(free) => self.take_ns(at, &NsCommand::FreeInodes(free.clone())),
+            Command::FreeInodes(free) => self.apply_ns(at, &NsCommand::FreeInodes(free.clone())),
             Command::Tombstones { done, forget } => {
                 done.iter().for_each(|chunk| self.tombstones.finish(*chunk));
                 forget.iter().for_each(|chunk| self.tombstones.remove(*chunk));
-                Outcome::of(Answer::Done)
+                Outcome::of(CommandResult::Done)
             }
         }
     }
 
-    fn take_ns(&mut self, at: At, command: &NsCommand) -> Outcome {
+    fn apply_ns(&mut self, at: At, command: &NsCommand) -> Outcome {
         if let Err(status) = self.check_sharing(command) {
-            return Outcome::of(Answer::Failed(status));
+            return Outcome::of(CommandResult::Failed(status));
         }
         let next_ino = self.ns.next_ino();
         match self.ns.apply(command) {
-            Err(status) => Outcome::of(Answer::Failed(status)),
-            Ok(NsOutcome::Done) => Outcome::of(Answer::Done),
-            Ok(NsOutcome::Attr(attr)) => Outcome::of(Answer::Attr(attr)),
-            Ok(NsOutcome::Removed(removed)) => Outcome::of(Answer::Removed(removed)),
-            Ok(NsOutcome::Renamed(renamed)) => Outcome::of(Answer::Renamed(renamed)),
+            Err(status) => Outcome::of(CommandResult::Failed(status)),
+            Ok(NsOutcome::Done) => Outcome::of(CommandResult::Done),
+            Ok(NsOutcome::Attr(attr)) => Outcome::of(CommandResult::Attr(attr)),
+            Ok(NsOutcome::Removed(removed)) => Outcome::of(CommandResult::Removed(removed)),
+            Ok(NsOutcome::Renamed(renamed)) => Outcome::of(CommandResult::Renamed(renamed)),
             Ok(NsOutcome::Intended(boundary)) => {
                 // The boundary chunk is about to be zeroed. A new write epoch invalidates any finalization in progress,
                 // whose digest covers the old bytes.
@@ -243,10 +243,10 @@ impl State {
                 open_num.into_iter().for_each(|open_num| {
                     self.reopen(boundary.chunk, open_num);
                 });
-                Outcome::of(Answer::Intended)
+                Outcome::of(CommandResult::Intended)
             }
             Ok(NsOutcome::Truncated { attr, dropped }) => {
-                self.no_longer_cut(&[attr.ino]);
+                self.end_truncations(&[attr.ino]);
                 if let NsCommand::Share(share) = command {
                     self.share(share);
                 }
@@ -254,20 +254,20 @@ impl State {
                     // The trash keeps the old contents under that number.
                     self.reference_chunks(next_ino);
                 }
-                Outcome { answer: Answer::Attr(attr), dropped: self.bury(at, dropped) }
+                Outcome { result: CommandResult::Attr(attr), dropped: self.release_chunks(at, dropped) }
             }
             Ok(NsOutcome::Freed { inos, dropped }) => {
-                self.no_longer_cut(&inos);
-                Outcome { answer: Answer::Done, dropped: self.bury(at, dropped) }
+                self.end_truncations(&inos);
+                Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, dropped) }
             }
         }
     }
 
-    fn no_longer_cut(&mut self, inos: &[Ino]) {
-        if inos.iter().any(|ino| self.cuts.contains_key(ino)) {
-            let cuts = Arc::make_mut(&mut self.cuts);
+    fn end_truncations(&mut self, inos: &[Ino]) {
+        if inos.iter().any(|ino| self.truncations.contains_key(ino)) {
+            let truncations = Arc::make_mut(&mut self.truncations);
             inos.iter().for_each(|ino| {
-                cuts.remove(ino);
+                truncations.remove(ino);
             });
         }
     }
@@ -279,18 +279,18 @@ impl State {
                     // This cannot fail, because a new file has a hole at index 0.
                     self.allocate(attr.ino, ChunkIndex(0), chunk);
                 }
-                Answer::Created(self.ns.getattr(attr.ino).unwrap_or(attr))
+                CommandResult::Created(self.ns.getattr(attr.ino).unwrap_or(attr))
             }
             Ok(other) => unreachable!("Create came to {other:?}"),
-            Err(status) => Answer::Failed(status),
+            Err(status) => CommandResult::Failed(status),
         })
     }
 
     fn stage(&mut self, at: At, stage: &Stage, first: Option<&NewChunk>) -> Outcome {
         // From here on the log has records of format 7, which keeps older masters out of the group.
         self.ns.uses_protection = true;
-        let outcome = self.take_ns(at, &NsCommand::Stage(stage.clone()));
-        if let (Answer::Attr(attr), Some(chunk)) = (&outcome.answer, first) {
+        let outcome = self.apply_ns(at, &NsCommand::Stage(stage.clone()));
+        if let (CommandResult::Attr(attr), Some(chunk)) = (&outcome.result, first) {
             self.allocate(attr.ino, ChunkIndex(0), chunk);
         }
         outcome
@@ -299,34 +299,34 @@ impl State {
     fn publish(&mut self, at: At, file: &CommitFile, publish: &Publish) -> Outcome {
         self.ns.uses_protection = true;
         let is_in_file = |chunk: &ChunkId| {
-            self.chunks.get(*chunk).is_some_and(|meta| meta.pointers().any(|slot| slot.ino == publish.ino))
+            self.chunks.get(*chunk).is_some_and(|meta| meta.slots().any(|slot| slot.ino == publish.ino))
         };
         if !file.synced.iter().all(is_in_file) {
             // The record that allocated it was lost, so the file has a hole in place of its data.
-            return Outcome::of(Answer::Failed(Status::Io));
+            return Outcome::of(CommandResult::Failed(Status::Io));
         }
         let committed = self.commit(at, file);
-        if matches!(committed.answer, Answer::Failed(_)) {
+        if matches!(committed.result, CommandResult::Failed(_)) {
             return committed;
         }
-        let named = self.take_ns(at, &NsCommand::Publish(Box::new(publish.clone())));
-        Outcome { answer: named.answer, ..committed }
+        let named = self.apply_ns(at, &NsCommand::Publish(Box::new(publish.clone())));
+        Outcome { result: named.result, ..committed }
     }
 
-    fn allocate(&mut self, ino: Ino, index: ChunkIndex, chunk: &NewChunk) -> Answer {
+    fn allocate(&mut self, ino: Ino, index: ChunkIndex, chunk: &NewChunk) -> CommandResult {
         assert!(self.knows_id(chunk.id), "I1: {} is outside the reserved ids", chunk.id);
         assert!(self.tombstones.get(chunk.id).is_none(), "I1: {} was deleted once", chunk.id);
-        if let Ok(Some(there)) = self.ns.chunk_at(ino, index) {
-            return Answer::Placed(there);
+        if let Ok(Some(existing)) = self.ns.chunk_at(ino, index) {
+            return CommandResult::Placed(existing);
         }
         let set = SetChunk { ino, index, chunk: chunk.id };
         match self.ns.apply(&NsCommand::SetChunk(set)) {
             Ok(_) => {
                 let meta = ChunkMeta::new(ino, index, Members::of(&chunk.members));
                 self.chunks.insert(chunk.id, &meta);
-                Answer::Placed(chunk.id)
+                CommandResult::Placed(chunk.id)
             }
-            Err(status) => Answer::Failed(status),
+            Err(status) => CommandResult::Failed(status),
         }
     }
 
@@ -335,14 +335,14 @@ impl State {
         let set = file.set.clone().map(NsCommand::Setattr).filter(|set| self.ns.check_flags(set).is_ok());
         // Check the setattr first, so that both commands apply or neither does.
         if let Some(Err(status)) = set.as_ref().map(|set| self.ns.check_without_quotas(set)) {
-            return Outcome::of(Answer::Failed(status));
+            return Outcome::of(CommandResult::Failed(status));
         }
         let mut attr = None;
         for command in [Some(NsCommand::Commit(file.commit.clone())), set].into_iter().flatten() {
             match self.ns.apply_without_quotas(&command) {
                 Ok(NsOutcome::Attr(now)) => attr = Some(now),
                 Ok(other) => unreachable!("a commit came to {other:?}"),
-                Err(status) => return Outcome::of(Answer::Failed(status)),
+                Err(status) => return Outcome::of(CommandResult::Failed(status)),
             }
         }
         let Some(attr) = attr else { unreachable!("the commit itself was applied") };
@@ -367,7 +367,7 @@ impl State {
             file.unused.iter().map(|(index, chunk)| Unused { ino, index: *index, chunk: *chunk }).collect();
         let dropped = self.drop_unused(at, &unused);
         let attr = if dropped.is_empty() { attr } else { self.ns.getattr(ino).unwrap_or(attr) };
-        Outcome { answer: Answer::Attr(attr), dropped }
+        Outcome { result: CommandResult::Attr(attr), dropped }
     }
 
     /// Updates the flags of a chunk if it belongs to `ino`. Skips the update if nothing changes.
@@ -396,34 +396,34 @@ impl State {
                 dropped.extend(gone);
             }
         }
-        self.bury(at, dropped)
+        self.release_chunks(at, dropped)
     }
 
     /// Replaces chunks that consist only of holes with a hole in their file. Keeps a chunk that has changed since its
     /// finalization, or whose file is being truncated.
-    fn drop_holes(&mut self, at: At, chunks: &[CloseDone]) -> Outcome {
+    fn drop_holes(&mut self, at: At, chunks: &[FinalizedChunk]) -> Outcome {
         let mut dropped = Vec::new();
-        for CloseDone { chunk, version, open_num, .. } in chunks {
-            let meta = self.chunks.get(*chunk).filter(|meta| meta.closes_at(*version, *open_num));
+        for FinalizedChunk { chunk, version, open_num, .. } in chunks {
+            let meta = self.chunks.get(*chunk).filter(|meta| meta.can_finalize_at(*version, *open_num));
             let Some(meta) = meta.filter(|meta| !self.is_immutable(*chunk, meta)) else { continue };
             let clear = ClearChunk { ino: meta.ino, index: meta.index, chunk: *chunk };
             if let Ok(NsOutcome::Freed { dropped: gone, .. }) = self.ns.apply(&NsCommand::ClearChunk(clear)) {
                 dropped.extend(gone);
             }
         }
-        Outcome { answer: Answer::Done, dropped: self.bury(at, dropped) }
+        Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, dropped) }
     }
 
     /// Takes chunks that have each lost a reference. Creates tombstones for those with no reference left, and returns
     /// them.
-    fn bury(&mut self, at: At, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+    fn release_chunks(&mut self, at: At, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         // A chunk can be listed several times. Keep the order, because the state hash depends on it.
         let mut seen = BTreeSet::new();
-        chunks.retain(|chunk| seen.insert(*chunk) && !self.is_elsewhere(*chunk));
+        chunks.retain(|chunk| seen.insert(*chunk) && !self.drop_stale_references(*chunk));
         for chunk in &chunks {
             let meta = self.chunks.remove(*chunk);
             let meta = meta.unwrap_or_else(|| panic!("I18: a file pointed to {chunk}, which is not there"));
-            self.serves_no_load(*chunk);
+            self.unmark_hot(*chunk);
             let servers = meta.layout.holders().chain(meta.learners.iter().copied()).collect();
             let (index, sec, version) = (at.index, at.wall.sec, meta.fence());
             self.tombstones.insert(*chunk, Tombstone { index, sec, version, servers, done: false });
@@ -445,7 +445,7 @@ impl State {
                 dropped.push(*chunk);
             }
         }
-        Outcome { answer: Answer::Done, dropped }
+        Outcome { result: CommandResult::Done, dropped }
     }
 
     /// Checks a namespace command against the chunk map.
@@ -456,7 +456,7 @@ impl State {
                 if meta.is_some_and(|meta| meta.can_be_shared()) { Ok(()) } else { Err(Status::Busy) }
             }
             // The chunk became immutable after the leader's check. The file must get a private copy first.
-            NsCommand::TruncateIntent(cut) => match self.ns.truncate_step(cut.ino, cut.size) {
+            NsCommand::TruncateIntent(intent) => match self.ns.truncate_step(intent.ino, intent.size) {
                 Ok(TruncateStep::Boundary { chunk, .. })
                     if self.chunks.get(chunk).is_some_and(|meta| self.is_immutable(chunk, &meta)) =>
                 {
@@ -470,28 +470,28 @@ impl State {
 
     /// Adds the new slot to the references of the shared chunk.
     fn share(&mut self, share: &Share) {
-        let place = Pointer { ino: share.ino, index: share.index };
+        let slot = ChunkSlot { ino: share.ino, index: share.index };
         let new =
-            self.chunks.get(share.chunk).is_some_and(|meta| !meta.pointers().any(|there| there == place));
+            self.chunks.get(share.chunk).is_some_and(|meta| !meta.slots().any(|existing| existing == slot));
         if new {
-            self.chunks.update(share.chunk, |meta| meta.others.push(place));
+            self.chunks.update(share.chunk, |meta| meta.others.push(slot));
         }
     }
 
     /// Updates the references of a chunk that has lost one. Returns whether any is left.
-    fn is_elsewhere(&mut self, chunk: ChunkId) -> bool {
+    fn drop_stale_references(&mut self, chunk: ChunkId) -> bool {
         let Some(meta) = self.chunks.get(chunk) else { return false };
         if meta.others.is_empty() {
-            return self.is_referenced(chunk, Pointer { ino: meta.ino, index: meta.index });
+            return self.is_referenced(chunk, ChunkSlot { ino: meta.ino, index: meta.index });
         }
-        let left: Vec<Pointer> = meta.pointers().filter(|slot| self.is_referenced(chunk, *slot)).collect();
+        let left: Vec<ChunkSlot> = meta.slots().filter(|slot| self.is_referenced(chunk, *slot)).collect();
         let Some((first, others)) = left.split_first() else { return false };
-        let headed = meta.headed();
+        let header_slot = meta.header_slot();
         self.chunks.update(chunk, |meta| {
             (meta.ino, meta.index, meta.others) = (first.ino, first.index, others.to_vec());
-            meta.made_for = (headed != *first).then_some(headed);
+            meta.made_for = (header_slot != *first).then_some(header_slot);
         });
-        self.note_what_is_left(chunk);
+        self.unmark_hot_unless_above_goal(chunk);
         true
     }
 
@@ -499,7 +499,7 @@ impl State {
         let Unshare { ino, index, own, digest } = *unshare;
         let at_index = |index| self.ns.chunk_at(ino, index).ok().flatten();
         let (shared, spare) = (at_index(index), at_index(index.spare()));
-        let closed = |chunk: &ChunkId| {
+        let is_finalized = |chunk: &ChunkId| {
             self.chunks
                 .get(*chunk)
                 .is_some_and(|meta| self.is_immutable(*chunk, &meta) && !meta.open && meta.digest == digest)
@@ -511,25 +511,25 @@ impl State {
                 && meta.leaving.is_none()
         };
         let is_made = spare == Some(own) && self.chunks.get(own).is_some_and(fresh);
-        let Some(shared) = shared.filter(closed).filter(|_| is_made && self.ns.intent(ino).is_none()) else {
-            return Outcome::of(Answer::Failed(Status::Recovering));
+        let Some(shared) = shared.filter(is_finalized).filter(|_| is_made && self.ns.intent(ino).is_none()) else {
+            return Outcome::of(CommandResult::Failed(Status::Recovering));
         };
         let mut change = |command: &NsCommand| {
             let done = self.ns.apply(command);
-            assert!(done.is_ok(), "{command:?} of a place that was looked at: {done:?}");
+            assert!(done.is_ok(), "{command:?} failed on a validated slot: {done:?}");
         };
         let clear = |index, chunk| NsCommand::ClearChunk(ClearChunk { ino, index, chunk });
         change(&clear(index.spare(), own));
         change(&clear(index, shared));
         if is_of_nothing(digest) {
             // The private chunk has only holes. It may never be written, and then no finalization would drop it.
-            return Outcome { answer: Answer::Done, dropped: self.bury(at, vec![own, shared]) };
+            return Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, vec![own, shared]) };
         }
         change(&NsCommand::SetChunk(SetChunk { ino, index, chunk: own }));
         self.chunks.update(own, |meta| {
             (meta.index, meta.open, meta.digest) = (index, false, digest);
             (meta.synced, meta.written) = (true, true);
         });
-        Outcome { answer: Answer::Done, dropped: self.bury(at, vec![shared]) }
+        Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, vec![shared]) }
     }
 }

@@ -26,7 +26,7 @@ use dfs_proto::ids::LogIndex;
 use super::State;
 use book::Book;
 
-pub(crate) use replicas::{Held, end_of};
+pub(crate) use replicas::{Inventory, comparison_end};
 
 /// The progress of a check. Each stage relies on the counts of the earlier ones.
 #[derive(Debug)]
@@ -105,8 +105,8 @@ impl Checker {
 
     /// Returns whether any findings are pending.
     #[must_use]
-    pub fn has_found(&self) -> bool {
-        self.book.has_found()
+    pub fn has_findings(&self) -> bool {
+        self.book.has_findings()
     }
 
     /// Returns the last record that the checked state includes.

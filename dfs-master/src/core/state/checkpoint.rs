@@ -15,14 +15,14 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, Layout, MEMBERS_MAX, Members, Pointer};
+use super::chunks::{ChunkMeta, Chunks, Layout, MEMBERS_MAX, Members, ChunkSlot};
 use super::command::Origin;
 use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
 use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::tombstones::Tombstone;
-use super::{Cluster, State, Trail};
+use super::{Cluster, State, RunningHash};
 use crate::core::policy::Thresholds;
 use crate::wal::checkpoint::{CheckpointError, CheckpointReader, Section};
 use crate::wal::entry::{ConfState, EntryId};
@@ -33,13 +33,13 @@ const CHUNKS: u16 = 3;
 const TOMBSTONES: u16 = 4;
 const SESSIONS: u16 = 5;
 const SERVERS: u16 = 6;
-const TRAIL: u16 = 7;
+const RUNNING_HASH: u16 = 7;
 /// The replication thresholds. Absent from older checkpoints, and empty while the thresholds are the defaults.
 const POLICY: u16 = 8;
 /// Servers in maintenance. Absent from older checkpoints. Section 9 is reserved.
 const MAINTENANCE: u16 = 10;
 /// Hot chunks. Absent from older checkpoints.
-const FOR_LOAD: u16 = 11;
+const HOT_CHUNKS: u16 = 11;
 /// The additional references of shared chunks. Absent from older checkpoints.
 const SHARED: u16 = 12;
 /// The first entry of each term. Absent from older checkpoints. It describes the log, so the state hash excludes it.
@@ -58,7 +58,7 @@ const SECURITY: u16 = 18;
 /// Quotas, the trash and snapshots. Declared only once a record of format 7 was applied.
 const PROTECTION: u16 = 19;
 /// The maximum number of claims in one entry.
-const CLAIMS_AT_ONCE: usize = 4096;
+const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
 const VERSION: u16 = 1;
 const ALL: [u16; 14] = [
@@ -68,41 +68,41 @@ const ALL: [u16; 14] = [
     TOMBSTONES,
     SESSIONS,
     SERVERS,
-    TRAIL,
+    RUNNING_HASH,
     POLICY,
     MAINTENANCE,
-    FOR_LOAD,
+    HOT_CHUNKS,
     SHARED,
     EVENTS,
     REMOVED,
     TERMS,
 ];
 /// The sections that older checkpoints may lack.
-const LATER: [u16; 7] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, EVENTS, REMOVED, TERMS];
+const OPTIONAL: [u16; 7] = [POLICY, MAINTENANCE, HOT_CHUNKS, SHARED, EVENTS, REMOVED, TERMS];
 
 /// A block is closed at this size. It is far enough below the block limit to leave space for the largest entry.
 const BLOCK_BYTES: usize = 128 << 10;
 
 /// The maximum number of chunks with accepted data loss in one head. A head must fit a block, and a chunk with 16
 /// servers takes 59 bytes. Older builds expect a single head, and would keep only the last of several.
-const GIVEN_UP_AT_ONCE: usize = 1 << 20;
+const LOSSES_PER_HEAD: usize = 1 << 20;
 
-/// The minimum log between two checkpoints: this many bytes per inode and chunk, and one record per [`EACH_RECORD`] of
+/// The minimum log between two checkpoints: this many bytes per inode and chunk, and one record per [`OBJECTS_PER_RECORD`] of
 /// them. This keeps checkpoint I/O proportional to the changes, and lets servers finish mirroring a checkpoint before
 /// the master prunes it. Below 3 million files, the default limits are higher.
-const LOG_BYTES_EACH: u64 = 10;
-const EACH_RECORD: u64 = 16;
+const LOG_BYTES_PER_OBJECT: u64 = 10;
+const OBJECTS_PER_RECORD: u64 = 16;
 
 /// The state and the group's members at one index. It is cheap to take, because the tables are copy-on-write.
 #[derive(Clone, Debug)]
-pub struct StateImage {
+pub struct StateCheckpoint {
     state: Box<State>,
     conf: ConfState,
     /// The first entry of each recent term up to that index, in order.
     terms: Vec<EntryId>,
 }
 
-/// The state's scalar values and small tables. If `given_up` does not fit in one head, further heads carry the rest of
+/// The state's scalar values and small tables. If `accepted_losses` does not fit in one head, further heads carry the rest of
 /// it.
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -110,13 +110,13 @@ struct Head {
     cluster: Option<Cluster>,
     last_session: SessionId,
     servers_epoch: u64,
-    cuts: Vec<(Ino, Origin)>,
-    given_up: Vec<(ChunkId, Vec<ServerNum>)>,
+    truncations: Vec<(Ino, Origin)>,
+    accepted_losses: Vec<(ChunkId, Vec<ServerNum>)>,
 }
 
 /// Why a checkpoint's blocks cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-pub enum ImageError {
+pub enum CheckpointDecodeError {
     #[error("section {id} has version {version}, which this build does not support")]
     Newer { id: u16, version: u16 },
     #[error("cannot decode a block of section {0}: {1}")]
@@ -138,10 +138,10 @@ pub enum ReadError {
     #[error(transparent)]
     File(#[from] CheckpointError),
     #[error(transparent)]
-    Image(#[from] ImageError),
+    Decode(#[from] CheckpointDecodeError),
 }
 
-impl StateImage {
+impl StateCheckpoint {
     /// Reads and verifies all blocks of a checkpoint file, and calls `progress` after each.
     ///
     /// # Errors
@@ -149,23 +149,23 @@ impl StateImage {
     pub fn read<D: Disk>(
         mut file: CheckpointReader<D>,
         mut progress: impl FnMut(),
-    ) -> Result<StateImage, ReadError> {
-        let mut image = ImageReader::new(&file.meta().sections)?;
+    ) -> Result<StateCheckpoint, ReadError> {
+        let mut decoder = CheckpointDecoder::new(&file.meta().sections)?;
         while let Some(block) = file.next_block()? {
-            image.block(block.section, &block.bytes)?;
+            decoder.block(block.section, &block.bytes)?;
             progress();
         }
-        Ok(image.finish()?)
+        Ok(decoder.finish()?)
     }
 
     /// Wraps a state and the members at its index.
     #[must_use]
-    pub fn new(state: State, conf: ConfState) -> StateImage {
-        StateImage { state: Box::new(state), conf, terms: Vec::new() }
+    pub fn new(state: State, conf: ConfState) -> StateCheckpoint {
+        StateCheckpoint { state: Box::new(state), conf, terms: Vec::new() }
     }
 
-    pub(crate) fn with_terms(self, terms: Vec<EntryId>) -> StateImage {
-        StateImage { terms, ..self }
+    pub(crate) fn with_terms(self, terms: Vec<EntryId>) -> StateCheckpoint {
+        StateCheckpoint { terms, ..self }
     }
 
     pub(crate) fn terms(&self) -> &[EntryId] {
@@ -178,7 +178,7 @@ impl StateImage {
         self.conf.clone()
     }
 
-    /// Returns the sections that [`StateImage::write`] produces.
+    /// Returns the sections that [`StateCheckpoint::write`] produces.
     #[must_use]
     pub fn sections(&self) -> Vec<Section> {
         let of_groups = OF_GROUPS.into_iter().filter(|_| self.state.group != Group::default());
@@ -269,9 +269,9 @@ impl State {
             servers.put(server)?;
         }
         servers.end()?;
-        let mut trail = Blocks::new(TRAIL, sink);
-        trail.put(&self.trail)?;
-        trail.end()?;
+        let mut running_hash = Blocks::new(RUNNING_HASH, sink);
+        running_hash.put(&self.running_hash)?;
+        running_hash.end()?;
         let mut policy = Blocks::new(POLICY, sink);
         if self.policy != Thresholds::default() {
             policy.put(&self.policy)?;
@@ -282,14 +282,14 @@ impl State {
             maintained.put(&entry)?;
         }
         maintained.end()?;
-        let mut for_load = Blocks::new(FOR_LOAD, sink);
-        for chunk in self.for_load.iter() {
-            for_load.put(chunk)?;
+        let mut hot_chunks = Blocks::new(HOT_CHUNKS, sink);
+        for chunk in self.hot_chunks.iter() {
+            hot_chunks.put(chunk)?;
         }
-        for_load.end()?;
+        hot_chunks.end()?;
         let mut shared = Blocks::new(SHARED, sink);
         for (id, meta) in self.chunks.shared() {
-            shared.put(&(id, Places { others: meta.others, made_for: meta.made_for }))?;
+            shared.put(&(id, SharedRefs { others: meta.others, made_for: meta.made_for }))?;
         }
         shared.end()?;
         let mut events = Blocks::new(EVENTS, sink);
@@ -317,7 +317,7 @@ impl State {
         for session in self.claims.sessions() {
             let inos: Vec<Ino> = self.claims.of(session).collect();
             // A tracked session without claims needs an entry too.
-            for part in inos.chunks(CLAIMS_AT_ONCE).chain(inos.is_empty().then_some(&[][..])) {
+            for part in inos.chunks(CLAIMS_PER_ENTRY).chain(inos.is_empty().then_some(&[][..])) {
                 claims.put(&(session, part))?;
             }
         }
@@ -325,8 +325,8 @@ impl State {
     }
 
     fn write_heads<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut given_up = self.given_up.iter().map(|(chunk, servers)| (*chunk, servers.clone())).peekable();
-        let mut cuts: Vec<(Ino, Origin)> = self.cuts.iter().map(|(ino, origin)| (*ino, *origin)).collect();
+        let mut accepted_losses = self.accepted_losses.iter().map(|(chunk, servers)| (*chunk, servers.clone())).peekable();
+        let mut truncations: Vec<(Ino, Origin)> = self.truncations.iter().map(|(ino, origin)| (*ino, *origin)).collect();
         loop {
             let mut head = Blocks::new(HEAD, sink);
             head.put(&Head {
@@ -334,11 +334,11 @@ impl State {
                 cluster: self.cluster,
                 last_session: self.sessions.last(),
                 servers_epoch: self.servers.epoch(),
-                cuts: std::mem::take(&mut cuts),
-                given_up: given_up.by_ref().take(GIVEN_UP_AT_ONCE).collect(),
+                truncations: std::mem::take(&mut truncations),
+                accepted_losses: accepted_losses.by_ref().take(LOSSES_PER_HEAD).collect(),
             })?;
             head.end()?;
-            if given_up.peek().is_none() {
+            if accepted_losses.peek().is_none() {
                 return Ok(());
             }
         }
@@ -349,7 +349,7 @@ impl State {
     #[must_use]
     pub fn log_between_checkpoints(&self, bytes: u64, records: u64) -> (u64, u64) {
         let entries = self.ns.counts().inodes + self.chunks.len();
-        (bytes.max(entries * LOG_BYTES_EACH), records.max(entries / EACH_RECORD))
+        (bytes.max(entries * LOG_BYTES_PER_OBJECT), records.max(entries / OBJECTS_PER_RECORD))
     }
 
     /// Returns a hash of the entire state.
@@ -436,14 +436,14 @@ impl From<ChunkEntry> for ChunkMeta {
 
 /// The stored references of a chunk that is or was shared.
 #[derive(Serialize, Deserialize)]
-struct Places {
-    others: Vec<Pointer>,
-    made_for: Option<Pointer>,
+struct SharedRefs {
+    others: Vec<ChunkSlot>,
+    made_for: Option<ChunkSlot>,
 }
 
 /// Decodes a checkpoint from its blocks, which must arrive in order.
 #[derive(Debug)]
-pub struct ImageReader {
+pub struct CheckpointDecoder {
     state: State,
     namespace: NamespaceReader,
     /// The blocks of the protection section, which are decoded once the namespace is complete.
@@ -452,32 +452,32 @@ pub struct ImageReader {
     has_head: bool,
 }
 
-impl ImageReader {
+impl CheckpointDecoder {
     /// Creates a reader for a checkpoint with these sections.
     ///
     /// # Errors
     /// If a section is from a newer build, or a required one is missing.
-    pub fn new(sections: &[Section]) -> Result<ImageReader, ImageError> {
+    pub fn new(sections: &[Section]) -> Result<CheckpointDecoder, CheckpointDecodeError> {
         for Section { id, version } in sections {
             if *version != VERSION
                 || !(ALL.contains(id) || OF_GROUPS.contains(id) || matches!(*id, SECURITY | PROTECTION))
             {
-                return Err(ImageError::Newer { id: *id, version: *version });
+                return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
             }
         }
-        let mut needed = ALL.into_iter().filter(|id| !LATER.contains(id));
+        let mut needed = ALL.into_iter().filter(|id| !OPTIONAL.contains(id));
         if let Some(missing) = needed.find(|id| !sections.iter().any(|section| section.id == *id)) {
-            return Err(ImageError::Missing(missing));
+            return Err(CheckpointDecodeError::Missing(missing));
         }
         let (state, namespace) = (State::empty(), NamespaceReader::new());
-        Ok(ImageReader { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
+        Ok(CheckpointDecoder { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
     }
 
     /// Decodes the next block.
     ///
     /// # Errors
-    /// If the block is not valid output of [`StateImage::write`].
-    pub fn block(&mut self, section: u16, bytes: &[u8]) -> Result<(), ImageError> {
+    /// If the block is not valid output of [`StateCheckpoint::write`].
+    pub fn block(&mut self, section: u16, bytes: &[u8]) -> Result<(), CheckpointDecodeError> {
         let state = &mut self.state;
         match section {
             HEAD => {
@@ -487,8 +487,8 @@ impl ImageReader {
                     state.cluster = head.cluster;
                     state.sessions.restore_last(head.last_session);
                     state.servers.restore_epoch(head.servers_epoch);
-                    Arc::make_mut(&mut state.cuts).extend(head.cuts);
-                    Arc::make_mut(&mut state.given_up).extend(head.given_up);
+                    Arc::make_mut(&mut state.truncations).extend(head.truncations);
+                    Arc::make_mut(&mut state.accepted_losses).extend(head.accepted_losses);
                 })
             }
             NAMESPACE => Ok(self.namespace.block(bytes)?),
@@ -500,19 +500,19 @@ impl ImageReader {
                 state.sessions.restore(id, session);
             }),
             SERVERS => each(section, bytes, |server: Server| state.servers.restore(server)),
-            TRAIL => each(section, bytes, |trail: Trail| state.trail = trail),
+            RUNNING_HASH => each(section, bytes, |running_hash: RunningHash| state.running_hash = running_hash),
             POLICY => each(section, bytes, |policy: Thresholds| state.policy = policy),
             MAINTENANCE => each(section, bytes, |(server, maintenance): (ServerNum, Maintenance)| {
                 state.servers.restore_maintenance(server, maintenance);
             }),
-            FOR_LOAD => each(section, bytes, |chunk: ChunkId| {
-                Arc::make_mut(&mut state.for_load).insert(chunk);
+            HOT_CHUNKS => each(section, bytes, |chunk: ChunkId| {
+                Arc::make_mut(&mut state.hot_chunks).insert(chunk);
             }),
-            SHARED => each(section, bytes, |(id, places): (ChunkId, Places)| {
+            SHARED => each(section, bytes, |(id, refs): (ChunkId, SharedRefs)| {
                 // A missing chunk leaves dangling references in its files, which `dfs fsck` reports.
                 if state.chunks.contains(id) {
                     state.chunks.update(id, |meta| {
-                        (meta.others, meta.made_for) = (places.others, places.made_for);
+                        (meta.others, meta.made_for) = (refs.others, refs.made_for);
                     });
                 }
             }),
@@ -530,7 +530,7 @@ impl ImageReader {
                 Ok(())
             }
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
-            id => Err(ImageError::Newer { id, version: VERSION }),
+            id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }
     }
 
@@ -539,9 +539,9 @@ impl ImageReader {
     ///
     /// # Errors
     /// When blocks are missing.
-    pub fn finish(self) -> Result<StateImage, ImageError> {
+    pub fn finish(self) -> Result<StateCheckpoint, CheckpointDecodeError> {
         if !self.has_head {
-            return Err(ImageError::Missing(HEAD));
+            return Err(CheckpointDecodeError::Missing(HEAD));
         }
         let mut state = self.state;
         let subtrees = std::mem::take(&mut state.ns.subtrees);
@@ -552,14 +552,14 @@ impl ImageReader {
             each(PROTECTION, &block, |entry: ProtectionEntry| {
                 is_valid &= state.ns.restore_protection(entry).is_some()
             })?;
-            is_valid.then_some(()).ok_or(ImageError::Invalid(PROTECTION))?;
+            is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(PROTECTION))?;
         }
         state.ns.recount();
-        Ok(StateImage::new(state, ConfState::default()).with_terms(self.terms))
+        Ok(StateCheckpoint::new(state, ConfState::default()).with_terms(self.terms))
     }
 }
 
-fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), ImageError> {
+fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), CheckpointDecodeError> {
     let mut invalid = None;
     each(CHUNKS, bytes, |(id, entry): (ChunkId, ChunkEntry)| {
         if chunks.contains(id) || entry.members.len() > MEMBERS_MAX {
@@ -568,15 +568,15 @@ fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), ImageError> {
             chunks.insert(id, &ChunkMeta::from(entry));
         }
     })?;
-    invalid.map_or(Ok(()), |id| Err(ImageError::Chunk(id)))
+    invalid.map_or(Ok(()), |id| Err(CheckpointDecodeError::Chunk(id)))
 }
 
 /// Reads the entries of a block.
-fn each<T: DeserializeOwned>(section: u16, bytes: &[u8], mut take: impl FnMut(T)) -> Result<(), ImageError> {
+fn each<T: DeserializeOwned>(section: u16, bytes: &[u8], mut take: impl FnMut(T)) -> Result<(), CheckpointDecodeError> {
     let mut rest = bytes;
     while !rest.is_empty() {
         let (entry, after) =
-            postcard::take_from_bytes(rest).map_err(|error| ImageError::Block(section, error))?;
+            postcard::take_from_bytes(rest).map_err(|error| CheckpointDecodeError::Block(section, error))?;
         take(entry);
         rest = after;
     }

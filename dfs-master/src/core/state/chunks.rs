@@ -25,7 +25,7 @@ pub use crate::core::placement::MEMBERS_MAX;
 
 /// A chunk slot: a file and a chunk index in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Pointer {
+pub struct ChunkSlot {
     pub ino: Ino,
     pub index: ChunkIndex,
 }
@@ -67,9 +67,9 @@ pub struct ChunkMeta {
     pub ino: Ino,
     pub index: ChunkIndex,
     /// The other slots that reference it because it was cloned.
-    pub others: Vec<Pointer>,
+    pub others: Vec<ChunkSlot>,
     /// The slot that it was allocated for, if that is no longer its first slot. The replicas' headers still name it.
-    pub made_for: Option<Pointer>,
+    pub made_for: Option<ChunkSlot>,
 }
 
 impl ChunkMeta {
@@ -97,8 +97,8 @@ impl ChunkMeta {
     }
 
     /// Returns the slots that reference the chunk.
-    pub fn pointers(&self) -> impl Iterator<Item = Pointer> + '_ {
-        [Pointer { ino: self.ino, index: self.index }].into_iter().chain(self.others.iter().copied())
+    pub fn slots(&self) -> impl Iterator<Item = ChunkSlot> + '_ {
+        [ChunkSlot { ino: self.ino, index: self.index }].into_iter().chain(self.others.iter().copied())
     }
 
     /// Returns the chunk's reference count.
@@ -109,8 +109,8 @@ impl ChunkMeta {
 
     /// Returns the slot that the replicas' headers name.
     #[must_use]
-    pub fn headed(&self) -> Pointer {
-        self.made_for.unwrap_or(Pointer { ino: self.ino, index: self.index })
+    pub fn header_slot(&self) -> ChunkSlot {
+        self.made_for.unwrap_or(ChunkSlot { ino: self.ino, index: self.index })
     }
 
     /// Returns whether the chunk must not be written in place (I19), because other slots reference it or its replicas
@@ -146,7 +146,7 @@ impl ChunkMeta {
 
     /// Returns whether a finalization under this version and write epoch still applies to the chunk.
     #[must_use]
-    pub fn closes_at(&self, version: ChunkVersion, open_num: OpenNum) -> bool {
+    pub fn can_finalize_at(&self, version: ChunkVersion, open_num: OpenNum) -> bool {
         let current = self.is_active() && self.version == version && self.open_num == open_num;
         current && self.open && self.learners.is_empty()
     }
@@ -174,8 +174,8 @@ impl ChunkMeta {
         bytes[48..].copy_from_slice(&self.digest.to_le_bytes());
         let others = self.learners.iter().copied().chain(self.leaving.map(|server| ServerNum(!server.0)));
         let servers = self.layout.replicas().iter().chain([ServerNum(0)]).chain(others);
-        let places = self.others.iter().chain(&self.made_for).flat_map(|place| [place.ino.0, place.index.0]);
-        let words = servers.map(|server| u64::from(server.0)).chain(places);
+        let slots = self.others.iter().chain(&self.made_for).flat_map(|slot| [slot.ino.0, slot.index.0]);
+        let words = servers.map(|server| u64::from(server.0)).chain(slots);
         words.fold(xxh3_64(&bytes), |hash, word| {
             (hash.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         })
@@ -293,7 +293,7 @@ impl Chunks {
     /// # Panics
     /// When there is no such chunk, or the change breaks I2 or I3.
     pub fn update(&mut self, id: ChunkId, change: impl FnOnce(&mut ChunkMeta)) {
-        let old = self.get(id).expect("only a chunk that is there is changed");
+        let old = self.get(id).expect("the chunk to update exists");
         let mut new = old.clone();
         change(&mut new);
         assert!(
@@ -301,10 +301,10 @@ impl Chunks {
             "I2: {id} goes back: {old:?} to {new:?}"
         );
         assert!(new.fence() >= old.fence(), "I2: the fence of {id} goes back: {old:?} to {new:?}");
-        assert!(new.open_num >= old.open_num, "I2: the opening of {id} goes back: {old:?} to {new:?}");
+        assert!(new.open_num >= old.open_num, "I2: the write epoch of {id} goes back: {old:?} to {new:?}");
         assert!(
             old.open || !new.open || new.open_num > old.open_num,
-            "I10: {id} is written again under the opening that was closed"
+            "I10: {id} is written again under a finalized write epoch"
         );
         let same = new.layout == old.layout;
         assert!(same || new.config.0 == old.config.0 + 1, "I3: {id} has other members under the same config");
@@ -329,13 +329,13 @@ impl Chunks {
 
     /// Stores a chunk without checking invariants, to inject an inconsistency.
     #[cfg(test)]
-    pub(crate) fn plant(&mut self, id: ChunkId, meta: &ChunkMeta) {
+    pub(crate) fn inject(&mut self, id: ChunkId, meta: &ChunkMeta) {
         self.put(id, meta);
     }
 
     /// Overwrites a replica counter, to inject an inconsistency.
     #[cfg(test)]
-    pub(crate) fn plant_count(&mut self, server: ServerNum, count: u64) {
+    pub(crate) fn inject_count(&mut self, server: ServerNum, count: u64) {
         Arc::make_mut(&mut self.replicas).insert(server, count);
     }
 
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_comes_back() {
+    fn chunk_metadata_round_trips() {
         let mut chunks = Chunks::default();
         let mut meta = ChunkMeta::new(Ino(1 << 40), ChunkIndex(7), servers(&[1, 2, 3]));
         chunks.insert(ChunkId(9), &meta);
@@ -380,8 +380,8 @@ mod tests {
         meta.leaving = Some(ServerNum(8));
         meta.state = ChunkState::Recovering(ChunkVersion(4));
         meta.synced = true;
-        meta.others = vec![Pointer { ino: Ino(3), index: ChunkIndex(1) }];
-        meta.made_for = Some(Pointer { ino: Ino(2), index: ChunkIndex(0) });
+        meta.others = vec![ChunkSlot { ino: Ino(3), index: ChunkIndex(1) }];
+        meta.made_for = Some(ChunkSlot { ino: Ino(2), index: ChunkIndex(0) });
         let wide = meta.clone();
         chunks.update(ChunkId(9), |m| *m = wide);
         assert_eq!(chunks.get(ChunkId(9)), Some(meta));
@@ -412,7 +412,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "I1")]
-    fn an_id_is_given_once() {
+    fn duplicate_id_panics() {
         let mut chunks = Chunks::default();
         let meta = ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1]));
         chunks.insert(ChunkId(1), &meta);
@@ -421,7 +421,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "I2")]
-    fn a_version_never_falls() {
+    fn decreasing_version_panics() {
         let mut chunks = Chunks::default();
         let mut meta = ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1]));
         meta.version = ChunkVersion(3);
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "I3")]
-    fn members_change_with_the_config() {
+    fn member_change_without_new_config_panics() {
         let mut chunks = Chunks::default();
         chunks.insert(ChunkId(1), &ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1, 2])));
         chunks.update(ChunkId(1), |m| m.layout = Layout::replicated(servers(&[1])));

@@ -94,8 +94,8 @@ pub enum Command {
         session: SessionId,
     },
     RegisterServer(ServerInfo),
-    /// See [`super::servers::Server::settled`].
-    SettleServer {
+    /// See [`super::servers::Server::reconciled`].
+    ServerReconciled {
         server: ServerNum,
         boot: BootId,
     },
@@ -136,8 +136,8 @@ pub enum Command {
         generation: Generation,
     },
     /// Finalizes chunks. All members have the same durable data, and reject writes of that write epoch.
-    CloseChunks {
-        chunks: Vec<CloseDone>,
+    FinalizeChunks {
+        chunks: Vec<FinalizedChunk>,
     },
     /// Makes a finalized chunk writable again, under this write epoch.
     Reopen {
@@ -145,16 +145,16 @@ pub enum Command {
         open_num: OpenNum,
     },
     /// An operator accepts the loss of the data on a chunk's members.
-    GiveUp(GiveUp),
+    AcceptDataLoss(AcceptDataLoss),
     /// The leader's state hash, for comparison.
     StateHash(Mark),
     /// Starts replica removals. Reads and writes continue meanwhile.
-    Leave {
-        leaving: Vec<Departure>,
+    BeginRemovals {
+        leaving: Vec<MemberRemoval>,
     },
     /// Completes replica removals. These members no longer serve the chunk.
-    Left {
-        left: Vec<Departure>,
+    FinishRemovals {
+        left: Vec<MemberRemoval>,
     },
     /// See [`super::servers::Server::draining`].
     DrainServer {
@@ -163,7 +163,7 @@ pub enum Command {
     },
     /// Replaces chunks that had only holes at finalization with holes in their files.
     DropHoles {
-        chunks: Vec<CloseDone>,
+        chunks: Vec<FinalizedChunk>,
     },
     /// Sets the thresholds of load-driven replication.
     SetPolicy(Thresholds),
@@ -174,14 +174,14 @@ pub enum Command {
     },
     /// Sets the goal of files and directories.
     SetGoal(ops::SetGoal),
-    /// [`Command::AddLearners`] for hot chunks: see [`State::for_load`](super::State::for_load). Only in logs
+    /// [`Command::AddLearners`] for hot chunks: see [`State::hot_chunks`](super::State::for_load). Only in logs
     /// before version 3.
     Raise {
         learners: Vec<LearnerChange>,
     },
     Unshare(Unshare),
     /// Skips the inode numbers below this one. Lost records may have allocated some, and clients still remember them.
-    PassInodes {
+    SkipInodes {
         below: Ino,
     },
     /// Sets the block counts of chunks that have or had holes.
@@ -189,7 +189,7 @@ pub enum Command {
         chunks: Vec<BlockCount>,
     },
     /// Removes a member of a chunk that is recovering under this version, because it may lack synced data.
-    Dismiss(Departure),
+    Dismiss(MemberRemoval),
     /// Like [`Command::Raise`], but a chunk can have several learners.
     RaiseParallel {
         learners: Vec<LearnerChange>,
@@ -208,7 +208,7 @@ pub enum Command {
         chunks: Vec<(ChunkId, Vec<ServerNum>)>,
     },
     /// Skips the session ids up to this one. Lost records may have allocated some, and chunk servers remember them.
-    PassSessions {
+    SkipSessions {
         last: SessionId,
     },
     /// A change that only groups of masters log.
@@ -311,7 +311,7 @@ pub struct Activation {
 
 /// A completed finalization of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CloseDone {
+pub struct FinalizedChunk {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     pub open_num: OpenNum,
@@ -338,7 +338,7 @@ pub struct LearnerChange {
 
 /// The removal of a member from a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Departure {
+pub struct MemberRemoval {
     pub chunk: ChunkId,
     pub version: ChunkVersion,
     /// The current configuration. The next one excludes the member.
@@ -346,21 +346,21 @@ pub struct Departure {
     pub server: ServerNum,
 }
 
-/// The payload of [`Command::GiveUp`]. The chunk gets new members, and a recovery that involves only them.
+/// The payload of [`Command::AcceptDataLoss`]. The chunk gets new members, and a recovery that involves only them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct GiveUp {
+pub struct AcceptDataLoss {
     pub chunk: ChunkId,
     /// The fence version and the configuration that the operator saw.
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub members: Vec<ServerNum>,
     /// The new members have an older replica to continue from. Otherwise the chunk restarts as zeros.
-    pub filled: bool,
+    pub has_replica: bool,
 }
 
 /// The result of a command. The client's reply is built from it, also on a retry.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum CommandResult {
     /// The command was rejected and changed nothing.
     Failed(Status),
     Done,

@@ -12,7 +12,7 @@ use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::command::Answer;
+use super::command::CommandResult;
 
 /// A full group, and two learners that wait to replace voters.
 pub const MASTERS_MAX: usize = VOTERS_MAX + 2;
@@ -166,24 +166,24 @@ impl Group {
         Group { former, detached: true, evicted: self.evicted.clone(), ..Group::default() }
     }
 
-    fn add(&mut self, master: &Master) -> Answer {
+    fn add(&mut self, master: &Master) -> CommandResult {
         if self.joined_with(master.token).is_some() {
-            return Answer::Done;
+            return CommandResult::Done;
         }
         if !self.is_formed()
             || self.masters.len() >= MASTERS_MAX
             || self.at_address(&master.address).is_some()
         {
-            return Answer::Failed(Status::Exists);
+            return CommandResult::Failed(Status::Exists);
         }
         self.last = NodeId(self.last.0 + 1);
         self.masters.insert(self.last, master.clone());
-        Answer::Done
+        CommandResult::Done
     }
 }
 
 impl State {
-    pub(super) fn apply_group(&mut self, command: &GroupCommand) -> Answer {
+    pub(super) fn apply_group(&mut self, command: &GroupCommand) -> CommandResult {
         let group = &mut self.group;
         match command {
             GroupCommand::Form { .. } if group.is_formed() => {}
@@ -224,13 +224,13 @@ impl State {
                 self.claims.track(*session, inos);
             }
             GroupCommand::Evict { .. } | GroupCommand::TrackClaims { .. } => {
-                return Answer::Failed(Status::NoSession);
+                return CommandResult::Failed(Status::NoSession);
             }
             GroupCommand::Claim { session, ino } => self.claims.add(*session, *ino),
             GroupCommand::ReleaseClaims { claims } => {
                 claims.iter().for_each(|(session, ino)| self.claims.release(*session, *ino));
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 }

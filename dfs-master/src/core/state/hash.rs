@@ -25,19 +25,19 @@ pub struct Mark {
 
 /// The running hash, its latest mark, and the first mismatch with the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Trail {
+pub struct RunningHash {
     hash: u64,
     mark: Option<Mark>,
-    differs: Option<LogIndex>,
+    mismatch: Option<LogIndex>,
 }
 
-impl Trail {
+impl RunningHash {
     /// Adds the record at `index` to the hash. `before` is the previous record, and `chunks` is the chunk map's new
     /// hash.
-    pub(super) fn note(&mut self, before: LogIndex, index: LogIndex, outcome: &Outcome, chunks: u64) {
+    pub(super) fn add_record(&mut self, before: LogIndex, index: LogIndex, outcome: &Outcome, chunks: u64) {
         // Serialising into memory fails only for types without a length, and a result contains none.
         let bytes =
-            postcard::to_extend(&outcome.answer, Vec::with_capacity(128)).expect("an answer serialises");
+            postcard::to_extend(&outcome.result, Vec::with_capacity(128)).expect("a result serialises");
         let dropped = postcard::to_extend(&outcome.dropped, bytes).expect("a list of ids serialises");
         self.hash = xxh3_64_with_seed(&dropped, self.hash.rotate_left(1) ^ index.0 ^ chunks);
         if before.0 / EVERY != index.0 / EVERY {
@@ -47,30 +47,30 @@ impl Trail {
 
     /// Returns the mark to log after the record at `index`, if one is due.
     #[must_use]
-    pub fn made_at(&self, index: LogIndex) -> Option<Mark> {
+    pub fn mark_at(&self, index: LogIndex) -> Option<Mark> {
         self.mark.filter(|mark| mark.index == index)
     }
 
     /// Compares this node's mark with the one that a leader logged.
     pub(super) fn compare(&mut self, logged: Mark) {
-        if self.made_at(logged.index).is_some_and(|mark| mark.hash != logged.hash) {
-            self.differs.get_or_insert(logged.index);
+        if self.mark_at(logged.index).is_some_and(|mark| mark.hash != logged.hash) {
+            self.mismatch.get_or_insert(logged.index);
         }
     }
 
     /// Returns the first index at which this state was found to differ from the leader's.
     #[must_use]
-    pub fn differs(&self) -> Option<LogIndex> {
-        self.differs
+    pub fn mismatch(&self) -> Option<LogIndex> {
+        self.mismatch
     }
 
     #[cfg(test)]
-    pub(crate) fn plant(&mut self, differs: LogIndex) {
-        self.differs = Some(differs);
+    pub(crate) fn inject(&mut self, mismatch: LogIndex) {
+        self.mismatch = Some(mismatch);
     }
 
     /// Clears the mismatch, because an operator has accepted the current state.
     pub(super) fn accept(&mut self) {
-        self.differs = None;
+        self.mismatch = None;
     }
 }

@@ -16,10 +16,10 @@ use dfs_proto::status::Status;
 
 use super::State;
 use super::chunks::{ChunkMeta, ChunkState, Layout, MEMBERS_MAX, Members};
-use super::command::{Activation, Answer, CloseDone, Departure, GiveUp, LearnerChange};
+use super::command::{Activation, CommandResult, FinalizedChunk, MemberRemoval, AcceptDataLoss, LearnerChange};
 
 impl State {
-    pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) -> Answer {
+    pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) -> CommandResult {
         for (chunk, version) in chunks {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
             if *version > meta.fence() || planted!(SameVersion) {
@@ -33,10 +33,10 @@ impl State {
                 });
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 
-    pub(super) fn activate(&mut self, chunks: &[Activation]) -> Answer {
+    pub(super) fn activate(&mut self, chunks: &[Activation]) -> CommandResult {
         for new in chunks {
             let Some(meta) = self.chunks.get(new.chunk) else { continue };
             if meta.state != ChunkState::Recovering(new.version) {
@@ -56,15 +56,15 @@ impl State {
                     meta.lossy = new.version;
                 }
             });
-            self.note_what_is_left(chunk);
+            self.unmark_hot_unless_above_goal(chunk);
         }
-        Answer::Done
+        CommandResult::Done
     }
 
-    pub(super) fn close(&mut self, chunks: &[CloseDone]) -> Answer {
+    pub(super) fn finalize(&mut self, chunks: &[FinalizedChunk]) -> CommandResult {
         for done in chunks {
             let Some(meta) = self.chunks.get(done.chunk) else { continue };
-            if meta.closes_at(done.version, done.open_num) {
+            if meta.can_finalize_at(done.version, done.open_num) {
                 self.chunks.update(done.chunk, |meta| {
                     (meta.open, meta.digest) = (false, done.digest);
                     // The data is durable on every member, unless the chunk has only holes.
@@ -74,103 +74,103 @@ impl State {
                 });
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 
-    pub(super) fn reopen(&mut self, chunk: ChunkId, open_num: OpenNum) -> Answer {
-        let Some(meta) = self.chunks.get(chunk) else { return Answer::Failed(Status::NoChunk) };
+    pub(super) fn reopen(&mut self, chunk: ChunkId, open_num: OpenNum) -> CommandResult {
+        let Some(meta) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
         if self.is_immutable(chunk, &meta) {
             // The chunk became immutable after the leader's check.
-            return Answer::Failed(Status::Recovering);
+            return CommandResult::Failed(Status::Recovering);
         }
         if open_num > meta.open_num {
             self.chunks.update(chunk, |meta| {
                 (meta.open, meta.digest, meta.open_num) = (true, 0, open_num);
             });
             // Writes may now fill its holes, so the block count is obsolete.
-            self.ns.set_filled(meta.ino, meta.index, None);
+            self.ns.set_block_count(meta.ino, meta.index, None);
         }
-        Answer::Done
+        CommandResult::Done
     }
 
     /// Replaces a chunk's members on an operator's order. This is the only membership change without a preceding fence
     /// or a base replica. The former members serve nothing under the next version.
-    pub(super) fn give_up(&mut self, give_up: &GiveUp) -> Answer {
-        let chunk = give_up.chunk;
-        let Some(old) = self.chunks.get(chunk) else { return Answer::Failed(Status::NoChunk) };
-        if (old.fence(), old.config) != (give_up.version, give_up.config) {
-            return Answer::Failed(Status::WrongChunkVersion);
+    pub(super) fn accept_data_loss(&mut self, order: &AcceptDataLoss) -> CommandResult {
+        let chunk = order.chunk;
+        let Some(old) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
+        if (old.fence(), old.config) != (order.version, order.config) {
+            return CommandResult::Failed(Status::WrongChunkVersion);
         }
-        assert!(!give_up.members.is_empty(), "{chunk} is given to nobody");
+        assert!(!order.members.is_empty(), "{chunk} is left without a member");
         let generation = self.cluster.map(|cluster| cluster.generation).unwrap_or_default();
-        let version = give_up.version.raised(generation);
+        let version = order.version.raised(generation);
         self.chunks.update(chunk, |meta| {
             meta.state = ChunkState::Recovering(version);
             meta.config = ConfigNum(meta.config.0 + 1);
-            meta.layout = Layout::replicated(Members::of(&give_up.members));
+            meta.layout = Layout::replicated(Members::of(&order.members));
             meta.learners.clear();
             meta.leaving = None;
             meta.reopen();
             // A client that still has to sync a write of an older version learns that the write is lost.
             meta.lossy = version;
-            if !give_up.filled {
+            if !order.has_replica {
                 (meta.synced, meta.written) = (false, false);
             }
         });
         let before = old.layout.holders().chain(old.learners);
-        let kept = Arc::make_mut(&mut self.given_up).entry(chunk).or_default();
-        kept.extend(before.filter(|server| !give_up.members.contains(server)));
+        let kept = Arc::make_mut(&mut self.accepted_losses).entry(chunk).or_default();
+        kept.extend(before.filter(|server| !order.members.contains(server)));
         kept.sort_unstable();
         kept.dedup();
-        Answer::Done
+        CommandResult::Done
     }
 
     /// Adds learners to chunks that have fewer than `most` and no other change in progress.
-    pub(super) fn add_learners(&mut self, learners: &[LearnerChange], most: usize) -> Answer {
+    pub(super) fn add_learners(&mut self, learners: &[LearnerChange], most: usize) -> CommandResult {
         for LearnerChange { chunk, server } in learners {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
-            let room = meta.layout.replicas().len() + meta.learners.len() < MEMBERS_MAX;
+            let has_capacity = meta.layout.replicas().len() + meta.learners.len() < MEMBERS_MAX;
             let quiet = meta.is_active() && meta.learners.len() < most && meta.leaving.is_none();
-            if quiet && !meta.layout.replicas().contains(*server) && !meta.learners.contains(server) && room {
+            if quiet && !meta.layout.replicas().contains(*server) && !meta.learners.contains(server) && has_capacity {
                 self.chunks.update(*chunk, |meta| meta.learners.push(*server));
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 
-    pub(super) fn drop_learners(&mut self, learners: &[LearnerChange]) -> Answer {
+    pub(super) fn drop_learners(&mut self, learners: &[LearnerChange]) -> CommandResult {
         for LearnerChange { chunk, server } in learners {
             if self.chunks.get(*chunk).is_some_and(|meta| meta.learners.contains(server)) {
                 self.chunks.update(*chunk, |meta| meta.learners.retain(|learner| learner != server));
-                self.note_what_is_left(*chunk);
+                self.unmark_hot_unless_above_goal(*chunk);
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 
     /// Adds learners to hot chunks, and marks those chunks as hot.
-    pub(super) fn raise(&mut self, learners: &[LearnerChange], most: usize) -> Answer {
-        let answer = self.add_learners(learners, most);
+    pub(super) fn raise(&mut self, learners: &[LearnerChange], most: usize) -> CommandResult {
+        let result = self.add_learners(learners, most);
         for LearnerChange { chunk, server } in learners {
             if self.chunks.get(*chunk).is_some_and(|meta| meta.learners.contains(server)) {
-                Arc::make_mut(&mut self.for_load).insert(*chunk);
+                Arc::make_mut(&mut self.hot_chunks).insert(*chunk);
             }
         }
-        answer
+        result
     }
 
     /// Unmarks a hot chunk that has lost a member or learner, unless it is still above its goal.
-    pub(super) fn note_what_is_left(&mut self, chunk: ChunkId) {
+    pub(super) fn unmark_hot_unless_above_goal(&mut self, chunk: ChunkId) {
         let above =
             |meta: ChunkMeta| meta.layout.replicas().len() + meta.learners.len() > self.goal_of(&meta);
         if !self.chunks.get(chunk).is_some_and(above) {
-            self.serves_no_load(chunk);
+            self.unmark_hot(chunk);
         }
     }
 
-    pub(super) fn serves_no_load(&mut self, chunk: ChunkId) {
-        if self.for_load.contains(&chunk) {
-            Arc::make_mut(&mut self.for_load).remove(&chunk);
+    pub(super) fn unmark_hot(&mut self, chunk: ChunkId) {
+        if self.hot_chunks.contains(&chunk) {
+            Arc::make_mut(&mut self.hot_chunks).remove(&chunk);
         }
     }
 
@@ -180,11 +180,11 @@ impl State {
         version: ChunkVersion,
         config: ConfigNum,
         server: ServerNum,
-    ) -> Answer {
-        let Some(meta) = self.chunks.get(chunk) else { return Answer::Failed(Status::NoChunk) };
+    ) -> CommandResult {
+        let Some(meta) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
         let expected = meta.is_active() && meta.version == version && meta.config == config;
         if !expected || !meta.learners.contains(&server) {
-            return Answer::Failed(Status::NoChunk);
+            return CommandResult::Failed(Status::NoChunk);
         }
         self.chunks.update(chunk, |meta| {
             let before = meta.layout.replicas().len();
@@ -194,62 +194,62 @@ impl State {
             meta.reopen();
             assert!(meta.layout.replicas().len() > before, "I15: {chunk} loses members by a planned change");
         });
-        Answer::Done
+        CommandResult::Done
     }
 
     /// Marks members for removal. The choice is logged, so the next leader continues with the same members.
-    pub(super) fn leave(&mut self, leaving: &[Departure]) -> Answer {
-        for departure in leaving {
-            let Some(meta) = self.chunks.get(departure.chunk) else { continue };
+    pub(super) fn begin_removals(&mut self, leaving: &[MemberRemoval]) -> CommandResult {
+        for removal in leaving {
+            let Some(meta) = self.chunks.get(removal.chunk) else { continue };
             let quiet = meta.learners.is_empty() && meta.leaving.is_none();
-            if quiet && self.may_leave(&meta, departure) {
-                self.chunks.update(departure.chunk, |meta| meta.leaving = Some(departure.server));
+            if quiet && self.can_remove(&meta, removal) {
+                self.chunks.update(removal.chunk, |meta| meta.leaving = Some(removal.server));
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 
-    pub(super) fn left(&mut self, left: &[Departure]) -> Answer {
-        for departure in left {
-            let Some(meta) = self.chunks.get(departure.chunk) else { continue };
-            if meta.leaving != Some(departure.server) || !self.may_leave(&meta, departure) {
+    pub(super) fn finish_removals(&mut self, left: &[MemberRemoval]) -> CommandResult {
+        for removal in left {
+            let Some(meta) = self.chunks.get(removal.chunk) else { continue };
+            if meta.leaving != Some(removal.server) || !self.can_remove(&meta, removal) {
                 continue;
             }
-            self.take_member(departure);
+            self.remove_member(removal);
         }
-        Answer::Done
+        CommandResult::Done
     }
 
-    pub(super) fn dismiss(&mut self, departure: &Departure) -> Answer {
-        let Departure { chunk, version, config, server } = *departure;
+    pub(super) fn dismiss(&mut self, removal: &MemberRemoval) -> CommandResult {
+        let MemberRemoval { chunk, version, config, server } = *removal;
         let as_seen =
             |meta: &ChunkMeta| (meta.state, meta.config) == (ChunkState::Recovering(version), config);
         let Some(meta) = self.chunks.get(chunk).filter(as_seen) else {
-            return Answer::Failed(Status::WrongChunkVersion);
+            return CommandResult::Failed(Status::WrongChunkVersion);
         };
         assert!(
             meta.layout.replicas().iter().any(|member| member != server),
             "I14: {chunk} is left without a member"
         );
-        self.take_member(departure);
-        Answer::Done
+        self.remove_member(removal);
+        CommandResult::Done
     }
 
-    fn take_member(&mut self, departure: &Departure) {
-        self.chunks.update(departure.chunk, |meta| {
+    fn remove_member(&mut self, removal: &MemberRemoval) {
+        self.chunks.update(removal.chunk, |meta| {
             let stay: Vec<ServerNum> =
-                meta.layout.replicas().iter().filter(|server| *server != departure.server).collect();
+                meta.layout.replicas().iter().filter(|server| *server != removal.server).collect();
             meta.layout = Layout::replicated(Members::of(&stay));
             meta.config = ConfigNum(meta.config.0 + 1);
             meta.leaving = None;
         });
-        self.note_what_is_left(departure.chunk);
+        self.unmark_hot_unless_above_goal(removal.chunk);
     }
 
     /// Returns whether the member can be removed without falling below the goal (I15). The primary cannot: it alone
     /// numbers the writes, and only a recovery replaces it.
-    fn may_leave(&self, meta: &ChunkMeta, departure: &Departure) -> bool {
-        let Departure { version, config, server, .. } = *departure;
+    fn can_remove(&self, meta: &ChunkMeta, removal: &MemberRemoval) -> bool {
+        let MemberRemoval { version, config, server, .. } = *removal;
         meta.is_active()
             && (meta.version, meta.config) == (version, config)
             && meta.layout.replicas().contains(server)

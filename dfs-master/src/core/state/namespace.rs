@@ -68,14 +68,14 @@ pub(crate) use trash::Removal;
 pub(crate) use usage::Totals;
 pub(crate) use xattr::{Space, Xattrs, fits};
 
-use self::block_counts::Filled;
+use self::block_counts::BlockCounts;
 use super::ops::Intent;
 use super::table::CowTable;
 use creators::Creators;
 use goals::Goals;
 use history::History;
 use inodes::InodeTable;
-use xattr::Alike;
+use xattr::XattrCache;
 
 /// Inode numbers end here. The higher bits identify a snapshot.
 pub(crate) const INO_END: u64 = 1 << Ino::LIVE_BITS;
@@ -91,11 +91,11 @@ pub struct Namespace {
     pub(crate) directories: CowTable<Directory>,
     /// The chunks, by index, of each file that has a chunk at an index other than 0.
     pub(crate) chunk_lists: CowTable<CowTable<ChunkId>>,
-    pub(crate) filled: Filled,
+    pub(crate) block_counts: BlockCounts,
     pub(crate) symlinks: CowTable<Arc<[u8]>>,
     pub(crate) xattrs: CowTable<Xattrs>,
     /// A deduplication cache for `xattrs`. It holds no state of its own.
-    pub(crate) alike: Alike,
+    pub(crate) xattr_cache: XattrCache,
     /// The explicit goals of files and directories.
     pub(crate) goals: Goals,
     /// Stored in the checkpoint's security section.
@@ -162,10 +162,10 @@ impl Namespace {
             inodes: InodeTable::default(),
             directories: CowTable::new(),
             chunk_lists: CowTable::new(),
-            filled: Filled::default(),
+            block_counts: BlockCounts::default(),
             symlinks: CowTable::new(),
             xattrs: CowTable::new(),
-            alike: Alike::default(),
+            xattr_cache: XattrCache::default(),
             goals: Goals::default(),
             subtrees: Subtrees::default(),
             orphans: CowTable::new(),
@@ -194,7 +194,7 @@ impl Namespace {
     }
 
     /// Skips the inode numbers below `below`.
-    pub fn pass_inodes(&mut self, below: Ino) {
+    pub fn skip_inodes(&mut self, below: Ino) {
         self.next_ino = self.next_ino.max(below.0.min(INO_END));
     }
 

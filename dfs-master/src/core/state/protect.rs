@@ -9,7 +9,7 @@ use dfs_proto::units::{ChunkIndex, Timespec};
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::chunks::{ChunkMeta, Pointer};
+use super::chunks::{ChunkMeta, ChunkSlot};
 use super::namespace::{Caller, Snapshot, assign, check_name};
 use super::ops::CopyStep;
 
@@ -212,7 +212,7 @@ impl State {
     /// Adds a new file, which was stored with the chunks of another, to their references.
     pub(super) fn reference_chunks(&mut self, ino: Ino) {
         for (index, chunk) in self.ns.chunks(ino, ChunkIndex(0), u64::MAX).unwrap_or_default() {
-            self.chunks.update(chunk, |meta| meta.others.push(Pointer { ino, index }));
+            self.chunks.update(chunk, |meta| meta.others.push(ChunkSlot { ino, index }));
         }
     }
 
@@ -230,7 +230,7 @@ impl State {
     }
 
     /// Returns whether the live file or one of its saved versions has the chunk in this slot.
-    pub(super) fn is_referenced(&self, chunk: ChunkId, slot: Pointer) -> bool {
+    pub(super) fn is_referenced(&self, chunk: ChunkId, slot: ChunkSlot) -> bool {
         self.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk))
             || (!planted!(TombstoneForHeldChunk) && self.ns.is_saved_chunk(slot.ino, slot.index, chunk))
     }
@@ -240,15 +240,15 @@ impl State {
         &'a self,
         chunk: ChunkId,
         meta: &'a ChunkMeta,
-    ) -> impl Iterator<Item = Pointer> + 'a {
-        meta.pointers().filter_map(move |slot| {
+    ) -> impl Iterator<Item = ChunkSlot> + 'a {
+        meta.slots().filter_map(move |slot| {
             let is_live = self.ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
             let ino = if is_live {
                 slot.ino
             } else {
                 self.ns.numbers_holding(slot.ino, slot.index, chunk).pop()?
             };
-            Some(Pointer { ino, ..slot })
+            Some(ChunkSlot { ino, ..slot })
         })
     }
 }

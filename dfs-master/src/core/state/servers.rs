@@ -1,4 +1,4 @@
-//! The registry of chunk servers: numbers, names, addresses and the last registered boot. Liveness is tracked
+//! The registry of chunk servers: numbers, names, addresses and the last registered incarnation. Liveness is tracked
 //! in `cluster`.
 //!
 //! Invariant: a number belongs to one server identity forever.
@@ -32,7 +32,7 @@ pub struct Server {
     pub info: ServerInfo,
     /// Every chunk that the map assigned to the server when this incarnation began has since been recovered or
     /// confirmed. After a master restart, a matching inventory from the same incarnation is then sufficient proof.
-    pub settled: bool,
+    pub reconciled: bool,
     /// An operator is draining the server. It gets no new replicas, and its existing ones are moved.
     pub draining: bool,
 }
@@ -124,16 +124,16 @@ impl Registry {
         self.last = self.last.max(num);
         self.by_id.insert(info.id, num);
         let old = self.get(num);
-        let settled = old.is_some_and(|old| old.info.boot == info.boot && old.settled);
+        let reconciled = old.is_some_and(|old| old.info.boot == info.boot && old.reconciled);
         let draining = old.is_some_and(|old| old.draining);
-        self.list.insert(num, Arc::new(Server { num, info, settled, draining }));
+        self.list.insert(num, Arc::new(Server { num, info, reconciled, draining }));
         self.epoch += 1;
         Some(num)
     }
 
-    pub fn settle(&mut self, num: ServerNum, boot: BootId) {
+    pub fn mark_reconciled(&mut self, num: ServerNum, boot: BootId) {
         if let Some(server) = self.list.get_mut(&num).filter(|server| server.info.boot == boot) {
-            Arc::make_mut(server).settled = true;
+            Arc::make_mut(server).reconciled = true;
         }
     }
 

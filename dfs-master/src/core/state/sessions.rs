@@ -9,11 +9,11 @@ use std::sync::Arc;
 use dfs_proto::ids::{Generation, OsBootId, RequestId, SessionId};
 use serde::{Deserialize, Serialize};
 
-use super::command::{Answer, Origin};
+use super::command::{CommandResult, Origin};
 
 /// The size of a session's reply cache, and thus how far a request id may exceed the lowest one without a reply. It is
 /// large because a change can wait a full metadata lease for a dead client while the session's other changes continue.
-pub const KEPT_MAX: u64 = 1 << 16;
+pub const REPLY_CACHE_MAX: u64 = 1 << 16;
 
 /// A session.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -22,28 +22,28 @@ pub struct Session {
     pub os_boot: OsBootId,
     /// The client has received the replies to all lower request ids.
     done: RequestId,
-    kept: BTreeMap<RequestId, Answer>,
+    replies: BTreeMap<RequestId, CommandResult>,
 }
 
 /// The result of looking up a request id in the reply cache.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Known<'a> {
+pub enum CacheLookup<'a> {
     /// The request has not been applied, so it may take effect.
     New,
     /// The request's cached result.
-    Answered(&'a Answer),
+    Cached(&'a CommandResult),
     /// The client has already received the reply, so this is a late duplicate.
-    Over,
+    Acknowledged,
 }
 
 impl Session {
     /// Looks up a request in the reply cache.
     #[must_use]
-    pub fn known(&self, rid: RequestId) -> Known<'_> {
-        match self.kept.get(&rid) {
-            Some(answer) => Known::Answered(answer),
-            None if rid < self.done => Known::Over,
-            None => Known::New,
+    pub fn lookup(&self, rid: RequestId) -> CacheLookup<'_> {
+        match self.replies.get(&rid) {
+            Some(result) => CacheLookup::Cached(result),
+            None if rid < self.done => CacheLookup::Acknowledged,
+            None => CacheLookup::New,
         }
     }
 
@@ -55,23 +55,23 @@ impl Session {
 
     /// Returns the number of cached replies.
     #[must_use]
-    pub fn kept_len(&self) -> usize {
-        self.kept.len()
+    pub fn cached_replies(&self) -> usize {
+        self.replies.len()
     }
 
     /// Returns whether the cache holds a reply that the client has acknowledged. Applying records never causes that.
     #[must_use]
-    pub fn keeps_arrived(&self) -> bool {
-        self.kept.first_key_value().is_some_and(|(rid, _)| *rid < self.done)
+    pub fn caches_acknowledged_reply(&self) -> bool {
+        self.replies.first_key_value().is_some_and(|(rid, _)| *rid < self.done)
     }
 
-    fn keep(&mut self, origin: &Origin, answer: Answer) {
+    fn cache_reply(&mut self, origin: &Origin, result: CommandResult) {
         if origin.done > self.done {
             self.done = origin.done;
-            self.kept = self.kept.split_off(&origin.done);
+            self.replies = self.replies.split_off(&origin.done);
         }
         if origin.rid >= self.done {
-            self.kept.insert(origin.rid, answer);
+            self.replies.insert(origin.rid, result);
         }
     }
 }
@@ -112,7 +112,7 @@ impl Sessions {
 
     pub fn open(&mut self, name: String, os_boot: OsBootId) -> SessionId {
         self.last = SessionId(self.last.0 + 1);
-        let session = Session { name, os_boot, done: RequestId(0), kept: BTreeMap::new() };
+        let session = Session { name, os_boot, done: RequestId(0), replies: BTreeMap::new() };
         self.table.insert(self.last, Arc::new(session));
         self.last
     }
@@ -123,9 +123,9 @@ impl Sessions {
     }
 
     /// Caches a result if its session still exists.
-    pub fn keep(&mut self, origin: &Origin, answer: &Answer) {
+    pub fn cache_reply(&mut self, origin: &Origin, result: &CommandResult) {
         if let Some(session) = self.table.get_mut(&origin.session) {
-            Arc::make_mut(session).keep(origin, answer.clone());
+            Arc::make_mut(session).cache_reply(origin, result.clone());
         }
     }
 
@@ -149,22 +149,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_kept_until_they_arrived() {
+    fn replies_are_cached_until_acknowledged() {
         let mut sessions = Sessions::default();
         let id = sessions.open("a".into(), OsBootId(1));
         let origin = |rid, done| Origin { session: id, rid: RequestId(rid), done: RequestId(done) };
-        sessions.keep(&origin(1, 1), &Answer::Done);
-        sessions.keep(&origin(3, 1), &Answer::Done);
-        let known = |sessions: &Sessions, rid| match sessions.get(id).unwrap().known(RequestId(rid)) {
-            Known::New => 'n',
-            Known::Answered(_) => 'a',
-            Known::Over => 'o',
+        sessions.cache_reply(&origin(1, 1), &CommandResult::Done);
+        sessions.cache_reply(&origin(3, 1), &CommandResult::Done);
+        let lookup = |sessions: &Sessions, rid| match sessions.get(id).unwrap().lookup(RequestId(rid)) {
+            CacheLookup::New => 'n',
+            CacheLookup::Cached(_) => 'a',
+            CacheLookup::Acknowledged => 'o',
         };
-        assert_eq!([1, 2, 3].map(|rid| known(&sessions, rid)), ['a', 'n', 'a']);
-        sessions.keep(&origin(4, 3), &Answer::Done);
-        assert_eq!([1, 2, 3, 4].map(|rid| known(&sessions, rid)), ['o', 'o', 'a', 'a']);
+        assert_eq!([1, 2, 3].map(|rid| lookup(&sessions, rid)), ['a', 'n', 'a']);
+        sessions.cache_reply(&origin(4, 3), &CommandResult::Done);
+        assert_eq!([1, 2, 3, 4].map(|rid| lookup(&sessions, rid)), ['o', 'o', 'a', 'a']);
         assert!(sessions.end(id));
-        sessions.keep(&origin(5, 3), &Answer::Done);
+        sessions.cache_reply(&origin(5, 3), &CommandResult::Done);
         assert!(sessions.get(id).is_none());
         assert_eq!(sessions.open("b".into(), OsBootId(1)), SessionId(2));
     }

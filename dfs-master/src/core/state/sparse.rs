@@ -5,37 +5,37 @@ use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;
 
 use super::State;
-use super::chunks::Pointer;
-use super::command::{Answer, BlockCount, Command, CommitFile};
+use super::chunks::ChunkSlot;
+use super::command::{CommandResult, BlockCount, Command, CommitFile};
 use super::ops::NsCommand;
 
 impl State {
-    pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> Answer {
+    pub(crate) fn count_blocks(&mut self, chunks: &[BlockCount]) -> CommandResult {
         for count in chunks {
-            for (place, filled) in self.miscounted(count) {
-                self.ns.set_filled(place.ino, place.index, filled);
+            for (slot, allocated) in self.miscounted(count) {
+                self.ns.set_block_count(slot.ino, slot.index, allocated);
             }
         }
-        Answer::Done
+        CommandResult::Done
     }
 
     /// Returns the chunk's slots whose block count is wrong, each with the correct entry.
-    pub(crate) fn miscounted(&self, count: &BlockCount) -> Vec<(Pointer, Option<u32>)> {
+    pub(crate) fn miscounted(&self, count: &BlockCount) -> Vec<(ChunkSlot, Option<u32>)> {
         let meta = self.chunks.get(count.chunk).filter(|meta| meta.open_num == count.open_num);
         // Count at least one block. tar treats a file without blocks as zeros and does not read it, and a chunk that a
         // recovery has reopened can be written without a log record.
         let blocks = count.blocks.clamp(1, self.ns.chunk_size().blocks());
-        let wrong = |place: Pointer| {
+        let wrong = |slot: ChunkSlot| {
             // The slot may have this chunk only in a snapshot.
-            self.ns.chunk_at(place.ino, place.index).ok()?.filter(|live| *live == count.chunk)?;
-            let size = self.ns.file(place.ino).ok()?.size;
+            self.ns.chunk_at(slot.ino, slot.index).ok()?.filter(|live| *live == count.chunk)?;
+            let size = self.ns.file(slot.ino).ok()?.size;
             // A chunk that is finalized under its writer can have blocks beyond the committed size. Without an entry, the
             // commit's growth would count as holes. Logs before format 7 must replay without that entry.
-            let below = self.ns.blocks_below(size, place.index);
-            let filled = (blocks < below || (blocks > below && self.ns.uses_protection())).then_some(blocks);
-            (filled != self.ns.filled.get(place.ino, place.index)).then_some((place, filled))
+            let below = self.ns.blocks_below(size, slot.index);
+            let allocated = (blocks < below || (blocks > below && self.ns.uses_protection())).then_some(blocks);
+            (allocated != self.ns.block_counts.get(slot.ino, slot.index)).then_some((slot, allocated))
         };
-        meta.map_or(Vec::new(), |meta| meta.pointers().filter_map(wrong).collect())
+        meta.map_or(Vec::new(), |meta| meta.slots().filter_map(wrong).collect())
     }
 
     /// Returns the block count of the file's last chunk if that is finalized and `command` would grow the file. Call it
@@ -47,7 +47,7 @@ impl State {
         let index = ChunkIndex(last);
         let chunk = self.ns.chunk_at(ino, index).ok()??;
         let meta = self.chunks.get(chunk).filter(|meta| !meta.open)?;
-        let blocks = self.ns.filled.get(ino, index).unwrap_or(self.ns.blocks_below(size, index));
+        let blocks = self.ns.block_counts.get(ino, index).unwrap_or(self.ns.blocks_below(size, index));
         Some(BlockCount { chunk, open_num: meta.open_num, blocks })
     }
 }

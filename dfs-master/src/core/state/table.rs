@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_keeps_its_contents() {
+    fn clone_is_unaffected_by_later_changes() {
         let mut table: CowTable<u64> = (0..100_000).map(|id| (id, id)).collect();
         let clone = table.clone();
         for id in 0..100_000 {

@@ -31,7 +31,7 @@ impl<D: Disk> CheckpointStore<D> {
             self.disk.remove(&path).map_err(io)?;
         }
         let file = self.disk.open(&path, Open::New).map_err(io)?;
-        let temp = Temp { disk: self.disk.clone(), path, is_there: true };
+        let temp = Temp { disk: self.disk.clone(), path, exists: true };
         Ok(Download { store: self.clone(), id, temp, file, len: 0, written_back: 0 })
     }
 }
@@ -83,7 +83,7 @@ impl<D: Disk> Download<D> {
         let path = path(self.id.index);
         let io = |source| CheckpointError::Io { path: path.clone(), source };
         self.store.disk.rename(&self.temp.path, &path).map_err(io)?;
-        self.temp.is_there = false;
+        self.temp.exists = false;
         self.store.disk.sync_dir(DIR).map_err(io)
     }
 }

@@ -17,12 +17,12 @@ pub(super) struct Temp<D: Disk> {
     pub(super) disk: D,
     pub(super) path: String,
     /// True until the file is renamed to its final name.
-    pub(super) is_there: bool,
+    pub(super) exists: bool,
 }
 
 impl<D: Disk> Drop for Temp<D> {
     fn drop(&mut self) {
-        if self.is_there {
+        if self.exists {
             // If this fails, the next startup removes the file.
             self.disk.remove(&self.path).unwrap_or_default();
         }
@@ -37,7 +37,7 @@ pub struct CheckpointWriter<D: Disk> {
     temp: Temp<D>,
     file: D::File,
     at: u64,
-    handed_over: u64,
+    written_back: u64,
     seed: u32,
     totals: Totals,
 }
@@ -55,10 +55,10 @@ impl<D: Disk> CheckpointWriter<D> {
             store.disk.remove(&path).map_err(io)?;
         }
         let file = store.disk.open(&path, Open::New).map_err(io)?;
-        let temp = Temp { disk: store.disk.clone(), path: path.clone(), is_there: true };
+        let temp = Temp { disk: store.disk.clone(), path: path.clone(), exists: true };
         file.write_at(&[IoSlice::new(&header)], 0).map_err(io)?;
         let at = header.len() as u64;
-        Ok(CheckpointWriter { store, meta, temp, file, at, handed_over: 0, seed, totals: Totals::default() })
+        Ok(CheckpointWriter { store, meta, temp, file, at, written_back: 0, seed, totals: Totals::default() })
     }
 
     /// Appends a block of `section`.
@@ -81,9 +81,9 @@ impl<D: Disk> CheckpointWriter<D> {
         let io = |source| CheckpointError::Io { path: self.temp.path.clone(), source };
         self.file.write_at(&[IoSlice::new(head), IoSlice::new(payload)], self.at).map_err(io)?;
         self.at += (head.len() + payload.len()) as u64;
-        if self.at - self.handed_over >= WRITEBACK_STEP {
-            self.file.start_writeback(self.handed_over, self.at - self.handed_over).map_err(io)?;
-            self.handed_over = self.at;
+        if self.at - self.written_back >= WRITEBACK_STEP {
+            self.file.start_writeback(self.written_back, self.at - self.written_back).map_err(io)?;
+            self.written_back = self.at;
         }
         Ok(())
     }
@@ -102,7 +102,7 @@ impl<D: Disk> CheckpointWriter<D> {
         let io = |source| CheckpointError::Io { path: path.clone(), source };
         file.sync_data().map_err(io)?;
         store.disk.rename(&temp.path, &path).map_err(io)?;
-        temp.is_there = false;
+        temp.exists = false;
         store.disk.sync_dir(DIR).map_err(io)?;
         match store.verify(meta.id.index) {
             Ok(meta) => Ok(meta),

@@ -8,7 +8,7 @@ use dfs_proto::ids::{ClusterId, LogIndex};
 use super::super::checkpoint::CheckpointError;
 use super::super::entry::{EntryId, RecordNum};
 use super::super::identity::IdentityError;
-use super::super::order::Disorder;
+use super::super::order::OrderViolation;
 use super::super::record::Fault;
 
 /// The remedy that every message about lost files offers.
@@ -72,11 +72,11 @@ pub enum RecoverError {
     #[error("{file} at offset {offset} was written by a newer version ({what}); upgrade dfs-master")]
     Newer { file: String, offset: u64, what: String },
     #[error(
-        "{segment} at offset {offset}, record {}: {disorder}. The checksum is valid, so the cause is a \
+        "{segment} at offset {offset}, record {}: {violation}. The checksum is valid, so the cause is a \
          bug or a misplaced file; keep the directory and report this error",
         record.0
     )]
-    OutOfOrder { segment: String, offset: u64, record: RecordNum, disorder: Disorder },
+    OutOfOrder { segment: String, offset: u64, record: RecordNum, violation: OrderViolation },
     #[error("log/{:016x}.seg overlaps the previous segment; check for a misplaced file", .0.0)]
     Overlap(RecordNum),
     #[error(
@@ -108,9 +108,9 @@ pub enum RecoverError {
 
 impl RecoverError {
     /// Adds to a `Missing` error the reasons why checkpoints that might cover the gap were skipped.
-    pub(super) fn with_skipped(mut self, passed_over: &[(LogIndex, CheckpointError)]) -> RecoverError {
+    pub(super) fn with_skipped(mut self, unusable: &[(LogIndex, CheckpointError)]) -> RecoverError {
         if let RecoverError::Missing { skipped, .. } = &mut self {
-            let texts: Vec<String> = passed_over.iter().map(|(_, why)| why.to_string()).collect();
+            let texts: Vec<String> = unusable.iter().map(|(_, why)| why.to_string()).collect();
             *skipped = if texts.is_empty() { "none".to_owned() } else { texts.join("; ") };
         }
         self

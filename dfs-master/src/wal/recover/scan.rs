@@ -9,11 +9,11 @@ use dfs_disk::Disk;
 use dfs_proto::ids::{ClusterId, LogIndex};
 
 use super::super::entry::{EntryId, RecordNum};
-use super::super::order::Shape;
-use super::super::reader::{Cursor, Cut, Sweep};
+use super::super::order::LogState;
+use super::super::reader::{Cursor, Truncation, Sweep};
 use super::super::record::{Decoded, Fault, Record, Stored};
 use super::super::segment::{self, BadHeader, Header};
-use super::super::writer::Known;
+use super::super::writer::SegmentInfo;
 use super::error::{Damage, RecoverError, Witness};
 
 /// The log's segments and, after [`Scan::walk`], the state of their records.
@@ -23,23 +23,23 @@ pub(super) struct Scan {
     /// Each segment's first record according to its file name, oldest first. `headers` has the same order.
     pub(super) firsts: Vec<RecordNum>,
     headers: Vec<Option<Header>>,
-    pub(super) known: Vec<Known>,
+    pub(super) infos: Vec<SegmentInfo>,
     /// The first segment that was walked. `ends` holds the end of the records in each segment from there on.
     pub(super) start: usize,
     pub(super) ends: Vec<u64>,
-    pub(super) shape: Shape,
-    pub(super) cuts: Vec<Cut>,
+    pub(super) log_state: LogState,
+    pub(super) truncations: Vec<Truncation>,
     /// The log's own entry at the checkpoint's index.
     at_base: Option<EntryId>,
     /// The checkpoint has replaced all entries.
     pub(super) is_void: bool,
     /// The records at the end of the log that no later record proves durable, in order.
-    unvouched: VecDeque<Unvouched>,
+    unproven: VecDeque<Unproven>,
 }
 
 /// The location of a record that is not proven durable.
 #[derive(Clone, Copy, Debug)]
-struct Unvouched {
+struct Unproven {
     record: RecordNum,
     segment: usize,
     offset: u64,
@@ -86,14 +86,14 @@ impl Scan {
             cluster,
             firsts,
             headers,
-            known: Vec::new(),
+            infos: Vec::new(),
             start: 0,
             ends: Vec::new(),
-            shape: Shape::default(),
-            cuts: Vec::new(),
+            log_state: LogState::default(),
+            truncations: Vec::new(),
             at_base: None,
             is_void: false,
-            unvouched: VecDeque::new(),
+            unproven: VecDeque::new(),
         })
     }
 
@@ -125,10 +125,10 @@ impl Scan {
         base: EntryId,
     ) -> Result<Stop, RecoverError> {
         self.start = start;
-        self.known = self.firsts[..start]
+        self.infos = self.firsts[..start]
             .iter()
             .zip(&self.headers)
-            .map(|(first, header)| Known {
+            .map(|(first, header)| SegmentInfo {
                 first: *first,
                 before: header.map_or(LogIndex(u64::MAX), |h| h.before.index),
             })
@@ -137,21 +137,21 @@ impl Scan {
             let first = self.firsts[segment];
             if segment == start {
                 let before = self.headers[start].map_or(EntryId::default(), |h| h.before);
-                self.shape = Shape::at_start(RecordNum(first.0.saturating_sub(1)), before);
+                self.log_state = LogState::at_start(RecordNum(first.0.saturating_sub(1)), before);
                 self.at_base = Some(before).filter(|before| before.index == base.index);
             }
-            let due = self.shape.record.next();
-            if first < due {
+            let expected = self.log_state.record.next();
+            if first < expected {
                 return Err(RecoverError::Overlap(first));
             }
-            if first > due {
+            if first > expected {
                 let offset = self.ends.last().copied().unwrap_or(0);
                 return Ok(Stop { segment: segment - 1, offset, fault: Some(Fault::Missing) });
             }
             let Some(header) = self.headers[segment] else {
                 return Ok(Stop { segment, offset: 0, fault: Some(Fault::SegmentHeader) });
             };
-            self.known.push(Known { first, before: header.before.index });
+            self.infos.push(SegmentInfo { first, before: header.before.index });
             let (offset, fault) = self.walk_segment(disk, segment, base)?;
             self.ends.push(offset);
             if fault.is_some() || segment + 1 == self.firsts.len() {
@@ -172,7 +172,7 @@ impl Scan {
         let mut cursor = Cursor::open(disk, self.cluster, self.firsts[segment]).map_err(io_at(&path))?;
         loop {
             let offset = cursor.at;
-            let due = self.shape.record.next();
+            let expected = self.log_state.record.next();
             let stored = match cursor.step().map_err(io_at(&path))? {
                 Decoded::Nothing => return Ok((offset, None)),
                 Decoded::Bad(Fault::Newer { kind, format }) => {
@@ -183,34 +183,34 @@ impl Scan {
                 Decoded::Record(stored, _) => stored,
             };
             // A record cannot prove itself durable, so one that claims to is invalid too.
-            if stored.num != due || stored.durable >= due {
-                return Ok((offset, Some(Fault::Misplaced { found: stored.num, due })));
+            if stored.num != expected || stored.durable >= expected {
+                return Ok((offset, Some(Fault::Misplaced { found: stored.num, expected })));
             }
-            self.take(&stored, base).map_err(|disorder| RecoverError::OutOfOrder {
+            self.take(&stored, base).map_err(|violation| RecoverError::OutOfOrder {
                 segment: path.clone(),
                 offset,
-                record: due,
-                disorder,
+                record: expected,
+                violation,
             })?;
-            while self.unvouched.front().is_some_and(|first| first.record <= stored.durable) {
-                self.unvouched.pop_front();
+            while self.unproven.front().is_some_and(|first| first.record <= stored.durable) {
+                self.unproven.pop_front();
             }
-            self.unvouched.push_back(Unvouched { record: due, segment, offset });
+            self.unproven.push_back(Unproven { record: expected, segment, offset });
         }
     }
 
     /// Returns the byte range of a segment's records that are not proven durable. If that is all of them, the range
     /// includes the header. Segments before the first walked one were durable before the checkpoint began.
-    pub(super) fn unvouched(&self, segment: usize) -> Option<Range<u64>> {
-        let first = self.unvouched.front().filter(|first| first.segment <= segment)?;
+    pub(super) fn unproven(&self, segment: usize) -> Option<Range<u64>> {
+        let first = self.unproven.front().filter(|first| first.segment <= segment)?;
         let end = *self.ends.get(segment.checked_sub(self.start)?)?;
         let begins_there = first.segment == segment && first.offset > segment::HEADER_LEN as u64;
         Some(if begins_there { first.offset } else { 0 }..end)
     }
 
-    fn take(&mut self, stored: &Stored, base: EntryId) -> Result<(), super::super::order::Disorder> {
-        if let Some(from) = self.shape.follow(&stored.record)? {
-            self.cuts.push(Cut { by: stored.num, from });
+    fn take(&mut self, stored: &Stored, base: EntryId) -> Result<(), super::super::order::OrderViolation> {
+        if let Some(from) = self.log_state.follow(&stored.record)? {
+            self.truncations.push(Truncation { by: stored.num, from });
             self.at_base = self.at_base.filter(|id| id.index < from);
         }
         if let Record::Entry(entry) = &stored.record
@@ -223,8 +223,8 @@ impl Scan {
 
     /// Distinguishes corruption from a torn tail. It is corruption if a record or segment header after `stop` proves
     /// that the expected record was durable.
-    pub(super) fn judge<D: Disk>(&self, disk: &D, stop: &Stop) -> Result<Verdict, RecoverError> {
-        let due = self.shape.record.next();
+    pub(super) fn classify_tail<D: Disk>(&self, disk: &D, stop: &Stop) -> Result<Verdict, RecoverError> {
+        let expected = self.log_state.record.next();
         let (mut dropped, mut used_to, mut witness) = (0, stop.offset, None::<Witness>);
         for segment in stop.segment..self.firsts.len() {
             let path = self.path(segment);
@@ -232,22 +232,22 @@ impl Scan {
             if segment == stop.segment {
                 cursor.at = cursor.at.max(stop.offset);
             } else if let Some(header) = self.headers[segment] {
-                vouch(&mut witness, &path, Some((0, header.durable)));
+                update_witness(&mut witness, &path, Some((0, header.durable)));
             }
-            let sweep: Sweep = cursor.sweep(due).map_err(io_at(&path))?;
-            vouch(&mut witness, &path, sweep.claim);
+            let sweep: Sweep = cursor.sweep(expected).map_err(io_at(&path))?;
+            update_witness(&mut witness, &path, sweep.claim);
             dropped += sweep.records;
             if segment == stop.segment {
                 used_to = sweep.used_to.unwrap_or(stop.offset);
             }
         }
-        match witness.filter(|witness| witness.durable >= due) {
+        match witness.filter(|witness| witness.durable >= expected) {
             Some(witness) => Ok(Verdict::Damaged(Box::new(Damage {
                 segment: self.path(stop.segment),
                 offset: stop.offset,
-                record: due,
+                record: expected,
                 fault: stop.fault.unwrap_or(Fault::Missing),
-                last: self.shape.last.index,
+                last: self.log_state.last.index,
                 witness,
                 later_records: dropped,
                 used_to,
@@ -260,7 +260,7 @@ impl Scan {
     /// Removes the segments from `keep` on from the scan, and returns them.
     pub(super) fn drop_from(&mut self, keep: usize) -> Vec<RecordNum> {
         self.headers.truncate(keep);
-        self.known.truncate(keep);
+        self.infos.truncate(keep);
         self.ends.truncate(keep.saturating_sub(self.start));
         self.firsts.split_off(keep)
     }
@@ -268,16 +268,16 @@ impl Scan {
     /// Voids all entries if they continue an uncommitted entry that the checkpoint contradicts. That happens when a
     /// follower stops between storing its leader's checkpoint and logging the installation.
     pub(super) fn yield_to(&mut self, base: &EntryId) {
-        if self.at_base.is_some_and(|log| log != *base) && self.shape.hard.commit < base.index {
-            self.cuts.push(Cut { by: self.shape.record.next(), from: LogIndex(0) });
+        if self.at_base.is_some_and(|log| log != *base) && self.log_state.hard.commit < base.index {
+            self.truncations.push(Truncation { by: self.log_state.record.next(), from: LogIndex(0) });
             (self.at_base, self.is_void) = (None, true);
         }
     }
 
     /// Checks that the log continues from the checkpoint and agrees with it on the checkpoint's last entry.
     pub(super) fn check_against(&self, base: &EntryId) -> Result<(), RecoverError> {
-        if self.shape.floor > base.index {
-            let have = LogIndex(self.shape.floor.0 + 1);
+        if self.log_state.floor > base.index {
+            let have = LogIndex(self.log_state.floor.0 + 1);
             let need = LogIndex(base.index.0 + 1);
             return Err(RecoverError::Missing { need, have, skipped: String::new() });
         }
@@ -288,7 +288,7 @@ impl Scan {
     }
 }
 
-fn vouch(witness: &mut Option<Witness>, path: &str, claim: Option<(u64, RecordNum)>) {
+fn update_witness(witness: &mut Option<Witness>, path: &str, claim: Option<(u64, RecordNum)>) {
     if let Some((offset, durable)) = claim
         && witness.as_ref().is_none_or(|best| durable > best.durable)
     {

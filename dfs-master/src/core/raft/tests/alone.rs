@@ -23,7 +23,7 @@ fn data(entries: &[LogEntry]) -> Vec<&[u8]> {
 }
 
 #[test]
-fn an_election_then_a_command() {
+fn sole_voter_wins_election_and_commits_command() {
     let mut node = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     assert_eq!(node.propose(&b"early"[..]), Err(Refused::NotLeader(None)));
     assert!(node.ready().is_none());
@@ -52,7 +52,7 @@ fn an_election_then_a_command() {
 }
 
 #[test]
-fn the_next_batch_gathers_while_one_is_persisted() {
+fn next_batch_accumulates_while_one_is_persisted() {
     let mut node = leader();
     node.propose(&b"a"[..]).unwrap();
     let first = node.ready().unwrap();
@@ -72,7 +72,7 @@ fn the_next_batch_gathers_while_one_is_persisted() {
 }
 
 #[test]
-fn a_restart_hands_out_what_was_recovered() {
+fn restart_delivers_recovered_entries() {
     let entry = |index, term| LogEntry {
         index: LogIndex(index),
         term: Term(term),
@@ -110,7 +110,7 @@ fn a_restart_hands_out_what_was_recovered() {
 }
 
 #[test]
-fn a_leader_that_is_swamped_says_so() {
+fn leader_is_busy_at_uncommitted_limit() {
     let mut node = leader();
     let mut taken = 0;
     let refused = loop {

@@ -27,9 +27,9 @@ impl Disk {
         }
         for entry in out.entries {
             assert!(entry.index > self.base.index);
-            let place = usize::try_from(entry.index.0 - self.base.index.0 - 1).unwrap();
-            assert!(place <= self.entries.len());
-            self.entries.truncate(place);
+            let position = usize::try_from(entry.index.0 - self.base.index.0 - 1).unwrap();
+            assert!(position <= self.entries.len());
+            self.entries.truncate(position);
             self.entries.push(entry);
         }
     }
@@ -222,7 +222,7 @@ impl Group {
 }
 
 #[test]
-fn everyone_applies_the_same() {
+fn all_nodes_apply_the_same_entries() {
     for seed in 0..60 {
         let mut group = Group::new(seed, &[1, 2, 3]);
         for _ in 0..3000 {
@@ -233,7 +233,7 @@ fn everyone_applies_the_same() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn runs_are_deterministic() {
     let run = || {
         let mut group = Group::new(5, &[1, 2, 3, 4, 5]);
         for _ in 0..3000 {
@@ -245,7 +245,7 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn one_grows_into_three() {
+fn sole_voter_grows_to_three_voters() {
     let mut group = Group::new(1, &[1]);
     group.lossy = false;
     group.heal(1);

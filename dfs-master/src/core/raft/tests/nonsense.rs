@@ -43,7 +43,7 @@ fn conf(voters: &[u64], learners: &[u64]) -> ConfState {
 }
 
 #[test]
-fn each_kind_of_nonsense_has_a_name() {
+fn invalid_messages_are_rejected_with_specific_errors() {
     use MessageKind::{Append, Checkpoint, Heartbeat, RequestVote, TimeoutNow};
     let append = |entries: Vec<LogEntry>| RaftMessage {
         index: LogIndex(5),
@@ -81,12 +81,12 @@ fn each_kind_of_nonsense_has_a_name() {
         (append(vec![empty]), BadMessage::Entries),
         (
             RaftMessage { commit: LogIndex(6), ..message(Heartbeat) },
-            BadMessage::BehindItself { said: LogIndex(6), ours: LogIndex(5) },
+            BadMessage::LogRolledBack { claimed: LogIndex(6), ours: LogIndex(5) },
         ),
         (offer(0, 1, conf(&[1], &[])), BadMessage::Number),
         (offer(9, 3, conf(&[1], &[])), BadMessage::Number),
         (offer(9, 2, conf(&[], &[1])), BadMessage::Checkpoint(BadConf::Empty)),
-        (offer(9, 2, conf(&[1, 0], &[])), BadMessage::Checkpoint(BadConf::Nobody)),
+        (offer(9, 2, conf(&[1, 0], &[])), BadMessage::Checkpoint(BadConf::ZeroId)),
         (offer(9, 2, conf(&[1, 1], &[])), BadMessage::Checkpoint(BadConf::Twice(ME))),
         (offer(9, 2, conf(&[1, 2], &[1])), BadMessage::Checkpoint(BadConf::Twice(ME))),
         (offer(9, 2, half), BadMessage::Checkpoint(BadConf::HalfJoint)),
@@ -102,10 +102,10 @@ fn each_kind_of_nonsense_has_a_name() {
     // A leader must reject an acknowledgement of entries that it never wrote.
     let mut leader = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     leader.campaign();
-    let answer =
+    let response =
         RaftMessage { index: LogIndex(9), ..blank(MessageKind::AppendResponse, ME, PEER, leader.term()) };
-    let ahead = BadMessage::AheadOfLeader { said: LogIndex(9), ours: LogIndex(1) };
-    assert_eq!(leader.step(answer), Err(ahead));
+    let ahead = BadMessage::AheadOfLeader { claimed: LogIndex(9), ours: LogIndex(1) };
+    assert_eq!(leader.step(response), Err(ahead));
 }
 
 const KINDS: [MessageKind; 10] = [

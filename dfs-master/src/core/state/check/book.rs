@@ -21,7 +21,7 @@ pub(super) enum Reached {
     #[default]
     Unknown,
     /// On the path that is being followed.
-    OnWay,
+    OnPath,
     Yes,
     No,
 }
@@ -42,7 +42,7 @@ pub(super) struct Seen {
 pub(super) struct Book {
     pub(super) seen: CowTable<Seen>,
     /// The number of references to each chunk.
-    pub(super) pointers: CowTable<u32>,
+    pub(super) ref_counts: CowTable<u32>,
     /// The number of replicas on each server.
     pub(super) replicas: BTreeMap<ServerNum, u64>,
     pub(super) directories: u64,
@@ -61,16 +61,16 @@ impl Book {
         if !self.seen.contains(ino.0) {
             self.seen.insert(ino.0, Seen::default());
         }
-        self.seen.get_mut(ino.0).expect("it was put there")
+        self.seen.get_mut(ino.0).expect("it was just inserted")
     }
 
     pub(super) fn seen(&self, ino: Ino) -> Seen {
         self.seen.get(ino.0).copied().unwrap_or_default()
     }
 
-    pub(super) fn pointed(&mut self, chunk: ChunkId) {
-        let pointers = self.pointers.get(chunk.0).copied().unwrap_or(0);
-        self.pointers.insert(chunk.0, pointers.saturating_add(1));
+    pub(super) fn count_reference(&mut self, chunk: ChunkId) {
+        let ref_count = self.ref_counts.get(chunk.0).copied().unwrap_or(0);
+        self.ref_counts.insert(chunk.0, ref_count.saturating_add(1));
     }
 
     pub(super) fn find(&mut self, kind: FindingKind, object: String, what: String) {
@@ -97,7 +97,7 @@ impl Book {
         (std::mem::replace(&mut self.found, rest), std::mem::take(&mut self.more))
     }
 
-    pub(super) fn has_found(&self) -> bool {
+    pub(super) fn has_findings(&self) -> bool {
         !self.found.is_empty()
     }
 

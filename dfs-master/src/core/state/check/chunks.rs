@@ -30,14 +30,14 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usiz
 }
 
 fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
-    let pointers = book.pointers.get(chunk.0).copied().unwrap_or(0);
-    if usize::try_from(pointers) != Ok(meta.refs()) {
-        let what = match pointers {
+    let ref_count = book.ref_counts.get(chunk.0).copied().unwrap_or(0);
+    if usize::try_from(ref_count) != Ok(meta.refs()) {
+        let what = match ref_count {
             0 => format!(
                 "no file points to it, but its reference count is {} and it has no tombstone (I18)",
                 meta.refs()
             ),
-            _ => format!("has {pointers} references, but its reference count is {} (I18)", meta.refs()),
+            _ => format!("has {ref_count} references, but its reference count is {} (I18)", meta.refs()),
         };
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
@@ -64,68 +64,68 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
 
 /// Checks that the chunk's versions and flags are consistent.
 fn versions(meta: &ChunkMeta) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let zero = meta.version == ChunkVersion(0) || meta.config == ConfigNum(0) || meta.open_num == OpenNum(0);
     if zero {
         let (v, c, o) = (meta.version, meta.config, meta.open_num);
-        wrong.push(format!("its version, configuration or write epoch is zero: {v} {c} {o} (I2)"));
+        problems.push(format!("its version, configuration or write epoch is zero: {v} {c} {o} (I2)"));
     }
     if let ChunkState::Recovering(fence) = meta.state
         && fence <= meta.version
     {
-        wrong.push(format!("fenced at {fence}, not above its version {} (I2)", meta.version));
+        problems.push(format!("fenced at {fence}, not above its version {} (I2)", meta.version));
     }
     if meta.lossy > meta.fence() {
-        wrong.push(format!("lost writes at {}, above its version {} (I2)", meta.lossy, meta.fence()));
+        problems.push(format!("lost writes at {}, above its version {} (I2)", meta.lossy, meta.fence()));
     }
     if meta.synced && !meta.written {
-        wrong.push("was synced, and never written".to_owned());
+        problems.push("was synced, and never written".to_owned());
     }
     if meta.open && meta.digest != 0 {
-        wrong.push("is open for writing but has a digest (I10)".to_owned());
+        problems.push("is open for writing but has a digest (I10)".to_owned());
     }
     if !meta.open && !meta.is_active() {
-        wrong.push("is finalized but in recovery (I10)".to_owned());
+        problems.push("is finalized but in recovery (I10)".to_owned());
     }
-    wrong
+    problems
 }
 
 /// Checks the chunk's members and learners.
 fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     if meta.layout.replicas().is_empty() {
-        wrong.push("has no replicas".to_owned());
+        problems.push("has no replicas".to_owned());
     }
     if meta.layout.replicas().len() + meta.learners.len() > MEMBERS_MAX {
-        wrong.push(format!("has more than {MEMBERS_MAX} replicas and backfills"));
+        problems.push(format!("has more than {MEMBERS_MAX} replicas and backfills"));
     }
     let mut all = BTreeSet::new();
     let unknown = |server: &ServerNum| server.0 == 0 || state.servers.get(*server).is_none();
     for server in meta.layout.holders() {
         if !all.insert(server) {
-            wrong.push(format!("lists {server} twice as a replica"));
+            problems.push(format!("lists {server} twice as a replica"));
         }
     }
     for server in &meta.learners {
         if !all.insert(*server) {
-            wrong.push(format!("has a backfill to {server}, which is already listed"));
+            problems.push(format!("has a backfill to {server}, which is already listed"));
         }
     }
     for server in all.into_iter().filter(unknown) {
-        wrong.push(format!("is on {server}, which never registered"));
+        problems.push(format!("is on {server}, which never registered"));
     }
     if !meta.is_active() && !meta.learners.is_empty() {
-        wrong.push("has a backfill during recovery (I16)".to_owned());
+        problems.push("has a backfill during recovery (I16)".to_owned());
     }
     if let Some(server) = meta.leaving {
         if !meta.layout.is_held_by(server) || meta.layout.replicas().primary() == Some(server) {
-            wrong.push(format!("is removing {server}, which is not a secondary"));
+            problems.push(format!("is removing {server}, which is not a secondary"));
         }
         if !meta.is_active() || !meta.learners.is_empty() {
-            wrong.push(format!("is removing {server} while another change is in progress (I16)"));
+            problems.push(format!("is removing {server} while another change is in progress (I16)"));
         }
     }
-    wrong
+    problems
 }
 
 /// Returns whether all tombstones were checked.

@@ -7,7 +7,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::book::{Book, Seen};
 use crate::core::state::State;
-use crate::core::state::chunks::Pointer;
+use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::namespace::{Inode, Namespace, Payload};
 
 /// Returns whether all inodes were checked.
@@ -33,7 +33,7 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usiz
 fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
     let ns = &state.ns;
     let seen = book.seen(ino);
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     if ino.0 == 0 || ino.0 >= ns.next_ino {
         let what = format!("its number is not below {}, the next free inode number", ns.next_ino);
         book.find_ino(ns, FindingKind::Id, ino, what);
@@ -41,61 +41,61 @@ fn one(state: &State, book: &mut Book, ino: Ino, inode: &Inode) {
     if inode.kind == FileKind::Dir {
         book.directories += 1;
         book.seen_mut(ino).is_dir = true;
-        wrong.extend(directory(ns, ino, inode, seen));
+        problems.extend(directory(ns, ino, inode, seen));
     } else {
-        wrong.extend(links(ns, ino, inode, seen));
+        problems.extend(links(ns, ino, inode, seen));
     }
-    wrong.extend(parts(ns, ino, inode));
+    problems.extend(parts(ns, ino, inode));
     super::protect::count_inode(ns, book, ino, inode);
-    for what in wrong {
+    for what in problems {
         book.find_ino(ns, FindingKind::Names, ino, what);
     }
     match inode.payload {
-        Payload::First(chunk) => pointer(state, book, (ino, inode), ChunkIndex(0), chunk),
+        Payload::First(chunk) => check_reference(state, book, (ino, inode), ChunkIndex(0), chunk),
         Payload::Nothing | Payload::List | Payload::Device(_) => {}
     }
 }
 
 /// Checks that a directory has one name, and a link for each subdirectory.
 fn directory(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let orphan = ns.is_orphan(ino) || ns.trash().holds(ino);
     let names = u32::from(ino != Ino::ROOT && !orphan);
     if seen.names != names {
-        wrong.push(format!("a directory with {} names, not {names}", seen.names));
+        problems.push(format!("a directory with {} names, not {names}", seen.names));
     }
     let links = if orphan { 0 } else { seen.subdirs.saturating_add(2) };
     if inode.nlink != links {
-        wrong.push(format!(
+        problems.push(format!(
             "its {} subdirectories imply {links} links, but its link count is {}",
             seen.subdirs, inode.nlink
         ));
     }
     if ino == Ino::ROOT && (inode.parent != Ino::ROOT || orphan) {
-        wrong.push(format!("the root has parent {}", inode.parent));
+        problems.push(format!("the root has parent {}", inode.parent));
     }
-    wrong
+    problems
 }
 
 /// Checks that a non-directory's link count matches its names, and is 0 exactly if it is an orphan or in the trash.
 fn links(ns: &Namespace, ino: Ino, inode: &Inode, seen: Seen) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     if seen.names != inode.nlink {
-        wrong.push(format!("has {} names, but its link count is {}", seen.names, inode.nlink));
+        problems.push(format!("has {} names, but its link count is {}", seen.names, inode.nlink));
     }
     if (inode.nlink == 0 && !ns.trash().holds(ino)) != ns.is_orphan(ino) {
         let what = if inode.nlink == 0 { "no links but is not an orphan" } else { "links but is an orphan" };
-        wrong.push(format!("has {what}"));
+        problems.push(format!("has {what}"));
     }
     if ino == Ino::ROOT {
-        wrong.push("the root is not a directory".to_owned());
+        problems.push("the root is not a directory".to_owned());
     }
-    wrong
+    problems
 }
 
 /// Checks that the side tables have exactly the rows that the inode requires.
 fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let is_device = matches!(inode.kind, FileKind::BlockDev | FileKind::CharDev);
     let fits = match inode.payload {
         Payload::Nothing => true,
@@ -103,39 +103,39 @@ fn parts(ns: &Namespace, ino: Ino, inode: &Inode) -> Vec<String> {
         Payload::Device(_) => is_device,
     };
     if !fits {
-        wrong.push(format!("a {:?} holds {:?}", inode.kind, inode.payload));
+        problems.push(format!("a {:?} holds {:?}", inode.kind, inode.payload));
     }
     if (inode.payload == Payload::List) != ns.chunk_lists.contains(ino.0) {
-        wrong.push("its chunk list is missing or unexpected".to_owned());
+        problems.push("its chunk list is missing or unexpected".to_owned());
     }
     if inode.xattrs != ns.xattrs.contains(ino.0) {
-        wrong.push("its extended attributes are missing or unexpected".to_owned());
+        problems.push("its extended attributes are missing or unexpected".to_owned());
     }
     match (inode.kind == FileKind::Symlink, ns.symlinks.get(ino.0)) {
         (true, Some(target)) if target.len() as u64 == inode.size => {}
         (false, None) => {}
-        (true, Some(_)) => wrong.push(format!("a symlink whose target is not {} bytes long", inode.size)),
-        (true, None) => wrong.push("a symlink without a target".to_owned()),
-        (false, Some(_)) => wrong.push("has a target but is not a symlink".to_owned()),
+        (true, Some(_)) => problems.push(format!("a symlink whose target is not {} bytes long", inode.size)),
+        (true, None) => problems.push("a symlink without a target".to_owned()),
+        (false, Some(_)) => problems.push("has a target but is not a symlink".to_owned()),
     }
-    wrong
+    problems
 }
 
 /// Counts a file's reference to a chunk, and checks that the chunk refers back to that slot.
-pub(super) fn pointer(
+pub(super) fn check_reference(
     state: &State,
     book: &mut Book,
     (ino, inode): (Ino, &Inode),
     index: ChunkIndex,
     chunk: ChunkId,
 ) {
-    book.pointed(chunk);
+    book.count_reference(chunk);
     let mut find = |what: String| book.find_ino(&state.ns, FindingKind::File, ino, what);
     let Some(meta) = state.chunks.get(chunk) else {
-        let buried = if state.tombstones.get(chunk).is_some() { "was deleted" } else { "is not in the map" };
-        return find(format!("at index {} it points to chunk {chunk}, which {buried} (I18)", index.0));
+        let reason = if state.tombstones.get(chunk).is_some() { "was deleted" } else { "is not in the map" };
+        return find(format!("at index {} it points to chunk {chunk}, which {reason} (I18)", index.0));
     };
-    if !meta.pointers().any(|place| place == Pointer { ino, index }) {
+    if !meta.slots().any(|slot| slot == ChunkSlot { ino, index }) {
         find(format!(
             "at index {} it points to chunk {chunk}, which belongs to inode {} at {} (I18)",
             index.0, meta.ino, meta.index.0

@@ -10,7 +10,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::book::Book;
 use crate::core::state::State;
-use crate::core::state::chunks::Pointer;
+use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::namespace::{Inode, Namespace};
 use crate::core::state::table::CowTable;
 
@@ -65,9 +65,9 @@ pub(super) fn history(state: &State, book: &mut Book, at: &mut u64, left: &mut u
         for (index, chunk) in
             saved.into_iter().filter(|(index, chunk)| ns.chunk_at(ino, *index) != Ok(Some(*chunk)))
         {
-            book.pointed(chunk);
+            book.count_reference(chunk);
             let meta = state.chunks.get(chunk);
-            if !meta.is_some_and(|meta| meta.pointers().any(|slot| slot == Pointer { ino, index })) {
+            if !meta.is_some_and(|meta| meta.slots().any(|slot| slot == ChunkSlot { ino, index })) {
                 let shown = ns.numbers_holding(ino, index, chunk).pop().unwrap_or(ino);
                 let what =
                     format!("at index {} it points to chunk {chunk}, which is not kept for it (P3)", index.0);
@@ -119,12 +119,12 @@ fn compare<T: Copy + Default + PartialEq + std::fmt::Debug>(
 ) {
     let only_counted = counted.iter().filter(|(key, _)| !stored.contains(*key));
     for (key, _) in stored.iter().chain(only_counted) {
-        let [says, sum] = [stored, counted].map(|table| table.get(key).copied().unwrap_or_default());
-        if says != sum {
+        let [recorded, sum] = [stored, counted].map(|table| table.get(key).copied().unwrap_or_default());
+        if recorded != sum {
             book.find(
                 FindingKind::Counter,
                 format!("usage of {kind} {key}"),
-                format!("counter {says:?}, counted {sum:?}"),
+                format!("counter {recorded:?}, counted {sum:?}"),
             );
         }
     }

@@ -11,7 +11,7 @@ use crate::core::state::State;
 #[derive(Debug, Default)]
 pub(super) struct At {
     next: u64,
-    way: Vec<Ino>,
+    path: Vec<Ino>,
     /// The next ancestor to visit, or `None` between two paths.
     up: Option<Ino>,
 }
@@ -43,24 +43,24 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
     let verdict = match seen.reached {
         Reached::Yes => Some(Reached::Yes),
         Reached::No => Some(Reached::No),
-        Reached::OnWay => {
+        Reached::OnPath => {
             let what = "a directory that is its own ancestor".to_owned();
             book.find(FindingKind::Names, format!("inode {ino}"), what);
             Some(Reached::No)
         }
         Reached::Unknown if ino == Ino::ROOT => {
-            at.way.push(ino);
+            at.path.push(ino);
             Some(Reached::Yes)
         }
         Reached::Unknown => match state.ns.inode(ino) {
             Ok(inode) if seen.is_dir && inode.nlink > 0 => {
-                book.seen_mut(ino).reached = Reached::OnWay;
-                at.way.push(ino);
+                book.seen_mut(ino).reached = Reached::OnPath;
+                at.path.push(ino);
                 at.up = Some(inode.parent);
                 None
             }
             Ok(_) | Err(_) => {
-                let from = at.way.last().copied().unwrap_or(ino);
+                let from = at.path.last().copied().unwrap_or(ino);
                 let what = format!("the path to the root ends at inode {ino}, which is not a live directory");
                 book.find(FindingKind::Names, format!("inode {from}"), what);
                 Some(Reached::No)
@@ -69,7 +69,7 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
     };
     if let Some(verdict) = verdict {
         // This takes no more steps than following the path did.
-        for ino in at.way.drain(..) {
+        for ino in at.path.drain(..) {
             book.seen_mut(ino).reached = verdict;
         }
         at.up = None;

@@ -11,7 +11,7 @@ use crate::core::state::chunks::ChunkMeta;
 
 /// A server's replicas of chunks in a range of ids.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Held<'a> {
+pub(crate) struct Inventory<'a> {
     pub(crate) server: ServerNum,
     /// The inclusive start of the range.
     pub(crate) from: ChunkId,
@@ -25,12 +25,12 @@ const RANGE: usize = 1 << 16;
 
 /// Returns the end of the next comparison: `to`, or earlier if the range has more than [`RANGE`] chunks. One reply from
 /// a nearly empty server can span much of the map.
-pub(crate) fn end_of(state: &State, from: ChunkId, to: Option<ChunkId>) -> Option<ChunkId> {
+pub(crate) fn comparison_end(state: &State, from: ChunkId, to: Option<ChunkId>) -> Option<ChunkId> {
     let chunks = state.chunks.iter_from(from).map(|(chunk, _)| chunk);
     chunks.take_while(|chunk| to.is_none_or(|to| *chunk < to)).nth(RANGE).or(to)
 }
 
-impl Held<'_> {
+impl Inventory<'_> {
     /// Returns the differences between these replicas and the chunk map.
     #[must_use]
     pub(crate) fn compare(&self, state: &State) -> Vec<Finding> {

@@ -7,13 +7,13 @@ use super::book::Book;
 use crate::core::state::State;
 use crate::core::state::chunks::MEMBERS_MAX;
 use crate::core::state::namespace::INO_END;
-use crate::core::state::sessions::KEPT_MAX;
+use crate::core::state::sessions::REPLY_CACHE_MAX;
 
 pub(super) fn check(state: &State, book: &mut Book) {
     cluster(state, book);
     sessions(state, book);
     servers(state, book);
-    named_besides(state, book);
+    auxiliary_tables(state, book);
     counters(state, book);
 }
 
@@ -50,13 +50,13 @@ fn sessions(state: &State, book: &mut Book) {
                 format!("its number is above the last one allocated, {}", state.sessions.last()),
             );
         }
-        if session.kept_len() as u64 > KEPT_MAX {
+        if session.cached_replies() as u64 > REPLY_CACHE_MAX {
             find(
                 FindingKind::Session,
-                format!("caches {} replies, over the limit of {KEPT_MAX}", session.kept_len()),
+                format!("caches {} replies, over the limit of {REPLY_CACHE_MAX}", session.cached_replies()),
             );
         }
-        if session.keeps_arrived() {
+        if session.caches_acknowledged_reply() {
             find(FindingKind::Session, "caches a reply that the client has acknowledged".to_owned());
         }
     }
@@ -81,11 +81,11 @@ fn servers(state: &State, book: &mut Book) {
 
 /// Checks the chunks in the auxiliary tables. A chunk with accepted data loss must stay known. Otherwise a returning
 /// replica would look like evidence of lost log records.
-fn named_besides(state: &State, book: &mut Book) {
-    for chunk in state.for_load.iter().filter(|chunk| !state.chunks.contains(**chunk)) {
+fn auxiliary_tables(state: &State, book: &mut Book) {
+    for chunk in state.hot_chunks.iter().filter(|chunk| !state.chunks.contains(**chunk)) {
         book.find_chunk(FindingKind::Chunk, *chunk, "is marked as hot but does not exist".to_owned());
     }
-    for (chunk, servers) in state.given_up.iter() {
+    for (chunk, servers) in state.accepted_losses.iter() {
         let mut find = |what: String| book.find_chunk(FindingKind::Chunk, *chunk, what);
         if !state.chunks.contains(*chunk) && state.tombstones.get(*chunk).is_none() {
             find("was discarded but has neither a file nor a tombstone".to_owned());
@@ -105,16 +105,16 @@ fn counters(state: &State, book: &mut Book) {
         ("chunks", state.chunks.len(), looked.chunks),
         ("tombstones", state.tombstones.len(), looked.tombstones),
     ];
-    for (what, says, counted) in counts {
-        if says != counted {
-            book.find(FindingKind::Counter, what.to_owned(), format!("counter {says}, counted {counted}"));
+    for (what, recorded, counted) in counts {
+        if recorded != counted {
+            book.find(FindingKind::Counter, what.to_owned(), format!("counter {recorded}, counted {counted}"));
         }
     }
-    if state.ns.goals.asked() != book.goals {
-        let what = format!("counter {:?}, counted {:?}", state.ns.goals.asked(), book.goals);
+    if state.ns.goals.counts() != book.goals {
+        let what = format!("counter {:?}, counted {:?}", state.ns.goals.counts(), book.goals);
         book.find(FindingKind::Counter, "goals".to_owned(), what);
     }
-    if let Some(index) = state.trail.differs() {
+    if let Some(index) = state.running_hash.mismatch() {
         let what = format!("state hash mismatch at record {index}");
         book.find(FindingKind::Counter, "the log".to_owned(), what);
     }
@@ -123,10 +123,10 @@ fn counters(state: &State, book: &mut Book) {
     servers.sort_unstable();
     servers.dedup();
     for server in servers {
-        let (says, counted) =
+        let (recorded, counted) =
             (state.chunks.replicas_on(server), book.replicas.get(&server).copied().unwrap_or(0));
-        if says != counted {
-            let what = format!("counter {says}, counted {counted}");
+        if recorded != counted {
+            let what = format!("counter {recorded}, counted {counted}");
             book.find(FindingKind::Counter, format!("replicas on {server}"), what);
         }
     }

@@ -7,7 +7,7 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
 use super::book::Book;
-use super::inodes::pointer;
+use super::inodes::check_reference;
 use crate::core::state::State;
 use crate::core::state::namespace::{Payload, has_goal};
 
@@ -57,8 +57,8 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
                 book.find_ino(&state.ns, FindingKind::File, Ino(ino), what);
             }
             match &inode {
-                Some(inode) => pointer(state, book, (Ino(ino), inode), ChunkIndex(index), *chunk),
-                None => book.pointed(*chunk),
+                Some(inode) => check_reference(state, book, (Ino(ino), inode), ChunkIndex(index), *chunk),
+                None => book.count_reference(*chunk),
             }
         }
         if ended {
@@ -85,7 +85,7 @@ enum Table {
     Xattrs,
     Goals,
     Orphans,
-    Cuts,
+    Truncations,
 }
 
 /// Returns whether all side tables were checked.
@@ -135,11 +135,11 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
                     book.find_ino(ns, FindingKind::Names, ino, "an orphan that does not exist".to_owned());
                 }
             })
-            .then_some(Table::Cuts)
+            .then_some(Table::Truncations)
         }
-        Table::Cuts => {
+        Table::Truncations => {
             // This table is always small, so one step checks all of it.
-            cuts(state, book);
+            truncations(state, book);
             return true;
         }
     };
@@ -170,21 +170,21 @@ fn walk(
     ids: impl Iterator<Item = u64>,
     at: &mut u64,
     left: &mut usize,
-    mut look: impl FnMut(&mut Book, Ino),
+    mut visit: impl FnMut(&mut Book, Ino),
 ) -> bool {
     for ino in ids {
         if *left == 0 {
             return false;
         }
         *left -= 1;
-        look(book, Ino(ino));
+        visit(book, Ino(ino));
         let Some(next) = ino.checked_add(1) else { return true };
         *at = next;
     }
     true
 }
 
-fn cuts(state: &State, book: &mut Book) {
+fn truncations(state: &State, book: &mut Book) {
     let ns = &state.ns;
     for (ino, intent) in ns.intents() {
         let boundary = intent.boundary;
@@ -207,7 +207,7 @@ fn cuts(state: &State, book: &mut Book) {
         };
         book.find_ino(ns, FindingKind::File, ino, what);
     }
-    for ino in state.cuts.keys() {
+    for ino in state.truncations.keys() {
         if ns.intent(*ino).is_none() {
             let what = "a client waits for a truncation that is not in progress".to_owned();
             book.find_ino(ns, FindingKind::File, *ino, what);

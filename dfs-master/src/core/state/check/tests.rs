@@ -12,7 +12,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use super::Checker;
 use crate::core::state::State;
 use crate::core::state::chunks::{Layout, Members};
-use crate::core::state::command::{Answer, Command, CommitFile, NewChunk, Origin, Record};
+use crate::core::state::command::{CommandResult, Command, CommitFile, NewChunk, Origin, Record};
 use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{self, NsCommand};
 use crate::core::state::servers::ServerInfo;
@@ -47,21 +47,21 @@ struct Maker {
 }
 
 impl Maker {
-    fn apply(&mut self, command: Command) -> Answer {
+    fn apply(&mut self, command: Command) -> CommandResult {
         self.apply_of(None, command)
     }
 
-    fn apply_of(&mut self, origin: Option<Origin>, command: Command) -> Answer {
+    fn apply_of(&mut self, origin: Option<Origin>, command: Command) -> CommandResult {
         self.index += 1;
         let wall = Timespec { sec: 1_795_000_000, nsec: 7 };
-        let answer = self.state.apply(LogIndex(self.index), &Record { origin, wall, command }).answer;
-        assert!(!matches!(answer, Answer::Failed(_)), "{answer:?}");
-        answer
+        let result = self.state.apply(LogIndex(self.index), &Record { origin, wall, command }).result;
+        assert!(!matches!(result, CommandResult::Failed(_)), "{result:?}");
+        result
     }
 
     fn made(&mut self, command: NsCommand) -> Ino {
         match self.apply(Command::Ns(command)) {
-            Answer::Attr(attr) => attr.ino,
+            CommandResult::Attr(attr) => attr.ino,
             other => panic!("{other:?}"),
         }
     }
@@ -177,7 +177,7 @@ pub(super) fn findings(state: &State, budget: usize) -> Vec<Finding> {
 }
 
 #[test]
-fn what_records_made_is_whole() {
+fn state_built_from_records_is_consistent() {
     let sample = sample();
     assert_eq!(findings(&sample.state, 1), []);
     sample.state.check().unwrap();
@@ -191,7 +191,7 @@ fn what_records_made_is_whole() {
 }
 
 #[test]
-fn a_chunk_below_its_goal_is_named_and_no_defect() {
+fn chunk_below_goal_is_reported_but_passes_check() {
     let mut sample = sample();
     let mut meta = sample.state.chunks.get(chunk(1)).unwrap();
     meta.layout = Layout::replicated(Members::of(&[ServerNum(1)]));
@@ -204,7 +204,7 @@ fn a_chunk_below_its_goal_is_named_and_no_defect() {
 }
 
 #[test]
-fn a_finding_says_what_to_do() {
+fn finding_includes_remedy() {
     let mut sample = sample();
     sample.state.ns.directory_count += 1;
     let found = findings(&sample.state, 1 << 20);

@@ -8,14 +8,14 @@ use crate::core::state::chunks::Members;
 use crate::wal::checkpoint::BLOCK_MAX;
 
 #[test]
-fn however_many_chunks_were_given_up_a_block_holds_them_and_all_come_back() {
-    for count in [0, 3, GIVEN_UP_AT_ONCE as u64, GIVEN_UP_AT_ONCE as u64 + 1] {
+fn accepted_losses_are_split_across_heads_and_round_trip() {
+    for count in [0, 3, LOSSES_PER_HEAD as u64, LOSSES_PER_HEAD as u64 + 1] {
         let id = |counter| (ChunkId::new(Generation(9), (1 << 47) + counter), vec![ServerNum(u16::MAX)]);
-        let state = State { given_up: Arc::new((0..count).map(id).collect()), ..State::empty() };
-        let image = StateImage::new(state, ConfState::default());
-        let mut reader = ImageReader::new(&image.sections()).unwrap();
+        let state = State { accepted_losses: Arc::new((0..count).map(id).collect()), ..State::empty() };
+        let checkpoint = StateCheckpoint::new(state, ConfState::default());
+        let mut reader = CheckpointDecoder::new(&checkpoint.sections()).unwrap();
         let mut heads = 0;
-        image
+        checkpoint
             .write(&mut |section, block| {
                 assert!(block.len() <= BLOCK_MAX);
                 heads += u32::from(section == HEAD);
@@ -23,13 +23,13 @@ fn however_many_chunks_were_given_up_a_block_holds_them_and_all_come_back() {
             })
             .unwrap();
         // Up to the limit there is a single head, as older builds expect.
-        assert_eq!(heads, if count > GIVEN_UP_AT_ONCE as u64 { 2 } else { 1 });
-        assert!(reader.finish().unwrap().state.given_up == image.state.given_up, "{count}");
+        assert_eq!(heads, if count > LOSSES_PER_HEAD as u64 { 2 } else { 1 });
+        assert!(reader.finish().unwrap().state.accepted_losses == checkpoint.state.accepted_losses, "{count}");
     }
 }
 
 #[test]
-fn a_large_state_is_written_after_more_records() {
+fn checkpoint_interval_grows_with_state_size() {
     let mut state = State::empty();
     let entries = 3200 - state.ns.counts().inodes;
     for counter in 0..entries {

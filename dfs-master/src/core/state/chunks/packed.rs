@@ -4,7 +4,7 @@
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
-use super::{ChunkMeta, ChunkState, Layout, Members, Pointer};
+use super::{ChunkMeta, ChunkState, Layout, Members, ChunkSlot};
 
 /// The number of members stored inline. Goals above 4 are rare.
 const INLINE: usize = 4;
@@ -41,8 +41,8 @@ pub(super) struct Rest {
     /// The upper half of the index.
     index: u32,
     lossy: ChunkVersion,
-    others: Vec<Pointer>,
-    made_for: Option<Pointer>,
+    others: Vec<ChunkSlot>,
+    made_for: Option<ChunkSlot>,
 }
 
 /// Splits a 64-bit number into halves, low first.
@@ -66,7 +66,7 @@ fn joined(quarters: [u32; 4]) -> u128 {
     quarters.iter().rev().fold(0, |digest, quarter| digest << 32 | u128::from(*quarter))
 }
 
-fn whole(low: u32, high: u32) -> u64 {
+fn join_halves(low: u32, high: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
 
@@ -135,8 +135,8 @@ impl Packed {
             written: self.flags & WRITTEN != 0,
             digest: joined(self.digest),
             lossy: rest.map_or(ChunkVersion(0), |rest| rest.lossy),
-            ino: Ino(whole(self.ino[0], self.ino[1])),
-            index: ChunkIndex(whole(self.index, rest.map_or(0, |rest| rest.index))),
+            ino: Ino(join_halves(self.ino[0], self.ino[1])),
+            index: ChunkIndex(join_halves(self.index, rest.map_or(0, |rest| rest.index))),
             others: rest.map(|rest| rest.others.clone()).unwrap_or_default(),
             made_for: rest.and_then(|rest| rest.made_for),
         }

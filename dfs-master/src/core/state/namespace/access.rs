@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_class_that_matches_decides() {
+    fn first_matching_permission_class_applies() {
         let cases = [
             // mode, caller, rights, expected result
             (0o077, caller(5, 5, None), READ, Err(Status::Access)),
@@ -152,8 +152,8 @@ mod tests {
             (0o000, caller(0, 0, None), SEARCH, Err(Status::Access)),
             (0o001, caller(0, 0, None), SEARCH, Ok(())),
         ];
-        for (mode, caller, rights, answer) in cases {
-            assert_eq!(caller.may(&inode(mode, 5, 5), rights), answer, "{mode:o} {caller:?} {rights}");
+        for (mode, caller, rights, expected) in cases {
+            assert_eq!(caller.may(&inode(mode, 5, 5), rights), expected, "{mode:o} {caller:?} {rights}");
         }
     }
 
@@ -168,8 +168,8 @@ mod tests {
             (0o2745, caller(6, 6, Some(&[])), Ok(0o745)),
             (0o6777, caller(6, 6, None), Ok(0o777)),
         ];
-        for (mode, caller, answer) in cases {
-            assert_eq!(caller.mode_after_change(&inode(mode, 5, 5)), answer, "{mode:o} {caller:?}");
+        for (mode, caller, expected) in cases {
+            assert_eq!(caller.mode_after_change(&inode(mode, 5, 5)), expected, "{mode:o} {caller:?}");
         }
         assert_eq!(caller(0, 0, None).without_privileges(&inode(0o6755, 5, 5)), Ok(0o755));
     }

@@ -51,7 +51,7 @@ fn permits(acl: &Acl, gid: u32, by: &Caller, rights: u16) -> Result<bool, Status
         }
     }
     let otherwise = !member && grants(acl.other);
-    if perhaps.iter().all(|answer| *answer == otherwise) { Ok(otherwise) } else { Err(Status::NeedGroups) }
+    if perhaps.iter().all(|result| *result == otherwise) { Ok(otherwise) } else { Err(Status::NeedGroups) }
 }
 
 impl Namespace {
@@ -183,7 +183,7 @@ mod tests {
 
     /// The table of acl(5), "access check algorithm".
     #[test]
-    fn the_entry_that_fits_best_decides() {
+    fn most_specific_acl_entry_applies() {
         let cases = [
             // A named user gets the entry's rights, subject to the mask, and none from groups.
             ((0, 7, 0), caller(10, 1, None), 7, Ok(true)),
@@ -208,15 +208,15 @@ mod tests {
             ((0, 7, 0), caller(12, 21, None), 4, Err(Status::NeedGroups)),
             ((0, 7, 0), caller(12, 21, None), 7, Ok(false)),
         ];
-        for ((group, mask, other), by, rights, answer) in cases {
+        for ((group, mask, other), by, rights, expected) in cases {
             let permitted = permits(&acl(group, mask, other), 5, &by, rights);
-            assert_eq!(permitted, answer, "{group} {mask} {other} {by:?} {rights}");
+            assert_eq!(permitted, expected, "{group} {mask} {other} {by:?} {rights}");
         }
     }
 
     /// Without the caller's groups, the check returns a result exactly if all possible groups would give that result.
     #[test]
-    fn unknown_groups_are_asked_for_exactly_where_they_count() {
+    fn groups_are_requested_only_if_result_depends_on_them() {
         let sets: Vec<Vec<u32>> = (0..8_u32)
             .map(|bits| [5, 20, 21].into_iter().enumerate().filter(move |(at, _)| bits >> at & 1 == 1))
             .map(|set| set.map(|(_, gid)| gid).collect())
@@ -228,12 +228,12 @@ mod tests {
                 .into_iter()
                 .flat_map(|u| [1, 5, 20, 21].into_iter().flat_map(move |g| (0..8).map(move |r| (u, g, r))))
             {
-                let answers: Vec<bool> = sets
+                let results: Vec<bool> = sets
                     .iter()
                     .map(|set| permits(&acl, 5, &caller(uid, gid, Some(set)), rights).unwrap())
                     .collect();
-                let same = answers.iter().all(|answer| *answer == answers[0]);
-                let expected = if same { Ok(answers[0]) } else { Err(Status::NeedGroups) };
+                let same = results.iter().all(|result| *result == results[0]);
+                let expected = if same { Ok(results[0]) } else { Err(Status::NeedGroups) };
                 assert_eq!(
                     permits(&acl, 5, &caller(uid, gid, None), rights),
                     expected,
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_says_no_more_than_a_mode_becomes_one() {
+    fn minimal_access_acl_is_stored_as_mode() {
         let file = Inode { mode: 0o2644, uid: 5, gid: 5, ..Inode::new(FileKind::File) };
         let set = |kind, acl: &Acl, by| set_acl(kind, file, &acl.to_value(), &by);
         let minimal = Acl { users: Vec::new(), groups: Vec::new(), mask: None, ..acl(5, 0, 1) };

@@ -9,7 +9,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::core::state::table::CowTable;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Filled {
+pub(crate) struct BlockCounts {
     files: CowTable<FileBlocks>,
 }
 
@@ -43,7 +43,7 @@ impl FileBlocks {
     }
 }
 
-impl Filled {
+impl BlockCounts {
     pub(super) fn of(&self, ino: Ino) -> Option<&FileBlocks> {
         self.files.get(ino.0)
     }

@@ -50,7 +50,7 @@ enum Section {
     /// read a namespace without goals.
     Goals = 9,
     /// File, index, number of allocated blocks. Like `Goals`, it is written only if there are entries.
-    Filled = 10,
+    BlockCounts = 10,
 }
 
 impl Section {
@@ -65,7 +65,7 @@ impl Section {
             7 => Section::Intents,
             8 => Section::End,
             9 => Section::Goals,
-            10 => Section::Filled,
+            10 => Section::BlockCounts,
             _ => return None,
         })
     }
@@ -141,11 +141,11 @@ impl Namespace {
         let mut blocks = Blocks::new(Section::Intents, sink);
         for (Ino(ino), intent) in &self.intents {
             let out = blocks.item(*ino);
-            let cut = &intent.boundary;
-            for word in [intent.size, cut.chunk.0, cut.index.0, u64::from(cut.from)] {
+            let boundary = &intent.boundary;
+            for word in [intent.size, boundary.chunk.0, boundary.index.0, u64::from(boundary.from)] {
                 put(out, word);
             }
-            put(out, u64::from(cut.size_epoch.0));
+            put(out, u64::from(boundary.size_epoch.0));
         }
         blocks.flush();
         let mut blocks = Blocks::new(Section::Goals, sink);
@@ -153,11 +153,11 @@ impl Namespace {
             blocks.item(ino).extend([goal.goal, goal.max].map(|number| number.unwrap_or(0)));
         }
         blocks.flush();
-        let mut blocks = Blocks::new(Section::Filled, sink);
-        for (ino, index, filled) in self.filled.iter() {
+        let mut blocks = Blocks::new(Section::BlockCounts, sink);
+        for (ino, index, allocated) in self.block_counts.iter() {
             let out = blocks.item(ino.0);
             put(out, index.0);
-            put(out, u64::from(filled));
+            put(out, u64::from(allocated));
         }
         blocks.flush();
 

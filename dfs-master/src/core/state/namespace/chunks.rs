@@ -67,13 +67,13 @@ impl Namespace {
     /// Returns the bytes allocated below the file's size, in whole blocks. A chunk without a block count is taken to
     /// have no holes.
     pub(crate) fn allocated_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
-        let (each, filled) = (self.chunk_size.blocks(), self.blocks_of(ino));
+        let (each, allocated) = (self.chunk_size.blocks(), self.blocks_of(ino));
         let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each)
-            - filled.map_or(0, |filled| filled.holes(each));
+            - allocated.map_or(0, |allocated| allocated.holes(each));
         // Only a few chunks lie beyond the last byte: those that are allocated but not committed yet.
         let (last, _) = self.chunk_size.locate(inode.size);
         for (index, _) in stored_chunks(inode, self.list_of(ino), last) {
-            let counted = filled.and_then(|filled| filled.get(index)).unwrap_or(each);
+            let counted = allocated.and_then(|allocated| allocated.get(index)).unwrap_or(each);
             blocks -= u64::from(counted.saturating_sub(self.blocks_below(inode.size, index)));
         }
         blocks * u64::from(BLOCK_SIZE)
@@ -111,7 +111,7 @@ impl Namespace {
 
     /// Removes one chunk. The caller stores the inode.
     pub(crate) fn take_chunk(&mut self, ino: Ino, inode: &mut Inode, index: ChunkIndex) {
-        self.filled.set(ino, index, None);
+        self.block_counts.set(ino, index, None);
         match inode.payload {
             Payload::Nothing | Payload::Device(_) => {}
             Payload::First(_) => inode.payload = Payload::Nothing,
@@ -119,7 +119,7 @@ impl Namespace {
                 if let Some(list) = self.chunk_lists.get_mut(ino.0) {
                     list.remove(index.0);
                 }
-                self.settle_list(ino, inode);
+                self.inline_list(ino, inode);
             }
         }
     }
@@ -130,7 +130,7 @@ impl Namespace {
         if taken.is_empty() {
             return Vec::new();
         }
-        taken.iter().for_each(|(index, _)| self.filled.set(ino, *index, None));
+        taken.iter().for_each(|(index, _)| self.block_counts.set(ino, *index, None));
         if first.0 == 0 {
             self.chunk_lists.remove(ino.0);
             inode.payload = Payload::Nothing;
@@ -138,13 +138,13 @@ impl Namespace {
             for (index, _) in &taken {
                 list.remove(index.0);
             }
-            self.settle_list(ino, inode);
+            self.inline_list(ino, inode);
         }
         taken.into_iter().map(|(_, chunk)| chunk).collect()
     }
 
     /// Moves the rest of a chunk list back into the inode if it fits there.
-    fn settle_list(&mut self, ino: Ino, inode: &mut Inode) {
+    fn inline_list(&mut self, ino: Ino, inode: &mut Inode) {
         let Some(list) = self.chunk_lists.get(ino.0) else { return };
         let payload = match (list.len(), list.get(0)) {
             (0, _) => Payload::Nothing,

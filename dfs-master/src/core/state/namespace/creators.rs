@@ -105,7 +105,7 @@ impl Namespace {
         held.metadata += if node.inode.kind == FileKind::Symlink { node.inode.size } else { 0 };
         for (index, chunk) in node.chunks(self.chunk_size, ChunkIndex(0)) {
             if !newer.is_some_and(|newer| newer.has_chunk(self.chunk_size, index, chunk)) {
-                let blocks = node.filled_at(index).unwrap_or(self.blocks_below(node.inode.size, index));
+                let blocks = node.block_count_at(index).unwrap_or(self.blocks_below(node.inode.size, index));
                 held =
                     held.plus(Held { bytes: u64::from(blocks) * u64::from(BLOCK_SIZE), metadata: ROW_BYTES });
             }

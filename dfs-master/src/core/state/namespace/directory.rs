@@ -80,7 +80,7 @@ pub(super) fn cookies_of(name: &[u8]) -> RangeInclusive<u64> {
 
 /// The position of an entry.
 #[derive(Clone, Copy)]
-struct Place {
+struct Position {
     leaf: usize,
     at: usize,
 }
@@ -96,7 +96,7 @@ impl Directory {
 
     /// Returns the entries from `cookie` on, in cookie order.
     pub(crate) fn from(&self, cookie: u64) -> impl Iterator<Item = NameEntry<'_>> {
-        self.places(cookie).map(|(_, entry)| entry)
+        self.positions(cookie).map(|(_, entry)| entry)
     }
 
     pub(crate) fn find(&self, name: &[u8]) -> Option<NameEntry<'_>> {
@@ -107,20 +107,20 @@ impl Directory {
         self.leaves.partition_point(|(low, _)| *low <= cookie).saturating_sub(1)
     }
 
-    fn places(&self, cookie: u64) -> impl Iterator<Item = (Place, NameEntry<'_>)> {
+    fn positions(&self, cookie: u64) -> impl Iterator<Item = (Position, NameEntry<'_>)> {
         let first = self.leaf_of(cookie);
         self.leaves.iter().enumerate().skip(first).flat_map(move |(leaf, (_, entries))| {
             let start = entries.keys.partition_point(|key| *key < cookie);
             (start..entries.keys.len()).filter_map(move |at| {
                 let entry = NameEntry::of(entries.keys[at], entries.records.get(at))?;
-                Some((Place { leaf, at }, entry))
+                Some((Position { leaf, at }, entry))
             })
         })
     }
 
-    fn locate(&self, name: &[u8]) -> Option<(Place, NameEntry<'_>)> {
+    fn locate(&self, name: &[u8]) -> Option<(Position, NameEntry<'_>)> {
         let first = first_cookie(name);
-        self.places(first)
+        self.positions(first)
             .take_while(|(_, entry)| entry.cookie >> SAME_HASH_BITS == first >> SAME_HASH_BITS)
             .find(|(_, entry)| entry.name == name)
     }
@@ -156,19 +156,19 @@ impl Directory {
 
     /// Points an existing name to another inode. The entry keeps its cookie.
     pub(crate) fn replace(&mut self, name: &[u8], ino: Ino, kind: FileKind) {
-        let Some((place, _)) = self.locate(name) else { return };
-        let leaf = Arc::make_mut(&mut self.leaves[place.leaf].1);
-        leaf.records.replace(place.at, &record(ino, kind, name));
+        let Some((position, _)) = self.locate(name) else { return };
+        let leaf = Arc::make_mut(&mut self.leaves[position.leaf].1);
+        leaf.records.replace(position.at, &record(ino, kind, name));
     }
 
     pub(crate) fn remove(&mut self, name: &[u8]) {
-        let Some((place, _)) = self.locate(name) else { return };
-        let leaf = Arc::make_mut(&mut self.leaves[place.leaf].1);
-        leaf.keys.remove(place.at);
-        leaf.records.remove(place.at);
+        let Some((position, _)) = self.locate(name) else { return };
+        let leaf = Arc::make_mut(&mut self.leaves[position.leaf].1);
+        leaf.keys.remove(position.at);
+        leaf.records.remove(position.at);
         self.len -= 1;
         if leaf.keys.len() < LEAF_MIN {
-            self.join(place.leaf);
+            self.join(position.leaf);
         }
     }
 
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_one_hash_get_cookies_of_their_own() {
+    fn colliding_names_get_distinct_cookies() {
         // Collisions of a 56-bit hash are hard to find, so the test inserts entries with those cookies directly.
         let mut directory = Directory::default();
         directory.insert(b"a", Ino(1), FileKind::File);

@@ -1,7 +1,7 @@
 //! The explicit goals of files and directories. Only inodes with one use memory: 4 bytes each, plus a page for each
 //! group of 64 adjacent inodes that contains one.
 //!
-//! Invariant: no entry is empty, and `asked` counts the entries for each goal.
+//! Invariant: no entry is empty, and `counts` counts the entries for each goal.
 
 use dfs_proto::admin::{GOAL_MAX, Goal};
 use dfs_proto::ids::Ino;
@@ -13,7 +13,7 @@ use crate::core::state::table::CowTable;
 pub(crate) struct Goals {
     table: CowTable<Goal>,
     /// The number of entries with each goal. Index 0 counts entries that set no goal.
-    asked: [u64; GOAL_MAX as usize + 1],
+    counts: [u64; GOAL_MAX as usize + 1],
 }
 
 /// Returns whether an inode of this kind can have a goal. Files apply it to their chunks, and directories pass it to
@@ -57,11 +57,11 @@ impl Goals {
 
     /// Returns the highest explicit goal.
     pub(crate) fn highest(&self) -> Option<u8> {
-        (1..=GOAL_MAX).rev().find(|goal| self.asked[usize::from(*goal)] > 0)
+        (1..=GOAL_MAX).rev().find(|goal| self.counts[usize::from(*goal)] > 0)
     }
 
-    pub(crate) fn asked(&self) -> [u64; GOAL_MAX as usize + 1] {
-        self.asked
+    pub(crate) fn counts(&self) -> [u64; GOAL_MAX as usize + 1] {
+        self.counts
     }
 
     /// Returns the entries from `ino` on, in inode order.
@@ -71,14 +71,14 @@ impl Goals {
 
     fn count(&mut self, goal: Goal, by: i64) {
         let of = usize::from(goal.goal.unwrap_or(0));
-        if let Some(asked) = self.asked.get_mut(of) {
-            *asked = asked.saturating_add_signed(by);
+        if let Some(count) = self.counts.get_mut(of) {
+            *count = count.saturating_add_signed(by);
         }
     }
 
     /// Stores an entry without counting it, to inject an inconsistency.
     #[cfg(test)]
-    pub(crate) fn plant(&mut self, ino: Ino, goal: Goal) {
+    pub(crate) fn inject(&mut self, ino: Ino, goal: Goal) {
         self.table.insert(ino.0, goal);
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use crate::core::state::namespace::{Namespace, NamespaceReader, RootSpec};
 
     #[test]
-    fn the_highest_goal_is_known_without_a_walk() {
+    fn highest_goal_follows_sets_and_removals() {
         let mut goals = Goals::default();
         let goal = |goal| Goal { goal, max: Some(9) };
         assert_eq!(goals.highest(), None);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn goals_are_in_a_section_of_their_own_and_only_if_there_are_any() {
+    fn goals_section_is_written_only_if_goals_exist() {
         let root = RootSpec { uid: 0, gid: 0, mode: 0o755, now: Timespec::default() };
         let mut ns = Namespace::new(ChunkSize::DEFAULT, root);
         let blocks = |ns: &Namespace| {

@@ -188,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back(
+        fn records_round_trip(
             kind in 1_u8..8, mode in 0_u16..0o10000, words in any::<[u32; 4]>(), big in any::<[u64; 2]>(),
             times in [any_time(), any_time(), any_time(), any_time()], payload in any_payload(),
             xattrs in any::<bool>(),
@@ -205,13 +205,13 @@ mod tests {
         }
 
         #[test]
-        fn other_bytes_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = Inode::decode(&bytes);
         }
     }
 
     #[test]
-    fn a_usual_file_is_small() {
+    fn typical_file_record_fits_in_48_bytes() {
         let at = |sec: i64| Timespec { sec: 1_795_000_000 + sec, nsec: 123_456_789 };
         let file = Inode {
             mode: 0o644,

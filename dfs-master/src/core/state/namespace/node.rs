@@ -17,7 +17,7 @@ use crate::core::state::table::CowTable;
 pub(crate) struct Node {
     pub(crate) inode: Inode,
     pub(super) list: Option<CowTable<ChunkId>>,
-    pub(super) filled: Option<FileBlocks>,
+    pub(super) block_counts: Option<FileBlocks>,
     pub(super) target: Option<Arc<[u8]>>,
     pub(super) xattrs: Option<Xattrs>,
     pub(crate) goal: Goal,
@@ -38,8 +38,8 @@ impl Node {
         self.chunks(size, index).next() == Some((index, chunk))
     }
 
-    pub(crate) fn filled_at(&self, index: ChunkIndex) -> Option<u32> {
-        self.filled.as_ref()?.get(index)
+    pub(crate) fn block_count_at(&self, index: ChunkIndex) -> Option<u32> {
+        self.block_counts.as_ref()?.get(index)
     }
 
     /// Returns the node as an unprivileged user's copy: with that owner, and without the bits and attributes that only
@@ -83,7 +83,7 @@ impl Namespace {
         Ok(Node {
             inode: self.inode(ino)?,
             list: self.list_of(ino).cloned(),
-            filled: self.blocks_of(ino).cloned(),
+            block_counts: self.blocks_of(ino).cloned(),
             target: self.target_of(ino).cloned(),
             xattrs: self.xattrs_of(ino).cloned(),
             goal: self.goal_of(ino),
@@ -103,7 +103,7 @@ impl Namespace {
         }
         for (index, chunk) in node.chunks(self.chunk_size, ChunkIndex(0)) {
             self.put_chunk(ino, &mut inode, index, chunk);
-            self.filled.set(ino, index, node.filled_at(index));
+            self.block_counts.set(ino, index, node.block_count_at(index));
         }
         if let Some(target) = &node.target {
             self.symlinks.insert(ino.0, Arc::clone(target));

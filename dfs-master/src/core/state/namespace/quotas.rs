@@ -86,7 +86,7 @@ impl Namespace {
     }
 
     /// Returns the bytes left under the subject's limit, or `u64::MAX` if it has none.
-    pub(crate) fn room(&self, subject: Subject) -> u64 {
+    pub(crate) fn quota_left(&self, subject: Subject) -> u64 {
         self.limit(subject).bytes.map_or(u64::MAX, |limit| limit.saturating_sub(self.used_by(subject).bytes))
     }
 
@@ -121,7 +121,7 @@ impl Namespace {
     }
 
     /// Checks that `more` fits into `dir` and the quotas of these owners.
-    pub(crate) fn check_room(&self, dir: Ino, (uid, gid): (u32, u32), more: Usage) -> Result<(), Status> {
+    pub(crate) fn check_quota_space(&self, dir: Ino, (uid, gid): (u32, u32), more: Usage) -> Result<(), Status> {
         self.check_fits(self.quotas_on(dir, uid, gid), more)
     }
 
@@ -238,7 +238,7 @@ impl Namespace {
     fn share_growth(&self, op: &Share) -> Result<Growth, Status> {
         let inode = self.inode(op.ino)?;
         let blocks =
-            |ino, index, size| self.filled_at(ino, index).unwrap_or(self.blocks_below(size, op.index));
+            |ino, index, size| self.block_count_at(ino, index).unwrap_or(self.blocks_below(size, op.index));
         let new = blocks(op.from, op.from_index, inode.size.max(op.size_at_least));
         let old = self.chunk_at(op.ino, op.index)?.map_or(0, |_| blocks(op.ino, op.index, inode.size));
         let bytes = u64::from(new.saturating_sub(old)) * u64::from(BLOCK_SIZE);

@@ -58,7 +58,7 @@ impl Namespace {
             self.next_batch().flat_map(|(_, past)| &past.versions).filter(|version| !self.is_shown(version));
         dropped.flat_map(|Version { node, .. }| {
             node.chunks(self.chunk_size, ChunkIndex(0)).map(|(index, chunk)| {
-                (chunk, node.filled_at(index).unwrap_or(self.blocks_below(node.inode.size, index)))
+                (chunk, node.block_count_at(index).unwrap_or(self.blocks_below(node.inode.size, index)))
             })
         })
     }

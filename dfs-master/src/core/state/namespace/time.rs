@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_come_back_at_both_ends() {
+    fn extreme_times_round_trip() {
         for sec in [i64::MIN, -9_223_372_037, -1, 0, 1, 9_223_372_036, i64::MAX] {
             for nsec in [0, 1, 999_999_999] {
                 let time = Timespec { sec, nsec };
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn advancing_is_strict_until_the_end() {
+    fn advance_increases_strictly_and_saturates() {
         let old = Timespec { sec: -1, nsec: 999_999_999 };
         assert_eq!(advance(old, Timespec { sec: -5, nsec: 0 }), Timespec { sec: 0, nsec: 0 });
         assert_eq!(advance(old, Timespec { sec: 7, nsec: 1 }), Timespec { sec: 7, nsec: 1 });

@@ -48,9 +48,9 @@ impl Namespace {
     }
 
     /// Sets how many blocks of a chunk are not holes.
-    pub(crate) fn set_filled(&mut self, ino: Ino, index: ChunkIndex, blocks: Option<u32>) {
-        if self.filled.get(ino, index) != blocks {
-            self.tracked([ino, Ino(0)], [Ino(0); 2], |ns| ns.filled.set(ino, index, blocks));
+    pub(crate) fn set_block_count(&mut self, ino: Ino, index: ChunkIndex, blocks: Option<u32>) {
+        if self.block_counts.get(ino, index) != blocks {
+            self.tracked([ino, Ino(0)], [Ino(0); 2], |ns| ns.block_counts.set(ino, index, blocks));
         }
     }
 }

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back_at_every_width() {
+    fn numbers_round_trip_at_every_width() {
         for bit in 0..64 {
             for value in [(1_u64 << bit) - 1, 1 << bit, u64::MAX >> bit] {
                 let mut out = Vec::new();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn longer_forms_are_refused() {
+    fn overlong_encodings_are_rejected() {
         assert_eq!(Reader(&[0x80, 0]).u64(), None);
         assert_eq!(Reader(&[0x80, 0]).wide(), None);
         assert_eq!(Reader(&[0xFF; 11]).u64(), None);

@@ -80,13 +80,13 @@ impl Namespace {
 
     pub(super) fn blocks_of(&self, ino: Ino) -> Option<&FileBlocks> {
         match self.source(ino)? {
-            Source::Live(ino) => self.filled.of(ino),
-            Source::Saved(node) => node.filled.as_ref(),
+            Source::Live(ino) => self.block_counts.of(ino),
+            Source::Saved(node) => node.block_counts.as_ref(),
         }
     }
 
     /// Returns the allocated blocks of a chunk that is known to have holes.
-    pub(crate) fn filled_at(&self, ino: Ino, index: ChunkIndex) -> Option<u32> {
+    pub(crate) fn block_count_at(&self, ino: Ino, index: ChunkIndex) -> Option<u32> {
         self.blocks_of(ino)?.get(index)
     }
 

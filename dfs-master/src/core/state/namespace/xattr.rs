@@ -25,13 +25,13 @@ pub(crate) type Xattrs = Arc<BTreeMap<Arc<[u8]>, Arc<[u8]>>>;
 
 /// Recently stored attribute sets. Sets that whole trees have in common, such as ACLs, are thus in memory only once.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Alike {
+pub(crate) struct XattrCache {
     /// Eight sets cover two directories: each one's own set, and those of its new inodes with a few different modes.
     last: [Xattrs; 8],
     next: usize,
 }
 
-impl Alike {
+impl XattrCache {
     /// Returns an equal set from the cache if there is one. Otherwise caches and returns `all`.
     pub(crate) fn share(&mut self, all: Xattrs) -> Xattrs {
         if let Some(same) = self.last.iter().find(|last| **last == all) {
@@ -131,7 +131,7 @@ impl Namespace {
         let Some(all) = self.xattrs.get_mut(ino.0) else { return };
         Arc::make_mut(all).insert(Arc::from(name), Arc::from(value));
         if matches!(name, acl::ACCESS | acl::DEFAULT) {
-            *all = self.alike.share(std::mem::take(all));
+            *all = self.xattr_cache.share(std::mem::take(all));
         }
     }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_decide() {
+    fn name_prefix_selects_namespace() {
         let cases: [(&[u8], _); 12] = [
             (b"user.a", Ok(Space::User)),
             (b"trusted.overlay.opaque", Ok(Space::Trusted)),
@@ -176,8 +176,8 @@ mod tests {
             (b"", Err(Status::Range)),
             (&[b'u'; 256], Err(Status::Range)),
         ];
-        for (name, answer) in cases {
-            assert_eq!(Space::of(name), answer, "{name:?}");
+        for (name, expected) in cases {
+            assert_eq!(Space::of(name), expected, "{name:?}");
         }
     }
 
@@ -196,8 +196,8 @@ mod tests {
             (of(FileKind::Symlink, 0o777), &root, Err(Status::NotPermitted)),
             (of(FileKind::Fifo, 0o777), &stranger, Err(Status::NotPermitted)),
         ];
-        for (inode, by, answer) in cases {
-            assert_eq!(Space::User.may_write(&ns, Ino(2), &inode, by), answer, "{inode:?}");
+        for (inode, by, expected) in cases {
+            assert_eq!(Space::User.may_write(&ns, Ino(2), &inode, by), expected, "{inode:?}");
         }
         let file = of(FileKind::File, 0o666);
         assert_eq!(Space::Trusted.may_write(&ns, Ino(2), &file, &stranger), Err(Status::NotPermitted));

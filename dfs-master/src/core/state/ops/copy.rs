@@ -40,11 +40,11 @@ fn check_headroom(ns: &Namespace, parent: Ino, inode: &Inode, size: Usage) -> Re
         more == 0
             || limit.is_none_or(|limit| used.saturating_add(more) <= limit.saturating_mul(RESTORE_HEADROOM))
     };
-    let has_room = ns.quotas_on(parent, inode.uid, inode.gid).all(|subject| {
+    let has_headroom = ns.quotas_on(parent, inode.uid, inode.gid).all(|subject| {
         let (limit, used) = (ns.limit(subject), ns.used_by(subject));
         fits(limit.bytes, used.bytes, size.bytes) && fits(limit.inodes, used.inodes, size.inodes)
     });
-    if has_room { Ok(()) } else { Err(Status::Quota) }
+    if has_headroom { Ok(()) } else { Err(Status::Quota) }
 }
 
 const NONE: Ino = Ino(0);
@@ -68,7 +68,7 @@ impl CopyStep {
                 if matches!(self, CopyStep::Restore { .. }) {
                     check_headroom(ns, parent, &node.inode, size)?;
                 } else {
-                    ns.check_room(parent, (node.inode.uid, node.inode.gid), size)?;
+                    ns.check_quota_space(parent, (node.inode.uid, node.inode.gid), size)?;
                 }
                 node.inode.btime = now;
                 let node = if node.inode.kind == FileKind::Dir { node.private() } else { node };

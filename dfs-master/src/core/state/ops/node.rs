@@ -128,7 +128,7 @@ impl NewNode<'_> {
         let ino = Ino(ns.next_ino);
         ns.next_ino += 1;
         if let Some(lists) = lists {
-            ns.xattrs.insert(ino.0, ns.alike.share(lists));
+            ns.xattrs.insert(ino.0, ns.xattr_cache.share(lists));
         }
         ns.inodes.set(ino, inode);
         ns.subtrees.inherit(ino, self.parent);

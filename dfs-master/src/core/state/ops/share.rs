@@ -57,16 +57,16 @@ impl Share {
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<NsOutcome, Status> {
         let mut inode = self.check(ns)?;
-        let there = ns.chunk_at(self.ino, self.index)?;
-        let filled = ns.filled_at(self.from, self.from_index);
-        if there.is_some() {
+        let existing = ns.chunk_at(self.ino, self.index)?;
+        let allocated = ns.block_count_at(self.from, self.from_index);
+        if existing.is_some() {
             ns.take_chunk(self.ino, &mut inode, self.index);
         }
         ns.put_chunk(self.ino, &mut inode, self.index, self.chunk);
-        ns.filled.set(self.ino, self.index, filled);
+        ns.block_counts.set(self.ino, self.index, allocated);
         ns.take_capability(self.ino, &mut inode);
         ns.inodes.set(self.ino, &inode);
-        let dropped = there.into_iter().filter(|there| *there != self.chunk).collect();
+        let dropped = existing.into_iter().filter(|existing| *existing != self.chunk).collect();
         Ok(NsOutcome::Truncated { attr: ns.attr(self.ino, &inode), dropped })
     }
 }

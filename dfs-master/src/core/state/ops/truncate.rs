@@ -118,7 +118,7 @@ impl Namespace {
     }
 
     /// Returns whether setting the size drops chunks or bytes, so that older writes must be rejected.
-    fn cuts(&self, ino: Ino, inode: &Inode, size: u64) -> bool {
+    fn discards_data(&self, ino: Ino, inode: &Inode, size: u64) -> bool {
         let first = ChunkIndex(self.chunk_size.chunks_for(size));
         size < inode.size || (size == inode.size && self.chunks_from(ino, inode, first).next().is_some())
     }
@@ -144,7 +144,7 @@ impl Truncate {
         let inode = check_caller(ns, self.ino, &self.by)?;
         match ns.truncate_step(self.ino, self.size)? {
             TruncateStep::Boundary { .. } => Err(Status::Recovering),
-            TruncateStep::Direct if ns.cuts(self.ino, &inode, self.size) => {
+            TruncateStep::Direct if ns.discards_data(self.ino, &inode, self.size) => {
                 Ok(Inode { size_epoch: next_epoch(inode.size_epoch)?, ..inode })
             }
             TruncateStep::Direct => Ok(inode),

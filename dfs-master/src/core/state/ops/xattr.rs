@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::core::state::namespace::{Caller, Inode, Namespace, Space, check_time, fits, set_acl};
 
 /// The value to store, if any.
-type Kept<'a> = Option<Cow<'a, [u8]>>;
+type StoredValue<'a> = Option<Cow<'a, [u8]>>;
 
 /// Sets an extended attribute. Setting an access ACL also changes the mode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Removexattr {
 
 impl Setxattr {
     /// Validates the command. Returns the updated inode and the value to store, if any.
-    pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, Kept<'_>), Status> {
+    pub(super) fn check(&self, ns: &Namespace) -> Result<(Inode, StoredValue<'_>), Status> {
         check_time(self.now)?;
         let inode = ns.inode(self.ino)?;
         let space = Space::of(&self.name)?;
@@ -44,10 +44,10 @@ impl Setxattr {
         }
         space.may_write(ns, self.ino, &inode, &self.by)?;
         let all = ns.xattrs.get(self.ino.0);
-        let there = all.is_some_and(|all| all.contains_key(self.name.as_slice()));
+        let exists = all.is_some_and(|all| all.contains_key(self.name.as_slice()));
         match self.mode {
-            SetxattrMode::Create if there => return Err(Status::Exists),
-            SetxattrMode::Replace if !there => return Err(Status::NoData),
+            SetxattrMode::Create if exists => return Err(Status::Exists),
+            SetxattrMode::Replace if !exists => return Err(Status::NoData),
             SetxattrMode::Any | SetxattrMode::Create | SetxattrMode::Replace => {}
         }
         if !fits(all, &self.name, self.value.len()) {
@@ -90,18 +90,18 @@ impl Removexattr {
         let inode = ns.inode(self.ino)?;
         let space = Space::of(&self.name)?;
         space.may_write(ns, self.ino, &inode, &self.by)?;
-        let there = self.is_there(ns);
+        let exists = self.exists(ns);
         // Applications remove ACLs without checking that one exists.
-        if there || matches!(space, Space::Acl(_)) { Ok(inode) } else { Err(Status::NoData) }
+        if exists || matches!(space, Space::Acl(_)) { Ok(inode) } else { Err(Status::NoData) }
     }
 
-    fn is_there(&self, ns: &Namespace) -> bool {
+    fn exists(&self, ns: &Namespace) -> bool {
         ns.xattrs.get(self.ino.0).is_some_and(|all| all.contains_key(self.name.as_slice()))
     }
 
     pub(super) fn apply(&self, ns: &mut Namespace) -> Result<(), Status> {
         let mut inode = self.check(ns)?;
-        if !self.is_there(ns) {
+        if !self.exists(ns) {
             return Ok(());
         }
         ns.take_xattr(self.ino, &mut inode, &self.name);

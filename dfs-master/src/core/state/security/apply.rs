@@ -8,19 +8,19 @@ use dfs_proto::security::{Fingerprint, Mode};
 
 use super::{Principal, Security, SecurityCommand, TOKENS_MAX, Token};
 use crate::core::state::State;
-use crate::core::state::command::Answer;
+use crate::core::state::command::CommandResult;
 use crate::core::state::namespace::{Phase, SubtreeId};
 
 /// How long a marked subtree waits for the token that it was created for, in seconds.
 const UNUSED_GRACE_S: u64 = 60;
 
 impl State {
-    pub(in crate::core::state) fn apply_security(&mut self, command: &SecurityCommand, now_s: i64) -> Answer {
+    pub(in crate::core::state) fn apply_security(&mut self, command: &SecurityCommand, now_s: i64) -> CommandResult {
         match command {
             SecurityCommand::OpenSession { name, os_boot, principal } => {
                 let session = self.sessions.open(name.clone(), *os_boot);
                 Arc::make_mut(&mut self.session_owners).insert(session, *principal);
-                return Answer::Session(session);
+                return CommandResult::Session(session);
             }
             SecurityCommand::AdoptSession { session, principal } if self.sessions.get(*session).is_some() => {
                 Arc::make_mut(&mut self.session_owners).entry(*session).or_insert(*principal);
@@ -38,7 +38,7 @@ impl State {
             }
             _ => Arc::make_mut(&mut self.security).apply(command, now_s),
         }
-        Answer::Done
+        CommandResult::Done
     }
 
     fn is_active(&self, id: SubtreeId) -> bool {

@@ -8,8 +8,8 @@ use dfs_proto::units::{ChunkSize, Timespec};
 
 use super::*;
 use crate::core::state::State;
-use crate::core::state::checkpoint::{ImageReader, StateImage};
-use crate::core::state::command::{Answer, Command, Record};
+use crate::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
+use crate::core::state::command::{CommandResult, Command, Record};
 use crate::core::state::namespace::{Caller, Phase};
 use crate::core::state::ops::{self, NsCommand};
 use crate::wal::entry::ConfState;
@@ -32,9 +32,9 @@ impl Log {
 
     fn apply_at(&mut self, sec: i64, command: Command) -> Result<Ino, Status> {
         let record = Record { origin: None, wall: Timespec { sec, nsec: 0 }, command };
-        match self.0.apply(LogIndex(self.0.applied.0 + 1), &record).answer {
-            Answer::Failed(status) => Err(status),
-            Answer::Attr(attr) => Ok(attr.ino),
+        match self.0.apply(LogIndex(self.0.applied.0 + 1), &record).result {
+            CommandResult::Failed(status) => Err(status),
+            CommandResult::Attr(attr) => Ok(attr.ino),
             _ => Ok(Ino(0)),
         }
     }
@@ -88,9 +88,9 @@ impl Log {
     /// Ends the marking, with a restart from a checkpoint before each batch.
     fn finish(&mut self, id: SubtreeId) -> Phase {
         while self.0.ns.subtrees().marking().is_some() {
-            let image = StateImage::new(self.0.clone(), ConfState::default());
-            let mut reader = ImageReader::new(&image.sections()).unwrap();
-            image.write(&mut |section, block| reader.block(section, block)).unwrap();
+            let checkpoint = StateCheckpoint::new(self.0.clone(), ConfState::default());
+            let mut reader = CheckpointDecoder::new(&checkpoint.sections()).unwrap();
+            checkpoint.write(&mut |section, block| reader.block(section, block)).unwrap();
             let restored = reader.finish().unwrap().into_state();
             assert_eq!(restored.hash(), self.0.hash());
             self.0 = restored;
@@ -163,7 +163,7 @@ fn changes_during_marking_wait_or_are_marked() {
 }
 
 #[test]
-fn a_link_from_outside_refuses_the_subtree_and_leaves_no_boundary() {
+fn outside_hard_link_refuses_subtree_and_leaves_no_boundary() {
     let mut log = Log::new();
     let root = log.mkdir(Ino::ROOT, "e");
     let file = log.create(Ino::ROOT, "secret");
@@ -201,7 +201,7 @@ fn nested_subtrees_work_in_either_order_and_dissolve_alone() {
 }
 
 #[test]
-fn a_clock_that_goes_back_does_not_revive_the_token_of_a_dissolved_subtree() {
+fn clock_rollback_does_not_revive_token_of_dissolved_subtree() {
     let mut log = Log::new();
     let root = log.mkdir(Ino::ROOT, "e");
     log.export(root);
@@ -239,7 +239,7 @@ fn fsck_finds_an_inode_in_the_wrong_subtree() {
 }
 
 #[test]
-fn the_checkpoint_section_matches_its_fixture() {
+fn checkpoint_section_matches_fixture() {
     let mut log = Log::new();
     let (authority, master, admin) = (Fingerprint([1; 32]), PrincipalId(2), PrincipalId(3));
     let bootstrap =

@@ -39,17 +39,17 @@ impl<P> Default for Tree<P> {
 
 /// An id split into its position at each level.
 #[derive(Clone, Copy)]
-struct Place {
+struct Position {
     root: u64,
     word: usize,
     bit: u32,
     slot: u32,
 }
 
-impl Place {
-    fn of(id: u64) -> Place {
+impl Position {
+    fn of(id: u64) -> Position {
         let page = id >> PAGE_BITS;
-        Place {
+        Position {
             root: page >> NODE_BITS,
             word: low_bits(page >> 6, NODE_BITS - 6) as usize,
             bit: low_bits(page, 6),
@@ -64,13 +64,13 @@ fn low_bits(value: u64, bits: u32) -> u32 {
 }
 
 impl<P> Node<P> {
-    fn has(&self, place: Place) -> bool {
-        self.used[place.word] >> place.bit & 1 == 1
+    fn has(&self, position: Position) -> bool {
+        self.used[position.word] >> position.bit & 1 == 1
     }
 
-    fn rank(&self, place: Place) -> usize {
-        let before: u32 = self.used[..place.word].iter().map(|word| word.count_ones()).sum();
-        before as usize + super::rank(self.used[place.word], place.bit)
+    fn rank(&self, position: Position) -> usize {
+        let before: u32 = self.used[..position.word].iter().map(|word| word.count_ones()).sum();
+        before as usize + super::rank(self.used[position.word], position.bit)
     }
 }
 
@@ -92,55 +92,55 @@ impl<P: Page> Tree<P> {
 
     /// Returns an id's page and its slot in that page.
     pub(crate) fn page(&self, id: u64) -> Option<(&P, u32)> {
-        let place = Place::of(id);
-        let node = &self.roots[self.root(place.root).ok()?].1;
-        if !node.has(place) {
+        let position = Position::of(id);
+        let node = &self.roots[self.root(position.root).ok()?].1;
+        if !node.has(position) {
             return None;
         }
-        Some((&**node.pages.get(node.rank(place))?, place.slot))
+        Some((&**node.pages.get(node.rank(position))?, position.slot))
     }
 
     /// Like [`Tree::page`], but mutable. Copies the node and the page if they are shared.
     pub(crate) fn page_mut(&mut self, id: u64) -> Option<(&mut P, u32)> {
-        let place = Place::of(id);
-        let root = self.root(place.root).ok()?;
+        let position = Position::of(id);
+        let root = self.root(position.root).ok()?;
         let node = Arc::make_mut(&mut self.roots[root].1);
-        if !node.has(place) {
+        if !node.has(position) {
             return None;
         }
-        let at = node.rank(place);
-        Some((Arc::make_mut(node.pages.get_mut(at)?), place.slot))
+        let at = node.rank(position);
+        Some((Arc::make_mut(node.pages.get_mut(at)?), position.slot))
     }
 
     /// Like [`Tree::page_mut`], but creates a missing page.
     pub(crate) fn page_or_new(&mut self, id: u64) -> (&mut P, u32) {
-        let place = Place::of(id);
-        let root = self.root(place.root).unwrap_or_else(|at| {
+        let position = Position::of(id);
+        let root = self.root(position.root).unwrap_or_else(|at| {
             let node = Node { used: [0; NODE_WORDS], pages: Vec::new() };
-            self.roots.insert(at, (place.root, Arc::new(node)));
+            self.roots.insert(at, (position.root, Arc::new(node)));
             at
         });
         let node = Arc::make_mut(&mut self.roots[root].1);
-        let at = node.rank(place);
-        if !node.has(place) {
+        let at = node.rank(position);
+        if !node.has(position) {
             node.pages.insert(at, Arc::new(P::default()));
-            node.used[place.word] |= 1 << place.bit;
+            node.used[position.word] |= 1 << position.bit;
         }
-        (Arc::make_mut(&mut node.pages[at]), place.slot)
+        (Arc::make_mut(&mut node.pages[at]), position.slot)
     }
 
     /// Frees the page of an id, and its node if that was its last.
     pub(crate) fn drop_page(&mut self, id: u64) {
-        let place = Place::of(id);
-        let Ok(root) = self.root(place.root) else { return };
+        let position = Position::of(id);
+        let Ok(root) = self.root(position.root) else { return };
         let node = Arc::make_mut(&mut self.roots[root].1);
-        if !node.has(place) {
+        if !node.has(position) {
             return;
         }
-        let at = node.rank(place);
+        let at = node.rank(position);
         debug_assert!(node.pages[at].is_empty(), "a page with entries is not dropped");
         node.pages.remove(at);
-        node.used[place.word] &= !(1 << place.bit);
+        node.used[position.word] &= !(1 << position.bit);
         if node.pages.is_empty() {
             self.roots.remove(root);
         }

@@ -5,7 +5,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
 use super::{chunk, sample};
-use crate::core::state::check::{Held, end_of};
+use crate::core::state::check::{Inventory, comparison_end};
 use crate::core::state::chunks::{ChunkMeta, Members};
 
 fn held(counter: u64) -> HeldReplica {
@@ -27,13 +27,13 @@ fn right() -> Vec<HeldReplica> {
 }
 
 fn compare(replicas: &[HeldReplica], from: ChunkId, to: Option<ChunkId>) -> Vec<String> {
-    let held = Held { server: ServerNum(1), from, to, replicas };
+    let held = Inventory { server: ServerNum(1), from, to, replicas };
     let found = held.compare(&sample().state);
     found.into_iter().map(|finding| format!("{}: {}", finding.object, finding.what)).collect()
 }
 
 #[test]
-fn what_a_server_should_have_is_right() {
+fn correct_inventory_has_no_findings() {
     assert_eq!(compare(&right(), ChunkId(0), None), [] as [String; 0]);
     // An obsolete replica is not a finding either.
     let mut more = right();
@@ -42,7 +42,7 @@ fn what_a_server_should_have_is_right() {
 }
 
 #[test]
-fn every_plant_is_found() {
+fn every_injected_inconsistency_is_found() {
     type Change = fn(&mut Vec<HeldReplica>);
     let table: [(Change, &str); 8] = [
         (
@@ -60,30 +60,30 @@ fn every_plant_is_found() {
         (|list| list[0].config = ConfigNum(0), "0001 on s1: is at v1 c0, below the map's v1 c1"),
         (|list| list[0].learner = true, "0001 on s1: is at v1 c1 and incomplete, below the map's v1 c1"),
     ];
-    for (change, says) in table {
+    for (change, expected) in table {
         let mut list = right();
         change(&mut list);
         let found = compare(&list, ChunkId(0), None);
-        assert_eq!(found.len(), 1, "{says}: {found:?}");
-        assert!(found[0].contains(says), "{says}: {found:?}");
+        assert_eq!(found.len(), 1, "{expected}: {found:?}");
+        assert!(found[0].contains(expected), "{expected}: {found:?}");
     }
 }
 
 #[test]
-fn an_answer_of_a_server_that_has_little_is_compared_with_a_part_of_the_map() {
+fn comparison_range_is_bounded_for_sparse_inventory() {
     let mut state = sample().state;
     let meta = ChunkMeta::new(Ino(5), ChunkIndex(0), Members::of(&[ServerNum(2)]));
     for counter in 1_000..70_000 {
         state.chunks.insert(chunk(counter), &meta);
     }
     let first = chunk(1_000);
-    assert_eq!(end_of(&state, first, None), Some(chunk(1_000 + 65_536)));
-    assert_eq!(end_of(&state, first, Some(chunk(2_000))), Some(chunk(2_000)), "as far as the answer goes");
-    assert_eq!(end_of(&state, chunk(60_000), None), None);
+    assert_eq!(comparison_end(&state, first, None), Some(chunk(1_000 + 65_536)));
+    assert_eq!(comparison_end(&state, first, Some(chunk(2_000))), Some(chunk(2_000)), "limited by the reply");
+    assert_eq!(comparison_end(&state, chunk(60_000), None), None);
 }
 
 #[test]
-fn a_part_is_compared_with_its_range_only() {
+fn partial_inventory_is_compared_only_within_its_range() {
     let list = right();
     assert_eq!(compare(&list[..2], ChunkId(0), Some(chunk(4))), [] as [String; 0]);
     assert_eq!(compare(&list[2..], chunk(4), None), [] as [String; 0]);

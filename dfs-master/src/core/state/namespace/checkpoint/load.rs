@@ -109,7 +109,7 @@ impl NamespaceReader {
             Section::Symlinks => each_item(&mut from, |ino, from| load_symlink(namespace, ino, from))?,
             Section::Xattrs => each_item(&mut from, |ino, from| load_xattr(namespace, ino, from))?,
             Section::Goals => each_item(&mut from, |ino, from| load_goal(namespace, ino, from))?,
-            Section::Filled => each_item(&mut from, |ino, from| load_filled(namespace, ino, from))?,
+            Section::BlockCounts => each_item(&mut from, |ino, from| load_block_count(namespace, ino, from))?,
             Section::Intents => each_item(&mut from, |ino, from| load_intent(namespace, ino, from))?,
         }
         Ok(())
@@ -235,24 +235,24 @@ fn load_goal(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Resu
     Ok(())
 }
 
-fn load_filled(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
+fn load_block_count(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (index, blocks) = from.u64().map(ChunkIndex).zip(from.u32()).ok_or(TORN)?;
     if blocks > namespace.chunk_size.blocks() || !matches!(namespace.chunk_at(ino, index), Ok(Some(_))) {
         return Err(Fault::Damaged("invalid block count"));
     }
-    namespace.filled.set(ino, index, Some(blocks));
+    namespace.block_counts.set(ino, index, Some(blocks));
     Ok(())
 }
 
 fn load_intent(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (size, chunk, index) =
         from.u64().zip(from.u64()).zip(from.u64()).map(|((a, b), c)| (a, b, c)).ok_or(TORN)?;
-    let (cut, epoch) = from.u32().zip(from.u32()).ok_or(TORN)?;
+    let (zero_from, epoch) = from.u32().zip(from.u32()).ok_or(TORN)?;
     if namespace.file(ino).is_err() {
         return Err(Fault::Damaged("a truncation refers to a non-file"));
     }
     let boundary =
-        Boundary { chunk: ChunkId(chunk), index: ChunkIndex(index), from: cut, size_epoch: SizeEpoch(epoch) };
+        Boundary { chunk: ChunkId(chunk), index: ChunkIndex(index), from: zero_from, size_epoch: SizeEpoch(epoch) };
     namespace.intents.insert(ino, Intent { size, boundary });
     Ok(())
 }

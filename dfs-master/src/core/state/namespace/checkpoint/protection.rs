@@ -120,9 +120,9 @@ impl Namespace {
     }
 
     fn past_entries<'a>(&'a self, ino: Ino, past: &'a Past) -> impl Iterator<Item = Kind> {
-        let mut newer = (self.chunk_lists.get(ino.0), self.filled.of(ino).map(FileBlocks::table));
+        let mut newer = (self.chunk_lists.get(ino.0), self.block_counts.of(ino).map(FileBlocks::table));
         let versions = past.versions.iter().rev().flat_map(move |version| {
-            let own = (version.node.list.as_ref(), version.node.filled.as_ref().map(FileBlocks::table));
+            let own = (version.node.list.as_ref(), version.node.block_counts.as_ref().map(FileBlocks::table));
             let mut entries = vec![Kind::Version(ino, StoredVersion::of(version))];
             entries.extend(
                 changes(newer.0, own.0).chunks(CHANGES_MAX).map(|part| Kind::Chunks(ino, part.to_vec())),
@@ -195,14 +195,14 @@ impl Namespace {
         if !stored.spans.iter().all(is_valid) || !(stored.goal.is_empty() || stored.goal.is_sound()) {
             return None;
         }
-        let (list, filled) = match self.versions(ino).first() {
-            Some(newer) => (newer.node.list.clone(), newer.node.filled.clone()),
-            None => (self.chunk_lists.get(ino.0).cloned(), self.filled.of(ino).cloned()),
+        let (list, allocated) = match self.versions(ino).first() {
+            Some(newer) => (newer.node.list.clone(), newer.node.block_counts.clone()),
+            None => (self.chunk_lists.get(ino.0).cloned(), self.block_counts.of(ino).cloned()),
         };
         let pairs = stored.xattrs.iter().map(|(name, value)| (Arc::from(&name[..]), Arc::from(&value[..])));
-        let xattrs = (!stored.xattrs.is_empty()).then(|| self.alike.share(Arc::new(pairs.collect())));
+        let xattrs = (!stored.xattrs.is_empty()).then(|| self.xattr_cache.share(Arc::new(pairs.collect())));
         let target = stored.target.map(|target| Arc::from(&target[..]));
-        let node = Node { inode, list, filled, target, xattrs, goal: stored.goal };
+        let node = Node { inode, list, block_counts: allocated, target, xattrs, goal: stored.goal };
         let versions = &mut self.loaded_past(ino)?.versions;
         versions.reserve_exact(1);
         versions.insert(0, Version { spans: stored.spans.into(), node });
@@ -227,14 +227,14 @@ impl Namespace {
     fn restore_blocks(&mut self, ino: Ino, changes: Vec<(u64, Option<u32>)>) -> Option<()> {
         let most = self.chunk_size.blocks();
         let node = &mut self.loaded_past(ino)?.versions.first_mut()?.node;
-        let mut filled = node.filled.take().unwrap_or_default();
+        let mut allocated = node.block_counts.take().unwrap_or_default();
         for (index, blocks) in changes {
             if blocks.is_some_and(|blocks| blocks > most) {
                 return None;
             }
-            filled.set(ChunkIndex(index), blocks);
+            allocated.set(ChunkIndex(index), blocks);
         }
-        node.filled = Some(filled).filter(|filled| !filled.table().is_empty());
+        node.block_counts = Some(allocated).filter(|allocated| !allocated.table().is_empty());
         Some(())
     }
 }
