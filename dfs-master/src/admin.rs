@@ -19,8 +19,8 @@ use tokio::runtime::Handle;
 
 use crate::driver::{Driver, clock};
 
-/// Beside the port of the cluster.
-pub(crate) const USUAL: SocketAddr =
+/// The admin port's default address.
+pub(crate) const DEFAULT_ADDR: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), dfs_proto::conn::port::MASTER_ADMIN);
 
 struct Port {
@@ -31,19 +31,19 @@ struct Port {
 /// Serves the port for as long as the process lives. Must be called on the runtime that drives the core.
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
     let inside = Inside::new(Handle::current());
-    let asker = api::Asker::new(inside.clone(), driver);
+    let client = api::CoreClient::new(inside.clone(), driver);
     let watch = Arc::new(watch::Watch::default());
-    let routes = api::routes(asker.clone()).merge(watch::routes(&watch, asker.clone()));
+    let routes = api::routes(client.clone()).merge(watch::routes(&watch, client.clone()));
     let port = port.with_keyring(driver.keyring()).with_public(page::routes().merge(login::routes(driver)));
     driver.admin_address.get_or_init(|| port.addr());
     let daemon = Port { driver: Arc::clone(driver), started_ms: clock::mono().as_ms() };
-    port.serve(inside, Arc::new(daemon), routes, watch.run(asker))
+    port.serve(inside, Arc::new(daemon), routes, watch.run(client))
 }
 
 impl Daemon for Port {
     fn alive(&self) -> Answer<()> {
         let driver = Arc::clone(&self.driver);
-        // Who gets here has the thread that steps the core, and then its lock.
+        // Getting here proves that the core's thread is running. `failure` then proves that its lock can be taken.
         Box::pin(async move { driver.failure().map_or(Ok(()), Err) })
     }
 
@@ -55,6 +55,6 @@ impl Daemon for Port {
     fn figures(&self) -> Answer<Figures> {
         let driver = Arc::clone(&self.driver);
         let uptime_ms = clock::mono().as_ms().saturating_sub(self.started_ms);
-        Box::pin(async move { Ok(metrics::of(driver, uptime_ms).await) })
+        Box::pin(async move { Ok(metrics::collect(driver, uptime_ms).await) })
     }
 }

@@ -56,13 +56,13 @@ pub(crate) use stats::Stats;
 #[derive(Debug)]
 pub(crate) struct Driver {
     inner: Mutex<Inner>,
-    /// Wakes the sync thread: there is something to sync.
+    /// Wakes the sync thread when the log needs a sync.
     dirty: Condvar,
     disk: RealDisk,
     identity: Identity,
     runtime: tokio::runtime::Handle,
     peers: Peers,
-    copies: log_mirror::Copies,
+    read_limiter: log_mirror::ReadLimiter,
     load_log: Option<LoadLog>,
     stats: Stats,
     keys: Keys,
@@ -75,20 +75,20 @@ struct Inner {
     core: Core,
     log: LogWriter<RealDisk>,
     conns: HashMap<ConnId, Conn>,
-    /// Requests that the core has not answered.
-    waiting: HashMap<(ConnId, ReqId), Waiting>,
-    /// Persist effects that are written and wait for a sync, with the last record of each.
+    /// Requests that await the core's reply.
+    pending: HashMap<(ConnId, ReqId), PendingReply>,
+    /// Persist effects that are written and await a sync, with the last record of each.
     unsynced: VecDeque<(RecordNum, u64)>,
     /// Effects that wait for the log to be durable.
     held: Held,
     inputs: VecDeque<Input>,
-    /// Requests by connection that were handed to the core, to number the next.
+    /// The ID of the next request that is passed to the core.
     next_req: u64,
-    sync: sync::Want,
+    sync: sync::Urgency,
     checkpoint_running: bool,
-    /// One after the other, without one that was written.
+    /// Consecutive failed checkpoints.
     checkpoints_failed: u32,
-    /// Why the master can't go on.
+    /// The reason why the master has halted.
     failed: Option<String>,
     /// Set when this member has left its group.
     retired: Option<Result<(), start::Unusable>>,
@@ -96,16 +96,16 @@ struct Inner {
     published: security::Published,
 }
 
-/// Who waits for an answer.
+/// The recipient of a pending reply.
 #[derive(Debug)]
-enum Waiting {
+enum PendingReply {
     Peer {
         reply: Responder,
         op: Op,
         began: Micros,
     },
-    /// This process itself.
-    Here(Tool),
+    /// The in-process admin client.
+    Local(Tool),
 }
 
 impl Driver {
@@ -118,12 +118,12 @@ impl Driver {
             core,
             log,
             conns: HashMap::new(),
-            waiting: HashMap::new(),
+            pending: HashMap::new(),
             unsynced: VecDeque::new(),
             held: Held::default(),
             inputs: VecDeque::new(),
             next_req: 0,
-            sync: sync::Want::Nothing,
+            sync: sync::Urgency::Idle,
             checkpoint_running: false,
             checkpoints_failed: 0,
             failed: None,
@@ -131,7 +131,7 @@ impl Driver {
             stopping: false,
             published: security::Published::default(),
         };
-        let (inner, dirty, copies) = (Mutex::new(inner), Condvar::new(), log_mirror::Copies::default());
+        let (inner, dirty, read_limiter) = (Mutex::new(inner), Condvar::new(), log_mirror::ReadLimiter::default());
         let stats = Stats::default();
         let peers = Peers::new(
             Hello::new(Role::Master, "master", Some(identity.cluster)).with_keyring(&keys.keyring),
@@ -143,7 +143,7 @@ impl Driver {
             identity,
             runtime,
             peers,
-            copies,
+            read_limiter,
             load_log,
             stats,
             keys,
@@ -152,19 +152,19 @@ impl Driver {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic inside a step is a bug in the core; the process aborts then (see main), so nobody sees a
-        // half-made step through a poisoned lock.
+        // A panic inside a step is a bug in the core, and aborts the process (see main). A poisoned lock therefore
+        // never exposes a partial step.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Feeds one input and does all that follows from it.
+    /// Feeds one input to the core, and performs all resulting effects.
     pub(crate) fn input(self: &Arc<Driver>, input: Input) {
         let mut inner = self.lock();
         inner.inputs.push_back(input);
         self.drive(&mut inner);
     }
 
-    /// Hands a request over, with the means to answer it.
+    /// Passes a request to the core, and stores its responder.
     fn request(
         self: &Arc<Driver>,
         conn: ConnId,
@@ -174,7 +174,7 @@ impl Driver {
         let mut inner = self.lock();
         let now = clock::now();
         let req = inner.number();
-        inner.waiting.insert((conn, req), Waiting::Peer { reply, op, began: now.mono });
+        inner.pending.insert((conn, req), PendingReply::Peer { reply, op, began: now.mono });
         inner.inputs.push_back(build(req));
         self.drive_from(&mut inner, Some(now));
     }
@@ -183,7 +183,7 @@ impl Driver {
         self.drive_from(inner, None);
     }
 
-    /// Feeds what there is; the first at `now`, if somebody has looked at the clock for it.
+    /// Feeds all queued inputs to the core. The first uses `now`, if the caller has already read the clock.
     fn drive_from(self: &Arc<Driver>, inner: &mut Inner, mut now: Option<Now>) {
         let mut effects = Vec::new();
         while let Some(input) = inner.inputs.pop_front() {
@@ -205,8 +205,8 @@ impl Driver {
             Effect::Persist { number, records, must_sync } => {
                 self.persist(inner, number, &records, must_sync)
             }
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after } => {
-                let flags = if promised { PROMISED } else { Flags::NONE };
+            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after } => {
+                let flags = if is_leased { PROMISED } else { Flags::NONE };
                 let out =
                     Outgoing { status, flags, words, meta: body, ..Outgoing::new(op) }.with_payload(dirs);
                 let send = Send::Reply { req, out, detail };
@@ -251,15 +251,15 @@ impl Driver {
         }
         if must_sync {
             inner.unsynced.push_back((inner.log.written().record, number));
-            self.want(inner, sync::Want::Now);
+            self.request_sync(inner, sync::Urgency::Now);
         } else {
             inner.inputs.push_back(Input::Persisted { number });
-            self.want(inner, sync::Want::Soon);
+            self.request_sync(inner, sync::Urgency::Soon);
         }
     }
 
-    /// Sends now, or when the log is durable enough. What is held for a connection of a chunk server holds
-    /// back what follows on it: its events have an order.
+    /// Sends a message now, or once the log is durable up to `after`. A held call or notification also holds back later
+    /// ones on its connection, because a chunk server's events are ordered.
     fn send(self: &Arc<Driver>, inner: &mut Inner, conn: ConnId, after: After, send: Send) {
         let durable = inner.log.durable().entry.index;
         let index = match after {
@@ -269,7 +269,7 @@ impl Driver {
         match inner.held.must_wait(conn, index, &send) {
             Some(index) => {
                 inner.held.push(index, conn, send);
-                self.want(inner, sync::Want::Now);
+                self.request_sync(inner, sync::Urgency::Now);
             }
             None => self.send_now(inner, conn, send),
         }
@@ -278,17 +278,17 @@ impl Driver {
     fn send_now(self: &Arc<Driver>, inner: &mut Inner, conn: ConnId, send: Send) {
         match send {
             Send::Reply { req, mut out, detail } => {
-                let (reply, op, began) = match inner.waiting.remove(&(conn, req)) {
+                let (reply, op, began) = match inner.pending.remove(&(conn, req)) {
                     None => return,
-                    Some(Waiting::Peer { reply, op, began }) => (reply, op, began),
-                    Some(Waiting::Here(tool)) => return tool.answer(out, detail),
+                    Some(PendingReply::Peer { reply, op, began }) => (reply, op, began),
+                    Some(PendingReply::Local(tool)) => return tool.reply(out, detail),
                 };
                 let took = clock::mono().0.saturating_sub(began.0);
                 self.stats.ops.record(op, took, out.status == Status::Ok);
                 if out.status == Status::Ok {
                     reply.send(out);
                 } else {
-                    // The error's detail has a message of its own.
+                    // A failure has a different body, which carries the detail.
                     let words = out.words;
                     out = Outgoing { words, ..Outgoing::failure(out.op, out.status, &detail) };
                     reply.send(out);
@@ -296,14 +296,14 @@ impl Driver {
             }
             Send::Call { call, out, deadline } => {
                 let Some(conn) = inner.conns.get(&conn).cloned() else {
-                    inner.inputs.push_back(Input::Answer { call, result: Err(Status::Disconnected) });
+                    inner.inputs.push_back(Input::CallResult { call, result: Err(Status::Disconnected) });
                     return;
                 };
                 let driver = Arc::clone(self);
                 self.runtime.spawn(trace::carry(async move {
                     let result = conn.call_frame(out, deadline).await;
                     let result = result.map(|frame| frame.meta).map_err(|error| error.status());
-                    driver.input(Input::Answer { call, result });
+                    driver.input(Input::CallResult { call, result });
                 }));
             }
             Send::Notify { out } => {
@@ -316,7 +316,7 @@ impl Driver {
         }
     }
 
-    /// The log reached the disk up to `index`.
+    /// Releases the effects that waited for the log to be durable up to `index`.
     fn durable(self: &Arc<Driver>, inner: &mut Inner, record: RecordNum, index: LogIndex) {
         while inner.unsynced.front().is_some_and(|(last, _)| *last <= record) {
             if let Some((_, number)) = inner.unsynced.pop_front() {
@@ -330,13 +330,13 @@ impl Driver {
         self.drive(inner);
     }
 
-    /// To be called about once a second: an idle log says that all of it is durable, so that damage to its last
-    /// batch is not taken for a torn tail.
+    /// Lets an idle log record that all of it is durable, so that corruption of its last batch is not mistaken for a
+    /// torn tail. Call it about once a second.
     pub(crate) fn note_idle(self: &Arc<Driver>) {
         let mut inner = self.lock();
         let before = inner.log.written();
         match inner.log.note_idle() {
-            Ok(()) if inner.log.written() != before => self.want(&mut inner, sync::Want::Soon),
+            Ok(()) if inner.log.written() != before => self.request_sync(&mut inner, sync::Urgency::Soon),
             Ok(()) => {}
             Err(error) => self.fail(&mut inner, &format!("cannot write the log: {error}")),
         }
@@ -356,7 +356,7 @@ impl Driver {
         }
     }
 
-    /// Why the master can't go on, once it can't.
+    /// Returns the reason if the master has halted.
     pub(crate) fn failure(&self) -> Option<String> {
         self.lock().failed.clone()
     }
@@ -370,7 +370,7 @@ impl Inner {
     }
 }
 
-/// What goes to a peer.
+/// A message to a peer.
 #[derive(Debug)]
 enum Send {
     Reply { req: ReqId, out: Outgoing, detail: String },
@@ -378,5 +378,5 @@ enum Send {
     Notify { out: Outgoing },
 }
 
-/// By index, then in order of arrival.
+/// Held messages, ordered by log index and then by arrival.
 type Queue = BTreeMap<(LogIndex, u64), (ConnId, Send)>;

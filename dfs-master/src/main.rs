@@ -1,7 +1,7 @@
 //! `dfs-master`: initializes, serves or checks a cluster's directory, or rebuilds it from the chunk servers' data.
 //!
 //! Parses the arguments, recovers the state, starts the driver and waits for shutdown. Every failure prints one line
-//! that says what to do, and exits with code 1, or with 2 if a restart cannot help.
+//! with the remedy, and exits with code 1, or with 2 if a restart cannot help.
 
 mod admin;
 mod commands;
@@ -31,10 +31,10 @@ use crate::config::{Cli, Command, Run};
 use crate::driver::memory::Meter;
 use crate::driver::{Driver, LoadLog, Service, start};
 
-/// How often the core hears of time.
+/// The interval between the core's ticks.
 const TICK: Duration = Duration::from_millis(50);
 
-/// How often an idle log may say so.
+/// How often an idle log gets the chance to record that it is durable.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// How long a stop waits for the hand-over of leadership, and how often it checks.
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
         Command::Init(_) => "info",
         Command::Join(_) | Command::Secure(_) | Command::ForceNewCluster(_) => "warn",
         Command::Check(_) | Command::Rebuild(_) | Command::Replay(_) => "warn",
-        // What stands in the way is in the report.
+        // These commands report problems in their own output.
         Command::Restore(_) | Command::Backup(_) => "off",
         Command::Run(run) => run.file.log_level.as_str(),
     };
@@ -96,7 +96,8 @@ fn complain(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     if error.is::<start::Unusable>() { ExitCode::from(2) } else { ExitCode::FAILURE }
 }
 
-/// A panic is a broken invariant: going on could make it a wrong record. The log is whole; a restart replays it.
+/// Aborts on a panic, because continuing with a broken invariant could log a wrong record. The log is intact, and a
+/// restart replays it.
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -107,7 +108,7 @@ fn abort_on_panic() {
 
 fn serve(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
     dfs_daemon::descriptors::init();
-    // One thread: a step takes microseconds, and a wake-up of another thread takes more than it.
+    // One thread suffices: a step takes microseconds, which is less than waking another thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve_on(run, settings))
 }
@@ -129,14 +130,14 @@ async fn serve_on(run: &Run, settings: Settings<Cli>) -> anyhow::Result<()> {
                 listeners.push(listener);
                 unix = Some(path.display().to_string());
             }
-            // As when a person starts it while the unit, which makes the directory, is stopped.
+            // This happens on a manual start while the systemd unit, which creates the directory, is stopped.
             Err(BindError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
                 log::warn!("cannot create Unix socket {}: {source}; using TCP only", path.display());
             }
             Err(error) => return Err(error.into()),
         }
     }
-    let admin_port = run.admin.bind(Some(admin::USUAL))?;
+    let admin_port = run.admin.bind(Some(admin::DEFAULT_ADDR))?;
     let started = start::recover(run, (port, beyond_loopback), &startup)?;
     let identity = started.identity;
     let load_log = load_log(run)?;
@@ -225,7 +226,7 @@ async fn run_until_end(driver: &Arc<Driver>, mut meter: Meter) -> anyhow::Result
                 if driver.failure().is_some() {
                     break;
                 }
-                // The core answered, on the thread that serves everybody.
+                // The core has completed a step, on the thread that serves all requests.
                 watchdog.alive();
             }
         }

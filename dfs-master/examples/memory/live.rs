@@ -1,8 +1,7 @@
-//! A master in this process: the real core over the real log and checkpoints, driven as the binary drives
-//! it, on one thread and without sockets. Its three servers and its client are only the messages that they
-//! would send.
+//! An in-process master: the real core, log and checkpoints, driven as in the binary, but on one thread and without
+//! sockets. Its three servers and its client exist only as the messages that they would send.
 //!
-//! Every step is timed by itself; the log's writes and syncs are timed apart from it.
+//! Each step is timed individually. Log writes and syncs are timed separately from the steps.
 
 use std::collections::VecDeque;
 use std::thread::JoinHandle;
@@ -25,26 +24,26 @@ use crate::meter::{Cost, Samples};
 use crate::servers::Servers;
 use crate::start::Started;
 
-/// As the binary ticks.
+/// The same tick interval as in the binary.
 const TICK: Duration = Duration::from_millis(50);
-/// How often servers and client are heard of.
+/// The interval between heartbeats and keep-alives.
 const BEAT: Duration = Duration::from_secs(1);
-/// The time of day runs ahead so that stamps use all their digits: one step of it a request.
+/// Each request advances the wall clock by this much, so that timestamps use all their digits.
 const WALL_STEP_NS: u64 = 1_234_567;
 
-/// Steps that were taken while a checkpoint was taken and written.
+/// The durations of the steps while a checkpoint is taken and written.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     pub(crate) wall: Samples,
-    /// The same in the thread's own time on a processor, without what else the machine did.
+    /// The thread's CPU time, which excludes other load on the machine.
     pub(crate) cpu: Samples,
 }
 
-/// What becomes of a checkpoint that is due.
+/// How to handle a checkpoint that is due.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Checkpoints {
     Write,
-    /// Never written: the process is about to end.
+    /// Skip it, because the process is about to end.
     Lose,
 }
 
@@ -62,7 +61,7 @@ pub(crate) struct Live {
     client: ConnId,
     session: SessionId,
     last_rid: u64,
-    /// Answers that the client has not acknowledged.
+    /// The number of replies that the client leaves unacknowledged.
     pub(crate) unacknowledged: u64,
     next: u64,
     wall_steps: u64,
@@ -71,7 +70,7 @@ pub(crate) struct Live {
     pub(crate) pause: Option<Pause>,
     pub(crate) checkpoints: Checkpoints,
     writing: Option<JoinHandle<Written>>,
-    /// Checkpoints asked for.
+    /// The number of checkpoints that the core has requested.
     pub(crate) due: u32,
     pub(crate) checkpoint_at: LogIndex,
     ticked: Instant,
@@ -79,7 +78,7 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    /// Takes up what was started, until it leads.
+    /// Runs a recovered master until it leads.
     pub(crate) fn new(started: Started) -> Live {
         let Started { core, log, disk, identity, .. } = started;
         let mut live = Live {
@@ -116,13 +115,13 @@ impl Live {
     pub(crate) fn populate(&mut self) {
         for id in 1..=3 {
             let conn = self.connect(Role::ChunkServer);
-            let num = self.ask(conn, &Servers::register(id)).num;
+            let num = self.call(conn, &Servers::register(id)).num;
             self.servers.add(conn, id, num);
-            self.ask(conn, &Servers::inventory(id));
+            self.call(conn, &Servers::inventory(id));
         }
         self.beat();
         let tool = self.connect(Role::Tool);
-        self.ask(tool, &SetTrash { dir: Ino::ROOT, keep_s: Some(0) });
+        self.call(tool, &SetTrash { dir: Ino::ROOT, keep_s: Some(0) });
         self.client = self.connect(Role::Client);
         let open = OpenSession {
             name: "host:/mnt".into(),
@@ -130,22 +129,22 @@ impl Live {
             promises: true,
             ..OpenSession::default()
         };
-        self.session = self.ask(self.client, &open).session;
+        self.session = self.call(self.client, &open).session;
         self.tick();
     }
 
-    /// Servers that hold every chunk come back to a master that started anew; gives each part's step.
-    pub(crate) fn come_back(&mut self) -> Samples {
+    /// Registers servers that hold every chunk with a restarted master. Returns the step time of each inventory part.
+    pub(crate) fn rejoin(&mut self) -> Samples {
         let mut steps = Samples::default();
         for id in 1..=3 {
             let conn = self.connect(Role::ChunkServer);
-            let num = self.ask(conn, &Servers::register(id)).num;
+            let num = self.call(conn, &Servers::register(id)).num;
             self.servers.add(conn, id, num);
             let mut from = Some(ChunkId(0));
             while let Some(next) = from {
                 let (part, last) = Servers::inventory_of(id, self.core.state().chunks.iter_from(next));
                 self.core_time = Duration::ZERO;
-                self.ask(conn, &part);
+                self.call(conn, &part);
                 steps.add(self.core_time);
                 from = last.map(|last| ChunkId(last.0 + 1));
                 self.housekeeping();
@@ -174,16 +173,16 @@ impl Live {
         self.next
     }
 
-    /// A client's request, answered before this returns; its cost goes to `cost`.
+    /// Sends a client's request, returns its reply, and adds its time to `cost`.
     pub(crate) fn client<R: Request>(&mut self, cost: &mut Cost, request: &R) -> R::Reply {
         self.housekeeping();
         (self.core_time, self.log_time) = (Duration::ZERO, Duration::ZERO);
-        let reply = self.ask(self.client, request);
+        let reply = self.call(self.client, request);
         cost.add(self.core_time, self.log_time);
         reply
     }
 
-    fn ask<R: Request>(&mut self, conn: ConnId, request: &R) -> R::Reply {
+    fn call<R: Request>(&mut self, conn: ConnId, request: &R) -> R::Reply {
         let body = Bytes::from(rmp_serde::to_vec_named(request).expect("a request serialises"));
         let (rid, done) = if R::MUTATION {
             self.last_rid += 1;
@@ -202,7 +201,7 @@ impl Live {
             Some((to, Status::Ok, body)) if to == req => {
                 rmp_serde::from_slice(&body).expect("a reply of its kind")
             }
-            other => panic!("{:?} came to {other:?}", R::OP),
+            other => panic!("{:?} returned {other:?}", R::OP),
         }
     }
 
@@ -251,7 +250,7 @@ impl Live {
                     Op::Apply => Ok(self.servers.apply(conn, &body)),
                     _ => Err(Status::Deadline),
                 };
-                self.inputs.push_back(Input::Answer { call, result });
+                self.inputs.push_back(Input::CallResult { call, result });
             }
             Effect::Notify { .. } | Effect::CloseConn { .. } | Effect::LogLoad { .. } => {}
             Effect::SendPeer { .. } | Effect::FetchCheckpoint { .. } | Effect::Retire { .. } => {
@@ -283,11 +282,11 @@ impl Live {
         let position = self.log.sync().expect("the log is synced");
         self.inputs.push_back(Input::Durable { index: position.entry.index });
         if let Some(plan) = self.log.wants_spare() {
-            self.log.give_spare(plan.run().expect("room for the next segment"));
+            self.log.give_spare(plan.run().expect("the next segment fits"));
         }
     }
 
-    /// What other threads of the binary do between requests.
+    /// Does the work that the binary's other threads do between requests.
     fn housekeeping(&mut self) {
         if self.writing.as_ref().is_some_and(JoinHandle::is_finished) {
             self.end_checkpoint();
@@ -309,11 +308,11 @@ impl Live {
     fn beat(&mut self) {
         self.beaten = Instant::now();
         for (conn, heartbeat) in self.servers.heartbeats(self.now().mono) {
-            let reply = self.ask(conn, &heartbeat);
+            let reply = self.call(conn, &heartbeat);
             self.servers.applied(conn, &reply.events);
         }
         if self.session != SessionId(0) {
-            self.ask(self.client, &KeepAlive { servers_epoch: 0 });
+            self.call(self.client, &KeepAlive { servers_epoch: 0 });
         }
     }
 
@@ -321,19 +320,19 @@ impl Live {
         self.writing.is_some()
     }
 
-    /// Waits for the checkpoint that is being written, if one is.
+    /// Waits for the checkpoint that is being written, if any.
     pub(crate) fn end_checkpoint(&mut self) {
         let Some(thread) = self.writing.take() else { return };
-        let (older, written) = thread.join().expect("the snapshot's thread");
-        let EntryId { index, term } = written.expect("the snapshot is written");
+        let (older, written) = thread.join().expect("the checkpoint thread does not panic");
+        let EntryId { index, term } = written.expect("the checkpoint is written");
         if older != LogIndex(0) {
-            self.log.prune(older).run().expect("old segments go");
+            self.log.prune(older).run().expect("old segments are removed");
         }
         self.checkpoint_at = index;
         self.input(Input::CheckpointDone { index, term });
     }
 
-    /// Ends as a crash does. What is left: nothing but the files.
+    /// Simulates a crash after a final sync of the log. Returns the core, for inspection.
     pub(crate) fn crash(mut self) -> Core {
         self.sync();
         self.core

@@ -1,12 +1,12 @@
-//! The master at a million files, on the real core with its real log, checkpoints and start: bytes a file,
-//! steps while a checkpoint is written, a restart, and what single requests take.
+//! Measures a master with a million files, using the real core, log, checkpoints and startup: bytes per file, step
+//! times during a checkpoint, restart time, and the cost of single requests.
 //!
 //! `cargo run --release -p dfs-master --example memory [FILES] [FILES_PER_DIRECTORY]`
 //!
-//! Each file has a 12-byte name, one chunk of three replicas, and times as a file has that was written
-//! after it was made. Works in a temporary directory. Exits 1 when a promise is not kept: 160 bytes a
-//! file, 3 s for a restart, 10 ms for a step while a checkpoint is taken. A processor that other programs
-//! use shows in the wall-clock times; the steps' own time is what the promise is held against.
+//! Each file has a 12-byte name, one chunk with three replicas, and the timestamps of a file that was written after its
+//! creation. Runs in a temporary directory. Exits with 1 if a target is missed: 160 bytes per file, 3 s for a restart,
+//! or 10 ms for a step during a checkpoint. Other processes inflate wall-clock times, so the longest step is judged by
+//! its CPU time.
 
 #![allow(clippy::disallowed_methods, reason = "a measurement reads the clock")]
 
@@ -30,7 +30,7 @@ use std::time::Instant;
 use anyhow::bail;
 use clap::Parser;
 use dfs_daemon::notify::Startup;
-use dfs_master::core::state::sessions::KEPT_MAX;
+use dfs_master::core::state::sessions::REPLY_CACHE_MAX;
 use dfs_master::wal::{self, EntryId, Identity, LogConfig};
 use dfs_proto::ids::{ClusterId, Generation};
 
@@ -39,22 +39,22 @@ use crate::live::{Checkpoints, Live, Pause};
 use crate::meter::{Cost, allocated, resident};
 use crate::work::Work;
 
-/// Bytes of state a file; the goal is 120.
+/// The limit on bytes of state per file. The aim is 120.
 const BYTES_MAX: usize = 160;
-/// Seconds from the files on the disk to a core that can lead.
+/// The limit on the time from reading the disk until the core leads.
 const RESTART_MAX_S: f64 = 3.0;
-/// Milliseconds of a step while a checkpoint is taken and written.
+/// The limit on a step while a checkpoint is taken and written.
 const STEP_MAX_MS: f64 = 10.0;
 
-/// Requests of each kind that are timed after the files were made.
+/// The number of requests of each kind that are timed after the files were created.
 const TIMED: u64 = 100_000;
 
 fn argument(at: usize, default: u64) -> u64 {
     std::env::args().nth(at).and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn row(what: &str, figure: &str) {
-    println!("| {what} | {figure} |");
+fn row(what: &str, value: &str) {
+    println!("| {what} | {value} |");
 }
 
 fn init(dir: &Path) -> anyhow::Result<Run> {
@@ -82,17 +82,17 @@ fn init(dir: &Path) -> anyhow::Result<Run> {
     }
 }
 
-/// Makes the files; gives what the requests cost.
+/// Creates the files, and returns the cost of the requests.
 fn fill(live: &mut Live, work: &mut Work, files: u64, before: (usize, usize)) -> Vec<(&'static str, Cost)> {
     let (mut create, mut commit, mut release, mut back) = <(Cost, Cost, Cost, Cost)>::default();
     let start = Instant::now();
-    // The last write of a file comes a while after it was made.
+    // A file's last write comes some time after its creation.
     let lag = files.min(1000);
     for n in 0..files + lag {
         if n < files {
             let grant = work.create(live, &mut create, n);
             work.release(live, &mut release, n);
-            work.give_back(live, &mut back, n, grant);
+            work.return_grant(live, &mut back, n, grant);
         }
         if n >= lag {
             work.commit(live, &mut commit, n - lag);
@@ -107,7 +107,7 @@ fn fill(live: &mut Live, work: &mut Work, files: u64, before: (usize, usize)) ->
     vec![("create", create), ("commit", commit), ("release", release), ("give a grant back", back)]
 }
 
-/// What an open file with a grant takes: it is nowhere but in memory.
+/// Measures an open file with a grant, which exists only in memory. Returns the cost of the opens.
 fn opens(live: &mut Live, work: &Work, files: u64) -> Cost {
     let (mut open, mut other) = <(Cost, Cost)>::default();
     let count = TIMED.min(files);
@@ -118,7 +118,7 @@ fn opens(live: &mut Live, work: &Work, files: u64) -> Cost {
     row("an open file with its grant, bytes", &format!("{bytes}"));
     for (n, grant) in (0..count).zip(grants) {
         work.release(live, &mut other, n);
-        work.give_back(live, &mut other, n, grant);
+        work.return_grant(live, &mut other, n, grant);
     }
     open
 }
@@ -132,7 +132,7 @@ fn requests(live: &mut Live, work: &mut Work, files: u64, mut costs: Vec<(&'stat
     for n in 0..TIMED {
         let grant = work.create(live, &mut other, files + n);
         work.release(live, &mut other, files + n);
-        work.give_back(live, &mut other, files + n, grant);
+        work.return_grant(live, &mut other, files + n, grant);
     }
     for n in (0..TIMED).rev() {
         work.unlink(live, &mut unlink, files + n);
@@ -145,14 +145,15 @@ fn requests(live: &mut Live, work: &mut Work, files: u64, mut costs: Vec<(&'stat
     }
 }
 
-/// The steps while a checkpoint is taken and written, and files are made, written and removed all over.
+/// Measures the steps during a checkpoint, while files are created, written and removed. Returns whether they meet the
+/// target.
 fn pause(live: &mut Live, work: &mut Work, files: u64) -> bool {
     let mut other = Cost::default();
     live.end_checkpoint();
     let due = live.due;
-    live.unacknowledged = KEPT_MAX / 2;
+    live.unacknowledged = REPLY_CACHE_MAX / 2;
     let before = allocated();
-    // The step that takes it is among those that count.
+    // The step that takes the checkpoint is measured too.
     while live.due == due {
         live.pause = Some(Pause::default());
         work.commit_any(live, &mut other);
@@ -162,7 +163,7 @@ fn pause(live: &mut Live, work: &mut Work, files: u64) -> bool {
     while live.is_writing() {
         let grant = work.create(live, &mut other, files);
         work.release(live, &mut other, files);
-        work.give_back(live, &mut other, files, grant);
+        work.return_grant(live, &mut other, files, grant);
         work.commit_any(live, &mut other);
         work.unlink(live, &mut other, files);
     }
@@ -178,7 +179,8 @@ fn pause(live: &mut Live, work: &mut Work, files: u64) -> bool {
     cpu_max <= STEP_MAX_MS && wall_999 <= STEP_MAX_MS
 }
 
-/// A crash just before the next checkpoint, as far from the last as there can be. The state's hash.
+/// Crashes just before the next checkpoint, when the log is longest. Returns the state's hash, and whether its size
+/// meets the target.
 fn crash(mut live: Live, work: &mut Work, files: u64, before: usize) -> (u64, bool) {
     let mut other = Cost::default();
     (live.checkpoints, live.unacknowledged) = (Checkpoints::Lose, 0);
@@ -187,12 +189,12 @@ fn crash(mut live: Live, work: &mut Work, files: u64, before: usize) -> (u64, bo
     while live.due == due {
         let grant = work.create(&mut live, &mut other, n);
         work.release(&mut live, &mut other, n);
-        work.give_back(&mut live, &mut other, n, grant);
+        work.return_grant(&mut live, &mut other, n, grant);
         work.commit(&mut live, &mut other, n);
         n += 1;
     }
-    live.unacknowledged = KEPT_MAX - 1;
-    for _ in 0..KEPT_MAX {
+    live.unacknowledged = REPLY_CACHE_MAX - 1;
+    for _ in 0..REPLY_CACHE_MAX {
         work.commit_any(&mut live, &mut other);
     }
     let checkpoint_at = live.checkpoint_at;
@@ -217,8 +219,8 @@ fn crash(mut live: Live, work: &mut Work, files: u64, before: usize) -> (u64, bo
     (hash, each <= BYTES_MAX)
 }
 
-/// Makes the kernel forget what it has read of the files.
-fn make_cold(dir: &Path) -> anyhow::Result<()> {
+/// Evicts the files from the page cache.
+fn drop_page_cache(dir: &Path) -> anyhow::Result<()> {
     for name in ["log", "snapshot"] {
         for entry in std::fs::read_dir(dir.join(name))? {
             let file = std::fs::File::open(entry?.path())?;
@@ -230,7 +232,7 @@ fn make_cold(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn restart(run: &Run, hash: u64) -> anyhow::Result<bool> {
-    make_cold(&run.data)?;
+    drop_page_cache(&run.data)?;
     meter::reset_peak();
     let before = allocated();
     let start = Instant::now();
@@ -243,15 +245,15 @@ fn restart(run: &Run, hash: u64) -> anyhow::Result<bool> {
     let leads = recovered + start.elapsed().as_secs_f64();
     row("restart from a cold disk, s (bar 3): recovered, leading", &format!("{recovered:.2}, {leads:.2}"));
     row("memory after it and at its height, MiB", &format!("{held}, {peak}"));
-    come_back(&mut live, before);
+    rejoin(&mut live, before);
     Ok(leads <= RESTART_MAX_S)
 }
 
-/// The servers tell what they hold: how the master learns again what is not in its log.
-fn come_back(live: &mut Live, before: usize) {
+/// Measures the servers' inventories, from which the master relearns the state that it does not log.
+fn rejoin(live: &mut Live, before: usize) {
     meter::reset_peak();
     let start = Instant::now();
-    let mut steps = live.come_back();
+    let mut steps = live.rejoin();
     let secs = start.elapsed().as_secs_f64();
     let chunks = usize::try_from(live.core.state().chunks.len()).unwrap_or(usize::MAX);
     let (each, peak) = ((allocated() - before) / chunks, (meter::peak() - before) >> 20);
@@ -275,9 +277,9 @@ fn main() -> anyhow::Result<ExitCode> {
     let short = pause(&mut live, &mut work, files);
     let (hash, small) = crash(live, &mut work, files, before);
     let fast = restart(&run, hash)?;
-    for (kept, promise) in [(small, "160 bytes a file"), (short, "10 ms a step"), (fast, "3 s a restart")] {
-        if !kept {
-            eprintln!("not kept: {promise}");
+    for (met, target) in [(small, "160 bytes a file"), (short, "10 ms a step"), (fast, "3 s a restart")] {
+        if !met {
+            eprintln!("not kept: {target}");
         }
     }
     Ok(if small && short && fast { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -1,10 +1,10 @@
-//! What is measured with: bytes allocated, and times of steps. It knows nothing of the master.
+//! Measures allocated bytes and step times. It is independent of the master.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Counts the bytes that are allocated now, and the most that ever were since [`reset_peak`].
+/// Counts the allocated bytes, and their peak since [`reset_peak`].
 struct Counting;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
@@ -37,20 +37,20 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Bytes allocated now.
+/// Returns the bytes that are currently allocated.
 pub(crate) fn allocated() -> usize {
     ALLOCATED.load(Ordering::Relaxed)
 }
 
-/// The most bytes allocated at once since [`reset_peak`].
+/// Returns the peak of allocated bytes since [`reset_peak`].
 pub(crate) fn peak() -> usize {
     PEAK.load(Ordering::Relaxed)
 }
 
-/// As the kernel counts.
+/// The unit of `/proc/self/statm`.
 const PAGE: usize = 4096;
 
-/// Bytes of memory that the process has from the kernel, the allocator's own needs included.
+/// Returns the resident set size, which includes the allocator's overhead.
 pub(crate) fn resident() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0_usize);
@@ -61,7 +61,7 @@ pub(crate) fn reset_peak() {
     PEAK.store(allocated(), Ordering::Relaxed);
 }
 
-/// Times of single steps.
+/// The durations of single steps.
 #[derive(Debug, Default)]
 pub(crate) struct Samples {
     nanos: Vec<u64>,
@@ -76,7 +76,7 @@ impl Samples {
         self.nanos.len()
     }
 
-    /// The time that all but `one_in` of the steps stay below, and the longest, in milliseconds.
+    /// Returns the duration that only one in `one_in` steps exceeds, and the maximum, in milliseconds.
     pub(crate) fn tail(&mut self, one_in: usize) -> (f64, f64) {
         self.nanos.sort_unstable();
         let at = self.nanos.len() - 1 - self.nanos.len() / one_in;
@@ -86,13 +86,13 @@ impl Samples {
     }
 }
 
-/// What requests of one kind took in all.
+/// The total time of the requests of one kind.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cost {
     requests: u32,
-    /// In the core: the request's step and those that its record needed.
+    /// Time in the core: the request's step, and the steps for its record.
     core: Duration,
-    /// Writing the record to the log's file.
+    /// Time spent writing the record to the log.
     log: Duration,
 }
 
@@ -103,7 +103,7 @@ impl Cost {
         self.log += log;
     }
 
-    /// Microseconds a request: in the core, in the log.
+    /// Returns the microseconds per request, in the core and in the log.
     pub(crate) fn each(&self) -> (f64, f64) {
         let n = self.requests.max(1);
         ((self.core / n).as_nanos() as f64 / 1e3, (self.log / n).as_nanos() as f64 / 1e3)

@@ -1,5 +1,5 @@
-//! Three chunk servers as far as the master hears of them: they register, send heartbeats and take events.
-//! They hold nothing, or say that they hold everything.
+//! Three fake chunk servers that register, send heartbeats and accept events. Their inventory is either empty or lists
+//! every chunk.
 
 use bytes::Bytes;
 use dfs_master::core::ConnId;
@@ -15,7 +15,7 @@ use dfs_proto::units::Micros;
 struct Server {
     conn: ConnId,
     id: u64,
-    /// The last event taken.
+    /// The number of the last applied event.
     applied: u64,
 }
 
@@ -63,7 +63,7 @@ impl Servers {
         Inventory { boot: BootId(id), replicas: Vec::new(), last: true }
     }
 
-    /// The next part of an inventory that names all chunks, and its last chunk if another part follows.
+    /// Returns the next part of an inventory of all chunks, and its last chunk if another part follows.
     pub(crate) fn inventory_of(
         id: u64,
         chunks: impl Iterator<Item = (ChunkId, ChunkMeta)>,
@@ -115,7 +115,7 @@ impl Servers {
         }
     }
 
-    /// Answers a push of events.
+    /// Applies pushed events, and returns the reply.
     pub(crate) fn apply(&mut self, conn: ConnId, body: &[u8]) -> Bytes {
         let apply: Apply = rmp_serde::from_slice(body).expect("the master's own message");
         self.applied(conn, &apply.events);

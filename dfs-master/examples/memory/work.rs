@@ -1,4 +1,4 @@
-//! The requests of the measured client: which file each is about, and that it went well.
+//! The measured client's requests. Selects the file for each, and checks the reply.
 
 use dfs_proto::ids::{GrantId, Handle, Ino, SizeEpoch};
 use dfs_proto::meta::{
@@ -8,7 +8,7 @@ use dfs_proto::meta::{
 use crate::live::Live;
 use crate::meter::Cost;
 
-/// Beyond the files that are made first: those of the measurements that follow.
+/// Capacity for the files that later measurements create, beyond the initial ones.
 const SPARE: u64 = 1_000_000;
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ fn at(n: u64) -> usize {
 }
 
 impl Work {
-    /// Takes its memory now, so that it falls into no measurement.
+    /// Allocates all memory up front, so that no measurement includes it.
     pub(crate) fn new(files: u64, per_dir: u64) -> Work {
         let all = files + SPARE;
         let (dirs, inos) = (at(all / per_dir) + 1, at(all));
@@ -51,7 +51,7 @@ impl Work {
         (self.random >> 20) % self.files
     }
 
-    /// Makes file `n`, which comes with its first chunk and a grant.
+    /// Creates file `n`, which also allocates its first chunk and a grant.
     pub(crate) fn create(&mut self, live: &mut Live, cost: &mut Cost, n: u64) -> GrantId {
         if at(n / self.per_dir) == self.dirs.len() {
             let name = format!("dir{:09}", n / self.per_dir).into_bytes().into();
@@ -70,7 +70,7 @@ impl Work {
             creds: creds(),
         };
         let Created { opened, new } = live.client(cost, &request);
-        assert!(new && opened.first.is_some(), "a new file comes with its chunk's place");
+        assert!(new && opened.first.is_some(), "a new file comes with its chunk's location");
         self.inos[at(n)] = opened.attr.ino;
         opened.grant.id
     }
@@ -86,11 +86,11 @@ impl Work {
         live.client(cost, &Release { handles: vec![(self.inos[at(n)], Handle(n))], unsettled: Vec::new() });
     }
 
-    pub(crate) fn give_back(&self, live: &mut Live, cost: &mut Cost, n: u64, grant: GrantId) {
+    pub(crate) fn return_grant(&self, live: &mut Live, cost: &mut Cost, n: u64, grant: GrantId) {
         live.client(cost, &GrantBack { grants: vec![(self.inos[at(n)], grant)], unsettled: Vec::new() });
     }
 
-    /// File `n` was written.
+    /// Commits a write to file `n`.
     pub(crate) fn commit(&self, live: &mut Live, cost: &mut Cost, n: u64) {
         let request = Commit {
             ino: self.inos[at(n)],
@@ -107,7 +107,7 @@ impl Work {
         live.client(cost, &request);
     }
 
-    /// Some file was written again.
+    /// Commits a write to a random file.
     pub(crate) fn commit_any(&mut self, live: &mut Live, cost: &mut Cost) {
         let n = self.any();
         self.commit(live, cost, n);

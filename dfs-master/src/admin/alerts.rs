@@ -9,10 +9,10 @@ use dfs_proto::group::GroupReport;
 use dfs_proto::words::printable;
 use serde::Serialize;
 
-/// Less than one part in so many free is little.
-const LOW_PARTS: u64 = 10;
-/// A mount that is silent for so long and has no connection is worth a word.
-const CUT_OFF_MS: u64 = 5_000;
+/// Free space is low below `1 / LOW_SPACE_DIVISOR` of the total.
+const LOW_SPACE_DIVISOR: u64 = 10;
+/// A disconnected client raises an alert once it has been unresponsive for this long.
+const DISCONNECTED_MS: u64 = 5_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -25,9 +25,9 @@ pub(super) enum Level {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Alert {
     pub(super) level: Level,
-    /// What is so.
+    /// The problem.
     pub(super) what: String,
-    /// What to do.
+    /// The remedy.
     pub(super) todo: String,
 }
 
@@ -53,26 +53,26 @@ pub(super) fn alerts(
     elections: usize,
 ) -> Vec<Alert> {
     let mut all = Vec::new();
-    let mut say = |level, what: String, todo: &str| all.push(Alert::new(level, &what, todo));
+    let mut emit = |level, what: String, todo: &str| all.push(Alert::new(level, &what, todo));
     // A master on hold refuses servers and clients, so their absence does not mean that they failed.
     let on_hold = status.hold.is_some();
-    cluster(status, &mut say);
+    cluster(status, &mut emit);
     if let Some(report) = &status.security {
-        security::check(report, &mut say);
+        security::check(report, &mut emit);
     }
     if let Some(report) = &status.protection {
-        protection::check(report, &mut say);
+        protection::check(report, &mut emit);
     }
     if let Some(masters) = &status.group {
-        group::check(masters, elections, &mut say);
+        group::check(masters, elections, &mut emit);
     }
     for server in servers.servers.iter().filter(|server| server.up || !on_hold) {
-        of_server(server, &mut say);
+        check_server(server, &mut emit);
     }
     for copy in status.copies.iter().filter(|copy| copy.up) {
         if let Some(trouble) = &copy.trouble {
             let what = format!("The log mirror on {} is failing: {trouble}", copy.server);
-            say(
+            emit(
                 Level::Warning,
                 what,
                 "Mirrors protect against the loss of the master's disk. Free space or replace the disk.",
@@ -80,9 +80,9 @@ pub(super) fn alerts(
         }
     }
     for session in &sessions.sessions {
-        if !on_hold && !session.connected && session.silent_ms > CUT_OFF_MS {
+        if !on_hold && !session.connected && session.silent_ms > DISCONNECTED_MS {
             let what = format!("Client {} is disconnected", session.name);
-            say(
+            emit(
                 Level::Info,
                 what,
                 "Check its host and network. Its locks are released when its session expires.",
@@ -93,9 +93,9 @@ pub(super) fn alerts(
     all
 }
 
-fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
+fn cluster(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
     if let Some(why) = &status.hold {
-        say(
+        emit(
             Level::Critical,
             format!("The master is on hold: {why}"),
             "Changes are refused, and chunk servers may be unable to register. Run `dfs recover` for the \
@@ -104,7 +104,7 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
     }
     if status.hold.is_none() && status.chunks_unavailable > 0 {
         let what = format!("Chunks with no available replica: {}", status.chunks_unavailable);
-        say(
+        emit(
             Level::Critical,
             what,
             "Run `dfs damaged` to list the files and servers, then start those servers.",
@@ -112,7 +112,7 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
     }
     if status.blocks_hopeless > 0 {
         let what = format!("Unrecoverable blocks: {}", status.blocks_hopeless);
-        say(
+        emit(
             Level::Critical,
             what,
             "Run `dfs damaged` to list the files. An offline server may have an intact replica.",
@@ -120,7 +120,7 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
     }
     if status.hold.is_none() && status.chunks_below_goal > 0 {
         let what = format!("Chunks below their replication goal: {}", status.chunks_below_goal);
-        say(
+        emit(
             Level::Warning,
             what,
             "Repair is automatic. If the count does not fall, add servers or free space.",
@@ -128,7 +128,7 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
     }
     if status.replicas_unknown > 0 {
         let what = format!("Replicas of unknown chunks: {}", status.replicas_unknown);
-        say(
+        emit(
             Level::Warning,
             what,
             "They are never deleted automatically. Review them with `dfs recover --list-unknown`.",
@@ -137,16 +137,16 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
     if status.deletions_held > 0 {
         let what =
             format!("Stale replicas held back by the hourly deletion limit: {}", status.deletions_held);
-        say(
+        emit(
             Level::Warning,
             what,
             "They are deleted over the next hours. This is normal after a long server outage; otherwise \
              check the master's log.",
         );
     }
-    if status.total_bytes > 0 && status.free_bytes < status.total_bytes / LOW_PARTS {
+    if status.total_bytes > 0 && status.free_bytes < status.total_bytes / LOW_SPACE_DIVISOR {
         let percent = status.free_bytes.saturating_mul(100) / status.total_bytes;
-        say(
+        emit(
             Level::Warning,
             format!("Only {percent}% of the disk space is free"),
             "Add disks or servers, or delete files and snapshots.",
@@ -154,17 +154,17 @@ fn cluster(status: &ClusterReport, say: &mut impl FnMut(Level, String, &str)) {
     }
 }
 
-fn of_server(server: &ServerReport, say: &mut impl FnMut(Level, String, &str)) {
+fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str)) {
     if server.is_gone() || server.removed {
         return;
     }
     if !server.up && server.maintenance_ms.is_none() {
-        let heard = server.silent_ms.map_or_else(
+        let last_heartbeat = server.silent_ms.map_or_else(
             || "no heartbeat since the master started".to_owned(),
             |ms| format!("last heartbeat {} s ago", ms / 1000),
         );
-        let what = format!("{} is down: {heard}", server.name);
-        say(
+        let what = format!("{} is down: {last_heartbeat}", server.name);
+        emit(
             Level::Warning,
             what,
             "Check its host and log. Reads use the other replicas, and repair starts after the repair \
@@ -174,7 +174,7 @@ fn of_server(server: &ServerReport, say: &mut impl FnMut(Level, String, &str)) {
     for disk in &server.disks {
         if let Some(why) = &disk.failed {
             let what = format!("Disk {} of {} failed: {why}", disk.path, server.name);
-            say(
+            emit(
                 Level::Warning,
                 what,
                 "The disk accepts no writes. Check the kernel log and replace the disk.",
@@ -183,7 +183,7 @@ fn of_server(server: &ServerReport, say: &mut impl FnMut(Level, String, &str)) {
     }
     if server.removable {
         let what = format!("{} is drained and can be removed", server.name);
-        say(Level::Info, what, "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.");
+        emit(Level::Info, what, "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.");
     }
 }
 
@@ -304,7 +304,7 @@ mod tests {
         SessionReports { sessions: vec![session], lease_ms: 30_000 }
     }
 
-    fn said(
+    fn messages(
         status: &ClusterReport,
         servers: &ServerReports,
         sessions: &SessionReports,
@@ -313,18 +313,18 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_cluster_needs_nobody() {
+    fn healthy_cluster_has_no_alerts() {
         assert_eq!(alerts(&status(), &servers(), &sessions(true), 0), []);
     }
 
     #[test]
-    fn each_trouble_is_said_the_worst_first() {
+    fn alerts_are_sorted_worst_first() {
         let mut all = servers();
         all.servers[0].up = false;
         all.servers[0].silent_ms = Some(7_300);
         all.servers[0].disks[0].failed = Some("a sync failed".to_owned());
         let bad = ClusterReport { chunks_unavailable: 1, free_bytes: 70, ..status() };
-        let said = said(&bad, &all, &sessions(false));
+        let messages = messages(&bad, &all, &sessions(false));
         let expected = [
             (Level::Critical, "Chunks with no available replica: 1"),
             (Level::Warning, "Only 7% of the disk space is free"),
@@ -332,7 +332,7 @@ mod tests {
             (Level::Warning, "Disk /disk of s1 failed: a sync failed"),
             (Level::Info, "Client host:/mnt is disconnected"),
         ];
-        assert_eq!(said, expected.map(|(level, what)| (level, what.to_owned())));
+        assert_eq!(messages, expected.map(|(level, what)| (level, what.to_owned())));
     }
 
     #[test]
@@ -342,29 +342,29 @@ mod tests {
         let hold = Some("s\n1 is ahead".to_owned());
         let held = ClusterReport { hold, chunks_unavailable: 3, chunks_below_goal: 3, ..status() };
         let expected = (Level::Critical, r"The master is on hold: s\n1 is ahead".to_owned());
-        assert_eq!(said(&held, &all, &sessions(false)), [expected]);
+        assert_eq!(messages(&held, &all, &sessions(false)), [expected]);
     }
 
     #[test]
-    fn a_server_that_was_drained_and_turned_off_is_no_trouble() {
+    fn stopped_drained_server_raises_no_alert() {
         let mut all = servers();
         (all.servers[0].draining, all.servers[0].removable) = (true, true);
         assert_eq!(
-            said(&status(), &all, &sessions(true)),
+            messages(&status(), &all, &sessions(true)),
             [(Level::Info, "s1 is drained and can be removed".to_owned())]
         );
         all.servers[0].up = false;
-        assert_eq!(said(&status(), &all, &sessions(true)), []);
+        assert_eq!(messages(&status(), &all, &sessions(true)), []);
         all.servers[0].given_up = 1;
-        assert_eq!(said(&status(), &all, &sessions(true))[0].0, Level::Warning);
+        assert_eq!(messages(&status(), &all, &sessions(true))[0].0, Level::Warning);
     }
 
     #[test]
-    fn a_server_that_is_away_on_purpose_is_no_trouble() {
+    fn server_in_maintenance_raises_no_alert() {
         let mut all = servers();
         all.servers[0].up = false;
         all.servers[0].maintenance_ms = Some(60_000);
-        assert_eq!(said(&status(), &all, &sessions(true)), []);
+        assert_eq!(messages(&status(), &all, &sessions(true)), []);
         let worse = ClusterReport {
             chunks_unavailable: 1,
             blocks_hopeless: 2,
@@ -373,7 +373,7 @@ mod tests {
             ..status()
         };
         let levels: Vec<Level> =
-            said(&worse, &all, &sessions(true)).into_iter().map(|(level, _)| level).collect();
+            messages(&worse, &all, &sessions(true)).into_iter().map(|(level, _)| level).collect();
         assert_eq!(levels, [Level::Critical, Level::Critical, Level::Warning, Level::Warning]);
     }
 }

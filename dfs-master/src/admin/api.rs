@@ -23,61 +23,61 @@ use serde::{Deserialize, Serialize};
 use super::role::{self, Refusal};
 use crate::driver::Driver;
 
-/// Chunks that `heat` names, and changes, if nobody says how many.
-const SHOWN: u32 = 20;
+/// The default number of entries that `heat` and `changes` return.
+const DEFAULT_LIMIT: u32 = 20;
 /// Events on the status page, and the default for `event-log`.
 pub(super) const EVENTS: u32 = 50;
 
-/// The way to the core.
+/// Sends requests from the admin port to the core.
 #[derive(Clone, Debug)]
-pub(super) struct Asker {
+pub(super) struct CoreClient {
     inside: Inside,
     driver: Arc<Driver>,
 }
 
-impl Asker {
-    pub(super) fn new(inside: Inside, driver: &Arc<Driver>) -> Asker {
-        Asker { inside, driver: Arc::clone(driver) }
+impl CoreClient {
+    pub(super) fn new(inside: Inside, driver: &Arc<Driver>) -> CoreClient {
+        CoreClient { inside, driver: Arc::clone(driver) }
     }
 
-    /// Has a question of several parts answered at once.
-    pub(super) async fn ask_all<T, F>(&self, question: impl FnOnce(Arc<Driver>) -> F) -> Result<T, Refusal>
+    /// Runs several requests in a single call to the core's runtime.
+    pub(super) async fn call_all<T, F>(&self, request: impl FnOnce(Arc<Driver>) -> F) -> Result<T, Refusal>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
-        let (driver, asked) = (Arc::clone(&self.driver), question(Arc::clone(&self.driver)));
+        let (driver, pending) = (Arc::clone(&self.driver), request(Arc::clone(&self.driver)));
         let explained = async move {
-            Ok(match asked.await {
-                Ok(answer) => Ok(answer),
+            Ok(match pending.await {
+                Ok(reply) => Ok(reply),
                 Err(error) => Err(Refusal::of(&driver, error).await),
             })
         };
         self.inside.call(explained).await.map_err(Refusal::Failed)?
     }
 
-    /// Asks what a tool may ask.
-    pub(super) async fn ask<R: Request>(&self, request: R) -> Result<R::Reply, Refusal> {
-        self.ask_all(|driver| async move { driver.ask(&request).await }).await
+    /// Sends one admin request.
+    pub(super) async fn call<R: Request>(&self, request: R) -> Result<R::Reply, Refusal> {
+        self.call_all(|driver| async move { driver.call(&request).await }).await
     }
 }
 
-/// How many of them.
+/// The query parameters of a list with a length limit.
 #[derive(Deserialize)]
-struct Most {
+struct LimitQuery {
     most: Option<u32>,
-    /// Of one file, by its inode's number.
+    /// Restricts the list to the file with this inode number.
     inode: Option<u64>,
 }
 
-/// Where a list goes on.
+/// The query parameters of a paged list.
 #[derive(Deserialize)]
-struct From {
+struct PageQuery {
     from: Option<u64>,
     inode: Option<u64>,
 }
 
-pub(super) fn routes(asker: Asker) -> Router {
+pub(super) fn routes(client: CoreClient) -> Router {
     Router::new()
         .route("/api/v1/status", report(ClusterStatus {}))
         .route("/api/v1/masters", report(ListMasters {}))
@@ -89,37 +89,37 @@ pub(super) fn routes(asker: Asker) -> Router {
         .route("/api/v1/changes", get(changes))
         .route("/api/v1/damaged", get(damaged))
         .route("/api/v1/event-log", get(event_log))
-        .with_state(asker)
+        .with_state(client)
 }
 
-/// A report that is asked for without more.
-fn report<R: Request + Clone>(question: R) -> MethodRouter<Asker>
+/// Returns the route of a report that takes no parameters.
+fn report<R: Request + Clone>(request: R) -> MethodRouter<CoreClient>
 where
     R::Reply: Serialize,
 {
-    get(|State(at): State<Asker>| async move { shown(at.ask(question).await) })
+    get(|State(client): State<CoreClient>| async move { json_response(client.call(request).await) })
 }
 
-async fn heat(State(at): State<Asker>, Query(wanted): Query<Most>) -> Response {
-    let asked = Heat { ino: wanted.inode.map(Ino), most: wanted.most.unwrap_or(SHOWN) };
-    shown(at.ask(asked).await.map(|report| report.shown()))
+async fn heat(State(client): State<CoreClient>, Query(query): Query<LimitQuery>) -> Response {
+    let request = Heat { ino: query.inode.map(Ino), most: query.most.unwrap_or(DEFAULT_LIMIT) };
+    json_response(client.call(request).await.map(|report| report.shown()))
 }
 
-async fn changes(State(at): State<Asker>, Query(wanted): Query<Most>) -> Response {
-    shown(at.ask(ChunkChanges { most: wanted.most.unwrap_or(SHOWN) }).await)
+async fn changes(State(client): State<CoreClient>, Query(query): Query<LimitQuery>) -> Response {
+    json_response(client.call(ChunkChanges { most: query.most.unwrap_or(DEFAULT_LIMIT) }).await)
 }
 
-async fn event_log(State(at): State<Asker>, Query(wanted): Query<Most>) -> Response {
-    shown(at.ask(Events { most: wanted.most.unwrap_or(EVENTS) }).await)
+async fn event_log(State(client): State<CoreClient>, Query(query): Query<LimitQuery>) -> Response {
+    json_response(client.call(Events { most: query.most.unwrap_or(EVENTS) }).await)
 }
 
-async fn damaged(State(at): State<Asker>, Query(wanted): Query<From>) -> Response {
-    shown(at.ask(Damaged { ino: wanted.inode.map(Ino), from: wanted.from.unwrap_or(0) }).await)
+async fn damaged(State(client): State<CoreClient>, Query(query): Query<PageQuery>) -> Response {
+    json_response(client.call(Damaged { ino: query.inode.map(Ino), from: query.from.unwrap_or(0) }).await)
 }
 
-/// Why there is no answer.
+/// The body of an error response.
 #[derive(Serialize)]
-struct Refused {
+struct ErrorBody {
     error: String,
     #[serde(flatten)]
     standby: Option<Standby>,
@@ -139,13 +139,13 @@ struct Leader {
     address: String,
 }
 
-impl Refused {
-    fn of(refusal: &Refusal) -> Refused {
+impl ErrorBody {
+    fn of(refusal: &Refusal) -> ErrorBody {
         let standby = match refusal {
             Refusal::Failed(_) => None,
             Refusal::Standby(group) => Some(Standby::of(group)),
         };
-        Refused { error: refusal.message(), standby }
+        ErrorBody { error: refusal.message(), standby }
     }
 }
 
@@ -158,11 +158,11 @@ impl Standby {
     }
 }
 
-/// A report as JSON, or why there is none.
-pub(super) fn shown<T: Serialize>(report: Result<T, Refusal>) -> Response {
+/// Returns a JSON response with the report, or with the reason why it is unavailable.
+pub(super) fn json_response<T: Serialize>(report: Result<T, Refusal>) -> Response {
     let (status, body) = match report {
         Ok(report) => (StatusCode::OK, serde_json::to_vec(&report)),
-        Err(refusal) => (StatusCode::SERVICE_UNAVAILABLE, serde_json::to_vec(&Refused::of(&refusal))),
+        Err(refusal) => (StatusCode::SERVICE_UNAVAILABLE, serde_json::to_vec(&ErrorBody::of(&refusal))),
     };
     match body {
         Ok(body) => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),

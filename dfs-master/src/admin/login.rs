@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_works_once_and_only_while_it_is_fresh() {
+    fn link_works_once_and_only_while_it_is_fresh() {
         let (mut used, first) = (Used::default(), link(0));
         assert_eq!(used.insert(&Claims { purpose: Purpose::Bearer, ..first }, 0), Err(Denied::Invalid));
         assert_eq!(used.insert(&Claims { process: !first.process, ..first }, 0), Err(Denied::OtherProcess));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_refuses_links_until_entries_expire() {
+    fn full_table_refuses_links_until_entries_expire() {
         let mut used = Used((1..USED_MAX as u64).map(|serial| (serial, LINK_S)).collect());
         assert_eq!(used.insert(&link(0), 0), Ok(()));
         assert_eq!(used.insert(&link(1), 1), Err(Denied::Busy));

@@ -24,54 +24,54 @@ use crate::driver::Driver;
 /// returns the metrics of the process.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 
-/// What the core knows.
-struct Known {
+/// The core's reports on the cluster.
+struct Reports {
     status: ClusterReport,
     servers: ServerReports,
     sessions: SessionReports,
     policy: PolicyReport,
 }
 
-/// The figures of now. A master that does not lead has those of its process alone: what it would say of the cluster
-/// may be old.
-pub(super) async fn of(driver: Arc<Driver>, uptime_ms: u64) -> Figures {
-    let masters = driver.ask(&ListMasters {}).await.ok();
-    let known = match &masters {
-        Some(masters) if !is_single(masters) => known_in_group(&driver, masters).await,
-        _ => known(&driver).await.ok(),
+/// Collects the current metrics. A master that does not lead reports only those of its process, because its view of the
+/// cluster may be stale.
+pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> Figures {
+    let masters = driver.call(&ListMasters {}).await.ok();
+    let reports = match &masters {
+        Some(masters) if !is_single(masters) => reports_in_group(&driver, masters).await,
+        _ => reports(&driver).await.ok(),
     };
     Box::new(move |page| {
         process(page, &driver, uptime_ms)?;
         let leads = "1 if this master is the leader and serves requests";
-        page.gauge("dfs_master_leader_state", leads, state(known.is_some()))?;
+        page.gauge("dfs_master_leader_state", leads, state(reports.is_some()))?;
         let Some(masters) = &masters else { return Ok(()) };
         group::own(page, masters)?;
-        let Some(known) = &known else { return Ok(()) };
-        group::members(page, known.status.group.as_ref().unwrap_or(masters))?;
-        cluster(page, &known.status)?;
-        known.status.security.iter().try_for_each(|report| security::write(page, report))?;
-        known.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
-        chunks(page, &known.status)?;
-        load(page, known)?;
-        servers(page, &known.servers.servers)?;
-        server_loads(page, &known.servers.servers)?;
-        log_copies(page, &known.status)
+        let Some(reports) = &reports else { return Ok(()) };
+        group::members(page, reports.status.group.as_ref().unwrap_or(masters))?;
+        cluster(page, &reports.status)?;
+        reports.status.security.iter().try_for_each(|report| security::write(page, report))?;
+        reports.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
+        chunks(page, &reports.status)?;
+        load(page, reports)?;
+        servers(page, &reports.servers.servers)?;
+        server_loads(page, &reports.servers.servers)?;
+        log_mirrors(page, &reports.status)
     })
 }
 
-async fn known_in_group(driver: &Arc<Driver>, masters: &GroupReport) -> Option<Known> {
+async fn reports_in_group(driver: &Arc<Driver>, masters: &GroupReport) -> Option<Reports> {
     if masters.leader != Some(masters.me) {
         return None;
     }
-    tokio::time::timeout(LEADER_WAIT, known(driver)).await.ok()?.ok()
+    tokio::time::timeout(LEADER_WAIT, reports(driver)).await.ok()?.ok()
 }
 
-async fn known(driver: &Arc<Driver>) -> Result<Known, String> {
-    Ok(Known {
-        status: driver.ask(&ClusterStatus {}).await?,
-        servers: driver.ask(&ServerList {}).await?,
-        sessions: driver.ask(&SessionList {}).await?,
-        policy: driver.ask(&Policy::default()).await?,
+async fn reports(driver: &Arc<Driver>) -> Result<Reports, String> {
+    Ok(Reports {
+        status: driver.call(&ClusterStatus {}).await?,
+        servers: driver.call(&ServerList {}).await?,
+        sessions: driver.call(&SessionList {}).await?,
+        policy: driver.call(&Policy::default()).await?,
     })
 }
 
@@ -165,16 +165,16 @@ fn chunks(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
     page.gauge("dfs_master_tombstoned_chunks", tombs, number(status.tombstones))?;
     let damaged = "Blocks that are corrupt on at least one server";
     page.gauge("dfs_master_damaged_blocks", damaged, number(status.blocks_damaged))?;
-    let hopeless = "Unrecoverable blocks, which have no intact replica";
-    page.gauge("dfs_master_hopeless_blocks", hopeless, number(status.blocks_hopeless))?;
+    let unrecoverable = "Unrecoverable blocks, which have no intact replica";
+    page.gauge("dfs_master_hopeless_blocks", unrecoverable, number(status.blocks_hopeless))?;
     let unknown = "Replicas of unknown chunks, kept until an operator clears them";
     page.gauge("dfs_master_quarantined_replicas", unknown, number(status.replicas_unknown))?;
     let diverged = "Replicas that passed their checksums but differed from their peers, since startup";
     page.gauge("dfs_master_diverged_replicas", diverged, number(status.replicas_diverged))
 }
 
-fn load(page: &mut Page<'_>, known: &Known) -> fmt::Result {
-    let Known { status, sessions, policy, .. } = known;
+fn load(page: &mut Page<'_>, reports: &Reports) -> fmt::Result {
+    let Reports { status, sessions, policy, .. } = reports;
     page.gauge("dfs_master_sessions", "Client sessions", number(sessions.sessions.len() as u64))?;
     let connected = sessions.sessions.iter().filter(|session| session.connected).count();
     let lost = "Client sessions without a connection";
@@ -188,8 +188,8 @@ fn load(page: &mut Page<'_>, known: &Known) -> fmt::Result {
     page.gauge("dfs_master_moving_replicas", moving, number(status.moving))
 }
 
-/// Names need not be different; numbers are.
-fn named(server: &ServerReport) -> Vec<(&'static str, String)> {
+/// Returns a server's labels. Names need not be unique, so the number is a label too.
+fn labels(server: &ServerReport) -> Vec<(&'static str, String)> {
     vec![("server", printable(&server.name).into_owned()), ("num", server.addr.num.to_string())]
 }
 
@@ -216,12 +216,12 @@ fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
         ["up", "draining", "maintenance", "waiting", "down"].map(count),
     )?;
     let each =
-        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (named(server), value(server)));
+        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (labels(server), value(server)));
     let up = "1 if the server is connected and holds a lease";
     page.gauges("dfs_master_server_up_state", up, each(|s| state(s.up)))?;
     let silent = "Time since the server's last heartbeat; absent before the first one";
-    let heard = servers.iter().filter_map(|s| s.silent_ms.map(|silent| (named(s), ms(silent))));
-    page.gauges("dfs_master_server_silent_seconds", silent, heard)?;
+    let heartbeat_ages = servers.iter().filter_map(|s| s.silent_ms.map(|silent| (labels(s), ms(silent))));
+    page.gauges("dfs_master_server_silent_seconds", silent, heartbeat_ages)?;
     page.gauges(
         "dfs_master_server_replicas",
         "Replicas assigned to the server",
@@ -249,7 +249,7 @@ fn servers(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
 
 fn server_loads(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
     let each =
-        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (named(server), value(server)));
+        |value: fn(&ServerReport) -> f64| servers.iter().map(move |server| (labels(server), value(server)));
     let busy = "Utilisation of the server from 0 to 1; a lower bound if its link capacity is unknown";
     page.gauges(
         "dfs_master_server_utilisation_ratio",
@@ -280,7 +280,7 @@ fn server_loads(page: &mut Page<'_>, servers: &[ServerReport]) -> fmt::Result {
     )
 }
 
-fn log_copies(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
+fn log_mirrors(page: &mut Page<'_>, status: &ClusterReport) -> fmt::Result {
     let mut behind: BTreeMap<String, u64> = BTreeMap::new();
     for copy in &status.copies {
         let worst = behind.entry(printable(&copy.server).into_owned()).or_default();

@@ -44,9 +44,9 @@ pub(super) fn refusal(denied: Denied) -> Response {
 mod tests {
     use super::*;
 
-    /// What the port's Content-Security-Policy would refuse, and what could make markup of a name.
+    /// Bans constructs that the port's Content-Security-Policy would block, or that could interpret a name as markup.
     #[test]
-    fn the_page_keeps_to_what_the_policy_allows() {
+    fn page_complies_with_the_content_security_policy() {
         for banned in [" style=", "<style", "onclick", "onload", "javascript:", "http://", "https://"] {
             assert!(!HTML.contains(banned) && !LOGIN.contains(banned), "{banned}");
         }
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_script_finds_what_it_fills() {
+    fn script_uses_only_existing_element_ids() {
         let ids: Vec<&str> = HTML.split(" id=\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
         for call in ["byId(\"", "fill(\""] {
             for id in SCRIPT.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {

@@ -35,7 +35,7 @@ impl Refusal {
 
 /// Returns the group's state if this master is a member that does not serve requests.
 pub(super) async fn standby(driver: &Arc<Driver>) -> Option<Box<GroupReport>> {
-    driver.ask(&ListMasters {}).await.ok().filter(|group| !group.serving && !is_single(group)).map(Box::new)
+    driver.call(&ListMasters {}).await.ok().filter(|group| !group.serving && !is_single(group)).map(Box::new)
 }
 
 pub(super) fn is_single(group: &GroupReport) -> bool {
@@ -82,11 +82,11 @@ pub(super) fn describe(group: &GroupReport) -> String {
 ///
 /// Followers count as ready so that a rolling restart can wait for each of them.
 pub(super) async fn ready(driver: &Arc<Driver>) -> Result<(), String> {
-    let group = driver.ask(&ListMasters {}).await?;
+    let group = driver.call(&ListMasters {}).await?;
     if !is_single(&group) && !group.serving {
         return standby_ready(&group);
     }
-    match driver.ask(&ClusterStatus {}).await?.hold {
+    match driver.call(&ClusterStatus {}).await?.hold {
         Some(why) => Err(format!("on hold: {}; run `dfs recover` for the options", printable(&why))),
         None => Ok(()),
     }
@@ -164,8 +164,8 @@ pub(super) mod tests {
             (behind, "catching up"),
             (faulty, "its state differs"),
         ] {
-            let said = standby_ready(&group).unwrap_err();
-            assert!(said.contains(reason), "{said}");
+            let message = standby_ready(&group).unwrap_err();
+            assert!(message.contains(reason), "{message}");
         }
     }
 

@@ -27,25 +27,25 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 
 use super::alerts::{Alert, alerts, standby_alerts};
-use super::api::{Asker, EVENTS, shown};
+use super::api::{CoreClient, EVENTS, json_response};
 use super::elections::Elections;
 use super::role::{self, Refusal};
 use crate::driver::Driver;
 use crate::driver::clock;
 
-/// How often those who watch are told.
-const EVERY: Duration = Duration::from_secs(1);
-/// A sample each so many of those.
+/// The interval between updates to subscribers.
+const UPDATE_EVERY: Duration = Duration::from_secs(1);
+/// Updates per sample.
 const SAMPLE_EVERY: u32 = 2;
-/// Samples that are kept: half an hour.
+/// The length of the history: half an hour.
 const SAMPLES: usize = 900;
-/// Chunks that the page shows, and changes.
+/// The numbers of hot chunks and of replica changes that the page shows.
 const HOT: u32 = 12;
 const CHANGES: u32 = 50;
-/// Who watches at once; the others are refused, so that there is room for scrapes and questions of health.
-const WATCHERS_MAX: usize = 64;
+/// The limit on subscribers. It leaves connections free for metric scrapes and health checks.
+const SUBSCRIBERS_MAX: usize = 64;
 
-/// All that the page shows.
+/// The contents of the status page.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct View {
     alerts: Vec<Alert>,
@@ -56,8 +56,8 @@ struct View {
     event_log: EventList,
     policy: PolicyReport,
     sessions: SessionReports,
-    master: MasterNow,
-    /// When one was just taken.
+    master: MasterStats,
+    /// Set if a sample was taken with this update.
     sample: Option<Sample>,
 }
 
@@ -69,9 +69,9 @@ struct StandbyView<'a> {
     group: &'a GroupReport,
 }
 
-/// What the master itself does; times of what came since the last sample.
+/// The master's own statistics. The latencies cover the last sampling interval.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-struct MasterNow {
+struct MasterStats {
     queue: u64,
     snapshot_age_ms: u64,
     answer_p50_us: u64,
@@ -80,17 +80,17 @@ struct MasterNow {
     sync_p99_us: u64,
 }
 
-/// The cluster's load at a moment.
+/// The cluster's load at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct Sample {
-    /// On the master's machine's clock since it booted.
+    /// Time since the master's machine booted.
     at_ms: u64,
     bytes_in_per_s: u64,
     bytes_out_per_s: u64,
     requests_per_s: u64,
-    /// Of the slowest server.
+    /// The p99 service time of the slowest server.
     p99_us: u32,
-    /// The hottest chunks with their cost a second, in thousandths.
+    /// The hottest chunks, with their load in thousandths of a unit per second.
     hot: Vec<Hot>,
 }
 
@@ -106,50 +106,50 @@ struct History {
     samples: Vec<Sample>,
 }
 
-/// What those who watch are told: the name of the event and its data.
-type Told = Arc<(&'static str, String)>;
+/// A server-sent event: its name and its data.
+type Update = Arc<(&'static str, String)>;
 
-/// See the module.
+/// The latest update and the history of samples.
 #[derive(Debug)]
 pub(super) struct Watch {
-    told: watch::Sender<Told>,
+    updates: watch::Sender<Update>,
     samples: Mutex<VecDeque<Sample>>,
 }
 
-/// Times as of the last sample.
+/// The latency tallies at the last sample, and the percentiles derived from them.
 #[derive(Default)]
-struct Before {
-    answers: Tally,
+struct LastSample {
+    replies: Tally,
     syncs: Tally,
-    now: MasterNow,
+    now: MasterStats,
 }
 
 impl Default for Watch {
     fn default() -> Watch {
-        let nothing = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
-        Watch { told: watch::Sender::new(nothing), samples: Mutex::default() }
+        let initial = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
+        Watch { updates: watch::Sender::new(initial), samples: Mutex::default() }
     }
 }
 
-pub(super) fn routes(watch: &Arc<Watch>, asker: Asker) -> Router {
+pub(super) fn routes(watch: &Arc<Watch>, client: CoreClient) -> Router {
     Router::new()
         .route("/api/v1/events", get(events))
-        .route("/api/v1/history", get(|State(watch)| history(watch, asker)))
+        .route("/api/v1/history", get(|State(watch)| history(watch, client)))
         .with_state(Arc::clone(watch))
 }
 
 /// Streams the updates. When the caller's login ends, sends the reason as a `login` event and ends the stream.
 async fn events(State(watch): State<Arc<Watch>>, Extension(caller): Extension<Caller>) -> Response {
-    if watch.told.receiver_count() >= WATCHERS_MAX {
+    if watch.updates.receiver_count() >= SUBSCRIBERS_MAX {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many open event streams").into_response();
     }
     // The stored view is not updated without subscribers, so it can be hours old.
-    let told = WatchStream::from_changes(watch.told.subscribe());
+    let update = WatchStream::from_changes(watch.updates.subscribe());
     let mut is_denied = false;
-    let events = told.map_while(move |told| {
+    let events = update.map_while(move |update| {
         let event = match caller.check_reports() {
             _ if is_denied => return None,
-            Ok(()) => Event::default().event(told.0).data(&told.1),
+            Ok(()) => Event::default().event(update.0).data(&update.1),
             Err(denied) => {
                 is_denied = true;
                 Event::default().event("login").data(serde_json::Value::from(denied.to_string()).to_string())
@@ -160,13 +160,13 @@ async fn events(State(watch): State<Arc<Watch>>, Extension(caller): Extension<Ca
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
 
-async fn history(watch: Arc<Watch>, asker: Asker) -> Response {
+async fn history(watch: Arc<Watch>, client: CoreClient) -> Response {
     // A former leader still has the samples from its term.
-    if let Ok(Some(group)) = asker.ask_all(|driver| async move { Ok(role::standby(&driver).await) }).await {
-        return shown::<History>(Err(Refusal::Standby(group)));
+    if let Ok(Some(group)) = client.call_all(|driver| async move { Ok(role::standby(&driver).await) }).await {
+        return json_response::<History>(Err(Refusal::Standby(group)));
     }
     let samples = watch.samples().iter().cloned().collect();
-    shown(Ok(History { samples }))
+    json_response(Ok(History { samples }))
 }
 
 impl Watch {
@@ -174,34 +174,34 @@ impl Watch {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks and tells, for as long as the process lives.
-    pub(super) async fn run(self: Arc<Self>, asker: Asker) {
-        let mut ticks = tokio::time::interval(EVERY);
+    /// Polls the core and publishes updates until the process exits.
+    pub(super) async fn run(self: Arc<Self>, client: CoreClient) {
+        let mut ticks = tokio::time::interval(UPDATE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut count = 0u32;
-        let mut before = Before::default();
+        let mut last = LastSample::default();
         let mut elections = Elections::default();
         loop {
             ticks.tick().await;
             count = count.wrapping_add(1);
             let samples = count.is_multiple_of(SAMPLE_EVERY);
-            if !samples && self.told.receiver_count() == 0 {
+            if !samples && self.updates.receiver_count() == 0 {
                 continue;
             }
-            if samples && let Ok(group) = asker.ask(ListMasters {}).await {
+            if samples && let Ok(group) = client.call(ListMasters {}).await {
                 elections.observe(clock::mono().as_ms(), group.leader_changes);
             }
-            if self.told.receiver_count() == 0 {
-                // What nobody looks at is not asked for: in a large cluster the lists are long.
-                if let Ok(sample) = asker.ask_all(|driver| async move { Sample::now(&driver).await }).await {
-                    self.keep(sample);
+            if self.updates.receiver_count() == 0 {
+                // Without subscribers, skip the full view: its lists are long in a large cluster.
+                if let Ok(sample) = client.call_all(|driver| async move { Sample::now(&driver).await }).await {
+                    self.push_sample(sample);
                 }
                 continue;
             }
             let recent = elections.recent();
-            let view = asker.ask_all(move |driver| async move { View::now(&driver, samples, recent).await });
-            let told = match view.await {
-                Ok((view, times)) => self.told_of(view, times, &mut before),
+            let view = client.call_all(move |driver| async move { View::now(&driver, samples, recent).await });
+            let update = match view.await {
+                Ok((view, latencies)) => self.encode_update(view, latencies, &mut last),
                 Err(Refusal::Failed(why)) => serde_json::to_string(&why).map(|why| ("refused", why)),
                 Err(Refusal::Standby(group)) => {
                     let (message, alerts) = (role::describe(&group), standby_alerts(&group, recent));
@@ -209,95 +209,95 @@ impl Watch {
                     serde_json::to_string(&view).map(|text| ("standby", text))
                 }
             };
-            match told {
-                Ok(told) => drop(self.told.send_replace(Arc::new(told))),
+            match update {
+                Ok(update) => drop(self.updates.send_replace(Arc::new(update))),
                 Err(error) => log::error!("cannot encode the status page update: {error}"),
             }
         }
     }
 
-    fn keep(&self, sample: Sample) {
-        let mut kept = self.samples();
-        if kept.len() >= SAMPLES {
-            kept.pop_front();
+    fn push_sample(&self, sample: Sample) {
+        let mut samples = self.samples();
+        if samples.len() >= SAMPLES {
+            samples.pop_front();
         }
-        kept.push_back(sample);
+        samples.push_back(sample);
     }
 
-    fn told_of(
+    fn encode_update(
         &self,
         mut view: View,
-        times: Option<Times>,
-        before: &mut Before,
+        latencies: Option<Latencies>,
+        last: &mut LastSample,
     ) -> serde_json::Result<(&'static str, String)> {
-        if let Some(times) = times {
-            before.take(times);
+        if let Some(latencies) = latencies {
+            last.take(latencies);
             let sample = Sample::of(&view.servers, &view.heat);
-            self.keep(sample.clone());
+            self.push_sample(sample.clone());
             view.sample = Some(sample);
         }
-        view.master = MasterNow {
+        view.master = MasterStats {
             queue: view.master.queue,
             snapshot_age_ms: view.master.snapshot_age_ms,
-            ..before.now
+            ..last.now
         };
         serde_json::to_string(&view).map(|text| ("view", text))
     }
 }
 
-/// How many answers and syncs took how long, since the process began.
-struct Times {
-    answers: Tally,
+/// The latency histograms of replies and log syncs since startup.
+struct Latencies {
+    replies: Tally,
     syncs: Tally,
 }
 
-impl Before {
-    fn take(&mut self, times: Times) {
-        let (answers, syncs) = (times.answers.since(&self.answers), times.syncs.since(&self.syncs));
-        self.now.answer_p50_us = answers.percentile_us(50);
-        self.now.answer_p99_us = answers.percentile_us(99);
+impl LastSample {
+    fn take(&mut self, latencies: Latencies) {
+        let (replies, syncs) = (latencies.replies.since(&self.replies), latencies.syncs.since(&self.syncs));
+        self.now.answer_p50_us = replies.percentile_us(50);
+        self.now.answer_p99_us = replies.percentile_us(99);
         self.now.sync_p50_us = syncs.percentile_us(50);
         self.now.sync_p99_us = syncs.percentile_us(99);
-        (self.answers, self.syncs) = (times.answers, times.syncs);
+        (self.replies, self.syncs) = (latencies.replies, latencies.syncs);
     }
 }
 
 impl View {
-    /// With times, if a sample is due.
+    /// Fetches the view. Also returns the latencies if a sample is due.
     async fn now(
         driver: &Arc<Driver>,
         samples: bool,
         elections: usize,
-    ) -> Result<(View, Option<Times>), String> {
-        let status = driver.ask(&ClusterStatus {}).await?;
-        let servers = driver.ask(&ServerList {}).await?;
-        let sessions = driver.ask(&SessionList {}).await?;
+    ) -> Result<(View, Option<Latencies>), String> {
+        let status = driver.call(&ClusterStatus {}).await?;
+        let servers = driver.call(&ServerList {}).await?;
+        let sessions = driver.call(&SessionList {}).await?;
         let stats = driver.stats();
         let view = View {
             alerts: alerts(&status, &servers, &sessions, elections),
             status,
             servers,
-            heat: driver.ask(&Heat { ino: None, most: HOT }).await?.shown(),
-            changes: driver.ask(&ChunkChanges { most: CHANGES }).await?,
-            event_log: driver.ask(&Events { most: EVENTS }).await?,
-            policy: driver.ask(&Policy::default()).await?,
+            heat: driver.call(&Heat { ino: None, most: HOT }).await?.shown(),
+            changes: driver.call(&ChunkChanges { most: CHANGES }).await?,
+            event_log: driver.call(&Events { most: EVENTS }).await?,
+            policy: driver.call(&Policy::default()).await?,
             sessions,
-            master: MasterNow {
+            master: MasterStats {
                 queue: driver.queue() as u64,
                 snapshot_age_ms: stats.checkpoint_age_ms(),
-                ..MasterNow::default()
+                ..MasterStats::default()
             },
             sample: None,
         };
-        let times = || Times { answers: stats.ops.tally(), syncs: stats.log_syncs.tally() };
-        Ok((view, samples.then(times)))
+        let latencies = || Latencies { replies: stats.ops.tally(), syncs: stats.log_syncs.tally() };
+        Ok((view, samples.then(latencies)))
     }
 }
 
 impl Sample {
     async fn now(driver: &Arc<Driver>) -> Result<Sample, String> {
-        let servers = driver.ask(&ServerList {}).await?;
-        let heat = driver.ask(&Heat { ino: None, most: HOT }).await?.shown();
+        let servers = driver.call(&ServerList {}).await?;
+        let heat = driver.call(&Heat { ino: None, most: HOT }).await?.shown();
         Ok(Sample::of(&servers, &heat))
     }
 

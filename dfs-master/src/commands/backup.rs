@@ -32,10 +32,10 @@ use crate::driver::{clock, log_reader};
 
 const FORMAT: u32 = 1;
 const UNVERIFIED: &str = "the backup failed verification";
-/// For a master that reads its disk beside other work.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Generous, because the master reads its disk alongside other work.
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Attempts at a copy that is interrupted by pruning or a failover. Either is rare, so this many indicate another fault.
-const TIMES: usize = 5;
+const ATTEMPTS: usize = 5;
 
 /// Why one attempt failed.
 #[derive(Debug)]
@@ -74,9 +74,9 @@ struct Copied {
 
 /// The report of a finished backup.
 #[derive(Debug, Serialize)]
-struct Made {
+struct Report {
     path: String,
-    /// The last record that is in it.
+    /// The last record in the backup.
     index: LogIndex,
     bytes: u64,
     /// Whether it contains the CA's private key.
@@ -103,9 +103,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut text = serde_json::to_vec_pretty(&about)?;
     text.push(b'\n');
     replace_file(&disk, BACKUP, &text)?;
-    let made = Made { path: args.to.display().to_string(), index, bytes, ca };
+    let report = Report { path: args.to.display().to_string(), index, bytes, ca };
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&made)?);
+        println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
         print_escaped!("{}: backup verified, {bytes} bytes, up to log record {index}", args.to.display());
         if ca {
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The backup in `dir`.
+/// Reads the description of the backup in `dir`.
 pub(crate) fn read(dir: &Path) -> anyhow::Result<ListedCopy> {
     let path = dir.join(BACKUP);
     let text = match std::fs::read(&path) {
@@ -151,10 +151,10 @@ fn listed(dir: &Path, backup: &Backup) -> ListedCopy {
 async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<Copied> {
     let keyring = dfs_auth::keyring(args.credential.as_deref(), &default_credential(PrincipalRole::Admin))?;
     let hello = Hello::new(Role::Tool, "dfs-master backup", None).with_keyring(&keyring);
-    let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, PATIENCE) };
+    let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, TIMEOUT) };
     let masters = Masters::new(args.from.clone());
     let mut last = String::new();
-    for _ in 0..TIMES {
+    for _ in 0..ATTEMPTS {
         let dialled = masters.connect(&dial).await;
         let (conn, welcome) = dialled.map_err(|error| anyhow!("cannot reach the master: {error}"))?;
         dial.hello.cluster = Some(welcome.cluster);
@@ -168,11 +168,11 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<Copied> {
         }
         clear(disk)?;
     }
-    bail!("all {TIMES} attempts were interrupted; in the last one, {last}")
+    bail!("all {ATTEMPTS} attempts were interrupted; in the last one, {last}")
 }
 
 async fn copy_once(conn: &Conn, welcome: &Welcome, disk: &RealDisk) -> Result<Copied, Failed> {
-    let listing = log_reader::call(conn, &ListLog {}, PATIENCE).await?.body;
+    let listing = log_reader::call(conn, &ListLog {}, TIMEOUT).await?.body;
     let bytes = fetch_all(conn, disk, &listing).await?;
     let copy = CopyAbout {
         cluster: welcome.cluster,
@@ -194,7 +194,7 @@ async fn fetch_authority(conn: &Conn, welcome: &Welcome) -> Result<Option<Author
     if conn.peer().authn == Authn::Plaintext && !is_local {
         return Ok(None);
     }
-    match log_reader::call(conn, &ExportAuthority {}, PATIENCE).await {
+    match log_reader::call(conn, &ExportAuthority {}, TIMEOUT).await {
         Err(CallError::Status(Status::Access | Status::Io, _)) => Ok(None),
         reply => Ok(reply?.body.map(Authority)),
     }
@@ -217,7 +217,7 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result
         while offset < len {
             let most = u32::try_from(len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
             let read = ReadLog { generation: listing.generation, file, offset, len: most, before: None };
-            let reply = log_reader::read_part(conn, &read, PATIENCE).await?;
+            let reply = log_reader::read_part(conn, &read, TIMEOUT).await?;
             let reply = reply.with_context(|| format!("{path}: checksum mismatch in transfer"))?;
             let bytes = &reply.payload;
             if !reply.body.same || bytes.is_empty() {

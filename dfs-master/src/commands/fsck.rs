@@ -23,11 +23,11 @@ use crate::driver::start::{Read, read};
 const FOUND: u8 = 1;
 const UNCHECKED: u8 = 2;
 
-/// Entries looked at in one go; nobody waits.
+/// Entries checked per step. The check is offline, so a long step delays no request.
 const SLICE: usize = 1 << 20;
 
 pub(crate) fn run(check: &Check) -> ExitCode {
-    match look(check) {
+    match check_and_print(check) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(FOUND),
         Err(error) => {
@@ -37,21 +37,21 @@ pub(crate) fn run(check: &Check) -> ExitCode {
     }
 }
 
-/// Whether there is no finding.
-fn look(check: &Check) -> anyhow::Result<bool> {
+/// Runs the check and prints its report. Returns whether there are no findings.
+fn check_and_print(check: &Check) -> anyhow::Result<bool> {
     let at = check.data.display();
     if !check.data.join("cluster.json").is_file() {
         bail!("{at} is not a master data directory: cluster.json is missing");
     }
     let disk = RealDisk::new(&check.data).with_context(|| format!("{at}"))?;
-    let mut checker = checked(&check.data, &disk)?;
+    let mut checker = check_dir(&check.data, &disk)?;
     let (found, more) = checker.take(usize::MAX);
     print(check, &checker, &found, more)?;
     Ok(found.is_empty() && more == 0)
 }
 
-/// A check of a directory that is through.
-fn checked(dir: &Path, disk: &RealDisk) -> anyhow::Result<Checker> {
+/// Runs a complete check of a directory.
+fn check_dir(dir: &Path, disk: &RealDisk) -> anyhow::Result<Checker> {
     check_all(read(dir, &ReadOnly(disk.clone()), &Startup::silent())?)
 }
 
@@ -67,12 +67,12 @@ pub(crate) fn check_state(state: State) -> Checker {
     checker
 }
 
-/// How many findings there are in a directory, chunks below their goal left out.
+/// Counts the findings in a directory, except for chunks below their goal.
 pub(crate) fn findings(dir: &Path, disk: &RealDisk) -> anyhow::Result<u64> {
-    Ok(defects(&mut checked(dir, disk)?))
+    Ok(defects(&mut check_dir(dir, disk)?))
 }
 
-/// How many findings a check that is through has, chunks below their goal left out.
+/// Counts the findings of a finished check, except for chunks below their goal.
 pub(crate) fn defects(checker: &mut Checker) -> u64 {
     let (found, more) = checker.take(usize::MAX);
     let defects = found.iter().filter(|finding| finding.kind != FindingKind::BelowGoal).count();

@@ -13,9 +13,9 @@ use dfs_proto::admin::Policy;
 
 use crate::config::ReplayArgs;
 
-/// A longer line is none of ours: all chunks that a master could tell of in one second are less.
+/// A longer line cannot belong to a load log: it exceeds all the chunks that a master could record in one second.
 const LINE_MAX: u64 = 1 << 30;
-/// Chunks and decisions that are printed; `--json` has more.
+/// The most chunks and decisions that are printed. `--json` lists more.
 const ROWS: usize = 12;
 
 pub(crate) fn run(args: &ReplayArgs) -> anyhow::Result<()> {
@@ -68,7 +68,7 @@ fn replay(log: &Path, change: Policy) -> anyhow::Result<Report> {
     Ok(replay.report())
 }
 
-/// The file, or those of a master's directory of them, the oldest first.
+/// Returns `log` if it is a file, or else the load log files in that directory, oldest first.
 fn files(log: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let at = log.display();
     if !log.is_dir() {
@@ -103,26 +103,26 @@ fn print(report: &Report) {
     println!();
     let row = |name: &str, recorded: &str, replayed: &str| println!("{name:<26}{recorded:>14}{replayed:>14}");
     row("", "RECORDED", "REPLAYED");
-    let (there, here) = (&report.recorded_policy, &report.replayed_policy);
+    let (original, simulated) = (&report.recorded_policy, &report.replayed_policy);
     let text = |setting: &Option<String>| setting.clone().unwrap_or_default();
     let seconds =
         |ms: Option<u64>| format!("{} s", Duration::from_millis(ms.unwrap_or_default()).as_secs_f64());
-    row("max threshold", &text(&there.max_threshold), &text(&here.max_threshold));
-    row("min threshold", &text(&there.min_threshold), &text(&here.min_threshold));
-    row("raise after", &seconds(there.raise_after_ms), &seconds(here.raise_after_ms));
-    row("lower after", &seconds(there.lower_after_ms), &seconds(here.lower_after_ms));
+    row("max threshold", &text(&original.max_threshold), &text(&simulated.max_threshold));
+    row("min threshold", &text(&original.min_threshold), &text(&simulated.min_threshold));
+    row("raise after", &seconds(original.raise_after_ms), &seconds(simulated.raise_after_ms));
+    row("lower after", &seconds(original.lower_after_ms), &seconds(simulated.lower_after_ms));
     let replicas = |of: &Policy| of.max_replicas.unwrap_or_default().to_string();
-    row("max replicas", &replicas(there), &replicas(here));
-    row("replication budget", &text(&there.replication_budget), &text(&here.replication_budget));
-    let figure =
+    row("max replicas", &replicas(original), &replicas(simulated));
+    row("replication budget", &text(&original.replication_budget), &text(&simulated.replication_budget));
+    let count_row =
         |name: &str, of: fn(&Counts) -> u64| row(name, &of(recorded).to_string(), &of(replayed).to_string());
-    figure("raises", |counts| counts.raises);
-    figure("copies", |counts| counts.copies);
-    figure("MiB copied", |counts| counts.copied_bytes >> 20);
-    figure("lowers", |counts| counts.lowers);
-    figure("peak surplus replicas", |counts| counts.most_above_goals);
-    figure("surplus replica-seconds", |counts| counts.above_goal_seconds);
-    figure("hot chunk-seconds", |counts| counts.hot_seconds);
+    count_row("raises", |counts| counts.raises);
+    count_row("copies", |counts| counts.copies);
+    count_row("MiB copied", |counts| counts.copied_bytes >> 20);
+    count_row("lowers", |counts| counts.lowers);
+    count_row("peak surplus replicas", |counts| counts.most_above_goals);
+    count_row("surplus replica-seconds", |counts| counts.above_goal_seconds);
+    count_row("hot chunk-seconds", |counts| counts.hot_seconds);
     match report.first_difference_unix_ms {
         None => println!("\nall decisions match the recording"),
         Some(at) => {
@@ -130,7 +130,7 @@ fn print(report: &Report) {
             println!("\n{} decisions match the recording; the first difference is at {after} s", report.same);
         }
     }
-    print_course(report);
+    print_timeline(report);
     print_chunks(report);
     print_decisions(report);
 }
@@ -139,7 +139,7 @@ fn lost(seconds: u64) -> String {
     if seconds == 0 { String::new() } else { format!(", {seconds} s missing") }
 }
 
-fn print_course(report: &Report) {
+fn print_timeline(report: &Report) {
     if report.course.iter().all(|point| point.recorded == 0 && point.replayed == 0) {
         return;
     }
@@ -157,9 +157,9 @@ fn print_chunks(report: &Report) {
     println!("\n{:<18}{:>24}{:>24}", "CHUNK", "RECORDED +/- PEAK", "REPLAYED +/- PEAK");
     for chunk in report.chunks.iter().take(ROWS) {
         let of = |raises: u64, lowers: u64, most: usize| format!("+{raises} -{lowers} {most:>3}");
-        let there = of(chunk.recorded_raises, chunk.recorded_lowers, chunk.recorded_most);
-        let here = of(chunk.replayed_raises, chunk.replayed_lowers, chunk.replayed_most);
-        println!("{:<18}{there:>24}{here:>24}", chunk.chunk.to_string());
+        let original = of(chunk.recorded_raises, chunk.recorded_lowers, chunk.recorded_most);
+        let simulated = of(chunk.replayed_raises, chunk.replayed_lowers, chunk.replayed_most);
+        println!("{:<18}{original:>24}{simulated:>24}", chunk.chunk.to_string());
     }
     more(report.chunks.len(), "chunks");
 }
@@ -169,16 +169,16 @@ fn print_decisions(report: &Report) {
         return;
     }
     println!("\nreplayed decisions");
-    for said in report.decisions.iter().take(ROWS) {
-        let after = said.unix_ms.saturating_sub(report.from_unix_ms) / 1000;
-        let what = match said.lower_on {
+    for decision in report.decisions.iter().take(ROWS) {
+        let after = decision.unix_ms.saturating_sub(report.from_unix_ms) / 1000;
+        let what = match decision.lower_on {
             Some(server) => format!("remove the replica on server {server}"),
             None => {
-                let to: Vec<String> = said.raise_to.iter().map(ToString::to_string).collect();
+                let to: Vec<String> = decision.raise_to.iter().map(ToString::to_string).collect();
                 format!("add replicas on servers {}", to.join(" "))
             }
         };
-        println!("after {after} s, chunk {}: {what}: {}", said.chunk, said.why);
+        println!("after {after} s, chunk {}: {what}: {}", decision.chunk, decision.why);
     }
     more(report.decisions.len(), "decisions");
 }

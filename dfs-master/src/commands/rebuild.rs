@@ -17,14 +17,14 @@ use dfs_master::wal::{self, CheckpointStore, Identity, LogConfig};
 use dfs_proto::listing::{Line, ListedDisk};
 use dfs_proto::words::printable;
 
-use super::header_dump::{self, OfDisk};
+use super::header_dump::{self, DiskListing};
 use super::output::print_escaped;
 use super::secure::{self, Provisioned};
 use super::{fsck, owner};
 use crate::config::Rebuild;
 use crate::driver::clock;
 
-/// Remarks of a kind that are printed; `--json` has all.
+/// The most remarks that are printed per kind. `--json` lists all.
 const SHOWN: usize = 20;
 
 pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
@@ -72,7 +72,7 @@ pub(crate) fn run(args: &Rebuild) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the directory is not there, or has nothing.
+/// Checks that the directory is missing or empty.
 pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     let at = dir.display();
     let entries = match std::fs::read_dir(dir) {
@@ -82,7 +82,7 @@ pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     };
     for entry in entries {
         let name = entry.with_context(|| format!("{at}"))?.file_name();
-        // What a filesystem has at its root.
+        // The root of an empty filesystem contains this directory.
         if name != "lost+found" {
             bail!("{at} is not empty (it contains {}); choose an empty directory", name.to_string_lossy());
         }
@@ -90,7 +90,7 @@ pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl OfDisk for Disk {
+impl DiskListing for Disk {
     fn begin(disk: ListedDisk) -> Disk {
         Disk { disk, replicas: Vec::new(), unfit: Vec::new(), damaged_slots: 0 }
     }
@@ -138,7 +138,7 @@ fn show(args: &Rebuild, report: &Report) -> anyhow::Result<()> {
 }
 
 fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Option<Provisioned>> {
-    let Rebuilt { at, image, report } = rebuilt;
+    let Rebuilt { at, checkpoint: image, report } = rebuilt;
     let Report { cluster, generation, chunk_size, goal, .. } = report;
     let identity = Identity {
         cluster: *cluster,
@@ -157,13 +157,13 @@ fn write(dir: &Path, rebuilt: &Rebuilt, is_secure: bool) -> anyhow::Result<Optio
     let provision = || secure::provision(dir, &Authority::create(*cluster)?, secure::options());
     let provisioned = is_secure.then(provision).transpose()?;
     wal::complete(&disk, &identity, LogConfig::default(), *at)?;
-    // As a start reads it, and as `dfs fsck --master-dir` does.
-    let whole = fsck::findings(dir, &disk);
-    if !matches!(&whole, Ok(0)) {
+    // Verify the directory by reading it as a start and `dfs fsck --master-dir` do.
+    let findings = fsck::findings(dir, &disk);
+    if !matches!(&findings, Ok(0)) {
         disk.remove(wal::IDENTITY)?;
         disk.sync_dir("")?;
     }
-    match whole? {
+    match findings? {
         0 => Ok(provisioned),
         count => bail!("the rebuilt metadata has {count} inconsistencies; please report this bug"),
     }
@@ -176,15 +176,15 @@ mod tests {
     const DISK: &str = r#"{"disk":{"path":"/d","cluster":"01","server":"02","disk":"03","generation":1,"max_term":1,"max_index":5,"starts":2}}"#;
 
     #[test]
-    fn a_listing_that_was_cut_short_is_none() {
-        let whole = format!(
+    fn truncated_listing_is_rejected() {
+        let complete = format!(
             "{DISK}\n{{\"end\":{{\"replicas\":0,\"damaged_slots\":0}}}}\n{{\"done\":{{\"disks\":1}}}}\n"
         );
-        assert_eq!(header_dump::read::<Disk>(whole.as_bytes()).unwrap().len(), 1);
+        assert_eq!(header_dump::read::<Disk>(complete.as_bytes()).unwrap().len(), 1);
         for bad in [
             String::new(),
             DISK.to_owned(),
-            whole.replace("s\":1", "s\":2"),
+            complete.replace("s\":1", "s\":2"),
             format!("{DISK}\n{{\"end\":{{\"replicas\":1,\"damaged_slots\":0}}}}"),
             format!("{DISK}\n{DISK}"),
             "{".to_owned(),

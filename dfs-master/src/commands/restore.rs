@@ -28,27 +28,27 @@ use dfs_proto::words::shell_word;
 use serde::Serialize;
 
 use super::fsck::{check_state, defects};
-use super::header_dump::{self, OfDisk};
+use super::header_dump::{self, DiskListing};
 use super::output::print_escaped;
 use super::secure::Logged;
 use super::{backup, force_new, owner};
 use crate::config::Restore;
 use crate::driver::start::{self, read_from};
 
-/// A disk, and the copies on it.
-pub(crate) type Copies = (ListedDisk, Vec<ListedCopy>);
+/// A disk and the log mirrors on it.
+pub(crate) type DiskMirrors = (ListedDisk, Vec<ListedCopy>);
 
-/// What was found, and what is best.
+/// The copies that were found, and the selected one.
 #[derive(Debug, Serialize)]
 struct Report {
     cluster: ClusterId,
     copies: Vec<Found>,
-    /// The path of the best.
+    /// The path of the selected copy.
     best: Option<String>,
-    /// The newest that a server remembers having heard from a master; `None` where no disk was looked at.
+    /// The newest log position that any server has seen from a master. `None` if no disk was examined.
     remembered: Option<Remembered>,
-    /// Records that a server heard of and the best copy lacks; `None` where the best is of an older generation, or no disk was
-    /// looked at.
+    /// The number of records that a server has seen and the selected copy lacks. `None` if that copy is of an older
+    /// generation, or if no disk was examined.
     missing: Option<u64>,
     /// `None` without a usable copy.
     ca: Option<CaState>,
@@ -77,7 +77,7 @@ struct Found {
     /// The exact path: `copy.path` is lossy if the name is not UTF-8.
     #[serde(skip)]
     dir: PathBuf,
-    /// Whose disk it is on; `None` for a backup.
+    /// The server whose disk holds the copy. `None` for a backup.
     server: Option<ServerId>,
     #[serde(flatten)]
     state: State,
@@ -135,8 +135,8 @@ impl Found {
     }
 }
 
-impl OfDisk for Copies {
-    fn begin(disk: ListedDisk) -> Copies {
+impl DiskListing for DiskMirrors {
+    fn begin(disk: ListedDisk) -> DiskMirrors {
         (disk, Vec::new())
     }
 
@@ -158,16 +158,16 @@ pub(crate) fn run(args: &Restore) -> anyhow::Result<()> {
         Some(dir) => {
             let copy = backup::read(dir)?;
             let cluster = copy.about.cluster;
-            restore(args, cluster, vec![look(None, dir.clone(), copy)], None)
+            restore(args, cluster, vec![examine(None, dir.clone(), copy)], None)
         }
-        None => of_disks(args),
+        None => restore_from_disks(args),
     }
 }
 
-fn of_disks(args: &Restore) -> anyhow::Result<()> {
-    let listed: Vec<Copies> = header_dump::read(std::io::stdin().lock())?;
+fn restore_from_disks(args: &Restore) -> anyhow::Result<()> {
+    let listed: Vec<DiskMirrors> = header_dump::read(std::io::stdin().lock())?;
     let cluster = one_cluster(&listed)?;
-    // Until the end: a server that started now would go on writing its copy.
+    // Hold the locks until the end: a server that started now would resume writing to its mirror.
     let _locked = listed.iter().map(|(disk, _)| lock(disk)).collect::<anyhow::Result<Vec<_>>>()?;
     let remembered =
         listed.iter().map(|(disk, _)| Remembered { generation: disk.generation, index: disk.max_index });
@@ -178,7 +178,7 @@ fn of_disks(args: &Restore) -> anyhow::Result<()> {
         .into_iter()
         .flat_map(|(disk, copies)| copies.into_iter().map(move |copy| (disk.server, copy)))
         .filter(|(_, copy)| wanted(copy))
-        .map(|(server, copy)| look(Some(server), PathBuf::from(&copy.path), copy))
+        .map(|(server, copy)| examine(Some(server), PathBuf::from(&copy.path), copy))
         .collect();
     restore(args, cluster, copies, Some(remembered))
 }
@@ -240,7 +240,7 @@ fn saved_authority(args: &Restore, logged: Option<Logged>) -> anyhow::Result<Opt
     )
 }
 
-fn one_cluster(listed: &[Copies]) -> anyhow::Result<ClusterId> {
+fn one_cluster(listed: &[DiskMirrors]) -> anyhow::Result<ClusterId> {
     let (first, _) = listed.first().context("no disk was given")?;
     for (disk, copies) in listed {
         let others = copies.iter().map(|copy| (&copy.path, copy.about.cluster));
@@ -268,8 +268,8 @@ fn lock(disk: &ListedDisk) -> anyhow::Result<RealDisk> {
     }
 }
 
-/// How far a copy's log goes: every record of it is compared with its checksum, and a torn tail does not count.
-fn look(server: Option<ServerId>, dir: PathBuf, copy: ListedCopy) -> Found {
+/// Determines where a copy's log ends. Verifies the checksum of every record, and ignores a torn tail.
+fn examine(server: Option<ServerId>, dir: PathBuf, copy: ListedCopy) -> Found {
     let found = Found { copy, dir, server, state: State::Unusable { why: String::new() } };
     let state = match recovered(&found) {
         Ok(log) => {

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_master::core::Input;
-use dfs_master::core::state::checkpoint::StateImage;
+use dfs_master::core::state::checkpoint::StateCheckpoint;
 use dfs_master::wal::{CheckpointError, CheckpointStore, EntryId, LogConfig};
 use dfs_proto::ids::{LogIndex, Term};
 
 use super::clock;
 use crate::driver::{Driver, Inner};
 
-/// Until the next is tried after the first that failed, and twice as long after each further one: a disk that was full is
-/// looked at soon, and one that fails is not written to all the time.
-const AGAIN: Duration = Duration::from_secs(60);
-/// A quarter of an hour then.
-const DOUBLED_MAX: u32 = 4;
+/// The delay after the first failure, which doubles with each further one. A disk that was full is retried soon, and a
+/// failing one is not written to constantly.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Caps the delay at 16 minutes.
+const DOUBLINGS_MAX: u32 = 4;
 
 impl Driver {
     pub(super) fn start_checkpoint(
@@ -26,7 +26,7 @@ impl Driver {
         inner: &mut Inner,
         index: LogIndex,
         term: Term,
-        image: StateImage,
+        image: StateCheckpoint,
     ) {
         if inner.checkpoint_running {
             inner.inputs.push_back(Input::CheckpointFailed { index });
@@ -40,7 +40,7 @@ impl Driver {
             if written.is_ok() {
                 driver.stats.checkpoint_written(began, clock::mono());
             }
-            // The image's pages go before the core is told: they cost memory while they are shared.
+            // Drop the image before notifying the core: its pages cost memory while they are shared.
             drop(image);
             let input = match written {
                 Ok(()) => Input::CheckpointDone { index, term },
@@ -73,17 +73,17 @@ impl Driver {
         let mut inner = self.lock();
         let before = inner.checkpoints_failed;
         inner.checkpoints_failed = before.saturating_add(1);
-        AGAIN * (1 << before.min(DOUBLED_MAX))
+        RETRY_DELAY * (1 << before.min(DOUBLINGS_MAX))
     }
 
-    fn write_checkpoint(&self, id: EntryId, image: &StateImage) -> Result<(), CheckpointError> {
+    fn write_checkpoint(&self, id: EntryId, image: &StateCheckpoint) -> Result<(), CheckpointError> {
         let store = CheckpointStore::new(self.disk.clone(), &self.identity);
-        // Beside it the log goes on.
-        store.check_room(LogConfig::default().segment_bytes)?;
+        // Leave space for one log segment, because the log keeps growing meanwhile.
+        store.check_free_space(LogConfig::default().segment_bytes)?;
         let mut writer = store.begin(id, image.conf(), image.sections())?;
         image.write(&mut |section, block| writer.block(section, block))?;
         writer.finish()?;
-        // The log must reach the disk up to the checkpoint before the older checkpoint's log may go.
+        // The log must be durable up to this checkpoint before the older checkpoint's log is deleted.
         if let Some(older) = store.prune(id.index)? {
             let prune = self.lock().log.prune(older);
             match prune.run() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use dfs_master::core::Input;
-use dfs_master::core::state::checkpoint::StateImage;
+use dfs_master::core::state::checkpoint::StateCheckpoint;
 use dfs_master::wal::{CheckpointStore, EntryId};
 use dfs_proto::conn::Conn;
 use dfs_proto::control::{LOG_READ_MAX, LogFile, ReadLog};
@@ -32,7 +32,7 @@ impl Driver {
         }
     }
 
-    fn fetch(&self, address: &str, id: EntryId) -> anyhow::Result<StateImage> {
+    fn fetch(&self, address: &str, id: EntryId) -> anyhow::Result<StateCheckpoint> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut download = CheckpointStore::new(self.disk.clone(), &self.identity).download(id)?;
         runtime.block_on(async {
@@ -45,7 +45,7 @@ impl Driver {
             }
         })?;
         drop(runtime);
-        let image = StateImage::read(download.read_back()?, || {})?;
+        let image = StateCheckpoint::read(download.read_back()?, || {})?;
         download.publish()?;
         Ok(image)
     }

@@ -13,14 +13,14 @@ use crate::driver::{Queue, Send};
 #[derive(Debug, Default)]
 pub(super) struct Held {
     queue: Queue,
-    /// Order of arrival, to keep it among effects of one index.
+    /// Counts arrivals, to preserve the order of effects with the same index.
     arrived: u64,
-    /// Of each connection that has ordered effects held: the highest index, and how many.
+    /// The highest index and the number of held ordered effects, by connection.
     ordered: HashMap<ConnId, (LogIndex, usize)>,
 }
 
 impl Held {
-    /// The index to wait for, if `send` has to wait: its own, or that of something ordered before it.
+    /// Returns the index that `send` must wait for, if any: its own, or that of an earlier ordered effect.
     pub(super) fn must_wait(&self, conn: ConnId, own: Option<LogIndex>, send: &Send) -> Option<LogIndex> {
         if matches!(send, Send::Reply { .. }) {
             return own;
@@ -39,7 +39,7 @@ impl Held {
         self.queue.insert((index, self.arrived), (conn, send));
     }
 
-    /// Everything that waited for `durable` or less, in order.
+    /// Removes and returns, in order, the effects that waited for an index up to `durable`.
     pub(super) fn release(&mut self, durable: LogIndex) -> Vec<(ConnId, Send)> {
         let later = self.queue.split_off(&(LogIndex(durable.0.saturating_add(1)), 0));
         let ready: Vec<(ConnId, Send)> = std::mem::replace(&mut self.queue, later).into_values().collect();

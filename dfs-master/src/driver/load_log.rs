@@ -14,15 +14,16 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use dfs_master::core::LoadSecond;
 use dfs_master::load_log::{Begins, Encoder};
 
-/// Seconds that may wait: as long as a disk hangs that is going to be well again. A busy second is a few hundred KiB.
+/// The queue's capacity in seconds, enough for a transient disk stall. A busy second takes a few hundred KiB.
 const QUEUE: usize = 30;
-/// The space is shared by so many files, so that what goes at once is a small part.
+/// The number of files that share the size limit, so that a rotation deletes only a small part of the log.
 const FILES: u64 = 8;
 const NAME: &str = "load.jsonl";
-/// A line that was cut by a crash is looked for in the end of a file, so far back; a longer one goes with the file.
+/// How far back from the end of a file to search for the start of a torn line. If the line is longer, the whole file is
+/// discarded.
 const TAIL: u64 = 64 << 20;
 
-/// Where the core's seconds go.
+/// Queues the core's per-second records for the writer thread.
 #[derive(Debug)]
 pub(crate) struct LoadLog {
     queue: SyncSender<Box<LoadSecond>>,
@@ -30,13 +31,13 @@ pub(crate) struct LoadLog {
 }
 
 impl LoadLog {
-    /// A log in `dir` of at most `bytes`.
+    /// Starts a load log of at most `bytes` in `dir`.
     pub(crate) fn start(dir: &Path, bytes: u64) -> io::Result<LoadLog> {
         let (queue, seconds) = sync_channel(QUEUE);
         let lost = Arc::new(AtomicU64::new(0));
-        let files = Files { dir: dir.to_owned(), most: bytes / FILES, open: None };
+        let files = Files { dir: dir.to_owned(), max_bytes: bytes / FILES, open: None };
         let writer = Writer { files, encoder: Encoder::default(), lost: Arc::clone(&lost), failing: false };
-        // It ends with the queue, or with the process; every line is in the file once it is written.
+        // The thread ends when the queue closes or the process exits. Lines are unbuffered, so it needs no join.
         std::thread::Builder::new().name("load-log".into()).spawn(move || writer.run(&seconds))?;
         Ok(LoadLog { queue, lost })
     }
@@ -44,7 +45,7 @@ impl LoadLog {
     pub(crate) fn push(&self, second: Box<LoadSecond>) {
         match self.queue.try_send(second) {
             Ok(()) => {}
-            // The thread is gone only with a panic, which ends the process.
+            // The thread can end early only by a panic, which aborts the process.
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
                 if self.lost.fetch_add(1, Ordering::Relaxed) == 0 {
                     log::warn!("dropping load log samples: the disk is too slow");
@@ -83,7 +84,7 @@ impl Writer {
     }
 
     fn write(&mut self, second: &LoadSecond, lost: u64) -> io::Result<()> {
-        let anew = if second.first {
+        let begins = if second.first {
             Some(Begins::Leader)
         } else if self.files.open.is_none() {
             Some(Begins::Gap)
@@ -93,17 +94,17 @@ impl Writer {
             None
         };
         let file = self.files.ready()?;
-        if anew.is_some() {
+        if begins.is_some() {
             self.encoder = Encoder::default();
         }
-        file.append(&self.encoder.line(second, anew, lost))
+        file.append(&self.encoder.line(second, begins, lost))
     }
 }
 
 struct Files {
     dir: PathBuf,
-    /// Bytes of one.
-    most: u64,
+    /// The size at which a file is rotated.
+    max_bytes: u64,
     open: Option<Open>,
 }
 
@@ -114,39 +115,39 @@ struct Open {
 
 impl Files {
     fn is_full(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.bytes >= self.most)
+        self.open.as_ref().is_some_and(|open| open.bytes >= self.max_bytes)
     }
 
-    /// The file to append to.
+    /// Returns the file to append to, after opening or rotating it if necessary.
     fn ready(&mut self) -> io::Result<&mut Open> {
         if self.is_full() {
             self.open = None;
             self.rotate()?;
         }
         if self.open.is_none() {
-            let open = Open::whole_lines(&self.dir, NAME)?;
-            if open.bytes >= self.most {
+            let open = Open::without_torn_line(&self.dir, NAME)?;
+            if open.bytes >= self.max_bytes {
                 drop(open);
                 self.rotate()?;
             }
         }
         match &mut self.open {
             Some(open) => Ok(open),
-            none => Ok(none.insert(Open::whole_lines(&self.dir, NAME)?)),
+            none => Ok(none.insert(Open::without_torn_line(&self.dir, NAME)?)),
         }
     }
 
-    /// The oldest file goes, and each of the others gets the name of the one before.
+    /// Shifts each file to the next higher number, which overwrites the oldest.
     fn rotate(&self) -> io::Result<()> {
         let older = |number: u64| self.dir.join(format!("{NAME}.{number}"));
         for number in (1..FILES - 1).rev() {
-            move_if_there(&older(number), &older(number + 1))?;
+            rename_if_exists(&older(number), &older(number + 1))?;
         }
-        move_if_there(&self.dir.join(NAME), &older(1))
+        rename_if_exists(&self.dir.join(NAME), &older(1))
     }
 }
 
-fn move_if_there(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_if_exists(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -154,8 +155,8 @@ fn move_if_there(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 impl Open {
-    /// Opens the file, without what a crash or a full disk left of a last line.
-    fn whole_lines(dir: &Path, name: &str) -> io::Result<Open> {
+    /// Opens the file, and removes a partial last line left by a crash or a full disk.
+    fn without_torn_line(dir: &Path, name: &str) -> io::Result<Open> {
         fs::create_dir_all(dir)?;
         let at = dir.join(name);
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(at)?;
@@ -171,7 +172,7 @@ impl Open {
         Ok(Open { file, bytes })
     }
 
-    /// A part of a line that could not be written whole is dropped when the file is opened again.
+    /// Appends a line. After a partial write, the next open removes the fragment.
     fn append(&mut self, line: &[u8]) -> io::Result<()> {
         self.file.write_all(line)?;
         self.bytes += line.len() as u64;
@@ -207,14 +208,14 @@ mod tests {
         }
     }
 
-    fn writer(dir: &Path, most: u64) -> Writer {
-        let files = Files { dir: dir.to_owned(), most, open: None };
+    fn writer(dir: &Path, max_bytes: u64) -> Writer {
+        let files = Files { dir: dir.to_owned(), max_bytes, open: None };
         Writer { files, encoder: Encoder::default(), lost: Arc::default(), failing: false }
     }
 
-    /// Every file can be read by itself, and there are no more of them than there may be.
+    /// Each file decodes on its own, and their number stays within the limit.
     #[test]
-    fn files_are_bounded_and_each_is_whole() {
+    fn files_are_bounded_and_self_contained() {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = writer(dir.path(), 2_000);
         (1..=400).for_each(|at| writer.write(&second(at, at == 1), 0).unwrap());
@@ -232,23 +233,23 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_a_crash_cut_is_dropped() {
+    fn torn_last_line_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         writer(dir.path(), 1 << 20).write(&second(1, true), 0).unwrap();
         let at = dir.path().join(NAME);
-        let whole = fs::read(&at).unwrap();
+        let intact = fs::read(&at).unwrap();
         let mut file = OpenOptions::new().append(true).open(&at).unwrap();
         file.write_all(b"{\"version\":1,\"at").unwrap();
         writer(dir.path(), 1 << 20).write(&second(2, true), 3).unwrap();
         let bytes = fs::read(&at).unwrap();
-        assert_eq!(bytes[..whole.len()], whole);
-        let decoded = Decoder::default().line(&bytes[whole.len()..]).unwrap();
+        assert_eq!(bytes[..intact.len()], intact);
+        let decoded = Decoder::default().line(&bytes[intact.len()..]).unwrap();
         assert_eq!((decoded.lost_seconds, decoded.begins), (3, Some(Begins::Leader)));
     }
 
-    /// A disk that takes nothing costs the master no wait, and the log says what is missing.
+    /// A failing disk does not block the master, and the log records the gap.
     #[test]
-    fn a_disk_that_takes_nothing_loses_seconds_and_no_more() {
+    fn failing_disk_drops_samples_without_blocking() {
         let dir = tempfile::tempdir().unwrap();
         let blocked = dir.path().join("load");
         File::create(&blocked).unwrap();

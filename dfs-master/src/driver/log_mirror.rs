@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use dfs_master::core::Copyable;
-use dfs_master::wal::Place;
+use dfs_master::wal::SegmentOffset;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_proto::checksum::crc32c;
 use dfs_proto::conn::{Conn, PeerSaid, Responder, Role};
@@ -22,36 +22,36 @@ use dfs_proto::units::Micros;
 use super::clock;
 use crate::driver::{Driver, Inner};
 
-/// Requests that are read for at once: more would only wait for one another, with a megabyte each.
-const AT_ONCE: usize = 4;
-/// Bytes given out in a second: ten servers' share of the log of 30,000 creates a second, at a twentieth of what the
-/// thread that answers everybody can send.
+/// The limit on concurrent reads. More would only wait for each other, while holding a megabyte each.
+const READS_MAX: usize = 4;
+/// The transfer limit. It lets ten servers mirror the log of 30,000 creates per second, and is a twentieth of the
+/// throughput of the thread that serves all requests.
 const BYTES_PER_S: u64 = 64 << 20;
 const SECOND: u64 = 1_000_000;
 
-/// What is being given out.
+/// Limits the concurrency and the rate of log reads.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(super) struct ReadLimiter {
     running: AtomicUsize,
-    /// Taken alone.
+    /// Never held together with another lock.
     budget: Mutex<Budget>,
 }
 
-/// Bytes in the second that began at `since`.
+/// The bytes granted in the second that began at `since`.
 #[derive(Debug, Default)]
 struct Budget {
     since: Micros,
-    given: u64,
+    granted: u64,
 }
 
 impl Budget {
     fn take(&mut self, now: Micros, bytes: u64) -> bool {
         if now.0.saturating_sub(self.since.0) >= SECOND {
-            *self = Budget { since: now, given: 0 };
+            *self = Budget { since: now, granted: 0 };
         }
-        let fits = self.given + bytes <= BYTES_PER_S;
+        let fits = self.granted + bytes <= BYTES_PER_S;
         if fits {
-            self.given += bytes;
+            self.granted += bytes;
         }
         fits
     }
@@ -62,13 +62,13 @@ struct Running(Arc<Driver>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.copies.running.fetch_sub(1, Ordering::Relaxed);
+        self.0.read_limiter.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Driver {
-    /// Answers [`ListLog`] and [`ReadLog`].
-    pub(super) fn copy_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
+    /// Serves [`ListLog`] and [`ReadLog`].
+    pub(super) fn mirror_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
         let PeerSaid::Hello(hello) = &conn.peer().said else { return };
         if !matches!(hello.role, Role::ChunkServer | Role::Tool | Role::Master) {
             reply.fail(Status::WrongRole, "only masters, chunk servers and tools may read the log");
@@ -90,10 +90,10 @@ impl Driver {
                 self.on_thread(reply, move |driver, reply| driver.send_part(&header, &read, end, reply));
             }
             Ok(read) => {
-                let mut budget = self.copies.budget.lock().unwrap_or_else(PoisonError::into_inner);
-                let given = budget.take(clock::now().mono, u64::from(read.len));
+                let mut budget = self.read_limiter.budget.lock().unwrap_or_else(PoisonError::into_inner);
+                let granted = budget.take(clock::now().mono, u64::from(read.len));
                 drop(budget);
-                if given {
+                if granted {
                     self.on_thread(reply, move |driver, reply| driver.read_log(&header, &read, reply));
                 } else {
                     reply.fail(Status::Overloaded, "log transfer limit reached");
@@ -108,9 +108,9 @@ impl Driver {
         reply: Responder,
         work: impl FnOnce(&Driver, Responder) + Send + 'static,
     ) {
-        let before = self.copies.running.fetch_add(1, Ordering::Relaxed);
+        let before = self.read_limiter.running.fetch_add(1, Ordering::Relaxed);
         let running = Running(Arc::clone(self));
-        if before >= AT_ONCE {
+        if before >= READS_MAX {
             reply.fail(Status::Overloaded, "log transfer limit reached");
             return;
         }
@@ -152,7 +152,7 @@ impl Driver {
         }
     }
 
-    fn send_part(&self, header: &Header, read: &ReadLog, end: Place, reply: Responder) {
+    fn send_part(&self, header: &Header, read: &ReadLog, end: SegmentOffset, reply: Responder) {
         match files::read(&self.disk, read.file, end, (read.offset, read.len), read.before) {
             Ok(Part::Bytes(bytes)) => {
                 let body = LogBytes { same: true, crc: crc32c(&bytes) };
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_bytes_a_second() {
+    fn budget_limits_bytes_per_second() {
         let mut budget = Budget::default();
         let (now, most) = (Micros(5_000_000), u64::from(LOG_READ_MAX));
         assert!((0..BYTES_PER_S / most).all(|_| budget.take(now, most)));

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_any_ancestor_applies() {
+    fn lowest_limit_of_any_ancestor_applies() {
         let mount = tempfile::tempdir().unwrap();
         let limits = [
             ("a/b/memory.max", "max"),
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configured_limit_below_the_machines_applies() {
+    fn configured_limit_below_the_machines_applies() {
         let memory = Meter::new(Some(1 << 28)).measure().unwrap();
         assert!(memory.limit == 1 << 28 && memory.used > 0, "{memory:?}");
     }

@@ -12,13 +12,13 @@ use tokio::task::JoinSet;
 
 use crate::driver::Driver;
 
-/// Who takes longer is said not to answer. Far less than tools wait for the master.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A slower peer is reported as unresponsive. This is far below the tools' timeout for the master.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Driver {
     pub(super) fn ops_request(self: &Arc<Driver>, frame: &Frame, reply: Responder) {
-        let asked: Ops = match frame.decode() {
-            Ok(asked) => asked,
+        let request: Ops = match frame.decode() {
+            Ok(request) => request,
             Err(error) => return reply.fail(Status::Malformed, &error.to_string()),
         };
         let head = frame.header;
@@ -27,13 +27,13 @@ impl Driver {
             inner.conns.values().filter_map(|conn| Some((name_of(conn)?, conn.clone()))).collect()
         };
         drop(tokio::spawn(async move {
-            let report = gather(asked, peers).await;
+            let report = gather(request, peers).await;
             reply.send(Outgoing::reply(&head, &report));
         }));
     }
 }
 
-/// Mounts and chunk servers; a tool is at nothing but its question.
+/// Returns the name of a client or a chunk server. Tools are skipped: they have only their own request in flight.
 fn name_of(conn: &Conn) -> Option<String> {
     let peer = conn.peer();
     let PeerSaid::Hello(hello) = &peer.said else { return None };
@@ -41,13 +41,13 @@ fn name_of(conn: &Conn) -> Option<String> {
         .then(|| format!("{} {}", hello.role.word(), hello.name))
 }
 
-async fn gather(asked: Ops, peers: Vec<(String, Conn)>) -> OpsReport {
-    let Ops { min_us, most } = asked;
-    let asked = InFlight { min_us, most };
+async fn gather(request: Ops, peers: Vec<(String, Conn)>) -> OpsReport {
+    let Ops { min_us, most } = request;
+    let request = InFlight { min_us, most };
     let mut tasks = JoinSet::new();
     for (name, conn) in peers {
         tasks.spawn(async move {
-            let at = match conn.call(&asked, PATIENCE).await {
+            let at = match conn.call(&request, TIMEOUT).await {
                 Ok(reply) => Some(reply.body),
                 Err(error) => {
                     log::debug!("cannot list the requests in flight on {name}: {error}");
@@ -57,10 +57,10 @@ async fn gather(asked: Ops, peers: Vec<(String, Conn)>) -> OpsReport {
             DaemonOps { name, at }
         });
     }
-    let mut daemons = vec![DaemonOps { name: "master".to_owned(), at: Some(in_flight(&asked)) }];
-    while let Some(told) = tasks.join_next().await {
-        // A task that panicked told nothing.
-        daemons.extend(told.ok());
+    let mut daemons = vec![DaemonOps { name: "master".to_owned(), at: Some(in_flight(&request)) }];
+    while let Some(result) = tasks.join_next().await {
+        // A task that panicked has no result.
+        daemons.extend(result.ok());
     }
     daemons[1..].sort_by(|one, other| one.name.cmp(&other.name));
     OpsReport { daemons }

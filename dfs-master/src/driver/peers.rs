@@ -1,7 +1,7 @@
 //! Outgoing connections to the other masters. Messages are one-way, and are dropped if they cannot be sent.
 //!
-//! Each address has a task that dials while there is something to send. It pings the peer, because after a partition TCP's
-//! retransmission backoff would keep an old connection silent for minutes.
+//! Each address has a task that dials while there is something to send. It pings the peer, because after a partition
+//! TCP's retransmission backoff would stall an old connection for minutes.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_secs(1);
 
 type Refusal = (Status, String);
 
-/// What the core and the connections were last told.
+/// The security state that was last passed to the core and the connections.
 #[derive(Debug, Default)]
 pub(super) struct Published {
     own: Option<Identity>,
@@ -160,14 +160,14 @@ impl Driver {
         let token = secret.hash();
         // Loaded first, so that a missing key does not use up the token.
         let authority = self.checked_signer(&key, &token.0)?;
-        let redeemed = self.ask_core(&Redeem { token, key: Fingerprint::of(&key.public.0), name }).await?;
+        let redeemed = self.call_core(&Redeem { token, key: Fingerprint::of(&key.public.0), name }).await?;
         issue(&authority, redeemed, &key)
     }
 
     async fn renew(self: &Arc<Driver>, frame: &Frame, identity: Identity) -> Result<Issued, Refusal> {
         let Renew { key } = frame.decode().map_err(|_| (Status::Malformed, String::new()))?;
         let authority = self.checked_signer(&key, identity.to_uri().as_bytes())?;
-        issue(&authority, self.ask_core(&Reissue { identity }).await?, &key)
+        issue(&authority, self.call_core(&Reissue { identity }).await?, &key)
     }
 
     fn checked_signer(&self, key: &KeyProof, purpose: &[u8]) -> Result<Authority, Refusal> {

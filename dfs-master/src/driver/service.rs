@@ -27,7 +27,7 @@ impl Handler for Service {
             return reply.fail(status, &why);
         }
         if frame.header.op == Op::Ops {
-            // Before the log's failure: what hangs then is worth knowing.
+            // Served even after a log failure, when the list of stuck operations is most useful.
             self.driver.ops_request(&frame, reply);
             return;
         }
@@ -52,7 +52,7 @@ impl Handler for Service {
             return reply.fail(Status::Io, &error.to_string());
         }
         if matches!(frame.header.op, Op::ListLog | Op::ReadLog) {
-            self.driver.copy_request(conn, &frame, reply);
+            self.driver.mirror_request(conn, &frame, reply);
             return;
         }
         let words = frame.header.words;
@@ -100,7 +100,7 @@ impl Handler for Service {
         {
             let mut inner = self.driver.lock();
             inner.conns.remove(&id);
-            inner.waiting.retain(|(of, _), _| *of != id);
+            inner.pending.retain(|(of, _), _| *of != id);
         }
         self.driver.input(Input::Disconnected { conn: id });
     }

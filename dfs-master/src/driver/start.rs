@@ -7,7 +7,7 @@ use dfs_auth::MasterFiles;
 use dfs_daemon::notify::Startup;
 use dfs_disk::Disk;
 use dfs_disk::real::RealDisk;
-use dfs_master::core::state::checkpoint::{ReadError, StateImage};
+use dfs_master::core::state::checkpoint::{ReadError, StateCheckpoint};
 use dfs_master::core::{Core, CoreConfig, MetadataSync, Recovered, RecoveredCheckpoint};
 use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{
@@ -21,11 +21,12 @@ use dfs_proto::words::{printable, shell_word};
 use super::clock;
 use crate::config::{Run, Sync};
 
-/// Fewer terms are passed over at a start. So many that two starts from copies of one directory hardly choose the same,
-/// and not more: the numbers of grants have 24 bits of the term, which are to last for tens of thousands of starts.
+/// A start skips fewer terms than this. The range is large enough that two starts from copies of one directory rarely
+/// choose the same term. It is no larger because grant IDs contain 24 bits of the term, which must last for tens of
+/// thousands of starts.
 const TERM_SKIP: u64 = 1024;
 
-/// What a master runs with.
+/// The recovered components of a master.
 pub(crate) struct Started {
     pub(crate) core: Core,
     pub(crate) log: LogWriter<RealDisk>,
@@ -59,7 +60,7 @@ impl Unusable {
 pub(crate) fn prepare(data: &Path) -> anyhow::Result<RealDisk> {
     let at = printable(&data.to_string_lossy()).into_owned();
     std::fs::create_dir_all(data).with_context(|| at.clone())?;
-    if let Some(name) = stranger(data).with_context(|| at.clone())? {
+    if let Some(name) = foreign_entry(data).with_context(|| at.clone())? {
         bail!("{at} is not empty (it contains {name}); choose an empty directory");
     }
     let disk = RealDisk::new(data).with_context(|| at.clone())?;
@@ -75,8 +76,8 @@ pub(crate) fn prepare(data: &Path) -> anyhow::Result<RealDisk> {
     Ok(disk)
 }
 
-/// Something in the directory that an init, also one that was cut short, would not have left there.
-fn stranger(dir: &std::path::Path) -> std::io::Result<Option<String>> {
+/// Returns an entry of the directory that no `init`, even an interrupted one, would have left there.
+fn foreign_entry(dir: &std::path::Path) -> std::io::Result<Option<String>> {
     const OURS: [&str; 7] =
         [".lock", MasterFiles::DIR, "cluster.json", member::PATH, "log", "snapshot", "lost+found"];
     for entry in std::fs::read_dir(dir)? {
@@ -88,13 +89,13 @@ fn stranger(dir: &std::path::Path) -> std::io::Result<Option<String>> {
     Ok(None)
 }
 
-/// What a directory's log comes to, and the log.
+/// A recovered log, and the checkpoint and entries read from it.
 pub(crate) struct Read<D: Disk> {
     pub(crate) log: wal::Recovered<D>,
     pub(crate) state: Recovered,
 }
 
-/// Recovers the log of `at`, which is `disk`. `startup` hears how it goes on.
+/// Recovers and reads the log on `disk`, whose path is `at`. Reports progress to `startup`.
 pub(crate) fn read<D: Disk>(at: &Path, disk: &D, startup: &Startup) -> anyhow::Result<Read<D>> {
     read_with(at, disk, Options::default(), startup)
 }
@@ -104,7 +105,7 @@ fn read_with<D: Disk>(at: &Path, disk: &D, options: Options, startup: &Startup) 
     read_from(log, startup)
 }
 
-/// What a recovered log comes to.
+/// Reads the checkpoint and the entries of a recovered log.
 pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) -> anyhow::Result<Read<D>> {
     let checkpoint = loop {
         match load(&log, startup) {
@@ -113,7 +114,7 @@ pub(crate) fn read_from<D: Disk>(mut log: wal::Recovered<D>, startup: &Startup) 
                 log::error!("{error}; falling back to the previous checkpoint");
                 log = log.fall_back(error)?;
             }
-            Err(ReadError::Image(error)) => return Err(error.into()),
+            Err(ReadError::Decode(error)) => return Err(error.into()),
         }
     };
     if let Some(torn) = log.torn() {
@@ -199,7 +200,7 @@ fn load<D: Disk>(
 ) -> Result<Option<RecoveredCheckpoint>, ReadError> {
     let Some(file) = log.open_checkpoint()? else { return Ok(None) };
     let meta = file.meta().clone();
-    let image = StateImage::read(file, || startup.stage("reading the checkpoint"))?;
+    let image = StateCheckpoint::read(file, || startup.stage("reading the checkpoint"))?;
     Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }
 
@@ -230,7 +231,7 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         chunk_size: identity.chunk_size,
         goal: identity.goal,
         server_lease_ms: run.lease_ms,
-        // Six heartbeats a lease: five may be lost.
+        // Six heartbeats per lease, so five may be lost.
         heartbeat_ms: run.lease_ms / 6,
         session_lease_ms: run.session_lease_ms,
         repair_delay_ms: run.repair_delay_ms,
@@ -262,7 +263,7 @@ fn secret() -> anyhow::Result<[u8; 16]> {
     Ok(secret)
 }
 
-/// 64 random bits.
+/// Returns 64 random bits.
 pub(crate) fn random() -> anyhow::Result<u64> {
     getrandom::u64().map_err(|error| anyhow!("cannot get random bytes: {error}"))
 }

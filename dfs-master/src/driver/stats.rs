@@ -7,17 +7,17 @@ use dfs_proto::units::Micros;
 
 use super::clock;
 
-/// Since the process began.
+/// Statistics since startup.
 #[derive(Debug)]
 pub(crate) struct Stats {
-    /// From a request's arrival to its answer, what it waited for the disk included.
+    /// The time from a request's arrival to its reply, including any wait for the disk.
     pub(crate) ops: OpTimes,
     pub(crate) log_syncs: Histogram,
     /// Records that were appended to the log.
     pub(crate) records: Count,
     pub(crate) checkpoints: Histogram,
     pub(crate) began: Micros,
-    /// When the last checkpoint of this process was on the disk; 0 before the first.
+    /// When this process last completed a checkpoint; 0 before the first.
     checkpoint_at: AtomicU64,
 }
 
@@ -40,7 +40,7 @@ impl Stats {
         self.checkpoint_at.store(now.0, Ordering::Relaxed);
     }
 
-    /// Since the last checkpoint, or since this process began if it has written none.
+    /// Returns the time since the last checkpoint, or since startup if none was written.
     pub(crate) fn checkpoint_age_ms(&self) -> u64 {
         let at = Micros(self.checkpoint_at.load(Ordering::Relaxed).max(self.began.0));
         clock::mono().ms_since(at)

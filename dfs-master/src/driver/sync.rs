@@ -10,25 +10,25 @@ use dfs_proto::units::Micros;
 use super::clock;
 use crate::driver::{Driver, Inner};
 
-/// How long an answer given after write(2) may run ahead of the disk (`interval`).
+/// In `interval` mode, how long a sync may be delayed after a reply that followed only write(2).
 const INTERVAL: Duration = Duration::from_millis(10);
-/// After a spare segment that could not be made: a full disk is seldom another one after the next sync.
-const SPARE_AGAIN_MS: u64 = 60_000;
+/// The delay after a failure to create the spare segment. A full disk is usually still full at the next sync.
+const SPARE_RETRY_MS: u64 = 60_000;
 
-/// What the sync thread is wanted for.
+/// How soon the log must be synced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Want {
-    Nothing,
+pub(super) enum Urgency {
+    Idle,
     /// Within [`INTERVAL`].
     Soon,
-    /// Somebody waits.
+    /// A request or an effect is waiting for the sync.
     Now,
 }
 
 impl Driver {
-    pub(super) fn want(&self, inner: &mut Inner, want: Want) {
-        if want > inner.sync {
-            inner.sync = want;
+    pub(super) fn request_sync(&self, inner: &mut Inner, urgency: Urgency) {
+        if urgency > inner.sync {
+            inner.sync = urgency;
             self.dirty.notify_one();
         }
     }
@@ -58,7 +58,7 @@ impl Driver {
                 }
             }
             if clock::mono() >= spare_due && !self.make_spare() {
-                spare_due = clock::mono().plus_ms(SPARE_AGAIN_MS);
+                spare_due = clock::mono().plus_ms(SPARE_RETRY_MS);
             }
         }
     }
@@ -70,8 +70,8 @@ impl Driver {
                 return None;
             }
             match inner.sync {
-                Want::Now => break,
-                Want::Soon => {
+                Urgency::Now => break,
+                Urgency::Soon => {
                     let waited = self.dirty.wait_timeout(inner, INTERVAL);
                     let (woken, timeout) = waited.unwrap_or_else(std::sync::PoisonError::into_inner);
                     inner = woken;
@@ -79,17 +79,17 @@ impl Driver {
                         break;
                     }
                 }
-                Want::Nothing if inner.stopping => return None,
-                Want::Nothing => {
+                Urgency::Idle if inner.stopping => return None,
+                Urgency::Idle => {
                     inner = self.dirty.wait(inner).unwrap_or_else(std::sync::PoisonError::into_inner);
                 }
             }
         }
-        inner.sync = Want::Nothing;
+        inner.sync = Urgency::Idle;
         Some(inner.log.begin_sync())
     }
 
-    /// Makes the next segment's file when there is none ready, outside the lock. Whether it is there.
+    /// Creates the next segment's file outside the lock, unless it exists. Returns whether a spare is ready.
     fn make_spare(&self) -> bool {
         let Some(plan) = self.lock().log.wants_spare() else { return true };
         match plan.run_ahead() {
@@ -98,18 +98,18 @@ impl Driver {
                 true
             }
             Err(error) => {
-                // An append tries once more when it needs it, and the master ends if that fails too.
+                // The append that needs the segment tries once more. If that fails too, the master halts.
                 log::warn!("cannot create the next log segment: {error}; free space on the master's disk");
                 false
             }
         }
     }
 
-    /// Syncs what is written and ends the sync thread; nothing is served afterwards.
+    /// Syncs the log and ends the sync thread. No request is served afterwards.
     pub(crate) fn stop(&self) {
         let mut inner = self.lock();
         inner.stopping = true;
-        inner.sync = Want::Now;
+        inner.sync = Urgency::Now;
         self.dirty.notify_all();
         for conn in inner.conns.values() {
             conn.close();

@@ -14,7 +14,7 @@ use crate::driver::Driver;
 const DAY_S: u64 = 86_400;
 
 impl Driver {
-    /// Answers [`IssueTicket`]. A peer without a credential learns only the admin port's address.
+    /// Serves [`IssueTicket`]. A peer without a credential learns only the admin port's address.
     pub(super) fn ticket_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
         let request: IssueTicket = match frame.decode() {
             Ok(request) => request,

@@ -13,23 +13,23 @@ use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
 use tokio::sync::oneshot;
 
-use crate::driver::{Driver, Inner, Stats, Waiting};
+use crate::driver::{Driver, Inner, Stats, PendingReply};
 
-/// No connection of the network has this number.
+/// No network connection has this ID.
 pub(super) const CONN: ConnId = ConnId(0);
 
-/// What a question came to.
-type Answer = Result<Bytes, (Status, String)>;
+/// The body of a reply, or its error.
+type Outcome = Result<Bytes, (Status, String)>;
 
-/// Where the answer goes.
+/// The channel for one reply.
 #[derive(Debug)]
-pub(super) struct Tool(oneshot::Sender<Answer>);
+pub(super) struct Tool(oneshot::Sender<Outcome>);
 
 impl Tool {
-    pub(super) fn answer(self, out: Outgoing, detail: String) {
-        let answer = if out.status == Status::Ok { Ok(out.meta) } else { Err((out.status, detail)) };
-        // Whoever asked has given up.
-        let _late = self.0.send(answer);
+    pub(super) fn reply(self, out: Outgoing, detail: String) {
+        let reply = if out.status == Status::Ok { Ok(out.meta) } else { Err((out.status, detail)) };
+        // The send fails if the caller has stopped waiting.
+        let _late = self.0.send(reply);
     }
 }
 
@@ -48,49 +48,49 @@ fn connected() -> Input {
 impl Inner {
     /// Fails the open requests, which a leader that steps down never answers.
     pub(super) fn reopen_tool(&mut self) {
-        self.waiting.retain(|(conn, _), _| *conn != CONN);
+        self.pending.retain(|(conn, _), _| *conn != CONN);
         self.inputs.push_front(connected());
     }
 }
 
 impl Driver {
-    /// Lets [`Driver::ask`] be used.
+    /// Connects the in-process client. It must precede [`Driver::call`].
     pub(crate) fn open_tool(self: &Arc<Driver>) {
         self.input(connected());
     }
 
-    /// Asks what a tool may ask.
+    /// Sends an admin request to the core.
     ///
     /// # Errors
-    /// What the master answers instead, in words.
-    pub(crate) async fn ask<R: Request>(self: &Arc<Driver>, request: &R) -> Result<R::Reply, String> {
+    /// The master's error message.
+    pub(crate) async fn call<R: Request>(self: &Arc<Driver>, request: &R) -> Result<R::Reply, String> {
         if let Some(why) = self.failure() {
             return Err(why);
         }
-        self.ask_core(request).await.map_err(|(status, detail)| match status {
+        self.call_core(request).await.map_err(|(status, detail)| match status {
             Status::NotLeader => detail,
             other => other.describe(&detail),
         })
     }
 
-    /// Like [`Driver::ask`], but keeps the status of a failure.
-    pub(super) async fn ask_core<R: Request>(
+    /// Like [`Driver::call`], but keeps the status of a failure.
+    pub(super) async fn call_core<R: Request>(
         self: &Arc<Driver>,
         request: &R,
     ) -> Result<R::Reply, (Status, String)> {
         let body = Outgoing::request(request).map_err(|error| (Status::Malformed, error.to_string()))?.meta;
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         {
             let mut inner = self.lock();
             let req = inner.number();
-            inner.waiting.insert((CONN, req), Waiting::Here(Tool(tell)));
+            inner.pending.insert((CONN, req), PendingReply::Local(Tool(sender)));
             let (rid, done) = (RequestId(0), RequestId(0));
             inner.inputs.push_back(Input::Request { conn: CONN, req, op: R::OP, rid, done, body });
             self.drive(&mut inner);
         }
-        match told.await {
-            Ok(answer) => {
-                rmp_serde::from_slice(&answer?).map_err(|error| (Status::Malformed, error.to_string()))
+        match receiver.await {
+            Ok(reply) => {
+                rmp_serde::from_slice(&reply?).map_err(|error| (Status::Malformed, error.to_string()))
             }
             Err(_dropped) => {
                 Err((Status::NotLeader, "the master is no longer the leader, or is shutting down".to_owned()))
@@ -102,8 +102,8 @@ impl Driver {
         &self.stats
     }
 
-    /// Requests that are not answered.
+    /// Returns the number of requests that await a reply.
     pub(crate) fn queue(&self) -> usize {
-        self.lock().waiting.len()
+        self.lock().pending.len()
     }
 }

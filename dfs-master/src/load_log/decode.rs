@@ -13,10 +13,10 @@ use crate::core::policy::{
 };
 use crate::core::{ChunkSeen, LoadSecond, Rest};
 
-/// Chunks that a log may name, so that one that is made up does not fill the memory.
+/// The limit on tracked chunks, so that a crafted log cannot exhaust memory.
 const CHUNKS_MAX: usize = 4_000_000;
 
-/// Why a line is none of the log.
+/// The reason why a line is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum BadLine {
     #[error("invalid JSON record: {0}")]
@@ -45,16 +45,16 @@ pub enum BadLine {
     TooMany,
 }
 
-/// A line, read.
+/// A decoded line.
 #[derive(Debug)]
 pub struct Decoded {
     pub second: LoadSecond,
     pub begins: Option<Begins>,
-    /// Seconds before it that were not written.
+    /// The number of seconds before this line that were not written.
     pub lost_seconds: u64,
 }
 
-/// Reads a file's lines, or those of several one after the other.
+/// Decodes the lines of one file, or of several consecutive files.
 #[derive(Debug, Default)]
 pub struct Decoder {
     chunks: BTreeMap<ChunkId, Map<String, Value>>,
@@ -66,18 +66,18 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// The next line, without its end. Its chunks are those that it names; of the others nothing has changed, and they are not
-    /// read or written.
+    /// Decodes the next line. The result contains only the chunks that the line names. All others are unchanged, and
+    /// were neither read nor written.
     ///
     /// # Errors
-    /// When it is none; then nothing after it can be read either.
+    /// If the line is invalid. Later lines then cannot be decoded either.
     pub fn line(&mut self, text: &[u8]) -> Result<Decoded, BadLine> {
         let line: Line = serde_json::from_slice(text)?;
         if line.version != VERSION {
             return Err(BadLine::Version(line.version));
         }
         if line.begins.is_some() {
-            // The clock of another boot begins anew.
+            // Reset the time too: the clock restarts after a reboot.
             *self = Decoder::default();
         } else if self.at.is_none() {
             return Err(BadLine::NoBegin);
@@ -130,7 +130,7 @@ impl Decoder {
         let num: ServerNum = name(&entry, "server")?;
         let mut fields = self.servers.remove(&num).map_or_else(Map::new, |(fields, _)| fields);
         fields.extend(entry);
-        let server = whole(&fields, "server", &num.to_string())?;
+        let server = parse_entry(&fields, "server", &num.to_string())?;
         self.servers.insert(num, (fields, server));
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Decoder {
         fields.remove("read_milli");
         fields.remove("write_milli");
         fields.extend(entry);
-        let line: ChunkLine = whole(fields, "chunk", &id.to_string())?;
+        let line: ChunkLine = parse_entry(fields, "chunk", &id.to_string())?;
         let distinct: BTreeSet<ServerNum> = line.on.iter().copied().collect();
         if line.on.is_empty() || distinct.len() != line.on.len() {
             return Err(BadLine::Replicas(id));
@@ -179,7 +179,7 @@ fn name<T: DeserializeOwned>(entry: &Map<String, Value>, what: &'static str) -> 
     serde_json::from_value(value).map_err(|_| BadLine::Nameless(what))
 }
 
-fn whole<T: DeserializeOwned>(
+fn parse_entry<T: DeserializeOwned>(
     fields: &Map<String, Value>,
     what: &'static str,
     name: &str,

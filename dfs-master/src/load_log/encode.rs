@@ -10,7 +10,7 @@ use super::line::{Begins, ChunkLine, DecisionLine, LimitsLine, Line, RestLine, V
 use crate::core::policy::{Decision, Kind, Limits, Thresholds};
 use crate::core::{ChunkSeen, LoadSecond};
 
-/// Writes a file's lines; knows what the lines before say.
+/// Encodes the lines of one file. Remembers earlier lines, so that unchanged fields can be omitted.
 #[derive(Debug, Default)]
 pub struct Encoder {
     chunks: BTreeMap<ChunkId, Map<String, Value>>,
@@ -22,7 +22,8 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// The second's line, with its end. Where it begins anew, so must the encoder be; `lost_seconds` were not written before it.
+    /// Encodes one second as a line, including its newline. If `begins` is set, the encoder must be new. `lost_seconds`
+    /// is the number of unwritten seconds before it.
     #[must_use]
     pub fn line(&mut self, second: &LoadSecond, begins: Option<Begins>, lost_seconds: u64) -> Vec<u8> {
         for chunk in &second.gone {
@@ -41,10 +42,10 @@ impl Encoder {
                 .saturating_add(i64::from(second.wall.nsec / 1_000_000)),
             at_us: second.at.0,
             lost_seconds,
-            policy: news(&mut self.policy, second.thresholds).map(|policy| policy.as_written()),
-            limits: news(&mut self.limits, limits),
-            pace_permille: news(&mut self.pace_permille, pace_permille),
-            budget_bytes: news(&mut self.budget_bytes, second.budget_bytes),
+            policy: if_changed(&mut self.policy, second.thresholds).map(|policy| policy.as_written()),
+            limits: if_changed(&mut self.limits, limits),
+            pace_permille: if_changed(&mut self.pace_permille, pace_permille),
+            budget_bytes: if_changed(&mut self.budget_bytes, second.budget_bytes),
             servers: second
                 .servers
                 .iter()
@@ -71,20 +72,20 @@ impl Encoder {
             }),
             decisions: second.decisions.iter().map(decision_line).collect(),
         };
-        // Serialising into memory fails only for maps with keys that are no strings, of which a line has none.
+        // Serialising into memory fails only for maps with non-string keys, and a line has none.
         let mut bytes = serde_json::to_vec(&line).expect("a line serialises");
         bytes.push(b'\n');
         bytes
     }
 }
 
-/// What is not as it was the last time.
-fn news<T: PartialEq + Copy>(last: &mut Option<T>, now: T) -> Option<T> {
+/// Stores `now`, and returns it if it differs from the last value.
+fn if_changed<T: PartialEq + Copy>(last: &mut Option<T>, now: T) -> Option<T> {
     (last.replace(now) != Some(now)).then_some(now)
 }
 
-/// The fields that are not as they were the last time, and the one that says whose they are; nothing if there are none.
-/// `loads` are said whenever they are not 0.
+/// Returns the changed fields and the ID field `name`, or `None` if nothing has changed. The fields in `loads` count as
+/// changed whenever they are not 0.
 fn changed<K: Ord>(
     last: &mut BTreeMap<K, Map<String, Value>>,
     key: K,
@@ -94,20 +95,20 @@ fn changed<K: Ord>(
 ) -> Option<Map<String, Value>> {
     let Ok(Value::Object(now)) = serde_json::to_value(entry) else { return None };
     let before = last.entry(key).or_default();
-    let mut said = Map::new();
+    let mut fields = Map::new();
     for (field, value) in &now {
         let is_load = loads.contains(&field.as_str());
-        let says = if is_load { value.as_u64() != Some(0) } else { before.get(field) != Some(value) };
-        if says && field != name {
-            said.insert(field.clone(), value.clone());
+        let is_changed = if is_load { value.as_u64() != Some(0) } else { before.get(field) != Some(value) };
+        if is_changed && field != name {
+            fields.insert(field.clone(), value.clone());
         }
     }
-    if said.is_empty() {
+    if fields.is_empty() {
         return None;
     }
-    said.insert(name.to_owned(), now.get(name)?.clone());
+    fields.insert(name.to_owned(), now.get(name)?.clone());
     *before = now;
-    Some(said)
+    Some(fields)
 }
 
 fn limits_line(limits: &Limits) -> LimitsLine {

@@ -9,18 +9,18 @@ use serde_json::{Map, Value};
 
 use crate::core::policy::{CopyStep, CostRate, Reason, RequestSize, UnderWay};
 
-/// Of the format: what a reader does not know it refuses.
+/// The format version. A reader rejects other versions.
 pub const VERSION: u32 = 1;
 
-/// Why a line begins anew, and leaves nothing out that a reader would need of the lines before.
+/// The reason why a line is self-contained, so that a reader needs no earlier line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Begins {
-    /// A master leads from here on, and remembers nothing of before.
+    /// A master became the leader, and has no earlier policy state.
     Leader,
-    /// The file before was large enough.
+    /// The previous file reached its size limit.
     Rotated,
-    /// Seconds could not be written.
+    /// Some seconds could not be written.
     Gap,
 }
 
@@ -57,7 +57,7 @@ fn is_zero(count: &u64) -> bool {
     *count == 0
 }
 
-/// What the options come to.
+/// The limits that result from the policy's settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LimitsLine {
     pub(super) max_milli: u64,

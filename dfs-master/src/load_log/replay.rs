@@ -4,7 +4,7 @@
 //! simulated decisions match the recorded ones. From the first difference it has its own replica set (`apart`), until
 //! its replica count matches the recording again. A replay with the recorded thresholds therefore shows no difference.
 //!
-//! It reads no files. `docs/reference/load-log.md` lists what the recording, and therefore a replay, cannot show.
+//! It reads no files. `docs/reference/load-log.md` lists the limits of the recording, and therefore of a replay.
 
 mod apart;
 mod report;
@@ -18,109 +18,109 @@ use dfs_proto::units::Micros;
 
 use crate::core::LoadSecond;
 use crate::core::policy::{
-    ChunkView, CopyStep, CostRate, Decision, Kind, Limits, Memory, Pace, Purse, Seconds, UnderWay, View,
-    decide, look,
+    ChunkView, CopyStep, CostRate, Decision, Kind, Limits, Memory, Pace, TokenBucket, Seconds, UnderWay, View,
+    decide, observe_load,
 };
 use crate::load_log::{Begins, Decoded};
 
-pub use report::{Chunk, Counts, Point, Report, Said};
+pub use report::{Chunk, Counts, Point, Report, ReplayedDecision};
 
-use apart::{Apart, CopyTimes};
-use report::Book;
+use apart::{Diverged, CopyTimes};
+use report::ReportBuilder;
 
-/// A log that is replayed.
+/// The state of a replay.
 #[derive(Debug)]
 pub struct Replay {
-    /// What is set other than it was.
+    /// The settings that override the recorded ones.
     change: Policy,
     chunks: BTreeMap<ChunkId, Tracked>,
-    purse: Option<Purse>,
+    budget: Option<TokenBucket>,
     pace: Pace,
     seconds: Seconds,
     copy_times: CopyTimes,
-    book: Book,
+    builder: ReportBuilder,
 }
 
-/// A chunk as it was recorded, and what has become of it here.
+/// A chunk's recorded and simulated state.
 #[derive(Debug)]
 struct Tracked {
-    /// As recorded, with the memory that it has here.
+    /// The recorded view, with the policy memory of the replay.
     view: ChunkView,
-    /// Recorded copies that are not done.
+    /// Recorded backfills that are in progress.
     copies: Vec<CopyStep>,
-    apart: Option<Apart>,
+    diverged: Option<Diverged>,
 }
 
 impl Replay {
-    /// The options that `change` names are other than those of the record.
+    /// Creates a replay in which the settings in `change` override the recorded ones.
     #[must_use]
     pub fn new(change: Policy) -> Replay {
         Replay {
             change,
             chunks: BTreeMap::new(),
-            purse: None,
+            budget: None,
             pace: Pace::default(),
             seconds: Seconds::default(),
             copy_times: CopyTimes::default(),
-            book: Book::default(),
+            builder: ReportBuilder::default(),
         }
     }
 
-    /// The next second of the log.
+    /// Replays the next second of the log.
     ///
     /// # Errors
-    /// In words, when the options can't be with those that the record has now.
+    /// A message, if the overrides conflict with the settings recorded for this second.
     pub fn second(&mut self, decoded: &Decoded) -> Result<(), String> {
         let second = &decoded.second;
         let (now, thresholds) = (second.at, second.thresholds.changed_by(&self.change)?);
-        self.book.begin(decoded, thresholds);
+        self.builder.begin(decoded, thresholds);
         if decoded.begins == Some(Begins::Leader) {
-            self.forget();
+            self.reset();
         }
-        self.take_in(second);
+        self.ingest(second);
         for tracked in self.chunks.values_mut() {
-            tracked.go_on(second, now);
+            tracked.advance(second, now);
         }
-        let servers = servers::as_here(second, &self.chunks);
+        let servers = servers::simulate(second, &self.chunks);
         let limits = thresholds.limits(&servers);
         self.chunks.retain(|_, tracked| {
             let (read, replicas) = (tracked.view.read, tracked.replicas().len());
             tracked.view.memory =
-                look(tracked.view.memory, read, replicas, &limits.for_chunk(tracked.view.profile), now);
-            // As the master forgets them.
-            let idle = read.0 == 0 && tracked.view.write.0 == 0 && tracked.is_settled();
-            !(idle && tracked.view.memory.is_forgettable(limits.cooldown_ms, now))
+                observe_load(tracked.view.memory, read, replicas, &limits.for_chunk(tracked.view.profile), now);
+            // Evict idle chunks by the same rule as the master.
+            let idle = read.0 == 0 && tracked.view.write.0 == 0 && tracked.is_stable();
+            !(idle && tracked.view.memory.is_evictable(limits.cooldown_ms, now))
         });
         let mut view =
-            View { chunks: self.chunks.values().map(Tracked::here).collect(), servers, budget_bytes: 0 };
-        let purse = self.purse_of(&view, &limits, second);
-        view.budget_bytes = purse.bytes();
+            View { chunks: self.chunks.values().map(Tracked::simulated).collect(), servers, budget_bytes: 0 };
+        let budget = self.budget_for(&view, &limits, second);
+        view.budget_bytes = budget.bytes();
         let outcome = decide(&view, &thresholds, now);
-        self.purse = Some(purse.spend(outcome.copied_bytes));
-        self.book.look(second, &limits, self.chunks.values());
-        self.carry_out(second, outcome.decisions, &limits);
+        self.budget = Some(budget.spend(outcome.copied_bytes));
+        self.builder.observe(second, &limits, self.chunks.values());
+        self.apply_decisions(second, outcome.decisions, &limits);
         Ok(())
     }
 
-    /// What it all came to.
+    /// Finishes the replay and returns its report.
     #[must_use]
     pub fn report(self) -> Report {
-        self.book.report()
+        self.builder.report()
     }
 
-    /// A master that leads anew remembers nothing.
-    fn forget(&mut self) {
-        (self.purse, self.pace, self.seconds) = (None, Pace::default(), Seconds::default());
+    /// Clears the policy's state, which a new leader does not inherit.
+    fn reset(&mut self) {
+        (self.budget, self.pace, self.seconds) = (None, Pace::default(), Seconds::default());
         for tracked in self.chunks.values_mut() {
             tracked.view.memory = Memory::default();
             tracked.copies.clear();
-            if let Some(apart) = &mut tracked.apart {
-                apart.end();
+            if let Some(diverged) = &mut tracked.diverged {
+                diverged.end();
             }
         }
     }
 
-    fn take_in(&mut self, second: &LoadSecond) {
+    fn ingest(&mut self, second: &LoadSecond) {
         for chunk in &second.gone {
             self.chunks.remove(chunk);
         }
@@ -131,7 +131,7 @@ impl Replay {
             let tracked = self.chunks.entry(seen.view.chunk).or_insert_with(|| Tracked {
                 view: seen.view.clone(),
                 copies: Vec::new(),
-                apart: None,
+                diverged: None,
             });
             tracked.view = ChunkView { memory: tracked.view.memory, ..seen.view.clone() };
             let done = tracked.recorded_copies_done(second.at);
@@ -139,55 +139,55 @@ impl Replay {
         }
     }
 
-    fn purse_of(&mut self, view: &View, limits: &Limits, second: &LoadSecond) -> Purse {
+    fn budget_for(&mut self, view: &View, limits: &Limits, second: &LoadSecond) -> TokenBucket {
         let new = self.seconds.is_new(second.at);
-        match self.purse {
-            // The log begins in the middle: as the master had it.
+        match self.budget {
+            // The log starts mid-run, so adopt the master's recorded pace and budget.
             None if !second.first => {
                 self.pace = second.pace;
-                Purse::holding(second.budget_bytes, second.at)
+                TokenBucket::with_bytes(second.budget_bytes, second.at)
             }
-            purse => {
+            budget => {
                 if new {
                     self.pace = self.pace.observe(&view.chunks, &view.servers);
                 }
-                let purse = purse.unwrap_or_else(|| Purse::new(limits, self.pace, second.at));
-                purse.fill(limits, self.pace, second.at)
+                let budget = budget.unwrap_or_else(|| TokenBucket::new(limits, self.pace, second.at));
+                budget.fill(limits, self.pace, second.at)
             }
         }
     }
 
-    fn carry_out(&mut self, second: &LoadSecond, decisions: Vec<Decision>, limits: &Limits) {
+    fn apply_decisions(&mut self, second: &LoadSecond, decisions: Vec<Decision>, limits: &Limits) {
         let rate = self.copy_times.rate().unwrap_or(limits.floor_bytes_per_s).max(1);
         let recorded: BTreeMap<ChunkId, &Decision> =
             second.decisions.iter().map(|decision| (decision.chunk, decision)).collect();
-        let mut here: BTreeMap<ChunkId, &Decision> = BTreeMap::new();
+        let mut simulated: BTreeMap<ChunkId, &Decision> = BTreeMap::new();
         for decision in &decisions {
-            here.insert(decision.chunk, decision);
-            self.book.decided(second, decision, self.chunks.get(&decision.chunk));
+            simulated.insert(decision.chunk, decision);
+            self.builder.decided(second, decision, self.chunks.get(&decision.chunk));
         }
         for decision in &second.decisions {
-            self.book.recorded(second, decision, self.chunks.get(&decision.chunk));
+            self.builder.recorded(second, decision, self.chunks.get(&decision.chunk));
         }
         let named: std::collections::BTreeSet<ChunkId> =
-            here.keys().chain(recorded.keys()).copied().collect();
+            simulated.keys().chain(recorded.keys()).copied().collect();
         for chunk in named {
-            let (mine, theirs) = (here.get(&chunk).copied(), recorded.get(&chunk).copied());
+            let (simulated_decision, recorded_decision) = (simulated.get(&chunk).copied(), recorded.get(&chunk).copied());
             let Some(tracked) = self.chunks.get_mut(&chunk) else { continue };
-            let same = mine.map(|decision| &decision.kind) == theirs.map(|decision| &decision.kind);
-            self.book.compared(second, same && tracked.apart.is_none());
-            if let Some(decision) = mine {
+            let same = simulated_decision.map(|decision| &decision.kind) == recorded_decision.map(|decision| &decision.kind);
+            self.builder.compared(second, same && tracked.diverged.is_none());
+            if let Some(decision) = simulated_decision {
                 tracked.view.memory = tracked.view.memory.changed(decision.direction(), second.at);
             }
-            if let Some(Kind::Raise { copies }) = theirs.map(|decision| &decision.kind) {
+            if let Some(Kind::Raise { copies }) = recorded_decision.map(|decision| &decision.kind) {
                 tracked.copies.clone_from(copies);
                 self.copy_times.begun(chunk, second.at);
             }
-            if tracked.apart.is_none() && !same {
-                tracked.apart = Some(Apart::new(tracked.view.replicas.clone()));
+            if tracked.diverged.is_none() && !same {
+                tracked.diverged = Some(Diverged::new(tracked.view.replicas.clone()));
             }
-            if let (Some(apart), Some(decision)) = (&mut tracked.apart, mine) {
-                apart.decided(&decision.kind, tracked.view.bytes, rate, second.at);
+            if let (Some(diverged), Some(decision)) = (&mut tracked.diverged, simulated_decision) {
+                diverged.decided(&decision.kind, tracked.view.bytes, rate, second.at);
             }
         }
     }
@@ -195,32 +195,32 @@ impl Replay {
 
 impl Tracked {
     fn replicas(&self) -> &[dfs_proto::ids::ServerNum] {
-        self.apart.as_ref().map_or(&self.view.replicas, |apart| &apart.replicas)
+        self.diverged.as_ref().map_or(&self.view.replicas, |diverged| &diverged.replicas)
     }
 
-    /// Copies that are not done here.
-    fn copies_here(&self) -> Vec<CopyStep> {
-        self.apart.as_ref().map_or_else(|| self.copies.clone(), Apart::copies)
+    /// Returns the backfills that are in progress in the simulation.
+    fn simulated_copies(&self) -> Vec<CopyStep> {
+        self.diverged.as_ref().map_or_else(|| self.copies.clone(), Diverged::copies)
     }
 
-    /// As the policy sees it here.
-    fn here(&self) -> ChunkView {
-        match &self.apart {
+    /// Returns the chunk as the simulated policy sees it.
+    fn simulated(&self) -> ChunkView {
+        match &self.diverged {
             None => self.view.clone(),
-            Some(apart) => {
-                let replicas = apart.replicas.clone();
-                ChunkView { replicas, under_way: apart.under_way(), ..self.view.clone() }
+            Some(diverged) => {
+                let replicas = diverged.replicas.clone();
+                ChunkView { replicas, under_way: diverged.under_way(), ..self.view.clone() }
             }
         }
     }
 
-    /// At its goal, and nothing to come or go, there and here.
-    fn is_settled(&self) -> bool {
+    /// Returns whether the chunk follows the recording, has no surplus replica, and has no change in progress.
+    fn is_stable(&self) -> bool {
         let goal = self.view.goal;
-        self.apart.is_none() && self.view.under_way.is_none() && self.view.replicas.len() <= goal
+        self.diverged.is_none() && self.view.under_way.is_none() && self.view.replicas.len() <= goal
     }
 
-    /// Notes which recorded copies have become replicas; the time of a raise that is through.
+    /// Removes the recorded backfills that have become replicas. Returns their timing, if any completed.
     fn recorded_copies_done(&mut self, now: Micros) -> Option<apart::CopyTime> {
         if self.copies.is_empty() {
             return None;
@@ -228,21 +228,21 @@ impl Tracked {
         let all = self.copies.len();
         let replicas = &self.view.replicas;
         self.copies.retain(|step| !replicas.contains(&step.target));
-        let made = all - self.copies.len();
+        let completed = all - self.copies.len();
         if !matches!(self.view.under_way, Some(UnderWay::Raise { .. })) {
             self.copies.clear();
         }
-        (made > 0).then_some(apart::CopyTime { chunk: self.view.chunk, bytes: self.view.bytes, made, now })
+        (completed > 0).then_some(apart::CopyTime { chunk: self.view.chunk, bytes: self.view.bytes, completed, now })
     }
 
-    /// What has become of it here since the last second.
-    fn go_on(&mut self, second: &LoadSecond, now: Micros) {
-        let Some(apart) = &mut self.apart else { return };
-        apart.go_on(&self.view, second, now);
-        let recorded_settled = self.view.under_way.is_none() && self.copies.is_empty();
-        if recorded_settled && apart.under_way().is_none() && apart.replicas.len() == self.view.replicas.len()
+    /// Advances the simulated replica set by one second.
+    fn advance(&mut self, second: &LoadSecond, now: Micros) {
+        let Some(diverged) = &mut self.diverged else { return };
+        diverged.advance(&self.view, second, now);
+        let recorded_stable = self.view.under_way.is_none() && self.copies.is_empty();
+        if recorded_stable && diverged.under_way().is_none() && diverged.replicas.len() == self.view.replicas.len()
         {
-            self.apart = None;
+            self.diverged = None;
         }
     }
 }

@@ -9,9 +9,9 @@ use crate::admin::elections::{FREQUENT, WINDOW_MINUTES};
 const LEADERLESS_MS: u64 = 3_000;
 
 /// Reports the group's problems. `elections` is the number of recent leader changes.
-pub(super) fn check(group: &GroupReport, elections: usize, say: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(group: &GroupReport, elections: usize, emit: &mut impl FnMut(Level, String, &str)) {
     if group.leader.is_none() && group.leaderless_ms >= LEADERLESS_MS {
-        say(
+        emit(
             Level::Critical,
             format!("No leader for {} s", group.leaderless_ms / 1000),
             "Either a majority of the voters is down and applications are waiting, or this master is cut off. \
@@ -19,10 +19,10 @@ pub(super) fn check(group: &GroupReport, elections: usize, say: &mut impl FnMut(
         );
     }
     for master in &group.masters {
-        member(master, say);
+        member(master, emit);
     }
     if elections >= FREQUENT {
-        say(
+        emit(
             Level::Warning,
             format!("The leader changed {elections} times in {WINDOW_MINUTES} minutes"),
             "Check the masters for slow log syncs, overload and packet loss. `dfs events` lists the elections.",
@@ -30,27 +30,27 @@ pub(super) fn check(group: &GroupReport, elections: usize, say: &mut impl FnMut(
     }
     // Only the leader knows the state of every member.
     if group.serving {
-        redundancy(group, say);
+        redundancy(group, emit);
     }
 }
 
-fn member(master: &MasterReport, say: &mut impl FnMut(Level, String, &str)) {
+fn member(master: &MasterReport, emit: &mut impl FnMut(Level, String, &str)) {
     let name = &master.name;
     if master.up == Some(false) {
         let contact = master.silent_ms.map_or_else(
             || "no contact since the election".to_owned(),
             |ms| format!("last contact {} s ago", ms / 1000),
         );
-        say(
+        emit(
             Level::Warning,
             format!("Master {name} is down: {contact}"),
             "Check its host and log. If it will not return, run `dfs master remove` and join a replacement.",
         );
     } else if let Some(trouble) = &master.trouble {
-        say(Level::Warning, format!("Master {name} has a fault: {trouble}"), "Check its log and its disk.");
+        emit(Level::Warning, format!("Master {name} has a fault: {trouble}"), "Check its log and its disk.");
     } else if master.catching_up {
         let lag = master.behind.map(|records| format!(": {records} records behind")).unwrap_or_default();
-        say(
+        emit(
             if master.role == MasterRole::Learner { Level::Info } else { Level::Warning },
             format!("Master {name} is catching up{lag}"),
             "This is normal after a join or an outage. If it lasts, check that master's disk and network.",
@@ -58,7 +58,7 @@ fn member(master: &MasterReport, say: &mut impl FnMut(Level, String, &str)) {
     }
 }
 
-fn redundancy(group: &GroupReport, say: &mut impl FnMut(Level, String, &str)) {
+fn redundancy(group: &GroupReport, emit: &mut impl FnMut(Level, String, &str)) {
     let voters = group.voters().count();
     let learners = group.masters.len() - voters;
     if group.failures_tolerated() == 0 {
@@ -69,18 +69,18 @@ fn redundancy(group: &GroupReport, say: &mut impl FnMut(Level, String, &str)) {
             (1, 1) | (2, 0) => "Failover needs three voters. Add a master with `dfs-master join`.",
             _ => "Failover needs three voters. Learners are promoted once they have caught up.",
         };
-        say(Level::Warning, "The masters tolerate no failure".to_owned(), todo);
+        emit(Level::Warning, "The masters tolerate no failure".to_owned(), todo);
     }
     // Two voters are reported above.
     if voters.is_multiple_of(2) && (3..VOTERS_MAX).contains(&voters) {
-        say(
+        emit(
             Level::Info,
             format!("{voters} voters tolerate no more failures than {}", voters - 1),
             "Add a master with `dfs-master join`, or remove one with `dfs master remove`.",
         );
     }
     if let Some(why) = &group.promotion_waits {
-        say(
+        emit(
             Level::Warning,
             format!("Learners are waiting for promotion: {why}"),
             "Upgrade those chunk servers and remount those clients. `dfs master promote` overrides the wait.",
@@ -97,7 +97,7 @@ mod tests {
 
     const FRAGILE: &str = "Warning: The masters tolerate no failure";
 
-    fn said(group: &GroupReport, elections: usize) -> Vec<String> {
+    fn messages(group: &GroupReport, elections: usize) -> Vec<String> {
         let mut all = Vec::new();
         check(group, elections, &mut |level, what, _: &str| all.push(format!("{level:?}: {what}")));
         all
@@ -106,26 +106,26 @@ mod tests {
     #[test]
     fn voter_count_decides_the_redundancy_alerts() {
         for (voters, learners) in [(3, 0), (3, 1), (5, 2)] {
-            assert_eq!(said(&group(voters, learners), FREQUENT - 1), [""; 0]);
+            assert_eq!(messages(&group(voters, learners), FREQUENT - 1), [""; 0]);
         }
-        assert_eq!(said(&group(1, 1), 0), [FRAGILE]);
-        assert_eq!(said(&group(2, 0), 0), [FRAGILE]);
-        assert_eq!(said(&group(4, 0), 0), ["Info: 4 voters tolerate no more failures than 3"]);
+        assert_eq!(messages(&group(1, 1), 0), [FRAGILE]);
+        assert_eq!(messages(&group(2, 0), 0), [FRAGILE]);
+        assert_eq!(messages(&group(4, 0), 0), ["Info: 4 voters tolerate no more failures than 3"]);
     }
 
     #[test]
     fn member_has_one_alert_for_its_worst_problem() {
         let mut five = group(5, 0);
         (five.masters[1].catching_up, five.masters[1].behind) = (true, Some(70));
-        assert_eq!(said(&five, 0), ["Warning: Master m2 is catching up: 70 records behind"]);
+        assert_eq!(messages(&five, 0), ["Warning: Master m2 is catching up: 70 records behind"]);
         five.masters[1].trouble = Some("slow disk".to_owned());
-        assert_eq!(said(&five, 0), ["Warning: Master m2 has a fault: slow disk"]);
+        assert_eq!(messages(&five, 0), ["Warning: Master m2 has a fault: slow disk"]);
         (five.masters[1].up, five.masters[1].silent_ms) = (Some(false), Some(7_300));
         let down = "Warning: Master m2 is down: last contact 7 s ago";
-        assert_eq!(said(&five, 0), [down]);
+        assert_eq!(messages(&five, 0), [down]);
         (five.masters[2].up, five.masters[2].silent_ms) = (Some(false), None);
         assert_eq!(
-            said(&five, 0),
+            messages(&five, 0),
             [down, "Warning: Master m3 is down: no contact since the election", FRAGILE]
         );
     }
@@ -134,20 +134,20 @@ mod tests {
     fn follower_does_not_judge_members_that_it_cannot_see() {
         let mut seen = GroupReport { me: NodeId(2), serving: false, ..group(3, 0) };
         seen.masters[2].up = None;
-        assert_eq!(said(&seen, 0), [""; 0]);
+        assert_eq!(messages(&seen, 0), [""; 0]);
         (seen.leader, seen.leaderless_ms) = (None, LEADERLESS_MS - 1);
-        assert_eq!(said(&seen, 0), [""; 0]);
+        assert_eq!(messages(&seen, 0), [""; 0]);
         seen.leaderless_ms = LEADERLESS_MS;
-        assert_eq!(said(&seen, 0), ["Critical: No leader for 3 s"]);
+        assert_eq!(messages(&seen, 0), ["Critical: No leader for 3 s"]);
     }
 
     #[test]
     fn waiting_promotion_and_frequent_elections_are_reported() {
         let waiting = GroupReport { promotion_waits: Some("client a is old".to_owned()), ..group(1, 2) };
         assert_eq!(
-            said(&waiting, 0),
+            messages(&waiting, 0),
             [FRAGILE, "Warning: Learners are waiting for promotion: client a is old"]
         );
-        assert_eq!(said(&group(3, 0), FREQUENT), ["Warning: The leader changed 8 times in 30 minutes"]);
+        assert_eq!(messages(&group(3, 0), FREQUENT), ["Warning: The leader changed 8 times in 30 minutes"]);
     }
 }

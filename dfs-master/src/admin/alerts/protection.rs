@@ -7,23 +7,23 @@ use super::Level;
 /// How long an early purge of the trash stays an alert.
 const PURGE_ALERT_MS: u64 = 3_600_000;
 
-pub(super) fn check(report: &ProtectionReport, say: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(report: &ProtectionReport, emit: &mut impl FnMut(Level, String, &str)) {
     if report.memory_pressure != MemoryPressure::None {
-        say(
+        emit(
             Level::Critical,
             format!("The master is near its memory limit: {}", report.memory_pressure.text()),
             "Applications get ENOSPC. Delete files or snapshots, or give the masters more memory.",
         );
     }
     if report.snapshot_schedules_failing > 0 {
-        say(
+        emit(
             Level::Warning,
             format!("Snapshot schedules that are failing: {}", report.snapshot_schedules_failing),
             "Run `dfs events --kind snapshot-failed` for the directories and causes.",
         );
     }
     if let Some(ago_ms) = report.trash_purged_early_ago_ms.filter(|ago_ms| *ago_ms < PURGE_ALERT_MS) {
-        say(
+        emit(
             Level::Warning,
             format!("Trash was purged before it expired, {} min ago", ago_ms / 60_000),
             "The oldest deleted files can no longer be restored. `dfs events --kind trash-purged` gives the cause. \
@@ -31,7 +31,7 @@ pub(super) fn check(report: &ProtectionReport, say: &mut impl FnMut(Level, Strin
         );
     }
     if report.quotas_full > 0 {
-        say(
+        emit(
             Level::Info,
             format!("Quotas that have reached a limit: {}", report.quotas_full),
             "Applications get EDQUOT. Run `dfs quota list`, then raise the limit or delete files.",

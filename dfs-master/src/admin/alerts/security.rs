@@ -5,15 +5,15 @@ use dfs_proto::security::{DataPath, Mode, SecurityReport};
 use super::Level;
 
 /// Reports each gap in the protection. An open cluster on loopback has none that the network could use.
-pub(super) fn check(report: &SecurityReport, say: &mut impl FnMut(Level, String, &str)) {
+pub(super) fn check(report: &SecurityReport, emit: &mut impl FnMut(Level, String, &str)) {
     match report.mode {
-        Mode::Open if report.beyond_loopback => say(
+        Mode::Open if report.beyond_loopback => emit(
             Level::Warning,
             "The cluster is open and listens beyond loopback".to_owned(),
             "Anyone who can reach it can read and change every file. Run `dfs secure begin` to convert it without \
              downtime.",
         ),
-        Mode::Mixed => say(
+        Mode::Mixed => emit(
             Level::Warning,
             format!(
                 "The conversion to a secure cluster is unfinished; peers without a credential: {}",
@@ -25,7 +25,7 @@ pub(super) fn check(report: &SecurityReport, say: &mut impl FnMut(Level, String,
         Mode::Open | Mode::Secure => {}
     }
     if report.data_path == DataPath::AuthenticateOnly {
-        say(
+        emit(
             Level::Warning,
             "File data is not encrypted: the data path is authenticate-only".to_owned(),
             "Anyone on the network path can read and alter it. Run `dfs secure data-path encrypt` unless the network \

@@ -17,7 +17,7 @@ pub(super) fn show(args: &Restore, report: &Report) -> anyhow::Result<()> {
     report.copies.iter().for_each(|found| print_escaped!("{}", line(found)));
     let Some(best) = &report.best else { return Ok(()) };
     print_escaped!("selected: {best}");
-    print_escaped!("{}", lacks(report));
+    print_escaped!("{}", describe_loss(report));
     match report.ca {
         Some(CaState::Included) => {
             println!("the CA is included, so all credentials in this metadata stay valid")
@@ -39,10 +39,10 @@ fn line(found: &Found) -> String {
             } else {
                 format!("checkpoint at {checkpoint}")
             };
-            let early = if about.whole { "" } else { ", initial sync incomplete" };
+            let incomplete = if about.whole { "" } else { ", initial sync incomplete" };
             let term = if *group { format!(" of term {term}") } else { String::new() };
             format!(
-                "up to record {index}{term}, {checkpoint}, last written {}{early}",
+                "up to record {index}{term}, {checkpoint}, last written {}{incomplete}",
                 utc(found.copy.written)
             )
         }
@@ -52,7 +52,7 @@ fn line(found: &Found) -> String {
     format!("{}{of}, generation {}: {what}", found.copy.path, about.generation)
 }
 
-fn lacks(report: &Report) -> String {
+fn describe_loss(report: &Report) -> String {
     let on_hold = "the restored master will be on hold (run `dfs recover` after starting it)";
     let Some(remembered) = report.remembered else {
         if report.copies.iter().any(Found::is_of_group) {
@@ -61,11 +61,11 @@ fn lacks(report: &Report) -> String {
         return format!("if a chunk server has seen later records, {on_hold}");
     };
     let (Generation(generation), index) = (remembered.generation, remembered.index);
-    let heard = format!("these servers have seen record {index} of generation {generation}");
+    let seen = format!("these servers have seen record {index} of generation {generation}");
     match report.missing {
         Some(0) => "none of these servers has seen a later record".to_owned(),
-        Some(missing) => format!("{heard}: {missing} records are missing; {on_hold}"),
-        None => format!("{heard}, but have no usable mirror of that generation; {on_hold}"),
+        Some(missing) => format!("{seen}: {missing} records are missing; {on_hold}"),
+        None => format!("{seen}, but have no usable mirror of that generation; {on_hold}"),
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) fn write(dir: &Path, source: &Found, authority: Option<&Authority>) -
     if disk.exists(MasterFiles::DIR)? {
         std::fs::remove_dir_all(dir.join(MasterFiles::DIR))?;
     }
-    files::put_back(&ReadOnly(RealDisk::new(&source.dir)?), &disk, &identity)?;
+    files::restore_files(&ReadOnly(RealDisk::new(&source.dir)?), &disk, &identity)?;
     let recover = || wal::recover_as(&ReadOnly(disk.clone()), identity, Options::default());
     verify(recover()?, source.last().unwrap_or_default().index).context(UNVERIFIED)?;
     let is_detached = force_new::detach(&disk, read_from(recover()?, &Startup::silent())?)?;

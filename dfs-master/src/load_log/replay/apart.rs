@@ -8,36 +8,36 @@ use dfs_proto::units::Micros;
 use crate::core::LoadSecond;
 use crate::core::policy::{ChunkView, Condition, CopyStep, Kind, UnderWay};
 
-/// Replicas that a chunk has here alone.
+/// The simulated replica set of a chunk that has diverged from the recording.
 #[derive(Debug)]
-pub(super) struct Apart {
+pub(super) struct Diverged {
     pub(super) replicas: Vec<ServerNum>,
-    /// Copies, and when each is done.
-    coming: Vec<(CopyStep, Micros)>,
-    /// Leaves with the next second.
-    going: Option<ServerNum>,
+    /// Backfills in progress, with their completion times.
+    backfills: Vec<(CopyStep, Micros)>,
+    /// The replica that is removed in the next second.
+    removal: Option<ServerNum>,
 }
 
-impl Apart {
-    pub(super) fn new(replicas: Vec<ServerNum>) -> Apart {
-        Apart { replicas, coming: Vec::new(), going: None }
+impl Diverged {
+    pub(super) fn new(replicas: Vec<ServerNum>) -> Diverged {
+        Diverged { replicas, backfills: Vec::new(), removal: None }
     }
 
     pub(super) fn copies(&self) -> Vec<CopyStep> {
-        self.coming.iter().map(|(step, _)| *step).collect()
+        self.backfills.iter().map(|(step, _)| *step).collect()
     }
 
     pub(super) fn under_way(&self) -> Option<UnderWay> {
-        let raise = (!self.coming.is_empty()).then_some(UnderWay::Raise { to_come: self.coming.len() });
-        raise.or(self.going.map(|_| UnderWay::Lower))
+        let raise = (!self.backfills.is_empty()).then_some(UnderWay::Raise { to_come: self.backfills.len() });
+        raise.or(self.removal.map(|_| UnderWay::Lower))
     }
 
-    /// Copies that are not done will not be.
+    /// Cancels the changes in progress.
     pub(super) fn end(&mut self) {
-        (self.coming, self.going) = (Vec::new(), None);
+        (self.backfills, self.removal) = (Vec::new(), None);
     }
 
-    /// A chunk's copies are made one after the other, at this rate.
+    /// Starts the change that was decided. A chunk's backfills run one after the other, at `bytes_per_s`.
     pub(super) fn decided(&mut self, kind: &Kind, bytes: u64, bytes_per_s: u64, now: Micros) {
         match kind {
             Kind::Raise { copies } => {
@@ -45,29 +45,29 @@ impl Apart {
                     u64::try_from(u128::from(bytes) * 1000 / u128::from(bytes_per_s)).unwrap_or(u64::MAX);
                 let steps = (1..).zip(copies);
                 let step = |(at, step): (u64, &CopyStep)| (*step, now.plus_ms(each_ms.saturating_mul(at)));
-                self.coming = steps.map(step).collect();
+                self.backfills = steps.map(step).collect();
             }
-            Kind::Lower { server } => self.going = Some(*server),
+            Kind::Lower { server } => self.removal = Some(*server),
         }
     }
 
-    pub(super) fn go_on(&mut self, recorded: &ChunkView, second: &LoadSecond, now: Micros) {
-        if let Some(server) = self.going.take() {
+    pub(super) fn advance(&mut self, recorded: &ChunkView, second: &LoadSecond, now: Micros) {
+        if let Some(server) = self.removal.take() {
             self.replicas.retain(|other| *other != server);
         }
-        let done = self.coming.iter().filter(|(_, at)| *at <= now).map(|(step, _)| step.target);
+        let done = self.backfills.iter().filter(|(_, at)| *at <= now).map(|(step, _)| step.target);
         self.replicas.extend(done);
-        self.coming.retain(|(_, at)| *at > now);
+        self.backfills.retain(|(_, at)| *at > now);
         self.repair(recorded, second);
         if recorded.written && self.replicas.len() > recorded.goal {
-            // A writer does not pay for them.
-            self.coming.clear();
+            // Surplus replicas would slow the writer down.
+            self.backfills.clear();
             self.replicas.truncate(recorded.goal.max(1));
         }
     }
 
-    /// What repairs and recoveries did is as it was recorded: replicas on servers that are lost go, those that came in their
-    /// place come, and the primary is the recorded one.
+    /// Applies the recorded repairs and recoveries: removes replicas on lost servers, adds their replacements, and
+    /// adopts the recorded primary.
     fn repair(&mut self, recorded: &ChunkView, second: &LoadSecond) {
         let lost = |server: &ServerNum| {
             let view = second.servers.iter().find(|view| view.server == *server);
@@ -86,16 +86,16 @@ impl Apart {
     }
 }
 
-/// Recorded copies that were seen to be done.
+/// Recorded backfills of one chunk that completed in one second.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CopyTime {
     pub(super) chunk: ChunkId,
     pub(super) bytes: u64,
-    pub(super) made: usize,
+    pub(super) completed: usize,
     pub(super) now: Micros,
 }
 
-/// How fast recorded copies were, which is how fast those are that are made here alone.
+/// Measures the speed of recorded backfills, which simulated ones use too.
 #[derive(Debug, Default)]
 pub(super) struct CopyTimes {
     since: BTreeMap<ChunkId, Micros>,
@@ -110,11 +110,11 @@ impl CopyTimes {
 
     pub(super) fn add(&mut self, time: CopyTime) {
         let Some(since) = self.since.insert(time.chunk, time.now) else { return };
-        self.bytes = self.bytes.saturating_add(time.bytes.saturating_mul(time.made as u64));
+        self.bytes = self.bytes.saturating_add(time.bytes.saturating_mul(time.completed as u64));
         self.us = self.us.saturating_add(time.now.0.saturating_sub(since.0));
     }
 
-    /// Bytes a second, of all recorded so far.
+    /// Returns the mean rate of all recorded backfills so far, in bytes per second.
     pub(super) fn rate(&self) -> Option<u64> {
         let rate = u128::from(self.bytes) * 1_000_000 / u128::from(self.us.max(1));
         (self.bytes > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))

@@ -11,46 +11,46 @@ use crate::core::LoadSecond;
 use crate::core::policy::{Decision, Direction, Kind, Limits, Thresholds};
 use crate::load_log::{Begins, Decoded};
 
-/// Points of the course of replicas in a report.
+/// The most points in a report's timeline of surplus replicas.
 const POINTS: usize = 24;
-/// Decisions that a report names, the first ones.
+/// A report lists only this many decisions, from the start.
 const DECISIONS_MAX: usize = 10_000;
 
-/// Of all seconds.
+/// The results of a whole replay.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct Report {
     pub seconds: u64,
     pub lost_seconds: u64,
     pub from_unix_ms: i64,
     pub to_unix_ms: i64,
-    /// Of the last second: as recorded, and as replayed.
+    /// The recorded and the replayed settings in the last second.
     pub recorded_policy: Policy,
     pub replayed_policy: Policy,
     pub recorded: Counts,
     pub replayed: Counts,
-    /// Decisions that are the same here and there, at the same second.
+    /// Decisions that the recording and the replay made in the same second.
     pub same: u64,
     pub first_difference_unix_ms: Option<i64>,
-    /// The log begins while a master led: what it remembered of before is not known here.
+    /// The log starts during a leader's term, so the policy's earlier state is unknown.
     pub begins_in_the_middle: bool,
-    /// The most chunks at once that were read and are not in the log.
+    /// The peak number of active chunks that the log omits.
     pub not_recorded_chunks: u64,
-    /// Those that were raised or lowered, the most changed first.
+    /// The chunks that were raised or lowered, most often changed first.
     pub chunks: Vec<Chunk>,
     pub course: Vec<Point>,
-    /// The first of them, in order.
-    pub decisions: Vec<Said>,
+    /// The first decisions of the replay, in order.
+    pub decisions: Vec<ReplayedDecision>,
 }
 
-/// What was decided, and what it did.
+/// Totals of the decisions and their effects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Counts {
     pub raises: u64,
-    /// Copies that the raises asked for, and their bytes.
+    /// The backfills that the raises started, and their size.
     pub copies: u64,
     pub copied_bytes: u64,
     pub lowers: u64,
-    /// The most replicas above goals at once, and their sum over all seconds.
+    /// The peak number of surplus replicas, and their sum over all seconds.
     pub most_above_goals: u64,
     pub above_goal_seconds: u64,
     /// Chunks that were hot by the replayed thresholds, summed over all seconds.
@@ -68,7 +68,7 @@ pub struct Chunk {
     pub replayed_most: usize,
 }
 
-/// The most replicas above goals in a part of the time.
+/// The peak number of surplus replicas in one interval.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Point {
     pub unix_ms: i64,
@@ -78,7 +78,7 @@ pub struct Point {
 
 /// A decision of the replay.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Said {
+pub struct ReplayedDecision {
     pub unix_ms: i64,
     pub chunk: ChunkId,
     pub raise_to: Vec<ServerNum>,
@@ -86,9 +86,9 @@ pub struct Said {
     pub why: String,
 }
 
-/// A report that is being written.
+/// Accumulates a report during the replay.
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct ReportBuilder {
     report: Report,
     chunks: BTreeMap<ChunkId, Chunk>,
     course: Vec<Point>,
@@ -98,7 +98,7 @@ fn unix_ms(second: &LoadSecond) -> i64 {
     second.wall.sec.saturating_mul(1000).saturating_add(i64::from(second.wall.nsec / 1_000_000))
 }
 
-impl Book {
+impl ReportBuilder {
     pub(super) fn begin(&mut self, decoded: &Decoded, thresholds: Thresholds) {
         let (report, at) = (&mut self.report, unix_ms(&decoded.second));
         if report.seconds == 0 {
@@ -113,8 +113,8 @@ impl Book {
         report.not_recorded_chunks = report.not_recorded_chunks.max(decoded.second.rest.chunks);
     }
 
-    /// How many replicas there are now, there and here.
-    pub(super) fn look<'a>(
+    /// Records the current replica counts of the recording and the replay.
+    pub(super) fn observe<'a>(
         &mut self,
         second: &LoadSecond,
         limits: &Limits,
@@ -122,16 +122,16 @@ impl Book {
     ) {
         let mut point = Point { unix_ms: unix_ms(second), recorded: 0, replayed: 0 };
         for tracked in chunks {
-            let (there, here) = (tracked.view.replicas.len(), tracked.replicas().len());
-            point.recorded += there.saturating_sub(tracked.view.goal) as u64;
-            point.replayed += here.saturating_sub(tracked.view.goal) as u64;
+            let (recorded, simulated) = (tracked.view.replicas.len(), tracked.replicas().len());
+            point.recorded += recorded.saturating_sub(tracked.view.goal) as u64;
+            point.replayed += simulated.saturating_sub(tracked.view.goal) as u64;
             let max = limits.for_chunk(tracked.view.profile).max;
             let hot = |replicas: usize| u64::from(tracked.view.read.exceeds(max, replicas));
-            self.report.recorded.hot_seconds += hot(there);
-            self.report.replayed.hot_seconds += hot(here);
+            self.report.recorded.hot_seconds += hot(recorded);
+            self.report.replayed.hot_seconds += hot(simulated);
             if let Some(chunk) = self.chunks.get_mut(&tracked.view.chunk) {
-                chunk.recorded_most = chunk.recorded_most.max(there);
-                chunk.replayed_most = chunk.replayed_most.max(here);
+                chunk.recorded_most = chunk.recorded_most.max(recorded);
+                chunk.replayed_most = chunk.replayed_most.max(simulated);
             }
         }
         for (counts, above) in
@@ -157,7 +157,7 @@ impl Book {
             };
             let why = decision.reason.to_string();
             let (unix_ms, chunk) = (unix_ms(second), decision.chunk);
-            self.report.decisions.push(Said { unix_ms, chunk, raise_to, lower_on, why });
+            self.report.decisions.push(ReplayedDecision { unix_ms, chunk, raise_to, lower_on, why });
         }
     }
 
@@ -170,7 +170,7 @@ impl Book {
         }
     }
 
-    /// A chunk that something was decided on, there or here.
+    /// Records whether the recording and the replay made the same decision for a chunk.
     pub(super) fn compared(&mut self, second: &LoadSecond, same: bool) {
         if same {
             self.report.same += 1;

@@ -8,18 +8,18 @@ use super::Tracked;
 use crate::core::LoadSecond;
 use crate::core::policy::{CostRate, ServerView};
 
-pub(super) fn as_here(second: &LoadSecond, chunks: &BTreeMap<ChunkId, Tracked>) -> Vec<ServerView> {
+pub(super) fn simulate(second: &LoadSecond, chunks: &BTreeMap<ChunkId, Tracked>) -> Vec<ServerView> {
     let mut servers: BTreeMap<ServerNum, (ServerView, Shift)> =
         second.servers.iter().map(|server| (server.server, (server.clone(), Shift::default()))).collect();
-    let apart = |tracked: &&Tracked| tracked.apart.is_some();
-    if chunks.values().any(|tracked| apart(&tracked)) {
+    let diverged = |tracked: &&Tracked| tracked.diverged.is_some();
+    if chunks.values().any(|tracked| diverged(&tracked)) {
         let costs = Costs::of(second, chunks);
-        chunks.values().filter(apart).for_each(|tracked| shift(&mut servers, &costs, tracked));
+        chunks.values().filter(diverged).for_each(|tracked| shift(&mut servers, &costs, tracked));
     }
     servers.into_values().map(|(server, shift)| shift.of(server)).collect()
 }
 
-/// What is other than recorded, of a server.
+/// The difference between a server's simulated and recorded state.
 #[derive(Clone, Copy, Debug, Default)]
 struct Shift {
     permille: f64,
@@ -30,7 +30,7 @@ struct Shift {
 
 impl Shift {
     fn of(self, mut server: ServerView) -> ServerView {
-        // A float saturates, and is rounded down as the policy rounds.
+        // The cast saturates, and rounds down as the policy does.
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "from 0 to 1000")]
         let permille = (f64::from(server.utilisation_permille) + self.permille).clamp(0.0, 1000.0) as u16;
         server.utilisation_permille = permille;
@@ -45,7 +45,7 @@ impl Shift {
     }
 }
 
-/// How busy a unit of load made each server: its utilisation over all that was recorded of its load.
+/// Each server's utilisation per unit of load: its recorded utilisation divided by its recorded load.
 #[derive(Debug)]
 struct Costs {
     permille_per_milli: BTreeMap<ServerNum, f64>,
@@ -67,8 +67,8 @@ impl Costs {
             Some((server.server, f64::from(server.utilisation_permille) / load as f64))
         };
         let capacity = |server: &ServerView| {
-            let can = CostRate::of_capacity(server.capacity_bytes_per_s).0.max(1);
-            (server.server, can as f64)
+            let rate = CostRate::of_capacity(server.capacity_bytes_per_s).0.max(1);
+            (server.server, rate as f64)
         };
         Costs {
             permille_per_milli: second.servers.iter().filter_map(busy).collect(),
@@ -76,30 +76,31 @@ impl Costs {
         }
     }
 
-    /// What a unit of the chunk's load costs `server`: as measured there, if it was; else as at its holders, by what both can.
+    /// Returns the cost to `server` of one unit of the chunk's load. Uses the measured cost if it holds the chunk, and
+    /// otherwise the holders' mean cost, scaled by capacity.
     fn of_chunk_on(&self, tracked: &Tracked, server: ServerNum) -> f64 {
         let holders = &tracked.view.replicas;
         let measured = |server: &ServerNum| self.permille_per_milli.get(server).copied();
         if let Some(cost) = measured(&server).filter(|_| holders.contains(&server)) {
             return cost;
         }
-        let can = |server: &ServerNum| self.capacity.get(server).copied().unwrap_or(1.0);
+        let rate = |server: &ServerNum| self.capacity.get(server).copied().unwrap_or(1.0);
         let of: Vec<f64> =
-            holders.iter().filter_map(|holder| measured(holder).map(|cost| cost * can(holder))).collect();
+            holders.iter().filter_map(|holder| measured(holder).map(|cost| cost * rate(holder))).collect();
         let mean = if of.is_empty() { 1000.0 } else { of.iter().sum::<f64>() / of.len() as f64 };
-        mean / can(&server)
+        mean / rate(&server)
     }
 }
 
 fn shift(servers: &mut BTreeMap<ServerNum, (ServerView, Shift)>, costs: &Costs, tracked: &Tracked) {
-    let (view, here) = (&tracked.view, tracked.replicas());
-    let (there_each, here_each) =
-        (view.read.spread_over(view.replicas.len()), view.read.spread_over(here.len()));
+    let (view, simulated) = (&tracked.view, tracked.replicas());
+    let (recorded_each, simulated_each) =
+        (view.read.spread_over(view.replicas.len()), view.read.spread_over(simulated.len()));
     let bytes = i128::from(view.bytes);
     for (num, (_, shift)) in servers.iter_mut() {
-        let (was, is) = (view.replicas.contains(num), here.contains(num));
+        let (was, is) = (view.replicas.contains(num), simulated.contains(num));
         let load =
-            f64::from(u8::from(is)) * here_each.0 as f64 - f64::from(u8::from(was)) * there_each.0 as f64;
+            f64::from(u8::from(is)) * simulated_each.0 as f64 - f64::from(u8::from(was)) * recorded_each.0 as f64;
         if load != 0.0 {
             shift.permille += load * costs.of_chunk_on(tracked, *num);
         }
@@ -117,5 +118,5 @@ fn shift(servers: &mut BTreeMap<ServerNum, (ServerView, Shift)>, costs: &Costs, 
         }
     };
     count(&tracked.copies, -1);
-    count(&tracked.copies_here(), 1);
+    count(&tracked.simulated_copies(), 1);
 }
