@@ -1,12 +1,12 @@
-//! Tests of the master's log, on a disk that forgets. Each file has one question:
+//! Tests of the master's log, mostly on a simulated disk that loses unsynced data. Each file covers one question:
 //!
 //! - `format`: are the bytes on disk still the ones that older versions wrote?
-//! - `writer`: does the writer say what is durable, and refuse after a failure?
-//! - `damage`: is every flipped bit, lost file and foreign file found, and called by its name?
+//! - `writer`: does the writer report durability correctly, and refuse writes after a failure?
+//! - `damage`: is every flipped bit, lost file and foreign file detected and identified?
 //! - `torn`: is a torn last batch dropped, wherever it tore, and nothing else?
-//! - `cut`: is everything that a sync covered there after a power cut at any operation?
-//! - `files`: does a copy get only what is durable, and is one that is put back the log?
-//! - `start`: does the program start from a damaged log when its operator accepts the loss, and else say how?
+//! - `cut`: does all synced data survive a power cut at any operation?
+//! - `files`: does a mirror get only durable data, and does a restored mirror work as the log?
+//! - `start`: does the binary start from a corrupt log once the operator accepts the loss, and explain how otherwise?
 //! - `speed`: how long do an append, a sync and a restart take on this machine? (ignored: it measures)
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]

@@ -1,5 +1,5 @@
-//! Random failures against what must never happen: an acknowledged write that is gone, a read that shows
-//! something else, a state that contradicts itself. And at the end everything must be whole again.
+//! Injects random failures, and checks that no acknowledged write is lost, no read returns wrong data, and the state
+//! stays consistent. At the end, every chunk must be fully replicated again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ impl Rng {
     }
 }
 
-/// A file of one chunk, and what a read of it may show.
+/// A file of one chunk, and the digests that a read may return.
 struct File {
     ino: Ino,
     handle: u64,
@@ -71,38 +71,38 @@ impl Chaos {
             u64::try_from(self.writes).unwrap() + 1_000 * (self.files.len() as u64 + 1) + self.cluster.now_ms;
         let name = format!("f{handle}");
         let Ok(created) = self.cluster.create(self.client, &name, handle) else { return };
-        let Some(place) = created.opened.first else { return };
+        let Some(location) = created.opened.first else { return };
         let file = File { ino: created.opened.attr.ino, handle, name, allowed: BTreeSet::from([0]) };
-        self.files.insert(place.chunk(), file);
-        self.write_to(&place);
+        self.files.insert(location.chunk(), file);
+        self.write_to(&location);
     }
 
-    /// Whether a chunk server would take a write for this place.
-    fn takes(&self, server: ServerNum, place: &ChunkPlace) -> bool {
+    /// Returns whether a chunk server would accept a write to this location.
+    fn accepts(&self, server: ServerNum, location: &ChunkPlace) -> bool {
         let now_ms = self.cluster.now_ms;
         let fake = self.cluster.server(server);
-        let boot = place.members.iter().any(|m| m.server == server && m.boot == fake.boot);
-        let cap = place.capability;
+        let boot = location.members.iter().any(|m| m.server == server && m.boot == fake.boot);
+        let cap = location.capability;
         let fenced = fake.fences.get(&cap.chunk).is_some_and(|fence| *fence > cap.version);
         let here = match fake.replicas.get(&cap.chunk) {
             Some(replica) => replica.active && replica.version == cap.version,
-            None => place.new,
+            None => location.new,
         };
         fake.alive && !fake.cut_off && now_ms < fake.lease_until_ms && boot && !fenced && here
     }
 
-    fn write_to(&mut self, place: &ChunkPlace) {
+    fn write_to(&mut self, location: &ChunkPlace) {
         self.writes += 1;
         let digest = self.writes;
-        let cap = place.capability;
-        let takers: Vec<ServerNum> =
-            place.members.iter().map(|m| m.server).filter(|server| self.takes(*server, place)).collect();
-        let primary = place.members[0].server;
-        if takers.first() != Some(&primary) {
+        let cap = location.capability;
+        let accepting: Vec<ServerNum> =
+            location.members.iter().map(|m| m.server).filter(|server| self.accepts(*server, location)).collect();
+        let primary = location.members[0].server;
+        if accepting.first() != Some(&primary) {
             return;
         }
         let seq = u64::try_from(digest).unwrap();
-        for server in &takers {
+        for server in &accepting {
             let synced = self.cluster.server(*server).replicas.get(&cap.chunk).map(|replica| replica.synced);
             let fake = self.cluster.server_mut(*server);
             fake.write(cap.chunk, cap.version, cap.config, seq, digest);
@@ -110,7 +110,7 @@ impl Chaos {
             replica.synced = synced.unwrap_or_default();
         }
         let Some(file) = self.files.get_mut(&cap.chunk) else { return };
-        if takers.len() == place.members.len() {
+        if accepting.len() == location.members.len() {
             file.allowed = BTreeSet::from([digest]);
             self.acked += 1;
         } else {
@@ -121,19 +121,19 @@ impl Chaos {
     fn write(&mut self) {
         let Some(chunk) = self.some_file() else { return };
         let ino = self.files[&chunk].ino;
-        let Ok(place) = self.cluster.map_write(self.client, ino, 0) else { return };
-        assert_eq!(place.chunk(), chunk);
-        self.write_to(&place);
+        let Ok(location) = self.cluster.map_write(self.client, ino, 0) else { return };
+        assert_eq!(location.chunk(), chunk);
+        self.write_to(&location);
     }
 
     fn read(&mut self) {
         let Some(chunk) = self.some_file() else { return };
         let ino = self.files[&chunk].ino;
         let request = MapRead { ino, first: ChunkIndex(0), count: 1 };
-        let Ok(map) = self.cluster.ask(self.client.conn, &request) else { return };
-        let place = &map.places[0];
-        for member in &place.members {
-            if self.takes(member.server, place)
+        let Ok(map) = self.cluster.call(self.client.conn, &request) else { return };
+        let location = &map.places[0];
+        for member in &location.members {
+            if self.accepts(member.server, location)
                 && let Some(replica) = self.cluster.server(member.server).replicas.get(&chunk)
             {
                 let allowed = &self.files[&chunk].allowed;
@@ -148,8 +148,8 @@ impl Chaos {
         let name = file.name.clone().into_bytes().into();
         let handles = vec![(file.ino, Handle(file.handle))];
         let unlink = Unlink { parent: Ino::ROOT, name, creds: Creds::default() };
-        if self.cluster.ask(self.client.conn, &unlink).is_ok() {
-            let _ = self.cluster.ask(self.client.conn, &Release { handles, unsettled: Vec::new() });
+        if self.cluster.call(self.client.conn, &unlink).is_ok() {
+            let _ = self.cluster.call(self.client.conn, &Release { handles, unsettled: Vec::new() });
             self.files.remove(&chunk);
         }
     }
@@ -166,7 +166,7 @@ impl Chaos {
             server.cut_off = false;
             self.cluster.join(at).unwrap();
         } else if down >= 2 {
-            // A process that dies and starts at once.
+            // The process dies and restarts at once.
             self.cluster.kill(num);
             self.cluster.revive(num, self.now_even());
         } else if self.rng.below(2) == 0 {
@@ -183,7 +183,7 @@ impl Chaos {
     }
 
     fn restart_master(&mut self) {
-        self.cluster.checkpoint_is_equal(self.cluster.core.state().hash());
+        self.cluster.assert_recovers_to(self.cluster.core.state().hash());
         self.cluster.restart(0);
         let opens = self.files.values().map(|file| OpenClaim {
             ino: file.ino,
@@ -197,11 +197,11 @@ impl Chaos {
         self.cluster.rejoin_all();
     }
 
-    fn fill_learners(&mut self) {
+    fn complete_backfills(&mut self) {
         let nums: Vec<ServerNum> =
             self.cluster.servers.iter().filter(|s| s.alive && !s.cut_off).map(|s| s.num).collect();
         for num in nums {
-            self.cluster.fill_some(num);
+            self.cluster.complete_backfills(num);
         }
     }
 
@@ -213,7 +213,7 @@ impl Chaos {
             65..68 => self.unlink(),
             68..80 => self.fail(),
             80..82 => self.restart_master(),
-            82..88 => self.fill_learners(),
+            82..88 => self.complete_backfills(),
             _ => {
                 let ms = 50 + self.rng.below(1_500);
                 self.cluster.run(ms);
@@ -233,18 +233,18 @@ impl Chaos {
         }
         for _ in 0..60 {
             self.cluster.run(500);
-            self.fill_learners();
+            self.complete_backfills();
         }
     }
 
-    fn check_whole(&mut self) {
+    fn check_fully_replicated(&mut self) {
         self.cluster.core.state().check().unwrap();
         for (chunk, file) in &self.files {
             let meta = self.cluster.meta(*chunk);
             assert!(meta.is_active() && meta.layout.replicas().len() == 3, "{chunk}: {meta:?}");
             for server in meta.layout.replicas().iter() {
                 let fake = self.cluster.server(server);
-                // A chunk that nobody ever wrote has no file.
+                // A chunk that was never written has no replica file.
                 let Some(replica) = fake.replicas.get(chunk) else {
                     assert!(file.allowed.contains(&0), "{chunk} is lost on {server}");
                     continue;
@@ -260,8 +260,8 @@ impl Chaos {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_fails() {
-    // More seeds than a test run has time for: DFS_SEEDS=FIRST..END.
+fn random_failures_lose_no_acknowledged_write() {
+    // To run more seeds, set DFS_SEEDS=FIRST..END.
     let seeds = std::env::var("DFS_SEEDS").unwrap_or_else(|_| "0..40".into());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut acked = 0;
@@ -272,7 +272,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
             chaos.step();
         }
         chaos.heal();
-        chaos.check_whole();
+        chaos.check_fully_replicated();
         acked += chaos.acked;
     }
     assert!(

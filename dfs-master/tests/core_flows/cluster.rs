@@ -1,9 +1,9 @@
-//! One core with its log, its servers and its clients; time moves only when told to.
+//! One core with its log, servers and clients. Time advances only on request.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use dfs_master::core::state::checkpoint::ImageReader;
+use dfs_master::core::state::checkpoint::CheckpointDecoder;
 use dfs_master::core::state::chunks::{ChunkMeta, Members};
 use dfs_master::core::state::command::{Command, Record};
 use dfs_master::core::{
@@ -44,7 +44,7 @@ pub(crate) struct Client {
 }
 
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct Reply {
     pub(crate) status: Status,
     pub(crate) body: Bytes,
     pub(crate) words: Words,
@@ -55,7 +55,7 @@ pub(crate) struct Cluster {
     pub(crate) config: CoreConfig,
     pub(crate) core: Core,
     pub(crate) now_ms: u64,
-    /// How wrong the time of day is.
+    /// The error of the wall clock.
     pub(crate) wall_off_s: i64,
     pub(crate) servers: Vec<FakeServer>,
     pub(crate) clients: Vec<Client>,
@@ -65,17 +65,17 @@ pub(crate) struct Cluster {
     pub(crate) notified: Vec<(ConnId, Op, Bytes)>,
     pub(crate) closed: Vec<ConnId>,
     pub(crate) loads: Vec<LoadSecond>,
-    answers: BTreeMap<(ConnId, ReqId), Answered>,
+    replies: BTreeMap<(ConnId, ReqId), Reply>,
     inputs: VecDeque<Input>,
     next: u64,
     rids: BTreeMap<SessionId, u64>,
-    /// Clients that confirm no callback.
-    pub(crate) deaf: Vec<ConnId>,
-    /// Clients say nothing by themselves.
-    pub(crate) mute: Vec<SessionId>,
-    /// Records are written and not reported durable.
-    pub(crate) power_held: bool,
-    /// A tick comes between any two writes.
+    /// Clients that acknowledge no callback.
+    pub(crate) ignoring_callbacks: Vec<ConnId>,
+    /// Sessions that send no keep-alives.
+    pub(crate) muted: Vec<SessionId>,
+    /// Records are written, but not reported as durable.
+    pub(crate) syncs_held: bool,
+    /// Inserts a tick after every log write.
     pub(crate) ticking: bool,
     /// Records wait for [`Cluster::write_log`].
     pub(crate) log_held: bool,
@@ -98,7 +98,7 @@ pub(crate) fn set_size(ino: Ino, size: u64) -> Setattr {
     }
 }
 
-/// A commit of nothing.
+/// Returns an empty commit.
 pub(crate) fn commit(ino: Ino) -> Commit {
     Commit {
         ino,
@@ -114,7 +114,7 @@ pub(crate) fn commit(ino: Ino) -> Commit {
     }
 }
 
-/// A session that comes back with nothing, and has seen nothing.
+/// Returns a resume request that claims nothing and has seen no record.
 pub(crate) fn resume_of(session: SessionId) -> ResumeSession {
     ResumeSession {
         session,
@@ -138,7 +138,7 @@ pub(crate) fn now_at(ms: u64) -> Now {
 }
 
 impl Cluster {
-    /// A master that leads, and `servers` servers that are up.
+    /// Starts a leading master and `servers` servers.
     pub(crate) fn new(servers: usize, goal: u8) -> Cluster {
         Cluster::with(servers, goal, |_| {})
     }
@@ -148,8 +148,8 @@ impl Cluster {
         config.goal = goal;
         config.chunk_size = ChunkSize::try_from(64 << 10).unwrap();
         config.gc_delay_ms = 5_000;
-        // Who tests something else does not want to wait for mounts that are gone.
-        config.promise_ms = 0;
+        // Tests of other features should not wait for the metadata leases of dead clients.
+        config.metadata_lease_ms = 0;
         // Most flows expect a removed file to be deleted.
         config.trash_keep_s = 0;
         change(&mut config);
@@ -167,13 +167,13 @@ impl Cluster {
             notified: Vec::new(),
             closed: Vec::new(),
             loads: Vec::new(),
-            answers: BTreeMap::new(),
+            replies: BTreeMap::new(),
             inputs: VecDeque::new(),
             next: 1,
             rids: BTreeMap::new(),
-            deaf: Vec::new(),
-            mute: Vec::new(),
-            power_held: false,
+            ignoring_callbacks: Vec::new(),
+            muted: Vec::new(),
+            syncs_held: false,
             ticking: false,
             log_held: false,
             checkpoints_hang: false,
@@ -225,23 +225,23 @@ impl Cluster {
                 if self.ticking {
                     self.inputs.push_back(Input::Tick);
                 }
-                if let Some(index) = last.filter(|_| !self.power_held) {
+                if let Some(index) = last.filter(|_| !self.syncs_held) {
                     self.inputs.push_back(Input::Durable { index });
                 }
             }
             Effect::Reply { conn, req, status, body, words, after, .. } => {
-                self.answers.insert((conn, req), Answered { status, body, words, after });
+                self.replies.insert((conn, req), Reply { status, body, words, after });
             }
             Effect::Call { conn, call, op, body, .. } => {
                 let server = self
                     .servers
                     .iter_mut()
                     .find(|server| server.conn == conn && server.alive && !server.cut_off);
-                if op == Op::CloneChunk && server.as_ref().is_some_and(|server| server.clones_for_ever) {
+                if op == Op::CloneChunk && server.as_ref().is_some_and(|server| server.clone_hangs) {
                     return;
                 }
                 let result = server.map_or(Err(Status::Disconnected), |server| server.serve(op, &body));
-                self.inputs.push_back(Input::Answer { call, result });
+                self.inputs.push_back(Input::CallResult { call, result });
             }
             Effect::Notify { conn, op, body, .. } => {
                 if op == Op::Callback {
@@ -269,10 +269,10 @@ impl Cluster {
         }
     }
 
-    /// A client that is called back confirms at once, unless it is deaf.
+    /// Acknowledges a callback at once, unless the client ignores callbacks.
     fn callback(&mut self, conn: ConnId, body: &[u8]) {
         let number = rmp_serde::from_slice::<Callback>(body).unwrap().number;
-        if !self.deaf.contains(&conn) {
+        if !self.ignoring_callbacks.contains(&conn) {
             let (req, op) = (ReqId(self.number()), Op::CalledBack);
             let (rid, done) = (RequestId(0), RequestId(0));
             let body = encode(&CalledBack { numbers: vec![number] });
@@ -280,23 +280,24 @@ impl Cluster {
         }
     }
 
-    /// What waits is written, and not what follows from that.
+    /// Completes the held log writes, but not the ones that they trigger.
     pub(crate) fn write_log(&mut self) {
         let written = std::mem::take(&mut self.unwritten);
         self.inputs.extend(written);
         self.sync();
     }
 
-    /// Everything is on the disk.
+    /// Makes the whole log durable.
     pub(crate) fn sync(&mut self) {
-        self.power_held = false;
+        self.syncs_held = false;
         let index = self.entries.last().unwrap().index;
         self.input(Input::Durable { index });
     }
 
     // ------------------------------------------------------------ time
 
-    /// Lets time pass: ticks, heartbeats once a second, a keep-alive of every client that is not mute.
+    /// Lets time pass, with ticks. Once a second, servers send a heartbeat, and clients a keep-alive unless they are
+    /// muted.
     pub(crate) fn run(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
@@ -311,8 +312,8 @@ impl Cluster {
                     }
                 }
                 for client in self.clients.clone() {
-                    if !self.mute.contains(&client.session) {
-                        let _ = self.ask(client.conn, &KeepAlive { servers_epoch: 0 });
+                    if !self.muted.contains(&client.session) {
+                        let _ = self.call(client.conn, &KeepAlive { servers_epoch: 0 });
                     }
                 }
             }
@@ -320,10 +321,10 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until it is so.
-    pub(crate) fn until(&mut self, limit_ms: u64, mut so: impl FnMut(&mut Cluster) -> bool) {
+    /// Lets time pass until the condition holds.
+    pub(crate) fn until(&mut self, limit_ms: u64, mut condition: impl FnMut(&mut Cluster) -> bool) {
         let end = self.now_ms + limit_ms;
-        while !so(self) {
+        while !condition(self) {
             assert!(self.now_ms < end, "not so within {limit_ms} ms");
             self.run(TICK_MS);
         }
@@ -345,7 +346,7 @@ impl Cluster {
         conn
     }
 
-    /// Sends a request under given ids; its reply may come later.
+    /// Sends a request with the given IDs. Its reply may come later.
     pub(crate) fn send<R: Request>(&mut self, conn: ConnId, request: &R, rid: u64, done: u64) -> ReqId {
         let req = ReqId(self.number());
         let body = encode(request);
@@ -353,7 +354,7 @@ impl Cluster {
         req
     }
 
-    /// Sends two requests at once: both arrive before a record of either is written. The second's id.
+    /// Sends two requests that both arrive before either's record is written. Returns the ID of the second.
     pub(crate) fn send_both<A: Request, B: Request>(&mut self, client: Client, a: &A, b: &B) -> ReqId {
         let last = self.rids.entry(client.session).or_default();
         let (rid, done) = (RequestId(*last + 1), RequestId(*last + 1));
@@ -364,30 +365,30 @@ impl Cluster {
         self.send(client.conn, b, second, done.0)
     }
 
-    /// A request of a peer that has no session, which is there when what follows arrives, and no record of it is written.
+    /// Queues a request from a peer without a session. The next input arrives before this request's record is written.
     pub(crate) fn send_before<R: Request>(&mut self, conn: ConnId, request: &R) {
         let (op, req, body) = (R::OP, ReqId(self.number()), encode(request));
         let (rid, done) = (RequestId(0), RequestId(0));
         self.inputs.push_back(Input::Request { conn, req, op, rid, done, body });
     }
 
-    /// A tick, and a request that is there before what the tick sets going is answered.
+    /// Sends a tick, and a request that arrives before the replies to any calls that the tick starts.
     pub(crate) fn tick_and_send<R: Request>(&mut self, client: Client, request: &R) -> ReqId {
         self.inputs.push_back(Input::Tick);
         self.send(client.conn, request, 0, 0)
     }
 
-    /// The number of the last mutation.
+    /// Returns the request ID of the client's last mutation.
     pub(crate) fn last_rid(&self, client: Client) -> u64 {
         self.rids[&client.session]
     }
 
-    pub(crate) fn answer(&mut self, conn: ConnId, req: ReqId) -> Option<Answered> {
-        self.answers.remove(&(conn, req))
+    pub(crate) fn take_reply(&mut self, conn: ConnId, req: ReqId) -> Option<Reply> {
+        self.replies.remove(&(conn, req))
     }
 
-    /// Sends a request that is answered at once.
-    pub(crate) fn ask<R: Request>(&mut self, conn: ConnId, request: &R) -> Result<R::Reply, Status> {
+    /// Sends a request, and returns its reply, which must be immediate.
+    pub(crate) fn call<R: Request>(&mut self, conn: ConnId, request: &R) -> Result<R::Reply, Status> {
         let session = self.clients.iter().find(|client| client.conn == conn).map(|client| client.session);
         let rid = match session {
             Some(session) if R::MUTATION => {
@@ -398,9 +399,9 @@ impl Cluster {
             _ => 0,
         };
         let req = self.send(conn, request, rid, rid);
-        let answered = self.answer(conn, req).unwrap_or_else(|| panic!("{request:?} is not answered"));
-        match answered.status {
-            Status::Ok => Ok(rmp_serde::from_slice(&answered.body).unwrap()),
+        let reply = self.take_reply(conn, req).unwrap_or_else(|| panic!("{request:?} is not answered"));
+        match reply.status {
+            Status::Ok => Ok(rmp_serde::from_slice(&reply.body).unwrap()),
             status => Err(status),
         }
     }
@@ -408,7 +409,7 @@ impl Cluster {
     pub(crate) fn client(&mut self) -> Client {
         let conn = self.connect(Role::Client);
         let opened: SessionOpened = self
-            .ask(
+            .call(
                 conn,
                 &OpenSession {
                     name: "mnt".into(),
@@ -435,7 +436,7 @@ impl Cluster {
             truncate: false,
             creds: Creds::default(),
         };
-        self.ask(client.conn, &request)
+        self.call(client.conn, &request)
     }
 
     pub(crate) fn open(
@@ -446,46 +447,46 @@ impl Cluster {
         access: Access,
     ) -> Result<Opened, Status> {
         let (handle, creds) = (Handle(handle), Creds::default());
-        self.ask(client.conn, &Open { ino, handle, access, truncate: false, creds })
+        self.call(client.conn, &Open { ino, handle, access, truncate: false, creds })
     }
 
     pub(crate) fn map_write(&mut self, client: Client, ino: Ino, index: u64) -> Result<ChunkPlace, Status> {
-        self.ask(
+        self.call(
             client.conn,
             &MapWrite { ino, index: ChunkIndex(index), failed: None, only: None, acked: None, since: None },
         )
     }
 
-    /// The client commits `size` and that the chunk is on the disks of its members.
-    pub(crate) fn commit_synced(&mut self, client: Client, attr: &Attr, place: &ChunkPlace, size: u64) {
+    /// Commits `size`, and reports the chunk as synced on all members.
+    pub(crate) fn commit_synced(&mut self, client: Client, attr: &Attr, location: &ChunkPlace, size: u64) {
         let commit = Commit {
             size_epoch: attr.size_epoch,
             size_at_least: Some(size),
-            synced: vec![place.chunk()],
+            synced: vec![location.chunk()],
             durable: true,
             ..commit(attr.ino)
         };
-        self.ask(client.conn, &commit).unwrap();
+        self.call(client.conn, &commit).unwrap();
     }
 
-    /// A file with one chunk that all of its members have written.
+    /// Creates a file with one chunk, and writes to all its members.
     pub(crate) fn written_file(&mut self, client: Client, name: &str) -> (Attr, ChunkPlace) {
         let created = self.create(client, name, self.next).unwrap();
-        let place = created.opened.first.expect("servers are up");
-        self.write(&place, 1, 11);
-        (created.opened.attr, place)
+        let location = created.opened.first.expect("servers are up");
+        self.write(&location, 1, 11);
+        (created.opened.attr, location)
     }
 
     /// Creates files of one committed chunk each, in a session that then ends. Returns the chunks.
     pub(crate) fn idle_files(&mut self, prefix: &str, count: usize) -> Vec<ChunkId> {
         let client = self.client();
         let mut file = |number: usize| {
-            let (attr, place) = self.written_file(client, &format!("{prefix}{number}"));
-            self.commit_synced(client, &attr, &place, 100);
-            place.chunk()
+            let (attr, location) = self.written_file(client, &format!("{prefix}{number}"));
+            self.commit_synced(client, &attr, &location, 100);
+            location.chunk()
         };
         let chunks = (0..count).map(&mut file).collect();
-        self.ask(client.conn, &CloseSession { settled: true }).unwrap();
+        self.call(client.conn, &CloseSession { settled: true }).unwrap();
         self.clients.pop();
         chunks
     }
@@ -497,10 +498,10 @@ impl Cluster {
         chunks
     }
 
-    /// A write reaches every member of the place.
-    pub(crate) fn write(&mut self, place: &ChunkPlace, applied: u64, digest: u128) {
-        let cap = place.capability;
-        for member in &place.members {
+    /// Applies a write to every member of the location.
+    pub(crate) fn write(&mut self, location: &ChunkPlace, applied: u64, digest: u128) {
+        let cap = location.capability;
+        for member in &location.members {
             let server = self.server_mut(member.server);
             server.write(cap.chunk, cap.version, cap.config, applied, digest);
         }
@@ -529,25 +530,25 @@ impl Cluster {
         self.servers[at].num
     }
 
-    /// Connects, registers, tells its inventory, sends a heartbeat.
+    /// Connects a server, registers it, and sends its inventory and a heartbeat.
     pub(crate) fn join(&mut self, at: usize) -> Result<(), Status> {
         let conn = self.connect(Role::ChunkServer);
         self.servers[at].conn = conn;
         let register = self.servers[at].register();
-        let registered: Registered = self.ask(conn, &register)?;
+        let registered: Registered = self.call(conn, &register)?;
         self.joined(at, registered)
     }
 
-    /// A server registers, and another says something while that is being logged.
-    pub(crate) fn join_while<R: Request>(&mut self, at: usize, conn: ConnId, says: &R) {
+    /// Registers a server, and sends a request on `conn` while the registration is being logged.
+    pub(crate) fn join_while<R: Request>(&mut self, at: usize, conn: ConnId, request: &R) {
         let joins = self.connect(Role::ChunkServer);
         self.servers[at].conn = joins;
         let body = encode(&self.servers[at].register());
         let (req, op) = (ReqId(self.number()), Op::Register);
         let (rid, done) = (RequestId(0), RequestId(0));
         self.inputs.push_back(Input::Request { conn: joins, req, op, rid, done, body });
-        self.ask(conn, says).unwrap();
-        let registered = self.answer(joins, req).unwrap();
+        self.call(conn, request).unwrap();
+        let registered = self.take_reply(joins, req).unwrap();
         self.joined(at, rmp_serde::from_slice(&registered.body).unwrap()).unwrap();
     }
 
@@ -559,7 +560,7 @@ impl Cluster {
         server.keys.push(registered.key);
         server.applied = 0;
         let (boot, replicas) = (server.boot, server.inventory());
-        self.ask(conn, &Inventory { boot, replicas, last: true })?;
+        self.call(conn, &Inventory { boot, replicas, last: true })?;
         self.heartbeat(at);
         Ok(())
     }
@@ -574,7 +575,7 @@ impl Cluster {
         let hot_detail = self.servers[at].hot_detail.clone();
         let request =
             Heartbeat { boot, t_send, applied, load, disks, hot, hot_detail, lost, key, scrub, copy };
-        let reply = self.ask(conn, &request).ok()?;
+        let reply = self.call(conn, &request).ok()?;
         self.servers[at].keys.extend(reply.key);
         for (number, event) in reply.events.clone() {
             if number > self.servers[at].applied {
@@ -587,7 +588,7 @@ impl Cluster {
         Some(reply)
     }
 
-    /// The process dies; its connection breaks.
+    /// Kills a server's process, which breaks its connection.
     pub(crate) fn kill(&mut self, num: ServerNum) {
         let at = self.at(num);
         self.servers[at].alive = false;
@@ -595,7 +596,7 @@ impl Cluster {
         self.input(Input::Disconnected { conn });
     }
 
-    /// It comes back as a new process; `reboot`: under a new kernel.
+    /// Restarts a server's process. With `reboot`, its machine was rebooted too.
     pub(crate) fn revive(&mut self, num: ServerNum, reboot: bool) {
         let at = self.at(num);
         self.servers[at].alive = true;
@@ -603,30 +604,30 @@ impl Cluster {
         self.join(at).unwrap();
     }
 
-    /// The primary has filled the learner that it was asked to.
+    /// Completes the backfills that were requested from `primary`. Returns the learners that were accepted.
     pub(crate) fn finish_learners(&mut self, primary: ServerNum) -> Vec<ServerNum> {
         let at = self.at(primary);
-        let (conn, asked) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].learners_asked));
+        let (conn, requests) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].backfill_requests));
         let mut done = Vec::new();
-        for add in asked {
+        for add in requests {
             let source = self.servers[at].replicas[&add.chunk].clone();
             let target = self.server_mut(add.learner.server);
             target.write(add.chunk, add.version, add.config, source.applied.0, source.digest);
             let (chunk, version, config, learner) = (add.chunk, add.version, add.config, add.learner);
             let ready = LearnerReady { chunk, version, config, learner, ready: true };
-            if self.ask(conn, &ready).is_ok() {
+            if self.call(conn, &ready).is_ok() {
                 done.push(add.learner.server);
             }
         }
         done
     }
 
-    /// The primary fills what it was asked to, unless something changed meanwhile.
-    pub(crate) fn fill_some(&mut self, primary: ServerNum) {
+    /// Completes the backfills that were requested from `primary`, except for outdated ones.
+    pub(crate) fn complete_backfills(&mut self, primary: ServerNum) {
         let mut reported = std::collections::BTreeSet::new();
         let at = self.at(primary);
-        let (conn, asked) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].learners_asked));
-        for add in asked {
+        let (conn, requests) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].backfill_requests));
+        for add in requests {
             let (chunk, version, learner) = (add.chunk, add.version, add.learner);
             let source = self.servers[at].replicas.get(&chunk);
             let current = source.filter(|here| here.active && here.version == version);
@@ -637,12 +638,12 @@ impl Cluster {
             }
             if !reported.insert(chunk) {
                 // Like a real primary, report one learner per configuration.
-                self.servers[at].learners_asked.push(add);
+                self.servers[at].backfill_requests.push(add);
                 continue;
             }
             let target = self.server_mut(learner.server);
             let ready = target.alive && !target.cut_off && target.boot == learner.boot;
-            let full = target.takes_no_copy;
+            let full = target.backfills_fail;
             if ready {
                 target.write(chunk, version, config, source.applied.0, source.digest);
                 if let Some(replica) = target.replicas.get_mut(&chunk) {
@@ -650,14 +651,14 @@ impl Cluster {
                 }
             }
             let ready = ready && !full;
-            let _ = self.ask(conn, &LearnerReady { chunk, version, config, learner, ready });
+            let _ = self.call(conn, &LearnerReady { chunk, version, config, learner, ready });
         }
     }
 
-    /// A client comes back with what it has open.
+    /// Resumes a client's session with its open files.
     pub(crate) fn resume(&mut self, client: Client, opens: Vec<OpenClaim>) -> Client {
         let conn = self.connect(Role::Client);
-        self.ask(conn, &ResumeSession { opens, ..resume_of(client.session) }).unwrap();
+        self.call(conn, &ResumeSession { opens, ..resume_of(client.session) }).unwrap();
         let client = Client { conn, ..client };
         self.clients.push(client);
         client
@@ -665,19 +666,19 @@ impl Cluster {
 
     // ------------------------------------------------------------ the master's restart
 
-    /// The process dies and starts again from its checkpoint and log; every connection breaks. The last
-    /// `lost` records were not on the disk.
+    /// Restarts the master from its checkpoint and log, which breaks every connection. The last `lost` records were not
+    /// durable.
     pub(crate) fn restart(&mut self, lost: usize) {
         self.entries.truncate(self.entries.len() - lost);
         let recovered = self.recovered();
         self.core = Core::new(self.config.clone(), recovered, now_at(self.now_ms)).unwrap();
         self.clients.clear();
-        self.answers.clear();
+        self.replies.clear();
         self.input(Input::Tick);
         assert!(self.core.is_leading());
     }
 
-    /// The master starts twice: the second time from a checkpoint of the term that the first began.
+    /// Restarts the master twice. The second start uses a checkpoint from the term of the first.
     pub(crate) fn restart_from_checkpoint(&mut self) {
         let records = std::mem::replace(&mut self.config.checkpoint_records, 1);
         self.restart(0);
@@ -689,15 +690,15 @@ impl Cluster {
         self.restart(0);
     }
 
-    /// A process that starts from what is on the disk now has a state of this hash.
-    pub(crate) fn checkpoint_is_equal(&self, hash: u64) {
+    /// Asserts that a master started from the current checkpoint and log has this state hash.
+    pub(crate) fn assert_recovers_to(&self, hash: u64) {
         let core = Core::new(self.config.clone(), self.recovered(), now_at(self.now_ms)).unwrap();
         assert_eq!(core.state().hash(), hash);
     }
 
     fn recovered(&self) -> Recovered {
         let checkpoint = self.checkpoint.as_ref().map(|(index, term, sections, blocks)| {
-            let mut reader = ImageReader::new(sections).unwrap();
+            let mut reader = CheckpointDecoder::new(sections).unwrap();
             blocks.iter().for_each(|(section, block)| reader.block(*section, block).unwrap());
             let conf = ConfState::of(&[NodeId(1)]);
             RecoveredCheckpoint { index: *index, term: *term, conf, image: reader.finish().unwrap() }

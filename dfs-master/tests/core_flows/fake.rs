@@ -1,4 +1,4 @@
-//! A chunk server that does in memory what it is told.
+//! A fake chunk server that executes the master's calls in memory.
 
 use std::collections::BTreeMap;
 
@@ -30,21 +30,21 @@ use serde::de::DeserializeOwned;
 pub(crate) struct Replica {
     pub(crate) version: ChunkVersion,
     pub(crate) config: ConfigNum,
-    /// Confirmed as a member for this boot.
+    /// Confirmed as a member for this incarnation.
     pub(crate) active: bool,
-    /// Was being filled, and no configuration has named it since.
+    /// It was being backfilled, and no configuration has included it since.
     pub(crate) learner: bool,
-    /// Its disk failed it.
+    /// Its disk returns errors for it.
     pub(crate) failed: bool,
     pub(crate) class: ReplicaClass,
     pub(crate) applied: Seq,
     pub(crate) synced: Seq,
     pub(crate) bad_blocks: u32,
-    /// How it was reconciled, each time.
+    /// The mode of each reconciliation so far.
     pub(crate) reconciled: Vec<Settle>,
     pub(crate) digest: u128,
     pub(crate) open_num: OpenNum,
-    /// Refuses writes of that opening, and its header says what it has.
+    /// It is finalized: it refuses writes of this write epoch, and its header has its digest.
     pub(crate) closed: bool,
     pub(crate) zeroed: Option<(u32, SizeEpoch)>,
     pub(crate) members: Vec<Member>,
@@ -59,57 +59,57 @@ pub(crate) struct FakeServer {
     pub(crate) boot: BootId,
     pub(crate) conn: ConnId,
     pub(crate) alive: bool,
-    /// Lives, and no message gets through.
+    /// The process runs, but no message gets through.
     pub(crate) cut_off: bool,
-    /// Says that its disk does not answer.
+    /// Reports that its disk is unresponsive.
     pub(crate) stalled: bool,
-    /// It serves until then.
+    /// The time until which it may serve.
     pub(crate) lease_until_ms: u64,
     pub(crate) applied: u64,
     pub(crate) replicas: BTreeMap<ChunkId, Replica>,
     pub(crate) fences: BTreeMap<ChunkId, ChunkVersion>,
     pub(crate) ended_sessions: u32,
     pub(crate) deleted: Vec<ChunkId>,
-    pub(crate) learners_asked: Vec<AddLearner>,
-    /// Answers FENCE with an error this many times.
-    pub(crate) deaf: u32,
-    /// Its disk does not answer: it fences chunks in memory, and says no more of them.
+    pub(crate) backfill_requests: Vec<AddLearner>,
+    /// The number of FENCE calls that will still time out.
+    pub(crate) fence_timeouts: u32,
+    /// Its disk hangs: it fences chunks in memory, but cannot report their state.
     pub(crate) hangs: bool,
-    /// Answers no WITHDRAW.
-    pub(crate) deaf_to_withdraw: bool,
-    /// Begins to make a chunk out of another, and does not say when it has.
-    pub(crate) clones_for_ever: bool,
-    /// Why it makes no chunk out of another.
-    pub(crate) clones_none: Option<Status>,
+    /// Every WITHDRAW times out.
+    pub(crate) ignores_withdraw: bool,
+    /// It never replies to a request to clone a chunk.
+    pub(crate) clone_hangs: bool,
+    /// The error of every request to clone a chunk.
+    pub(crate) clone_error: Option<Status>,
     /// The error of every ZERO.
     pub(crate) zero_error: Option<Status>,
-    /// Why it finalizes no chunk.
-    pub(crate) closes_none: Option<Status>,
-    /// Has begun a copy, and can't end it.
-    pub(crate) takes_no_copy: bool,
-    /// CLOSE messages that it got.
+    /// The error of every CLOSE.
+    pub(crate) close_error: Option<Status>,
+    /// Backfills to this server start, but fail.
+    pub(crate) backfills_fail: bool,
+    /// The number of CLOSE calls received.
     pub(crate) closes: u32,
-    /// What headers say of the goals of their files.
-    pub(crate) noted: BTreeMap<ChunkId, NotedGoals>,
+    /// The goals in the replicas' back-references.
+    pub(crate) header_goals: BTreeMap<ChunkId, NotedGoals>,
     pub(crate) starts: u64,
     pub(crate) keys: Vec<IssuedKey>,
     pub(crate) scrub: ScrubReport,
     pub(crate) copy: CopyReport,
-    /// How often it was told to scrub.
-    pub(crate) scrubs_asked: u32,
+    /// The number of scrub requests received.
+    pub(crate) scrub_requests: u32,
     pub(crate) max_meta_index: LogIndex,
     pub(crate) max_term: Term,
-    /// Of its last registration.
+    /// The generation from its last registration.
     pub(crate) generation: Generation,
-    /// Its disk takes no writes.
+    /// Its disk refuses writes.
     pub(crate) read_only: bool,
     /// It was started without one of its disks.
     pub(crate) lacks_a_disk: bool,
     pub(crate) total_bytes: u64,
-    /// Half of all, if nobody says otherwise.
+    /// Defaults to half of `total_bytes`.
     pub(crate) free_bytes: Option<u64>,
     pub(crate) labels: Vec<(String, String)>,
-    /// As its heartbeats say.
+    /// The load that its heartbeats report.
     pub(crate) load: ServerLoad,
     pub(crate) hot: Vec<ChunkHeat>,
     pub(crate) hot_detail: Vec<dfs_proto::control::HeatDetail>,
@@ -141,22 +141,22 @@ impl FakeServer {
             fences: BTreeMap::new(),
             ended_sessions: 0,
             deleted: Vec::new(),
-            learners_asked: Vec::new(),
-            deaf: 0,
+            backfill_requests: Vec::new(),
+            fence_timeouts: 0,
             hangs: false,
-            deaf_to_withdraw: false,
-            clones_for_ever: false,
-            clones_none: None,
+            ignores_withdraw: false,
+            clone_hangs: false,
+            clone_error: None,
             zero_error: None,
-            closes_none: None,
-            takes_no_copy: false,
+            close_error: None,
+            backfills_fail: false,
             closes: 0,
-            noted: BTreeMap::new(),
+            header_goals: BTreeMap::new(),
             starts: 1,
             keys: Vec::new(),
             scrub: ScrubReport::default(),
             copy: CopyReport::default(),
-            scrubs_asked: 0,
+            scrub_requests: 0,
             max_meta_index: LogIndex(0),
             max_term: Term(0),
             generation: Generation(1),
@@ -171,7 +171,7 @@ impl FakeServer {
         }
     }
 
-    /// The process dies and starts again; `reboot` takes its kernel along.
+    /// Restarts the process. With `reboot`, the machine restarts too.
     pub(crate) fn restart(&mut self, reboot: bool) {
         self.boot = BootId(self.boot.0 + 1);
         self.starts += 1;
@@ -234,7 +234,7 @@ impl FakeServer {
         self.replicas.iter().map(info).collect()
     }
 
-    /// A client's write reached this member: it has the chunk from now on.
+    /// Applies a client's write, which creates the replica.
     pub(crate) fn write(
         &mut self,
         chunk: ChunkId,
@@ -265,7 +265,7 @@ impl FakeServer {
         );
     }
 
-    /// Answers a call of the master.
+    /// Serves a call from the master.
     pub(crate) fn serve(&mut self, op: Op, body: &[u8]) -> Result<Bytes, Status> {
         Ok(match op {
             Op::Apply => {
@@ -278,16 +278,16 @@ impl FakeServer {
                 encode(&Applied { applied: self.applied })
             }
             Op::Fence => {
-                if self.deaf > 0 {
-                    self.deaf -= 1;
+                if self.fence_timeouts > 0 {
+                    self.fence_timeouts -= 1;
                     return Err(Status::Deadline);
                 }
                 let fence: Fence = decode(body);
                 let answers =
-                    fence.chunks.iter().map(|asked| self.fence(asked.chunk, asked.version)).collect();
+                    fence.chunks.iter().map(|request| self.fence(request.chunk, request.version)).collect();
                 encode(&Fenced { answers })
             }
-            Op::Withdraw if self.deaf_to_withdraw => return Err(Status::Deadline),
+            Op::Withdraw if self.ignores_withdraw => return Err(Status::Deadline),
             Op::Withdraw => encode(&self.withdraw(&decode(body))),
             Op::Reconcile => {
                 let request: Reconcile = decode(body);
@@ -299,13 +299,13 @@ impl FakeServer {
                 encode(&Reconciled { digest: replica.digest, torn_resolved })
             }
             Op::AddLearner => {
-                let asked: AddLearner = decode(body);
-                self.replicas.get(&asked.chunk).filter(|r| r.active).ok_or(Status::NoChunk)?;
-                self.learners_asked.push(asked);
+                let request: AddLearner = decode(body);
+                self.replicas.get(&request.chunk).filter(|r| r.active).ok_or(Status::NoChunk)?;
+                self.backfill_requests.push(request);
                 encode(&Done {})
             }
             Op::Zero if let Some(status) = self.zero_error => return Err(status),
-            Op::Close => self.closes_none.map_or_else(|| Ok(self.close(&decode(body))), Err)?,
+            Op::Close => self.close_error.map_or_else(|| Ok(self.close(&decode(body))), Err)?,
             Op::CloneChunk => self.clone_chunk(decode(body))?,
             Op::Zero => {
                 let zero: Zero = decode(body);
@@ -316,7 +316,7 @@ impl FakeServer {
             }
             Op::StartScrub => {
                 let StartScrub { .. } = decode(body);
-                self.scrubs_asked += 1;
+                self.scrub_requests += 1;
                 encode(&Done {})
             }
             Op::ReportReplicas => {
@@ -325,7 +325,7 @@ impl FakeServer {
                 replicas.retain(|replica| chunks.contains(&replica.chunk));
                 encode(&ReportedReplicas { replicas })
             }
-            Op::Look => encode(&self.look(decode::<Look>(body).from)),
+            Op::Look => encode(&self.list_replicas(decode::<Look>(body).from)),
             Op::Examine => {
                 let examine: Examine = decode(body);
                 encode(&self.examine(examine.chunk))
@@ -340,25 +340,25 @@ impl FakeServer {
 
     fn close(&mut self, close: &Close) -> Bytes {
         self.closes += 1;
-        let answer = |asked: &CloseChunk| match self.replicas.get_mut(&asked.chunk) {
-            Some(replica) if replica.active && replica.version == asked.version => {
-                let writes = !replica.closed || replica.open_num != asked.open_num || asked.anew;
-                if let Some(note) = asked.note.as_ref().filter(|_| writes) {
-                    self.noted.insert(asked.chunk, note.goals);
+        let reply = |request: &CloseChunk| match self.replicas.get_mut(&request.chunk) {
+            Some(replica) if replica.active && replica.version == request.version => {
+                let writes = !replica.closed || replica.open_num != request.open_num || request.anew;
+                if let Some(note) = request.note.as_ref().filter(|_| writes) {
+                    self.header_goals.insert(request.chunk, note.goals);
                 }
-                (replica.open_num, replica.closed) = (asked.open_num, true);
+                (replica.open_num, replica.closed) = (request.open_num, true);
                 CloseAnswer::Closed { digest: replica.digest, seq: replica.applied, blocks: Some(1) }
             }
             Some(_) | None => CloseAnswer::Refused(Status::NoChunk),
         };
-        encode(&Closed { answers: close.chunks.iter().map(answer).collect() })
+        encode(&Closed { answers: close.chunks.iter().map(reply).collect() })
     }
 
-    fn clone_chunk(&mut self, asked: CloneChunk) -> Result<Bytes, Status> {
-        if let Some(why) = self.clones_none {
+    fn clone_chunk(&mut self, request: CloneChunk) -> Result<Bytes, Status> {
+        if let Some(why) = self.clone_error {
             return Err(why);
         }
-        let CloneChunk { from, version, digest, to, .. } = asked;
+        let CloneChunk { from, version, digest, to, .. } = request;
         let source = self.replicas.get(&from).filter(|r| r.active && r.version == version && r.closed);
         let source = source.filter(|r| r.digest == digest).ok_or(Status::Recovering)?;
         if source.failed {
@@ -403,8 +403,8 @@ impl FakeServer {
         }
     }
 
-    /// Two at a time, so that a look has parts.
-    fn look(&self, from: ChunkId) -> Holdings {
+    /// Lists two replicas at a time, so that a listing has several parts.
+    fn list_replicas(&self, from: ChunkId) -> Holdings {
         let mut list = self.replicas.range(from..);
         let replicas = list.by_ref().take(2).map(|(chunk, replica)| held(*chunk, replica)).collect();
         Holdings { replicas, next: list.next().map(|(chunk, _)| *chunk) }
@@ -428,7 +428,7 @@ impl FakeServer {
                     synced: Seq(0),
                     bad_blocks: 0,
                     reconciled: Vec::new(),
-                    // It has no file.
+                    // The replica has no file.
                     digest: digest_of(&[]).0,
                     open_num: OpenNum(1),
                     closed: false,
@@ -455,7 +455,7 @@ impl FakeServer {
     }
 
     fn withdraw(&mut self, withdraw: &Withdraw) -> Withdrawn {
-        let leave = |asked: &WithdrawChunk| match self.replicas.get_mut(&asked.chunk) {
+        let leave = |request: &WithdrawChunk| match self.replicas.get_mut(&request.chunk) {
             Some(replica) => {
                 replica.active = false;
                 Status::Ok

@@ -1,5 +1,5 @@
-//! The core driven as its driver drives it, with chunk servers and clients that answer at once: every
-//! flow from a request to its last effect, restarts included.
+//! Drives the core as its driver does, with chunk servers and clients that reply at once. Covers each flow from a
+//! request to its last effect, including restarts.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

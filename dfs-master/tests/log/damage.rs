@@ -1,5 +1,5 @@
-//! Damage: every bit of every kind of bytes, lost and foreign files. What was durable is never dropped
-//! in silence: recovery refuses and says where, or has a whole copy to use instead.
+//! Flipped bits in every kind of structure, and lost and foreign files. Durable data is never dropped silently:
+//! recovery either refuses and names the position, or falls back to an intact copy.
 
 use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
@@ -13,16 +13,16 @@ use dfs_master::wal::{
 use dfs_proto::ids::{ClusterId, LogIndex, Term};
 
 use crate::support::{
-    CONFIG, begun, bytes_of, entries, entry, fresh, hard_state, identity, load, put, replayed, segments,
+    CONFIG, open_writer, bytes_of, entries, entry, fresh, hard_state, identity, load, put, replayed, segments,
 };
 
 const LAST: u64 = 120;
 
-/// A log of entries 1..=120 in batches of three, all synced, vouched for but for the last batch. Returns
-/// where each record of the first segment starts.
+/// Writes entries 1..=120 in synced batches of three. Later records prove all but the last batch durable. Returns the
+/// offset of each record in the first segment.
 fn long() -> (SimDisk, Vec<u64>) {
     let disk = fresh(3);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     for first in (1..=LAST).step_by(3) {
         writer.append(&entries(first..=first + 2, 1)).unwrap();
         writer.sync().unwrap();
@@ -31,7 +31,7 @@ fn long() -> (SimDisk, Vec<u64>) {
     let bytes = bytes_of(&disk, &segments(&disk)[0]);
     let mut starts = Vec::new();
     let mut at = 64;
-    while let Some(len) = record::wanted(&bytes[at..]).filter(|_| bytes[at..at + 16] != [0; 16]) {
+    while let Some(len) = record::claimed_len(&bytes[at..]).filter(|_| bytes[at..at + 16] != [0; 16]) {
         starts.push(at as u64);
         at += len;
     }
@@ -42,7 +42,7 @@ fn fails(disk: &SimDisk) -> RecoverError {
     recover(disk, Options::default()).map(|recovered| replayed(&recovered)).unwrap_err()
 }
 
-/// The damage that recovery refuses to start from.
+/// Returns the corruption that makes recovery fail.
 fn damage_of(disk: &SimDisk) -> Damage {
     let error = fails(disk);
     let RecoverError::Damage(damage) = error else { panic!("{error}") };
@@ -56,10 +56,10 @@ fn flipped(disk: &SimDisk, path: &str, at: u64) -> SimDisk {
 }
 
 #[test]
-fn every_byte_of_a_durable_record() {
+fn corruption_in_any_byte_of_a_durable_record_is_an_error() {
     let (disk, starts) = long();
     let path = &segments(&disk)[0];
-    // Numbers 1 to 3 are the hard states and the opening; 4 is entry 1.
+    // Records 1 to 3 are the hard states and the `Opened` marker. Record 4 is entry 1.
     for num in [1, 2, 3, 4, 7, 8] {
         let start = starts[num - 1];
         let length = u64::from(u32::from_le_bytes(
@@ -71,8 +71,8 @@ fn every_byte_of_a_durable_record() {
             assert_eq!(damage.record, RecordNum(num as u64));
             assert_eq!(damage.last, LogIndex((num as u64).saturating_sub(4)));
             let text = damage.to_string();
-            let give_up = format!("`dfs-master run --accept-metadata-loss {}`", damage.last);
-            for part in [path, "offset", "Restore", "`dfs recover --from-servers`", &give_up] {
+            let accept_loss = format!("`dfs-master run --accept-metadata-loss {}`", damage.last);
+            for part in [path, "offset", "Restore", "`dfs recover --from-servers`", &accept_loss] {
                 assert!(text.contains(part), "{text}");
             }
         }
@@ -80,7 +80,7 @@ fn every_byte_of_a_durable_record() {
 }
 
 #[test]
-fn every_byte_of_a_record_that_nobody_vouches_for() {
+fn corruption_in_a_record_not_proven_durable_is_a_torn_tail() {
     let (disk, _) = long();
     let path = segments(&disk).pop().unwrap();
     let bytes = bytes_of(&disk, &path);
@@ -97,7 +97,7 @@ fn every_byte_of_a_record_that_nobody_vouches_for() {
 }
 
 #[test]
-fn every_byte_of_a_segment_header() {
+fn corruption_in_any_byte_of_a_segment_header_is_an_error() {
     let (disk, _) = long();
     let all = segments(&disk);
     assert!(all.len() > 3);
@@ -107,7 +107,7 @@ fn every_byte_of_a_segment_header() {
             assert_eq!((&damage.segment, damage.offset, damage.fault), (path, 0, Fault::SegmentHeader));
         }
     }
-    // Nothing before the first says what came before it.
+    // The first segment has no predecessor that tells where it starts.
     for at in 0..64 {
         let error = fails(&flipped(&disk, &all[0], at));
         assert!(matches!(&error, RecoverError::Header { segment } if *segment == all[0]), "{error}");
@@ -115,7 +115,7 @@ fn every_byte_of_a_segment_header() {
 }
 
 #[test]
-fn a_zeroed_sector_in_the_middle() {
+fn zeroed_sector_is_detected() {
     let (disk, _) = long();
     let path = &segments(&disk)[1];
     let bytes = bytes_of(&disk, path);
@@ -130,7 +130,7 @@ fn a_zeroed_sector_in_the_middle() {
 }
 
 #[test]
-fn a_lost_or_shortened_segment() {
+fn lost_or_truncated_segment_is_detected() {
     let (disk, _) = long();
     let all = segments(&disk);
     for (at, path) in all.iter().enumerate().take(all.len() - 1) {
@@ -155,7 +155,7 @@ fn a_lost_or_shortened_segment() {
 }
 
 #[test]
-fn segments_in_each_others_place() {
+fn swapped_segments_are_detected() {
     let (disk, _) = long();
     let all = segments(&disk);
     let (one, other) = (bytes_of(&disk, &all[1]), bytes_of(&disk, &all[2]));
@@ -166,13 +166,13 @@ fn segments_in_each_others_place() {
 }
 
 #[test]
-fn a_copied_segment() {
+fn duplicated_segment_is_detected() {
     let (disk, _) = long();
     let second = bytes_of(&disk, &segments(&disk)[1]);
     put(&disk, "log/0000000000000005.seg", &second);
     disk.sync_dir("log").unwrap();
     assert!(matches!(fails(&disk), RecoverError::Misnamed { .. }));
-    // Even one that claims to be what its name says.
+    // It is rejected even if its header matches its name.
     let (cluster, first) = (identity().cluster, RecordNum(5));
     let header = Header { cluster, first, before: EntryId::default(), durable: RecordNum(0) };
     put(&disk, "log/0000000000000005.seg", &[&header.encode()[..], &second[64..]].concat());
@@ -180,7 +180,7 @@ fn a_copied_segment() {
 }
 
 #[test]
-fn an_accepted_loss_is_exactly_that() {
+fn accepted_loss_must_match_the_last_intact_entry() {
     let (disk, starts) = long();
     let path = segments(&disk)[0].clone();
     // Record 9 is entry 6.
@@ -200,7 +200,7 @@ fn an_accepted_loss_is_exactly_that() {
 }
 
 #[test]
-fn an_emptied_directory() {
+fn emptied_directory_is_refused() {
     let (disk, _) = long();
     for path in segments(&disk) {
         disk.remove(&path).unwrap();
@@ -211,7 +211,7 @@ fn an_emptied_directory() {
 }
 
 #[test]
-fn a_file_of_another_cluster() {
+fn file_of_another_cluster_is_refused() {
     let (disk, _) = long();
     let mut identity = identity();
     identity.cluster = ClusterId(99);
@@ -228,8 +228,8 @@ fn a_file_of_another_cluster() {
     assert!(matches!(fails(&disk), RecoverError::Checkpoint(CheckpointError::Foreign { .. })));
 }
 
-/// Replaces the first segment by one of these records.
-fn handmade(records: &[Record], spoil: impl FnOnce(&mut Vec<u8>)) -> RecoverError {
+/// Replaces the first segment with one that contains these records, and returns the recovery error.
+fn recover_crafted(records: &[Record], corrupt: impl FnOnce(&mut Vec<u8>)) -> RecoverError {
     let disk = fresh(1);
     let (cluster, first) = (identity().cluster, RecordNum(1));
     let header = Header { cluster, first, before: EntryId::default(), durable: RecordNum(0) };
@@ -237,14 +237,14 @@ fn handmade(records: &[Record], spoil: impl FnOnce(&mut Vec<u8>)) -> RecoverErro
     for (record, num) in records.iter().zip(1..) {
         record::encode(seed(cluster, first), RecordNum(num), RecordNum(num - 1), record, &mut bytes);
     }
-    spoil(&mut bytes);
+    corrupt(&mut bytes);
     bytes.resize(4096, 0);
     put(&disk, &segments(&disk)[0], &bytes);
     fails(&disk)
 }
 
 #[test]
-fn whole_records_out_of_order() {
+fn intact_records_out_of_order_are_refused() {
     let voted =
         |id| Record::HardState(HardState { term: Term(2), vote: Some(NodeId(id)), commit: LogIndex(0) });
     let committed =
@@ -259,15 +259,15 @@ fn whole_records_out_of_order() {
         (&[hard_state(2), entry(1, 2), committed(1), entry(1, 3)], "overwrites a committed entry"),
     ];
     for (records, part) in cases {
-        let error = handmade(records, |_| ());
+        let error = recover_crafted(records, |_| ());
         assert!(matches!(error, RecoverError::OutOfOrder { .. }), "{error}");
         assert!(error.to_string().contains(part), "{error}");
     }
 }
 
 #[test]
-fn a_newer_version_wrote_it() {
-    // A type of the future, with a checksum that matches.
+fn record_of_a_newer_version_is_refused() {
+    // Write an unknown record type with a valid checksum.
     let newer = |bytes: &mut Vec<u8>| {
         let at = bytes.len() - record::encoded_len(&entry(1, 1));
         bytes[at + 40] = 200;
@@ -278,13 +278,13 @@ fn a_newer_version_wrote_it() {
         let crc = dfs_proto::checksum::crc32c_of_two(&first, &bytes[at + 8..end]).0;
         bytes[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
     };
-    let error = handmade(&[hard_state(1), entry(1, 1)], newer);
+    let error = recover_crafted(&[hard_state(1), entry(1, 1)], newer);
     assert!(matches!(error, RecoverError::Newer { .. }), "{error}");
 }
 
 const ID: EntryId = EntryId { index: LogIndex(30), term: Term(1) };
 
-/// Checkpoints at 15 and 30 of that log.
+/// Returns the long log with checkpoints at 15 and 30.
 fn with_checkpoints() -> SimDisk {
     let (disk, _) = long();
     let store = CheckpointStore::new(disk.clone(), &identity());
@@ -301,7 +301,7 @@ fn with_checkpoints() -> SimDisk {
     disk
 }
 
-/// Recovers as a master does: falls back from a checkpoint whose blocks turn out damaged.
+/// Recovers as a master does: falls back if a checkpoint's blocks turn out to be corrupt.
 fn loaded(disk: &SimDisk) -> Recovered<SimDisk> {
     let recovered = recover(disk, Options::default()).unwrap();
     match load(&recovered) {
@@ -316,7 +316,7 @@ fn loaded(disk: &SimDisk) -> Recovered<SimDisk> {
 }
 
 #[test]
-fn every_byte_of_the_newest_snapshot() {
+fn corrupt_checkpoint_falls_back_to_the_previous_one() {
     let disk = with_checkpoints();
     assert_eq!(loaded(&disk).base(), ID);
     let path = dfs_master::wal::checkpoint::path(ID.index);
@@ -337,7 +337,7 @@ fn every_byte_of_the_newest_snapshot() {
 }
 
 #[test]
-fn no_good_snapshot_and_no_log_behind_it() {
+fn recovery_fails_without_an_intact_checkpoint_or_a_full_log() {
     let disk = with_checkpoints();
     let first = segments(&disk)[0].clone();
     disk.remove(&first).unwrap();
@@ -352,14 +352,14 @@ fn no_good_snapshot_and_no_log_behind_it() {
 }
 
 #[test]
-fn damage_before_the_snapshot_stops_nothing() {
+fn corruption_before_the_checkpoint_is_ignored() {
     let disk = with_checkpoints();
     let all = segments(&disk);
     let first = &all[0];
     disk.flip_bit(first, 500, 1);
     let recovered = loaded(&disk);
     assert_eq!((recovered.base(), replayed(&recovered).len() as u64), (ID, LAST - 30));
-    // It does when the older checkpoint is needed and the damage lies behind that.
+    // Recovery does fail if the older checkpoint is needed and the corruption comes after it.
     let path = dfs_master::wal::checkpoint::path(ID.index);
     disk.flip_bit(&path, 70, 1);
     disk.flip_bit(&all[1], 900, 1);
@@ -369,7 +369,7 @@ fn damage_before_the_snapshot_stops_nothing() {
 }
 
 #[test]
-fn a_damaged_snapshot_does_not_count_as_kept() {
+fn prune_does_not_count_a_corrupt_checkpoint() {
     let disk = with_checkpoints();
     let store = CheckpointStore::new(disk.clone(), &identity());
     disk.flip_bit(&dfs_master::wal::checkpoint::path(ID.index), 100, 1);
@@ -380,7 +380,7 @@ fn a_damaged_snapshot_does_not_count_as_kept() {
 }
 
 #[test]
-fn a_snapshot_and_a_log_that_disagree() {
+fn checkpoint_that_contradicts_the_log_is_refused() {
     let disk = with_checkpoints();
     let store = CheckpointStore::new(disk.clone(), &identity());
     let id = EntryId { index: LogIndex(40), term: Term(7) };

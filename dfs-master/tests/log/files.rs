@@ -1,29 +1,29 @@
-//! The log as files to be copied: only what is durable is given out, a file is known again by its end, and a copy put back
-//! is the log.
+//! Mirroring of the log's files. Only durable data is served, a file is recognized by the checksum of the bytes before
+//! the offset, and a restored mirror works as the log.
 
 use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_master::wal::{
-    CheckpointStore, EntryId, Options, Place, RecordNum, init, prepare, recover, recover_as,
+    CheckpointStore, EntryId, Options, SegmentOffset, RecordNum, init, prepare, recover, recover_as,
 };
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::LogFile;
 use dfs_proto::ids::{LogIndex, Term};
 
-use crate::support::{CONFIG, begun, entries, fresh, identity, replayed};
+use crate::support::{CONFIG, open_writer, entries, fresh, identity, replayed};
 
 const ALL: u32 = 1 << 20;
 
-fn bytes(disk: &SimDisk, file: LogFile, end: Place, from: u64) -> Vec<u8> {
+fn bytes(disk: &SimDisk, file: LogFile, end: SegmentOffset, from: u64) -> Vec<u8> {
     match files::read(disk, file, end, (from, ALL), None).unwrap() {
         Part::Bytes(bytes) => bytes.to_vec(),
         Part::Differs => panic!("it is the same file"),
     }
 }
 
-/// Copies all that is listed into an empty disk, as a chunk server would.
-fn copy(disk: &SimDisk, firsts: &[RecordNum], end: Place, verified: LogIndex) -> SimDisk {
+/// Copies all listed files to an empty disk, as a chunk server would.
+fn copy(disk: &SimDisk, firsts: &[RecordNum], end: SegmentOffset, verified: LogIndex) -> SimDisk {
     let to = SimDisk::new(9, 64 << 20);
     prepare(&to).unwrap();
     let listed = files::list(disk, firsts, end, verified).unwrap();
@@ -52,14 +52,14 @@ fn write_checkpoint(disk: &SimDisk, index: u64) {
 }
 
 #[test]
-fn only_what_is_durable_is_given_out() {
+fn only_durable_data_is_served() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=60, 1)).unwrap();
     writer.sync().unwrap();
     let (firsts, end) = writer.durable_files();
     assert!(firsts.len() > 2, "several segments: {firsts:?}");
-    // More is written, into other segments too, and not synced.
+    // Write more, also into new segments, without a sync.
     writer.append(&entries(61..=120, 1)).unwrap();
     assert_eq!(writer.durable_files(), (firsts.clone(), end));
     let copied = copy(&disk, &firsts, end, LogIndex(0));
@@ -69,7 +69,7 @@ fn only_what_is_durable_is_given_out() {
     assert_eq!(replayed(&read).len(), 60);
     let later = LogFile::Segment(end.segment.0 + 1);
     assert!(matches!(files::read(&disk, later, end, (0, ALL), None), Err(ReadError::Gone(_))));
-    // The same once a sync took them in.
+    // After a sync, the new records are served too.
     writer.sync().unwrap();
     let (firsts, end) = writer.durable_files();
     let copied = copy(&disk, &firsts, end, LogIndex(0));
@@ -80,9 +80,9 @@ fn only_what_is_durable_is_given_out() {
 }
 
 #[test]
-fn after_a_restart_all_that_was_recovered_is_given_out() {
+fn all_recovered_data_is_served_after_a_restart() {
     let disk = fresh(2);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=50, 1)).unwrap();
     drop(writer);
     disk.crash_process();
@@ -94,45 +94,45 @@ fn after_a_restart_all_that_was_recovered_is_given_out() {
 }
 
 #[test]
-fn a_file_is_known_again_by_what_is_before() {
+fn file_is_recognized_by_the_checksum_before_the_offset() {
     let disk = fresh(3);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=12, 1)).unwrap();
     writer.sync().unwrap();
     let (firsts, end) = writer.durable_files();
     let file = LogFile::Segment(firsts[0].0);
     let all = bytes(&disk, file, end, 0);
     let at = all.len() - 100;
-    let ask = |before| files::read(&disk, file, end, (at as u64, ALL), Some(before)).unwrap();
-    assert_eq!(ask(crc32c(&all[..at])), Part::Bytes(all[at..].to_vec().into()));
+    let read_after = |before| files::read(&disk, file, end, (at as u64, ALL), Some(before)).unwrap();
+    assert_eq!(read_after(crc32c(&all[..at])), Part::Bytes(all[at..].to_vec().into()));
     let mut other = all[..at].to_vec();
     *other.last_mut().unwrap() ^= 1;
-    assert_eq!(ask(crc32c(&other)), Part::Differs);
-    // A copy that has more than is durable.
+    assert_eq!(read_after(crc32c(&other)), Part::Differs);
+    // This mirror is longer than the durable part.
     assert_eq!(files::read(&disk, file, end, (end.end + 1, ALL), None).unwrap(), Part::Differs);
 }
 
 #[test]
-fn a_copy_put_back_is_the_log_without_snapshots_that_are_damaged() {
+fn restored_mirror_is_a_valid_log_without_corrupt_checkpoints() {
     let disk = fresh(4);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=60, 1)).unwrap();
     writer.sync().unwrap();
     [20, 40, 55].iter().for_each(|index| write_checkpoint(&disk, *index));
     let (firsts, end) = writer.durable_files();
-    // The last one was not read back yet.
+    // The last checkpoint is not verified yet.
     let copied = copy(&disk, &firsts, end, LogIndex(40));
     assert_eq!(copied.list("snapshot").unwrap().len(), 2);
     assert!(copied.flip_bit("snapshot/0000000000000028.snap", 30, 2));
     let new = SimDisk::new(5, 64 << 20);
     prepare(&new).unwrap();
-    files::put_back(&copied, &new, &identity()).unwrap();
+    files::restore_files(&copied, &new, &identity()).unwrap();
     assert!(recover(&new, Options::default()).is_err(), "no master's directory before it has an identity");
     identity().store(&new).unwrap();
     assert_eq!(new.list("snapshot").unwrap().len(), 1);
     let read = recover(&new, Options::default()).unwrap();
     assert_eq!((read.base().index, read.last().entry.index), (LogIndex(20), LogIndex(60)));
-    // It goes on, although its last segment ends where the copy did.
+    // The log accepts appends, although its last segment ends where the copy did.
     let mut writer = read.into_writer(CONFIG).unwrap();
     writer.append(&entries(61..=70, 1)).unwrap();
     writer.sync().unwrap();

@@ -26,7 +26,7 @@ fn conf() -> ConfState {
     ConfState { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(9)], ..ConfState::default() }
 }
 
-/// One record of every type.
+/// Returns one record of every type.
 fn records() -> Vec<Record> {
     let entry = |index, kind, data: &'static [u8]| {
         Record::Entry(LogEntry {
@@ -48,7 +48,7 @@ fn records() -> Vec<Record> {
 }
 
 #[test]
-fn records_and_segment_header() {
+fn records_and_segment_header_match_their_fixtures() {
     let (cluster, first) = (identity().cluster, RecordNum(0x2a));
     let before = EntryId { index: LogIndex(7), term: Term(2) };
     let header = Header { cluster, first, before, durable: RecordNum(0x28) };
@@ -72,7 +72,7 @@ fn records_and_segment_header() {
 }
 
 #[test]
-fn snapshot_file() {
+fn checkpoint_file_matches_its_fixture() {
     let disk = fresh(1);
     let store = CheckpointStore::new(disk.clone(), &identity());
     let id = EntryId { index: LogIndex(0x1234), term: Term(5) };
@@ -87,7 +87,7 @@ fn snapshot_file() {
 }
 
 #[test]
-fn an_empty_log_and_its_identity() {
+fn empty_log_and_identity_match_their_fixtures() {
     let disk = fresh(1);
     let json = String::from_utf8(bytes_of(&disk, "cluster.json")).unwrap();
     assert_eq!(json, include_str!("../fixtures/cluster.json"));

@@ -1,5 +1,5 @@
-//! What the log costs, on a real disk. `cargo test --release --test log -- --ignored --nocapture speed`
-//! prints it; `DFS_BENCH_DIR` says where to write.
+//! Measures the log on a real disk. Run `cargo test --release --test log -- --ignored --nocapture speed`.
+//! `DFS_BENCH_DIR` sets the directory.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::support::{entry, hard_state, identity};
 #[test]
 #[ignore = "a measurement of some seconds and 200 MB"]
 #[expect(clippy::disallowed_methods, reason = "it measures")]
-fn a_million_entries() {
+fn append_sync_and_replay_a_million_entries() {
     const ENTRIES: u64 = 1_000_000;
     const BATCH: u64 = 100;
     let parent = std::env::var("DFS_BENCH_DIR").unwrap_or_else(|_| env!("CARGO_TARGET_TMPDIR").to_owned());

@@ -1,4 +1,4 @@
-//! The program itself, on a real directory whose log is damaged.
+//! Runs the master binary on a real directory with a corrupt log.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use dfs_master::wal::record;
 
-/// The program, as the other tests of programs find it: what cargo has built last may be another version's by now.
+/// Locates the binary as the other process tests do, because cargo's latest build may be of another version by now.
 fn master() -> Command {
     let built = PathBuf::from(env!("CARGO_BIN_EXE_dfs-master"));
     Command::new(std::env::var_os("DFS_BIN").map_or(built, |dir| Path::new(&dir).join("dfs-master")))
 }
 
-/// Starts the master and kills it as soon as it serves; what it says if it does not come to that.
+/// Starts the master, and kills it as soon as it serves. Returns its stderr if it exits instead.
 fn start(dir: &Path, options: &[&str]) -> Result<(), String> {
     serve_until(dir, options, || true)
 }
 
-/// [`start`], but it is not killed before it is `done`.
+/// Like [`start`], but kills the master only once `done` returns true.
 fn serve_until(dir: &Path, options: &[&str], done: impl Fn() -> bool) -> Result<(), String> {
     let port = dir.join("port");
     fs::remove_file(&port).unwrap_or_default();
@@ -40,9 +40,9 @@ fn serve_until(dir: &Path, options: &[&str], done: impl Fn() -> bool) -> Result<
             return Ok(());
         }
         if master.try_wait().unwrap().is_some() {
-            let mut said = String::new();
-            master.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-            return Err(said);
+            let mut stderr = String::new();
+            master.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+            return Err(stderr);
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -50,26 +50,26 @@ fn serve_until(dir: &Path, options: &[&str], done: impl Fn() -> bool) -> Result<
     panic!("it neither serves nor ends");
 }
 
-/// Where the first command's payload begins, with which byte, and whether a later start vouches for it.
+/// Returns the offset and the first byte of the first command's payload, and whether a later start proves it durable.
 fn first_command(log: &File) -> Option<(u64, u8, bool)> {
     const COMMAND: u8 = 1;
     const OPENED: u8 = 32;
     let mut bytes = vec![0; 64 << 10];
     log.read_exact_at(&mut bytes, 0).unwrap();
-    let (mut at, mut command, mut vouched) = (64, None, false);
+    let (mut at, mut command, mut proven_durable) = (64, None, false);
     while bytes[at + 8..at + 16] != [0; 8] {
         match bytes[at + 40] {
             COMMAND if command.is_none() => command = Some(at + record::HEADER_LEN),
-            OPENED => vouched = command.is_some(),
+            OPENED => proven_durable = command.is_some(),
             _ => {}
         }
-        at += record::wanted(&bytes[at..]).unwrap();
+        at += record::claimed_len(&bytes[at..]).unwrap();
     }
-    command.map(|at| (at as u64, bytes[at], vouched))
+    command.map(|at| (at as u64, bytes[at], proven_durable))
 }
 
 #[test]
-fn a_damaged_log_is_started_from_once_its_loss_is_accepted() {
+fn corrupt_log_starts_once_the_loss_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("master");
     fs::create_dir(&data).unwrap();
@@ -82,7 +82,7 @@ fn a_damaged_log_is_started_from_once_its_loss_is_accepted() {
     serve_until(dir.path(), &[], || first_command(&log).is_some()).unwrap();
     let (at, byte, _) = std::iter::repeat_with(|| {
         start(dir.path(), &[]).unwrap();
-        first_command(&log).filter(|(_, _, vouched)| *vouched)
+        first_command(&log).filter(|(_, _, proven_durable)| *proven_durable)
     })
     .take(20)
     .find_map(|found| found)

@@ -1,4 +1,4 @@
-//! What the log's tests share: a cluster, entries that can be told apart, and raw bytes of files.
+//! Helpers for the log's tests: a cluster identity, distinguishable entries, and raw file access.
 
 use std::io::IoSlice;
 
@@ -24,15 +24,15 @@ pub(crate) fn identity() -> Identity {
     }
 }
 
-/// A disk with an empty log.
+/// Returns a disk with an empty log.
 pub(crate) fn fresh(seed: u64) -> SimDisk {
     let disk = SimDisk::new(seed, 64 << 20);
     init(&disk, &identity(), CONFIG).unwrap();
     disk
 }
 
-/// The writer of a disk with an empty log, in term 1.
-pub(crate) fn begun(disk: &SimDisk) -> LogWriter<SimDisk> {
+/// Opens the writer of an empty log, in term 1.
+pub(crate) fn open_writer(disk: &SimDisk) -> LogWriter<SimDisk> {
     let mut writer = recover(disk, Options::default()).unwrap().into_writer(CONFIG).unwrap();
     writer.append(&[hard_state(1)]).unwrap();
     writer
@@ -42,7 +42,7 @@ pub(crate) fn hard_state(term: u64) -> Record {
     Record::HardState(HardState { term: Term(term), vote: Some(NodeId(1)), commit: LogIndex(0) })
 }
 
-/// A payload that its index, term and length determine.
+/// Returns a payload that is determined by its index and term.
 pub(crate) fn payload(index: u64, term: u64) -> Bytes {
     let len = usize::try_from(index * 37 % 190).unwrap();
     let byte = |at: usize| u8::try_from((at as u64 * 7 + index * 13 + term * 101) % 251).unwrap();
@@ -66,7 +66,7 @@ pub(crate) fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Re
     range.map(|index| entry(index, term)).collect()
 }
 
-/// Index and term of every entry of the replay, whose contents are checked.
+/// Returns the index and term of every replayed entry, after checking its contents.
 pub(crate) fn replayed(recovered: &Recovered<SimDisk>) -> Vec<(u64, u64)> {
     let check = |entry: LogEntry| {
         assert_eq!(entry, command(entry.index.0, entry.term.0));
@@ -89,7 +89,7 @@ pub(crate) fn bytes_of(disk: &SimDisk, path: &str) -> Vec<u8> {
     dfs_disk::read_file(disk, path, 1 << 30).unwrap()
 }
 
-/// Puts `bytes` in the place of the file's contents, durably.
+/// Durably replaces the file's contents with `bytes`.
 pub(crate) fn put(disk: &SimDisk, path: &str, bytes: &[u8]) {
     let file = disk.open(path, Open::OrNew).unwrap();
     file.set_len(0).unwrap();
@@ -97,7 +97,7 @@ pub(crate) fn put(disk: &SimDisk, path: &str, bytes: &[u8]) {
     file.sync_data().unwrap();
 }
 
-/// The segment files, oldest first.
+/// Returns the segment files, oldest first.
 pub(crate) fn segments(disk: &SimDisk) -> Vec<String> {
     let mut names: Vec<String> = disk.list("log").unwrap().into_iter().map(|e| e.name).collect();
     names.retain(|name| name.ends_with(".seg"));

@@ -1,4 +1,4 @@
-//! The writer's promises: what is durable when, and that a failure is for ever.
+//! The writer's guarantees: when records become durable, and that a failure is permanent.
 
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
@@ -9,7 +9,7 @@ use dfs_master::wal::{
 use dfs_proto::ids::{LogIndex, Term};
 
 use crate::support::{
-    CONFIG, begun, command, entries, entry, fresh, hard_state, identity, put, replayed, segments,
+    CONFIG, open_writer, command, entries, entry, fresh, hard_state, identity, put, replayed, segments,
 };
 
 fn reopened(disk: &SimDisk) -> Vec<(u64, u64)> {
@@ -18,9 +18,9 @@ fn reopened(disk: &SimDisk) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn what_is_appended_is_replayed() {
+fn appended_entries_are_replayed() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     for index in 1..=200 {
         writer.append(&[entry(index, 1)]).unwrap();
     }
@@ -35,9 +35,9 @@ fn what_is_appended_is_replayed() {
 }
 
 #[test]
-fn durable_is_what_a_finished_sync_covered() {
+fn durable_index_follows_finished_syncs() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=3, 1)).unwrap();
     let first = writer.begin_sync();
     writer.append(&entries(4..=60, 1)).unwrap();
@@ -45,7 +45,7 @@ fn durable_is_what_a_finished_sync_covered() {
     assert_eq!(writer.durable().entry.index, LogIndex(0));
     let (second, first) = (second.run().unwrap(), first.run().unwrap());
     assert_eq!(writer.synced(second).entry.index, LogIndex(60));
-    // The earlier sync ends later and takes nothing back.
+    // The earlier sync finishes later, and does not lower the durable index.
     assert_eq!(writer.synced(first).entry.index, LogIndex(60));
     writer.append(&entries(61..=61, 1)).unwrap();
     drop(writer);
@@ -55,10 +55,10 @@ fn durable_is_what_a_finished_sync_covered() {
 }
 
 #[test]
-fn a_sync_covers_a_new_segments_name() {
+fn sync_makes_a_new_segments_name_durable() {
     for seed in 0..50 {
         let disk = fresh(seed);
-        let mut writer = begun(&disk);
+        let mut writer = open_writer(&disk);
         for index in 1..=100 {
             writer.append(&[entry(index, 1)]).unwrap();
         }
@@ -71,9 +71,9 @@ fn a_sync_covers_a_new_segments_name() {
 }
 
 #[test]
-fn a_failed_write_is_for_ever() {
+fn write_failure_is_permanent() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&[entry(1, 1)]).unwrap();
     let begun_before = writer.begin_sync();
     disk.fail(Call::Write, "log/");
@@ -87,7 +87,7 @@ fn a_failed_write_is_for_ever() {
 }
 
 #[test]
-fn a_page_is_written_whole_when_it_is_begun_and_only_then() {
+fn page_is_written_in_full_only_by_its_first_append() {
     // A bad last byte of the second page shows which append reaches it.
     let config = LogConfig { segment_bytes: 4 * 4096 };
     let first_to_fail = |bad_from: u64| {
@@ -108,9 +108,9 @@ fn a_page_is_written_whole_when_it_is_begun_and_only_then() {
 }
 
 #[test]
-fn a_failed_sync_is_for_ever() {
+fn sync_failure_is_permanent() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&[entry(1, 1)]).unwrap();
     let (one, other) = (writer.begin_sync(), writer.begin_sync());
     disk.fail(Call::Sync, "log/");
@@ -123,9 +123,9 @@ fn a_failed_sync_is_for_ever() {
 }
 
 #[test]
-fn a_full_disk_before_a_new_segment_can_be_waited_out() {
+fn append_can_be_retried_after_a_full_disk_at_a_new_segment() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     disk.set_capacity(4096 + 200);
     let mut next = 1;
     let error = loop {
@@ -143,9 +143,9 @@ fn a_full_disk_before_a_new_segment_can_be_waited_out() {
 }
 
 #[test]
-fn a_spare_is_made_ahead_only_where_it_has_room() {
+fn spare_is_preallocated_only_if_it_fits() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     let used = disk.space().unwrap();
     disk.set_capacity(used.total - used.free + 4095);
     let before = disk.ops();
@@ -158,7 +158,7 @@ fn a_spare_is_made_ahead_only_where_it_has_room() {
 }
 
 #[test]
-fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
+fn checkpoint_that_does_not_fit_is_cleaned_up() {
     const SECTION: Section = Section { id: 3, version: 1 };
     let disk = fresh(1);
     let store = CheckpointStore::new(disk.clone(), &identity());
@@ -166,14 +166,14 @@ fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
         let id = EntryId { index: LogIndex(index), term: Term(1) };
         store.begin(id, ConfState::of(&[NodeId(1)]), vec![SECTION]).unwrap()
     };
-    store.check_room(1 << 20).unwrap();
+    store.check_free_space(1 << 20).unwrap();
     let mut first = begin(1);
     first.block(SECTION.id, &[1; 40_000]).unwrap();
     first.finish().unwrap();
     let space = disk.space().unwrap();
     disk.set_capacity(space.total - space.free + 50_000);
-    store.check_room(9_000).unwrap();
-    let refused = store.check_room(11_000).unwrap_err().to_string();
+    store.check_free_space(9_000).unwrap();
+    let refused = store.check_free_space(11_000).unwrap_err().to_string();
     assert!(refused.contains("free space"), "{refused}");
     let mut second = begin(2);
     while second.block(SECTION.id, &[2; 4096]).is_ok() {}
@@ -184,9 +184,9 @@ fn a_snapshot_that_does_not_fit_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_start_has_the_room_of_what_was_not_finished() {
+fn startup_reclaims_the_space_of_an_unfinished_checkpoint() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     // The next record begins a segment.
     disk.set_capacity(0);
     while writer.append(&[Record::Marker(Marker::Synced)]).is_ok() {}
@@ -200,9 +200,9 @@ fn a_start_has_the_room_of_what_was_not_finished() {
 }
 
 #[test]
-fn a_spare_made_ahead_becomes_the_next_segment() {
+fn preallocated_spare_becomes_the_next_segment() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     let early = writer.wants_spare().unwrap();
     let other = writer.wants_spare().unwrap();
     writer.give_spare(early.run().unwrap());
@@ -211,7 +211,7 @@ fn a_spare_made_ahead_becomes_the_next_segment() {
     writer.append(&entries(1..=40, 1)).unwrap();
     // A write to each of two segments, and the rename in between.
     assert_eq!((segments(&disk).len(), disk.ops() - before), (2, 3));
-    // One that comes late is used later.
+    // A spare that arrives late is used for a later segment.
     writer.give_spare(other.run().unwrap());
     writer.append(&entries(41..=70, 1)).unwrap();
     assert_eq!(segments(&disk).len(), 3);
@@ -222,18 +222,18 @@ fn a_spare_made_ahead_becomes_the_next_segment() {
 }
 
 #[test]
-fn a_batch_may_span_segments() {
+fn batch_may_span_segments() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=100, 1)).unwrap();
     assert!(segments(&disk).len() > 3);
     assert_eq!(reopened(&disk).len(), 100);
 }
 
 #[test]
-fn a_record_longer_than_a_segment_is_refused_alone() {
+fn oversized_record_is_refused_without_failing_the_writer() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     let mut long = command(1, 1);
     long.data = vec![1; 5000].into();
     let error = writer.append(&[Record::Entry(long)]).unwrap_err();
@@ -243,16 +243,16 @@ fn a_record_longer_than_a_segment_is_refused_alone() {
 }
 
 #[test]
-fn a_later_term_replaces_a_tail() {
+fn later_term_replaces_a_tail() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=40, 1)).unwrap();
     writer.sync().unwrap();
     writer.append(&[entry(41, 1)]).unwrap();
     let pending = writer.begin_sync();
     writer.append(&[hard_state(2), entry(31, 2), entry(32, 2)]).unwrap();
     assert_eq!(writer.durable().entry.index, LogIndex(30));
-    // That sync was begun before: it must not bring back what was replaced.
+    // This sync began earlier, and must not restore the replaced entries.
     let pending = pending.run().unwrap();
     assert_eq!(writer.synced(pending).entry.index, LogIndex(30));
     assert_eq!(writer.sync().unwrap().entry, EntryId { index: LogIndex(32), term: Term(2) });
@@ -263,22 +263,22 @@ fn a_later_term_replaces_a_tail() {
 
 #[test]
 #[should_panic(expected = "duplicate entry")]
-fn the_same_term_replaces_nothing() {
-    let mut writer = begun(&fresh(1));
+fn duplicate_entry_in_the_same_term_panics() {
+    let mut writer = open_writer(&fresh(1));
     writer.append(&[entry(1, 1), entry(1, 1)]).unwrap();
 }
 
 #[test]
 #[should_panic(expected = "expected at most 2")]
-fn a_gap_is_a_fault_of_the_program() {
-    let mut writer = begun(&fresh(1));
+fn index_gap_panics() {
+    let mut writer = open_writer(&fresh(1));
     writer.append(&[entry(1, 1), entry(3, 1)]).unwrap();
 }
 
 #[test]
 #[should_panic(expected = "votes twice")]
-fn a_second_vote_is_a_fault_of_the_program() {
-    let mut writer = begun(&fresh(1));
+fn second_vote_in_a_term_panics() {
+    let mut writer = open_writer(&fresh(1));
     let mut other = hard_state(1);
     if let Record::HardState(state) = &mut other {
         state.vote = Some(dfs_master::wal::NodeId(2));
@@ -287,9 +287,9 @@ fn a_second_vote_is_a_fault_of_the_program() {
 }
 
 #[test]
-fn an_idle_log_is_vouched_for_once() {
+fn idle_log_records_its_durability_once() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&[entry(1, 1)]).unwrap();
     writer.note_idle().unwrap();
     let before = writer.written().record;
@@ -302,7 +302,7 @@ fn an_idle_log_is_vouched_for_once() {
     }
     assert_eq!(writer.written().record, before.next());
     drop(writer);
-    // Now damage to the last entry is damage, not a torn tail.
+    // Corruption of the last entry is now an error, not a torn tail.
     let path = segments(&disk).pop().unwrap();
     let at = crate::support::bytes_of(&disk, &path).iter().rposition(|b| *b != 0).unwrap() as u64;
     disk.flip_bit(&path, at - 60, 1);
@@ -310,9 +310,9 @@ fn an_idle_log_is_vouched_for_once() {
 }
 
 #[test]
-fn an_installed_snapshot_begins_the_log_anew() {
+fn installed_checkpoint_restarts_the_log() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=5, 1)).unwrap();
     let id = EntryId { index: LogIndex(100), term: Term(1) };
     writer.append(&[Record::Marker(Marker::Installed(id)), entry(101, 1)]).unwrap();
@@ -328,14 +328,14 @@ fn an_installed_snapshot_begins_the_log_anew() {
 }
 
 #[test]
-fn pruning_keeps_what_the_older_snapshot_needs() {
+fn pruning_keeps_the_segments_of_the_older_checkpoint() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     for index in 1..=200 {
         writer.append(&[entry(index, 1)]).unwrap();
     }
     let all = segments(&disk).len();
-    // Nothing of it is durable, and a power cut may take the later segments away.
+    // Nothing is durable yet, and a power cut could lose the later segments.
     assert_eq!(writer.prune(LogIndex(100)).run().unwrap(), 0);
     writer.sync().unwrap();
     let removed = writer.prune(LogIndex(100)).run().unwrap();
@@ -351,7 +351,7 @@ fn pruning_keeps_what_the_older_snapshot_needs() {
 }
 
 #[test]
-fn one_process_at_a_time() {
+fn second_process_is_locked_out() {
     let disk = fresh(1);
     let other = disk.reopen();
     assert!(matches!(recover(&other, Options::default()), Err(RecoverError::InUse)));
@@ -364,7 +364,7 @@ fn init_only_once() {
     let disk = fresh(1);
     init(&disk, &identity(), CONFIG).unwrap_err();
     assert_eq!(LogConfig::with_segments_of(1), CONFIG);
-    let writer: LogWriter<SimDisk> = begun(&disk);
+    let writer: LogWriter<SimDisk> = open_writer(&disk);
     assert!(writer.durable().record >= RecordNum(1));
 }
 
@@ -377,9 +377,9 @@ fn store_group_checkpoint(disk: &SimDisk, index: u64, term: u64) -> EntryId {
 }
 
 #[test]
-fn a_later_term_replaces_a_tail_that_spans_segments() {
+fn later_term_replaces_a_tail_that_spans_segments() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=200, 1)).unwrap();
     assert!(segments(&disk).len() > 2);
     writer.append(&[hard_state(2)]).unwrap();
@@ -392,9 +392,9 @@ fn a_later_term_replaces_a_tail_that_spans_segments() {
 }
 
 #[test]
-fn a_fetched_checkpoint_supersedes_a_conflicting_tail() {
+fn fetched_checkpoint_supersedes_a_conflicting_tail() {
     let disk = fresh(1);
-    let mut writer = begun(&disk);
+    let mut writer = open_writer(&disk);
     writer.append(&entries(1..=20, 1)).unwrap();
     writer.sync().unwrap();
     // The process ends before it logs the installation.

@@ -1,4 +1,4 @@
-//! What access control lists do on Linux, for the model: who may what, what a change of mode does to one, and what is inherited.
+//! The model of Linux ACLs: access checks, the effect of chmod, and inheritance.
 
 use dfs_master::core::state::namespace::Caller;
 use dfs_proto::meta::FileKind;
@@ -17,7 +17,7 @@ const GROUP: u16 = 8;
 const MASK: u16 = 16;
 const OTHER: u16 = 32;
 
-/// Tag, rights, and whose they are.
+/// Tag, rights, and user or group ID.
 type Entry = (u16, u16, u32);
 
 pub(crate) fn value(entries: &[Entry]) -> Vec<u8> {
@@ -37,7 +37,7 @@ fn entries(value: &[u8]) -> Vec<Entry> {
     value[4..].chunks(8).map(entry).collect()
 }
 
-/// One entry each for the owner, the group and others, and a mask where anybody is named; in the order of their tags.
+/// Checks for one entry each for the owner, the group and others, a mask if there are named entries, and order by tag.
 fn valid(entries: &[Entry]) -> bool {
     let count = |tag| entries.iter().filter(|entry| entry.0 == tag).count();
     let named = count(USER) + count(GROUP);
@@ -50,8 +50,8 @@ fn valid(entries: &[Entry]) -> bool {
         && entries.is_sorted_by_key(|entry| entry.0)
 }
 
-/// Whether the list gives all `rights` to who is neither root nor the owner, by the access check algorithm of acl(5). `None`:
-/// there is none, or its mask gives nothing, and Linux goes by the mode.
+/// Returns whether the ACL grants all `rights` to a caller who is neither root nor the owner, by the algorithm of
+/// acl(5). Returns `None` if there is no ACL or its mask is empty, because Linux then uses the mode.
 pub(crate) fn permits(by: &Caller, node: &Node, rights: u16) -> Option<bool> {
     let entries = entries(node.xattrs.get(ACCESS).filter(|_| node.mode & 0o070 != 0)?);
     let of = |tag| entries.iter().filter(move |entry| entry.0 == tag);
@@ -68,7 +68,7 @@ pub(crate) fn permits(by: &Caller, node: &Node, rights: u16) -> Option<bool> {
     Some(groups.into_iter().any(masked))
 }
 
-/// With each entry that a digit of the mode stands for, how far left that is in the mode.
+/// Returns the rights of each entry that corresponds to a digit of the mode, with that digit's shift.
 fn digits(entries: &mut [Entry]) -> impl Iterator<Item = (&mut u16, u16)> {
     let group = if entries.iter().any(|entry| entry.0 == MASK) { MASK } else { GROUP_OBJ };
     entries.iter_mut().filter_map(move |(tag, rights, _)| match *tag {
@@ -79,8 +79,8 @@ fn digits(entries: &mut [Entry]) -> impl Iterator<Item = (&mut u16, u16)> {
     })
 }
 
-/// The node has these entries, which are kept only if they say more than its mode.
-fn give(node: &mut Node, mut entries: Vec<Entry>) {
+/// Sets the node's ACL and mode. The entries are stored only if the mode cannot express them.
+fn set_entries(node: &mut Node, mut entries: Vec<Entry>) {
     node.mode = digits(&mut entries).fold(node.mode & !0o777, |mode, (rights, left)| mode | *rights << left);
     if entries.len() > 3 {
         node.xattrs.insert(ACCESS.to_vec(), value(&entries));
@@ -89,29 +89,29 @@ fn give(node: &mut Node, mut entries: Vec<Entry>) {
     }
 }
 
-/// The node has got another mode.
+/// Updates the ACL after a change of the node's mode.
 pub(crate) fn chmod(node: &mut Node) {
     let Some(value) = node.xattrs.get(ACCESS) else { return };
     let mut entries = entries(value);
     digits(&mut entries).for_each(|(rights, left)| *rights = node.mode >> left & 7);
-    give(node, entries);
+    set_entries(node, entries);
 }
 
-/// What a new node of the directory gets, whose mode is as its program asked for it. Whether the umask counts.
+/// Applies the directory's default ACL to a new node that has the requested mode. Returns whether the umask applies.
 pub(crate) fn create(dir: &Node, node: &mut Node) -> bool {
     let Some(default) = dir.xattrs.get(DEFAULT).filter(|_| node.kind != FileKind::Symlink) else {
         return true;
     };
     let mut entries = entries(default);
     digits(&mut entries).for_each(|(rights, left)| *rights &= node.mode >> left);
-    give(node, entries);
+    set_entries(node, entries);
     if node.kind == FileKind::Dir {
         node.xattrs.insert(DEFAULT.to_vec(), default.clone());
     }
     false
 }
 
-/// Once it is known who asks.
+/// Sets an ACL. The caller's permission has already been checked.
 pub(crate) fn set(node: &mut Node, name: &[u8], value: &[u8], by: &Caller) -> Result<(), Status> {
     let entries = entries(value);
     if !valid(&entries) {
@@ -121,14 +121,14 @@ pub(crate) fn set(node: &mut Node, name: &[u8], value: &[u8], by: &Caller) -> Re
         node.xattrs.insert(name.to_vec(), value.to_vec());
         return Ok(());
     }
-    give(node, entries);
+    set_entries(node, entries);
     if by.uid != 0 && !in_group(by, node.gid) {
         node.mode &= !0o2000;
     }
     Ok(())
 }
 
-/// Mostly valid ones, of the users and groups of the other commands.
+/// Generates mostly valid ACLs, for the users and groups that the other commands use.
 pub(crate) fn any_value() -> BoxedStrategy<Vec<u8>> {
     let rights = || prop_oneof![2 => Just(7_u16), 3 => 0_u16..8];
     let named =

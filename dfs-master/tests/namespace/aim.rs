@@ -1,5 +1,5 @@
-//! Turns random commands into ones that mostly hit: numbers become inodes that are there, of the kind that
-//! the command wants, and names ones that their directory has.
+//! Adjusts random commands so that most of them find their target. Numbers become existing inodes of the required kind,
+//! and names become entries of their directory.
 
 use dfs_master::core::state::ops::{NsCommand, Publish, Stage};
 use dfs_proto::ids::{Ino, SizeEpoch};
@@ -7,7 +7,7 @@ use dfs_proto::meta::{FileKind, Name, Precondition};
 
 use crate::model::Model;
 
-/// What a command wants an inode to be.
+/// The kind of inode that a command needs.
 #[derive(Clone, Copy, PartialEq)]
 enum Wanted {
     Dir,
@@ -15,7 +15,7 @@ enum Wanted {
     Any,
 }
 
-/// One number in 16 stays what it is, mostly no inode; one in 4 becomes any inode that is there.
+/// One number in 16 is left unchanged, and is usually no inode. One in 4 may become an inode of any kind.
 fn aim_ino(model: &Model, ino: &mut Ino, wanted: Wanted) {
     let pick = ino.0;
     if pick % 16 == 15 {
@@ -35,7 +35,7 @@ fn aim_ino(model: &Model, ino: &mut Ino, wanted: Wanted) {
     }
 }
 
-/// Two of the five plain names become names that the directory has.
+/// Maps two of the five plain names to entries of the directory.
 fn aim_name(model: &Model, dir: Ino, name: &mut Name) {
     if !matches!(name.as_slice(), b"a" | b"b") {
         return;
@@ -47,7 +47,7 @@ fn aim_name(model: &Model, dir: Ino, name: &mut Name) {
     }
 }
 
-/// 0 to 3 become the inode's epoch, 4 one before, 5 one after.
+/// Maps 0 to 3 to the inode's epoch, 4 to the previous one, and 5 to the next.
 fn aim_epoch(model: &Model, ino: Ino, epoch: &mut SizeEpoch) {
     let now = model.nodes.get(&ino.0).map_or(0, |node| node.epoch);
     epoch.0 = match epoch.0 {

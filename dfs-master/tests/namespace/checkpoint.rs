@@ -1,4 +1,4 @@
-//! Checkpoints: they come back whole, damage is refused, and their bytes are those of version 1.
+//! Checkpoints round-trip, corruption is rejected, and the encoding matches version 1.
 
 use std::fmt::Write;
 
@@ -25,12 +25,12 @@ pub(crate) fn load(blocks: &[Vec<u8>]) -> Result<Namespace, LoadError> {
     reader.finish()
 }
 
-/// What a checkpoint makes of a namespace.
+/// Returns the namespace after a round trip through a checkpoint.
 pub(crate) fn reloaded(ns: &Namespace) -> Namespace {
     load(&blocks(ns)).unwrap()
 }
 
-/// One command of every variant, in an order in which all succeed on a fresh namespace.
+/// Returns one command of every variant, in an order in which all succeed on a fresh namespace.
 #[allow(clippy::too_many_lines, reason = "a list, read from top to bottom")]
 pub(crate) fn one_of_each() -> Vec<NsCommand> {
     let name = |name: &str| name.as_bytes().to_vec().into();
@@ -134,7 +134,7 @@ pub(crate) fn one_of_each() -> Vec<NsCommand> {
     ]
 }
 
-/// A namespace with something of every section.
+/// Returns a namespace with an entry in every section.
 fn some_of_everything() -> Namespace {
     let mut ns = fresh();
     for command in one_of_each() {
@@ -159,7 +159,7 @@ fn unhex(text: &str) -> Vec<Vec<u8>> {
     text.lines().map(|line| (0..line.len()).step_by(2).map(|at| byte(line, at)).collect()).collect()
 }
 
-/// The bytes of a fixture; written anew when `BLESS` is set, for a new version only.
+/// Reads a fixture. If `BLESS` is set, rewrites it first, which is allowed only for a new version.
 fn fixture(name: &str, now: &str) -> String {
     let path = format!("{}/tests/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("BLESS").is_some() {
@@ -170,7 +170,7 @@ fn fixture(name: &str, now: &str) -> String {
 }
 
 #[test]
-fn the_encoding_is_version_1() {
+fn encoding_matches_version_1() {
     let ns = some_of_everything();
     let now = hex(&blocks(&ns));
     let golden = fixture("namespace.v1", &now);
@@ -179,7 +179,7 @@ fn the_encoding_is_version_1() {
 }
 
 #[test]
-fn the_commands_are_those_of_version_1() {
+fn commands_match_version_1() {
     let mut commands = one_of_each();
     commands.push(NsCommand::Share(Share {
         ino: Ino(3),
@@ -202,7 +202,7 @@ fn the_commands_are_those_of_version_1() {
 }
 
 #[test]
-fn a_large_namespace_comes_back_in_many_blocks() {
+fn large_namespace_round_trips_in_many_blocks() {
     let mut ns = fresh();
     for n in 0..9000 {
         ns.apply(&create(Ino::ROOT, &format!("file-with-a-name-{n}"), 0o644, user(5, &[]))).unwrap();
@@ -225,12 +225,12 @@ fn a_large_namespace_comes_back_in_many_blocks() {
 }
 
 #[test]
-fn damage_is_refused_and_never_panics() {
+fn corruption_is_rejected_and_never_panics() {
     let written = blocks(&some_of_everything());
     for missing in 0..written.len() {
         let mut fewer = written.clone();
         fewer.remove(missing);
-        // Side tables may be empty, so only what is counted is missed.
+        // Side tables may be empty, so only the loss of a counted section is detected.
         let counted = matches!(written[missing][0], 1 | 2 | 3 | 8);
         assert!(load(&fewer).is_err() || !counted, "block {missing} is not missed");
     }
@@ -246,9 +246,9 @@ fn damage_is_refused_and_never_panics() {
                     let _ = ns.state_hash();
                 }
             }
-            let mut cut = written.clone();
-            cut[at].truncate(byte);
-            let _ = load(&cut);
+            let mut truncated = written.clone();
+            truncated[at].truncate(byte);
+            let _ = load(&truncated);
         }
     }
     let mut newer = written.clone();

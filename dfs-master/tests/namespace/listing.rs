@@ -1,5 +1,5 @@
-//! Listings: every entry that is there from the first page to the last is listed exactly once, whatever
-//! happens to others meanwhile, in directories of any size.
+//! Directory listings. An entry that exists from the first page to the last is listed exactly once, despite concurrent
+//! changes, in directories of any size.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ fn unlink(ns: &mut Namespace, name: &str) {
 }
 
 #[test]
-fn pages_neither_repeat_nor_miss_what_stays() {
+fn pages_neither_repeat_nor_miss_unchanged_entries() {
     let mut ns = fresh();
     for n in 0..5000 {
         ns.apply(&create(Ino::ROOT, &format!("stays-{n}"), 0o644, root())).unwrap();
@@ -36,7 +36,7 @@ fn pages_neither_repeat_nor_miss_what_stays() {
         if listing.end {
             break;
         }
-        // Between two pages, names come and go all over the directory.
+        // Between two pages, names are added and removed throughout the directory.
         for n in pages * 40..pages * 40 + 40 {
             unlink(&mut ns, &format!("goes-{n}"));
             ns.apply(&create(Ino::ROOT, &format!("comes-{n}"), 0o644, root())).unwrap();
@@ -74,7 +74,7 @@ fn emptying_a_directory_page_by_page_ends() {
 }
 
 #[test]
-fn a_replaced_name_keeps_its_cookie() {
+fn replaced_name_keeps_its_cookie() {
     let mut ns = fresh();
     for name in ["a", "b"] {
         ns.apply(&create(Ino::ROOT, name, 0o644, root())).unwrap();
@@ -98,7 +98,7 @@ fn a_replaced_name_keeps_its_cookie() {
 }
 
 #[test]
-fn edges_of_a_listing() {
+fn listing_handles_empty_pages_and_cookies_past_the_end() {
     let mut ns = fresh();
     let empty = ns.readdir(Ino::ROOT, 0, 10, true).unwrap();
     assert!(empty.end && empty.entries.is_empty());

@@ -1,5 +1,5 @@
-//! The reference: a namespace of plain maps, slow and obviously right. Link counts, parents and block
-//! counts are not kept but counted; groups are always known.
+//! The reference model: a slow but obviously correct namespace of plain maps. Link counts, parents and block counts are
+//! computed, not stored. A caller's groups are always known.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,7 +155,7 @@ impl Model {
         of_dir.map(|((_, name), ino)| (name.clone(), *ino)).collect()
     }
 
-    /// All directories that name the inode.
+    /// Returns all directories that have an entry for the inode.
     fn parents(&self, ino: u64) -> BTreeSet<u64> {
         self.names.iter().filter(|(_, named)| **named == ino).map(|((parent, _), _)| *parent).collect()
     }
@@ -232,7 +232,7 @@ impl Model {
         self.may_add(parent, by)
     }
 
-    /// `mode`: for a default ACL.
+    /// Adds a new node. `mode` is the mode before the umask, which applies under a default ACL.
     fn make(
         &mut self,
         parent: Ino,
@@ -311,7 +311,7 @@ impl Model {
         Ok(NsOutcome::Attr(self.attr(op.ino.0)))
     }
 
-    /// Whether `dir` is `ino` or below it.
+    /// Returns whether `dir` is `ino` or below it.
     fn below(&self, dir: u64, ino: u64) -> bool {
         dir == ino || self.parents(dir).iter().any(|parent| self.below(*parent, ino))
     }
@@ -425,7 +425,7 @@ impl Model {
         let dir = self.dir(parent)?.clone();
         if let Some(name) = name {
             self.check_target(parent, &name, Precondition::Any, &by)?;
-            // These rights take the place of those to the directory.
+            // The rights to the target replace those to the directory.
             let open = self.node_mut(parent);
             open.mode |= 0o777;
             open.xattrs.remove(acl::ACCESS);
@@ -518,7 +518,7 @@ impl Model {
         Ok(NsOutcome::Attr(self.attr(op.ino.0)))
     }
 
-    /// The file after its mode was cleared, the chunk that would be cut, and its index.
+    /// Returns the file with its privileges cleared, and the index and ID of the chunk that the new size falls inside.
     fn check_truncate(
         &self,
         ino: Ino,
@@ -538,14 +538,14 @@ impl Model {
         ensure(i64::try_from(size).is_ok(), Status::TooBig)?;
         ensure(node.intent.is_none(), Status::Recovering)?;
         let index = size / CHUNK;
-        let cut = node.chunks.get(&index).filter(|_| size <= node.size && !size.is_multiple_of(CHUNK));
-        let cut = cut.map(|chunk| (index, *chunk));
-        Ok((node, cut))
+        let partial = node.chunks.get(&index).filter(|_| size <= node.size && !size.is_multiple_of(CHUNK));
+        let partial = partial.map(|chunk| (index, *chunk));
+        Ok((node, partial))
     }
 
     fn truncate(&mut self, op: &Truncate) -> Result<NsOutcome, Status> {
-        let (mut node, cut) = self.check_truncate(op.ino, op.size, op.now, &op.by)?;
-        ensure(cut.is_none(), Status::Recovering)?;
+        let (mut node, partial) = self.check_truncate(op.ino, op.size, op.now, &op.by)?;
+        ensure(partial.is_none(), Status::Recovering)?;
         let shrinks = op.size < node.size;
         let dropped = node.set_size(op.size, op.now);
         node.epoch += u32::from(shrinks || !dropped.is_empty());
@@ -554,8 +554,8 @@ impl Model {
     }
 
     fn truncate_intent(&mut self, op: &TruncateIntent) -> Result<NsOutcome, Status> {
-        let (mut node, cut) = self.check_truncate(op.ino, op.size, op.now, &op.by)?;
-        let (index, chunk) = cut.ok_or(Status::Recovering)?;
+        let (mut node, partial) = self.check_truncate(op.ino, op.size, op.now, &op.by)?;
+        let (index, chunk) = partial.ok_or(Status::Recovering)?;
         node.epoch += 1;
         let boundary = Boundary {
             chunk,
@@ -572,7 +572,7 @@ impl Model {
         valid(&[op.now])?;
         let mut node = self.node(op.ino)?.clone();
         node.check_file()?;
-        let intent = node.intent.take().filter(|(_, cut)| cut.size_epoch == op.size_epoch);
+        let intent = node.intent.take().filter(|(_, partial)| partial.size_epoch == op.size_epoch);
         let (size, _) = intent.ok_or(Status::OldEpoch)?;
         let dropped = node.set_size(size, op.now);
         *self.node_mut(op.ino) = node;

@@ -1,4 +1,4 @@
-//! The rules of POSIX and Linux that programs notice, one table or story each.
+//! The POSIX and Linux rules that applications can observe, with one table or scenario each.
 
 use dfs_master::core::state::namespace::{Caller, Namespace, READ, WRITE};
 use dfs_master::core::state::ops::*;
@@ -64,11 +64,11 @@ fn set_chunk(ino: Ino, index: u64, chunk: u64) -> NsCommand {
 }
 
 #[test]
-fn a_new_file_is_its_makers() {
+fn new_file_belongs_to_its_creator() {
     let mut ns = fresh();
-    let made = attr(&mut ns, &create(TOP, "f", 0o6751, user(5, &[]))).unwrap();
-    assert_eq!((made.mode, made.uid, made.gid, made.nlink), (0o6751, 5, 5, 1));
-    assert_eq!([made.atime, made.mtime, made.ctime, made.btime], [at(10); 4]);
+    let created = attr(&mut ns, &create(TOP, "f", 0o6751, user(5, &[]))).unwrap();
+    assert_eq!((created.mode, created.uid, created.gid, created.nlink), (0o6751, 5, 5, 1));
+    assert_eq!([created.atime, created.mtime, created.ctime, created.btime], [at(10); 4]);
     let parent = ns.getattr(TOP).unwrap();
     assert_eq!((parent.atime, parent.mtime, parent.ctime), (at(1), at(10), at(10)));
     let dir = attr(&mut ns, &mkdir(TOP, "d", 0o7777, user(5, &[]))).unwrap();
@@ -76,7 +76,7 @@ fn a_new_file_is_its_makers() {
 }
 
 #[test]
-fn setgid_directories_hand_down_their_group() {
+fn setgid_directories_pass_on_their_group() {
     let mut ns = fresh();
     let dir = make(&mut ns, &mkdir(TOP, "d", 0o777, root()));
     change(&mut ns, Setattr { mode: Some(0o2777), gid: Some(9), ..setattr(dir, root()) }).unwrap();
@@ -87,9 +87,9 @@ fn setgid_directories_hand_down_their_group() {
         (0o2745, user(5, &[]), 0o2745),
         (0o2755, root(), 0o2755),
     ];
-    for (n, (mode, by, wanted)) in cases.into_iter().enumerate() {
-        let made = attr(&mut ns, &create(dir, &format!("f{n}"), mode, by)).unwrap();
-        assert_eq!((made.mode, made.gid), (wanted, 9));
+    for (n, (mode, by, expected)) in cases.into_iter().enumerate() {
+        let created = attr(&mut ns, &create(dir, &format!("f{n}"), mode, by)).unwrap();
+        assert_eq!((created.mode, created.gid), (expected, 9));
     }
     let sub = attr(&mut ns, &mkdir(dir, "sub", 0o755, user(5, &[]))).unwrap();
     assert_eq!((sub.mode, sub.gid), (0o2755, 9));
@@ -113,8 +113,8 @@ fn names_have_limits() {
         ("a\0b".to_owned(), Err(Status::Invalid)),
         ("f".to_owned(), Err(Status::Exists)),
     ];
-    for (bad, answer) in &cases {
-        assert_eq!(ns.check(&create(TOP, bad, 0o644, root())), *answer, "{bad:?}");
+    for (bad, expected) in &cases {
+        assert_eq!(ns.check(&create(TOP, bad, 0o644, root())), *expected, "{bad:?}");
     }
     assert_eq!(ns.check(&create(file, "x", 0o644, root())), Err(Status::NotDir));
     assert_eq!(ns.check(&create(Ino(99), "x", 0o644, root())), Err(Status::Stale));
@@ -134,7 +134,7 @@ fn names_have_limits() {
 }
 
 #[test]
-fn an_existing_name_is_told_before_a_closed_directory() {
+fn eexist_takes_precedence_over_missing_write_permission() {
     let mut ns = fresh();
     let dir = make(&mut ns, &mkdir(TOP, "d", 0o755, root()));
     make(&mut ns, &create(dir, "f", 0o644, root()));
@@ -152,14 +152,14 @@ fn sticky_directories_protect_entries() {
     change(&mut ns, Setattr { mode: Some(0o1777), ..setattr(dir, root()) }).unwrap();
     make(&mut ns, &create(dir, "f", 0o666, user(5, &[])));
     make(&mut ns, &create(dir, "mine", 0o666, user(6, &[])));
-    for (by, answer) in [
+    for (by, expected) in [
         (user(6, &[5]), Err(Status::NotPermitted)),
         (user(5, &[]), Ok(())),
         (user(4, &[]), Ok(())),
         (root(), Ok(())),
     ] {
-        assert_eq!(ns.check(&unlink(dir, "f", by.clone())), answer, "{by:?}");
-        assert_eq!(ns.check(&rename((dir, "f"), (dir, "g"), RenameMode::Replace, by.clone())), answer);
+        assert_eq!(ns.check(&unlink(dir, "f", by.clone())), expected, "{by:?}");
+        assert_eq!(ns.check(&rename((dir, "f"), (dir, "g"), RenameMode::Replace, by.clone())), expected);
     }
     let over = rename((dir, "mine"), (dir, "f"), RenameMode::Replace, user(6, &[]));
     assert_eq!(ns.check(&over), Err(Status::NotPermitted));
@@ -189,7 +189,7 @@ fn links() {
 }
 
 #[test]
-fn removal_wants_the_right_kind_and_empty_directories() {
+fn removal_requires_the_right_kind_and_an_empty_directory() {
     let mut ns = fresh();
     let dir = make(&mut ns, &mkdir(TOP, "d", 0o777, root()));
     make(&mut ns, &create(dir, "f", 0o644, root()));
@@ -200,7 +200,7 @@ fn removal_wants_the_right_kind_and_empty_directories() {
     ns.apply(&rmdir(TOP, "d", root())).unwrap();
     let gone = ns.getattr(dir).unwrap();
     assert_eq!((gone.nlink, ns.getattr(TOP).unwrap().nlink), (0, 2));
-    // Someone may still stand in it.
+    // It may still be a process's working directory.
     make(&mut ns, &mkdir(TOP, "e", 0o777, root()));
     let into = rename((TOP, "e"), (dir, "e"), RenameMode::Replace, root());
     assert_eq!(ns.check(&into), Err(Status::NotFound));
@@ -238,14 +238,14 @@ fn renames() {
         ((TOP, "f"), (TOP, "f"), replace, Ok(())),
         ((TOP, "f"), (file, "x"), replace, Err(Status::NotDir)),
     ];
-    for (from, to, mode, answer) in cases {
-        assert_eq!(ns.check(&rename(from, to, mode, root())), answer, "{from:?} {to:?} {mode:?}");
+    for (from, to, mode, expected) in cases {
+        assert_eq!(ns.check(&rename(from, to, mode, root())), expected, "{from:?} {to:?} {mode:?}");
     }
     // A file and a directory trade places: one parent gains a subdirectory, the other loses one.
     ns.apply(&rename((TOP, "f"), (a, "b"), exchange, root())).unwrap();
     assert_eq!((ns.getattr(TOP).unwrap().nlink, ns.getattr(a).unwrap().nlink), (5, 2));
     assert_eq!((ns.path_of(file).unwrap(), ns.path_of(b).unwrap()), (b"/a/b".to_vec(), b"/f".to_vec()));
-    // Both names of one inode: nothing happens.
+    // Renaming between two names of one inode does nothing.
     ns.apply(&link(file, TOP, "hard", root())).unwrap();
     let before = ns.state_hash();
     ns.apply(&rename((TOP, "hard"), (a, "b"), replace, root())).unwrap();
@@ -253,7 +253,7 @@ fn renames() {
 }
 
 #[test]
-fn a_moved_directory_must_be_writable_for_its_dotdot() {
+fn moved_directory_must_be_writable_for_its_dotdot() {
     let mut ns = fresh();
     let by = user(5, &[]);
     make(&mut ns, &mkdir(TOP, "from", 0o777, by.clone()));
@@ -271,7 +271,7 @@ fn a_moved_directory_must_be_writable_for_its_dotdot() {
 fn owners_and_groups() {
     let owner = || user(5, &[7]);
     let cases = [
-        // uid, gid, caller, mode before, answer: mode after
+        // uid, gid, caller, old mode, expected new mode
         (Some(6), None, owner(), 0o644, Err(Status::NotPermitted)),
         (Some(5), None, owner(), 0o6755, Ok(0o755)),
         (None, Some(7), owner(), 0o6755, Ok(0o755)),
@@ -282,16 +282,16 @@ fn owners_and_groups() {
         (Some(6), Some(8), root(), 0o6755, Ok(0o755)),
         (Some(u32::MAX), None, root(), 0o644, Err(Status::Invalid)),
     ];
-    for (uid, gid, by, mode, answer) in cases {
+    for (uid, gid, by, mode, expected) in cases {
         let mut ns = fresh();
         let file = make(&mut ns, &create(TOP, "f", mode, user(5, &[])));
-        let answered = change(&mut ns, Setattr { uid, gid, ..setattr(file, by) });
-        assert_eq!(answered.map(|attr| attr.mode), answer, "{uid:?} {gid:?} {mode:o}");
-        if answer.is_ok() {
-            assert_eq!(answered.unwrap().ctime, at(20));
+        let result = change(&mut ns, Setattr { uid, gid, ..setattr(file, by) });
+        assert_eq!(result.map(|attr| attr.mode), expected, "{uid:?} {gid:?} {mode:o}");
+        if expected.is_ok() {
+            assert_eq!(result.unwrap().ctime, at(20));
         }
     }
-    // Directories keep their bits: they mean something else there.
+    // Directories keep their bits, which have another meaning there.
     let mut ns = fresh();
     let dir = make(&mut ns, &mkdir(TOP, "d", 0o777, root()));
     change(&mut ns, Setattr { mode: Some(0o6777), ..setattr(dir, root()) }).unwrap();
@@ -311,9 +311,9 @@ fn modes() {
         (0o2745, Caller { groups: None, ..user(5, &[]) }, Err(Status::NeedGroups)),
         (0o0745, Caller { groups: None, ..user(5, &[]) }, Ok(0o745)),
     ];
-    for (mode, by, answer) in cases {
-        let answered = change(&mut ns, Setattr { mode: Some(mode), ..setattr(file, by) });
-        assert_eq!(answered.map(|attr| attr.mode), answer, "{mode:o}");
+    for (mode, by, expected) in cases {
+        let result = change(&mut ns, Setattr { mode: Some(mode), ..setattr(file, by) });
+        assert_eq!(result.map(|attr| attr.mode), expected, "{mode:o}");
     }
 }
 
@@ -321,7 +321,7 @@ fn modes() {
 fn times() {
     let (now, then) = (Some(SetTime::Now), Some(SetTime::At(Timespec { sec: -1, nsec: 999_999_999 })));
     let cases = [
-        // atime, mtime, caller, mode, answer
+        // atime, mtime, caller, mode, expected result
         (now, now, user(6, &[]), 0o666, Ok(())),
         (now, now, user(6, &[]), 0o644, Err(Status::Access)),
         (now, now, user(5, &[]), 0o444, Ok(())),
@@ -331,12 +331,12 @@ fn times() {
         (None, then, root(), 0o000, Ok(())),
         (None, None, user(6, &[]), 0o000, Ok(())),
     ];
-    for (atime, mtime, by, mode, answer) in cases {
+    for (atime, mtime, by, mode, expected) in cases {
         let mut ns = fresh();
         let file = make(&mut ns, &create(TOP, "f", mode, user(5, &[])));
-        let answered = change(&mut ns, Setattr { atime, mtime, ..setattr(file, by) });
-        assert_eq!(answered.map(drop), answer, "{atime:?} {mtime:?} {mode:o}");
-        if mtime == then && answer.is_ok() {
+        let result = change(&mut ns, Setattr { atime, mtime, ..setattr(file, by) });
+        assert_eq!(result.map(drop), expected, "{atime:?} {mtime:?} {mode:o}");
+        if mtime == then && expected.is_ok() {
             assert_eq!(ns.getattr(file).unwrap().mtime, Timespec { sec: -1, nsec: 999_999_999 });
         }
     }
@@ -351,16 +351,16 @@ fn sizes_and_epochs() {
     }
     ns.apply(&commit(file, 0, Some(3 * CHUNK + 10), Some(SetTime::Now))).unwrap();
     assert_eq!(ns.getattr(file).unwrap().blocks, 3 * CHUNK / 512 + 8);
-    let cut = |size| NsCommand::Truncate(Truncate { ino: file, size, now: at(60), by: by_path(root()) });
-    assert_eq!(ns.check(&cut(CHUNK + 5)), Err(Status::Recovering), "a written chunk is cut");
-    assert_eq!(ns.check(&cut(FILE_SIZE_MAX + 1)), Err(Status::TooBig));
-    // A chunk border is one record.
-    let Ok(NsOutcome::Truncated { attr, dropped }) = ns.apply(&cut(2 * CHUNK)) else { panic!("refused") };
+    let truncate = |size| NsCommand::Truncate(Truncate { ino: file, size, now: at(60), by: by_path(root()) });
+    assert_eq!(ns.check(&truncate(CHUNK + 5)), Err(Status::Recovering), "the size falls inside a written chunk");
+    assert_eq!(ns.check(&truncate(FILE_SIZE_MAX + 1)), Err(Status::TooBig));
+    // A truncation to a chunk boundary takes one record.
+    let Ok(NsOutcome::Truncated { attr, dropped }) = ns.apply(&truncate(2 * CHUNK)) else { panic!("refused") };
     assert_eq!((attr.size, attr.size_epoch), (2 * CHUNK, SizeEpoch(1)));
     assert_eq!(dropped, [ChunkId(102), ChunkId(103)]);
     assert_eq!(ns.check(&commit(file, 0, Some(3 * CHUNK), None)), Err(Status::OldEpoch));
     assert_eq!(ns.check(&commit(file, 2, Some(3 * CHUNK), None)), Err(Status::OldEpoch));
-    // Elsewhere it is two, and nothing else happens to the file between them.
+    // Any other takes two, and the file accepts no other change between them.
     let intent = NsCommand::TruncateIntent(TruncateIntent {
         ino: file,
         size: CHUNK + 5,
@@ -372,7 +372,7 @@ fn sizes_and_epochs() {
     assert_eq!(ns.check(&commit(file, 1, Some(9), None)), Err(Status::OldEpoch));
     assert_eq!(ns.check(&commit(file, 2, Some(9), None)), Err(Status::Recovering));
     assert_eq!(ns.check(&set_chunk(file, 3, 104)), Err(Status::Recovering));
-    assert_eq!(ns.check(&cut(0)), Err(Status::Recovering));
+    assert_eq!(ns.check(&truncate(0)), Err(Status::Recovering));
     assert_eq!(ns.getattr(file).unwrap().size, CHUNK + 5, "seen from the intent on");
     assert_eq!(ns.intents().count(), 1);
     let last =
@@ -381,16 +381,16 @@ fn sizes_and_epochs() {
     assert_eq!((attr.size, attr.mtime, dropped.len()), (CHUNK + 5, at(62), 0));
     assert_eq!(ns.check(&last), Err(Status::OldEpoch));
     assert_eq!(
-        ns.check(&cut(CHUNK + 5)),
+        ns.check(&truncate(CHUNK + 5)),
         Err(Status::Recovering),
-        "something may have been put behind the size"
+        "data may have been written beyond the size"
     );
     assert_eq!(ns.check(&commit(file, 2, Some(FILE_SIZE_MAX), None)), Ok(()));
     assert_eq!(ns.check(&commit(file, 2, Some(FILE_SIZE_MAX + 1), None)), Err(Status::TooBig));
 }
 
 #[test]
-fn commits_move_mtime_on_and_only_that() {
+fn commits_only_advance_mtime() {
     let mut ns = fresh();
     let file = make(&mut ns, &create(TOP, "f", 0o6755, user(5, &[])));
     let early = Some(SetTime::At(at(-9)));
@@ -402,7 +402,7 @@ fn commits_move_mtime_on_and_only_that() {
     let NsCommand::Commit(plain) = commit(file, 0, None, Some(SetTime::Now)) else { return };
     let by_stranger = NsCommand::Commit(Commit { clear_privileges: true, ..plain.clone() });
     assert_eq!(attr(&mut ns, &by_stranger).unwrap().mode, 0o755);
-    // An access time may be set on anything, under any epoch, and is no change.
+    // An access time may be set on any inode under any epoch, and does not change ctime.
     let read = Commit { ino: TOP, mtime: None, atime: Some(SetTime::At(at(70))), ..plain.clone() };
     let before = ns.getattr(TOP).unwrap();
     let after = attr(&mut ns, &NsCommand::Commit(Commit { size_epoch: SizeEpoch(9), ..read })).unwrap();
@@ -411,25 +411,25 @@ fn commits_move_mtime_on_and_only_that() {
 }
 
 #[test]
-fn truncating_needs_the_right_and_clears_privileges() {
+fn truncate_needs_write_permission_and_clears_privileges() {
     let mut ns = fresh();
     let file = make(&mut ns, &create(TOP, "f", 0o6755, user(5, &[])));
     let dir = make(&mut ns, &mkdir(TOP, "d", 0o777, root()));
-    let cut = |ino, caller, by_handle| {
+    let truncate = |ino, caller, by_handle| {
         NsCommand::Truncate(Truncate { ino, size: 0, now: at(3), by: TruncateBy { caller, by_handle } })
     };
-    assert_eq!(ns.check(&cut(file, user(6, &[]), false)), Err(Status::Access));
-    assert_eq!(ns.check(&cut(dir, root(), false)), Err(Status::IsDir));
-    ns.apply(&cut(file, root(), false)).unwrap();
+    assert_eq!(ns.check(&truncate(file, user(6, &[]), false)), Err(Status::Access));
+    assert_eq!(ns.check(&truncate(dir, root(), false)), Err(Status::IsDir));
+    ns.apply(&truncate(file, root(), false)).unwrap();
     assert_eq!(ns.getattr(file).unwrap().mode, 0o6755);
-    ns.apply(&cut(file, user(6, &[]), true)).unwrap();
+    ns.apply(&truncate(file, user(6, &[]), true)).unwrap();
     assert_eq!(ns.getattr(file).unwrap().mode, 0o755);
     assert_eq!(ns.access(file, READ, &user(6, &[])), Ok(()));
     assert_eq!(ns.access(file, READ | WRITE, &user(6, &[])), Err(Status::Access));
 }
 
 #[test]
-fn chunks_fill_holes_and_are_given_back() {
+fn chunks_are_set_cleared_and_freed() {
     let mut ns = fresh();
     let file = make(&mut ns, &create(TOP, "f", 0o644, root()));
     ns.apply(&set_chunk(file, 7, 1)).unwrap();
@@ -475,12 +475,12 @@ fn extended_attributes() {
     assert_eq!(ns.check(&set("trusted.a", 1, SetxattrMode::Any, user(5, &[]))), Err(Status::NotPermitted));
     assert_eq!(ns.getattr(file).unwrap().ctime, at(40));
     assert!(ns.getattr(file).unwrap().xattrs);
-    // A megabyte of values, and no more.
+    // The values are limited to one megabyte in total.
     for n in 0..15 {
         ns.apply(&set(&format!("user.{n}"), 65_536, SetxattrMode::Any, root())).unwrap();
     }
     assert_eq!(ns.check(&set("user.last", 65_536, SetxattrMode::Any, root())), Err(Status::NoSpace));
-    // Capabilities go with the owner, everything goes with the inode.
+    // A change of owner removes the capabilities.
     ns.apply(&set("security.capability", 20, SetxattrMode::Any, root())).unwrap();
     change(&mut ns, Setattr { uid: Some(6), ..setattr(file, root()) }).unwrap();
     assert_eq!(ns.getxattr(file, b"security.capability"), Err(Status::NoData));
@@ -495,7 +495,7 @@ fn extended_attributes() {
 }
 
 #[test]
-fn devices_are_for_root() {
+fn only_root_creates_devices() {
     let mut ns = fresh();
     let node = |kind, by| {
         NsCommand::Mknod(Mknod {

@@ -1,7 +1,7 @@
-//! Random sequences of all commands, applied to the namespace and to the model: every answer and all that
-//! can be read must be equal after every step, and what was cloned or written must stay as it was.
+//! Applies random sequences of all commands to the namespace and to the model. After every step, the results and all
+//! readable state must be equal. Clones and checkpoints must be unaffected by later steps.
 //!
-//! `NS_SEQUENCES` sets how many; the default takes seconds.
+//! `NS_SEQUENCES` sets the number of sequences. The default takes seconds.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::checkpoint::reloaded;
 use crate::model::Model;
 use crate::support::{CHUNK, at, fresh};
 
-/// What [`aim`] makes an inode of.
+/// Generates a number that [`aim`] turns into an inode.
 fn any_ino() -> impl Strategy<Value = Ino> {
     (0_u64..64).prop_map(Ino)
 }
@@ -43,7 +43,7 @@ fn any_time() -> BoxedStrategy<Timespec> {
     (sec, nsec).prop_map(|(sec, nsec)| Timespec { sec, nsec }).boxed()
 }
 
-/// The groups that there are; uids are from the same range, and 0.
+/// The existing groups. User IDs are from the same range, or 0.
 const GIDS: [u32; 3] = [5, 6, 7];
 
 fn any_caller() -> BoxedStrategy<Caller> {
@@ -233,7 +233,7 @@ fn any_command() -> impl Strategy<Value = NsCommand> {
     prop_oneof![4 => any_names_command(), 2 => variants, 2 => any_inode_command(), 3 => any_data_command(), 2 => any_staging_command()]
 }
 
-/// The caller of a command, if it has one.
+/// Returns the caller of a command, if it has one.
 fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
     Some(match command {
         NsCommand::Create(op) => &mut op.by,
@@ -261,7 +261,7 @@ fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
     })
 }
 
-/// All that can be read is what the model says.
+/// Asserts that all readable state matches the model.
 pub(crate) fn assert_same(ns: &Namespace, model: &Model) {
     assert_eq!(ns.counts().inodes, model.nodes.len() as u64);
     assert_eq!(ns.next_ino(), Ino(model.next));
@@ -286,8 +286,8 @@ pub(crate) fn assert_same(ns: &Namespace, model: &Model) {
         }
         if node.kind == FileKind::File {
             let chunks = ns.chunks(ino, ChunkIndex(0), u64::MAX).unwrap();
-            let wanted = node.chunks.iter().map(|(index, chunk)| (ChunkIndex(*index), *chunk));
-            assert_eq!(chunks, wanted.collect::<Vec<_>>());
+            let expected = node.chunks.iter().map(|(index, chunk)| (ChunkIndex(*index), *chunk));
+            assert_eq!(chunks, expected.collect::<Vec<_>>());
         }
         let target = ns.readlink(ino).map(|link| link.target.to_vec());
         let symlink = node.kind == FileKind::Symlink;
@@ -300,34 +300,34 @@ pub(crate) fn assert_same(ns: &Namespace, model: &Model) {
     }
 }
 
-/// One command on both. Without groups, an answer must be the one that every set of groups would get.
+/// Applies one command to both. If the caller's groups are unknown, the result must hold for every set of groups.
 fn step(ns: &mut Namespace, model: &mut Model, command: &NsCommand) {
     let command = &aim(model, command.clone());
     let mut known = command.clone();
     if let Some(by) = caller_of(&mut known)
         && by.groups.is_none()
     {
-        let answer = ns.check(command);
+        let result = ns.check(command);
         for set in 0..1 << GIDS.len() {
             let groups = GIDS.iter().enumerate().filter(|(bit, _)| set >> bit & 1 == 1);
             let groups = groups.map(|(_, gid)| *gid).collect();
             caller_of(&mut known).unwrap().groups = Some(groups);
-            let wanted = model.clone().apply(&known);
-            if answer != Err(Status::NeedGroups) {
-                assert_eq!(answer, wanted.clone().map(drop), "{command:?}");
-                assert_eq!(ns.clone().apply(command), wanted, "{command:?}");
+            let expected = model.clone().apply(&known);
+            if result != Err(Status::NeedGroups) {
+                assert_eq!(result, expected.clone().map(drop), "{command:?}");
+                assert_eq!(ns.clone().apply(command), expected, "{command:?}");
             }
         }
         let before = ns.state_hash();
-        if answer == Err(Status::NeedGroups) {
+        if result == Err(Status::NeedGroups) {
             assert_eq!(ns.apply(command), Err(Status::NeedGroups));
             assert_eq!(ns.state_hash(), before, "a refused command changed something");
         }
     }
     let checked = ns.check(&known);
-    let wanted = model.apply(&known);
-    assert_eq!(ns.apply(&known), wanted, "{known:?}");
-    assert_eq!(checked, wanted.map(drop));
+    let expected = model.apply(&known);
+    assert_eq!(ns.apply(&known), expected, "{known:?}");
+    assert_eq!(checked, expected.map(drop));
     assert_same(ns, model);
 }
 

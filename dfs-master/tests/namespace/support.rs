@@ -1,4 +1,4 @@
-//! Short ways to say what the tests say often.
+//! Shorthands for the namespace tests.
 
 use dfs_master::core::state::namespace::{Caller, Namespace, RootSpec};
 use dfs_master::core::state::ops::{Create, Mkdir, NsCommand, NsOutcome, Setattr, TruncateBy};
@@ -21,7 +21,7 @@ pub(crate) fn user(uid: u32, groups: &[u32]) -> Caller {
     Caller { uid, gid: uid, groups: Some(groups.to_vec()) }
 }
 
-/// A namespace with small chunks whose root everybody may write.
+/// Returns a namespace with small chunks and a world-writable root.
 pub(crate) fn fresh() -> Namespace {
     let chunk_size = ChunkSize::try_from(u32::try_from(CHUNK).unwrap()).unwrap();
     Namespace::new(chunk_size, RootSpec { uid: 0, gid: 0, mode: 0o777, now: at(1) })
@@ -47,7 +47,7 @@ pub(crate) fn mkdir(parent: Ino, name: &str, mode: u16, by: Caller) -> NsCommand
     })
 }
 
-/// Changes nothing, until fields are set.
+/// Returns a request that changes nothing until its fields are set.
 pub(crate) fn setattr(ino: Ino, by: Caller) -> Setattr {
     Setattr { ino, mode: None, uid: None, gid: None, atime: None, mtime: None, now: at(20), by }
 }
@@ -56,7 +56,7 @@ pub(crate) fn by_path(caller: Caller) -> TruncateBy {
     TruncateBy { caller, by_handle: false }
 }
 
-/// Applies a command that answers with attributes.
+/// Applies a command that returns attributes.
 pub(crate) fn attr(ns: &mut Namespace, command: &NsCommand) -> Result<Attr, Status> {
     match ns.apply(command)? {
         NsOutcome::Attr(attr) => Ok(attr),

@@ -1,4 +1,4 @@
-//! Space evens out: from an empty server that joins to the last replica that moves.
+//! Rebalancing of disk usage, from the join of an empty server to the last move.
 
 use dfs_proto::admin::{ExplainChunk, Policy};
 use dfs_proto::conn::Role;
@@ -11,7 +11,7 @@ use crate::cluster::{Client, Cluster, RW};
 const CHUNK: u64 = 64 << 10;
 const FILES: u64 = 40;
 
-/// Files of one whole chunk and two replicas, on servers whose disks they fill by two thirds. Closed.
+/// Closed files of one full chunk with two replicas. With three servers, they fill two thirds of the disks.
 struct Full {
     cluster: Cluster,
     client: Client,
@@ -28,13 +28,13 @@ fn full(servers: usize) -> Full {
     let mut chunks = Vec::new();
     for n in 0..FILES {
         let created = cluster.create(client, &format!("f{n}"), n + 1).unwrap();
-        let (attr, place) = (created.opened.attr, created.opened.first.unwrap());
-        cluster.write(&place, 1, 11);
-        cluster.commit_synced(client, &attr, &place, CHUNK);
+        let (attr, location) = (created.opened.attr, created.opened.first.unwrap());
+        cluster.write(&location, 1, 11);
+        cluster.commit_synced(client, &attr, &location, CHUNK);
         cluster
-            .ask(client.conn, &Release { handles: vec![(attr.ino, Handle(n + 1))], unsettled: Vec::new() })
+            .call(client.conn, &Release { handles: vec![(attr.ino, Handle(n + 1))], unsettled: Vec::new() })
             .unwrap();
-        chunks.push(place.chunk());
+        chunks.push(location.chunk());
     }
     Full { cluster, client, chunks }
 }
@@ -50,14 +50,14 @@ impl Full {
         for _ in 0..ms / 100 {
             self.cluster.run(100);
             let all: Vec<ServerNum> = self.cluster.servers.iter().map(|server| server.num).collect();
-            all.into_iter().for_each(|server| self.cluster.fill_some(server));
+            all.into_iter().for_each(|server| self.cluster.complete_backfills(server));
             for chunk in &self.chunks {
                 assert!(self.cluster.members(*chunk).len() >= 2, "I15");
             }
         }
     }
 
-    /// All chunks are read, so that the policy looks at them.
+    /// Reports reads of all chunks, so that the policy considers them.
     fn read_a_little(&mut self) {
         let members = |chunk: &ChunkId| (*chunk, self.cluster.members(*chunk));
         let held: Vec<_> = self.chunks.iter().map(members).collect();
@@ -72,7 +72,8 @@ impl Full {
         self.cluster.core.state().chunks.replicas_on(server)
     }
 
-    /// Points between the fullest and the emptiest, of servers that are equal.
+    /// Returns the difference in usage between the fullest and the emptiest server, in percentage points. All have the
+    /// same capacity.
     fn spread(&self) -> u64 {
         let counts: Vec<u64> = self.cluster.servers.iter().map(|server| self.on(server.num)).collect();
         (counts.iter().max().unwrap() - counts.iter().min().unwrap()) * 100 / FILES
@@ -84,12 +85,12 @@ impl Full {
 }
 
 #[test]
-fn an_empty_server_gets_its_share_and_then_nothing_moves() {
+fn empty_server_gets_its_share_and_moves_stop() {
     let mut full = full(3);
     full.run(10_000);
     let before = full.configs();
     full.run(10_000);
-    assert_eq!(full.configs(), before, "what is even stays");
+    assert_eq!(full.configs(), before, "a balanced cluster moves nothing");
     let new = full.add_empty(&[]);
     full.run(120_000);
     assert!(full.on(new) >= 18, "{}", full.on(new));
@@ -102,9 +103,9 @@ fn an_empty_server_gets_its_share_and_then_nothing_moves() {
     let after = full.configs();
     full.run(60_000);
     assert_eq!(full.configs(), after, "and then nothing moves any more");
-    // What it left behind is deleted, and the reason told.
+    // The source replica is deleted, and the move is explained.
     let tool = full.cluster.connect(Role::Tool);
-    let past = full.cluster.ask(tool, &ExplainChunk::Chunk(moved[0])).unwrap().past;
+    let past = full.cluster.call(tool, &ExplainChunk::Chunk(moved[0])).unwrap().past;
     assert!(past[0].1.starts_with("move, from server") && past[0].1.contains("the target 0.0 %"), "{past:?}");
     assert!(past.last().unwrap().1.starts_with("moved: "), "{past:?}");
     for server in &full.cluster.servers {
@@ -114,14 +115,14 @@ fn an_empty_server_gets_its_share_and_then_nothing_moves() {
     full.cluster.core.state().check().unwrap();
 }
 
-/// The policy looks once a second: the new replica comes at any time between.
+/// The policy runs once a second, and the new replica can arrive at any point in between.
 #[test]
-fn the_one_that_leaves_is_the_one_whose_place_was_taken() {
+fn move_removes_its_source_replica() {
     for phase in 0..10 {
         let mut full = full(3);
         let tool = full.cluster.connect(Role::Tool);
-        // A third replica is one too many for the policy at once.
-        full.cluster.ask(tool, &Policy { max_replicas: Some(2), ..Policy::default() }).unwrap();
+        // With this limit, the policy regards a third replica as surplus at once.
+        full.cluster.call(tool, &Policy { max_replicas: Some(2), ..Policy::default() }).unwrap();
         full.run(10_000 + 100 * phase);
         let new = full.add_empty(&[]);
         for _ in 0..600 {
@@ -131,7 +132,7 @@ fn the_one_that_leaves_is_the_one_whose_place_was_taken() {
         assert!(full.spread() <= 5, "{}", full.spread());
         let mut moves = 0;
         for chunk in full.chunks.clone() {
-            let past = full.cluster.ask(tool, &ExplainChunk::Chunk(chunk)).unwrap().past;
+            let past = full.cluster.call(tool, &ExplainChunk::Chunk(chunk)).unwrap().past;
             for (_, what) in past {
                 assert!(!what.starts_with("lower") && !what.contains("abandoned"), "{chunk}: {what}");
                 moves += u64::from(what.starts_with("moved: "));
@@ -142,7 +143,7 @@ fn the_one_that_leaves_is_the_one_whose_place_was_taken() {
 }
 
 #[test]
-fn what_is_written_or_would_be_less_apart_stays() {
+fn chunk_being_written_is_not_moved() {
     let mut full = full(3);
     let ino = full.cluster.meta(full.chunks[0]).ino;
     full.cluster.open(full.client, ino, 900, RW).unwrap();
@@ -154,7 +155,7 @@ fn what_is_written_or_would_be_less_apart_stays() {
 }
 
 #[test]
-fn a_server_that_dies_ends_what_was_to_come_to_it_and_repairs_go_first() {
+fn death_of_the_target_cancels_its_moves() {
     let mut full = full(4);
     full.run(5_000);
     let new = full.add_empty(&[]);
@@ -169,7 +170,7 @@ fn a_server_that_dies_ends_what_was_to_come_to_it_and_repairs_go_first() {
 }
 
 #[test]
-fn a_busy_server_is_left_alone() {
+fn busy_server_is_not_a_move_target() {
     let mut full = full(3);
     full.run(5_000);
     let new = full.add_empty(&[]);

@@ -1,5 +1,5 @@
-//! What load costs the master: heartbeats with the busiest chunks of every server, and the policy's second. In this thread's own
-//! time on a processor, so that what else the machine does is not counted.
+//! The master's CPU cost of load tracking: heartbeats with each server's hottest chunks, and the policy's run each
+//! second. Measured in thread CPU time, which excludes other load on the machine.
 //!
 //! `cargo test --release -p dfs-master --test core_flows cost -- --ignored --nocapture` measures a cluster of 200.
 
@@ -17,7 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::cluster::{Cluster, TICK_MS, now_at};
 use crate::fake::encode;
 
-/// As many chunks as a server reports.
+/// The most hot chunks that a server reports.
 const HOT: usize = 512;
 const SECONDS: u64 = 8;
 
@@ -26,14 +26,14 @@ fn thread_time() -> Duration {
     Duration::new(u64::try_from(time.tv_sec).unwrap(), u32::try_from(time.tv_nsec).unwrap())
 }
 
-/// A second's cost: all heartbeats, and all ticks.
+/// The CPU time per second of all heartbeats, and of all ticks.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     heartbeats: Duration,
     ticks: Duration,
 }
 
-/// Servers that each report so many chunks, of two replicas each, none of them hot.
+/// Measures servers that each report about [`HOT`] chunks. The chunks have two replicas, and are below the threshold.
 fn second_of(servers: usize, load_log: bool) -> Cost {
     let mut cluster = Cluster::with(servers, 2, |config| config.load_log = load_log);
     let client = cluster.client();
@@ -42,9 +42,9 @@ fn second_of(servers: usize, load_log: bool) -> Cost {
         if n % 1000 == 0 {
             cluster.run(1000);
         }
-        let place = cluster.create(client, &format!("f{n}"), n).unwrap().opened.first.unwrap();
-        for server in cluster.members(place.chunk()).iter() {
-            hot.entry(server).or_default().push(place.chunk());
+        let location = cluster.create(client, &format!("f{n}"), n).unwrap().opened.first.unwrap();
+        for server in cluster.members(location.chunk()).iter() {
+            hot.entry(server).or_default().push(location.chunk());
         }
     }
     cluster.run(3_000);
@@ -59,14 +59,14 @@ fn second_of(servers: usize, load_log: bool) -> Cost {
         for effect in effects.drain(..) {
             if let Effect::LogLoad { second } = effect {
                 let line = encoder.line(&second, None, 0).len();
-                // The first one says everything.
+                // The first line has every field, so it is not typical.
                 bytes += if lines > 0 { line } else { 0 };
                 lines += 1;
             }
         }
         took
     };
-    // The first one makes what later ones find.
+    // The first second builds the tables, and is not measured.
     for second in 0..=SECONDS {
         for at in 0..cluster.servers.len() {
             let (conn, body) = heartbeat(&cluster, at, &hot, second);
@@ -122,10 +122,10 @@ fn heartbeat(
     (server.conn, encode(&request))
 }
 
-/// A tenth of the cluster that the bar is for, and fifty times the time, since this build is not an optimised one and others
-/// run beside it: what is quadratic, or done for every chunk again and again, is far above it.
+/// Uses a tenth of the target's cluster size, and allows fifty times the time, because this build is unoptimised and
+/// other tests run concurrently. Quadratic or repeated per-chunk work still far exceeds the limit.
 #[test]
-fn load_costs_the_master_little() {
+fn load_tracking_is_cheap() {
     let Cost { heartbeats, ticks } = second_of(20, true);
     println!("20 servers: {heartbeats:?} a second for heartbeats, {ticks:?} for ticks");
     assert!(heartbeats + ticks < Duration::from_millis(50 * 5));

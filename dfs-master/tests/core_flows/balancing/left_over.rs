@@ -1,5 +1,5 @@
-//! A master that takes over in the middle of a change of replicas ends it: no chunk is below its goal meanwhile, and none
-//! keeps a replica that nobody needs. By default what is cold waits for ten minutes; nothing here may.
+//! A master that takes over during a replica change completes it. No chunk falls below its goal meanwhile, and none
+//! keeps a needless replica. These tests must not depend on the default ten-minute delay for cold chunks.
 
 use dfs_proto::admin::{Goal, Policy, SetGoal};
 use dfs_proto::conn::Role;
@@ -7,83 +7,84 @@ use dfs_proto::control::ChunkHeat;
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum};
 use dfs_proto::meta::Release;
 
-use crate::balancing::load::{hot, numbers, set};
+use crate::balancing::load::{hot, fixed_thresholds, set};
 use crate::cluster::{Client, Cluster, RW};
 
 const CHUNK: u64 = 64 << 10;
 
-fn takes_over(cluster: &mut Cluster) {
+fn fail_over(cluster: &mut Cluster) {
     cluster.restart(0);
     cluster.rejoin_all();
 }
 
-/// A closed file of one whole chunk.
+/// Creates and closes a file of one full chunk.
 fn file(cluster: &mut Cluster, client: Client, name: &str, handle: u64) -> (Ino, ChunkId) {
     let created = cluster.create(client, name, handle).unwrap();
-    let (attr, place) = (created.opened.attr, created.opened.first.unwrap());
-    cluster.write(&place, 1, 11);
-    cluster.commit_synced(client, &attr, &place, CHUNK);
+    let (attr, location) = (created.opened.attr, created.opened.first.unwrap());
+    cluster.write(&location, 1, 11);
+    cluster.commit_synced(client, &attr, &location, CHUNK);
     let handles = vec![(attr.ino, Handle(handle))];
-    cluster.ask(client.conn, &Release { handles, unsettled: Vec::new() }).unwrap();
-    (attr.ino, place.chunk())
+    cluster.call(client.conn, &Release { handles, unsettled: Vec::new() }).unwrap();
+    (attr.ino, location.chunk())
 }
 
-fn fill(cluster: &mut Cluster) {
+fn backfill(cluster: &mut Cluster) {
     cluster.run(100);
     let all: Vec<ServerNum> = cluster.servers.iter().map(|server| server.num).collect();
-    all.into_iter().for_each(|server| cluster.fill_some(server));
+    all.into_iter().for_each(|server| cluster.complete_backfills(server));
 }
 
 fn members(cluster: &Cluster, chunk: ChunkId) -> usize {
     cluster.members(chunk).len()
 }
 
-fn give(cluster: &mut Cluster, ino: Ino, goal: u8) {
+fn set_own_goal(cluster: &mut Cluster, ino: Ino, goal: u8) {
     let tool = cluster.connect(Role::Tool);
     let goal = Goal { goal: Some(goal), max: None };
-    assert_eq!(cluster.ask(tool, &SetGoal { ino, goal, below: None }).unwrap().refused, None);
+    assert_eq!(cluster.call(tool, &SetGoal { ino, goal, below: None }).unwrap().refused, None);
 }
 
 #[test]
-fn a_lowered_goal_is_followed_to_its_end() {
+fn new_leader_completes_a_goal_reduction() {
     let mut cluster = Cluster::new(6, 2);
     let client = cluster.client();
     let (ino, chunk) = file(&mut cluster, client, "f", 1);
-    give(&mut cluster, ino, 6);
-    (0..200).for_each(|_| fill(&mut cluster));
+    set_own_goal(&mut cluster, ino, 6);
+    (0..200).for_each(|_| backfill(&mut cluster));
     assert_eq!(members(&cluster, chunk), 6);
-    give(&mut cluster, ino, 1);
+    set_own_goal(&mut cluster, ino, 1);
     cluster.until(20_000, |cluster| members(cluster, chunk) < 6);
     assert!(members(&cluster, chunk) > 2, "in the middle");
-    takes_over(&mut cluster);
-    (0..150).for_each(|_| fill(&mut cluster));
+    fail_over(&mut cluster);
+    (0..150).for_each(|_| backfill(&mut cluster));
     assert_eq!(members(&cluster, chunk), 1);
     cluster.core.state().check().unwrap();
 }
 
 #[test]
-fn a_move_leaves_nothing_whatever_it_had_come_to() {
+fn failover_in_any_phase_of_a_move_leaves_no_surplus() {
     for phase in 0..12 {
         let mut cluster = Cluster::new(3, 2);
         let client = cluster.client();
         cluster.servers.iter_mut().for_each(|server| server.total_bytes = 40 * CHUNK);
         let chunks: Vec<ChunkId> =
             (0..40).map(|n| file(&mut cluster, client, &format!("f{n}"), n + 1).1).collect();
-        (0..100).for_each(|_| fill(&mut cluster));
+        (0..100).for_each(|_| backfill(&mut cluster));
         let new = cluster.add_server(99, &[]);
         cluster.server_mut(new).total_bytes = 40 * CHUNK;
         let moves = |cluster: &Cluster| chunks.iter().any(|chunk| !cluster.meta(*chunk).learners.is_empty());
         cluster.until(60_000, |cluster| moves(cluster));
-        // Copies under way, copies that serve beside what they replace, members that leave, primaries that hand over.
-        (0..phase).for_each(|_| fill(&mut cluster));
-        takes_over(&mut cluster);
+        // The phases cover backfills in flight, new replicas beside their sources, replica removals, and primary
+        // hand-overs.
+        (0..phase).for_each(|_| backfill(&mut cluster));
+        fail_over(&mut cluster);
         for _ in 0..1_200 {
-            fill(&mut cluster);
+            backfill(&mut cluster);
             assert!(chunks.iter().all(|chunk| members(&cluster, *chunk) >= 2), "I15");
         }
-        assert!(chunks.iter().all(|chunk| members(&cluster, *chunk) == 2), "phase {phase}: left behind");
+        assert!(chunks.iter().all(|chunk| members(&cluster, *chunk) == 2), "phase {phase}: a surplus replica is left");
         let on = |server: ServerNum| cluster.core.state().chunks.replicas_on(server);
-        assert!(on(new) >= 18, "phase {phase}: it goes on, {}", on(new));
+        assert!(on(new) >= 18, "phase {phase}: rebalancing stopped at {}", on(new));
         for server in &cluster.servers {
             assert_eq!(
                 server.replicas.len() as u64,
@@ -97,51 +98,51 @@ fn a_move_leaves_nothing_whatever_it_had_come_to() {
 }
 
 #[test]
-fn a_raise_is_planned_anew_and_what_it_made_is_known_to_be_for_the_load() {
+fn new_leader_replans_a_raise_and_later_lowers_it() {
     let mut hot = hot();
     while hot.replicas() == 2 {
         hot.read(1_600, 100);
     }
     assert!(hot.replicas() < 6, "in the middle");
-    takes_over(&mut hot.cluster);
+    fail_over(&mut hot.cluster);
     hot.read(1_600, 12_000);
     assert_eq!(hot.replicas(), 6);
-    takes_over(&mut hot.cluster);
+    fail_over(&mut hot.cluster);
     hot.read(0, 8_000);
-    assert_eq!(hot.replicas(), 6, "a crowd may come back: lower-after counts anew");
+    assert_eq!(hot.replicas(), 6, "the load may return, so lower-after restarts");
     hot.read(0, 20_000);
     assert_eq!(hot.replicas(), 2);
-    assert!(hot.cluster.core.state().for_load.is_empty());
+    assert!(hot.cluster.core.state().hot_chunks.is_empty());
     hot.cluster.core.state().check().unwrap();
 }
 
 #[test]
-fn a_writer_is_rid_of_what_it_had_begun_to_shed() {
+fn new_leader_finishes_removing_surplus_replicas_for_a_writer() {
     let mut hot = hot();
-    set(&mut hot.cluster, Policy { lower_after_ms: Some(3_600_000), max_replicas: Some(3), ..numbers() });
+    set(&mut hot.cluster, Policy { lower_after_ms: Some(3_600_000), max_replicas: Some(3), ..fixed_thresholds() });
     hot.read(1_600, 12_000);
     assert_eq!(hot.replicas(), 3);
     let ino = hot.attr.ino;
     hot.cluster.open(hot.client, ino, 1, RW).unwrap();
-    let place = hot.cluster.map_write(hot.client, ino, 0).unwrap();
-    takes_over(&mut hot.cluster);
+    let location = hot.cluster.map_write(hot.client, ino, 0).unwrap();
+    fail_over(&mut hot.cluster);
     assert!(hot.replicas() > 2, "in the middle");
-    hot.client = hot.cluster.resume(hot.client, vec![crate::engine::restart::claim(&place)]);
+    hot.client = hot.cluster.resume(hot.client, vec![crate::engine::restart::claim(&location)]);
     hot.written = true;
     hot.read(1_600, 10_000);
     assert_eq!(hot.replicas(), 2);
 }
 
-/// Replicas that were made for a load stay when its heat is not known yet: the master asks nobody who does not know it.
+/// Load-driven replicas stay while the new master does not know the chunk's load yet.
 #[test]
-fn a_hot_chunk_loses_nothing_to_a_new_master() {
+fn hot_chunk_keeps_its_replicas_after_a_failover() {
     let mut hot = hot();
     hot.read(800, 12_000);
     assert_eq!(hot.replicas(), 4);
-    takes_over(&mut hot.cluster);
+    fail_over(&mut hot.cluster);
     for server in &mut hot.cluster.servers {
         server.hot = vec![ChunkHeat { chunk: ChunkId(1 << 40), read_milli: 1, write_milli: 0 }];
     }
-    (0..50).for_each(|_| fill(&mut hot.cluster));
+    (0..50).for_each(|_| backfill(&mut hot.cluster));
     assert_eq!(hot.replicas(), 4);
 }

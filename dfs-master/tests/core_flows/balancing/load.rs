@@ -1,4 +1,4 @@
-//! Replicas follow the load: from what heartbeats say to the copies that are made, and back.
+//! Load-driven replication: heartbeats report the load, and replicas are added and removed.
 
 use dfs_proto::admin::{ChunkExplained, DrainServer, ExplainChunk, Heat, Policy, PolicyReport};
 use dfs_proto::conn::Role;
@@ -15,11 +15,12 @@ const RAISED_MS: u64 = 8_000;
 
 pub(crate) fn set(cluster: &mut Cluster, change: Policy) -> PolicyReport {
     let tool = cluster.connect(Role::Tool);
-    cluster.ask(tool, &change).unwrap()
+    cluster.call(tool, &change).unwrap()
 }
 
-/// 300 units a second make a replica hot, and ten seconds under 100 with one fewer cold.
-pub(crate) fn numbers() -> Policy {
+/// Returns a policy under which a chunk is hot above 300 units/s per replica. It is cold after ten seconds in which one
+/// replica fewer would stay below 100.
+pub(crate) fn fixed_thresholds() -> Policy {
     Policy {
         max_threshold: Some("300".to_owned()),
         min_threshold: Some("100".to_owned()),
@@ -28,7 +29,7 @@ pub(crate) fn numbers() -> Policy {
     }
 }
 
-/// A file of a goal of two in a cluster of six, that nobody has open.
+/// A closed file with a goal of two, in a cluster of six servers.
 pub(crate) struct Hot {
     pub(crate) cluster: Cluster,
     pub(crate) client: Client,
@@ -42,7 +43,7 @@ pub(crate) fn hot() -> Hot {
     hot_in(Cluster::new(6, 2))
 }
 
-/// Whose loads are logged.
+/// Like [`hot`], with the load log enabled.
 pub(crate) fn hot_logged() -> Hot {
     hot_in(Cluster::with(6, 2, |config| config.load_log = true))
 }
@@ -50,18 +51,19 @@ pub(crate) fn hot_logged() -> Hot {
 fn hot_in(mut cluster: Cluster) -> Hot {
     let client = cluster.client();
     let created = cluster.create(client, "f", 7).unwrap();
-    let (attr, place) = (created.opened.attr, created.opened.first.unwrap());
-    cluster.write(&place, 1, 11);
-    cluster.commit_synced(client, &attr, &place, 64 << 20);
+    let (attr, location) = (created.opened.attr, created.opened.first.unwrap());
+    cluster.write(&location, 1, 11);
+    cluster.commit_synced(client, &attr, &location, 64 << 20);
     cluster
-        .ask(client.conn, &Release { handles: vec![(attr.ino, Handle(7))], unsettled: Vec::new() })
+        .call(client.conn, &Release { handles: vec![(attr.ino, Handle(7))], unsettled: Vec::new() })
         .unwrap();
-    set(&mut cluster, numbers());
-    Hot { cluster, client, attr, chunk: place.chunk(), written: false }
+    set(&mut cluster, fixed_thresholds());
+    Hot { cluster, client, attr, chunk: location.chunk(), written: false }
 }
 
 impl Hot {
-    /// Lets time pass while the chunk is read so much, by all of its replicas alike, whose servers are busy with it.
+    /// Lets time pass while the chunk is read at `units` per second. The load is spread evenly, and keeps the holders
+    /// busy.
     pub(crate) fn read(&mut self, units: u64, ms: u64) {
         for _ in 0..ms / 100 {
             self.read_degraded(units, 100);
@@ -92,7 +94,7 @@ impl Hot {
             }
             self.cluster.run(100);
             let all: Vec<ServerNum> = self.cluster.servers.iter().map(|server| server.num).collect();
-            all.into_iter().for_each(|server| self.cluster.fill_some(server));
+            all.into_iter().for_each(|server| self.cluster.complete_backfills(server));
         }
     }
 
@@ -102,12 +104,12 @@ impl Hot {
 
     pub(crate) fn explained(&mut self) -> ChunkExplained {
         let tool = self.cluster.connect(Role::Tool);
-        self.cluster.ask(tool, &ExplainChunk::Chunk(self.chunk)).unwrap()
+        self.cluster.call(tool, &ExplainChunk::Chunk(self.chunk)).unwrap()
     }
 }
 
 #[test]
-fn a_hot_chunk_gets_the_replicas_that_its_load_needs_and_gives_them_back() {
+fn hot_chunk_is_raised_and_later_lowered() {
     let mut hot = hot();
     hot.read(800, 2_000);
     assert_eq!(hot.replicas(), 2, "not hot for long enough");
@@ -124,7 +126,7 @@ fn a_hot_chunk_gets_the_replicas_that_its_load_needs_and_gives_them_back() {
     hot.read(0, 20_000);
     assert_eq!(hot.replicas(), 2);
     assert!(hot.explained().past.iter().any(|(_, what)| what.starts_with("lower, on ")));
-    // The servers that gave theirs back have nothing left of it.
+    // The removed replicas are deleted from their servers.
     let members: Vec<ServerNum> = hot.cluster.members(hot.chunk).iter().collect();
     hot.cluster.run(5_000);
     for server in &hot.cluster.servers {
@@ -134,7 +136,7 @@ fn a_hot_chunk_gets_the_replicas_that_its_load_needs_and_gives_them_back() {
 }
 
 #[test]
-fn with_one_replica_at_most_nothing_is_raised() {
+fn max_replicas_of_one_prevents_raises() {
     let mut hot = hot();
     set(&mut hot.cluster, Policy { max_replicas: Some(1), ..Policy::default() });
     hot.read(2_000, 30_000);
@@ -143,7 +145,7 @@ fn with_one_replica_at_most_nothing_is_raised() {
 }
 
 #[test]
-fn a_writer_does_not_pay_for_replicas_that_serve_load() {
+fn write_removes_surplus_replicas() {
     let mut hot = hot();
     hot.read(800, RAISED_MS);
     assert_eq!(hot.replicas(), 4);
@@ -166,7 +168,7 @@ fn a_writer_does_not_pay_for_replicas_that_serve_load() {
 }
 
 #[test]
-fn whoever_has_the_file_open_is_told_of_new_replicas() {
+fn clients_with_the_file_open_are_notified_of_new_replicas() {
     let mut hot = hot();
     hot.cluster.open(hot.client, hot.attr.ino, 9, RO).unwrap();
     let other = hot.cluster.client();
@@ -174,12 +176,12 @@ fn whoever_has_the_file_open_is_told_of_new_replicas() {
     for _ in 0..RAISED_MS / 100 {
         let before = (hot.replicas(), hot.cluster.notified.len());
         hot.read(800, 100);
-        let told = hot.cluster.notified.len() > before.1;
-        assert_eq!(told, hot.replicas() > before.0, "within a tenth of a second");
+        let notified = hot.cluster.notified.len() > before.1;
+        assert_eq!(notified, hot.replicas() > before.0, "within a tenth of a second");
     }
-    let told = std::mem::take(&mut hot.cluster.notified);
+    let notified = std::mem::take(&mut hot.cluster.notified);
     let of = |client: Client| {
-        let mine = told.iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::LocationsChanged);
+        let mine = notified.iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::LocationsChanged);
         mine.map(|(_, _, body)| rmp_serde::from_slice::<LocationsChanged>(body).unwrap().chunks)
             .collect::<Vec<_>>()
     };
@@ -188,19 +190,19 @@ fn whoever_has_the_file_open_is_told_of_new_replicas() {
 }
 
 #[test]
-fn a_drained_holder_is_replaced_and_what_the_load_needs_stays() {
+fn drained_holder_of_a_hot_chunk_is_replaced() {
     let mut hot = hot();
     hot.read(800, RAISED_MS);
     let server = hot.cluster.members(hot.chunk).iter().last().unwrap();
     let tool = hot.cluster.connect(Role::Tool);
-    hot.cluster.ask(tool, &DrainServer { server, drain: true, force: true }).unwrap();
+    hot.cluster.call(tool, &DrainServer { server, drain: true, force: true }).unwrap();
     hot.read(800, 10_000);
     let meta = hot.cluster.meta(hot.chunk);
     assert!(!meta.layout.replicas().contains(server) && meta.layout.replicas().len() >= 3, "{meta:?}");
 }
 
 #[test]
-fn a_killed_target_ends_the_raise_and_the_policy_goes_on() {
+fn raise_is_retried_after_its_target_dies() {
     let mut hot = hot();
     hot.read(800, 4_000);
     let before = hot.replicas();
@@ -213,47 +215,47 @@ fn a_killed_target_ends_the_raise_and_the_policy_goes_on() {
     hot.cluster.core.state().check().unwrap();
 }
 
-/// The disk of the target is full, or a block of the chunk is good nowhere: its primary says that the copy failed.
+/// The primary reports a failed backfill, as it does if the target's disk is full or a block is unrecoverable.
 #[test]
-fn a_copy_that_fails_leaves_nothing_and_is_planned_anew() {
+fn failed_raise_is_cleaned_up_and_retried() {
     let mut hot = hot();
     let members: Vec<ServerNum> = hot.cluster.members(hot.chunk).iter().collect();
     for server in hot.cluster.servers.iter_mut().filter(|server| !members.contains(&server.num)) {
-        server.takes_no_copy = true;
+        server.backfills_fail = true;
     }
     hot.read(800, 20_000);
     let meta = hot.cluster.meta(hot.chunk);
     assert_eq!((meta.layout.replicas().len(), hot.explained().heat.replicas.len()), (2, 2));
-    let given_up = |hot: &mut Hot| {
+    let abandoned = |hot: &mut Hot| {
         let past = hot.explained().past;
         past.iter().filter(|(_, what)| what.contains("abandoned")).count()
     };
-    assert!(given_up(&mut hot) >= 2, "tried again: {:?}", hot.explained().past);
-    // It is closed half a minute after its writer has gone: before, an old replica may be of use.
+    assert!(abandoned(&mut hot) >= 2, "tried again: {:?}", hot.explained().past);
+    // The chunk is finalized 30 s after its last write. Until then, a stale replica may still be needed.
     hot.read(0, 60_000);
     assert!(hot.cluster.meta(hot.chunk).learners.is_empty());
     for server in &hot.cluster.servers {
         assert_eq!(server.replicas.contains_key(&hot.chunk), members.contains(&server.num), "{}", server.num);
     }
-    hot.cluster.servers.iter_mut().for_each(|server| server.takes_no_copy = false);
+    hot.cluster.servers.iter_mut().for_each(|server| server.backfills_fail = false);
     hot.read(800, RAISED_MS);
     assert_eq!(hot.replicas(), 4);
     hot.cluster.core.state().check().unwrap();
 }
 
 #[test]
-fn the_policy_is_checked_logged_and_kept() {
+fn policy_is_validated_logged_and_survives_a_restart() {
     let mut cluster = Cluster::new(3, 2);
     let usual = set(&mut cluster, Policy::default());
     assert_eq!(usual.set.max_threshold.as_deref(), Some("auto"));
     let records = cluster.changes_logged();
-    let high = Policy { min_threshold: Some("200".to_owned()), ..numbers() };
+    let high = Policy { min_threshold: Some("200".to_owned()), ..fixed_thresholds() };
     let refused = set(&mut cluster, high).refused.unwrap();
     assert!(refused.contains("above a third"), "{refused}");
     let bad = Policy { max_threshold: Some("much".to_owned()), ..Policy::default() };
-    assert!(set(&mut cluster, bad).refused.unwrap().contains("invalid threshold"), "said in words");
+    assert!(set(&mut cluster, bad).refused.unwrap().contains("invalid threshold"), "the refusal gives the reason");
     assert_eq!(cluster.changes_logged(), records, "nothing was logged");
-    let changed = set(&mut cluster, numbers());
+    let changed = set(&mut cluster, fixed_thresholds());
     assert_eq!((changed.refused.as_ref(), changed.max_milli, changed.min_milli), (None, 300_000, 100_000));
     cluster.restart(0);
     cluster.rejoin_all();
@@ -261,38 +263,38 @@ fn the_policy_is_checked_logged_and_kept() {
 }
 
 #[test]
-fn heat_is_told_busiest_first_and_by_file() {
+fn heat_lists_hot_chunks_and_filters_by_file() {
     let mut hot = hot();
     let (other, _) = hot.cluster.written_file(hot.client, "g");
     hot.read(250, 3_000);
     let tool = hot.cluster.connect(Role::Tool);
-    let top = hot.cluster.ask(tool, &Heat { ino: None, most: 10 }).unwrap().chunks;
+    let top = hot.cluster.call(tool, &Heat { ino: None, most: 10 }).unwrap().chunks;
     assert_eq!(top.len(), 1);
     assert_eq!((top[0].chunk, top[0].read_milli, top[0].replicas.len()), (hot.chunk, 250_000, 2));
     assert_eq!(&top[0].path[..], b"/f");
-    let cold = hot.cluster.ask(tool, &Heat { ino: Some(other.ino), most: 10 }).unwrap().chunks;
+    let cold = hot.cluster.call(tool, &Heat { ino: Some(other.ino), most: 10 }).unwrap().chunks;
     assert_eq!((cold.len(), cold[0].read_milli), (1, 0));
 }
 
 #[test]
-fn no_large_directory_is_searched_for_the_paths_of_busy_files() {
+fn heat_does_not_search_large_directories_for_paths() {
     let mut cluster = Cluster::new(2, 1);
     let client = cluster.client();
     let files: Vec<_> = (0..300).map(|n| cluster.written_file(client, &format!("f{n}"))).collect();
-    let (attr, place) = &files[299];
-    // The next master has not seen who made them.
+    let (attr, location) = &files[299];
+    // The next master has not seen the files' creation.
     for path in [&b"/f299"[..], b"/.../"] {
         let tool = cluster.connect(Role::Tool);
-        let heat = cluster.ask(tool, &Heat { ino: Some(attr.ino), most: 1 }).unwrap();
+        let heat = cluster.call(tool, &Heat { ino: Some(attr.ino), most: 1 }).unwrap();
         assert_eq!(&heat.chunks[0].path[..], path);
-        let explained = cluster.ask(tool, &ExplainChunk::Chunk(place.chunk())).unwrap();
+        let explained = cluster.call(tool, &ExplainChunk::Chunk(location.chunk())).unwrap();
         assert_eq!(&explained.heat.path[..], b"/f299");
         cluster.restart(0);
     }
 }
 
 #[test]
-fn the_space_of_a_surplus_replica_comes_back_at_once() {
+fn surplus_replica_is_deleted_without_the_gc_delay() {
     let mut hot = hot_in(Cluster::with(6, 2, |config| config.gc_delay_ms = 3_600_000));
     hot.read(800, RAISED_MS);
     assert_eq!(hot.replicas(), 4);
@@ -305,7 +307,7 @@ fn the_space_of_a_surplus_replica_comes_back_at_once() {
 }
 
 #[test]
-fn what_is_not_needed_goes_one_right_after_the_other() {
+fn surplus_replicas_are_removed_in_quick_succession() {
     let mut hot = hot();
     hot.read(1_200, RAISED_MS + 4_000);
     assert_eq!(hot.replicas(), 6);

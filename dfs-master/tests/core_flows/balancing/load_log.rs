@@ -1,4 +1,4 @@
-//! The log of loads: what the core hands out is written, read back, and replayed to the same decisions.
+//! The load log: the core's records are encoded, decoded, and replayed to the same decisions.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ fn replayed(lines: &[Vec<u8>], change: Policy) -> Report {
     replay.report()
 }
 
-/// A chunk that is raised, in two steps as its load grows, and lowered again when it is cold.
+/// Records a chunk that is raised in two steps as its load grows, and lowered again when it is cold.
 fn raised_and_lowered() -> Vec<LoadSecond> {
     let mut hot = hot_logged();
     hot.read(0, 3_000);
@@ -36,7 +36,7 @@ fn raised_and_lowered() -> Vec<LoadSecond> {
 }
 
 #[test]
-fn what_is_written_is_read_as_it_was() {
+fn records_round_trip() {
     let seconds = raised_and_lowered();
     assert!(seconds[0].first && seconds.iter().filter(|second| second.first).count() == 1);
     let mut decoder = Decoder::default();
@@ -59,7 +59,7 @@ fn what_is_written_is_read_as_it_was() {
 }
 
 #[test]
-fn a_replay_with_the_recorded_thresholds_decides_what_was_decided() {
+fn replay_with_recorded_thresholds_matches_the_recording() {
     let seconds = raised_and_lowered();
     let of = |direction: Direction| {
         let all = seconds.iter().flat_map(|second| &second.decisions);
@@ -75,7 +75,7 @@ fn a_replay_with_the_recorded_thresholds_decides_what_was_decided() {
 }
 
 #[test]
-fn a_replay_with_other_thresholds_says_what_they_would_have_done() {
+fn replay_with_other_thresholds_reports_their_effect() {
     let lines = lines(&raised_and_lowered());
     let with = |max: &str, min: &str| {
         let (max_threshold, min_threshold) = (Some(max.to_owned()), Some(min.to_owned()));
@@ -85,16 +85,16 @@ fn a_replay_with_other_thresholds_says_what_they_would_have_done() {
     assert_eq!((never.replayed.raises, never.replayed.lowers, never.replayed.copied_bytes), (0, 0, 0));
     assert!(never.recorded.raises == 2 && never.first_difference_unix_ms.is_some());
     let more = with("150", "50");
-    // All servers have it at once, where the record gets there in two steps.
-    let (here, there) = (more.replayed, more.recorded);
-    assert!(here.raises == 1 && here.above_goal_seconds > there.above_goal_seconds, "{here:?} {there:?}");
+    // The replay reaches all servers in one raise, whereas the recording takes two.
+    let (replayed_counts, recorded_counts) = (more.replayed, more.recorded);
+    assert!(replayed_counts.raises == 1 && replayed_counts.above_goal_seconds > recorded_counts.above_goal_seconds, "{replayed_counts:?} {recorded_counts:?}");
     assert_eq!(more.course.last().unwrap().replayed, 0, "it is cold in the end");
     let one = Policy { max_replicas: Some(1), ..Policy::default() };
     assert_eq!(replayed(&lines, one).replayed.raises, 0);
 }
 
 #[test]
-fn a_log_that_begins_in_the_middle_is_replayed_and_said_to() {
+fn log_that_starts_mid_run_is_replayed_and_flagged() {
     let seconds = raised_and_lowered();
     let (mut encoder, mut decoder, mut replay) =
         (Encoder::default(), Decoder::default(), Replay::new(Policy::default()));
@@ -108,14 +108,14 @@ fn a_log_that_begins_in_the_middle_is_replayed_and_said_to() {
 }
 
 #[test]
-fn a_bad_line_is_refused_with_its_reason() {
+fn invalid_line_is_rejected_with_its_reason() {
     let lines = lines(&raised_and_lowered());
-    let said = |line: &[u8]| Decoder::default().line(line).unwrap_err().to_string();
-    assert!(said(b"{\"version\":1").contains("invalid JSON record"));
-    assert!(said(&lines[1]).contains("start of the log is missing"), "{}", said(&lines[1]));
+    let error = |line: &[u8]| Decoder::default().line(line).unwrap_err().to_string();
+    assert!(error(b"{\"version\":1").contains("invalid JSON record"));
+    assert!(error(&lines[1]).contains("start of the log is missing"), "{}", error(&lines[1]));
     let text = String::from_utf8(lines[0].clone()).unwrap();
     assert!(
-        said(text.replace("\"version\":1", "\"version\":2").as_bytes()).contains("unsupported version 2")
+        error(text.replace("\"version\":1", "\"version\":2").as_bytes()).contains("unsupported version 2")
     );
     let mut decoder = Decoder::default();
     decoder.line(&lines[0]).unwrap();

@@ -1,4 +1,4 @@
-//! What a mount was told of names and attributes: it is called back before somebody else's change of it is answered.
+//! Metadata leases: a client that caches a name or attributes gets a callback before another client's change returns.
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{
@@ -23,164 +23,164 @@ fn chmod(ino: Ino, mode: u16) -> Setattr {
 }
 
 fn lookup(cluster: &mut Cluster, client: Client, of: &str) -> Result<Attr, Status> {
-    cluster.ask(client.conn, &Lookup { parent: Ino::ROOT, name: name(of), creds: Creds::default() })
+    cluster.call(client.conn, &Lookup { parent: Ino::ROOT, name: name(of), creds: Creds::default() })
 }
 
-/// Callbacks to the client since they were looked at last.
-pub(crate) fn calls(cluster: &mut Cluster, client: Client) -> Vec<Callback> {
-    let told = std::mem::take(&mut cluster.notified);
-    let mine = told.into_iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::Callback);
+/// Returns the client's callbacks since the last call.
+pub(crate) fn callbacks(cluster: &mut Cluster, client: Client) -> Vec<Callback> {
+    let notifications = std::mem::take(&mut cluster.notified);
+    let mine = notifications.into_iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::Callback);
     mine.map(|(_, _, body)| rmp_serde::from_slice(&body).unwrap()).collect()
 }
 
-/// A file and a directory that `a` was told of, and two clients.
-fn told() -> (Cluster, Client, Client, Ino) {
-    let mut cluster = Cluster::with(3, 2, |config| config.promise_ms = 8_000);
+/// Returns a cluster, two clients, and a file. The first client has leases on the file and the root directory.
+fn leased_file() -> (Cluster, Client, Client, Ino) {
+    let mut cluster = Cluster::with(3, 2, |config| config.metadata_lease_ms = 8_000);
     let (a, b) = (cluster.client(), cluster.client());
     let file = cluster.create(b, "f", 1).unwrap().opened.attr.ino;
-    cluster.ask(b.conn, &Release { handles: vec![(file, Handle(1))], unsettled: Vec::new() }).unwrap();
+    cluster.call(b.conn, &Release { handles: vec![(file, Handle(1))], unsettled: Vec::new() }).unwrap();
     assert_eq!(lookup(&mut cluster, a, "f").unwrap().ino, file);
     cluster.notified.clear();
     (cluster, a, b, file)
 }
 
 #[test]
-fn a_change_waits_until_who_was_told_has_heard_of_it() {
-    let (mut cluster, a, b, file) = told();
-    cluster.deaf.push(a.conn);
+fn change_waits_for_the_lease_holders_acknowledgement() {
+    let (mut cluster, a, b, file) = leased_file();
+    cluster.ignoring_callbacks.push(a.conn);
     let rid = cluster.last_rid(b) + 1;
-    let asked = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
-    let [call] = &calls(&mut cluster, a)[..] else { panic!("one callback") };
+    let req = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
+    let [call] = &callbacks(&mut cluster, a)[..] else { panic!("one callback") };
     assert_eq!((&call.inos[..], call.names.len()), (&[file][..], 0));
-    assert!(cluster.answer(b.conn, asked).is_none());
-    // A retry waits with it.
+    assert!(cluster.take_reply(b.conn, req).is_none());
+    // A retry waits too.
     let again = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
-    assert!(cluster.answer(b.conn, again).is_none());
-    assert_eq!(cluster.answer(b.conn, asked).unwrap().status, Status::Deadline, "it is under way no longer");
+    assert!(cluster.take_reply(b.conn, again).is_none());
+    assert_eq!(cluster.take_reply(b.conn, req).unwrap().status, Status::Deadline, "the retry supersedes it");
     let getattr = Getattr { ino: file };
-    assert_eq!(cluster.ask(a.conn, &getattr).unwrap().mode & 0o777, 0o600, "it is done all the same");
-    cluster.ask(a.conn, &CalledBack { numbers: vec![call.number] }).unwrap();
-    assert_eq!(cluster.answer(b.conn, again).unwrap().status, Status::Ok);
+    assert_eq!(cluster.call(a.conn, &getattr).unwrap().mode & 0o777, 0o600, "it is done all the same");
+    cluster.call(a.conn, &CalledBack { numbers: vec![call.number] }).unwrap();
+    assert_eq!(cluster.take_reply(b.conn, again).unwrap().status, Status::Ok);
 }
 
 #[test]
-fn names_that_come_and_go_are_called_back_and_ones_own_never() {
-    let (mut cluster, a, b, file) = told();
-    let made = cluster.ask(b.conn, &mkdir(Ino::ROOT, "d")).unwrap().attr.ino;
-    let calls_of = |cluster: &mut Cluster| calls(cluster, a).into_iter().map(|c| (c.inos, c.names));
-    assert_eq!(calls_of(&mut cluster).collect::<Vec<_>>(), [(vec![], vec![(Ino::ROOT, name("d"))])]);
-    // Nobody told `a` of what lies in there.
-    cluster.ask(b.conn, &mkdir(made, "e")).unwrap();
-    assert_eq!(calls_of(&mut cluster).count(), 0);
+fn name_changes_call_back_only_other_lease_holders() {
+    let (mut cluster, a, b, file) = leased_file();
+    let created = cluster.call(b.conn, &mkdir(Ino::ROOT, "d")).unwrap().attr.ino;
+    let callbacks_of = |cluster: &mut Cluster| callbacks(cluster, a).into_iter().map(|c| (c.inos, c.names));
+    assert_eq!(callbacks_of(&mut cluster).collect::<Vec<_>>(), [(vec![], vec![(Ino::ROOT, name("d"))])]);
+    // `a` has no lease on that directory.
+    cluster.call(b.conn, &mkdir(created, "e")).unwrap();
+    assert_eq!(callbacks_of(&mut cluster).count(), 0);
     let unlink = Unlink { parent: Ino::ROOT, name: name("f"), creds: Creds::default() };
-    cluster.ask(b.conn, &unlink).unwrap();
-    assert_eq!(calls_of(&mut cluster).collect::<Vec<_>>(), [(vec![file], vec![(Ino::ROOT, name("f"))])]);
-    cluster.ask(a.conn, &mkdir(Ino::ROOT, "mine")).unwrap();
-    assert_eq!(calls_of(&mut cluster).count(), 0);
+    cluster.call(b.conn, &unlink).unwrap();
+    assert_eq!(callbacks_of(&mut cluster).collect::<Vec<_>>(), [(vec![file], vec![(Ino::ROOT, name("f"))])]);
+    cluster.call(a.conn, &mkdir(Ino::ROOT, "mine")).unwrap();
+    assert_eq!(callbacks_of(&mut cluster).count(), 0);
 }
 
 #[test]
-fn a_silent_mount_is_waited_for_as_long_as_it_may_believe_and_once() {
-    let (mut cluster, a, b, file) = told();
-    cluster.deaf.push(a.conn);
-    cluster.mute.push(a.session);
+fn unresponsive_client_delays_changes_once_for_its_lease() {
+    let (mut cluster, a, b, file) = leased_file();
+    cluster.ignoring_callbacks.push(a.conn);
+    cluster.muted.push(a.session);
     let began = cluster.now_ms;
     let rid = cluster.last_rid(b) + 1;
-    let asked = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
-    let mut answered = None;
+    let req = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
+    let mut reply = None;
     cluster.until(20_000, |cluster| {
-        answered = cluster.answer(b.conn, asked);
-        answered.is_some()
+        reply = cluster.take_reply(b.conn, req);
+        reply.is_some()
     });
     assert!((8_000..9_000).contains(&(cluster.now_ms - began)), "{} ms", cluster.now_ms - began);
     let rid = rid + 1;
-    let asked = cluster.send(b.conn, &chmod(file, 0o640), rid, rid);
-    assert!(cluster.answer(b.conn, asked).is_some());
-    // It is there again, and is told again.
-    cluster.ask(a.conn, &Getattr { ino: file }).unwrap();
-    let asked = cluster.send(b.conn, &chmod(file, 0o600), rid + 1, rid + 1);
-    assert!(cluster.answer(b.conn, asked).is_none());
+    let req = cluster.send(b.conn, &chmod(file, 0o640), rid, rid);
+    assert!(cluster.take_reply(b.conn, req).is_some());
+    // The client is responsive again, and gets a new lease.
+    cluster.call(a.conn, &Getattr { ino: file }).unwrap();
+    let req = cluster.send(b.conn, &chmod(file, 0o600), rid + 1, rid + 1);
+    assert!(cluster.take_reply(b.conn, req).is_none());
 }
 
 #[test]
-fn who_comes_back_or_leaves_holds_nobody_up() {
-    let (mut cluster, a, b, file) = told();
-    cluster.deaf.push(a.conn);
+fn resume_or_close_releases_waiting_changes() {
+    let (mut cluster, a, b, file) = leased_file();
+    cluster.ignoring_callbacks.push(a.conn);
     let rid = cluster.last_rid(b) + 1;
-    let asked = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
-    assert!(cluster.answer(b.conn, asked).is_none());
+    let req = cluster.send(b.conn, &chmod(file, 0o600), rid, rid);
+    assert!(cluster.take_reply(b.conn, req).is_none());
     let a = cluster.resume(a, Vec::new());
-    assert!(cluster.answer(b.conn, asked).is_some());
+    assert!(cluster.take_reply(b.conn, req).is_some());
     lookup(&mut cluster, a, "f").unwrap();
-    cluster.deaf.push(a.conn);
-    let asked = cluster.send(b.conn, &chmod(file, 0o640), rid + 1, rid + 1);
-    assert!(cluster.answer(b.conn, asked).is_none());
-    cluster.ask(a.conn, &CloseSession { settled: true }).unwrap();
-    assert!(cluster.answer(b.conn, asked).is_some());
+    cluster.ignoring_callbacks.push(a.conn);
+    let req = cluster.send(b.conn, &chmod(file, 0o640), rid + 1, rid + 1);
+    assert!(cluster.take_reply(b.conn, req).is_none());
+    cluster.call(a.conn, &CloseSession { settled: true }).unwrap();
+    assert!(cluster.take_reply(b.conn, req).is_some());
 }
 
 #[test]
-fn a_new_master_changes_nothing_while_somebody_may_believe_what_the_old_one_said() {
-    let (mut cluster, a, b, file) = told();
+fn new_leader_refuses_changes_while_old_leases_may_be_valid() {
+    let (mut cluster, a, b, file) = leased_file();
     cluster.restart(0);
     cluster.rejoin_all();
     let b = cluster.resume(b, Vec::new());
-    cluster.mute.push(a.session);
-    assert_eq!(cluster.ask(b.conn, &chmod(file, 0o600)), Err(Status::Recalling));
+    cluster.muted.push(a.session);
+    assert_eq!(cluster.call(b.conn, &chmod(file, 0o600)), Err(Status::Recalling));
     cluster.resume(a, Vec::new());
-    cluster.ask(b.conn, &chmod(file, 0o600)).unwrap();
+    cluster.call(b.conn, &chmod(file, 0o600)).unwrap();
 
     cluster.restart(0);
     cluster.rejoin_all();
     let began = cluster.now_ms;
     let b = cluster.resume(b, Vec::new());
-    cluster.until(20_000, |cluster| cluster.ask(b.conn, &chmod(file, 0o640)).is_ok());
+    cluster.until(20_000, |cluster| cluster.call(b.conn, &chmod(file, 0o640)).is_ok());
     assert!((7_500..9_000).contains(&(cluster.now_ms - began)), "{} ms", cluster.now_ms - began);
 }
 
 #[test]
-fn who_removes_a_name_is_promised_its_directory() {
-    let (mut cluster, a, b, _) = told();
-    let dir = cluster.ask(b.conn, &mkdir(Ino::ROOT, "d")).unwrap().attr.ino;
-    cluster.ask(b.conn, &mkdir(dir, "old")).unwrap();
+fn removing_a_name_gives_a_lease_on_its_directory() {
+    let (mut cluster, a, b, _) = leased_file();
+    let dir = cluster.call(b.conn, &mkdir(Ino::ROOT, "d")).unwrap().attr.ino;
+    cluster.call(b.conn, &mkdir(dir, "old")).unwrap();
     let remove = Rmdir { parent: dir, name: name("old"), creds: Creds::default() };
-    cluster.ask(a.conn, &remove).unwrap();
-    calls(&mut cluster, a);
-    cluster.ask(b.conn, &mkdir(dir, "new")).unwrap();
-    let names: Vec<_> = calls(&mut cluster, a).into_iter().flat_map(|call| call.names).collect();
+    cluster.call(a.conn, &remove).unwrap();
+    callbacks(&mut cluster, a);
+    cluster.call(b.conn, &mkdir(dir, "new")).unwrap();
+    let names: Vec<_> = callbacks(&mut cluster, a).into_iter().flat_map(|call| call.names).collect();
     assert_eq!(names, [(dir, name("new"))]);
 }
 
 #[test]
-fn a_directory_that_others_fill_is_not_promised_for_ever() {
-    let (mut cluster, a, b, _) = told();
+fn directory_lease_is_revoked_after_repeated_callbacks() {
+    let (mut cluster, a, b, _) = leased_file();
     for n in 1..=12 {
-        cluster.ask(b.conn, &mkdir(Ino::ROOT, &format!("d{n}"))).unwrap();
+        cluster.call(b.conn, &mkdir(Ino::ROOT, &format!("d{n}"))).unwrap();
     }
-    let calls = calls(&mut cluster, a);
-    assert_eq!(calls.len(), 8);
-    assert_eq!(calls[7].dirs, [Ino::ROOT]);
-    assert!(calls[..7].iter().all(|call| call.dirs.is_empty()));
+    let callbacks = callbacks(&mut cluster, a);
+    assert_eq!(callbacks.len(), 8);
+    assert_eq!(callbacks[7].dirs, [Ino::ROOT]);
+    assert!(callbacks[..7].iter().all(|call| call.dirs.is_empty()));
 }
 
-/// Until a mount has confirmed that its promise is over it may believe what was before.
+/// A client may use its cache until it acknowledges the end of its lease.
 #[test]
-fn changes_wait_also_for_who_is_just_being_told_that_its_promise_ends() {
-    let (mut cluster, a, b, _) = told();
-    cluster.deaf.push(a.conn);
+fn changes_wait_for_an_unacknowledged_revocation() {
+    let (mut cluster, a, b, _) = leased_file();
+    cluster.ignoring_callbacks.push(a.conn);
     let first = cluster.last_rid(b) + 1;
     for n in 0..10 {
-        let asked = cluster.send(b.conn, &mkdir(Ino::ROOT, &format!("d{n}")), first + n, first);
-        assert!(cluster.answer(b.conn, asked).is_none(), "change {n}");
+        let req = cluster.send(b.conn, &mkdir(Ino::ROOT, &format!("d{n}")), first + n, first);
+        assert!(cluster.take_reply(b.conn, req).is_none(), "change {n}");
     }
 }
 
 #[test]
-fn old_clients_are_promised_nothing() {
-    let (mut cluster, a, b, file) = told();
+fn old_clients_get_no_metadata_leases() {
+    let (mut cluster, a, b, file) = leased_file();
     let request = ResumeSession { promises: false, ..resume_of(a.session) };
-    cluster.ask(a.conn, &request).unwrap();
+    cluster.call(a.conn, &request).unwrap();
     lookup(&mut cluster, a, "f").unwrap();
-    cluster.ask(b.conn, &chmod(file, 0o600)).unwrap();
-    assert_eq!(calls(&mut cluster, a), []);
+    cluster.call(b.conn, &chmod(file, 0o600)).unwrap();
+    assert_eq!(callbacks(&mut cluster, a), []);
 }

@@ -1,4 +1,4 @@
-//! New directories whose maker is told when another client makes a name in them.
+//! Complete directories: the creator of a new directory gets a callback when another client adds a name to it.
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Callback, Create, Creds, Link, MadeDir, Mkdir, Name, Rename, RenameMode};
@@ -28,44 +28,44 @@ fn create(parent: Ino, of: &str) -> Create {
     }
 }
 
-fn watching() -> Cluster {
-    Cluster::with(3, 2, |config| config.promise_ms = 8_000)
+fn with_leases() -> Cluster {
+    Cluster::with(3, 2, |config| config.metadata_lease_ms = 8_000)
 }
 
-/// Directories of which the client was called back for a name.
-fn told(cluster: &mut Cluster, client: Client) -> Vec<Ino> {
-    let told = std::mem::take(&mut cluster.notified);
-    let mine = told.into_iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::Callback);
+/// Returns the directories named in the client's callbacks since the last call.
+fn invalidated_dirs(cluster: &mut Cluster, client: Client) -> Vec<Ino> {
+    let notifications = std::mem::take(&mut cluster.notified);
+    let mine = notifications.into_iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::Callback);
     mine.flat_map(|(_, _, body)| rmp_serde::from_slice::<Callback>(&body).unwrap().names)
         .map(|(dir, _)| dir)
         .collect()
 }
 
 #[test]
-fn another_clients_name_is_told_once_and_ones_own_never() {
-    let mut cluster = watching();
+fn first_name_from_another_client_causes_one_callback() {
+    let mut cluster = with_leases();
     let (a, b) = (cluster.client(), cluster.client());
-    let MadeDir { attr, watched } = cluster.ask(a.conn, &mkdir("d")).unwrap();
+    let MadeDir { attr, watched } = cluster.call(a.conn, &mkdir("d")).unwrap();
     assert!(watched);
-    cluster.ask(a.conn, &create(attr.ino, "x")).unwrap();
-    assert_eq!(told(&mut cluster, a), []);
-    // However late: what was promised with the answers has long ended.
+    cluster.call(a.conn, &create(attr.ino, "x")).unwrap();
+    assert_eq!(invalidated_dirs(&mut cluster, a), []);
+    // This holds even long after the metadata leases have expired.
     cluster.run(20_000);
-    cluster.ask(b.conn, &create(attr.ino, "y")).unwrap();
-    assert_eq!(told(&mut cluster, a), [attr.ino]);
-    cluster.ask(b.conn, &create(attr.ino, "z")).unwrap();
-    assert_eq!(told(&mut cluster, a), []);
+    cluster.call(b.conn, &create(attr.ino, "y")).unwrap();
+    assert_eq!(invalidated_dirs(&mut cluster, a), [attr.ino]);
+    cluster.call(b.conn, &create(attr.ino, "z")).unwrap();
+    assert_eq!(invalidated_dirs(&mut cluster, a), []);
 }
 
 #[test]
-fn links_and_renames_into_a_directory_are_told() {
-    let mut cluster = watching();
+fn links_and_renames_into_a_complete_directory_cause_callbacks() {
+    let mut cluster = with_leases();
     let (a, b) = (cluster.client(), cluster.client());
-    let file = cluster.ask(b.conn, &create(Ino::ROOT, "f")).unwrap().opened.attr.ino;
-    let dirs = ["d", "e", "g"].map(|dir| cluster.ask(a.conn, &mkdir(dir)).unwrap().attr.ino);
+    let file = cluster.call(b.conn, &create(Ino::ROOT, "f")).unwrap().opened.attr.ino;
+    let dirs = ["d", "e", "g"].map(|dir| cluster.call(a.conn, &mkdir(dir)).unwrap().attr.ino);
     cluster.run(20_000);
     let link = Link { ino: file, parent: dirs[0], name: name("l"), creds: Creds::default() };
-    cluster.ask(b.conn, &link).unwrap();
+    cluster.call(b.conn, &link).unwrap();
     let rename = Rename {
         parent: Ino::ROOT,
         name: name("f"),
@@ -74,20 +74,20 @@ fn links_and_renames_into_a_directory_are_told() {
         mode: RenameMode::Replace,
         creds: Creds::default(),
     };
-    cluster.ask(b.conn, &rename).unwrap();
+    cluster.call(b.conn, &rename).unwrap();
     let inside = Mkdir { parent: dirs[2], ..mkdir("m") };
-    cluster.ask(b.conn, &inside).unwrap();
-    assert_eq!(told(&mut cluster, a), dirs);
+    cluster.call(b.conn, &inside).unwrap();
+    assert_eq!(invalidated_dirs(&mut cluster, a), dirs);
 }
 
 #[test]
-fn a_late_answer_is_not_believed_empty() {
-    let mut cluster = watching();
+fn retried_mkdir_does_not_report_a_complete_directory() {
+    let mut cluster = with_leases();
     let (a, b) = (cluster.client(), cluster.client());
-    let made = cluster.send(a.conn, &mkdir("d"), 70, 70);
-    let made: MadeDir = rmp_serde::from_slice(&cluster.answer(a.conn, made).unwrap().body).unwrap();
-    cluster.ask(b.conn, &create(made.attr.ino, "y")).unwrap();
+    let created = cluster.send(a.conn, &mkdir("d"), 70, 70);
+    let created: MadeDir = rmp_serde::from_slice(&cluster.take_reply(a.conn, created).unwrap().body).unwrap();
+    cluster.call(b.conn, &create(created.attr.ino, "y")).unwrap();
     let again = cluster.send(a.conn, &mkdir("d"), 70, 70);
-    let again: MadeDir = rmp_serde::from_slice(&cluster.answer(a.conn, again).unwrap().body).unwrap();
-    assert_eq!((again.attr.ino, again.watched), (made.attr.ino, false));
+    let again: MadeDir = rmp_serde::from_slice(&cluster.take_reply(a.conn, again).unwrap().body).unwrap();
+    assert_eq!((again.attr.ino, again.watched), (created.attr.ino, false));
 }

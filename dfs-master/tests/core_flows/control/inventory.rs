@@ -22,7 +22,7 @@ fn restart_without_inventory(cluster: &mut Cluster) -> Vec<ReplicaInfo> {
 fn register(cluster: &mut Cluster) {
     let conn = cluster.connect(Role::ChunkServer);
     cluster.servers[0].conn = conn;
-    let registered: Registered = cluster.ask(conn, &cluster.servers[0].register()).unwrap();
+    let registered: Registered = cluster.call(conn, &cluster.servers[0].register()).unwrap();
     cluster.servers[0].keys.push(registered.key);
 }
 
@@ -31,10 +31,10 @@ fn send_part(cluster: &mut Cluster, replicas: &[ReplicaInfo], last: bool) -> Req
     cluster.send(conn, &Inventory { boot, replicas: replicas.to_vec(), last }, 0, 0)
 }
 
-/// Asks twice, as a client does after `Recovering`.
+/// Tries twice, as a client does after `Recovering`.
 fn is_readable(cluster: &mut Cluster, chunk: ChunkId) -> bool {
     let (conn, ino) = (cluster.client().conn, cluster.meta(chunk).ino);
-    (0..2).any(|_| cluster.ask(conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).is_ok())
+    (0..2).any(|_| cluster.call(conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).is_ok())
 }
 
 #[test]
@@ -68,20 +68,20 @@ fn reply_to_a_part_waits_for_a_backlog_of_events() {
     let (fits, rest) = inventory.split_at(PACED_INVENTORY_PART);
     for part in [&fits[1..], &fits[..1]] {
         let req = send_part(&mut cluster, part, false);
-        assert!(cluster.answer(conn, req).is_some());
+        assert!(cluster.take_reply(conn, req).is_some());
     }
     let req = send_part(&mut cluster, &rest[..1], false);
     cluster.run(900);
-    assert!(cluster.answer(conn, req).is_none());
+    assert!(cluster.take_reply(conn, req).is_none());
     cluster.run(100);
-    assert!(cluster.answer(conn, req).is_some(), "the delay is bounded");
+    assert!(cluster.take_reply(conn, req).is_some(), "the delay is bounded");
 
     let req = send_part(&mut cluster, &rest[1..], true);
-    assert!(cluster.answer(conn, req).is_none());
+    assert!(cluster.take_reply(conn, req).is_none());
     // The first heartbeat fetches the events, and the second acknowledges them.
     cluster.heartbeat(0);
     cluster.heartbeat(0);
-    assert_eq!(cluster.answer(conn, req).map(|answer| answer.status), Some(Status::Ok));
+    assert_eq!(cluster.take_reply(conn, req).map(|reply| reply.status), Some(Status::Ok));
 }
 
 #[test]
@@ -90,5 +90,5 @@ fn last_part_of_an_earlier_registration_is_refused() {
     let (old, boot) = (cluster.servers[0].conn, cluster.servers[0].boot);
     register(&mut cluster);
     let late = Inventory { boot, replicas: Vec::new(), last: true };
-    assert_eq!(cluster.ask(old, &late).err(), Some(Status::NotServing));
+    assert_eq!(cluster.call(old, &late).err(), Some(Status::NotServing));
 }

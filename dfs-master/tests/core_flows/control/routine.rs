@@ -10,13 +10,13 @@ use dfs_proto::status::Status;
 use crate::cluster::Cluster;
 use crate::fake::FakeServer;
 
-fn ask<R: Request>(cluster: &mut Cluster, request: &R) -> R::Reply {
+fn admin_call<R: Request>(cluster: &mut Cluster, request: &R) -> R::Reply {
     let tool = cluster.connect(Role::Tool);
-    cluster.ask(tool, request).unwrap()
+    cluster.call(tool, request).unwrap()
 }
 
 fn count(cluster: &mut Cluster, kind: &str) -> usize {
-    ask(cluster, &Events { most: u32::MAX }).events.iter().filter(|event| event.kind == kind).count()
+    admin_call(cluster, &Events { most: u32::MAX }).events.iter().filter(|event| event.kind == kind).count()
 }
 
 /// Starts a new server with the first server's name.
@@ -36,7 +36,7 @@ fn events_are_bounded_escaped_and_survive_a_snapshot() {
     let mut cluster = Cluster::new(1, 1);
     cluster.servers[0].name = "é\n\x1b".repeat(500);
     for _ in 0..EVENTS_MAX {
-        ask(&mut cluster, &Policy { max_replicas: Some(99), ..Policy::default() });
+        admin_call(&mut cluster, &Policy { max_replicas: Some(99), ..Policy::default() });
     }
     cluster.restart_from_checkpoint();
     let events = &cluster.core.state().events;
@@ -59,7 +59,7 @@ fn hold_distinguishes_waiting_from_down_and_logs_nothing() {
         assert_eq!(cluster.join(0), Err(Status::Behind));
         cluster.run(1_000);
     }
-    let servers = ask(&mut cluster, &ServerList {}).servers;
+    let servers = admin_call(&mut cluster, &ServerList {}).servers;
     assert!(servers[0].waiting && !servers[1].waiting);
     assert_eq!((count(&mut cluster, "hold"), count(&mut cluster, "server-down")), (1, 1));
     assert_eq!(cluster.entries.len(), logged);
@@ -69,22 +69,22 @@ fn hold_distinguishes_waiting_from_down_and_logs_nothing() {
 fn mistaken_replacement_loses_nothing() {
     let (mut cluster, old) = (Cluster::new(1, 1), ServerNum(1));
     let client = cluster.client();
-    let (attr, place) = cluster.written_file(client, "f");
-    cluster.commit_synced(client, &attr, &place, 4096);
+    let (attr, location) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &location, 4096);
     cluster.kill(old);
     cluster.run(10_000);
-    let refused = ask(&mut cluster, &RemoveServer { server: old, force: false }).refused;
+    let refused = admin_call(&mut cluster, &RemoveServer { server: old, force: false }).refused;
     assert!(refused.unwrap().contains("no other server has"));
     let new = add_namesake(&mut cluster, "10.0.0.1:7000");
     cluster.run(60_000);
     cluster.kill(new);
     cluster.restart_from_checkpoint();
-    assert!(ask(&mut cluster, &ServerList {}).servers[0].removed);
+    assert!(admin_call(&mut cluster, &ServerList {}).servers[0].removed);
     cluster.revive(old, false);
     cluster.run(20_000);
-    let servers = ask(&mut cluster, &ServerList {}).servers;
+    let servers = admin_call(&mut cluster, &ServerList {}).servers;
     assert!(servers.len() == 1 && servers[0].addr.num == old && !servers[0].draining, "{servers:?}");
-    assert!(cluster.server(old).replicas[&place.chunk()].active);
+    assert!(cluster.server(old).replicas[&location.chunk()].active);
 }
 
 #[test]
@@ -112,11 +112,11 @@ fn only_listed_unknown_chunks_are_deleted() {
     cluster.rejoin_all();
     let request =
         DeleteUnknown { chunks: vec![live, listed, listed, ChunkId(live.0 + 70_000)], force: false };
-    assert!(ask(&mut cluster, &request).refused.unwrap().contains("server2 (s2) is not up"));
+    assert!(admin_call(&mut cluster, &request).refused.unwrap().contains("server2 (s2) is not up"));
     cluster.revive(ServerNum(2), false);
     cluster.run(10_000);
     for _ in 0..2 {
-        assert_eq!(ask(&mut cluster, &request).refused, None);
+        assert_eq!(admin_call(&mut cluster, &request).refused, None);
     }
     cluster.restart(0);
     cluster.rejoin_all();
@@ -124,6 +124,6 @@ fn only_listed_unknown_chunks_are_deleted() {
     assert!(
         cluster.servers.iter().all(|server| server.deleted.contains(&listed) && server.replicas.len() == 2)
     );
-    let status = ask(&mut cluster, &ClusterStatus {});
+    let status = admin_call(&mut cluster, &ClusterStatus {});
     assert_eq!((status.tombstones, status.replicas_unknown, status.data.unwrap().deleting_chunks), (1, 2, 0));
 }

@@ -1,12 +1,12 @@
-//! The bytes of records: what an older build logged, a newer one must read.
+//! The encoding of records. A newer build must read the log of an older one.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
 use dfs_master::core::policy::Thresholds;
-use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
+use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::state::command::{
-    Activation, BlockCount, CloseDone, Command, CommitFile, Departure, GiveUp, LearnerChange, NewChunk,
+    Activation, BlockCount, FinalizedChunk, Command, CommitFile, MemberRemoval, AcceptDataLoss, LearnerChange, NewChunk,
     Origin, Record, Unshare, Unused,
 };
 use dfs_master::core::state::group::{GroupCommand, Leases, Master};
@@ -27,7 +27,7 @@ use dfs_proto::protect::{Intent, Limit, Remover, Schedule, SnapshotKind, Subject
 use dfs_proto::security::{Bootstrap, DataPath, Fingerprint, Mode, PrincipalRole, Squash};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
-fn set_while_making(now: Timespec, by: Caller) -> ops::Setattr {
+fn deferred_setattr(now: Timespec, by: Caller) -> ops::Setattr {
     ops::Setattr {
         ino: Ino(9),
         mode: Some(0o640),
@@ -40,13 +40,13 @@ fn set_while_making(now: Timespec, by: Caller) -> ops::Setattr {
     }
 }
 
-fn given_up() -> Command {
-    Command::GiveUp(GiveUp {
+fn accepted_loss() -> Command {
+    Command::AcceptDataLoss(AcceptDataLoss {
         chunk: ChunkId(77),
         version: ChunkVersion(3),
         config: ConfigNum(4),
         members: vec![ServerNum(5)],
-        filled: true,
+        has_replica: true,
     })
 }
 
@@ -59,14 +59,14 @@ fn goal() -> Goal {
     Goal { goal: Some(3), max: Some(5) }
 }
 
-fn closed() -> Vec<CloseDone> {
+fn closed() -> Vec<FinalizedChunk> {
     let (version, open_num) = (ChunkVersion(3), OpenNum(2));
-    vec![CloseDone { chunk: ChunkId(77), version, open_num, digest: 1 << 100 }]
+    vec![FinalizedChunk { chunk: ChunkId(77), version, open_num, digest: 1 << 100 }]
 }
 
-fn departures() -> Vec<Departure> {
+fn departures() -> Vec<MemberRemoval> {
     let (version, config) = (ChunkVersion(2), ConfigNum(3));
-    vec![Departure { chunk: ChunkId(77), version, config, server: ServerNum(3) }]
+    vec![MemberRemoval { chunk: ChunkId(77), version, config, server: ServerNum(3) }]
 }
 
 fn registered() -> Command {
@@ -83,7 +83,7 @@ fn registered() -> Command {
     })
 }
 
-/// One of every command.
+/// Returns one sample of each command.
 fn samples() -> Vec<Command> {
     let now = Timespec { sec: 1_700_000_000, nsec: 5 };
     let by = Caller { uid: 1, gid: 2, groups: None };
@@ -119,13 +119,13 @@ fn samples() -> Vec<Command> {
             commit,
             synced: vec![ChunkId(77)],
             unused: vec![(index, ChunkId(78))],
-            set: Some(set_while_making(now, by.clone())),
+            set: Some(deferred_setattr(now, by.clone())),
         }),
         Command::DropUnused { chunks: vec![Unused { ino: Ino(9), index, chunk: ChunkId(78) }] },
         Command::OpenSession { name: "host:/mnt".into(), os_boot: OsBootId(7) },
         Command::EndSession { session: SessionId(4) },
         registered(),
-        Command::SettleServer { server, boot },
+        Command::ServerReconciled { server, boot },
         Command::ReserveIds { below: 65_536 },
         Command::Recovering { chunks: vec![(ChunkId(77), ChunkVersion(2))] },
         Command::Activate { chunks: vec![activation] },
@@ -135,12 +135,12 @@ fn samples() -> Vec<Command> {
         Command::FreeInodes(ops::FreeInodes { inos: vec![Ino(9)] }),
         Command::Tombstones { done: vec![ChunkId(77)], forget: vec![ChunkId(70)] },
         Command::NewGeneration { generation: Generation(2) },
-        given_up(),
+        accepted_loss(),
         Command::StateHash(Mark { index: LogIndex(10_000), hash: 0x0123_4567_89ab_cdef }),
-        Command::CloseChunks { chunks: closed() },
+        Command::FinalizeChunks { chunks: closed() },
         Command::Reopen { chunk: ChunkId(77), open_num: OpenNum(3) },
-        Command::Leave { leaving: departures() },
-        Command::Left { left: departures() },
+        Command::BeginRemovals { leaving: departures() },
+        Command::FinishRemovals { left: departures() },
         Command::DrainServer { server, drain: true },
         Command::DropHoles { chunks: closed() },
         Command::SetPolicy(Thresholds::default()),
@@ -148,7 +148,7 @@ fn samples() -> Vec<Command> {
         Command::SetGoal(ops::SetGoal { inos: vec![Ino(9), Ino(300)], goal: goal() }),
         Command::Raise { learners: vec![learner] },
         Command::Unshare(Unshare { ino: Ino(9), index, own: ChunkId(79), digest: 1 << 100 }),
-        Command::PassInodes { below: Ino(70_000) },
+        Command::SkipInodes { below: Ino(70_000) },
         Command::CountBlocks {
             chunks: vec![BlockCount { chunk: ChunkId(77), open_num: OpenNum(3), blocks: 300 }],
         },
@@ -180,12 +180,12 @@ fn version_4_samples() -> Vec<Command> {
         },
         Command::RemoveServer { server: ServerNum(2), removed: true },
         Command::DeleteUnknown { chunks: vec![(ChunkId(77), vec![ServerNum(2)])] },
-        Command::PassSessions { last: SessionId(9) },
+        Command::SkipSessions { last: SessionId(9) },
     ]
 }
 
 #[test]
-fn records_are_the_ones_of_the_fixture() {
+fn records_match_their_fixture() {
     let mut now = String::new();
     for (at, command) in
         samples().into_iter().chain(version_3_samples()).chain(version_4_samples()).enumerate()
@@ -214,14 +214,14 @@ fn records_are_the_ones_of_the_fixture() {
 }
 
 #[test]
-fn what_is_no_record_is_refused() {
+fn invalid_record_is_rejected() {
     assert!(Record::decode(&[]).is_err());
     assert!(Record::decode(&[9, 0, 0]).is_err());
     assert!(Record::decode(&[1]).is_err());
 }
 
 #[test]
-fn group_records_are_the_ones_of_the_fixture() {
+fn group_records_match_their_fixture() {
     let (node, session, ino) = (NodeId(2), SessionId(4), Ino(9));
     let master = Master { name: "m".into(), address: "m:1".into(), token: 7, leaving: false };
     let leases = Leases { server_ms: 1, session_ms: 2, metadata_ms: 3, cache_ms: 4 };
@@ -411,7 +411,7 @@ fn protected_state() -> State {
 }
 
 #[test]
-fn a_checkpoint_with_protection_matches_its_fixture() {
+fn checkpoint_with_protection_matches_its_fixture() {
     let state = protected_state();
     assert_eq!((state.ns.snapshots().len(), state.ns.trash().len(), state.ns.saved_versions()), (4, 2, 3));
     assert_eq!(include_str!("../../fixtures/checkpoint.v7"), checkpoint_lines(&state));
@@ -466,8 +466,8 @@ fn version_8_records_and_checkpoints_match_their_fixtures() {
 /// Returns the blocks of a checkpoint, after checking that they load.
 fn checkpoint_lines(state: &State) -> String {
     let mut lines = String::new();
-    let image = StateImage::new(state.clone(), ConfState::default());
-    let mut reader = ImageReader::new(&image.sections()).unwrap();
+    let image = StateCheckpoint::new(state.clone(), ConfState::default());
+    let mut reader = CheckpointDecoder::new(&image.sections()).unwrap();
     let written = image.write(&mut |section, block| {
         let hex: String =
             block.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).map(char::from).collect();

@@ -1,4 +1,4 @@
-//! What the log came to, logged and compared: a state that is not the one of before is not gone on with.
+//! The state hash is logged and compared on replay. A master whose state differs goes on hold.
 
 use dfs_master::core::state::HASH_EVERY;
 use dfs_master::core::state::command::{Command, Record};
@@ -13,13 +13,13 @@ use crate::cluster::{Client, Cluster};
 
 fn mkdir(cluster: &mut Cluster, client: Client, name: &str) -> Result<MadeDir, Status> {
     let name = name.as_bytes().to_vec().into();
-    cluster.ask(
+    cluster.call(
         client.conn,
         &Mkdir { parent: Ino::ROOT, name, mode: 0o755, umasked: 0, creds: Creds::default() },
     )
 }
 
-/// A log that has passed its first number.
+/// Returns a cluster whose log contains its first state hash.
 fn long_log(checkpoint_records: u64) -> Cluster {
     let mut cluster = Cluster::with(2, 2, |config| config.checkpoint_records = checkpoint_records);
     let client = cluster.client();
@@ -39,7 +39,7 @@ fn logged(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn a_log_applied_again_comes_to_the_same() {
+fn replay_matches_the_logged_state_hash() {
     for checkpoint_records in [u64::MAX, 3_000] {
         let mut cluster = long_log(checkpoint_records);
         assert_eq!(logged(&cluster), 1);
@@ -52,9 +52,9 @@ fn a_log_applied_again_comes_to_the_same() {
 }
 
 #[test]
-fn a_log_that_comes_to_something_else_is_not_gone_on_with() {
+fn state_hash_mismatch_puts_the_master_on_hold() {
     let mut cluster = long_log(u64::MAX);
-    // As if this build took one old record differently.
+    // Simulate a build that applies one old record differently.
     let is_d7 = |data: &[u8]| match Record::decode(data).map(|record| record.command) {
         Ok(Command::Ns(NsCommand::Mkdir(mkdir))) => mkdir.name.as_ref() == b"d7",
         _ => false,
@@ -69,13 +69,13 @@ fn a_log_that_comes_to_something_else_is_not_gone_on_with() {
     let why = cluster.core.hold().unwrap().to_owned();
     assert!(why.contains("state hash mismatch"), "{why}");
     let tool = cluster.connect(Role::Tool);
-    let report = cluster.ask(tool, &Recover { accept: None }).unwrap();
+    let report = cluster.call(tool, &Recover { accept: None }).unwrap();
     assert_eq!(report.hold.as_deref(), Some(&*why));
-    cluster.ask(tool, &Recover { accept: Some(report.last_index) }).unwrap();
+    cluster.call(tool, &Recover { accept: Some(report.last_index) }).unwrap();
     assert_eq!(cluster.core.hold(), None);
     let client = cluster.client();
     mkdir(&mut cluster, client, "after").unwrap();
-    // What was accepted once is not asked again.
+    // An accepted mismatch causes no further hold.
     cluster.restart(0);
     assert_eq!(cluster.core.hold(), None);
 }

@@ -1,4 +1,4 @@
-//! Setting sizes: at borders, inside a chunk, over failures and restarts.
+//! Truncation at chunk boundaries and inside a chunk, and across failures and restarts.
 
 use dfs_master::core::ReqId;
 use dfs_proto::conn::Role;
@@ -14,120 +14,120 @@ use crate::cluster::{Client, Cluster, RW, TICK_MS, commit, resume_of, set_size};
 
 const CHUNK: u64 = 64 << 10;
 
-/// A file of two chunks, both written.
+/// Creates a file of two written chunks.
 fn two_chunks(cluster: &mut Cluster, client: Client) -> (Attr, Vec<dfs_proto::meta::ChunkPlace>) {
     let (attr, first) = cluster.written_file(client, "f");
     let second = cluster.map_write(client, attr.ino, 1).unwrap();
     cluster.write(&second, 1, 22);
     let commit = Commit { size_epoch: attr.size_epoch, size_at_least: Some(CHUNK + 500), ..commit(attr.ino) };
-    let attr = cluster.ask(client.conn, &commit).unwrap();
+    let attr = cluster.call(client.conn, &commit).unwrap();
     (attr, vec![first, second])
 }
 
 #[test]
-fn a_cut_that_a_commit_overtook_is_made_when_it_is_asked_for_again() {
+fn truncate_overtaken_by_a_commit_succeeds_on_retry() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
     let (attr, _) = two_chunks(&mut cluster, client);
-    // To where nothing is, which takes one record; the commit before it makes it a cut inside a chunk.
+    // Extending the file would take one record, but the preceding commit turns it into a truncation inside a chunk.
     let (end, to) = (CHUNK + 5000, CHUNK + 1000);
     let grow = Commit { size_epoch: attr.size_epoch, size_at_least: Some(end), ..commit(attr.ino) };
     let req = cluster.send_both(client, &grow, &set_size(attr.ino, to));
-    assert_eq!(cluster.answer(client.conn, req).unwrap().status, Status::Recovering);
+    assert_eq!(cluster.take_reply(client.conn, req).unwrap().status, Status::Recovering);
     let rid = cluster.last_rid(client);
     let again = cluster.send(client.conn, &set_size(attr.ino, to), rid, rid);
     cluster.run(1000);
-    let answer = cluster.answer(client.conn, again).unwrap();
-    assert_eq!(answer.status, Status::Ok);
-    assert_eq!(rmp_serde::from_slice::<Attr>(&answer.body).unwrap().size, to);
+    let reply = cluster.take_reply(client.conn, again).unwrap();
+    assert_eq!(reply.status, Status::Ok);
+    assert_eq!(rmp_serde::from_slice::<Attr>(&reply.body).unwrap().size, to);
 }
 
 #[test]
-fn at_a_border_one_record_is_enough() {
+fn truncate_at_a_chunk_boundary_takes_one_record() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, places) = two_chunks(&mut cluster, client);
+    let (attr, locations) = two_chunks(&mut cluster, client);
     let before = cluster.entries.len();
-    let cut = cluster.ask(client.conn, &set_size(attr.ino, CHUNK)).unwrap();
-    assert_eq!(cut.size, CHUNK);
-    assert!(cut.size_epoch > attr.size_epoch);
+    let truncated = cluster.call(client.conn, &set_size(attr.ino, CHUNK)).unwrap();
+    assert_eq!(truncated.size, CHUNK);
+    assert!(truncated.size_epoch > attr.size_epoch);
     assert_eq!(cluster.entries.len(), before + 1);
-    assert!(cluster.core.state().tombstones.get(places[1].chunk()).is_some());
-    assert!(cluster.core.state().chunks.contains(places[0].chunk()));
+    assert!(cluster.core.state().tombstones.get(locations[1].chunk()).is_some());
+    assert!(cluster.core.state().chunks.contains(locations[0].chunk()));
     cluster.core.state().check().unwrap();
 }
 
 #[test]
-fn inside_a_chunk_its_tail_is_zeroed_first() {
+fn truncate_inside_a_chunk_zeroes_its_tail_first() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, places) = two_chunks(&mut cluster, client);
+    let (attr, locations) = two_chunks(&mut cluster, client);
     let before = cluster.entries.len();
-    let cut = cluster.ask(client.conn, &set_size(attr.ino, CHUNK + 100)).unwrap();
-    assert_eq!(cut.size, CHUNK + 100);
+    let truncated = cluster.call(client.conn, &set_size(attr.ino, CHUNK + 100)).unwrap();
+    assert_eq!(truncated.size, CHUNK + 100);
     assert_eq!(cluster.entries.len(), before + 2);
-    let primary = places[1].members[0].server;
-    let replica = &cluster.server(primary).replicas[&places[1].chunk()];
-    assert_eq!(replica.zeroed, Some((100, cut.size_epoch)));
-    assert!(cluster.core.state().cuts.is_empty());
+    let primary = locations[1].members[0].server;
+    let replica = &cluster.server(primary).replicas[&locations[1].chunk()];
+    assert_eq!(replica.zeroed, Some((100, truncated.size_epoch)));
+    assert!(cluster.core.state().truncations.is_empty());
     // Capabilities carry the new epoch.
-    assert_eq!(cluster.map_write(client, attr.ino, 1).unwrap().capability.size_epoch, cut.size_epoch);
+    assert_eq!(cluster.map_write(client, attr.ino, 1).unwrap().capability.size_epoch, truncated.size_epoch);
 }
 
 #[test]
-fn a_primary_that_stops_as_it_is_asked_is_waited_for_as_long_as_its_lease() {
+fn truncate_waits_for_the_lease_of_an_unresponsive_primary() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, places) = two_chunks(&mut cluster, client);
-    cluster.server_mut(places[1].members[0].server).cut_off = true;
+    let (attr, locations) = two_chunks(&mut cluster, client);
+    cluster.server_mut(locations[1].members[0].server).cut_off = true;
     let (began, rid) = (cluster.now_ms, cluster.last_rid(client) + 1);
     let req = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), rid, rid);
-    cluster.until(60_000, |cluster| cluster.answer(client.conn, req).is_some());
+    cluster.until(60_000, |cluster| cluster.take_reply(client.conn, req).is_some());
     let took = cluster.now_ms - began;
     assert!((5_000..=6_800).contains(&took), "{took}");
-    let next = &cluster.server(places[1].members[1].server).replicas[&places[1].chunk()];
+    let next = &cluster.server(locations[1].members[1].server).replicas[&locations[1].chunk()];
     assert_eq!(next.zeroed, Some((100, cluster.epoch(attr.ino))));
 }
 
 #[test]
-fn nothing_is_given_out_between_the_records() {
+fn no_write_location_is_issued_during_a_truncation() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, places) = two_chunks(&mut cluster, client);
-    let primary = places[1].members[0].server;
+    let (attr, locations) = two_chunks(&mut cluster, client);
+    let primary = locations[1].members[0].server;
     cluster.kill(primary);
     let req = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
-    assert!(cluster.answer(client.conn, req).is_none());
-    let place =
+    assert!(cluster.take_reply(client.conn, req).is_none());
+    let location =
         MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };
     let behind = [
-        cluster.send(client.conn, &place, 901, 900),
+        cluster.send(client.conn, &location, 901, 900),
         cluster.send(client.conn, &set_size(attr.ino, 0), 902, 900),
     ];
-    // Refused long before their client would take the master for silent.
+    // They are refused long before their client would consider the master unresponsive.
     cluster.run(1_100);
     for req in behind {
-        assert_eq!(cluster.answer(client.conn, req).unwrap().status, Status::Recovering);
+        assert_eq!(cluster.take_reply(client.conn, req).unwrap().status, Status::Recovering);
     }
-    // The same request again waits along, and is answered when the chunk was recovered and zeroed.
+    // A retry waits too, and gets its reply once the chunk is recovered and zeroed.
     let again = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
     assert_eq!(
-        cluster.answer(client.conn, req).unwrap().status,
+        cluster.take_reply(client.conn, req).unwrap().status,
         Status::Deadline,
-        "it is under way no longer"
+        "the retry supersedes it"
     );
     cluster.run(8_000);
-    let answered = cluster.answer(client.conn, again).expect("the cut goes on with another primary");
-    assert_eq!(answered.status, Status::Ok);
-    let cut: Attr = rmp_serde::from_slice(&answered.body).unwrap();
-    assert_eq!(cut.size, CHUNK + 100);
-    let next = cluster.members(places[1].chunk()).primary().unwrap();
+    let reply = cluster.take_reply(client.conn, again).expect("the truncation continues with another primary");
+    assert_eq!(reply.status, Status::Ok);
+    let truncated: Attr = rmp_serde::from_slice(&reply.body).unwrap();
+    assert_eq!(truncated.size, CHUNK + 100);
+    let next = cluster.members(locations[1].chunk()).primary().unwrap();
     assert_ne!(next, primary);
-    assert!(cluster.server(next).replicas[&places[1].chunk()].zeroed.is_some());
+    assert!(cluster.server(next).replicas[&locations[1].chunk()].zeroed.is_some());
 }
 
 #[test]
-fn what_a_cut_is_in_the_way_of_is_served_in_turn_before_the_next_cut() {
+fn blocked_requests_are_served_in_order_between_truncations() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
     let (attr, _) = two_chunks(&mut cluster, client);
@@ -135,7 +135,7 @@ fn what_a_cut_is_in_the_way_of_is_served_in_turn_before_the_next_cut() {
     let open = Open { ino, handle: Handle(7), access: RW, truncate: false, creds: Creds::default() };
     cluster.log_held = true;
     let first = cluster.send(client.conn, &set_size(ino, 300), 900, 900);
-    // While its intent is being written, and while it stands.
+    // Send requests while the intent is being logged, and while it is in effect.
     let second = cluster.send(client.conn, &set_size(ino, 200), 901, 900);
     cluster.write_log();
     assert!(cluster.core.state().ns.intent(ino).is_some());
@@ -144,111 +144,111 @@ fn what_a_cut_is_in_the_way_of_is_served_in_turn_before_the_next_cut() {
     cluster.log_held = false;
     cluster.write_log();
     let mut body = |req| {
-        let answered = cluster.answer(client.conn, req).unwrap();
-        assert_eq!(answered.status, Status::Ok);
-        answered.body
+        let reply = cluster.take_reply(client.conn, req).unwrap();
+        assert_eq!(reply.status, Status::Ok);
+        reply.body
     };
     let sizes = [first, second, third].map(|req| rmp_serde::from_slice::<Attr>(&body(req)).unwrap().size);
     assert_eq!(sizes, [300, 200, 100]);
     assert_eq!(rmp_serde::from_slice::<Opened>(&body(opened)).unwrap().attr.size, 200);
 }
 
-/// A file of two chunks that both of two mounts have open for writing.
+/// Creates a file of two chunks that two clients have open for writing.
 fn shared_file(cluster: &mut Cluster) -> (Attr, Client, Client) {
-    let (writer, cutter) = (cluster.client(), cluster.client());
+    let (writer, truncator) = (cluster.client(), cluster.client());
     let attr = two_chunks(cluster, writer).0;
     let grants = vec![(attr.ino, cluster.open(writer, attr.ino, 50, RW).unwrap().grant.id)];
-    cluster.ask(writer.conn, &GrantBack { grants, unsettled: Vec::new() }).unwrap();
-    cluster.open(cutter, attr.ino, 50, RW).unwrap();
-    (attr, writer, cutter)
+    cluster.call(writer.conn, &GrantBack { grants, unsettled: Vec::new() }).unwrap();
+    cluster.open(truncator, attr.ino, 50, RW).unwrap();
+    (attr, writer, truncator)
 }
 
-fn first_place(ino: Ino) -> MapWrite {
+fn map_first_chunk(ino: Ino) -> MapWrite {
     MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None }
 }
 
 fn status(cluster: &mut Cluster, client: Client, req: ReqId) -> Option<Status> {
-    cluster.answer(client.conn, req).map(|answer| answer.status)
+    cluster.take_reply(client.conn, req).map(|reply| reply.status)
 }
 
 #[test]
-fn the_next_cut_waits_for_the_commit_of_who_waited_for_a_place_but_not_for_ever() {
+fn next_truncation_waits_briefly_for_a_blocked_writers_commit() {
     for commits in [true, false] {
         let mut cluster = Cluster::new(3, 3);
-        let (Attr { ino, size_epoch: old, .. }, writer, cutter) = shared_file(&mut cluster);
+        let (Attr { ino, size_epoch: old, .. }, writer, truncator) = shared_file(&mut cluster);
         let written = |size_epoch| Commit { size_epoch, size_at_least: Some(400), ..commit(ino) };
         cluster.log_held = true;
-        cluster.send(cutter.conn, &set_size(ino, 300), 900, 900);
-        let place = cluster.send(writer.conn, &first_place(ino), 900, 900);
-        let next = cluster.send(cutter.conn, &set_size(ino, 200), 901, 900);
-        // Of another thread: it neither waits for the next cut nor ends the turn.
+        cluster.send(truncator.conn, &set_size(ino, 300), 900, 900);
+        let location = cluster.send(writer.conn, &map_first_chunk(ino), 900, 900);
+        let next = cluster.send(truncator.conn, &set_size(ino, 200), 901, 900);
+        // A stale commit from another thread neither waits for the next truncation nor ends the writer's turn.
         let stale = cluster.send(writer.conn, &written(old), 901, 900);
         cluster.log_held = false;
         cluster.write_log();
-        let place: ChunkPlace =
-            rmp_serde::from_slice(&cluster.answer(writer.conn, place).unwrap().body).unwrap();
+        let location: ChunkPlace =
+            rmp_serde::from_slice(&cluster.take_reply(writer.conn, location).unwrap().body).unwrap();
         assert_eq!(status(&mut cluster, writer, stale), Some(Status::OldEpoch));
-        assert_eq!(status(&mut cluster, cutter, next), None);
+        assert_eq!(status(&mut cluster, truncator, next), None);
         if commits {
-            let req = cluster.send(writer.conn, &written(place.capability.size_epoch), 902, 900);
+            let req = cluster.send(writer.conn, &written(location.capability.size_epoch), 902, 900);
             assert_eq!(status(&mut cluster, writer, req), Some(Status::Ok));
         } else {
             cluster.run(200);
         }
-        assert_eq!(status(&mut cluster, cutter, next), Some(Status::Ok));
+        assert_eq!(status(&mut cluster, truncator, next), Some(Status::Ok));
     }
 }
 
-/// Empties the file under the writer, whose commit is refused for it. A commit that would count.
-fn lose_a_write(cluster: &mut Cluster, attr: Attr, writer: Client, cutter: Client) -> Commit {
+/// Truncates the file to zero, so that the writer's commit is refused. Returns a commit that would succeed.
+fn lose_a_write(cluster: &mut Cluster, attr: Attr, writer: Client, truncator: Client) -> Commit {
     let written = |size_epoch| Commit { size_epoch, size_at_least: Some(400), ..commit(attr.ino) };
-    let emptied = cluster.ask(cutter.conn, &set_size(attr.ino, 0)).unwrap();
-    assert_eq!(cluster.ask(writer.conn, &written(attr.size_epoch)), Err(Status::OldEpoch));
+    let emptied = cluster.call(truncator.conn, &set_size(attr.ino, 0)).unwrap();
+    assert_eq!(cluster.call(writer.conn, &written(attr.size_epoch)), Err(Status::OldEpoch));
     written(emptied.size_epoch)
 }
 
 #[test]
-fn who_lost_a_write_to_a_truncation_has_a_turn_before_the_next() {
+fn writer_refused_by_a_truncation_commits_before_the_next() {
     for by_open in [false, true] {
         let mut cluster = Cluster::new(3, 3);
-        let (attr, writer, cutter) = shared_file(&mut cluster);
-        let again = lose_a_write(&mut cluster, attr, writer, cutter);
+        let (attr, writer, truncator) = shared_file(&mut cluster);
+        let again = lose_a_write(&mut cluster, attr, writer, truncator);
         let open =
             Open { ino: attr.ino, handle: Handle(77), access: RW, truncate: true, creds: Creds::default() };
         let next = if by_open {
-            cluster.send(cutter.conn, &open, 900, 900)
+            cluster.send(truncator.conn, &open, 900, 900)
         } else {
-            cluster.send(cutter.conn, &set_size(attr.ino, 0), 900, 900)
+            cluster.send(truncator.conn, &set_size(attr.ino, 0), 900, 900)
         };
-        assert_eq!(status(&mut cluster, cutter, next), None);
-        assert_eq!(cluster.ask(writer.conn, &again).unwrap().size, 400);
-        assert_eq!(status(&mut cluster, cutter, next), Some(Status::Ok));
+        assert_eq!(status(&mut cluster, truncator, next), None);
+        assert_eq!(cluster.call(writer.conn, &again).unwrap().size, 400);
+        assert_eq!(status(&mut cluster, truncator, next), Some(Status::Ok));
     }
 }
 
-/// Its mount would not commit before the truncation is answered.
+/// The client would not commit before its truncation returns.
 #[test]
-fn a_truncation_does_not_wait_for_the_turn_of_its_own_mount() {
+fn truncation_does_not_wait_for_its_own_clients_turn() {
     let mut cluster = Cluster::new(3, 3);
-    let (attr, writer, cutter) = shared_file(&mut cluster);
-    lose_a_write(&mut cluster, attr, writer, cutter);
+    let (attr, writer, truncator) = shared_file(&mut cluster);
+    lose_a_write(&mut cluster, attr, writer, truncator);
     let own = cluster.send(writer.conn, &set_size(attr.ino, 0), 900, 900);
     assert_eq!(status(&mut cluster, writer, own), Some(Status::Ok));
 }
 
 #[test]
-fn a_truncation_that_was_given_up_while_it_waited_does_not_cut_what_its_mount_writes_next() {
+fn abandoned_truncation_does_not_affect_later_writes() {
     let mut cluster = Cluster::new(3, 3);
     let (Attr { ino, .. }, writer, soft) = shared_file(&mut cluster);
     cluster.log_held = true;
     cluster.send(soft.conn, &set_size(ino, 300), 900, 900);
-    cluster.send(writer.conn, &first_place(ino), 900, 900);
+    cluster.send(writer.conn, &map_first_chunk(ino), 900, 900);
     cluster.send(soft.conn, &set_size(ino, 0), 901, 900);
     cluster.log_held = false;
     cluster.write_log();
     let written = Commit { size_epoch: cluster.epoch(ino), size_at_least: Some(400), ..commit(ino) };
     cluster.log_held = true;
-    // It waits for an older request still, so its word of what is over says nothing.
+    // The client still awaits an older request, so its `done` ID does not reveal the abandoned truncation.
     let req = cluster.send(soft.conn, &written, 902, 900);
     cluster.send(writer.conn, &written, 901, 901);
     cluster.log_held = false;
@@ -258,47 +258,48 @@ fn a_truncation_that_was_given_up_while_it_waited_does_not_cut_what_its_mount_wr
 }
 
 #[test]
-fn a_cut_whose_session_ends_before_its_last_record_ends_all_the_same() {
+fn truncation_completes_after_its_session_ends() {
     let mut cluster = Cluster::new(3, 3);
     let (client, other) = (cluster.client(), cluster.client());
-    let (attr, places) = two_chunks(&mut cluster, client);
-    let primary = places[1].members[0].server;
+    let (attr, locations) = two_chunks(&mut cluster, client);
+    let primary = locations[1].members[0].server;
     cluster.server_mut(primary).cut_off = true;
     let req = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
-    assert!(cluster.answer(client.conn, req).is_none());
+    assert!(cluster.take_reply(client.conn, req).is_none());
     cluster.server_mut(primary).cut_off = false;
     cluster.now_ms += 500;
     cluster.tick_and_send(client, &CloseSession { settled: true });
     cluster.run(3_000);
-    assert!(cluster.core.state().ns.intent(attr.ino).is_none(), "nobody could ever write it again");
-    assert_eq!(cluster.ask(other.conn, &Getattr { ino: attr.ino }).unwrap().size, CHUNK + 100);
-    assert!(cluster.ask(other.conn, &set_size(attr.ino, 0)).is_ok());
+    assert!(cluster.core.state().ns.intent(attr.ino).is_none(), "the file would stay unwritable");
+    assert_eq!(cluster.call(other.conn, &Getattr { ino: attr.ino }).unwrap().size, CHUNK + 100);
+    assert!(cluster.call(other.conn, &set_size(attr.ino, 0)).is_ok());
 }
 
 #[test]
-fn a_map_between_the_records_is_that_of_the_new_epoch() {
+fn read_map_during_a_truncation_has_the_new_epoch() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, places) = two_chunks(&mut cluster, client);
-    let primary = places[0].members[0].server;
+    let (attr, locations) = two_chunks(&mut cluster, client);
+    let primary = locations[0].members[0].server;
     cluster.kill(primary);
     let req = cluster.send(client.conn, &set_size(attr.ino, 100), 900, 900);
-    assert!(cluster.answer(client.conn, req).is_none());
-    // The answer can come behind the cut's, when the file may be longer again: its epoch says that it is true then.
-    let map = cluster.ask(client.conn, &MapRead { ino: attr.ino, first: ChunkIndex(0), count: 4 }).unwrap();
+    assert!(cluster.take_reply(client.conn, req).is_none());
+    // This reply can arrive after the truncation's, when the file may have grown again. Its epoch says that it is valid
+    // then.
+    let map = cluster.call(client.conn, &MapRead { ino: attr.ino, first: ChunkIndex(0), count: 4 }).unwrap();
     assert_eq!((map.size, map.size_epoch > attr.size_epoch), (100, true));
-    assert_eq!(map.places.iter().map(ChunkPlace::chunk).collect::<Vec<_>>(), [places[0].chunk()]);
+    assert_eq!(map.places.iter().map(ChunkPlace::chunk).collect::<Vec<_>>(), [locations[0].chunk()]);
     cluster.run(8_000);
-    let cut: Attr = rmp_serde::from_slice(&cluster.answer(client.conn, req).unwrap().body).unwrap();
-    assert_eq!((cut.size, cut.size_epoch), (map.size, map.size_epoch));
+    let truncated: Attr = rmp_serde::from_slice(&cluster.take_reply(client.conn, req).unwrap().body).unwrap();
+    assert_eq!((truncated.size, truncated.size_epoch), (map.size, map.size_epoch));
 }
 
 #[test]
-fn a_new_leader_finishes_and_keeps_the_answer() {
+fn new_leader_completes_a_truncation_and_caches_its_reply() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, places) = two_chunks(&mut cluster, client);
-    for member in &places[1].members {
+    let (attr, locations) = two_chunks(&mut cluster, client);
+    for member in &locations[1].members {
         cluster.server_mut(member.server).alive = false;
     }
     let _ = cluster.send(client.conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
@@ -311,35 +312,35 @@ fn a_new_leader_finishes_and_keeps_the_answer() {
     cluster.run(2_000);
     assert_eq!(cluster.core.state().ns.intents().count(), 0);
     let conn = cluster.connect(Role::Client);
-    cluster.ask(conn, &resume_of(client.session)).unwrap();
+    cluster.call(conn, &resume_of(client.session)).unwrap();
     let before = cluster.entries.len();
     let again = cluster.send(conn, &set_size(attr.ino, CHUNK + 100), 900, 900);
-    let answered = cluster.answer(conn, again).unwrap();
-    assert_eq!(answered.status, Status::Ok);
-    assert_eq!(cluster.entries.len(), before, "it was answered from what was kept");
+    let reply = cluster.take_reply(conn, again).unwrap();
+    assert_eq!(reply.status, Status::Ok);
+    assert_eq!(cluster.entries.len(), before, "the reply came from the reply cache");
 }
 
 #[test]
-fn a_chunk_nobody_has_yet_gets_a_new_version_and_is_zeroed() {
+fn truncating_an_unwritten_chunk_raises_its_version() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
     let created = cluster.create(client, "f", 1).unwrap();
-    let (ino, place) = (created.opened.attr.ino, created.opened.first.unwrap());
-    cluster.ask(client.conn, &set_size(ino, 1000)).unwrap();
+    let (ino, location) = (created.opened.attr.ino, created.opened.first.unwrap());
+    cluster.call(client.conn, &set_size(ino, 1000)).unwrap();
     let req = cluster.send(client.conn, &set_size(ino, 10), 900, 900);
     cluster.run(TICK_MS);
-    let answered = cluster.answer(client.conn, req).unwrap();
-    assert_eq!(answered.status, Status::Ok);
+    let reply = cluster.take_reply(client.conn, req).unwrap();
+    assert_eq!(reply.status, Status::Ok);
     // Late writes under the old capability are refused by the version.
-    assert!(cluster.meta(place.chunk()).version > place.capability.version);
+    assert!(cluster.meta(location.chunk()).version > location.capability.version);
 }
 
 #[test]
-fn attributes_set_along_come_with_the_answer() {
+fn truncate_reply_includes_other_attribute_changes() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
     let (attr, _) = two_chunks(&mut cluster, client);
     let request = Setattr { mode: Some(0o600), ..set_size(attr.ino, CHUNK + 1) };
-    let cut = cluster.ask(client.conn, &request).unwrap();
-    assert_eq!((cut.mode, cut.size), (0o600, CHUNK + 1));
+    let truncated = cluster.call(client.conn, &request).unwrap();
+    assert_eq!((truncated.mode, truncated.size), (0o600, CHUNK + 1));
 }

@@ -1,4 +1,4 @@
-//! What a deposed leader may no longer do, and what its successor waits for.
+//! The restrictions on a deposed leader, and the waits of its successor.
 
 use dfs_proto::admin::EvictSession;
 use dfs_proto::conn::Role;
@@ -29,17 +29,17 @@ fn create(name: &str, handle: u64) -> Create {
 
 fn resume(group: &mut Group, session: SessionId) -> Result<Link, Status> {
     let link = group.connect(group.leader(), Role::Client);
-    group.ask(link, &ResumeSession { cache_lease: true, ..resume_of(session) }).map(|_| link)
+    group.call(link, &ResumeSession { cache_lease: true, ..resume_of(session) }).map(|_| link)
 }
 
 fn open(group: &mut Group, link: Link, ino: Ino) -> Result<(), Status> {
     let open =
         Open { ino, handle: Handle(100 + ino.0), access: RO, truncate: false, creds: Creds::default() };
-    group.ask(link, &open).map(|_| ())
+    group.call(link, &open).map(|_| ())
 }
 
 #[test]
-fn an_isolated_leader_stops_serving_and_answers_nothing_undecided() {
+fn isolated_leader_stops_serving_and_answers_nothing_undecided() {
     let mut group = Group::of(3);
     let (link, _) = group.session();
     group.isolated.insert(link.0);
@@ -49,20 +49,20 @@ fn an_isolated_leader_stops_serving_and_answers_nothing_undecided() {
     let read = group.send(link, &KeepAlive { servers_epoch: Default::default() });
     group.run(2_000);
     assert_ne!(group.leader(), link.0);
-    assert!(group.is_closed(link) && !group.is_answered(undecided) && !group.is_answered(read));
+    assert!(group.is_closed(link) && !group.has_reply(undecided) && !group.has_reply(read));
 }
 
 #[test]
-fn a_writer_can_truncate_beside_a_reader_that_resumed_late() {
+fn writer_can_truncate_beside_a_reader_that_resumed_late() {
     let mut group = Group::of(3);
     let ((link, writer), (_, reader)) = (group.session(), group.session());
-    let ino = group.ask(link, &create("f", 1)).unwrap().opened.attr.ino;
+    let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
     group.fail_over();
     let mut resume_with = |session, write, grant| {
         let opens = vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, grant }];
         let link = group.connect(group.leader(), Role::Client);
         let resume = ResumeSession { cache_lease: true, promises: false, opens, ..resume_of(session) };
-        (link, group.ask(link, &resume).unwrap().grants)
+        (link, group.call(link, &resume).unwrap().grants)
     };
     let (reader, _) = resume_with(reader, false, GrantKind::Read);
     let (writer, grants) = resume_with(writer, true, GrantKind::Write);
@@ -70,34 +70,34 @@ fn a_writer_can_truncate_beside_a_reader_that_resumed_late() {
     assert_eq!(grant.kind, GrantKind::Write);
 
     let read = MapRead { ino, first: ChunkIndex(0), count: 1 };
-    assert_eq!(group.ask(reader, &read).err(), Some(Status::Recalling));
+    assert_eq!(group.call(reader, &read).err(), Some(Status::Recalling));
     // The writer answers that recall only after its truncation.
     let truncate = Open { ino, handle: Handle(2), access: RW, truncate: true, creds: Creds::default() };
-    assert_eq!(group.ask(writer, &truncate).err(), None);
-    assert_eq!(group.ask(reader, &read).err(), Some(Status::Recalling));
-    group.ask(writer, &GrantBack { grants: vec![(ino, grant.id)], unsettled: Vec::new() }).unwrap();
-    assert_eq!(group.ask(reader, &read).err(), None);
+    assert_eq!(group.call(writer, &truncate).err(), None);
+    assert_eq!(group.call(reader, &read).err(), Some(Status::Recalling));
+    group.call(writer, &GrantBack { grants: vec![(ino, grant.id)], unsettled: Vec::new() }).unwrap();
+    assert_eq!(group.call(reader, &read).err(), None);
 }
 
 #[test]
-fn a_hand_over_needs_no_election_timeout() {
+fn hand_over_needs_no_election_timeout() {
     let mut group = Group::of(3);
     assert_eq!(group.order(&HandOver { to: Some(NodeId(3)) }).refused, None);
     assert_eq!(group.leader(), 3);
 }
 
 #[test]
-fn a_dead_client_blocks_only_the_files_that_it_claimed() {
+fn dead_client_blocks_only_the_files_that_it_claimed() {
     let mut group = Group::of(3);
     let ((dead, _), (link, alive)) = (group.session(), group.session());
-    let written = group.ask(dead, &create("written", 1)).unwrap().opened.attr.ino;
-    let other = group.ask(link, &create("other", 1)).unwrap().opened.attr.ino;
+    let written = group.call(dead, &create("written", 1)).unwrap().opened.attr.ino;
+    let other = group.call(link, &create("other", 1)).unwrap().opened.attr.ino;
     group.fail_over();
     let link = resume(&mut group, alive).unwrap();
     assert!(open(&mut group, link, other).is_err(), "the dead client's cache lease may still hold");
     group.run(1_700);
     assert_eq!(open(&mut group, link, other), Ok(()));
-    group.ask(link, &create("new", 2)).unwrap();
+    group.call(link, &create("new", 2)).unwrap();
     for _ in 0..28 {
         assert!(open(&mut group, link, written).is_err());
         group.run(1_000);
@@ -107,7 +107,7 @@ fn a_dead_client_blocks_only_the_files_that_it_claimed() {
 }
 
 #[test]
-fn an_eviction_survives_a_failover() {
+fn eviction_survives_a_failover() {
     let mut group = Group::of(3);
     let ((_, evicted), (_, other)) = (group.session(), group.session());
     group.order(&EvictSession { session: evicted });
@@ -117,7 +117,7 @@ fn an_eviction_survives_a_failover() {
 }
 
 #[test]
-fn a_successor_outwaits_longer_leases_of_its_predecessor() {
+fn successor_outwaits_longer_leases_of_its_predecessor() {
     let mut group = Group::of(3);
     let (_, session) = group.session();
     for id in [2, 3] {

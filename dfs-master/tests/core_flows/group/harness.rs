@@ -1,9 +1,9 @@
-//! Several cores joined by a network without delay. Writes are durable at once, and time moves only when told to.
+//! Several cores joined by a network without delay. Writes are durable at once, and time advances only on request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
+use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::{
     ConnId, Core, CoreConfig, Effect, Input, Peer, Recovered, RecoveredCheckpoint, ReqId,
 };
@@ -23,7 +23,7 @@ struct Member {
     core: Core,
     entries: Vec<LogEntry>,
     hard_state: HardState,
-    checkpoint: Option<(EntryId, StateImage)>,
+    checkpoint: Option<(EntryId, StateCheckpoint)>,
 }
 
 /// A connection to one member.
@@ -43,8 +43,8 @@ pub(super) struct Group {
 }
 
 /// Copies an image through its serialised form.
-fn copy(image: &StateImage) -> StateImage {
-    let mut reader = ImageReader::new(&image.sections()).unwrap();
+fn copy(image: &StateCheckpoint) -> StateCheckpoint {
+    let mut reader = CheckpointDecoder::new(&image.sections()).unwrap();
     image.write(&mut |section, block| reader.block(section, block)).unwrap();
     reader.finish().unwrap()
 }
@@ -203,9 +203,9 @@ impl Group {
     /// Opens a session at the leader, as a client of this version does.
     pub(super) fn session(&mut self) -> (Link, SessionId) {
         let link = self.connect(self.leader(), Role::Client);
-        self.ask(link, &FindLeader {}).unwrap();
+        self.call(link, &FindLeader {}).unwrap();
         let open = OpenSession { cache_lease: true, ..OpenSession::default() };
-        let SessionOpened { session, .. } = self.ask(link, &open).unwrap();
+        let SessionOpened { session, .. } = self.call(link, &open).unwrap();
         (link, session)
     }
 
@@ -216,12 +216,12 @@ impl Group {
         req
     }
 
-    pub(super) fn is_answered(&self, req: ReqId) -> bool {
+    pub(super) fn has_reply(&self, req: ReqId) -> bool {
         self.replies.contains_key(&req)
     }
 
     /// Sends a request, and lets up to a second pass for its reply.
-    pub(super) fn ask<R: Request>(&mut self, link: Link, request: &R) -> Result<R::Reply, Status> {
+    pub(super) fn call<R: Request>(&mut self, link: Link, request: &R) -> Result<R::Reply, Status> {
         let req = self.send(link, request);
         for _ in 0..1_000 / TICK_MS {
             if let Some(reply) = self.replies.remove(&req) {
@@ -234,7 +234,7 @@ impl Group {
 
     pub(super) fn order<R: Request>(&mut self, request: &R) -> R::Reply {
         let tool = self.connect(self.leader(), Role::Tool);
-        self.ask(tool, request).unwrap()
+        self.call(tool, request).unwrap()
     }
 
     fn input(&mut self, id: u64, input: Input) {

@@ -26,7 +26,7 @@ fn voters_go_from_one_to_three_to_five() {
 fn promotion_waits_for_clients_that_cannot_follow_a_failover() {
     let mut group = Group::single();
     let old = group.connect(1, Role::Client);
-    group.ask(old, &OpenSession::default()).unwrap();
+    group.call(old, &OpenSession::default()).unwrap();
     (0..2).for_each(|_| assert_eq!(group.join(VERSION), None));
     group.run(3_000);
     assert_eq!(group.report().voters().count(), 1);
@@ -37,7 +37,7 @@ fn promotion_waits_for_clients_that_cannot_follow_a_failover() {
 }
 
 #[test]
-fn a_removal_must_leave_a_quorum_and_reaches_a_member_that_was_away() {
+fn removal_must_leave_a_quorum_and_reaches_a_member_that_was_away() {
     let mut group = Group::of(3);
     group.isolated.insert(3);
     group.run(2_500);
@@ -50,7 +50,7 @@ fn a_removal_must_leave_a_quorum_and_reaches_a_member_that_was_away() {
 }
 
 #[test]
-fn a_record_version_is_used_once_all_members_support_it() {
+fn record_version_is_used_once_all_members_support_it() {
     let mut group = Group::of(3);
     for id in [2, 1, 3] {
         assert_eq!(group.report().record_version, VERSION);
@@ -62,7 +62,7 @@ fn a_record_version_is_used_once_all_members_support_it() {
 }
 
 #[test]
-fn a_restarted_member_applies_no_uncommitted_record() {
+fn restarted_member_applies_no_uncommitted_record() {
     let mut group = Group::of(3);
     let link = group.connect(1, Role::Client);
     group.isolated.insert(1);
@@ -75,7 +75,7 @@ fn a_restarted_member_applies_no_uncommitted_record() {
 }
 
 #[test]
-fn a_detached_log_has_one_voter_and_rejects_its_former_peers() {
+fn detached_log_has_one_voter_and_rejects_its_former_peers() {
     assert!(offline::detach(Group::single().recovered(1), 0).unwrap().is_none());
     let mut group = Group::of(3);
     let (_, session) = group.session();
@@ -96,7 +96,7 @@ fn a_detached_log_has_one_voter_and_rejects_its_former_peers() {
 }
 
 #[test]
-fn a_checkpoint_is_offered_when_a_membership_change_is_the_last_committed_entry() {
+fn checkpoint_is_offered_when_a_membership_change_is_the_last_committed_entry() {
     let mut group = Group::of(3);
     for id in 1..=3 {
         group.restart(id, |config| config.entries_kept = 0);
@@ -118,7 +118,7 @@ fn a_checkpoint_is_offered_when_a_membership_change_is_the_last_committed_entry(
 }
 
 #[test]
-fn a_member_with_a_wrong_address_is_down_until_it_is_corrected() {
+fn member_with_a_wrong_address_is_down_until_it_is_corrected() {
     let mut group = Group::of(3);
     group.restart(3, |config| config.address = Some("typo:9400".into()));
     group.run(10_000);
@@ -135,7 +135,7 @@ fn a_member_with_a_wrong_address_is_down_until_it_is_corrected() {
 }
 
 #[test]
-fn a_promotion_outlives_the_leader_and_a_restart_of_the_others() {
+fn promotion_outlives_the_leader_and_a_restart_of_the_others() {
     let mut group = Group::of(3);
     assert_eq!(group.order(&RemoveMaster { id: NodeId(2) }).refused, None);
     assert_eq!(group.join(VERSION), None);

@@ -1,4 +1,4 @@
-//! Publishes that are in flight together, or whose file lacks what its client wrote.
+//! Publishes that are in flight together, or whose file lacks data that its client wrote.
 
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::meta::{CreateStaged, Creds, Lookup, Precondition, Publish, StagedData};
@@ -13,7 +13,7 @@ pub(super) fn stage(handle: u64) -> CreateStaged {
 
 fn staged(group: &mut Group, link: Link) -> Publish {
     Publish {
-        ino: group.ask(link, &stage(1)).unwrap().attr.ino,
+        ino: group.call(link, &stage(1)).unwrap().attr.ino,
         parent: Ino::ROOT,
         name: "f".into(),
         condition: Precondition::Absent,
@@ -26,34 +26,34 @@ fn staged(group: &mut Group, link: Link) -> Publish {
 
 fn named(group: &mut Group, link: Link) -> Result<Ino, Status> {
     group
-        .ask(link, &Lookup { parent: Ino::ROOT, name: "f".into(), creds: Creds::default() })
+        .call(link, &Lookup { parent: Ino::ROOT, name: "f".into(), creds: Creds::default() })
         .map(|attr| attr.ino)
 }
 
 /// Both pass the leader's check, because the first record is not committed yet.
 #[test]
-fn the_condition_is_decided_in_log_order() {
+fn condition_is_decided_in_log_order() {
     let mut group = Group::of(3);
     let ((one, _), (two, _)) = (group.session(), group.session());
     let (first, second) = (staged(&mut group, one), staged(&mut group, two));
     group.isolated.insert(one.0);
     let request = group.send(one, &first);
     group.isolated.clear();
-    assert!(!group.is_answered(request));
-    assert_eq!(group.ask(two, &second), Err(Status::Exists));
+    assert!(!group.has_reply(request));
+    assert_eq!(group.call(two, &second), Err(Status::Exists));
     assert_eq!(named(&mut group, two), Ok(first.ino));
 }
 
 #[test]
-fn an_incomplete_or_foreign_file_gets_no_name() {
+fn incomplete_or_foreign_file_gets_no_name() {
     let mut group = Group::of(3);
     let ((link, _), (other, _)) = (group.session(), group.session());
     let publish = staged(&mut group, link);
     let empty = || publish.written.clone();
     for written in [StagedData { size: 1, ..empty() }, StagedData { synced: vec![ChunkId(77)], ..empty() }] {
-        assert_eq!(group.ask(link, &Publish { written, ..publish.clone() }), Err(Status::Io));
+        assert_eq!(group.call(link, &Publish { written, ..publish.clone() }), Err(Status::Io));
     }
-    assert_eq!(group.ask(other, &publish), Err(Status::BadHandle));
+    assert_eq!(group.call(other, &publish), Err(Status::BadHandle));
     assert_eq!(named(&mut group, link), Err(Status::NotFound));
-    assert_eq!(group.ask(link, &publish).unwrap().attr.nlink, 1);
+    assert_eq!(group.call(link, &publish).unwrap().attr.nlink, 1);
 }

@@ -16,17 +16,17 @@ fn new_commands(group: &mut Group) -> [Result<(), Status>; 5] {
     let (tool, dir) = (group.connect(group.leader(), Role::Tool), Ino::ROOT);
     let limit = Limit { bytes: Some(1), inodes: None };
     let (client, _) = group.session();
-    let staged = group.ask(client, &stage(1)).map(drop);
+    let staged = group.call(client, &stage(1)).map(drop);
     // A snapshot would wait for this client.
-    group.ask(client, &CloseSession { settled: true }).unwrap();
+    group.call(client, &CloseSession { settled: true }).unwrap();
     [
         staged,
-        group.ask(tool, &SetQuota { subject: Subject::User(5), limit }).map(drop),
-        group.ask(tool, &SetTrash { dir, keep_s: Some(60) }).map(drop),
+        group.call(tool, &SetQuota { subject: Subject::User(5), limit }).map(drop),
+        group.call(tool, &SetTrash { dir, keep_s: Some(60) }).map(drop),
         group
-            .ask(tool, &SetSchedule { dir, schedule: Schedule { hourly: 1, daily: 0, weekly: 0 } })
+            .call(tool, &SetSchedule { dir, schedule: Schedule { hourly: 1, daily: 0, weekly: 0 } })
             .map(drop),
-        group.ask(tool, &CreateSnapshot { root: dir, name: Some(b"s"[..].into()), token: 1 }).map(drop),
+        group.call(tool, &CreateSnapshot { root: dir, name: Some(b"s"[..].into()), token: 1 }).map(drop),
     ]
 }
 
@@ -44,7 +44,7 @@ fn protection_commands_are_refused_until_every_member_is_upgraded() {
 }
 
 #[test]
-fn an_older_master_cannot_join_once_newer_records_may_be_logged() {
+fn older_master_cannot_join_once_newer_records_may_be_logged() {
     let mut group = Group::single();
     group.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(60) });
     for version in [OLD_VERSION, VERSION - 1] {

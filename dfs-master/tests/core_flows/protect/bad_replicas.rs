@@ -11,7 +11,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::support::{Site, name};
 use crate::cluster::{Cluster, RW, TICK_MS, set_size};
-use crate::replication::space::{is_refused, leave};
+use crate::replication::space::{report_no_space, set_free_percent};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
@@ -42,21 +42,21 @@ fn snapshot() -> CreateSnapshot {
 
 /// Returns a file that a snapshot holds and that is open for writing.
 fn held_file(site: &mut Site) -> (Attr, ChunkPlace) {
-    let (attr, place) = site.file("f");
+    let (attr, location) = site.file("f");
     site.order(&snapshot()).unwrap();
     site.cluster.open(site.client, attr.ino, 2, RW).unwrap();
-    (attr, place)
+    (attr, location)
 }
 
 fn inject(cluster: &mut Cluster, server: ServerNum, chunk: ChunkId, fault: Fault) {
     match fault {
         Fault::Dead => cluster.kill(server),
         Fault::Paused => cluster.server_mut(server).cut_off = true,
-        Fault::Full => leave(cluster, &[server], 0),
-        Fault::DiskFull => cluster.server_mut(server).clones_none = Some(Status::NoSpace),
-        Fault::Slow => cluster.server_mut(server).clones_for_ever = true,
+        Fault::Full => set_free_percent(cluster, &[server], 0),
+        Fault::DiskFull => cluster.server_mut(server).clone_error = Some(Status::NoSpace),
+        Fault::Slow => cluster.server_mut(server).clone_hangs = true,
         Fault::Unreadable => cluster.server_mut(server).replicas.get_mut(&chunk).unwrap().failed = true,
-        Fault::WriteError => cluster.server_mut(server).clones_none = Some(Status::DiskFailed),
+        Fault::WriteError => cluster.server_mut(server).clone_error = Some(Status::DiskFailed),
     }
 }
 
@@ -68,7 +68,7 @@ fn run(cluster: &mut Cluster, ms: u64) {
         up.map(|server| server.num)
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|server| cluster.fill_some(server));
+            .for_each(|server| cluster.complete_backfills(server));
     }
 }
 
@@ -106,7 +106,7 @@ fn assert_restored(site: &mut Site, chunks: [ChunkId; 2], goal: u8, case: &str) 
 }
 
 #[test]
-fn a_write_replaces_any_bad_member_and_leaves_no_copy() {
+fn write_replaces_any_bad_member_and_leaves_no_copy() {
     use Fault::{Dead, DiskFull, Full, Paused, Slow, Unreadable, WriteError};
     for fault in [Dead, Paused, Full, DiskFull, Slow, Unreadable, WriteError] {
         for (goal, bad) in [(2, &[0][..]), (2, &[1]), (3, &[0]), (3, &[2]), (3, &[0, 1])] {
@@ -123,7 +123,7 @@ fn a_write_replaces_any_bad_member_and_leaves_no_copy() {
 }
 
 #[test]
-fn a_write_moves_to_another_server_if_no_holder_can_clone() {
+fn write_moves_to_another_server_if_no_holder_can_clone() {
     for fault in [Fault::Full, Fault::DiskFull, Fault::WriteError] {
         for goal in [1, 2, 3] {
             let (mut site, case) = (site(2 * usize::from(goal), goal), format!("{fault:?} at goal {goal}"));
@@ -139,7 +139,7 @@ fn a_write_moves_to_another_server_if_no_holder_can_clone() {
 }
 
 #[test]
-fn a_write_that_cannot_succeed_fails_and_works_once_the_fault_is_gone() {
+fn write_that_cannot_succeed_fails_and_works_once_the_fault_is_gone() {
     let cases = [
         (Fault::Full, 2, 2, Status::NoSpace),
         (Fault::DiskFull, 2, 2, Status::NoSpace),
@@ -155,31 +155,31 @@ fn a_write_that_cannot_succeed_fails_and_works_once_the_fault_is_gone() {
         assert_eq!(locate(&mut site, attr.ino, 15_000), Err(expected), "{fault:?}");
         assert_eq!(site.cluster.core.state().ns.chunk_at(attr.ino, ChunkIndex(0)), Ok(Some(source.chunk())));
         assert!(site.cluster.servers.iter().all(|server| server.replicas.len() + server.deleted.len() == 1));
-        site.cluster.servers.iter_mut().for_each(|server| server.clones_none = None);
-        leave(&mut site.cluster, &bad, 50);
+        site.cluster.servers.iter_mut().for_each(|server| server.clone_error = None);
+        set_free_percent(&mut site.cluster, &bad, 50);
         assert_eq!(locate(&mut site, attr.ino, 5_000).unwrap().members.len(), usize::from(goal));
     }
 }
 
 #[test]
-fn a_write_fails_if_every_replica_is_unreadable_or_no_target_takes_a_move() {
+fn write_fails_if_every_replica_is_unreadable_or_no_target_takes_a_move() {
     for (fault, expected) in [(Fault::Unreadable, Status::DiskFailed), (Fault::Full, Status::NoSpace)] {
         let mut site = site(3, 1);
         let (attr, source) = held_file(&mut site);
         inject(&mut site.cluster, source.members[0].server, source.chunk(), fault);
-        site.cluster.servers.iter_mut().for_each(|server| server.takes_no_copy = true);
+        site.cluster.servers.iter_mut().for_each(|server| server.backfills_fail = true);
         assert_eq!(locate(&mut site, attr.ino, 15_000), Err(expected));
         assert_eq!(site.cluster.members(source.chunk()).as_slice(), [source.members[0].server]);
     }
 }
 
 #[test]
-fn a_slow_server_is_awaited_once_and_a_member_that_is_not_ready_briefly() {
+fn slow_server_is_awaited_once_and_a_member_that_is_not_ready_briefly() {
     let mut site = site(2, 2);
     let files = ["a", "b"].map(|name| site.file(name).0.ino);
     site.order(&snapshot()).unwrap();
     files.iter().for_each(|ino| drop(site.cluster.open(site.client, *ino, ino.0, RW).unwrap()));
-    site.cluster.servers[0].clones_for_ever = true;
+    site.cluster.servers[0].clone_hangs = true;
     assert_eq!(locate(&mut site, files[0], 4_600), Err(Status::Recovering));
     locate(&mut site, files[0], 1_500).unwrap();
     locate(&mut site, files[1], 600).unwrap();
@@ -187,20 +187,20 @@ fn a_slow_server_is_awaited_once_and_a_member_that_is_not_ready_briefly() {
     for (refusal_ms, members) in [(4_600, 2), (5_600, 1)] {
         let mut site = self::site(2, 2);
         let (attr, _) = held_file(&mut site);
-        site.cluster.servers[0].clones_none = Some(Status::Corrupt);
-        site.cluster.servers[0].takes_no_copy = true;
+        site.cluster.servers[0].clone_error = Some(Status::Corrupt);
+        site.cluster.servers[0].backfills_fail = true;
         let early = locate(&mut site, attr.ino, refusal_ms);
-        site.cluster.servers[0].clones_none = None;
+        site.cluster.servers[0].clone_error = None;
         assert_eq!(early.or_else(|_| locate(&mut site, attr.ino, 1_000)).unwrap().members.len(), members);
     }
 }
 
 #[test]
-fn a_clone_is_deleted_when_its_writer_or_its_leader_is_gone() {
+fn clone_is_deleted_when_its_writer_or_its_leader_is_gone() {
     for restarts in [false, true] {
         let mut site = site(2, 2);
         let (attr, _) = held_file(&mut site);
-        site.cluster.servers[0].clones_none = Some(Status::Recovering);
+        site.cluster.servers[0].clone_error = Some(Status::Recovering);
         assert_eq!(site.cluster.map_write(site.client, attr.ino, 0), Err(Status::Recovering));
         assert_eq!(leftovers(&site.cluster).len(), 1);
         if restarts {
@@ -212,33 +212,33 @@ fn a_clone_is_deleted_when_its_writer_or_its_leader_is_gone() {
 }
 
 #[test]
-fn a_snapshot_continues_without_a_member_that_cannot_finalize() {
+fn snapshot_continues_without_a_member_that_cannot_finalize() {
     let statuses = [Status::NoSpace, Status::DiskFailed, Status::Deadline, Status::Recovering];
     for (status, at) in statuses.into_iter().zip([0, 1, 0, 1]) {
         let mut site = site(3, 2);
-        let (_, place) = site.file("f");
-        let member = site.cluster.server_mut(place.members[at].server);
+        let (_, location) = site.file("f");
+        let member = site.cluster.server_mut(location.members[at].server);
         // A busy replica counts as failed only on a disk that does not respond.
-        (member.closes_none, member.stalled) = (Some(status), status == Status::Recovering);
+        (member.close_error, member.stalled) = (Some(status), status == Status::Recovering);
         let began = site.cluster.now_ms;
         site.order(&snapshot()).unwrap();
-        let meta = site.cluster.meta(place.chunk());
+        let meta = site.cluster.meta(location.chunk());
         let took_ms = site.cluster.now_ms - began;
         let expected_ms = if status == Status::Recovering { 2_000..3_500 } else { 0..3_000 };
         assert!(expected_ms.contains(&took_ms), "{status}: {took_ms}");
         assert_eq!(
             (meta.open, meta.layout.replicas().as_slice()),
-            (false, &[place.members[1 - at].server][..])
+            (false, &[location.members[1 - at].server][..])
         );
     }
 }
 
 #[test]
-fn a_snapshot_suspends_an_unavailable_chunk_and_delays_no_other_writer() {
+fn snapshot_suspends_an_unavailable_chunk_and_delays_no_other_writer() {
     for fault in [Fault::Dead, Fault::Paused] {
         let mut site = site(2, 1);
-        let (attr, place) = site.file("f");
-        let (chunk, server, version) = (place.chunk(), place.members[0].server, place.capability.version);
+        let (attr, location) = site.file("f");
+        let (chunk, server, version) = (location.chunk(), location.members[0].server, location.capability.version);
         inject(&mut site.cluster, server, chunk, fault);
         site.cluster.run(2_000);
         let req = site.cluster.send(site.tool, &snapshot(), 0, 0);
@@ -255,8 +255,8 @@ fn a_snapshot_suspends_an_unavailable_chunk_and_delays_no_other_writer() {
         // The writer's fsync must not succeed before its data is on a disk.
         site.cluster.open(site.client, attr.ino, 2, RW).unwrap();
         let (only, since) = (Some(chunk), Some(version));
-        let sync = MapWrite { ino: attr.ino, index: place.index, failed: None, only, acked: None, since };
-        assert_eq!(site.cluster.ask(site.client.conn, &sync), Err(Status::Recovering));
+        let sync = MapWrite { ino: attr.ino, index: location.index, failed: None, only, acked: None, since };
+        assert_eq!(site.cluster.call(site.client.conn, &sync), Err(Status::Recovering));
         if fault == Fault::Dead {
             site.cluster.revive(server, false);
         } else {
@@ -265,7 +265,7 @@ fn a_snapshot_suspends_an_unavailable_chunk_and_delays_no_other_writer() {
         }
         let replica = &site.cluster.server(server).replicas[&chunk];
         assert!(!replica.active || replica.version > version, "P2: the old capability works again");
-        site.cluster.until(5_000, |cluster| cluster.ask(site.client.conn, &sync) == Err(Status::Exists));
+        site.cluster.until(5_000, |cluster| cluster.call(site.client.conn, &sync) == Err(Status::Exists));
         assert!(!site.cluster.meta(chunk).open);
         assert_ne!(locate(&mut site, attr.ino, 2_000).unwrap().chunk(), chunk);
         site.cluster.core.state().check().unwrap();
@@ -283,19 +283,19 @@ fn flush_all_but(site: &mut Site, stuck: Ino, req: ReqId, limit_ms: u64) -> Opti
             }
         }
         site.cluster.run(TICK_MS);
-        if let Some(answered) = site.cluster.answer(site.tool, req) {
-            return Some(answered.status);
+        if let Some(reply) = site.cluster.take_reply(site.tool, req) {
+            return Some(reply.status);
         }
     }
     None
 }
 
 #[test]
-fn a_snapshot_does_not_wait_for_a_flush_to_an_unavailable_chunk() {
+fn snapshot_does_not_wait_for_a_flush_to_an_unavailable_chunk() {
     let mut site = site(2, 1);
-    let (attr, place) = site.cluster.written_file(site.client, "stuck");
-    site.cluster.commit_synced(site.client, &attr, &place, 100);
-    site.cluster.kill(place.members[0].server);
+    let (attr, location) = site.cluster.written_file(site.client, "stuck");
+    site.cluster.commit_synced(site.client, &attr, &location, 100);
+    site.cluster.kill(location.members[0].server);
     site.cluster.run(7_000);
     let (other, healthy) = site.cluster.written_file(site.client, "other");
     site.cluster.commit_synced(site.client, &other, &healthy, 100);
@@ -306,12 +306,12 @@ fn a_snapshot_does_not_wait_for_a_flush_to_an_unavailable_chunk() {
 }
 
 #[test]
-fn a_truncation_of_an_unavailable_chunk_freezes_no_tree() {
+fn truncation_of_an_unavailable_chunk_freezes_no_tree() {
     for is_logged in [false, true] {
         let mut site = site(2, 1);
-        let (attr, place) = site.file("f");
-        let server = place.members[0].server;
-        inject(&mut site.cluster, server, place.chunk(), if is_logged { Fault::Paused } else { Fault::Dead });
+        let (attr, location) = site.file("f");
+        let server = location.members[0].server;
+        inject(&mut site.cluster, server, location.chunk(), if is_logged { Fault::Paused } else { Fault::Dead });
         site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
         site.cluster.run(7_000);
         let began = site.cluster.now_ms;
@@ -321,34 +321,34 @@ fn a_truncation_of_an_unavailable_chunk_freezes_no_tree() {
 }
 
 #[test]
-fn a_truncation_continues_without_a_primary_that_does_not_answer() {
+fn truncation_continues_without_a_primary_that_does_not_answer() {
     for (status, stalled) in [(Status::Deadline, false), (Status::Recovering, true)] {
         let mut site = site(3, 2);
-        let (attr, place) = site.file("f");
-        let primary = site.cluster.server_mut(place.members[0].server);
+        let (attr, location) = site.file("f");
+        let primary = site.cluster.server_mut(location.members[0].server);
         (primary.zero_error, primary.stalled) = (Some(status), stalled);
         let req = site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
         site.cluster.run(if stalled { 3_500 } else { 1_000 });
-        assert_eq!(site.cluster.answer(site.client.conn, req).unwrap().status, Status::Ok);
-        assert_eq!(site.cluster.members(place.chunk()).primary(), Some(place.members[1].server));
+        assert_eq!(site.cluster.take_reply(site.client.conn, req).unwrap().status, Status::Ok);
+        assert_eq!(site.cluster.members(location.chunk()).primary(), Some(location.members[1].server));
     }
 }
 
 #[test]
-fn a_writer_waits_for_the_space_of_a_deleted_snapshot() {
+fn writer_waits_for_the_space_of_a_deleted_snapshot() {
     for keep_s in [0, TRASH_KEEP_DEFAULT_S] {
         let mut site = site(3, 3);
         site.order(&dfs_proto::protect::SetTrash { dir: Ino::ROOT, keep_s: Some(keep_s) }).unwrap();
         let (_, held) = site.file("old");
         let id = site.order(&snapshot()).unwrap().snapshot.id;
         site.unlink("old");
-        let (_, place) = site.cluster.written_file(site.client, "new");
-        leave(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
+        let (_, location) = site.cluster.written_file(site.client, "new");
+        set_free_percent(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
         let client = site.client;
-        site.cluster.until(5_000, |cluster| is_refused(cluster, client, &place) == Err(Status::NoSpace));
-        site.cluster.ask(site.tool, &DeleteSnapshot { id }).unwrap();
+        site.cluster.until(5_000, |cluster| report_no_space(cluster, client, &location) == Err(Status::NoSpace));
+        site.cluster.call(site.tool, &DeleteSnapshot { id }).unwrap();
         site.cluster.until(3_000, |cluster| {
-            assert_eq!(is_refused(cluster, client, &place), Err(Status::Recovering), "retention {keep_s}");
+            assert_eq!(report_no_space(cluster, client, &location), Err(Status::Recovering), "retention {keep_s}");
             cluster.servers.iter().all(|server| server.deleted == [held.chunk()])
         });
     }

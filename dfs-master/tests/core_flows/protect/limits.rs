@@ -1,4 +1,4 @@
-//! The limits on what one user can make the master hold or compute.
+//! The limits on the memory and the work that one user can demand of the master.
 
 use dfs_master::core::state::namespace::{DEPTH_MAX, QUOTA_MARGIN, TRASH_ENTRY_BYTES};
 use dfs_master::core::{ConnId, Input, Memory, Peer};
@@ -26,17 +26,17 @@ fn creds(uid: u32) -> Creds {
 }
 
 impl Site {
-    fn ask<R: Request>(&mut self, request: &R) -> Result<R::Reply, Status> {
-        self.cluster.ask(self.client.conn, request)
+    fn call<R: Request>(&mut self, request: &R) -> Result<R::Reply, Status> {
+        self.cluster.call(self.client.conn, request)
     }
 
     fn mkdir(&mut self, uid: u32, parent: Ino, text: &str) -> Result<Ino, Status> {
         let request = Mkdir { parent, name: name(text), mode: 0o777, umasked: 0, creds: creds(uid) };
-        Ok(self.ask(&request)?.attr.ino)
+        Ok(self.call(&request)?.attr.ino)
     }
 
     fn rmdir(&mut self, uid: u32, parent: Ino, text: &str) {
-        self.ask(&Rmdir { parent, name: name(text), creds: creds(uid) }).unwrap();
+        self.call(&Rmdir { parent, name: name(text), creds: creds(uid) }).unwrap();
     }
 
     /// Creates a directory that all may write, and one for each user in it.
@@ -47,7 +47,7 @@ impl Site {
 
     fn set_value(&mut self, uid: u32, ino: Ino, index: usize) -> Result<(), Status> {
         let (name, value) = (name(&format!("user.{index}")), vec![1; VALUE].into());
-        self.ask(&Setxattr { ino, name, value, mode: SetxattrMode::Any, creds: creds(uid) }).map(drop)
+        self.call(&Setxattr { ino, name, value, mode: SetxattrMode::Any, creds: creds(uid) }).map(drop)
     }
 
     /// Creates a directory with 1 MiB of attributes.
@@ -122,14 +122,14 @@ fn attributes_stop_at_the_margin_of_each_kind_of_quota() {
         assert!((limit - 2 * VALUE as u64..=limit).contains(&used), "{used}");
         assert_eq!(site.set_value(ALICE, first, 0), Ok(()), "a replacement adds nothing");
         site.heavy(BOB, other, "unaffected").unwrap();
-        site.ask(&Removexattr { ino: first, name: name("user.0"), creds: creds(ALICE) }).unwrap();
+        site.call(&Removexattr { ino: first, name: name("user.0"), creds: creds(ALICE) }).unwrap();
         assert_eq!((site.set_value(ALICE, first, 0), site.events("metadata-limit")), (Ok(()), 1));
         site.assert_consistent();
     }
 }
 
 #[test]
-fn an_oversized_trash_loses_only_its_own_oldest_entries() {
+fn oversized_trash_loses_only_its_own_oldest_entries() {
     for has_quota in [true, false] {
         let mut site = Site::new();
         let [home, other] = site.homes();
@@ -188,7 +188,7 @@ fn memory_pressure_refuses_large_users_first_and_never_reads_or_deletions() {
             );
             assert_eq!(site.snapshot_as(uid, dir, percent).err(), expected, "user {uid} at {percent} %");
         }
-        site.ask(&Getattr { ino: home }).unwrap();
+        site.call(&Getattr { ino: home }).unwrap();
         site.rmdir(ALICE, home, "doomed");
     }
     assert!(site.events("memory-pressure") > 0);
@@ -211,7 +211,7 @@ fn memory_pressure_purges_the_largest_trash() {
 }
 
 #[test]
-fn the_number_of_snapshots_is_limited_per_user_across_restarts() {
+fn number_of_snapshots_is_limited_per_user_across_restarts() {
     let mut site = Site::new();
     let [home, other] = site.homes();
     assert_eq!(site.order_as(ALICE, &SnapshotLimit { set: Some(9) }), Err(Status::NotPermitted));
@@ -264,7 +264,7 @@ fn snapshots_hold_at_most_the_quota_in_deleted_data() {
     for token in 1..=2 {
         site.file("f");
         let (parent, mode) = (Ino::ROOT, RenameMode::Replace);
-        site.ask(&Rename {
+        site.call(&Rename {
             parent,
             name: name("f"),
             new_parent: home,
@@ -274,7 +274,7 @@ fn snapshots_hold_at_most_the_quota_in_deleted_data() {
         })
         .unwrap();
         taken.push(site.snapshot_as(ALICE, home, token).unwrap());
-        site.ask(&Unlink { parent: home, name: name("f"), creds: creds(ALICE) }).unwrap();
+        site.call(&Unlink { parent: home, name: name("f"), creds: creds(ALICE) }).unwrap();
     }
     assert_eq!(site.order_as(ALICE, &SnapshotLimit { set: None }).unwrap().users[0].bytes, held);
     assert_eq!(
@@ -307,7 +307,7 @@ fn depth_is_limited_and_a_deep_trash_is_listed_and_purged_in_small_parts() {
         let mut part = vec![site.mkdir(ALICE, other, &text).unwrap()];
         (0..63).for_each(|above| part.push(site.mkdir(ALICE, part[above], &text).unwrap()));
         let (new_parent, mode, creds) = (chain[chain.len() - 1], RenameMode::Replace, creds(ALICE));
-        site.ask(&Rename {
+        site.call(&Rename {
             parent: other,
             name: name(&text),
             new_parent,
@@ -326,7 +326,7 @@ fn depth_is_limited_and_a_deep_trash_is_listed_and_purged_in_small_parts() {
     site.mkdir(ALICE, pair, "inner").unwrap();
     let mut move_pair = |parent, new_parent| {
         let (mode, creds) = (RenameMode::Replace, creds(ALICE));
-        site.ask(&Rename { parent, name: name("pair"), new_parent, new_name: name("pair"), mode, creds })
+        site.call(&Rename { parent, name: name("pair"), new_parent, new_name: name("pair"), mode, creds })
             .map(drop)
     };
     assert_eq!(move_pair(home, chain[chain.len() - 2]), Err(Status::NameTooLong));

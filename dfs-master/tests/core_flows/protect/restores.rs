@@ -16,7 +16,7 @@ use dfs_proto::status::Status;
 use super::support::{Site, name};
 use crate::cluster::{Cluster, set_size};
 
-/// One block, which is also what the servers report when they finalize a chunk.
+/// One block, which is also the size that the servers report when they finalize a chunk.
 const FILE_BYTES: u64 = 4096;
 
 /// For each path: kind, owner, size, link count, and the first path of the same inode.
@@ -47,48 +47,48 @@ fn ns(site: &Site) -> &Namespace {
 
 fn mkdir(site: &mut Site, parent: Ino, text: &str) -> Result<Ino, Status> {
     let mkdir = Mkdir { parent, name: name(text), mode: 0o777, umasked: 0, creds: Creds::default() };
-    site.cluster.ask(site.client.conn, &mkdir).map(|made| made.attr.ino)
+    site.cluster.call(site.client.conn, &mkdir).map(|created| created.attr.ino)
 }
 
 fn rename(site: &mut Site, from: (Ino, &str), to: (Ino, &str)) -> Result<(), Status> {
     let (mode, creds) = (RenameMode::Replace, Creds::default());
     let rename =
         Rename { parent: from.0, name: name(from.1), new_parent: to.0, new_name: name(to.1), mode, creds };
-    site.cluster.ask(site.client.conn, &rename).map(drop)
+    site.cluster.call(site.client.conn, &rename).map(drop)
 }
 
 fn link(site: &mut Site, ino: Ino, parent: Ino, text: &str) -> Result<(), Status> {
     site.cluster
-        .ask(site.client.conn, &Link { ino, parent, name: name(text), creds: Creds::default() })
+        .call(site.client.conn, &Link { ino, parent, name: name(text), creds: Creds::default() })
         .map(drop)
 }
 
 fn unlink(site: &mut Site, parent: Ino, text: &str) -> Result<(), Status> {
     site.cluster
-        .ask(site.client.conn, &Unlink { parent, name: name(text), creds: Creds::default() })
+        .call(site.client.conn, &Unlink { parent, name: name(text), creds: Creds::default() })
         .map(drop)
 }
 
 /// Creates a symlink. All have the same attributes, so only their links tell them apart.
 fn symlink(site: &mut Site, parent: Ino, text: &str) -> Result<(), Status> {
     let symlink = Symlink { parent, name: name(text), target: name("t"), creds: Creds::default() };
-    site.cluster.ask(site.client.conn, &symlink).map(drop)
+    site.cluster.call(site.client.conn, &symlink).map(drop)
 }
 
 fn chown(site: &mut Site, ino: Ino, id: u32) {
     let chown = Setattr { size: None, uid: Some(id), gid: Some(id), ..set_size(ino, 0) };
-    site.cluster.ask(site.client.conn, &chown).unwrap();
+    site.cluster.call(site.client.conn, &chown).unwrap();
 }
 
 fn file_in(site: &mut Site, dir: Ino, text: &str) -> Ino {
     let (cluster, client) = (&mut site.cluster, site.client);
     let opened = cluster.create(client, "new", 1).unwrap().opened;
-    let (ino, place) = (opened.attr.ino, opened.first.unwrap());
-    cluster.write(&place, 1, 11);
-    cluster.commit_synced(client, &opened.attr, &place, FILE_BYTES);
-    cluster.ask(client.conn, &Release { handles: vec![(ino, Handle(1))], unsettled: Vec::new() }).unwrap();
+    let (ino, location) = (opened.attr.ino, opened.first.unwrap());
+    cluster.write(&location, 1, 11);
+    cluster.commit_synced(client, &opened.attr, &location, FILE_BYTES);
+    cluster.call(client.conn, &Release { handles: vec![(ino, Handle(1))], unsettled: Vec::new() }).unwrap();
     cluster
-        .ask(client.conn, &GrantBack { grants: vec![(ino, opened.grant.id)], unsettled: Vec::new() })
+        .call(client.conn, &GrantBack { grants: vec![(ino, opened.grant.id)], unsettled: Vec::new() })
         .unwrap();
     rename(site, (Ino::ROOT, "new"), (dir, text)).unwrap();
     ino
@@ -169,18 +169,18 @@ fn changed_tree(mut seed: u64, version: u8) -> (Site, CopyTree, Vec<Subject>) {
     dirs.push(mkdir(&mut site, Ino::ROOT, "outside").unwrap());
     shuffle(&mut site, &mut dirs, &mut seed, has_links);
     let mut subjects = vec![Subject::Directory(top), Subject::User(0), Subject::User(1), Subject::Group(2)];
-    // Which of two such quotas a hard-linked file is charged to depends on their room.
+    // Which of two such quotas a hard-linked file is charged to depends on their free capacity.
     subjects.extend([inner, other].map(Subject::Directory).into_iter().filter(|_| !has_links));
     (site, request, subjects)
 }
 
 #[test]
-fn a_restore_succeeds_at_exactly_its_quotas_and_changes_nothing_below_them() {
+fn restore_succeeds_at_exactly_its_quotas_and_changes_nothing_below_them() {
     let mut refusals = 0;
     for (seed, version) in
         (0..60).zip([SAFETY_VERSION, SAFETY_VERSION, PROTECTION_VERSION].into_iter().cycle())
     {
-        // A twin without quotas shows what the result uses.
+        // A twin without quotas shows the usage of the result.
         let (mut twin, request, subjects) = changed_tree(seed, version);
         restore(&mut twin, &request).unwrap();
         let (mut site, ..) = changed_tree(seed, version);
@@ -214,7 +214,7 @@ fn a_restore_succeeds_at_exactly_its_quotas_and_changes_nothing_below_them() {
 }
 
 #[test]
-fn a_hard_linked_file_is_charged_to_a_directory_with_room() {
+fn hard_linked_file_is_charged_to_a_directory_with_room() {
     for (large, small) in [("a", "b"), ("b", "a")] {
         let mut site = Site::new();
         let top = mkdir(&mut site, Ino::ROOT, "top").unwrap();
@@ -232,7 +232,7 @@ fn a_hard_linked_file_is_charged_to_a_directory_with_room() {
 }
 
 #[test]
-fn a_restore_that_does_not_grow_may_end_at_twice_its_limit() {
+fn restore_that_does_not_grow_may_end_at_twice_its_limit() {
     for (limit, expected) in [(FILE_BYTES / 2, Ok(())), (FILE_BYTES / 2 - 1, Err(Status::Quota))] {
         let mut site = Site::new();
         let top = mkdir(&mut site, Ino::ROOT, "top").unwrap();
@@ -257,7 +257,7 @@ fn two_batch_restore(site: &mut Site, above: Ino, text: &str) -> CopyTree {
 }
 
 #[test]
-fn an_admitted_restore_outlasts_other_writers_and_makes_other_restores_wait() {
+fn admitted_restore_outlasts_other_writers_and_makes_other_restores_wait() {
     let mut site = Site::new();
     let above = mkdir(&mut site, Ino::ROOT, "above").unwrap();
     let [first, second] = ["one", "two"].map(|text| two_batch_restore(&mut site, above, text));
@@ -287,7 +287,7 @@ fn only_the_owner_restores_but_any_reader_finishes_a_clone_after_a_restart() {
         whole.clone(),
     ];
     site.cluster
-        .ask(site.client.conn, &Setattr { size: None, mode: Some(0o777), ..set_size(Ino::ROOT, 0) })
+        .call(site.client.conn, &Setattr { size: None, mode: Some(0o777), ..set_size(Ino::ROOT, 0) })
         .unwrap();
     connect_as(&mut site, 2);
     for request in &requests {

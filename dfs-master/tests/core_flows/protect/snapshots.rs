@@ -52,36 +52,36 @@ fn set_date(site: &mut Site, sec: i64) {
 }
 
 #[test]
-fn a_snapshot_waits_for_a_paused_writer_and_finalizes_its_chunk() {
+fn snapshot_waits_for_a_paused_writer_and_finalizes_its_chunk() {
     let mut site = Site::new();
-    let (attr, place) = site.cluster.written_file(site.client, "f");
+    let (attr, location) = site.cluster.written_file(site.client, "f");
     let (req, pause) = begin(&mut site);
     assert_eq!(pause.inos, [attr.ino]);
     site.cluster.run(1_000);
-    assert!(site.cluster.answer(site.tool, req).is_none());
-    site.cluster.commit_synced(site.client, &attr, &place, 100);
+    assert!(site.cluster.take_reply(site.tool, req).is_none());
+    site.cluster.commit_synced(site.client, &attr, &location, 100);
     confirm(&mut site, &pause);
     let created = site.reply::<CreateSnapshot>(req).unwrap();
     assert_eq!((created.unresponsive.len(), created.snapshot.bytes), (0, 4_096));
-    assert!(!site.cluster.meta(place.chunk()).open && last_notice(&site, Op::Unpause).is_some());
+    assert!(!site.cluster.meta(location.chunk()).open && last_notice(&site, Op::Unpause).is_some());
 }
 
 #[test]
-fn an_unresponsive_writer_is_named_also_in_the_reply_to_a_repeated_request() {
+fn unresponsive_writer_is_named_also_in_the_reply_to_a_repeated_request() {
     let mut site = Site::new();
     site.cluster.written_file(site.client, "f");
-    site.cluster.mute.push(site.client.session);
+    site.cluster.muted.push(site.client.session);
     let created = site.order(&create("s")).unwrap();
     assert!(matches!(&created.unresponsive[..], [client] if client.contains("mnt")), "{created:?}");
     assert_eq!(site.order(&create("s")), Ok(created));
 }
 
 #[test]
-fn a_failed_snapshot_releases_the_writers() {
+fn failed_snapshot_releases_the_writers() {
     let mut site = Site::new();
-    let (attr, place) = site.cluster.written_file(site.client, "f");
-    site.cluster.commit_synced(site.client, &attr, &place, 100);
-    site.cluster.servers.iter_mut().for_each(|server| server.closes_none = Some(Status::Recovering));
+    let (attr, location) = site.cluster.written_file(site.client, "f");
+    site.cluster.commit_synced(site.client, &attr, &location, 100);
+    site.cluster.servers.iter_mut().for_each(|server| server.close_error = Some(Status::Recovering));
     let (req, pause) = begin(&mut site);
     confirm(&mut site, &pause);
     assert_eq!(site.cluster.create(site.client, "g", 99).map(drop), Err(Status::Recovering));
@@ -94,7 +94,7 @@ fn a_failed_snapshot_releases_the_writers() {
 }
 
 #[test]
-fn a_schedule_keeps_the_newest_snapshots_of_each_period_and_leaves_manual_ones() {
+fn schedule_keeps_the_newest_snapshots_of_each_period_and_leaves_manual_ones() {
     let mut site = Site::new();
     set_date(&mut site, MONDAY_S);
     site.order(&create("manual")).unwrap();
@@ -127,7 +127,7 @@ fn a_schedule_keeps_the_newest_snapshots_of_each_period_and_leaves_manual_ones()
 }
 
 #[test]
-fn a_wrong_date_costs_a_schedule_one_snapshot_and_does_not_stop_it() {
+fn wrong_date_costs_a_schedule_one_snapshot_and_does_not_stop_it() {
     let mut site = Site::new();
     let schedule = Schedule { hourly: 4, ..Schedule::default() };
     set_date(&mut site, MONDAY_S);
@@ -140,49 +140,49 @@ fn a_wrong_date_costs_a_schedule_one_snapshot_and_does_not_stop_it() {
 }
 
 #[test]
-fn a_failing_schedule_is_reported_and_recovers() {
+fn failing_schedule_is_reported_and_recovers() {
     let mut site = Site::new();
     site.file("f");
-    site.cluster.servers.iter_mut().for_each(|server| server.closes_none = Some(Status::Recovering));
+    site.cluster.servers.iter_mut().for_each(|server| server.close_error = Some(Status::Recovering));
     let schedule = Schedule { daily: 1, ..Schedule::default() };
     site.order(&SetSchedule { dir: Ino::ROOT, schedule }).unwrap();
     site.cluster.run(dfs_proto::protect::SNAPSHOT_DEADLINE_MS + DUE_MS);
     assert_eq!((site.report().snapshots, site.report().snapshot_schedules_failing), (0, 1));
     assert!(site.events("snapshot-failed") > 0);
-    site.cluster.servers.iter_mut().for_each(|server| server.closes_none = None);
+    site.cluster.servers.iter_mut().for_each(|server| server.close_error = None);
     site.cluster.run(600_000);
     assert_eq!((site.report().snapshots, site.report().snapshot_schedules_failing), (1, 0));
 }
 
 #[test]
-fn a_temporary_snapshot_is_not_listed_and_expires_also_after_a_restart() {
+fn temporary_snapshot_is_not_listed_and_expires_also_after_a_restart() {
     for restarts in [false, true] {
         let mut site = Site::new();
         site.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(0) }).unwrap();
-        let (attr, place) = site.file("f");
+        let (attr, location) = site.file("f");
         let ino = site.order(&CreateSnapshot { root: attr.ino, name: None, token: 7 }).unwrap().snapshot.ino;
         site.unlink("f");
         if restarts {
             site.restart();
         }
         site.cluster.run(30_000);
-        assert_eq!((names(&mut site).len(), site.has_chunk(&place)), (0, true));
-        site.cluster.until(3_600_000, |cluster| !cluster.core.state().chunks.contains(place.chunk()));
-        assert_eq!(site.cluster.ask(site.client.conn, &Getattr { ino }), Err(Status::Stale));
+        assert_eq!((names(&mut site).len(), site.has_chunk(&location)), (0, true));
+        site.cluster.until(3_600_000, |cluster| !cluster.core.state().chunks.contains(location.chunk()));
+        assert_eq!(site.cluster.call(site.client.conn, &Getattr { ino }), Err(Status::Stale));
     }
 }
 
 #[test]
-fn a_chunk_outlives_its_file_until_the_last_snapshot_is_deleted() {
+fn chunk_outlives_its_file_until_the_last_snapshot_is_deleted() {
     let mut site = Site::new();
     site.order(&SetTrash { dir: Ino::ROOT, keep_s: Some(0) }).unwrap();
-    let (_, place) = site.file("f");
+    let (_, location) = site.file("f");
     let ids = [(7, "a"), (8, "b")]
         .map(|(token, text)| site.order(&CreateSnapshot { token, ..create(text) }).unwrap().snapshot.id);
     site.unlink("f");
     for id in ids {
         site.cluster.run(60_000);
-        assert!(site.cluster.servers.iter().all(|server| server.replicas.contains_key(&place.chunk())));
+        assert!(site.cluster.servers.iter().all(|server| server.replicas.contains_key(&location.chunk())));
         site.order(&DeleteSnapshot { id }).unwrap();
         site.restart();
     }
@@ -191,15 +191,15 @@ fn a_chunk_outlives_its_file_until_the_last_snapshot_is_deleted() {
 }
 
 #[test]
-fn an_uncommitted_chunk_is_not_finalized_because_a_snapshot_has_a_longer_version() {
+fn uncommitted_chunk_is_not_finalized_because_a_snapshot_has_a_longer_version() {
     let mut site = Site::new();
     let (attr, _) = site.file("f");
     site.order(&create("s")).unwrap();
-    site.cluster.ask(site.client.conn, &set_size(attr.ino, 0)).unwrap();
+    site.cluster.call(site.client.conn, &set_size(attr.ino, 0)).unwrap();
     site.cluster.open(site.client, attr.ino, 2, RW).unwrap();
-    let place = site.cluster.map_write(site.client, attr.ino, 0).unwrap();
-    site.cluster.write(&place, 1, 12);
+    let location = site.cluster.map_write(site.client, attr.ino, 0).unwrap();
+    site.cluster.write(&location, 1, 12);
     site.cluster.run(60_000);
-    assert!(site.cluster.meta(place.chunk()).open);
+    assert!(site.cluster.meta(location.chunk()).open);
     site.cluster.core.state().check().unwrap();
 }

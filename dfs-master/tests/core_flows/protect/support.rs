@@ -41,14 +41,14 @@ impl Site {
 
     /// Lets time pass until the tool's request is answered.
     pub(super) fn reply<R: Request>(&mut self, req: ReqId) -> Result<R::Reply, Status> {
-        let mut answered = None;
+        let mut reply = None;
         self.cluster.until(dfs_proto::protect::SNAPSHOT_DEADLINE_MS + TICK_MS, |cluster| {
-            answered = cluster.answer(self.tool, req);
-            answered.is_some()
+            reply = cluster.take_reply(self.tool, req);
+            reply.is_some()
         });
-        let answered = answered.unwrap();
-        match answered.status {
-            Status::Ok => Ok(rmp_serde::from_slice(&answered.body).unwrap()),
+        let reply = reply.unwrap();
+        match reply.status {
+            Status::Ok => Ok(rmp_serde::from_slice(&reply.body).unwrap()),
             status => Err(status),
         }
     }
@@ -62,23 +62,23 @@ impl Site {
     pub(super) fn file(&mut self, name: &str) -> (Attr, ChunkPlace) {
         let (cluster, client) = (&mut self.cluster, self.client);
         let opened = cluster.create(client, name, 1).unwrap().opened;
-        let (attr, place) = (opened.attr, opened.first.unwrap());
-        cluster.write(&place, 1, 11);
-        cluster.commit_synced(client, &attr, &place, FILE_BYTES);
+        let (attr, location) = (opened.attr, opened.first.unwrap());
+        cluster.write(&location, 1, 11);
+        cluster.commit_synced(client, &attr, &location, FILE_BYTES);
         let release = Release { handles: vec![(attr.ino, Handle(1))], unsettled: Vec::new() };
-        cluster.ask(client.conn, &release).unwrap();
+        cluster.call(client.conn, &release).unwrap();
         let grants = vec![(attr.ino, opened.grant.id)];
-        cluster.ask(client.conn, &GrantBack { grants, unsettled: Vec::new() }).unwrap();
-        (attr, place)
+        cluster.call(client.conn, &GrantBack { grants, unsettled: Vec::new() }).unwrap();
+        (attr, location)
     }
 
     pub(super) fn unlink(&mut self, text: &str) {
         let unlink = Unlink { parent: Ino::ROOT, name: name(text), creds: Creds::default() };
-        self.cluster.ask(self.client.conn, &unlink).unwrap();
+        self.cluster.call(self.client.conn, &unlink).unwrap();
     }
 
-    pub(super) fn has_chunk(&self, place: &ChunkPlace) -> bool {
-        self.cluster.core.state().chunks.contains(place.chunk())
+    pub(super) fn has_chunk(&self, location: &ChunkPlace) -> bool {
+        self.cluster.core.state().chunks.contains(location.chunk())
     }
 
     pub(super) fn report(&mut self) -> ProtectionReport {

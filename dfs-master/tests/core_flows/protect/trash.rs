@@ -7,7 +7,7 @@ use dfs_proto::status::Status;
 
 use super::support::Site;
 use crate::cluster::set_size;
-use crate::replication::space::{is_refused, leave};
+use crate::replication::space::{report_no_space, set_free_percent};
 
 const KEEP_S: u64 = 60;
 /// Covers the resolution of expiry, and the freeing of the inode.
@@ -31,23 +31,23 @@ fn entries(site: &mut Site) -> Vec<TrashEntry> {
 }
 
 #[test]
-fn an_entry_expires_after_its_retention_whatever_the_date() {
+fn entry_expires_after_its_retention_whatever_the_date() {
     for wall_off_s in [0, 10 * YEAR_S, -10 * YEAR_S] {
         let mut site = with_retention(KEEP_S);
         // Time that passes while the trash is empty must not count against a later entry.
         site.cluster.run(2 * KEEP_S * 1_000);
-        let (_, place) = site.file("f");
+        let (_, location) = site.file("f");
         site.unlink("f");
         site.cluster.wall_off_s = wall_off_s;
         site.cluster.run(KEEP_S * 1_000 - 100);
-        assert_eq!((entries(&mut site).len(), site.has_chunk(&place)), (1, true), "{wall_off_s} s off");
+        assert_eq!((entries(&mut site).len(), site.has_chunk(&location)), (1, true), "{wall_off_s} s off");
         site.cluster.run(SLACK_MS);
-        assert_eq!((entries(&mut site).len(), site.has_chunk(&place)), (0, false), "{wall_off_s} s off");
+        assert_eq!((entries(&mut site).len(), site.has_chunk(&location)), (0, false), "{wall_off_s} s off");
     }
 }
 
 #[test]
-fn a_restart_neither_renews_nor_ends_the_retention() {
+fn restart_neither_renews_nor_ends_the_retention() {
     let mut site = with_retention(400);
     site.file("f");
     site.unlink("f");
@@ -62,7 +62,7 @@ fn a_restart_neither_renews_nor_ends_the_retention() {
 }
 
 #[test]
-fn a_new_retention_applies_only_to_later_deletions() {
+fn new_retention_applies_only_to_later_deletions() {
     let mut site = Site::new();
     let (old, _) = site.file("old");
     site.unlink("old");
@@ -74,7 +74,7 @@ fn a_new_retention_applies_only_to_later_deletions() {
 }
 
 #[test]
-fn a_name_keeps_its_newest_128_versions() {
+fn name_keeps_its_newest_128_versions() {
     let mut site = Site::new();
     let (other, _) = site.file("other");
     site.unlink("other");
@@ -87,21 +87,21 @@ fn a_name_keeps_its_newest_128_versions() {
             let (dropped, kept) = versions.split_at(count.saturating_sub(128));
             let expected = [other.ino].into_iter().chain(kept.iter().map(|(attr, _)| attr.ino));
             assert!(entries(&mut site).iter().map(|entry| entry.ino).eq(expected), "{count} versions");
-            assert!(!dropped.iter().any(|(_, place)| site.has_chunk(place)));
+            assert!(!dropped.iter().any(|(_, location)| site.has_chunk(location)));
         }
     }
     site.cluster.core.state().check().unwrap();
 }
 
 #[test]
-fn a_writer_waits_for_the_purge_and_gets_enospc_only_when_the_trash_is_empty() {
+fn writer_waits_for_the_purge_and_gets_enospc_only_when_the_trash_is_empty() {
     let mut site = Site::new();
     let (_, deleted) = site.file("deleted");
     site.unlink("deleted");
-    let (_, place) = site.cluster.written_file(site.client, "f");
-    leave(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
+    let (_, location) = site.cluster.written_file(site.client, "f");
+    set_free_percent(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
     let client = site.client;
-    site.cluster.until(120_000, |cluster| match is_refused(cluster, client, &place) {
+    site.cluster.until(120_000, |cluster| match report_no_space(cluster, client, &location) {
         Err(Status::Recovering) => false,
         Err(Status::NoSpace) => true,
         other => panic!("{other:?}"),
@@ -114,13 +114,13 @@ fn a_writer_waits_for_the_purge_and_gets_enospc_only_when_the_trash_is_empty() {
 }
 
 #[test]
-fn a_write_to_a_chunk_that_a_truncation_moved_to_the_trash_must_be_repeated() {
+fn write_to_a_chunk_that_a_truncation_moved_to_the_trash_must_be_repeated() {
     let mut site = Site::new();
-    let (attr, place) = site.cluster.written_file(site.client, "f");
-    site.cluster.commit_synced(site.client, &attr, &place, 100);
-    site.cluster.ask(site.client.conn, &set_size(attr.ino, 0)).unwrap();
-    assert!(site.has_chunk(&place));
-    let (only, since) = (Some(place.chunk()), Some(place.capability.version));
-    let request = MapWrite { ino: attr.ino, index: place.index, failed: None, only, acked: None, since };
-    assert_eq!(site.cluster.ask(site.client.conn, &request), Err(Status::Stale));
+    let (attr, location) = site.cluster.written_file(site.client, "f");
+    site.cluster.commit_synced(site.client, &attr, &location, 100);
+    site.cluster.call(site.client.conn, &set_size(attr.ino, 0)).unwrap();
+    assert!(site.has_chunk(&location));
+    let (only, since) = (Some(location.chunk()), Some(location.capability.version));
+    let request = MapWrite { ino: attr.ino, index: location.index, failed: None, only, acked: None, since };
+    assert_eq!(site.cluster.call(site.client.conn, &request), Err(Status::Stale));
 }

@@ -1,4 +1,4 @@
-//! Members that leave while reads and writes go on.
+//! Graceful replica removal while reads and writes continue.
 
 use dfs_master::core::Input;
 use dfs_proto::admin::{ClusterStatus, DrainServer, ServerList, ServerReport};
@@ -12,62 +12,62 @@ use crate::cluster::{Client, Cluster};
 
 fn drain(cluster: &mut Cluster, server: ServerNum, drain: bool) -> Result<(), Status> {
     let tool = cluster.connect(Role::Tool);
-    let report = cluster.ask(tool, &DrainServer { server, drain, force: true })?;
+    let report = cluster.call(tool, &DrainServer { server, drain, force: true })?;
     report.refused.map_or(Ok(()), |_why| Err(Status::NoServers))
 }
 
-/// Why it is refused to who does not insist.
+/// Tries a drain without `force`, and returns the refusal, if any.
 fn refused(cluster: &mut Cluster, server: ServerNum) -> Option<String> {
     let tool = cluster.connect(Role::Tool);
-    cluster.ask(tool, &DrainServer { server, drain: true, force: false }).unwrap().refused
+    cluster.call(tool, &DrainServer { server, drain: true, force: false }).unwrap().refused
 }
 
 fn report(cluster: &mut Cluster, server: ServerNum) -> ServerReport {
     let tool = cluster.connect(Role::Tool);
-    let list = cluster.ask(tool, &ServerList {}).unwrap().servers;
+    let list = cluster.call(tool, &ServerList {}).unwrap().servers;
     list.into_iter().find(|report| report.addr.num == server).unwrap()
 }
 
-fn nums(place: &ChunkPlace) -> Vec<ServerNum> {
-    place.members.iter().map(|member| member.server).collect()
+fn nums(location: &ChunkPlace) -> Vec<ServerNum> {
+    location.members.iter().map(|member| member.server).collect()
 }
 
-fn read_place(cluster: &mut Cluster, client: Client, ino: Ino) -> ChunkPlace {
-    let map = cluster.ask(client.conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).unwrap();
+fn read_location(cluster: &mut Cluster, client: Client, ino: Ino) -> ChunkPlace {
+    let map = cluster.call(client.conn, &MapRead { ino, first: ChunkIndex(0), count: 1 }).unwrap();
     map.places[0].clone()
 }
 
-/// Learners are filled as fast as they are asked for.
-fn run_filling(cluster: &mut Cluster, ms: u64) {
+/// Lets time pass, and completes backfills at once.
+fn run_with_backfills(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 100 {
         cluster.run(100);
         let all: Vec<ServerNum> = cluster.servers.iter().map(|server| server.num).collect();
-        all.into_iter().for_each(|server| cluster.fill_some(server));
+        all.into_iter().for_each(|server| cluster.complete_backfills(server));
     }
 }
 
-/// A file of whose chunk a secondary is drained, which does not answer.
-struct Departing {
+/// A file whose chunk has a secondary that is being drained, and that does not reply to the withdrawal.
+struct PendingRemoval {
     cluster: Cluster,
     client: Client,
     ino: Ino,
     chunk: ChunkId,
-    leaver: ServerNum,
+    drained: ServerNum,
 }
 
-fn departing(ms: u64) -> Departing {
+fn pending_removal(ms: u64) -> PendingRemoval {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
-    let (attr, place) = cluster.written_file(client, "f");
-    let leaver = place.members[1].server;
-    cluster.server_mut(leaver).deaf_to_withdraw = true;
-    drain(&mut cluster, leaver, true).unwrap();
-    run_filling(&mut cluster, ms);
-    Departing { cluster, client, ino: attr.ino, chunk: place.chunk(), leaver }
+    let (attr, location) = cluster.written_file(client, "f");
+    let drained = location.members[1].server;
+    cluster.server_mut(drained).ignores_withdraw = true;
+    drain(&mut cluster, drained, true).unwrap();
+    run_with_backfills(&mut cluster, ms);
+    PendingRemoval { cluster, client, ino: attr.ino, chunk: location.chunk(), drained }
 }
 
 #[test]
-fn a_drained_server_is_left_by_all_chunks_and_none_is_below_its_goal() {
+fn drain_moves_all_chunks_without_dropping_below_the_goal() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
     let mut files = Vec::new();
@@ -79,7 +79,7 @@ fn a_drained_server_is_left_by_all_chunks_and_none_is_below_its_goal() {
     assert!(had > 3, "{had}");
     drain(&mut cluster, drained, true).unwrap();
     for _ in 0..300 {
-        run_filling(&mut cluster, 100);
+        run_with_backfills(&mut cluster, 100);
         for chunk in &files {
             let meta = cluster.meta(*chunk);
             assert!(meta.layout.replicas().len() >= 3, "I15: {meta:?}");
@@ -100,14 +100,14 @@ fn a_drained_server_is_left_by_all_chunks_and_none_is_below_its_goal() {
     }
     let after = report(&mut cluster, drained);
     assert!(after.draining && after.replicas == 0, "{after:?}");
-    // It gets nothing new, until it is let in again.
-    let (_, place) = cluster.written_file(client, "new");
-    assert!(!nums(&place).contains(&drained));
+    // The server gets no new chunks until it is undrained.
+    let (_, location) = cluster.written_file(client, "new");
+    assert!(!nums(&location).contains(&drained));
     drain(&mut cluster, drained, false).unwrap();
     assert!(!report(&mut cluster, drained).draining);
 }
 
-/// Tenths of a second until a server of four is left by all chunks, whose copies take up to a second each.
+/// Returns the tenths of a second that it takes to drain one of four servers. Each backfill takes up to a second.
 fn time_to_drain(service_us: u32) -> u64 {
     let mut cluster = Cluster::new(4, 2);
     let client = cluster.client();
@@ -121,7 +121,7 @@ fn time_to_drain(service_us: u32) -> u64 {
         .find(|time| {
             cluster.run(100);
             if time % 10 == 0 {
-                run_filling(&mut cluster, 100);
+                run_with_backfills(&mut cluster, 100);
             }
             assert!(*time < 3_000, "{:?}", report(&mut cluster, ServerNum(2)));
             report(&mut cluster, ServerNum(2)).replicas == 0
@@ -130,78 +130,78 @@ fn time_to_drain(service_us: u32) -> u64 {
 }
 
 #[test]
-fn a_drain_makes_way_where_programs_read_and_write() {
+fn drain_slows_down_under_application_load() {
     let (idle, used) = (time_to_drain(0), time_to_drain(100));
     assert!(
         (idle + idle / 3..4 * idle).contains(&used),
-        "{idle} tenths of a second, and {used} beside programs"
+        "{idle} tenths of a second, and {used} under load"
     );
 }
 
 #[test]
-fn nobody_is_left_out_before_it_said_that_it_serves_nothing() {
-    let Departing { mut cluster, client, ino, chunk, leaver } = departing(8_000);
+fn member_is_removed_only_after_it_confirms_the_withdrawal() {
+    let PendingRemoval { mut cluster, client, ino, chunk, drained } = pending_removal(8_000);
     let meta = cluster.meta(chunk);
     assert_eq!(
         (meta.leaving, meta.layout.replicas().len()),
-        (Some(leaver), 4),
+        (Some(drained), 4),
         "the choice is in the log: {meta:?}"
     );
-    assert!(!nums(&read_place(&mut cluster, client, ino)).contains(&leaver), "nobody is sent there");
-    // Writes go on: what it refuses, the primary holds.
+    assert!(!nums(&read_location(&mut cluster, client, ino)).contains(&drained), "readers avoid the leaving member");
+    // Writes continue: the primary holds back any that the leaving member refuses.
     let write = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };
-    assert!(cluster.ask(client.conn, &write).is_ok());
-    cluster.server_mut(leaver).deaf_to_withdraw = false;
+    assert!(cluster.call(client.conn, &write).is_ok());
+    cluster.server_mut(drained).ignores_withdraw = false;
     cluster.run(6_000);
     let meta = cluster.meta(chunk);
     assert!(
         meta.leaving.is_none()
             && meta.layout.replicas().len() == 3
-            && !meta.layout.replicas().contains(leaver),
+            && !meta.layout.replicas().contains(drained),
         "{meta:?}"
     );
 }
 
 #[test]
-fn a_leaver_that_registers_again_is_confirmed_by_nothing() {
-    let Departing { mut cluster, chunk, leaver, .. } = departing(5_000);
-    assert_eq!(cluster.meta(chunk).leaving, Some(leaver));
-    let server = cluster.server_mut(leaver);
+fn leaving_member_is_not_reactivated_when_it_registers() {
+    let PendingRemoval { mut cluster, chunk, drained, .. } = pending_removal(5_000);
+    assert_eq!(cluster.meta(chunk).leaving, Some(drained));
+    let server = cluster.server_mut(drained);
     server.replicas.get_mut(&chunk).unwrap().active = false;
     let conn = server.conn;
     cluster.input(Input::Disconnected { conn });
-    let at = cluster.at(leaver);
+    let at = cluster.at(drained);
     cluster.join(at).unwrap();
-    assert!(!cluster.server(leaver).replicas[&chunk].active, "a confirmation would let it serve");
+    assert!(!cluster.server(drained).replicas[&chunk].active, "a confirmation would let it serve");
 }
 
 #[test]
-fn the_next_leader_goes_on_with_the_same_leaver() {
-    let Departing { mut cluster, chunk, leaver, .. } = departing(5_000);
+fn new_leader_continues_the_same_removal() {
+    let PendingRemoval { mut cluster, chunk, drained, .. } = pending_removal(5_000);
     let before = cluster.meta(chunk);
-    assert_eq!(before.leaving, Some(leaver));
+    assert_eq!(before.leaving, Some(drained));
     cluster.restart(0);
     assert_eq!(cluster.meta(chunk), before);
-    cluster.server_mut(leaver).deaf_to_withdraw = false;
+    cluster.server_mut(drained).ignores_withdraw = false;
     cluster.rejoin_all();
-    run_filling(&mut cluster, 30_000);
+    run_with_backfills(&mut cluster, 30_000);
     let meta = cluster.meta(chunk);
     assert!(
         meta.leaving.is_none()
             && meta.layout.replicas().len() == 3
-            && !meta.layout.replicas().contains(leaver),
+            && !meta.layout.replicas().contains(drained),
         "{meta:?}"
     );
 }
 
 #[test]
-fn a_drained_primary_hands_over() {
+fn drained_primary_hands_over() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
-    let (_, place) = cluster.written_file(client, "f");
-    let (chunk, primary) = (place.chunk(), place.members[0].server);
+    let (_, location) = cluster.written_file(client, "f");
+    let (chunk, primary) = (location.chunk(), location.members[0].server);
     drain(&mut cluster, primary, true).unwrap();
-    run_filling(&mut cluster, 15_000);
+    run_with_backfills(&mut cluster, 15_000);
     let meta = cluster.meta(chunk);
     assert!(
         meta.is_active() && meta.layout.replicas().len() == 3 && !meta.layout.replicas().contains(primary),
@@ -211,15 +211,15 @@ fn a_drained_primary_hands_over() {
 }
 
 #[test]
-fn a_server_whose_disks_take_no_writes_is_emptied() {
+fn read_only_server_is_emptied() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
-    let (attr, place) = cluster.written_file(client, "f");
-    cluster.commit_synced(client, &attr, &place, 10_000);
-    for failed in [place.members[1].server, place.members[0].server] {
+    let (attr, location) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &location, 10_000);
+    for failed in [location.members[1].server, location.members[0].server] {
         cluster.server_mut(failed).read_only = true;
-        run_filling(&mut cluster, 20_000);
-        let meta = cluster.meta(place.chunk());
+        run_with_backfills(&mut cluster, 20_000);
+        let meta = cluster.meta(location.chunk());
         assert!(meta.is_active() && !meta.layout.replicas().contains(failed), "{meta:?}");
         assert_eq!(meta.layout.replicas().len(), 3);
         cluster.server_mut(failed).read_only = false;
@@ -227,26 +227,26 @@ fn a_server_whose_disks_take_no_writes_is_emptied() {
 }
 
 #[test]
-fn what_has_no_other_place_stays() {
+fn replica_without_a_target_stays() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (_, place) = cluster.written_file(client, "f");
-    let drained = place.members[2].server;
+    let (_, location) = cluster.written_file(client, "f");
+    let drained = location.members[2].server;
     drain(&mut cluster, drained, true).unwrap();
-    run_filling(&mut cluster, 20_000);
-    assert_eq!(cluster.members(place.chunk()).len(), 3, "never below the goal by our own act");
+    run_with_backfills(&mut cluster, 20_000);
+    assert_eq!(cluster.members(location.chunk()).len(), 3, "a drain never goes below the goal");
     assert_eq!(drain(&mut cluster, ServerNum(99), true), Err(Status::NotFound));
-    // Two of three servers are left: the goal of new chunks needs two at least.
-    let other = place.members[0].server;
+    // Two of the three servers are left, and new chunks need at least two.
+    let other = location.members[0].server;
     assert_eq!(drain(&mut cluster, other, true), Err(Status::NoServers));
 }
 
 #[test]
-fn a_drain_that_the_cluster_has_no_place_for_is_refused_in_words() {
+fn drain_without_enough_targets_is_refused_with_a_reason() {
     let mut cluster = Cluster::new(3, 3);
     let why = refused(&mut cluster, ServerNum(1)).unwrap();
     assert!(why.contains("2 other servers accept replicas") && why.contains("the goal is 3"), "{why}");
-    // A fourth one, in the only other rack.
+    // This server is the only one in its rack.
     let mut cluster = Cluster::new(0, 2);
     for (id, rack) in [(1, "a"), (2, "a"), (3, "b")] {
         cluster.add_server(id, &[("rack", rack)]);
@@ -260,107 +260,107 @@ fn a_drain_that_the_cluster_has_no_place_for_is_refused_in_words() {
 }
 
 #[test]
-fn a_drain_says_what_is_left_what_stops_it_and_when_the_server_can_go() {
+fn drain_reports_progress_blockers_and_removability() {
     let mut cluster = Cluster::new(3, 3);
     let client = cluster.client();
-    let (attr, place) = cluster.written_file(client, "f");
-    cluster.commit_synced(client, &attr, &place, 10_000);
-    let drained = place.members[2].server;
+    let (attr, location) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &location, 10_000);
+    let drained = location.members[2].server;
     drain(&mut cluster, drained, true).unwrap();
-    run_filling(&mut cluster, 10_000);
-    let said = report(&mut cluster, drained);
-    let stake = said.stake.unwrap();
-    assert_eq!((said.replicas, stake.bytes, stake.no_server, said.removable), (1, 10_000, 1, false));
-    // Thought better of it half-way: all is as it was.
+    run_with_backfills(&mut cluster, 10_000);
+    let progress = report(&mut cluster, drained);
+    let stake = progress.stake.unwrap();
+    assert_eq!((progress.replicas, stake.bytes, stake.no_server, progress.removable), (1, 10_000, 1, false));
+    // Cancelling the drain midway restores the earlier state.
     drain(&mut cluster, drained, false).unwrap();
-    run_filling(&mut cluster, 5_000);
+    run_with_backfills(&mut cluster, 5_000);
     assert_eq!(report(&mut cluster, drained).stake.unwrap().no_server, 0);
     drain(&mut cluster, drained, true).unwrap();
     cluster.add_server(4, &[]);
-    run_filling(&mut cluster, 20_000);
-    let said = report(&mut cluster, drained);
-    assert!(said.removable && said.replicas == 0 && said.stake.unwrap().no_server == 0, "{said:?}");
-    // Turned off, it is not waited for, nor its copy of the log; back, it counts again.
+    run_with_backfills(&mut cluster, 20_000);
+    let progress = report(&mut cluster, drained);
+    assert!(progress.removable && progress.replicas == 0 && progress.stake.unwrap().no_server == 0, "{progress:?}");
+    // Once it is stopped, neither the server nor its log mirror is counted. Both count again when it returns.
     let known = |cluster: &mut Cluster| {
         let tool = cluster.connect(Role::Tool);
-        let status = cluster.ask(tool, &ClusterStatus {}).unwrap();
+        let status = cluster.call(tool, &ClusterStatus {}).unwrap();
         (status.servers_up, status.servers_known, status.copies.len())
     };
     assert_eq!(known(&mut cluster), (4, 4, 4));
     cluster.kill(drained);
-    run_filling(&mut cluster, 10_000);
+    run_with_backfills(&mut cluster, 10_000);
     assert!(report(&mut cluster, drained).is_gone());
     assert_eq!(known(&mut cluster), (3, 3, 3));
     cluster.revive(drained, true);
-    run_filling(&mut cluster, 2_000);
+    run_with_backfills(&mut cluster, 2_000);
     assert_eq!(known(&mut cluster), (4, 4, 4));
     assert!(report(&mut cluster, drained).removable);
-    // One that is down and was not drained is missed.
-    let other = place.members[0].server;
+    // A server that is down and was not drained still counts.
+    let other = location.members[0].server;
     cluster.kill(other);
-    run_filling(&mut cluster, 10_000);
+    run_with_backfills(&mut cluster, 10_000);
     assert!(!report(&mut cluster, other).is_gone());
     assert_eq!(known(&mut cluster), (3, 4, 4));
     cluster.revive(other, true);
-    run_filling(&mut cluster, 2_000);
-    // Without the record on the disk it is not said.
-    cluster.power_held = true;
+    run_with_backfills(&mut cluster, 2_000);
+    // The report waits until the log is durable.
+    cluster.syncs_held = true;
     cluster.written_file(client, "g");
     let tool = cluster.connect(Role::Tool);
-    let asked = cluster.send(tool, &ServerList {}, 0, 0);
-    let answer = cluster.answer(tool, asked).unwrap();
-    assert_ne!(answer.after, dfs_master::core::After::Now);
+    let request = cluster.send(tool, &ServerList {}, 0, 0);
+    let reply = cluster.take_reply(tool, request).unwrap();
+    assert_ne!(reply.after, dfs_master::core::After::Now);
 }
 
 #[test]
-fn what_a_drained_server_has_that_is_gone_is_made_anew_at_once() {
+fn draining_an_offline_server_repairs_its_chunks_at_once() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
-    let (attr, place) = cluster.written_file(client, "f");
-    cluster.commit_synced(client, &attr, &place, 10_000);
-    let (chunk, gone) = (place.chunk(), place.members[1].server);
+    let (attr, location) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &location, 10_000);
+    let (chunk, gone) = (location.chunk(), location.members[1].server);
     cluster.kill(gone);
-    // Its lease is over, and it might come back.
-    run_filling(&mut cluster, 12_000);
+    // Its lease has expired, but it might still return.
+    run_with_backfills(&mut cluster, 12_000);
     assert!(cluster.members(chunk).contains(gone));
     drain(&mut cluster, gone, true).unwrap();
-    run_filling(&mut cluster, 6_000);
+    run_with_backfills(&mut cluster, 6_000);
     assert!(!cluster.members(chunk).contains(gone));
     assert_eq!(cluster.members(chunk).len(), 3);
     assert!(report(&mut cluster, gone).is_gone());
 }
 
 #[test]
-fn a_replica_above_the_goal_leaves() {
-    let Departing { mut cluster, chunk, leaver, .. } = departing(3_000);
+fn replica_above_the_goal_is_removed() {
+    let PendingRemoval { mut cluster, chunk, drained, .. } = pending_removal(3_000);
     assert_eq!(cluster.members(chunk).len(), 4);
-    // The operator thinks again, and a master that begins anew finds one too many.
-    drain(&mut cluster, leaver, false).unwrap();
-    cluster.server_mut(leaver).deaf_to_withdraw = false;
-    run_filling(&mut cluster, 20_000);
+    // The operator cancels the drain, which leaves one replica too many.
+    drain(&mut cluster, drained, false).unwrap();
+    cluster.server_mut(drained).ignores_withdraw = false;
+    run_with_backfills(&mut cluster, 20_000);
     assert_eq!(cluster.members(chunk).len(), 3);
 }
 
 #[test]
-fn one_without_a_file_leaves_too() {
+fn member_without_a_replica_file_can_be_removed() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
-    let (_, place) = cluster.written_file(client, "f");
-    let (chunk, leaver) = (place.chunk(), place.members[1].server);
+    let (_, location) = cluster.written_file(client, "f");
+    let (chunk, drained) = (location.chunk(), location.members[1].server);
     let empty = dfs_proto::checksum::digest_of(&[]).0;
     for server in &mut cluster.servers {
         server.replicas.values_mut().for_each(|replica| replica.digest = empty);
     }
-    cluster.server_mut(leaver).deaf_to_withdraw = true;
-    drain(&mut cluster, leaver, true).unwrap();
-    run_filling(&mut cluster, 3_000);
-    drain(&mut cluster, leaver, false).unwrap();
-    // Whoever is asked to leave now has nothing, and nobody is drained.
+    cluster.server_mut(drained).ignores_withdraw = true;
+    drain(&mut cluster, drained, true).unwrap();
+    run_with_backfills(&mut cluster, 3_000);
+    drain(&mut cluster, drained, false).unwrap();
+    // The member that is removed now has no replica file, and no server is being drained.
     let primary = cluster.members(chunk).primary();
     for server in cluster.servers.iter_mut().filter(|server| Some(server.num) != primary) {
         server.replicas.remove(&chunk);
-        server.deaf_to_withdraw = false;
+        server.ignores_withdraw = false;
     }
-    run_filling(&mut cluster, 20_000);
+    run_with_backfills(&mut cluster, 20_000);
     assert_eq!(cluster.members(chunk).len(), 3);
 }

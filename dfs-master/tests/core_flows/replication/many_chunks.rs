@@ -30,7 +30,7 @@ fn cluster_in_a_long_pass() -> (Cluster, ChunkId, ServerNum) {
 }
 
 fn is_being_copied(cluster: &mut Cluster, chunk: ChunkId) -> bool {
-    cluster.servers.iter().any(|server| server.learners_asked.iter().any(|asked| asked.chunk == chunk))
+    cluster.servers.iter().any(|server| server.backfill_requests.iter().any(|request| request.chunk == chunk))
 }
 
 #[test]
@@ -60,20 +60,20 @@ fn repair_follows_the_report_of_a_read_only_disk() {
     cluster.run(1_100);
     let (conn, boot) = (cluster.server(server).conn, cluster.server(server).boot);
     let report = SuspectReport { server, boot, chunk: Some(chunk), what: Suspicion::Stranded };
-    cluster.ask(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
+    cluster.call(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
     cluster.until(200, |cluster| is_being_copied(cluster, chunk));
 }
 
 #[test]
-fn the_pass_ends_while_files_are_created_in_every_tick() {
+fn pass_ends_while_files_are_created_in_every_tick() {
     let mut cluster = Cluster::new(2, 2);
     let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
     for number in 0..600 {
-        let (attr, place) = cluster.written_file(client, &number.to_string());
-        cluster.commit_synced(client, &attr, &place, 100);
+        let (attr, location) = cluster.written_file(client, &number.to_string());
+        cluster.commit_synced(client, &attr, &location, 100);
         cluster.run(50);
     }
     // The counts are at most 10 s old, which is 200 files.
-    let counted = cluster.ask(tool, &ClusterStatus {}).unwrap().chunks_open;
+    let counted = cluster.call(tool, &ClusterStatus {}).unwrap().chunks_open;
     assert!(counted >= 390, "{counted} open chunks");
 }

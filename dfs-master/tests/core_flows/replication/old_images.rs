@@ -1,4 +1,4 @@
-//! Disks that come back from an older image: what they hold never takes the place of what was synced since.
+//! Disks that are restored from an older image. Their replicas never replace data that was synced since.
 
 use dfs_proto::admin::{Damaged, RepairChunk, RepairWay, ReplicaFault};
 use dfs_proto::conn::Role;
@@ -6,19 +6,19 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, ServerNum};
 
 use crate::cluster::Cluster;
 
-/// A synced chunk whose two members are down; the first has other bytes than it had.
+/// Returns a synced chunk whose two members are down. The first member's data has changed.
 fn both_down() -> (Cluster, ChunkId, [ServerNum; 2]) {
     let mut cluster = Cluster::new(3, 2);
     let client = cluster.client();
-    let (attr, place) = cluster.written_file(client, "f");
-    cluster.commit_synced(client, &attr, &place, 4096);
-    let both = [0, 1].map(|at| place.members[at].server);
+    let (attr, location) = cluster.written_file(client, "f");
+    cluster.commit_synced(client, &attr, &location, 4096);
+    let both = [0, 1].map(|at| location.members[at].server);
     both.iter().for_each(|server| cluster.kill(*server));
-    cluster.server_mut(both[0]).replicas.get_mut(&place.chunk()).unwrap().digest = 99;
-    (cluster, place.chunk(), both)
+    cluster.server_mut(both[0]).replicas.get_mut(&location.chunk()).unwrap().digest = 99;
+    (cluster, location.chunk(), both)
 }
 
-fn goes_on_with(cluster: &mut Cluster, chunk: ChunkId) -> Vec<ServerNum> {
+fn members_after_recovery(cluster: &mut Cluster, chunk: ChunkId) -> Vec<ServerNum> {
     cluster.until(60_000, |cluster| {
         let meta = cluster.meta(chunk);
         meta.is_active() && meta.config > ConfigNum(1)
@@ -27,7 +27,7 @@ fn goes_on_with(cluster: &mut Cluster, chunk: ChunkId) -> Vec<ServerNum> {
 }
 
 #[test]
-fn a_torn_replica_is_the_base_before_a_whole_one_of_an_older_image() {
+fn torn_replica_is_preferred_to_an_intact_one_from_an_old_image() {
     for by_counter in [true, false] {
         let (mut cluster, chunk, [old, torn]) = both_down();
         if by_counter {
@@ -37,46 +37,46 @@ fn a_torn_replica_is_the_base_before_a_whole_one_of_an_older_image() {
         }
         cluster.server_mut(torn).replicas.get_mut(&chunk).unwrap().bad_blocks = 1;
         [old, torn].into_iter().for_each(|server| cluster.revive(server, true));
-        assert_eq!(goes_on_with(&mut cluster, chunk), [torn], "known by the counter: {by_counter}");
+        assert_eq!(members_after_recovery(&mut cluster, chunk), [torn], "known by the counter: {by_counter}");
     }
 }
 
-/// The one of the older image is back, and the other has been away for minutes.
+/// Returns a chunk whose member from the older image is back, while the other has been offline for minutes.
 fn alone() -> (Cluster, ChunkId, [ServerNum; 2]) {
     let (mut cluster, chunk, both) = both_down();
     cluster.server_mut(both[0]).starts = 0;
     cluster.revive(both[0], true);
     cluster.run(180_000);
-    // Neither remembers what the counter said.
+    // Restart both the server and the master, so that neither remembers the old counter.
     cluster.kill(both[0]);
     cluster.revive(both[0], true);
     cluster.restart(0);
     cluster.rejoin_all();
     cluster.run(60_000);
-    assert!(!cluster.meta(chunk).is_active(), "it went on without what was synced");
+    assert!(!cluster.meta(chunk).is_active(), "it was activated without the synced data");
     (cluster, chunk, both)
 }
 
 #[test]
-fn an_older_image_waits_for_a_member_that_is_away() {
-    let (mut cluster, chunk, [_, away]) = alone();
-    cluster.revive(away, true);
-    assert_eq!(goes_on_with(&mut cluster, chunk), [away]);
+fn old_image_waits_for_an_offline_member() {
+    let (mut cluster, chunk, [_, offline]) = alone();
+    cluster.revive(offline, true);
+    assert_eq!(members_after_recovery(&mut cluster, chunk), [offline]);
 }
 
 #[test]
-fn an_operator_is_told_of_it_and_may_go_on_from_it() {
+fn operator_can_adopt_the_replica_from_an_old_image() {
     let (mut cluster, chunk, [old, _]) = alone();
     let tool = cluster.connect(Role::Tool);
-    let found = cluster.ask(tool, &Damaged { ino: None, from: 0 }).unwrap().chunks.remove(0);
+    let found = cluster.call(tool, &Damaged { ino: None, from: 0 }).unwrap().chunks.remove(0);
     assert!(matches!(found.replicas[0].why, ReplicaFault::Away { .. }));
     let (version, config, way) = (found.version, found.config, RepairWay::Stale(old));
-    cluster.ask(tool, &RepairChunk { chunk, version, config, way }).unwrap();
-    assert_eq!(goes_on_with(&mut cluster, chunk), [old]);
+    cluster.call(tool, &RepairChunk { chunk, version, config, way }).unwrap();
+    assert_eq!(members_after_recovery(&mut cluster, chunk), [old]);
 }
 
 #[test]
-fn nor_does_it_take_the_place_of_a_replica_whose_disk_fails() {
+fn old_image_does_not_replace_a_replica_on_a_failing_disk() {
     let (mut cluster, chunk, [old, failing]) = both_down();
     cluster.server_mut(old).starts = 0;
     cluster.revive(failing, true);

@@ -1,6 +1,6 @@
 //! Draws the records of a sequence. Each follows the leader's protocol, but many are refused.
 
-use dfs_master::core::state::command::{BlockCount, CloseDone, Command, NewChunk, Unshare};
+use dfs_master::core::state::command::{BlockCount, FinalizedChunk, Command, NewChunk, Unshare};
 use dfs_master::core::state::ops::*;
 use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
 use dfs_proto::ids::{ChunkId, Ino, OpenNum, ServerNum};
@@ -229,8 +229,8 @@ impl Machine {
             if self.rng.coin() {
                 self.apply(Command::CountBlocks { chunks: vec![BlockCount { chunk, open_num, blocks: 1 }] });
             }
-            self.apply(Command::CloseChunks {
-                chunks: vec![CloseDone { chunk, version, open_num, digest: DIGEST }],
+            self.apply(Command::FinalizeChunks {
+                chunks: vec![FinalizedChunk { chunk, version, open_num, digest: DIGEST }],
             });
         }
     }

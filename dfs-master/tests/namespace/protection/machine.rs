@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_disk::sim::Rng;
 use dfs_master::core::state::State;
-use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
-use dfs_master::core::state::command::{Answer, Command, Record};
+use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
+use dfs_master::core::state::command::{CommandResult, Command, Record};
 use dfs_master::core::state::ops::{CopyStep, NsCommand};
 use dfs_master::core::state::protect::ProtectCommand;
 use dfs_master::core::state::servers::ServerInfo;
@@ -45,11 +45,11 @@ impl Drop for Machine {
     }
 }
 
-fn take(state: &mut State, command: &Command) -> Answer {
+fn take(state: &mut State, command: &Command) -> CommandResult {
     let index = LogIndex(state.applied.0 + 1);
     state
         .apply(index, &Record { origin: None, wall: at(index.0.cast_signed()), command: command.clone() })
-        .answer
+        .result
 }
 
 fn empty_cluster() -> State {
@@ -93,8 +93,8 @@ impl Machine {
 
     pub(super) fn reload(&mut self) {
         assert_eq!(self.loaded.hash(), self.state.hash(), "the loaded state has diverged");
-        let image = StateImage::new(self.state.clone(), ConfState::default());
-        let mut reader = ImageReader::new(&image.sections()).unwrap();
+        let image = StateCheckpoint::new(self.state.clone(), ConfState::default());
+        let mut reader = CheckpointDecoder::new(&image.sections()).unwrap();
         image.write(&mut |section, block| reader.block(section, block)).unwrap();
         self.loaded = reader.finish().unwrap().into_state();
         assert_eq!(self.loaded.hash(), self.state.hash(), "a checkpoint changes the state");
@@ -107,7 +107,7 @@ impl Machine {
         self.log.push(format!("{command:?}"));
         let answer = take(&mut self.state, command);
         assert_eq!(take(&mut self.loaded, command), answer, "the loaded state answers differently");
-        let result = if let Answer::Failed(status) = answer { Err(status) } else { Ok(()) };
+        let result = if let CommandResult::Failed(status) = answer { Err(status) } else { Ok(()) };
         self.log.push(format!("    {result:?}, next inode {}", self.state.ns.next_ino()));
         result
     }
