@@ -13,28 +13,28 @@ use dfs_proto::units::Micros;
 
 use self::goals::ChangedGoals;
 use self::load::LoadPolicy;
-use self::rebalance::Balance;
+use self::rebalance::Rebalancer;
 
 /// The state of the load policy and the rebalancer.
 #[derive(Debug, Default)]
 pub(crate) struct Balancing {
     load: LoadPolicy,
-    rebalance: Balance,
+    rebalance: Rebalancer,
     goals: ChangedGoals,
 }
 
 impl Balancing {
-    /// Drops everything that is known of a chunk, except its history.
-    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
-        self.load.forget(chunk);
-        self.rebalance.forget(chunk);
+    /// Drops all state of a chunk, except its history.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.load.remove_chunk(chunk);
+        self.rebalance.remove_chunk(chunk);
     }
 
     pub(crate) fn load(&self) -> &LoadPolicy {
         &self.load
     }
 
-    pub(crate) fn rebalance(&self) -> &Balance {
+    pub(crate) fn rebalance(&self) -> &Rebalancer {
         &self.rebalance
     }
 
@@ -50,7 +50,7 @@ impl Balancing {
         details: &[HeatDetail],
         now: Micros,
     ) {
-        self.load.heard(server, hot, details, now);
+        self.load.store_report(server, hot, details, now);
     }
 
     /// Records that a chunk has replicas above its goal because of its load.

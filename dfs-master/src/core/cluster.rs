@@ -25,7 +25,7 @@ use self::liveness::LiveServers;
 use self::maintenance::Until;
 use crate::core::config::CoreConfig;
 use crate::core::placement::{Candidate, Rng};
-use crate::core::policy::Usual;
+use crate::core::policy::Baseline;
 use crate::core::state::State;
 
 /// The leader's view of the chunk servers.
@@ -38,7 +38,7 @@ pub(crate) struct Cluster {
     maintenance: BTreeMap<ServerNum, Until>,
     /// Servers whose replacement or readmission is proposed and not applied.
     removals: BTreeSet<ServerNum>,
-    latency: BTreeMap<ServerNum, Usual>,
+    latency: BTreeMap<ServerNum, Baseline>,
     census: Census,
 }
 
@@ -73,12 +73,12 @@ impl Cluster {
     }
 
     /// Queues an event for a server, to be sent once record `index` is durable.
-    pub(crate) fn tell(
+    pub(crate) fn queue_event(
         &mut self,
         server: ServerNum,
         index: LogIndex,
         event: dfs_proto::control::ServerEvent,
     ) {
-        self.servers.tell(server, index, event);
+        self.servers.queue_event(server, index, event);
     }
 }

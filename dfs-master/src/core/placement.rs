@@ -17,50 +17,50 @@ pub struct Candidate {
     pub rack: Option<String>,
     pub host: String,
     pub total_bytes: u64,
-    /// Its reserve left out.
+    /// Excludes the server's reserve.
     pub free_bytes: u64,
     pub utilisation_permille: u16,
-    /// None of its disks answers: whoever writes there waits.
+    /// All of its disks are stalled, so writes to it would wait.
     pub stalled: bool,
 }
 
-/// A server gets nothing new when less than this share of it is free. It has left its reserve of 5 % out of what it
-/// calls free, and refuses writes from here on.
+/// A server gets no new replicas when less than 1/`FULL_PARTS` of it is free. It also refuses writes from that point.
+/// Its reported free space already excludes its reserve of 5 %.
 pub(super) const FULL_PARTS: u64 = 100;
 
-/// A server that takes over from a full one has more than this share of it left: where all fill alike, one after the
-/// other would do so, and each time a chunk is copied or has a replica less.
+/// A server takes over from a full one only if more than 1/`SPARE_PARTS` of it is left. Otherwise servers that fill
+/// evenly would take over in turn, and each takeover would copy a chunk or cost it a replica.
 pub(super) const SPARE_PARTS: u64 = 20;
 
-/// Two servers whose scores are no further apart are equals: else what a second's load makes of them would have all new
-/// chunks go to one, until it is the busy one.
+/// Scores that differ by at most this are equal. Otherwise one second's load would send all new chunks to one server
+/// until it becomes the busy one.
 const NOISE: u64 = 20;
 
 /// How much fuller, and how much busier, than the median a server can be and keep its turn among a file's chunks.
 const FULLER_PERMILLE: u64 = 50;
 const BUSIER_PERMILLE: u64 = 600;
-/// Most members of a configuration: the goal's and the surplus replicas' bound.
+/// Most members of a configuration. This bounds both the goal and the surplus replicas.
 pub const MEMBERS_MAX: usize = dfs_proto::admin::GOAL_MAX as usize;
 
-/// Why there is no place.
+/// Why no server can be chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NoPlace {
+pub enum NoTarget {
     /// Too few servers are up.
     Servers,
-    /// Enough are up, and too few have room.
+    /// Enough are up, but too few have free space.
     Space,
-    /// Enough are up, and none has a disk that takes writes.
+    /// Enough are up, but none has a writable disk.
     Disks,
 }
 
 impl Candidate {
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         self.free_bytes > self.total_bytes / FULL_PARTS
     }
 
-    /// Bytes that it would still take.
+    /// Returns the bytes that the server can still accept.
     #[must_use]
-    pub fn room(&self) -> u64 {
+    pub fn usable_bytes(&self) -> u64 {
         self.free_bytes.saturating_sub(self.total_bytes / FULL_PARTS)
     }
 
@@ -82,7 +82,7 @@ impl Candidate {
     }
 }
 
-/// Where a server stands.
+/// A server's failure domains.
 #[derive(Clone, Copy, Debug)]
 pub struct Site<'a> {
     pub rack: Option<&'a str>,
@@ -90,8 +90,8 @@ pub struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// How much a replica here would share with those that exist: 1 for the rack, 2 for the host. Servers of
-    /// one host can be of several racks where one machine plays many.
+    /// Scores the failure domains shared with existing replicas: 1 for the rack, plus 2 for the host. Servers on one
+    /// host can be in different racks if one machine simulates a cluster.
     pub fn shares(self, taken: impl Iterator<Item = Site<'a>> + Clone) -> u8 {
         let host = taken.clone().any(|other| other.host == self.host);
         let rack = self.rack.is_some() && taken.clone().any(|other| other.rack == self.rack);
@@ -99,22 +99,22 @@ impl<'a> Site<'a> {
     }
 }
 
-/// How many servers have room for replicas, and how many hosts these are.
+/// Returns the number of servers with space for replicas, and the number of their hosts.
 #[must_use]
 pub fn takers(cluster: &[Candidate]) -> (usize, usize) {
-    let with_room = || cluster.iter().filter(|candidate| candidate.has_room());
-    let hosts: BTreeSet<&str> = with_room().map(|candidate| candidate.host.as_str()).collect();
-    (with_room().count(), hosts.len())
+    let with_space = || cluster.iter().filter(|candidate| candidate.has_space());
+    let hosts: BTreeSet<&str> = with_space().map(|candidate| candidate.host.as_str()).collect();
+    (with_space().count(), hosts.len())
 }
 
-/// Servers that have room to spare.
+/// Returns the servers with enough space to take over from a full one.
 #[must_use]
-pub fn roomy(cluster: &[Candidate]) -> Vec<ServerNum> {
-    let roomy = cluster.iter().filter(|candidate| candidate.room() > candidate.total_bytes / SPARE_PARTS);
-    roomy.map(|candidate| candidate.server).collect()
+pub fn with_spare_space(cluster: &[Candidate]) -> Vec<ServerNum> {
+    let with_spare_space = cluster.iter().filter(|candidate| candidate.usable_bytes() > candidate.total_bytes / SPARE_PARTS);
+    with_spare_space.map(|candidate| candidate.server).collect()
 }
 
-/// Draws numbers: splitmix64, which passes through every seed.
+/// The splitmix64 generator, whose period covers every seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Rng(pub u64);
 
@@ -127,25 +127,26 @@ impl Rng {
         z ^ z >> 31
     }
 
-    /// A number below `end`, which is not 0.
+    /// Returns a number below `end`, which must not be 0.
     pub fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX).max(1);
         usize::try_from(self.draw() % end).unwrap_or(0)
     }
 }
 
-/// Chooses up to `want` servers, at least `least`, none of `holders`, apart from each other and from
-/// `holders` as far as the cluster allows. The first is to be the primary. Stalled ones only where too few others are.
+/// Chooses between `least` and `want` servers other than `holders`. Keeps them in different failure domains from each
+/// other and from `holders`, as far as possible. The first is the primary. Uses stalled servers only if there are too
+/// few others.
 ///
 /// # Errors
-/// When there are fewer than `least`.
+/// If fewer than `least` servers are available.
 pub fn choose(
     cluster: &[Candidate],
     holders: &[ServerNum],
     want: usize,
     least: usize,
     rng: &mut Rng,
-) -> Result<Vec<ServerNum>, NoPlace> {
+) -> Result<Vec<ServerNum>, NoTarget> {
     choose_after(cluster, holders, &[], want, least, rng)
 }
 
@@ -161,12 +162,12 @@ pub fn choose_after(
     want: usize,
     least: usize,
     rng: &mut Rng,
-) -> Result<Vec<ServerNum>, NoPlace> {
+) -> Result<Vec<ServerNum>, NoTarget> {
     let up = cluster.iter().filter(|candidate| !holders.contains(&candidate.server));
     let mut taken: Vec<&Candidate> =
         cluster.iter().filter(|candidate| holders.contains(&candidate.server)).collect();
     let mut left: Vec<&Candidate> =
-        cluster.iter().filter(|c| c.has_room() && !holders.contains(&c.server)).collect();
+        cluster.iter().filter(|c| c.has_space() && !holders.contains(&c.server)).collect();
     if left.iter().filter(|candidate| !candidate.stalled).count() >= least.max(1) {
         left.retain(|candidate| !candidate.stalled);
     }
@@ -220,48 +221,48 @@ fn keep_least_recent(
     choices.retain(|at| Some(rank(at)) == best);
 }
 
-fn why_none<'a>(up: impl Iterator<Item = &'a Candidate> + Clone, least: usize) -> NoPlace {
+fn why_none<'a>(up: impl Iterator<Item = &'a Candidate> + Clone, least: usize) -> NoTarget {
     if up.clone().count() < least.max(1) {
-        NoPlace::Servers
+        NoTarget::Servers
     } else if up.clone().all(|candidate| candidate.total_bytes == 0) {
-        NoPlace::Disks
+        NoTarget::Disks
     } else {
-        NoPlace::Space
+        NoTarget::Space
     }
 }
 
-/// Whether one more replica beside `holders` has a place.
+/// Checks that a server other than `holders` can take a replica.
 ///
 /// # Errors
-/// When it has none.
-pub fn has_place(cluster: &[Candidate], holders: &[ServerNum]) -> Result<(), NoPlace> {
+/// If none can.
+pub fn check_target(cluster: &[Candidate], holders: &[ServerNum]) -> Result<(), NoTarget> {
     let up = cluster.iter().filter(|candidate| !holders.contains(&candidate.server));
-    if up.clone().any(Candidate::has_room) { Ok(()) } else { Err(why_none(up, 1)) }
+    if up.clone().any(Candidate::has_space) { Ok(()) } else { Err(why_none(up, 1)) }
 }
 
-/// The one of `preferred` that is as far apart from `holders` as any server that could be chosen, if there is
-/// one: for a replica of which it has the most already.
+/// Returns a server of `preferred` that shares no more failure domains with `holders` than the best candidate, if there
+/// is one. This favours a server that already has most of the replica.
 #[must_use]
 pub fn prefer(cluster: &[Candidate], holders: &[ServerNum], preferred: &[ServerNum]) -> Option<ServerNum> {
     let taken: Vec<&Candidate> = cluster.iter().filter(|c| holders.contains(&c.server)).collect();
-    let left = || cluster.iter().filter(|c| c.has_room() && !holders.contains(&c.server));
+    let left = || cluster.iter().filter(|c| c.has_space() && !holders.contains(&c.server));
     let best = left().map(|candidate| candidate.shares(&taken)).min()?;
     let fit = left().filter(|c| c.shares(&taken) == best && !c.stalled && preferred.contains(&c.server));
     fit.max_by_key(|candidate| candidate.score()).map(|candidate| candidate.server)
 }
 
-/// The member, but never the first, that the others miss least: one that shares a host or a rack with another, then
-/// the one with the least room and the most to do.
+/// Returns the least useful member other than the primary: first one that shares a host or rack with another, then the
+/// fullest and busiest.
 #[must_use]
 pub fn least_useful(cluster: &[Candidate], members: &[ServerNum]) -> Option<ServerNum> {
     let known: Vec<&Candidate> = cluster.iter().filter(|c| members.contains(&c.server)).collect();
-    let misses = |candidate: &&&Candidate| {
+    let usefulness = |candidate: &&&Candidate| {
         let others: Vec<&Candidate> =
             known.iter().filter(|c| c.server != candidate.server).copied().collect();
         (Reverse(candidate.shares(&others)), candidate.score())
     };
-    let may_go = known.iter().filter(|candidate| members.first() != Some(&candidate.server));
-    may_go.min_by_key(misses).map(|candidate| candidate.server)
+    let removable = known.iter().filter(|candidate| members.first() != Some(&candidate.server));
+    removable.min_by_key(usefulness).map(|candidate| candidate.server)
 }
 
 /// Returns the median; the lower one if the count is even.
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn racks_count_on_one_host_too() {
+    fn racks_are_separated_on_one_host() {
         let cluster = [server(1, "a", "h"), server(2, "a", "h"), server(3, "b", "h"), server(4, "b", "h")];
         for seed in 0..50 {
             let racks: Vec<bool> = chosen(&cluster, &[], 2, seed).iter().map(|num| *num <= 2).collect();
@@ -319,7 +320,7 @@ mod tests {
             let two = chosen(&cluster, &[], 2, seed);
             assert!(two[0] <= 3 && two[1] >= 4, "{two:?}");
             let four = chosen(&cluster, &[], 4, seed);
-            // With every rack taken, hosts are still kept apart.
+            // Hosts stay distinct even when every rack is taken.
             assert!(!(four.contains(&2) && four.contains(&3)), "{four:?}");
             let added = chosen(&cluster, &[1, 4], 1, seed);
             assert_ne!(added, [1], "{added:?}");
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn without_labels_hosts_count() {
+    fn hosts_are_separated_without_rack_labels() {
         let cluster = [server(1, "", "h1"), server(2, "", "h1"), server(3, "", "h2")];
         for seed in 0..100 {
             assert!(chosen(&cluster, &[], 2, seed).contains(&3));
@@ -337,20 +338,20 @@ mod tests {
     }
 
     #[test]
-    fn preferred_only_where_it_costs_no_distance() {
+    fn preference_never_reduces_failure_domain_spread() {
         let mut cluster =
             [server(1, "a", "h1"), server(2, "a", "h2"), server(3, "b", "h3"), server(4, "b", "h4")];
         let prefer = |cluster: &[Candidate], num: u16| prefer(cluster, &[ServerNum(1)], &[ServerNum(num)]);
         assert_eq!(prefer(&cluster, 3), Some(ServerNum(3)));
         assert_eq!(prefer(&cluster, 4), Some(ServerNum(4)));
-        assert_eq!(prefer(&cluster, 2), None, "the rack of one that has it");
-        assert_eq!(prefer(&cluster, 1), None, "it has it");
+        assert_eq!(prefer(&cluster, 2), None, "same rack as a holder");
+        assert_eq!(prefer(&cluster, 1), None, "already a holder");
         cluster[2].free_bytes = 0;
         assert_eq!(prefer(&cluster, 3), None, "full");
     }
 
     #[test]
-    fn who_is_missed_least_goes() {
+    fn least_useful_member_shares_rack_or_is_fullest() {
         let mut cluster =
             [server(1, "a", "h1"), server(2, "b", "h2"), server(3, "b", "h3"), server(4, "c", "h4")];
         let goes = |cluster: &[Candidate], members: &[u16]| {
@@ -368,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn room_and_load_decide_among_equals() {
+    fn free_space_and_load_break_ties() {
         let mut cluster: Vec<Candidate> = (1..=4).map(|n| server(n, "", &format!("h{n}"))).collect();
         cluster[0].free_bytes = 10;
         cluster[1].utilisation_permille = 1000;
@@ -378,7 +379,7 @@ mod tests {
         }
         assert_eq!(count.get(&1), None, "a full server gets nothing");
         assert!(count[&2] * 3 < count[&3], "{count:?}");
-        // A second's load on one is no reason to give all to the others.
+        // One second's load on a server must not send all chunks to the others.
         cluster.remove(0);
         cluster[0].utilisation_permille = cluster[1].utilisation_permille + 10;
         let first = (0..3000).filter(|seed| chosen(&cluster, &[], 1, *seed)[0] == 2).count();
@@ -408,22 +409,22 @@ mod tests {
     }
 
     #[test]
-    fn too_few() {
+    fn too_few_candidates_report_the_cause() {
         let mut cluster = vec![server(1, "", "h1"), server(2, "", "h2")];
         let choose =
             |cluster: &[Candidate], least| choose(cluster, &[], 3, least, &mut Rng(7)).map(|c| c.len());
         assert_eq!(choose(&cluster, 2), Ok(2));
-        assert_eq!(choose(&cluster, 3), Err(NoPlace::Servers));
+        assert_eq!(choose(&cluster, 3), Err(NoTarget::Servers));
         cluster[1].free_bytes = 0;
-        assert_eq!(choose(&cluster, 2), Err(NoPlace::Space));
+        assert_eq!(choose(&cluster, 2), Err(NoTarget::Space));
         assert_eq!(choose(&cluster, 1), Ok(1));
         cluster.iter_mut().for_each(|server| (server.total_bytes, server.free_bytes) = (0, 0));
-        assert_eq!(choose(&cluster, 2), Err(NoPlace::Disks));
-        assert_eq!(choose(&[], 1), Err(NoPlace::Servers));
+        assert_eq!(choose(&cluster, 2), Err(NoTarget::Disks));
+        assert_eq!(choose(&[], 1), Err(NoTarget::Servers));
     }
 
     #[test]
-    fn equal_seeds_choose_equally() {
+    fn choice_is_deterministic_per_seed() {
         let cluster: Vec<Candidate> = (1..=9).map(|n| server(n, "", &format!("h{n}"))).collect();
         let run = |seed| choose(&cluster, &[], 3, 1, &mut Rng(seed));
         assert_eq!(run(5), run(5));

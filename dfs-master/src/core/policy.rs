@@ -1,7 +1,7 @@
 //! The load policy: decides which chunks gain or lose replicas. [`decide`] is a pure function of the latest view of the
 //! cluster. `docs/design/load-policy.md` has its decision table, and a test covers every row.
 //!
-//! Owns the rules and their state: per-chunk history ([`Memory`]), the token bucket for copies ([`Purse`]), and the
+//! Owns the rules and their state: per-chunk history ([`Memory`]), the token bucket for copies ([`TokenBucket`]), and the
 //! throttle on their interference ([`Pace`]). It does not inspect the cluster, or copy or remove replicas. The caller
 //! fills in the [`View`], carries out the decisions and stores the state.
 //!
@@ -36,31 +36,31 @@ use serde::{Deserialize, Serialize};
 use self::planner::Planner;
 use crate::core::placement::Site;
 
-pub use budget::{Pace, Purse, Usual, is_disturbed};
+pub use budget::{Pace, TokenBucket, Baseline, is_disturbed};
 pub(super) use memory::left_permille;
-pub use memory::{Memory, Seconds, look, observe};
+pub use memory::{Memory, Seconds, observe_load, observe};
 pub use reason::{Held, Lack, Reason};
 pub use record::{ChunkSeen, LoadSecond, Rest};
 pub use thresholds::{BadThresholds, Limits, Thresholds};
 pub use units::{BadThreshold, CopyBudget, RequestSize, Scale, Threshold, Unit};
 pub use wording::Wording;
 
-/// Copies that a server takes in at once for the sake of load: repairs come beside them.
+/// Most concurrent copies for load into one server. Repairs are counted separately.
 pub const COPIES_IN: usize = 2;
-/// And that it gives out.
+/// Most concurrent copies for load out of one server.
 pub const COPIES_OUT: usize = 2;
 /// With an `auto` threshold, a chunk is raised only if a holder is busier than this.
 pub const BUSY_PERMILLE: u16 = 600;
-/// Share of a disk that is left free by what serves load only: at less, surplus replicas go. Free is what is left beside
-/// the reserve for repairs, where writes are refused.
+/// Surplus replicas are removed from a disk with less than this share free. Free space excludes the reserve for
+/// repairs, in which writes are refused.
 pub const RESERVE_PERMILLE: u64 = 50;
-/// Share that is free after a copy came: a copy must not be what makes surplus replicas go.
-pub const ROOM_PERMILLE: u64 = 100;
+/// The share that must stay free after a copy, so that the copy does not itself cause removals.
+pub const FREE_AFTER_COPY_PERMILLE: u64 = 100;
 
 /// Bytes that cost as much as a request.
 const BYTES_PER_UNIT: u64 = 65_536;
 
-/// Cost a second, in thousandths: one unit a request, one for each 64 KiB moved.
+/// A cost per second, in thousandths of a unit. Each request costs one unit, and so does each 64 KiB transferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CostRate(pub u64);
@@ -71,26 +71,26 @@ impl CostRate {
         CostRate(units.saturating_mul(1000))
     }
 
-    /// What `bytes_per_s` cost at least: in requests so large that they don't count.
+    /// Returns the lowest cost of `bytes_per_s`, where requests are so large that their number is negligible.
     #[must_use]
     pub fn of_capacity(bytes_per_s: u64) -> CostRate {
         let milli = u128::from(bytes_per_s) * 1000 / u128::from(BYTES_PER_UNIT);
         CostRate(u64::try_from(milli).unwrap_or(u64::MAX))
     }
 
-    /// The share of one of `n`, who share it equally; of nobody, all.
+    /// Returns the rate per replica if `n` share it equally. For `n` = 0, returns the whole rate.
     #[must_use]
     pub fn spread_over(self, n: usize) -> CostRate {
         CostRate(self.0 / (n.max(1) as u64))
     }
 
-    /// Whether one of `n` who share it has more than `limit`.
+    /// Returns whether the rate, shared by `n` replicas, is above `limit`.
     #[must_use]
     pub fn exceeds(self, limit: CostRate, n: usize) -> bool {
         u128::from(self.0) > u128::from(limit.0) * (n as u128)
     }
 
-    /// Whether one of `n` who share it has less than `limit`.
+    /// Returns whether the rate, shared by `n` replicas, is below `limit`.
     #[must_use]
     pub fn is_under(self, limit: CostRate, n: usize) -> bool {
         u128::from(self.0) < u128::from(limit.0) * (n as u128)
@@ -106,31 +106,31 @@ impl fmt::Display for CostRate {
     }
 }
 
-/// The cluster as it was last seen.
+/// The latest view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// All that are hot, that have more replicas than their goal, or whose replicas change. Others may be among them, and are
-    /// of no consequence.
+    /// All chunks that are hot, above their goal, or changing their replicas. Other chunks may be included, and have no
+    /// effect.
     pub chunks: Vec<ChunkView>,
-    /// All of them.
+    /// All servers.
     pub servers: Vec<ServerView>,
-    /// What copies may move now: of the [`Purse`].
+    /// The bytes available in the [`TokenBucket`].
     pub budget_bytes: u64,
 }
 
-/// A chunk, and what it costs to serve it.
+/// A chunk and its load.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkView {
     pub chunk: ChunkId,
-    /// What a copy moves.
+    /// The bytes that one copy transfers.
     pub bytes: u64,
-    /// Summed over its replicas, as all writes are.
+    /// Summed over its replicas, as is `write`.
     pub read: CostRate,
     pub write: CostRate,
     /// Its members; the first is the primary.
     pub replicas: Vec<ServerNum>,
     pub goal: usize,
-    /// Of its directory, if that has one; the cluster's bound holds besides.
+    /// The limit from its directory, if there is one. The cluster's limit also applies.
     pub max_replicas: Option<usize>,
     /// It was written in the last few seconds.
     pub written: bool,
@@ -159,29 +159,29 @@ pub struct Profile {
     pub holder_capacity: Option<CostRate>,
 }
 
-/// A change of a chunk's members that is not done.
+/// A change of a chunk's members that is in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnderWay {
-    /// So many replicas are still to come, for the load's sake.
+    /// A raise that has `to_come` replicas left to add.
     Raise { to_come: usize },
-    /// A replica leaves.
+    /// A replica is being removed.
     Lower,
-    /// A repair, a recovery, a close.
+    /// A repair, a recovery or a move.
     Other,
 }
 
-/// What a server can be used for.
+/// A server's availability for new replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// Up, and takes replicas.
+    /// It is up and accepts replicas.
     Serving,
-    /// An operator wants it empty.
+    /// An operator is draining it.
     Draining,
-    /// None of its disks takes writes.
+    /// None of its disks accepts writes.
     ReadOnly,
-    /// Out of reach or without a lease.
+    /// It is unreachable or has no lease.
     Down,
 }
 
@@ -197,21 +197,21 @@ pub struct ServerView {
     pub utilisation_permille: u16,
     /// Requests in flight there.
     pub queue: u16,
-    /// What it can serve, configured or learned.
+    /// Its throughput limit, configured or measured.
     pub capacity_bytes_per_s: u64,
-    /// Neither configured nor learned yet: what others of the cluster can says more.
+    /// The capacity is neither configured nor measured yet, so that of the other servers is a better estimate.
     pub capacity_assumed: bool,
     pub total_bytes: u64,
-    /// Its reserve for repairs left out, and what copies under way to it will take.
+    /// Excludes its reserve for repairs, and the space for incoming copies.
     pub free_bytes: u64,
-    /// Of replicas that leave it or wait to be deleted: will be free without another decision.
+    /// Bytes of replicas that are being removed or await deletion. They become free without another decision.
     pub freeing_bytes: u64,
     pub copies_in: usize,
     pub copies_out: usize,
-    /// Of foreground requests: now, and the median of the last five minutes ([`Usual`]).
+    /// The p99 service time of foreground requests: now, and as the median of the last five minutes ([`Baseline`]).
     pub p99_us: u32,
     pub usual_p99_us: u32,
-    /// How busy it was in the last seconds, at most: what is taken for a server that copies go to.
+    /// Its peak utilisation in the last few seconds, which is used to judge it as a target.
     #[serde(default)]
     pub lately_permille: u16,
 }
@@ -226,7 +226,7 @@ impl ServerView {
         self.condition == Condition::Serving
     }
 
-    /// Bytes that are wanted back from what serves load only.
+    /// Returns the bytes that must be freed by removing surplus replicas.
     #[must_use]
     pub fn short_bytes(&self) -> u64 {
         let reserve = self.total_bytes / 1000 * RESERVE_PERMILLE;
@@ -234,7 +234,7 @@ impl ServerView {
     }
 }
 
-/// Which way a chunk's number of replicas goes.
+/// The direction in which a chunk's number of replicas changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Direction {
     Up,
@@ -251,7 +251,7 @@ pub struct CopyStep {
     pub wave: usize,
 }
 
-/// What to do about a chunk.
+/// The action decided for a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Kind {
     Raise { copies: Vec<CopyStep> },
@@ -275,26 +275,26 @@ impl Decision {
     }
 }
 
-/// What [`decide`] comes to.
+/// The result of [`decide`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
     pub decisions: Vec<Decision>,
-    /// Chunks that were looked at, being hot or above their goal, and left alone.
+    /// Chunks that are hot or above their goal, and were left unchanged.
     pub held: Vec<(ChunkId, Held)>,
     /// Hot chunks whose raise waits only for an unavailable holder to be excluded.
     pub blocked: Vec<ChunkId>,
-    /// What the copies decided on move.
+    /// The bytes that the decided copies will transfer.
     pub copied_bytes: u64,
 }
 
-/// What to do now, the most pressing first: surplus replicas on full disks, those above a bound, hot chunks by how hot
-/// they are, and cold ones.
+/// Decides which chunks gain or lose replicas, in order of urgency: surplus replicas on full disks, hot chunks from the
+/// hottest, then chunks that are cold or above their bound.
 #[must_use]
 pub fn decide(view: &View, thresholds: &Thresholds, now: Micros) -> Outcome {
     let limits = thresholds.limits(&view.servers);
     let mut planner = Planner::new(view, limits, now);
     let mut seen = BTreeSet::new();
-    // A chunk that is named twice would be decided on twice.
+    // A duplicate entry would get two decisions.
     let mut chunks: Vec<&ChunkView> =
         view.chunks.iter().filter(|chunk| !chunk.replicas.is_empty() && seen.insert(chunk.chunk)).collect();
     let each = |chunk: &ChunkView| chunk.read.spread_over(chunk.replicas.len());
@@ -305,7 +305,7 @@ pub fn decide(view: &View, thresholds: &Thresholds, now: Micros) -> Outcome {
     let (hot, rest): (Vec<&ChunkView>, Vec<&ChunkView>) =
         chunks.into_iter().partition(|chunk| planner.is_hot(chunk));
     hot.into_iter().for_each(|chunk| raise::hot(&mut planner, chunk));
-    // The coldest has the most to give back.
+    // The coldest chunk has the most replicas to spare.
     rest.into_iter().rev().for_each(|chunk| lower::cold(&mut planner, chunk));
     planner.outcome
 }

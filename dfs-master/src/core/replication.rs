@@ -30,27 +30,27 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Micros;
 
-use self::backrefs::Paths;
+use self::backrefs::Backrefs;
 use self::confirmations::Confirmed;
 use self::damage::Damage;
-use self::failure_detector::Doubts;
+use self::failure_detector::Suspicions;
 use self::failures::Failures;
-use self::finalize::Closing;
+use self::finalize::Finalizer;
 use self::gc::Gc;
 use self::intents::Intents;
-use self::maintenance::Away;
+use self::maintenance::AwaitedReturns;
 use self::read_only::ReadOnly;
 use self::recovery::Recovery;
-use self::remove_member::Leaving;
+use self::remove_member::Removals;
 use self::repair_events::Run;
 use self::reports::Reports;
-use self::rereplicate::Repair;
+use self::rereplicate::Backfills;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::table::CowTable;
 
 /// Removes all entries of a chunk from a table that is keyed by member.
-fn forget_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
+fn remove_members<T>(table: &mut BTreeMap<(ChunkId, ServerNum), T>, chunk: ChunkId) {
     let range = (chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX));
     let keys: Vec<_> = table.range(range).map(|(key, _)| *key).collect();
     for key in keys {
@@ -78,18 +78,18 @@ pub(crate) struct Replication {
     reports: Reports,
     /// Chunks of which some server is known to have a file.
     seen: CowTable<()>,
-    suspicions: Doubts,
+    suspicions: Suspicions,
     damage: Damage,
     failures: Failures,
     read_only: ReadOnly,
     recovery: Recovery,
-    backfills: Repair,
+    backfills: Backfills,
     repair_run: Option<Run>,
-    removals: Leaving,
+    removals: Removals,
     intents: Intents,
-    maintenance: Away,
-    finalizer: Closing,
-    backrefs: Paths,
+    maintenance: AwaitedReturns,
+    finalizer: Finalizer,
+    backrefs: Backrefs,
     gc: Gc,
 }
 
@@ -110,23 +110,23 @@ impl Replication {
     }
 
     /// Drops the requests for reports from a server that has registered again or completed its inventory.
-    pub(crate) fn forget_reports(&mut self, server: ServerNum) {
-        self.reports.forget_server(server);
+    pub(crate) fn clear_reports(&mut self, server: ServerNum) {
+        self.reports.clear_server(server);
     }
 
-    /// Drops everything that is known of a chunk, except its pending deletions.
-    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
-        self.confirmed.forget(chunk);
+    /// Drops all state of a chunk, except its pending deletions.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.confirmed.remove_chunk(chunk);
         self.seen.remove(chunk.0);
-        self.suspicions.forget(chunk);
-        self.damage.forget(chunk);
-        self.read_only.forget(chunk);
-        self.recovery.forget(chunk);
-        self.backfills.forget(chunk);
-        self.removals.forget(chunk);
-        self.intents.forget(chunk);
-        self.maintenance.forget(chunk);
-        self.finalizer.forget(chunk);
+        self.suspicions.remove_chunk(chunk);
+        self.damage.remove_chunk(chunk);
+        self.read_only.remove_chunk(chunk);
+        self.recovery.remove_chunk(chunk);
+        self.backfills.remove_chunk(chunk);
+        self.removals.remove_chunk(chunk);
+        self.intents.remove_chunk(chunk);
+        self.maintenance.remove_chunk(chunk);
+        self.finalizer.remove_chunk(chunk);
     }
 
     /// Returns whether some server is known to have a file of the chunk.
@@ -142,11 +142,11 @@ impl Replication {
         &self.failures
     }
 
-    pub(crate) fn backfills(&self) -> &Repair {
+    pub(crate) fn backfills(&self) -> &Backfills {
         &self.backfills
     }
 
-    pub(crate) fn removals(&self) -> &Leaving {
+    pub(crate) fn removals(&self) -> &Removals {
         &self.removals
     }
 
@@ -154,7 +154,7 @@ impl Replication {
         &self.intents
     }
 
-    pub(crate) fn finalizer(&self) -> &Closing {
+    pub(crate) fn finalizer(&self) -> &Finalizer {
         &self.finalizer
     }
 
@@ -190,22 +190,22 @@ impl Replication {
 
     /// Schedules an idle chunk for finalization. Returns false if the queue is full.
     pub(crate) fn schedule_finalize(&mut self, chunk: ChunkId, due: Micros) -> bool {
-        self.finalizer.seen_idle(chunk, due)
+        self.finalizer.schedule(chunk, due)
     }
 
     /// Schedules new back-references for a finalized chunk. Returns false if the queue is full.
     pub(crate) fn schedule_backref_update(&mut self, chunk: ChunkId, now: Micros) -> bool {
-        self.finalizer.tell_anew(chunk, now)
+        self.finalizer.schedule_backref_update(chunk, now)
     }
 
     /// Records that the session is about to write the chunk.
     pub(crate) fn note_writer(&mut self, chunk: ChunkId, session: SessionId) {
-        self.finalizer.touched(chunk, session);
+        self.finalizer.note_writer(chunk, session);
     }
 
     /// Records that all writes to the chunk are on its members' disks.
     pub(crate) fn note_synced(&mut self, chunk: ChunkId) {
-        self.finalizer.all_is_synced(chunk);
+        self.finalizer.note_synced(chunk);
     }
 
     /// Records that record `index` began a new write epoch of the chunk.
@@ -215,7 +215,7 @@ impl Replication {
 
     /// Caches an inode's name for back-references.
     pub(crate) fn remember_name(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
-        self.backrefs.learn(kind, ino, name);
+        self.backrefs.cache_name(kind, ino, name);
     }
 
     /// Records a replica that no configuration includes, as of record `index`.

@@ -22,15 +22,15 @@ use self::open::OpenPass;
 use crate::core::Core;
 use crate::core::balancing::rebalance::Offers;
 use crate::core::cluster::census::Counts;
-use crate::core::cluster::liveness::{Inventory, Standing};
-use crate::core::placement::{self, NoPlace};
-use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::cluster::liveness::{Inventory, Liveness};
+use crate::core::placement::{self, NoTarget};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::Command;
 
-/// A pass begins so long after the last one, unless something happened.
-const REST_MS: u64 = 2_000;
-/// The same while all is well: each new file is looked at by every pass until it is closed.
-const CALM_REST_MS: u64 = 10_000;
+/// The shortest pause between passes, unless one is requested.
+const PAUSE_MS: u64 = 2_000;
+/// The pause while the cluster is healthy. Every pass examines each new file until it is finalized.
+const CALM_PAUSE_MS: u64 = 10_000;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scan {
@@ -42,59 +42,59 @@ pub(super) struct Scan {
 /// The pass over all chunks.
 #[derive(Clone, Debug, Default)]
 struct FullPass {
-    /// Where the pass under way goes on.
+    /// Where the current pass continues.
     cursor: Option<ChunkId>,
     next: Micros,
     /// The previous slice reached the newest chunk.
     caught_up: bool,
 
-    /// The pass has found more than chunks to close.
+    /// The pass has found work other than finalization.
     busy: bool,
-    /// It had not, and the next one need not begin before, as long as all is well.
+    /// After a pass without such work, the next one waits until this time while the cluster stays healthy.
     calm_until: Micros,
-    counting: Counts,
+    counts: Counts,
 
-    /// Of each server, by its number.
-    staking: Vec<ServerStake>,
+    /// Indexed by server number.
+    impacts: Vec<ServerStake>,
 
     offers: Offers,
 
-    /// Servers that have unconfirmed members, as far as the pass has come.
-    unsettled: BTreeSet<ServerNum>,
-    /// Chunks with more members than their goal for their load, of the slice.
+    /// Servers with unconfirmed members that the pass has found so far.
+    unconfirmed: BTreeSet<ServerNum>,
+    /// Chunks of this slice that are above their goal because of their load.
     above: BTreeSet<ChunkId>,
-    /// Chunks that need no more than their goal, as far as is known: it was lowered, or what they had more for is over.
+    /// Chunks whose surplus replicas appear unneeded: the goal was lowered, or the reason for them has ended.
     left_over: Vec<ChunkId>,
-    /// Closed ones of the slice whose headers say an old goal.
-    noted_wrong: Vec<ChunkId>,
+    /// Finalized chunks of this slice whose back-references have an outdated goal.
+    outdated_backrefs: Vec<ChunkId>,
 }
 
-/// What a chunk needs.
+/// The action that a chunk needs.
 enum Need {
     Recovery,
-    Close,
+    Finalize,
     Repair {
         urgent: bool,
     },
     Learner(ServerNum),
-    /// This one is not needed any more: the goal was lowered.
-    NoLearner(ServerNum),
-    /// This member should leave.
+    /// Drop this learner, because the goal was lowered.
+    DropLearner(ServerNum),
+    /// Remove this member.
     Leave(ServerNum),
-    /// A member is about to go.
+    /// Reconfigure, because a member is in maintenance.
     HandOver,
-    /// A leader before has left it at a spare index.
+    /// Drop the chunk, which a previous leader left at a spare index.
     Spare,
-    Departure,
+    AdoptRemoval,
 }
 
 impl FullPass {
-    fn stake_mut(&mut self, server: ServerNum) -> &mut ServerStake {
+    fn impact_mut(&mut self, server: ServerNum) -> &mut ServerStake {
         let at = usize::from(server.0);
-        if self.staking.len() <= at {
-            self.staking.resize(at + 1, ServerStake::default());
+        if self.impacts.len() <= at {
+            self.impacts.resize(at + 1, ServerStake::default());
         }
-        &mut self.staking[at]
+        &mut self.impacts[at]
     }
 }
 
@@ -108,8 +108,8 @@ impl Core {
     fn scan_full_slice(&mut self) {
         let now = self.now.mono;
         if self.scan.full.cursor.is_none() {
-            let rests = now < self.scan.full.next || (now < self.scan.full.calm_until && self.is_well());
-            if rests && !self.cluster.census().is_stale() {
+            let is_paused = now < self.scan.full.next || (now < self.scan.full.calm_until && self.is_healthy());
+            if is_paused && !self.cluster.census().is_stale() {
                 return;
             }
             self.cluster.scan_started();
@@ -120,7 +120,7 @@ impl Core {
         let mut needs = Vec::new();
         let mut last = None;
         let all = self.state.servers.iter().map(|server| server.num);
-        let takes_nothing = |server: &ServerNum| self.is_emptied(*server) || self.is_maintained(*server);
+        let takes_nothing = |server: &ServerNum| self.is_being_emptied(*server) || self.is_in_maintenance(*server);
         let idle_up =
             all.filter(|server| takes_nothing(server) && self.cluster.servers().is_up(*server, now)).count();
         let takers = self.cluster.servers().up(now) - idle_up;
@@ -134,36 +134,36 @@ impl Core {
                 open.push((meta.ino, chunk));
             }
             let spare = meta.index.is_spare().then_some(Need::Spare);
-            if let Some(need) = spare.or_else(|| self.look(chunk, &meta, takers, &mut scan)) {
+            if let Some(need) = spare.or_else(|| self.examine(chunk, &meta, takers, &mut scan)) {
                 needs.push((chunk, meta, need));
             }
         }
         std::mem::take(&mut scan.above).into_iter().for_each(|chunk| self.balancing.note_raised(chunk));
         let left_over = std::mem::take(&mut scan.left_over);
-        let noted_wrong = std::mem::take(&mut scan.noted_wrong);
-        self.cluster.scan_progressed(scan.counting.below_goal);
+        let outdated_backrefs = std::mem::take(&mut scan.outdated_backrefs);
+        self.cluster.scan_progressed(scan.counts.below_goal);
         self.scan.full = scan;
-        open.into_iter().for_each(|(ino, chunk)| self.unsettle_from_before(ino, chunk));
-        self.give_back(&left_over);
-        self.tell_anew(&noted_wrong);
+        open.into_iter().for_each(|(ino, chunk)| self.presume_write_in_doubt(ino, chunk));
+        self.shed_left_over(&left_over);
+        self.update_backrefs(&outdated_backrefs);
         for (chunk, meta, need) in needs {
-            self.scan.full.busy |= !matches!(need, Need::Close);
+            self.scan.full.busy |= !matches!(need, Need::Finalize);
             match need {
                 Need::Recovery => self.recover_in_background(chunk, &meta),
                 Need::Repair { urgent } => {
                     self.replication.request_repair(chunk, meta.layout.replicas().len(), urgent)
                 }
-                Need::Close => {
+                Need::Finalize => {
                     let due = self.now.mono.plus_ms(self.config.close_after_ms);
-                    // Of those for which there was no room a pass has to come by again.
+                    // If the queue is full, another pass has to offer the chunk again.
                     self.scan.full.busy |= !self.replication.schedule_finalize(chunk, due);
                 }
                 Need::Learner(server) => self.adopt_learner(chunk, &meta, server),
                 Need::HandOver => self.recover_in_background(chunk, &meta),
-                Need::Spare => self.drop_spare(Pointer { ino: meta.ino, index: meta.index.awaited() }, chunk),
-                Need::NoLearner(server) => self.drop_learner(chunk, server),
-                Need::Leave(server) => self.let_go(chunk, &meta, server),
-                Need::Departure => self.adopt_departure(chunk, &meta),
+                Need::Spare => self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk),
+                Need::DropLearner(server) => self.drop_learner(chunk, server),
+                Need::Leave(server) => self.remove_member(chunk, &meta, server),
+                Need::AdoptRemoval => self.adopt_removal(chunk, &meta),
             }
         }
         // Steady writers add chunks in every tick, so an empty slice may never come.
@@ -177,12 +177,12 @@ impl Core {
         }
     }
 
-    /// Whether nothing is under way that passes have to follow: all servers that have replicas are there to stay, and
-    /// no replica moves or leaves.
-    fn is_well(&self) -> bool {
+    /// Returns whether the scan has nothing to follow up: all servers with replicas are up and in normal service, and
+    /// no replica is being moved or shed.
+    fn is_healthy(&self) -> bool {
         let stays = |server: ServerNum| {
             if self.cluster.servers().is_up(server, self.now.mono) {
-                !self.is_emptied(server) && !self.is_maintained(server)
+                !self.is_being_emptied(server) && !self.is_in_maintenance(server)
             } else {
                 self.state.chunks.replicas_on(server) == 0
             }
@@ -192,34 +192,34 @@ impl Core {
             && self.state.servers.iter().all(|server| stays(server.num))
     }
 
-    fn look(&self, chunk: ChunkId, meta: &ChunkMeta, takers: usize, scan: &mut FullPass) -> Option<Need> {
+    fn examine(&self, chunk: ChunkId, meta: &ChunkMeta, takers: usize, scan: &mut FullPass) -> Option<Need> {
         let goal = self.state.goal_of(meta);
-        let Attendance { serving, unsettled, gone, needs_recovery } = self.attendance(chunk, meta);
-        scan.unsettled.extend(unsettled.iter());
+        let Attendance { serving, unconfirmed, gone, needs_recovery } = self.attendance(chunk, meta);
+        scan.unconfirmed.extend(unconfirmed.iter());
         let bytes = self.chunk_bytes(meta);
-        self.note_stakes(meta, bytes, serving.as_slice(), scan);
-        self.count_chunk(chunk, meta, bytes, &mut scan.counting);
+        self.note_impacts(meta, bytes, serving.as_slice(), scan);
+        self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
         let serving = serving.len();
-        scan.counting.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
-        scan.counting.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
-        self.look_at_goal(chunk, meta, scan);
+        scan.counts.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
+        scan.counts.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
+        self.examine_goal(chunk, meta, scan);
         if needs_recovery {
             return Some(Need::Recovery);
         }
         if let Some(learner) = meta.learners.first() {
             let is_lower = self.balancing.goals().is_lower(meta.ino);
             if is_lower && !meta.layout.is_below(goal) && !self.balancing.load().is_raising(chunk) {
-                return Some(Need::NoLearner(*learner));
+                return Some(Need::DropLearner(*learner));
             }
             let is_untracked =
-                |learner: &ServerNum| !self.replication.backfills().is_copying_to(chunk, *learner);
+                |learner: &ServerNum| !self.replication.backfills().is_running_to(chunk, *learner);
             return meta.learners.iter().copied().find(is_untracked).map(Need::Learner);
         }
         if meta.leaving.is_some() {
-            return (!self.replication.removals().is_running(chunk)).then_some(Need::Departure);
+            return (!self.replication.removals().is_running(chunk)).then_some(Need::AdoptRemoval);
         }
-        if meta.layout.is_above(goal) && self.state.for_load.contains(&chunk) {
+        if meta.layout.is_above(goal) && self.state.hot_chunks.contains(&chunk) {
             scan.above.insert(chunk);
         }
         let urgent = meta.layout.is_below(self.state.min_write(meta));
@@ -227,7 +227,7 @@ impl Core {
         if complete && self.should_hand_over(chunk, meta) {
             return Some(Need::HandOver);
         }
-        if self.counting(chunk, meta) < goal.min(takers) {
+        if self.effective_replicas(chunk, meta) < goal.min(takers) {
             return Some(Need::Repair { urgent });
         }
         if complete && let Some(server) = self.surplus(chunk, meta) {
@@ -236,13 +236,13 @@ impl Core {
         if complete {
             self.offer_to_move(chunk, meta, bytes, &mut scan.offers);
         }
-        (complete && self.is_idle(chunk, meta)).then_some(Need::Close)
+        (complete && self.is_idle(chunk, meta)).then_some(Need::Finalize)
     }
 
-    /// What a goal that was changed leaves to be done, and what other changes left.
-    fn look_at_goal(&self, chunk: ChunkId, meta: &ChunkMeta, scan: &mut FullPass) {
-        if self.has_old_note(meta) {
-            scan.noted_wrong.push(chunk);
+    /// Collects the chunk if its back-references are outdated or it has unneeded surplus replicas.
+    fn examine_goal(&self, chunk: ChunkId, meta: &ChunkMeta, scan: &mut FullPass) {
+        if self.has_outdated_backref(meta) {
+            scan.outdated_backrefs.push(chunk);
         }
         let is_above = meta.layout.is_above(self.state.goal_of(meta));
         if is_above && (self.balancing.goals().is_lower(meta.ino) || self.is_left_over(chunk, meta)) {
@@ -257,91 +257,91 @@ impl Core {
         counts.recovering += u64::from(!meta.is_active());
         counts.all.chunks += 1;
         counts.all.bytes += bytes;
-        let blocks = ns.filled.get(meta.ino, meta.index);
+        let blocks = ns.block_counts.get(meta.ino, meta.index);
         let stored = blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(BLOCK_SIZE)));
         counts.stored_bytes += stored;
         counts.replica_bytes += stored * replicas;
-        let is_live = |slot: &Pointer| ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
-        let in_trash = meta.pointers().filter(|slot| ns.is_trashed(slot.ino) && is_live(slot)).count() as u64;
+        let is_live = |slot: &ChunkSlot| ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
+        let in_trash = meta.slots().filter(|slot| ns.is_trashed(slot.ino) && is_live(slot)).count() as u64;
         let allocated = stored.next_multiple_of(u64::from(BLOCK_SIZE));
         counts.trash_bytes += allocated * in_trash;
         if in_trash > 0 && self.is_only_in_trash(chunk, meta) {
             counts.trash_replica_bytes += allocated * replicas;
         }
-        if !ns.versions(meta.ino).is_empty() && !meta.pointers().any(|slot| is_live(&slot)) {
+        if !ns.versions(meta.ino).is_empty() && !meta.slots().any(|slot| is_live(&slot)) {
             counts.snapshot_bytes += stored;
         }
     }
 
     /// Records how much depends on each of the chunk's members.
-    fn note_stakes(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut FullPass) {
+    fn note_impacts(&self, meta: &ChunkMeta, bytes: u64, serve: &[ServerNum], scan: &mut FullPass) {
         for server in meta.layout.holders() {
-            // What is away itself is no help.
+            // A member in maintenance does not count as redundancy.
             let others =
-                serve.iter().filter(|other| **other != server && !self.is_maintained(**other)).count();
-            let stake = scan.stake_mut(server);
-            stake.bytes += bytes;
-            stake.sole += u64::from(others == 0);
-            stake.thin += u64::from(others > 0 && others < self.state.min_write(meta));
+                serve.iter().filter(|other| **other != server && !self.is_in_maintenance(**other)).count();
+            let impact = scan.impact_mut(server);
+            impact.bytes += bytes;
+            impact.sole += u64::from(others == 0);
+            impact.thin += u64::from(others > 0 && others < self.state.min_write(meta));
         }
         let primary = meta.layout.replicas().primary();
         let ready = meta.is_active() && primary.is_some_and(|primary| serve.contains(&primary));
         for server in meta.layout.holders().filter(|server| self.state.servers.is_draining(*server)) {
-            self.note_what_stays(meta, ready, scan.stake_mut(server));
+            self.note_drain_obstacle(meta, ready, scan.impact_mut(server));
         }
         for server in meta.learners.iter().filter(|server| self.state.servers.is_draining(**server)) {
-            scan.stake_mut(*server).coming += 1;
+            scan.impact_mut(*server).coming += 1;
         }
-        let led = primary.filter(|server| self.is_maintained(*server));
+        let led = primary.filter(|server| self.is_in_maintenance(*server));
         if let Some(server) = led.filter(|_| self.has_writer(meta)) {
-            scan.stake_mut(server).leads += 1;
+            scan.impact_mut(server).leads += 1;
         }
     }
 
     fn end_pass(&mut self) {
         let now = self.now.mono;
-        let unsettled = std::mem::take(&mut self.scan.full.unsettled);
+        let unconfirmed = std::mem::take(&mut self.scan.full.unconfirmed);
         let began = self.scan.full.next;
-        self.cluster.scan_finished(self.scan.full.counting, std::mem::take(&mut self.scan.full.staking));
+        self.cluster.scan_finished(self.scan.full.counts, std::mem::take(&mut self.scan.full.impacts));
         self.observe_repair_end(began);
         let offers = std::mem::take(&mut self.scan.full.offers);
-        self.balance(&offers);
+        self.plan_moves(&offers);
         self.scan.full.cursor = None;
-        // A pass over many chunks takes a while, and then rests in proportion.
-        self.scan.full.next = now.plus_ms(REST_MS.max(2 * now.ms_since(began)));
-        if !self.scan.full.busy && unsettled.is_empty() {
-            // What is to be closed after a second is not to wait for ten.
-            self.scan.full.calm_until = now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3));
+        // A pass over many chunks takes long, so the pause grows with it.
+        self.scan.full.next = now.plus_ms(PAUSE_MS.max(2 * now.ms_since(began)));
+        if !self.scan.full.busy && unconfirmed.is_empty() {
+            // A short finalization delay, such as 1 s, must not be stretched to 10 s.
+            self.scan.full.calm_until = now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3));
         }
         if self.cluster.census().is_stale() {
-            // Something changed behind the pass's back: the next one decides.
+            // Something changed during the pass, so the next one decides.
             return;
         }
         let settled = self.cluster.servers().iter().filter_map(|(server, live)| {
             let known = self.state.servers.get(server)?;
-            let boot = live.boot.filter(|boot| *boot == known.info.boot && !known.settled)?;
-            let up = live.standing(now) == Standing::Up && live.inventory == Inventory::Complete;
-            (up && !unsettled.contains(&server)).then_some((server, boot))
+            let boot = live.boot.filter(|boot| *boot == known.info.boot && !known.reconciled)?;
+            let up = live.liveness(now) == Liveness::Up && live.inventory == Inventory::Complete;
+            (up && !unconfirmed.contains(&server)).then_some((server, boot))
         });
         let settled: Vec<_> = settled.collect();
         for (server, boot) in settled {
-            self.propose_own(Command::SettleServer { server, boot });
+            self.propose_own(Command::ServerReconciled { server, boot });
         }
     }
 
-    /// Notes of a chunk on a server that is drained what keeps it there.
-    fn note_what_stays(&self, meta: &ChunkMeta, ready: bool, stake: &mut ServerStake) {
+    /// Counts the reason why a chunk cannot leave a draining server, if there is one.
+    fn note_drain_obstacle(&self, meta: &ChunkMeta, ready: bool, impact: &mut ServerStake) {
         let holders: Vec<ServerNum> = meta.layout.holders().collect();
         if !ready {
-            stake.unready += 1;
+            impact.unready += 1;
         } else if meta.learners.is_empty() && meta.leaving.is_none() {
-            match placement::has_place(self.cluster.candidates(), &holders) {
-                // As many as the goal stay without it.
+            match placement::check_target(self.cluster.candidates(), &holders) {
+                // The other members meet the goal.
                 _ if meta.layout.is_above(self.state.goal_of(meta)) => {}
                 Ok(()) => {}
-                Err(NoPlace::Servers) => stake.no_server += 1,
-                Err(NoPlace::Space) => stake.no_space += 1,
-                Err(NoPlace::Disks) => stake.no_disk += 1,
+                Err(NoTarget::Servers) => impact.no_server += 1,
+                Err(NoTarget::Space) => impact.no_space += 1,
+                Err(NoTarget::Disks) => impact.no_disk += 1,
             }
         }
     }

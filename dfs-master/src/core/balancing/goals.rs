@@ -13,18 +13,18 @@ use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::namespace::Namespace;
 use crate::core::state::ops;
 
-/// Files and directories whose goal was changed, and whether it is lower than before.
+/// Files and directories whose goal was changed, and whether it was lowered.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChangedGoals {
-    /// Since the pass of the scan began that is under way.
+    /// Changes since the current pass of the scan began.
     new: BTreeMap<Ino, bool>,
-    /// Before, so that this pass meets all of their chunks.
-    looked_for: BTreeMap<Ino, bool>,
+    /// Changes from before the current pass, which therefore visits all of their chunks.
+    scanning: BTreeMap<Ino, bool>,
 }
 
 impl ChangedGoals {
     pub(super) fn begin_pass(&mut self) {
-        self.looked_for = std::mem::take(&mut self.new);
+        self.scanning = std::mem::take(&mut self.new);
     }
 
     fn add(&mut self, ino: Ino, lower: bool) {
@@ -33,25 +33,25 @@ impl ChangedGoals {
 
     #[must_use]
     pub(crate) fn is_lower(&self, ino: Ino) -> bool {
-        self.looked_for.get(&ino).is_some_and(|lower| *lower)
+        self.scanning.get(&ino).is_some_and(|lower| *lower)
     }
 
-    /// Whether notes of the file say another goal, of its own or of its directory.
-    fn is_noted_wrong(&self, ino: Ino, ns: &Namespace) -> bool {
-        let in_changed = || ns.inode(ino).is_ok_and(|inode| self.looked_for.contains_key(&inode.parent));
-        !self.looked_for.is_empty() && (self.looked_for.contains_key(&ino) || in_changed())
+    /// Returns whether the goal of the file or of its directory has changed, which outdates its back-references.
+    fn has_changed_goal(&self, ino: Ino, ns: &Namespace) -> bool {
+        let in_changed = || ns.inode(ino).is_ok_and(|inode| self.scanning.contains_key(&inode.parent));
+        !self.scanning.is_empty() && (self.scanning.contains_key(&ino) || in_changed())
     }
 }
 
 impl Core {
-    /// What load can bring a file's chunks to.
+    /// Returns the most replicas that load can give a file's chunks.
     pub(crate) fn most_replicas(&self, ino: Ino) -> usize {
         let own = self.state.max_at(ino).unwrap_or(usize::MAX);
         own.min(self.state.policy.max_replicas).max(self.state.goal_at(ino))
     }
 
-    /// A record that is about to be applied changes goals.
-    pub(crate) fn goals_change(&mut self, set: &ops::SetGoal) {
+    /// Notes the goal changes of a record. Call it before the record is applied.
+    pub(crate) fn note_goal_change(&mut self, set: &ops::SetGoal) {
         let goal = set.goal.goal.map_or(self.state.goal(), usize::from);
         for ino in &set.inos {
             let lower = self.state.goal_at(*ino) > goal;
@@ -61,28 +61,28 @@ impl Core {
     }
 
     /// Notes the goal that a staged file is about to take from the file that it replaces.
-    pub(crate) fn goal_passes_on(&mut self, publish: &ops::Publish) {
+    pub(crate) fn note_inherited_goal(&mut self, publish: &ops::Publish) {
         let ns = &self.state.ns;
         let inherited = ns.child(publish.parent, &publish.name).map(|(old, _)| ns.goals.get(old));
         if let Some(goal) = inherited.filter(|goal| *goal != ns.goals.get(publish.ino)) {
-            self.goals_change(&ops::SetGoal { inos: vec![publish.ino], goal });
+            self.note_goal_change(&ops::SetGoal { inos: vec![publish.ino], goal });
         }
     }
 
-    /// Whether the headers of the chunk's replicas say another goal than its file has. Those of an open one are told when it
-    /// is closed.
-    pub(crate) fn has_old_note(&self, meta: &ChunkMeta) -> bool {
-        !meta.open && self.balancing.goals.is_noted_wrong(meta.ino, &self.state.ns)
+    /// Returns whether a finalized chunk's back-references have an outdated goal. An open chunk gets new ones at
+    /// finalization.
+    pub(crate) fn has_outdated_backref(&self, meta: &ChunkMeta) -> bool {
+        !meta.open && self.balancing.goals.has_changed_goal(meta.ino, &self.state.ns)
     }
 
-    /// A pass found chunks with such headers.
-    pub(crate) fn tell_anew(&mut self, chunks: &[ChunkId]) {
+    /// Schedules new back-references for chunks that the scan has found.
+    pub(crate) fn update_backrefs(&mut self, chunks: &[ChunkId]) {
         let now = self.now.mono;
         for chunk in chunks {
             if !self.replication.schedule_backref_update(*chunk, now)
                 && let Some(meta) = self.state.chunks.get(*chunk)
             {
-                // There are many: the next pass finds the rest.
+                // The queue is full, so leave the rest to the next pass.
                 self.balancing.goals.add(meta.ino, false);
             }
         }

@@ -28,47 +28,46 @@ use self::raises::Raise;
 use self::record::Seen;
 use self::usage::{Pass, Writes};
 use crate::core::policy::{
-    CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, Purse, RequestSize, Seconds, ServerView,
-    decide, look,
+    CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, TokenBucket, RequestSize, Seconds, ServerView,
+    decide, observe_load,
 };
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::{Core, placement};
 
-/// What a server was busy at most is forgotten by this part in a second: from full to five sixths in five.
-const LATELY_PART: u16 = 32;
-/// The policy's second.
+/// A server's peak utilisation decays by one part in this many per second: to about five sixths in 5 s.
+const PEAK_DECAY_PART: u16 = 32;
+/// The interval between policy steps.
 const STEP_MS: u64 = 1_000;
-/// A replica that was to leave and did not: the policy looks again.
+/// If a replica is not removed within this time, the policy decides again.
 const LOWER_MS: u64 = 30_000;
 /// Below this request rate, the reported rates are too coarse to derive a request size.
 const SIZED_REQUESTS_MILLI: u64 = 250;
 
-/// What is known of load, and what is being done about it.
+/// Load measurements, and the raises in progress.
 #[derive(Debug, Default)]
 pub(crate) struct LoadPolicy {
     heat: Heat,
-    chunks: BTreeMap<ChunkId, Watched>,
-    /// Chunks that have more members than their goal, or had, for their load or on their way out. The policy looks at
-    /// each every second: of very many whose goal was lowered only those are here whose turn it is.
+    chunks: BTreeMap<ChunkId, TrackedChunk>,
+    /// Chunks that are or were above their goal, because of load or while being shed. The policy examines each every
+    /// second, so after a large goal change only the chunks currently being shed are here.
     above: BTreeSet<ChunkId>,
 
-    /// How busy servers were in the last seconds, at most.
-    lately: BTreeMap<ServerNum, u16>,
-    purse: Option<Purse>,
+    /// Each server's recent peak utilisation.
+    recent_peak: BTreeMap<ServerNum, u16>,
+    bucket: Option<TokenBucket>,
     pace: Pace,
     raises: BTreeMap<ChunkId, Raise>,
 
-    past: History,
-    /// Of which the last second's record says that they had more members than their goal, or that they changed: the next one
-    /// says what has become of them.
-    told: BTreeSet<ChunkId>,
+    history: History,
+    /// Chunks that the last load log record showed above their goal or changing. The next record shows their outcome.
+    logged: BTreeSet<ChunkId>,
     next: Micros,
     seconds: Seconds,
 }
 
-/// What servers said of a chunk by the last second, and what the policy remembers of it.
+/// A chunk's latest reported load, and the policy's history of it.
 #[derive(Debug, Default)]
-struct Watched {
+struct TrackedChunk {
     read: CostRate,
     write: CostRate,
     memory: Memory,
@@ -85,7 +84,7 @@ struct Holders {
     capacity: Option<CostRate>,
 }
 
-impl Watched {
+impl TrackedChunk {
     fn note(&mut self, report: Option<&Reported>, holders: Holders, limits: &Limits, now: Micros) {
         self.read = CostRate(report.map_or(0, |heat| heat.read_milli));
         self.write = CostRate(report.map_or(0, |heat| heat.write_milli));
@@ -100,7 +99,7 @@ impl Watched {
             self.writes.note_write(now);
         }
         self.pass.observe(self.profile.request_size.bytes_per_s(self.read), detail.readers, now);
-        self.memory = look(self.memory, self.read, holders.count, &limits.for_chunk(self.profile), now);
+        self.memory = observe_load(self.memory, self.read, holders.count, &limits.for_chunk(self.profile), now);
         self.held = None;
     }
 
@@ -111,55 +110,55 @@ impl Watched {
 }
 
 impl LoadPolicy {
-    /// A server's heartbeat.
-    pub(super) fn heard(
+    /// Stores the chunk loads of a server's heartbeat.
+    pub(super) fn store_report(
         &mut self,
         server: ServerNum,
         hot: &[ChunkHeat],
         details: &[HeatDetail],
         now: Micros,
     ) {
-        self.heat.heard(server, hot, details, now);
+        self.heat.store_report(server, hot, details, now);
     }
 
-    /// The chunk has more members than its goal, for its load.
+    /// Records that the chunk is above its goal because of its load.
     pub(super) fn is_above(&mut self, chunk: ChunkId) {
         self.above.insert(chunk);
     }
 
-    /// Whether a copy of the chunk is made, or to be made, for its load.
+    /// Returns whether a raise of the chunk is planned or in progress.
     pub(crate) fn is_raising(&self, chunk: ChunkId) -> bool {
         self.raises.contains_key(&chunk)
     }
 
-    /// What reading the chunk costs a second, as its servers say.
+    /// Returns the chunk's reported read cost per second, in thousandths.
     pub(super) fn read_milli(&self, chunk: ChunkId) -> u64 {
-        self.chunks.get(&chunk).map_or(0, |watched| watched.read.0)
+        self.chunks.get(&chunk).map_or(0, |tracked| tracked.read.0)
     }
 
-    /// Takes what a copy moves out of the budget. Whether it was there: decisions for the load come first, once a second.
-    pub(super) fn pay(&mut self, bytes: u64) -> bool {
-        let enough = self.purse.is_some_and(|purse| purse.bytes() >= bytes);
+    /// Takes `bytes` from the token bucket. Returns false if it has too few. Raises come first, once a second.
+    pub(super) fn try_spend(&mut self, bytes: u64) -> bool {
+        let enough = self.bucket.is_some_and(|bucket| bucket.bytes() >= bytes);
         if enough {
-            self.purse = self.purse.map(|purse| purse.spend(bytes));
+            self.bucket = self.bucket.map(|bucket| bucket.spend(bytes));
         }
         enough
     }
 
-    /// How busy the server was in the last seconds, at most: a second ago counts a little less.
-    fn busy_lately(&mut self, server: &ServerView, second: bool) -> u16 {
-        let lately = self.lately.entry(server.server).or_default();
-        let faded = if second { *lately / LATELY_PART } else { 0 };
-        *lately = (*lately - faded).max(server.utilisation_permille);
-        *lately
+    /// Updates and returns the server's decaying peak utilisation.
+    fn peak_utilisation(&mut self, server: &ServerView, second: bool) -> u16 {
+        let recent_peak = self.recent_peak.entry(server.server).or_default();
+        let faded = if second { *recent_peak / PEAK_DECAY_PART } else { 0 };
+        *recent_peak = (*recent_peak - faded).max(server.utilisation_permille);
+        *recent_peak
     }
 
-    /// Something was decided or done about a chunk.
+    /// Adds a decision or an action to the chunk's history.
     pub(crate) fn note(&mut self, chunk: ChunkId, wall: Timespec, what: String) {
-        self.past.add(chunk, wall, what);
+        self.history.add(chunk, wall, what);
     }
 
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.chunks.remove(&chunk);
         self.above.remove(&chunk);
         self.raises.remove(&chunk);
@@ -178,19 +177,19 @@ impl Core {
             self.balancing.load.next = now.plus_ms(STEP_MS);
             self.decide_on_load();
         }
-        self.raise_on();
+        self.advance_raises();
     }
 
-    /// At each second, and between two where a change that was carried out makes way for the next.
+    /// Runs one policy step: once a second, and in between when a completed change allows the next.
     fn decide_on_load(&mut self) {
         let now = self.now.mono;
         let second = self.balancing.load.seconds.is_new(now);
-        self.forget_the_past();
-        self.note_usual_times();
+        self.drop_expired();
+        self.sample_service_times();
         let thresholds = self.state.policy;
         let mut servers = self.server_views();
         for server in &mut servers {
-            server.lately_permille = self.balancing.load.busy_lately(server, second);
+            server.lately_permille = self.balancing.load.peak_utilisation(server, second);
         }
         let limits = thresholds.limits(&servers);
         self.note_loads(&limits);
@@ -200,12 +199,12 @@ impl Core {
         if second {
             load.pace = load.pace.observe(&view.chunks, &view.servers);
         }
-        let first = load.purse.is_none();
-        let purse = load.purse.unwrap_or_else(|| Purse::new(&limits, load.pace, now));
-        let purse = purse.fill(&limits, load.pace, now);
-        view.budget_bytes = purse.bytes();
+        let first = load.bucket.is_none();
+        let bucket = load.bucket.unwrap_or_else(|| TokenBucket::new(&limits, load.pace, now));
+        let bucket = bucket.fill(&limits, load.pace, now);
+        view.budget_bytes = bucket.bytes();
         let outcome = decide(&view, &thresholds, now);
-        load.purse = Some(purse.spend(outcome.copied_bytes));
+        load.bucket = Some(bucket.spend(outcome.copied_bytes));
         if self.config.load_log {
             let (decisions, held) = (outcome.decisions.clone(), outcome.held.clone());
             self.log_load(view, Seen { first, limits, decisions, held });
@@ -219,8 +218,8 @@ impl Core {
 
     fn carry_out(&mut self, decision: Decision, limits: &Limits) {
         let (chunk, now) = (decision.chunk, self.now.mono);
-        let watched = self.balancing.load.chunks.entry(chunk).or_default();
-        watched.memory = watched.memory.changed(decision.direction(), now);
+        let tracked = self.balancing.load.chunks.entry(chunk).or_default();
+        tracked.memory = tracked.memory.changed(decision.direction(), now);
         let why = self.wording(chunk, limits).reason(&decision.reason);
         let what = match decision.kind {
             Kind::Raise { copies } => {
@@ -234,10 +233,10 @@ impl Core {
             }
         };
         log::info!("chunk {chunk}: {what}");
-        self.balancing.load.past.add(chunk, self.now.wall, what);
+        self.balancing.load.history.add(chunk, self.now.wall, what);
     }
 
-    /// Takes in what every chunk's load is now. Those of which nothing is said, and nothing has to be remembered, are forgotten.
+    /// Updates every chunk's load. Drops the chunks that have no report and no state worth keeping.
     fn note_loads(&mut self, limits: &Limits) {
         let now = self.now.mono;
         let capacities = self
@@ -263,27 +262,27 @@ impl Core {
         let mut sums = load.heat.sums(now).into_iter().peekable();
         let (mut new, chunks) = (Vec::new(), &self.state.chunks);
         let (above, raises) = (&load.above, &load.raises);
-        load.chunks.retain(|chunk, watched| {
+        load.chunks.retain(|chunk, tracked| {
             while let Some(sum) = sums.next_if(|sum| sum.chunk < *chunk) {
                 new.push(sum);
             }
-            let said = sums.next_if(|sum| sum.chunk == *chunk);
+            let report = sums.next_if(|sum| sum.chunk == *chunk);
             let Some(meta) = chunks.get(*chunk) else { return false };
-            watched.note(said.as_ref(), holders(&meta), limits, now);
-            let idle = said.is_none() && watched.memory.is_forgettable(limits.cooldown_ms, now);
+            tracked.note(report.as_ref(), holders(&meta), limits, now);
+            let idle = report.is_none() && tracked.memory.is_evictable(limits.cooldown_ms, now);
             !idle || above.contains(chunk) || raises.contains_key(chunk)
         });
         for sum in new.into_iter().chain(sums) {
             if let Some(meta) = chunks.get(sum.chunk) {
-                let mut watched = Watched::default();
-                watched.note(Some(&sum), holders(&meta), limits, now);
-                load.chunks.insert(sum.chunk, watched);
+                let mut tracked = TrackedChunk::default();
+                tracked.note(Some(&sum), holders(&meta), limits, now);
+                load.chunks.insert(sum.chunk, tracked);
             }
         }
     }
 
-    /// Drops what has come to its end.
-    fn forget_the_past(&mut self) {
+    /// Drops finished and expired removals, and chunks that are no longer above their goal.
+    fn drop_expired(&mut self) {
         let now = self.now.mono;
         let state = &self.state;
         let chunks = &state.chunks;
@@ -294,8 +293,8 @@ impl Core {
         self.replication.limit_shed_to(&load.above);
     }
 
-    /// Who should leave of the members that a chunk has for its load.
-    fn leaves_for_load(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+    /// Returns the member to remove for a lower or a shed.
+    fn removal_for_load(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
         let decided = self.replication.intents().lowering(chunk);
         let member = |server: &ServerNum| {
             meta.layout.replicas().contains(*server) && meta.layout.replicas().primary() != Some(*server)

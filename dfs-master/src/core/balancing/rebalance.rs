@@ -20,52 +20,52 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
-use self::plan::{END_PERMILLE, Movable, Move, Shelf, plan, spread};
+use self::plan::{END_PERMILLE, Movable, Move, ServerUsage, plan, spread};
 use crate::core::Core;
 use crate::core::policy::{COPIES_IN, COPIES_OUT};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::LearnerChange;
 
-/// Moves decided on and not done: a few seconds' of a fast cluster, a few minutes' of a slow one.
+/// Most unfinished moves: a few seconds of work for a fast cluster, a few minutes for a slow one.
 const MOVES_MAX: usize = 64;
-/// Chunks of one server that a walk offers.
+/// Most movable chunks per server that one pass of the scan collects.
 const OFFERS_MAX: usize = 64;
-/// A move that has not begun by then was decided on what is old.
+/// A move that has not begun within this time is dropped, because its inputs are outdated.
 const BEGIN_MS: u64 = 60_000;
-/// A replica that was to leave and did not: the chunk is left to the policy, as any with one too many is.
+/// If the old replica is not removed within this time, it is left to the policy like any surplus replica.
 const LEAVE_MS: u64 = 60_000;
-/// Whom a server serves comes first.
+/// No move begins on a server above this utilisation, because applications come first.
 const BUSY_PERMILLE: u16 = 600;
 
 #[derive(Clone, Debug)]
 enum Stage {
-    /// Waits for its turn.
+    /// The move waits to begin.
     Planned(Micros),
-    /// The new server gets a copy, from this one.
+    /// The new server is being backfilled from this source.
     Copying(ServerNum),
-    /// The copy serves; the old one is to leave.
+    /// The new replica serves, and the old one awaits removal.
     Leaving(Micros),
 }
 
 #[derive(Clone, Debug)]
 struct Moving {
-    what: Move,
+    step: Move,
     stage: Stage,
 }
 
-/// What is being evened out.
+/// The state of the rebalancer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Balance {
+pub(crate) struct Rebalancer {
     active: bool,
     moves: BTreeMap<ChunkId, Moving>,
-    /// Servers that are fuller than the emptiest by more than they may be: walks look there for chunks to move.
+    /// Servers that are too much fuller than the emptiest. The scan collects movable chunks from them.
     sources: BTreeSet<ServerNum>,
 }
 
-/// What a walk over the chunks finds for it.
+/// The usage and the movable chunks that one pass of the scan collects.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Offers {
-    /// Bytes on each server, by its number.
+    /// Bytes on each server, indexed by server number.
     used: Vec<u64>,
     movable: BTreeMap<ServerNum, (u64, Vec<Movable>)>,
 }
@@ -83,7 +83,7 @@ impl Offers {
         self.used.get(usize::from(server.0)).copied().unwrap_or(0)
     }
 
-    /// Keeps some of those of each server, wherever the walk met them: the first ones may have no other place.
+    /// Keeps a uniform sample of each server's chunks, because the first ones found may have no valid target.
     fn offer(&mut self, movable: Movable) {
         let (seen, kept) = self.movable.entry(movable.from).or_default();
         *seen += 1;
@@ -98,17 +98,17 @@ impl Offers {
     }
 }
 
-impl Balance {
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+impl Rebalancer {
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.moves.remove(&chunk);
     }
 
-    /// Moves that are decided on and not done.
+    /// Returns the number of unfinished moves.
     pub(crate) fn moving(&self) -> u64 {
         self.moves.len() as u64
     }
 
-    /// Whether space is being evened out.
+    /// Returns whether rebalancing is in progress.
     pub(crate) fn is_active(&self) -> bool {
         self.active
     }
@@ -122,23 +122,23 @@ impl Balance {
 }
 
 impl Core {
-    /// A walk comes by a chunk.
+    /// Adds a scanned chunk to its servers' usage, as it will be after its move.
     pub(crate) fn note_space(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
-        let moving = self.balancing.rebalance.moves.get(&chunk).map(|moving| &moving.what);
-        let stays = |server: &ServerNum| moving.is_none_or(|what| what.from != *server);
+        let moving = self.balancing.rebalance.moves.get(&chunk).map(|moving| &moving.step);
+        let stays = |server: &ServerNum| moving.is_none_or(|step| step.from != *server);
         meta.layout.holders().filter(stays).for_each(|server| offers.use_more(server, bytes));
-        let coming = moving.map(|what| what.to).filter(|to| !meta.layout.is_held_by(*to));
+        let coming = moving.map(|step| step.to).filter(|to| !meta.layout.is_held_by(*to));
         let learners = meta.learners.iter().copied().filter(|learner| Some(*learner) != coming);
         learners.chain(coming).for_each(|server| offers.use_more(server, bytes));
     }
 
-    /// A walk came by a chunk that is whole and has nothing to be done.
+    /// Offers a scanned chunk for a move. The chunk must be intact and need no other action.
     pub(crate) fn offer_to_move(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
-        let balance = &self.balancing.rebalance;
-        if balance.sources.is_empty() || balance.moves.contains_key(&chunk) || !self.may_move(chunk, meta) {
+        let rebalancer = &self.balancing.rebalance;
+        if rebalancer.sources.is_empty() || rebalancer.moves.contains_key(&chunk) || !self.may_move(chunk, meta) {
             return;
         }
-        for from in meta.layout.holders().filter(|server| balance.sources.contains(server)) {
+        for from in meta.layout.holders().filter(|server| rebalancer.sources.contains(server)) {
             let read_milli = self.balancing.load.read_milli(chunk);
             offers.offer(Movable {
                 chunk,
@@ -161,36 +161,36 @@ impl Core {
             && self.all_serve(chunk, meta, None)
     }
 
-    /// A walk is through: decides on what it found.
-    pub(crate) fn balance(&mut self, offers: &Offers) {
-        let shelves = self.shelves(offers);
-        let room = MOVES_MAX.saturating_sub(self.balancing.rebalance.moves.len());
+    /// Plans moves from the results of a finished pass.
+    pub(crate) fn plan_moves(&mut self, offers: &Offers) {
+        let usages = self.usages(offers);
+        let capacity = MOVES_MAX.saturating_sub(self.balancing.rebalance.moves.len());
         let movable: Vec<Movable> = offers.movable.values().flat_map(|(_, of)| of.iter().cloned()).collect();
-        let emptiest = shelves.iter().map(Shelf::permille).min().unwrap_or(0);
-        let full = |shelf: &&Shelf| shelf.permille() > emptiest + END_PERMILLE;
-        let sources = shelves.iter().filter(full).map(|shelf| shelf.server).collect();
-        let before = spread(&shelves);
-        let next = plan(shelves, &movable, self.balancing.rebalance.active, room);
+        let emptiest = usages.iter().map(ServerUsage::permille).min().unwrap_or(0);
+        let full = |usage: &&ServerUsage| usage.permille() > emptiest + END_PERMILLE;
+        let sources = usages.iter().filter(full).map(|usage| usage.server).collect();
+        let before = spread(&usages);
+        let next = plan(usages, &movable, self.balancing.rebalance.active, capacity);
         if next.active != self.balancing.rebalance.active {
-            let what = if next.active { "started" } else { "finished" };
-            log::info!("rebalancing {what}: disk usage differs by {before} permille between servers");
+            let change = if next.active { "started" } else { "finished" };
+            log::info!("rebalancing {change}: disk usage differs by {before} permille between servers");
         }
         let now = self.now.mono;
-        let balance = &mut self.balancing.rebalance;
-        balance.sources = if next.active { sources } else { BTreeSet::new() };
-        balance.active = next.active;
-        for what in next.moves {
-            balance.moves.insert(what.chunk, Moving { what, stage: Stage::Planned(now) });
+        let rebalancer = &mut self.balancing.rebalance;
+        rebalancer.sources = if next.active { sources } else { BTreeSet::new() };
+        rebalancer.active = next.active;
+        for step in next.moves {
+            rebalancer.moves.insert(step.chunk, Moving { step, stage: Stage::Planned(now) });
         }
     }
 
-    fn shelves(&self, offers: &Offers) -> Vec<Shelf> {
+    fn usages(&self, offers: &Offers) -> Vec<ServerUsage> {
         let coming = |server: ServerNum| -> u64 {
             let planned = |moving: &&Moving| matches!(moving.stage, Stage::Planned(_) | Stage::Copying(_));
-            let to = self.balancing.rebalance.moves.values().filter(planned).filter(|m| m.what.to == server);
-            to.map(|moving| moving.what.bytes).sum()
+            let to = self.balancing.rebalance.moves.values().filter(planned).filter(|m| m.step.to == server);
+            to.map(|moving| moving.step.bytes).sum()
         };
-        let shelf = |candidate: &crate::core::placement::Candidate| Shelf {
+        let usage = |candidate: &crate::core::placement::Candidate| ServerUsage {
             server: candidate.server,
             rack: candidate.rack.clone(),
             host: candidate.host.clone(),
@@ -199,7 +199,7 @@ impl Core {
             free: candidate.free_bytes.saturating_sub(coming(candidate.server)),
             utilisation_permille: candidate.utilisation_permille,
         };
-        self.cluster.candidates().iter().map(shelf).collect()
+        self.cluster.candidates().iter().map(usage).collect()
     }
 
     pub(crate) fn balance_tick(&mut self) {
@@ -210,32 +210,32 @@ impl Core {
         self.begin_moves();
     }
 
-    /// Sees how far the moves are.
+    /// Advances the stage of each move.
     fn follow_moves(&mut self) {
         let now = self.now.mono;
         let all: Vec<(ChunkId, Moving)> =
             self.balancing.rebalance.moves.iter().map(|(chunk, moving)| (*chunk, moving.clone())).collect();
-        for (chunk, Moving { what, stage }) in all {
+        for (chunk, Moving { step, stage }) in all {
             let Some(meta) = self.state.chunks.get(chunk) else {
-                self.forget_move(chunk);
+                self.remove_move(chunk);
                 continue;
             };
-            let (has_old, has_new) = (meta.layout.is_held_by(what.from), meta.layout.is_held_by(what.to));
+            let (has_old, has_new) = (meta.layout.is_held_by(step.from), meta.layout.is_held_by(step.to));
             match stage {
-                Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.forget_move(chunk),
+                Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.remove_move(chunk),
                 Stage::Planned(_) => {}
                 Stage::Copying(_) if has_new => self.enter_stage(chunk, Stage::Leaving(now)),
                 Stage::Copying(_) if self.replication.backfills().is_running(chunk) => {}
-                Stage::Copying(_) => self.move_over(chunk, "move abandoned: the copy failed"),
+                Stage::Copying(_) => self.finish_move(chunk, "move abandoned: the copy failed"),
                 Stage::Leaving(_) if !has_old => {
-                    let names = (self.server_name(what.to), self.server_name(what.from));
-                    self.move_over(
+                    let names = (self.server_name(step.to), self.server_name(step.from));
+                    self.finish_move(
                         chunk,
                         &format!("moved: added a replica on {} and removed the one on {}", names.0, names.1),
                     );
                 }
                 Stage::Leaving(since) if now.ms_since(since) > LEAVE_MS || !has_new => {
-                    self.move_over(chunk, "move abandoned: the old replica was not removed");
+                    self.finish_move(chunk, "move abandoned: the old replica was not removed");
                 }
                 Stage::Leaving(_) => {}
             }
@@ -249,17 +249,17 @@ impl Core {
         }
     }
 
-    fn move_over(&mut self, chunk: ChunkId, what: &str) {
-        log::info!("chunk {chunk}: {what}");
-        self.balancing.load.note(chunk, self.now.wall, what.to_owned());
-        self.forget_move(chunk);
+    fn finish_move(&mut self, chunk: ChunkId, text: &str) {
+        log::info!("chunk {chunk}: {text}");
+        self.balancing.load.note(chunk, self.now.wall, text.to_owned());
+        self.remove_move(chunk);
     }
 
-    /// Begins what has its turn, within what copies may move.
+    /// Begins the planned moves that the copy limits and the budget allow.
     fn begin_moves(&mut self) {
-        let copies: usize = self.replication.backfills().copies_to().values().sum();
+        let copies: usize = self.replication.backfills().count_by_target().values().sum();
         if copies > self.balancing.rebalance.copying().count() {
-            // Others are at work, and come first.
+            // Other backfills are running, and have priority.
             return;
         }
         let planned = |moving: &&Moving| matches!(moving.stage, Stage::Planned(_));
@@ -269,59 +269,59 @@ impl Core {
             .moves
             .values()
             .filter(planned)
-            .map(|moving| moving.what.clone())
+            .map(|moving| moving.step.clone())
             .collect();
         let mut learners = Vec::new();
-        for what in planned {
-            let Some(meta) = self.state.chunks.get(what.chunk) else { continue };
-            if !self.may_move(what.chunk, &meta) || !self.takes_now(&what, &meta) {
-                self.forget_move(what.chunk);
+        for step in planned {
+            let Some(meta) = self.state.chunks.get(step.chunk) else { continue };
+            if !self.may_move(step.chunk, &meta) || !self.is_move_valid(&step, &meta) {
+                self.remove_move(step.chunk);
                 continue;
             }
             let Some(source) =
-                meta.layout.replicas().primary().filter(|source| self.has_turn(*source, what.to))
+                meta.layout.replicas().primary().filter(|source| self.have_capacity(*source, step.to))
             else {
                 continue;
             };
-            if !self.balancing.load.pay(what.bytes) {
+            if !self.balancing.load.try_spend(step.bytes) {
                 break;
             }
-            self.replication.track_backfill(what.chunk, source, what.to, self.now.mono);
-            if let Some(moving) = self.balancing.rebalance.moves.get_mut(&what.chunk) {
+            self.replication.track_backfill(step.chunk, source, step.to, self.now.mono);
+            if let Some(moving) = self.balancing.rebalance.moves.get_mut(&step.chunk) {
                 moving.stage = Stage::Copying(source);
-                self.replication.begin_move(what.chunk, what.from, what.to);
+                self.replication.begin_move(step.chunk, step.from, step.to);
             }
-            let names = (self.server_name(what.from), self.server_name(what.to));
-            let text = format!("move, from {} to {}: {}", names.0, names.1, what.why);
-            log::info!("chunk {}: {text}", what.chunk);
-            self.balancing.load.note(what.chunk, self.now.wall, text);
-            learners.push(LearnerChange { chunk: what.chunk, server: what.to });
+            let names = (self.server_name(step.from), self.server_name(step.to));
+            let text = format!("move, from {} to {}: {}", names.0, names.1, step.why);
+            log::info!("chunk {}: {text}", step.chunk);
+            self.balancing.load.note(step.chunk, self.now.wall, text);
+            learners.push(LearnerChange { chunk: step.chunk, server: step.to });
         }
         if !self.add_learners(&learners) {
-            learners.iter().for_each(|learner| self.forget_move(learner.chunk));
+            learners.iter().for_each(|learner| self.remove_move(learner.chunk));
         }
     }
 
-    /// Whether the move still has its two ends.
-    fn takes_now(&self, what: &Move, meta: &ChunkMeta) -> bool {
-        self.can_get(what.to, what.chunk, meta) && meta.layout.is_held_by(what.from)
+    /// Returns whether the target can still take the replica, and the source still has it.
+    fn is_move_valid(&self, step: &Move, meta: &ChunkMeta) -> bool {
+        self.can_accept_replica(step.to, step.chunk, meta) && meta.layout.is_held_by(step.from)
     }
 
-    /// Whether both have time for another copy.
-    fn has_turn(&self, source: ServerNum, target: ServerNum) -> bool {
+    /// Returns whether both servers have capacity for another backfill.
+    fn have_capacity(&self, source: ServerNum, target: ServerNum) -> bool {
         let idle = |server: ServerNum| {
             let load =
                 self.cluster.servers().get(server).map_or(u16::MAX, |live| live.load.utilisation_permille);
             load <= BUSY_PERMILLE
         };
         let copying = || self.balancing.rebalance.copying();
-        let incoming = copying().filter(|(moving, _)| moving.what.to == target).count();
+        let incoming = copying().filter(|(moving, _)| moving.step.to == target).count();
         let outgoing = copying().filter(|(_, from)| *from == source).count();
         idle(source) && idle(target) && incoming < COPIES_IN && outgoing < COPIES_OUT
     }
 
-    fn forget_move(&mut self, chunk: ChunkId) {
-        self.balancing.rebalance.forget(chunk);
+    fn remove_move(&mut self, chunk: ChunkId) {
+        self.balancing.rebalance.remove_chunk(chunk);
         self.replication.end_move(chunk);
     }
 }

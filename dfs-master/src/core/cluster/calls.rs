@@ -7,11 +7,11 @@ use dfs_proto::status::Status;
 
 use super::liveness::Incarnation;
 use crate::core::Core;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 
-/// How long servers have for commands that read or write a lot, in milliseconds.
+/// The deadline for commands that read or write much data.
 pub(crate) const COMMAND_DEADLINE_MS: u32 = 10_000;
-/// And for all others.
+/// The deadline for all other calls.
 pub(crate) const CALL_DEADLINE_MS: u32 = 5_000;
 
 impl Core {
@@ -20,14 +20,14 @@ impl Core {
         &mut self,
         server: ServerNum,
         request: &R,
-        asked: Asked,
+        pending_call: PendingCall,
         deadline_ms: u32,
         index: LogIndex,
     ) -> bool {
         let conn =
             self.cluster.servers.get(server).filter(|live| live.is_reachable()).and_then(|live| live.conn);
         let Some(conn) = conn else { return false };
-        self.call_on(conn, request, asked, deadline_ms, index);
+        self.call_on(conn, request, pending_call, deadline_ms, index);
         true
     }
 
@@ -35,7 +35,7 @@ impl Core {
     pub(crate) fn push_events(&mut self) {
         let term = self.term();
         let mut batches = Vec::new();
-        for server in self.cluster.servers.take_untold() {
+        for server in self.cluster.servers.take_unpushed() {
             let live =
                 self.cluster.servers.get_mut(server).filter(|live| !live.pushing && live.is_reachable());
             let Some(live) = live else { continue };
@@ -46,7 +46,7 @@ impl Core {
         }
         for (server, incarnation, batch) in batches {
             let apply = Apply { term, events: batch.events };
-            self.call(server, &apply, Asked::Apply { server, incarnation }, CALL_DEADLINE_MS, batch.index);
+            self.call(server, &apply, PendingCall::Apply { server, incarnation }, CALL_DEADLINE_MS, batch.index);
         }
     }
 
@@ -58,13 +58,13 @@ impl Core {
     ) {
         let Some(live) = self.cluster.servers.get_mut(server) else { return };
         if live.incarnation != incarnation {
-            // It has registered since, and counts from 1 again.
+            // The server has registered again, which restarts its event numbers at 1.
             return;
         }
         live.pushing = false;
-        // What was not applied comes again with the next heartbeat's reply.
-        if let Ok(answer) = result {
-            live.events.applied(answer.applied);
+        // Events that were not applied are resent with the next heartbeat reply.
+        if let Ok(reply) = result {
+            live.events.applied(reply.applied);
             self.cluster.servers.push_soon(server);
         }
     }

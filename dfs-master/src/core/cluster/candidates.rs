@@ -5,9 +5,9 @@ use dfs_proto::ids::ServerNum;
 use dfs_proto::status::Status;
 
 use super::Cluster;
-use super::liveness::{Incarnation, Inventory, Standing};
+use super::liveness::{Incarnation, Inventory, Liveness};
 use crate::core::Core;
-use crate::core::placement::{self, Candidate, NoPlace};
+use crate::core::placement::{self, Candidate, NoTarget};
 
 /// A new leader waits at most this long for servers' inventories before it tells a writer that there is no space.
 const INVENTORY_WAIT_MS: u64 = 30_000;
@@ -33,9 +33,9 @@ impl Cluster {
     ) -> Result<Vec<ServerNum>, Status> {
         placement::choose_after(&self.candidates, holders, before, want, least, &mut self.rng).map_err(
             |why| match why {
-                NoPlace::Servers => Status::NoServers,
-                NoPlace::Space => Status::NoSpace,
-                NoPlace::Disks => Status::DiskFailed,
+                NoTarget::Servers => Status::NoServers,
+                NoTarget::Space => Status::NoSpace,
+                NoTarget::Disks => Status::DiskFailed,
             },
         )
     }
@@ -47,8 +47,8 @@ impl Core {
         let (now, Cluster { servers, candidates, .. }) = (self.now.mono, &self.cluster);
         let is_expected = |server: &crate::core::state::servers::Server| {
             !server.draining
-                && !self.is_maintained(server.num)
-                && servers.get(server.num).is_some_and(|live| live.standing(now) != Standing::Gone)
+                && !self.is_in_maintenance(server.num)
+                && servers.get(server.num).is_some_and(|live| live.liveness(now) != Liveness::Gone)
         };
         let is_early = status == Status::NoSpace
             && now.ms_since(servers.elected()) < INVENTORY_WAIT_MS
@@ -56,15 +56,15 @@ impl Core {
         if is_early { Status::Recovering } else { status }
     }
 
-    /// Who can take new replicas now.
+    /// Recomputes the servers that accept new replicas.
     pub(crate) fn refresh_candidates(&mut self) {
         let now = self.now.mono;
         let candidate = |server: &crate::core::state::servers::Server| {
             let live = self.cluster.servers.get(server.num)?;
             // A single master's log may have been rolled back. An inventory can show that, and then no id may be issued.
-            let told = (live.inventory == Inventory::Complete || live.continued) && !server.draining;
-            let told = told && !self.is_maintained(server.num);
-            if live.standing(now) != Standing::Up || !live.is_reachable() || !told {
+            let is_eligible = (live.inventory == Inventory::Complete || live.continued) && !server.draining;
+            let is_eligible = is_eligible && !self.is_in_maintenance(server.num);
+            if live.liveness(now) != Liveness::Up || !live.is_reachable() || !is_eligible {
                 return None;
             }
             let (total_bytes, free_bytes) = live.space();
@@ -81,12 +81,12 @@ impl Core {
         self.cluster.candidates = self.state.servers.iter().filter_map(candidate).collect();
     }
 
-    /// A server that was gone for long enough to be repaired around begins anew when it comes back: what
-    /// waited to be told to it would only grow.
-    pub(crate) fn settle_lost_servers(&mut self) {
+    /// Resets the servers that have been down for longer than the repair delay, so that their event queues stop
+    /// growing. They must register again.
+    pub(crate) fn reset_lost_servers(&mut self) {
         let (now, delay_ms) = (self.now.mono, self.config.repair_delay_ms);
         for (_, live) in self.cluster.servers.iter_mut() {
-            let gone = live.standing(now) == Standing::Gone && live.conn.is_none();
+            let gone = live.liveness(now) == Liveness::Gone && live.conn.is_none();
             if gone && live.boot.is_some() && now.ms_since(live.heard) >= delay_ms {
                 live.boot = None;
                 live.incarnation = Incarnation(live.incarnation.0.wrapping_add(1).max(1));

@@ -6,7 +6,7 @@ use dfs_proto::ids::ServerNum;
 
 use super::Cluster;
 
-/// Chunks, and what of files lies in them.
+/// A number of chunks, and the file bytes in them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Amount {
     pub(crate) chunks: u64,
@@ -18,9 +18,9 @@ pub(crate) struct Amount {
 pub(crate) struct Counts {
     pub(crate) below_goal: u64,
     pub(crate) recovering: u64,
-    /// May hold bytes that are not on every member's disk.
+    /// Chunks that may have unsynced data.
     pub(crate) open: u64,
-    /// No member is alive.
+    /// Chunks without a usable member.
     pub(crate) unavailable: u64,
     pub(crate) all: Amount,
     /// File data without known holes: once per chunk, and once per replica.
@@ -38,7 +38,7 @@ pub(crate) struct Counts {
 pub(crate) struct Census {
     counted: Counts,
     /// Indexed by server number.
-    staked: Vec<ServerStake>,
+    impacts: Vec<ServerStake>,
     passes: u64,
     below_goal_so_far: u64,
     /// Something has changed since the current or latest pass began.
@@ -56,7 +56,7 @@ impl Census {
         self.below_goal_so_far
     }
 
-    /// All chunks, by the last pass.
+    /// Returns the total of all chunks, as of the last pass.
     #[must_use]
     pub(crate) fn amount(&self) -> Amount {
         self.counted.all
@@ -64,8 +64,8 @@ impl Census {
 
     /// Returns how much data depends on a server, as of the last pass. `None` before the first pass ends.
     #[must_use]
-    pub(crate) fn stake(&self, server: ServerNum) -> Option<ServerStake> {
-        let known = self.staked.get(usize::from(server.0)).copied();
+    pub(crate) fn impact(&self, server: ServerNum) -> Option<ServerStake> {
+        let known = self.impacts.get(usize::from(server.0)).copied();
         (self.passes > 0).then(|| known.unwrap_or_default())
     }
 
@@ -94,8 +94,8 @@ impl Cluster {
         self.census.below_goal_so_far = below_goal;
     }
 
-    pub(crate) fn scan_finished(&mut self, counted: Counts, staked: Vec<ServerStake>) {
-        (self.census.counted, self.census.staked) = (counted, staked);
+    pub(crate) fn scan_finished(&mut self, counted: Counts, impacts: Vec<ServerStake>) {
+        (self.census.counted, self.census.impacts) = (counted, impacts);
         self.census.passes += 1;
     }
 }

@@ -9,7 +9,7 @@ use dfs_proto::ids::LogIndex;
 #[derive(Clone, Debug)]
 struct Waiting {
     number: u64,
-    /// The record that it tells of.
+    /// The record that caused the event.
     index: LogIndex,
     event: ServerEvent,
 }
@@ -24,9 +24,9 @@ pub(crate) struct EventBatch {
 /// One server's events.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EventQueue {
-    /// The last number given.
+    /// The number of the newest event.
     last: u64,
-    /// The last one that was pushed to the server.
+    /// The number of the last event pushed to the server.
     pushed: u64,
     waiting: VecDeque<Waiting>,
 }
@@ -37,7 +37,7 @@ impl EventQueue {
         self.waiting.push_back(Waiting { number: self.last, index, event });
     }
 
-    /// The server has applied everything up to `number`.
+    /// Drops the events up to `number`, which the server has applied.
     pub(crate) fn applied(&mut self, number: u64) {
         while self.waiting.pop_front_if(|waiting| waiting.number <= number).is_some() {}
     }
@@ -47,7 +47,7 @@ impl EventQueue {
         self.waiting.len()
     }
 
-    /// What has not been pushed yet, at most a batch.
+    /// Returns the next batch of events that have not been pushed, and marks them as pushed.
     pub(super) fn next_push(&mut self) -> Option<EventBatch> {
         let from = self.pushed;
         let batch = self.batch(from)?;
@@ -55,7 +55,7 @@ impl EventQueue {
         Some(batch)
     }
 
-    /// Everything after `applied`, at most a batch: what a heartbeat's reply carries.
+    /// Returns the batch of events after `applied`, for a heartbeat reply.
     #[must_use]
     pub(crate) fn after(&self, applied: u64) -> Option<EventBatch> {
         self.batch(applied)
@@ -69,8 +69,8 @@ impl EventQueue {
         Some(EventBatch { events, index })
     }
 
-    /// The server registered and counts from 1 again. What it was to be told of configs is of before, and may be
-    /// outdated: its inventory is answered with what is true now. Sessions that ended stay ended.
+    /// Restarts the numbering at 1 after a registration. Drops configuration events, which may be outdated: the
+    /// server's inventory produces current ones. Keeps the events for ended sessions.
     pub(super) fn renumber(&mut self) {
         (self.last, self.pushed) = (0, 0);
         self.waiting.retain(|waiting| matches!(waiting.event, ServerEvent::SessionEnded { .. }));
@@ -80,7 +80,7 @@ impl EventQueue {
         }
     }
 
-    /// Drops everything: the server's process is dead, and its next is told afresh.
+    /// Drops all events, because the server's process is dead. The next process starts afresh.
     pub(crate) fn clear(&mut self) {
         self.waiting.clear();
     }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn none_is_missed_and_none_sent_twice_without_need() {
+    fn events_are_pushed_once_and_kept_until_applied() {
         let mut queue = EventQueue::default();
         for n in 1..=3 {
             queue.add(LogIndex(n), ServerEvent::SessionEnded { session: SessionId(n) });

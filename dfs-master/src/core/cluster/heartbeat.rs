@@ -53,18 +53,19 @@ impl Cluster {
     pub(crate) fn server_stopped(&mut self, server: ServerNum, boot: BootId) -> bool {
         let Some(live) = self.servers.get_mut(server) else { return false };
         let was_running = live.boot == Some(boot) && !live.dead_boots.contains(&boot);
-        live.bury(boot);
+        live.mark_dead(boot);
         self.request_scan();
         was_running
     }
 }
 
 impl Core {
-    /// The newest key of a server. The term is in its number, so that no two masters' keys share one. When a turn comes
-    /// again after half a year, servers have forgotten the key of then, and what it sealed has expired.
+    /// Returns a server's newest key. Its id includes the term, so keys of different leaders never share one. The
+    /// rotation counter wraps after half a year, when servers have dropped the old key and its capabilities have
+    /// expired.
     pub(crate) fn key_of(&self, server: ServerNum) -> IssuedKey {
-        let turns = self.now.mono.ms_since(self.started) / self.config.key_life_ms.max(1);
-        let number = (self.term().0 << KEY_TURN_BITS) + turns % (1 << KEY_TURN_BITS);
+        let rotations = self.now.mono.ms_since(self.started) / self.config.key_life_ms.max(1);
+        let number = (self.term().0 << KEY_TURN_BITS) + rotations % (1 << KEY_TURN_BITS);
         IssuedKey::derive(&self.config.secret, server, KeyId(low_half(number)))
     }
 
@@ -91,10 +92,10 @@ impl Core {
         };
         let (mut index, mut came_up) = (LogIndex(0), false);
         if granted {
-            came_up = !live.spoke || live.standing(now) != liveness::Standing::Up;
+            came_up = !live.has_heartbeat || live.liveness(now) != liveness::Liveness::Up;
             live.conn = Some(caller.conn);
             live.lease = live.lease.renewed(now, lease_ms);
-            (live.heard, live.spoke) = (now, true);
+            (live.heard, live.has_heartbeat) = (now, true);
             live.reports_on_demand |= live.inventory == liveness::Inventory::Awaited;
             (live.load, live.disks, live.scrub) =
                 (request.load, take(&mut request.disks), take(&mut request.scrub));
@@ -159,7 +160,7 @@ impl Core {
             return false;
         }
         log::info!("server {server}: process {boot} has exited");
-        live.bury(boot);
+        live.mark_dead(boot);
         if let Some(conn) = live.conn.take() {
             self.engine.emit(Effect::CloseConn { conn });
         }

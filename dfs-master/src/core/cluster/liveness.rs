@@ -11,28 +11,27 @@ use super::event_queue::EventQueue;
 use crate::core::engine::lease::Lease;
 use crate::core::io::ConnId;
 
-/// How far a registered server has told what it holds.
+/// The progress of a registered server's inventory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Inventory {
     Awaited,
-    /// All parts came, since this time.
+    /// All parts have arrived.
     Complete,
 }
 
-/// A server of the log, as this leader knows it.
+/// The leader's soft state for one server of the registry.
 #[derive(Clone, Debug)]
 pub(crate) struct LiveServer {
     pub(crate) conn: Option<ConnId>,
-    /// Of its last registration, also when it is gone: what comes over an older one is late.
+    /// The connection of its last registration, even if closed. A message over an older connection is late.
     pub(crate) last_conn: ConnId,
     /// The boot that registered with this leader.
     pub(crate) boot: Option<BootId>,
-    /// That boot was not the one in the log when it registered first: it was never confirmed for
-    /// anything that this leader did not confirm.
+    /// The log named another boot when this one first registered, so no previous leader has confirmed it for any chunk.
     pub(crate) boot_is_new: bool,
-    /// Its disks are of an older image than what the boot before had: what it holds may lack what was acknowledged.
+    /// Its disks were restored from an older image, so its replicas may lack acknowledged writes.
     pub(crate) is_restored: bool,
-    /// One for each registration, 0 before the first: a server that registers serves nothing until it
+    /// Increases with each registration, and is 0 before the first. After registering, a server serves nothing until it
     /// is confirmed again.
     pub(crate) incarnation: Incarnation,
     /// The first incarnation of this boot.
@@ -40,13 +39,13 @@ pub(crate) struct LiveServer {
     /// When this boot first registered with this leader.
     pub(crate) boot_registered: Micros,
     pub(crate) lease: Lease,
-    /// The last heartbeat or registration; else when this leader began.
+    /// The time of the last heartbeat or registration, or else of this leader's election.
     pub(crate) heard: Micros,
     /// It has sent a heartbeat to this leader.
-    pub(crate) spoke: bool,
+    pub(crate) has_heartbeat: bool,
     pub(crate) load: ServerLoad,
     pub(crate) disks: Vec<DiskReport>,
-    /// As its last heartbeat said.
+    /// From its last heartbeat.
     pub(crate) scrub: ScrubReport,
     pub(crate) copy: CopyReport,
     pub(crate) inventory: Inventory,
@@ -56,25 +55,25 @@ pub(crate) struct LiveServer {
     /// complete.
     pub(crate) reports_on_demand: bool,
     pub(crate) events: EventQueue,
-    /// What capabilities are sealed with for it: the newest key that it is known to have.
+    /// The newest key that the server is known to have. The MACs of its capabilities use it.
     pub(crate) key: Option<IssuedKey>,
-    /// Boots that are known to be dead, and are refused should a late message of theirs arrive.
+    /// Boots that are known to be dead. Their late messages are refused.
     pub(crate) dead_boots: BTreeSet<BootId>,
-    /// A push of events is under way.
+    /// A push of events is in flight.
     pub(crate) pushing: bool,
 }
 
-/// Dead boots remembered for a server: late messages come within seconds, not restarts.
+/// Most dead boots kept per server. Late messages arrive within seconds, not many restarts later.
 const DEAD_BOOTS_MAX: usize = 16;
 
-/// What a server can do at a moment.
+/// Whether a server can serve.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
-    /// Connected, registered, and its lease lives.
+pub(crate) enum Liveness {
+    /// It is connected and registered, and has a valid lease.
     Up,
-    /// Out of reach or without a lease, but it may still serve.
-    Silent,
-    /// It surely serves nothing.
+    /// It is unreachable or has sent no heartbeat yet, but may still serve.
+    Unresponsive,
+    /// Its lease has ended, so it is certain not to serve.
     Gone,
 }
 
@@ -91,7 +90,7 @@ impl LiveServer {
             boot_registered: elected,
             lease: Lease::unknown(elected, lease_ms),
             heard: elected,
-            spoke: false,
+            has_heartbeat: false,
             load: ServerLoad::default(),
             disks: Vec::new(),
             scrub: ScrubReport::default(),
@@ -106,15 +105,15 @@ impl LiveServer {
         }
     }
 
-    /// Takes up a registration. `boot_is_new` as the log says, which knows the boot by now.
+    /// Records a registration. The caller supplies `boot_is_new`, because the log already names this boot.
     pub(super) fn registered(&mut self, conn: ConnId, boot: BootId, boot_is_new: bool) {
         self.incarnation = Incarnation(self.incarnation.0.wrapping_add(1).max(1));
         if self.boot != Some(boot) {
             if let Some(dead) = self.boot {
-                self.bury(dead);
+                self.mark_dead(dead);
             }
             if boot_is_new {
-                // The disks' lock is exclusive: whoever held the last lease is dead (L6).
+                // The disk lock is exclusive, so the holder of the last lease is dead (L6).
                 self.lease = Lease::Over;
             }
             self.boot = Some(boot);
@@ -128,14 +127,14 @@ impl LiveServer {
         self.pushing = false;
     }
 
-    /// Whether a member that was confirmed for `then` was so for the process that runs now.
+    /// Returns whether incarnation `then` belongs to the current process.
     #[must_use]
     pub(crate) fn is_of_boot(&self, then: Incarnation) -> bool {
         self.boot.is_some() && then != Incarnation(0) && then.0 >= self.boot_since.0
     }
 
-    /// Takes note that a boot is dead.
-    pub(super) fn bury(&mut self, boot: BootId) {
+    /// Records that a boot is dead.
+    pub(super) fn mark_dead(&mut self, boot: BootId) {
         if self.dead_boots.len() >= DEAD_BOOTS_MAX {
             self.dead_boots.pop_first();
         }
@@ -147,31 +146,31 @@ impl LiveServer {
     }
 
     #[must_use]
-    pub(crate) fn standing(&self, now: Micros) -> Standing {
+    pub(crate) fn liveness(&self, now: Micros) -> Liveness {
         let over = self.lease.is_over(now);
-        if self.conn.is_some() && self.boot.is_some() && self.spoke && !over {
-            Standing::Up
+        if self.conn.is_some() && self.boot.is_some() && self.has_heartbeat && !over {
+            Liveness::Up
         } else if over {
-            Standing::Gone
+            Liveness::Gone
         } else {
-            Standing::Silent
+            Liveness::Unresponsive
         }
     }
 
-    /// Whether commands can be sent to it.
+    /// Returns whether commands can be sent to the server.
     #[must_use]
     pub(crate) fn is_reachable(&self) -> bool {
         self.conn.is_some() && self.boot.is_some_and(|boot| !self.dead_boots.contains(&boot))
     }
 
-    /// No disk of it takes writes.
+    /// Returns whether none of the server's disks accepts writes.
     #[must_use]
     pub(crate) fn is_read_only(&self) -> bool {
         let failed = !self.disks.is_empty() && self.disks.iter().all(|disk| disk.failed.is_some());
         self.boot.is_some() && failed
     }
 
-    /// Bytes of its working disks: all, free.
+    /// Returns the total and free bytes of the working disks.
     #[must_use]
     pub(crate) fn space(&self) -> (u64, u64) {
         let good = self.disks.iter().filter(|disk| disk.failed.is_none());
@@ -179,28 +178,28 @@ impl LiveServer {
     }
 }
 
-/// All servers of the log.
+/// The soft state of all servers of the registry.
 #[derive(Clone, Debug)]
 pub(crate) struct LiveServers {
     table: BTreeMap<ServerNum, LiveServer>,
     /// Servers that may have events to be pushed.
-    untold: BTreeSet<ServerNum>,
+    unpushed: BTreeSet<ServerNum>,
     elected: Micros,
     lease_ms: u64,
 }
 
 impl LiveServers {
-    /// What a leader elected now knows: nobody, and that all may still hold a lease.
+    /// Returns a new leader's table: no server has registered, and each may still hold a lease.
     #[must_use]
     pub(crate) fn new(elected: Micros, lease_ms: u64) -> LiveServers {
-        LiveServers { table: BTreeMap::new(), untold: BTreeSet::new(), elected, lease_ms }
+        LiveServers { table: BTreeMap::new(), unpushed: BTreeSet::new(), elected, lease_ms }
     }
 
     pub(super) fn elected(&self) -> Micros {
         self.elected
     }
 
-    /// Makes room for a server of the log.
+    /// Returns a server's entry, and creates it if needed.
     pub(crate) fn expect(&mut self, server: ServerNum) -> &mut LiveServer {
         let (elected, lease_ms) = (self.elected, self.lease_ms);
         self.table.entry(server).or_insert_with(|| LiveServer::new(elected, lease_ms))
@@ -225,16 +224,16 @@ impl LiveServers {
 
     #[must_use]
     pub(crate) fn is_up(&self, server: ServerNum, now: Micros) -> bool {
-        self.get(server).is_some_and(|live| live.standing(now) == Standing::Up)
+        self.get(server).is_some_and(|live| live.liveness(now) == Liveness::Up)
     }
 
     #[must_use]
     pub(crate) fn up(&self, now: Micros) -> usize {
-        self.table.values().filter(|live| live.standing(now) == Standing::Up).count()
+        self.table.values().filter(|live| live.liveness(now) == Liveness::Up).count()
     }
 
-    /// Tells a server something, if there is a process to tell.
-    pub(crate) fn tell(
+    /// Queues an event for a server, if it has a registered process.
+    pub(crate) fn queue_event(
         &mut self,
         server: ServerNum,
         index: LogIndex,
@@ -242,21 +241,21 @@ impl LiveServers {
     ) {
         if let Some(live) = self.table.get_mut(&server).filter(|live| live.boot.is_some()) {
             live.events.add(index, event);
-            self.untold.insert(server);
+            self.unpushed.insert(server);
         }
     }
 
-    /// Events of this server may be pushed now.
+    /// Schedules a push of the server's events.
     pub(super) fn push_soon(&mut self, server: ServerNum) {
-        self.untold.insert(server);
+        self.unpushed.insert(server);
     }
 
-    /// Servers that may have events to be pushed; the next call names others.
-    pub(super) fn take_untold(&mut self) -> BTreeSet<ServerNum> {
-        std::mem::take(&mut self.untold)
+    /// Takes the set of servers that may have events to push.
+    pub(super) fn take_unpushed(&mut self) -> BTreeSet<ServerNum> {
+        std::mem::take(&mut self.unpushed)
     }
 }
 
-/// Which boot of a server, counted by this leader from 1.
+/// A server's registration number under this leader, starting at 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Incarnation(pub u16);

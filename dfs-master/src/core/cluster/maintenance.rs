@@ -12,7 +12,7 @@ use crate::core::Core;
 use crate::core::state::command::Command;
 use crate::core::state::servers::Maintenance;
 
-/// When a maintenance ends, by this leader's clock.
+/// The end of a maintenance period, on this leader's monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Until {
     of: Maintenance,
@@ -31,7 +31,7 @@ impl Core {
         self.cluster.request_scan();
     }
 
-    /// Ends what has lasted long enough.
+    /// Ends the maintenance periods that have expired.
     pub(crate) fn maintenance_tick(&mut self) {
         let (now, wall) = (self.now.mono, self.now.wall);
         let all: Vec<(ServerNum, Maintenance)> = self.state.servers.maintained().collect();
@@ -52,7 +52,7 @@ impl Core {
         }
     }
 
-    /// For how much longer, of a server in maintenance.
+    /// Returns the remaining time, if the server is in maintenance.
     pub(crate) fn maintenance_left_ms(&self, server: ServerNum) -> Option<u64> {
         let of = self.state.servers.maintenance(server)?;
         let until = self.cluster.maintenance.get(&server).filter(|until| until.of == of);
@@ -71,7 +71,7 @@ impl Core {
     }
 }
 
-/// What is left of it at this time of day.
+/// Returns the remaining time of a period according to the wall clock.
 fn left_ms(of: Maintenance, wall: Timespec) -> u64 {
     let passed_s = u64::try_from(wall.sec.saturating_sub(of.since.sec)).unwrap_or(0);
     of.for_ms.saturating_sub(passed_s.saturating_mul(1000))
@@ -82,10 +82,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_clock_makes_no_maintenance_longer_than_it_was_ordered() {
+    fn remaining_time_never_exceeds_requested_duration() {
         let of = Maintenance { since: Timespec { sec: 1_000, nsec: 0 }, for_ms: 60_000 };
         let left = |sec| left_ms(of, Timespec { sec, nsec: 0 });
         assert_eq!((left(1_000), left(1_020), left(1_060), left(9_000)), (60_000, 40_000, 0, 0));
-        assert_eq!(left(-5), 60_000, "back before it began");
+        assert_eq!(left(-5), 60_000, "the clock went back before the start");
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::ServerNum;
 
-use super::liveness::{LiveServer, Standing};
+use super::liveness::{LiveServer, Liveness};
 use crate::core::Core;
 
 /// A refused server counts as waiting for this long. It retries about once a second.
@@ -13,32 +13,33 @@ const WAITING_MS: u64 = 5_000;
 impl Core {
     /// Returns whether only the hold keeps the server from being up. Servers get time for a first attempt.
     pub(crate) fn is_waiting(&self, server: ServerNum) -> bool {
-        let first = self.engine.hold().stands().then_some(self.engine.elected());
+        let first = self.engine.hold().is_active().then_some(self.engine.elected());
         let attempt = self.engine.hold().last_attempt(server).or(first);
         attempt.is_some_and(|at| self.now.mono.ms_since(at) < WAITING_MS)
             && !self.cluster.servers.is_up(server, self.now.mono)
     }
 
-    /// Whether what the server has is to go elsewhere: an operator drains it, or no disk of it takes writes.
-    pub(crate) fn is_emptied(&self, server: ServerNum) -> bool {
+    /// Returns whether all of the server's replicas should move: it is being drained, or none of its disks accepts
+    /// writes.
+    pub(crate) fn is_being_emptied(&self, server: ServerNum) -> bool {
         let read_only = self.cluster.servers.get(server).is_some_and(LiveServer::is_read_only);
         read_only || self.state.servers.is_draining(server)
     }
 
-    pub(crate) fn is_maintained(&self, server: ServerNum) -> bool {
+    pub(crate) fn is_in_maintenance(&self, server: ServerNum) -> bool {
         self.state.servers.maintenance(server).is_some()
     }
 
-    pub(crate) fn nobody_is_maintained(&self) -> bool {
+    pub(crate) fn no_server_in_maintenance(&self) -> bool {
         self.state.servers.maintained().next().is_none()
     }
 
-    /// Other servers that take replicas.
-    pub(crate) fn takers_beside(&self, server: ServerNum) -> usize {
+    /// Counts the other servers that accept replicas.
+    pub(crate) fn other_targets(&self, server: ServerNum) -> usize {
         let takes = |other: &crate::core::state::servers::Server| {
             other.num != server
-                && !self.is_emptied(other.num)
-                && !self.is_maintained(other.num)
+                && !self.is_being_emptied(other.num)
+                && !self.is_in_maintenance(other.num)
                 && self.cluster.servers.is_up(other.num, self.now.mono)
         };
         self.state.servers.iter().filter(|other| takes(other)).count()
@@ -52,7 +53,7 @@ impl Core {
                 .cluster
                 .servers
                 .get(server.num)
-                .filter(|live| live.standing(self.now.mono) == Standing::Up);
+                .filter(|live| live.liveness(self.now.mono) == Liveness::Up);
             for disk in live.iter().flat_map(|live| &live.disks).filter(|disk| disk.failed.is_none()) {
                 // Directories with project quotas have one device but report their own sizes.
                 if disk
@@ -67,9 +68,9 @@ impl Core {
         (total, free)
     }
 
-    /// Whether the server has disks that take writes, and none of them has room.
+    /// Returns whether the server has writable disks, and all of them are full.
     pub(crate) fn is_full(&self, server: ServerNum) -> bool {
         let candidate = self.cluster.candidates.iter().find(|candidate| candidate.server == server);
-        candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.room() == 0)
+        candidate.is_some_and(|candidate| candidate.total_bytes > 0 && candidate.usable_bytes() == 0)
     }
 }

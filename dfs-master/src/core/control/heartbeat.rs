@@ -28,7 +28,7 @@ impl Core {
         self.reply_at(caller, &reply, index, self.after_durable(index));
         if reply.granted {
             self.balancing.note_chunk_loads(server, &request.hot, &request.hot_detail, self.now.mono);
-            request.lost.iter().for_each(|chunk| self.lost_at(*chunk, server));
+            request.lost.iter().for_each(|chunk| self.replica_lost(*chunk, server));
         }
         Ok(())
     }

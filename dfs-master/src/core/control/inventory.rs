@@ -43,7 +43,7 @@ impl Core {
         }
         if request.last {
             self.report_unknown(server);
-            self.replication.forget_reports(server);
+            self.replication.clear_reports(server);
             self.cluster.inventory_completed(server);
         }
         if let Some(earlier) = self.control.held.insert(server, HeldReply { caller, since: self.now.mono }) {
@@ -69,13 +69,13 @@ impl Core {
         }
     }
 
-    /// A replica of a chunk that is not in the map.
+    /// Handles an inventoried replica of a chunk that is not in the chunk map.
     fn inventoried_unknown(&mut self, server: ServerNum, replica: &ReplicaInfo) {
         let chunk = replica.chunk;
         if self.state.tombstones.get(chunk).is_some() || planted!(DeleteFromInventory) {
             self.replication.mark_stale(server, chunk, self.state.applied, self.now.mono);
         } else {
-            // D4: kept where it is until an operator decides.
+            // D4: the replica stays until an operator decides.
             self.control.unknown.add(server, replica);
             if self.is_retired_id(chunk) {
                 return;

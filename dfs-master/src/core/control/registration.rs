@@ -13,10 +13,10 @@ use crate::core::cluster::heartbeat::ServerProcess;
 use crate::core::cluster::liveness;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::{Answer, Command};
+use crate::core::state::command::{CommandResult, Command};
 use crate::core::state::servers::{Server, ServerInfo};
 
-/// A registration whose record is under way.
+/// A registration whose record is proposed.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
     pub(crate) caller: Caller,
@@ -46,7 +46,7 @@ impl Core {
         }
         let is_of = |then: &Then| matches!(then, Then::Register(other) if other.server == request.server);
         if self.engine.continuations().any(is_of) {
-            // Which of two processes came after the other is only told from what the log says by then.
+            // The order of two processes can be determined only once the first registration is applied.
             return Err(Status::Overloaded);
         }
         let known = self.state.servers.by_id(request.server);
@@ -64,15 +64,15 @@ impl Core {
             && live.boot == Some(request.boot)
             && live.last_conn > caller.conn
         {
-            // The process has registered since, over another connection. Taken now, this late message would have its events
-            // numbered from the start, and the process would skip those whose numbers it has had.
+            // The process has since registered over a newer connection. Accepting this late message would restart the
+            // event numbers, and the process would skip events whose numbers it has already seen.
             return Err(Status::Overloaded);
         }
         let boot_is_new = known.is_none_or(|server| server.info.boot != request.boot);
         if known.is_some_and(|server| boot_is_new && self.is_outlived(&request, server)) {
             return Err(Status::AlreadyRegistered);
         }
-        // The counter is that of the disks that are there: the highest may be on one that is missing.
+        // The start counter comes from the disks that are present, and the highest may be on a missing one.
         let lacks_a_disk = request.disks.iter().any(|disk| disk.disk == DiskId(0) && disk.failed.is_some());
         let is_restored =
             !lacks_a_disk && known.is_some_and(|server| boot_is_new && request.hb_ctr <= server.info.hb_ctr);
@@ -88,7 +88,7 @@ impl Core {
         let process = ServerProcess { boot, boot_is_new, is_restored, disks };
         let registration = Registration { caller, server: id, process };
         match known.filter(|server| server.info == info).map(|server| server.num) {
-            Some(num) => self.server_logged(registration, &Answer::Server(num), self.state.applied),
+            Some(num) => self.server_logged(registration, &CommandResult::Server(num), self.state.applied),
             None => {
                 self.propose(None, Command::RegisterServer(info), Then::Register(Box::new(registration)))?;
             }
@@ -96,8 +96,8 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a process with a higher start counter is there: the message is a late one of a dead process, not
-    /// of disks that were restored from an older image while the newer process is down.
+    /// Returns whether a process with a higher start counter is running. The request is then a late message from a dead
+    /// process, and not from disks that were restored while the newer process is down.
     fn is_outlived(&self, request: &Register, known: &Server) -> bool {
         let lease_ms = self.config.server_lease_ms;
         let here = |live: &liveness::LiveServer| {
@@ -108,40 +108,40 @@ impl Core {
         request.hb_ctr < known.info.hb_ctr && self.cluster.servers().get(known.num).is_some_and(here)
     }
 
-    /// Why this log is older than what the server has seen.
+    /// Returns the evidence, if any, that the server has seen a newer history than this log.
     fn is_behind(&self, request: &Register) -> Option<String> {
         let (generation, term, last) = (self.generation(), self.term(), self.engine.raft().last());
         if request.generation < generation {
-            // What an older generation's master told it was given up.
+            // The history of an older generation was discarded.
             None
         } else if request.generation > generation {
             Some(format!("is at generation {}, but this master is at {generation}", request.generation))
         } else if request.max_term > term {
             Some(format!("has seen term {}, but this master is at term {term}", request.max_term))
         } else if !self.engine.log().may_have_had(request.max_term) {
-            // Nobody hears of a term before the record that begins it is on the disk.
+            // No server learns of a term before the term's first record is durable.
             Some(format!("has seen term {}, which is missing from the master's log", request.max_term))
         } else if request.max_meta_index > last {
             Some(format!("has seen record {}, but the master's log ends at {last}", request.max_meta_index))
         } else if let Some(term) =
             self.engine.log().known_term_at(request.max_meta_index).filter(|at| *at > request.max_term)
         {
-            // A start adds records, so a log that lost a few is soon as long as it was.
+            // Each start appends records, so a log that lost a few soon regains its length.
             Some(format!(
                 "has seen record {} in term {}, but the master's log has it in term {term}",
                 request.max_meta_index, request.max_term
             ))
         } else {
-            let strange = |chunk: &ChunkId| chunk.generation() >= generation && !self.state.knows_id(*chunk);
-            let unknown = request.max_chunk.filter(strange)?;
+            let is_unknown = |chunk: &ChunkId| chunk.generation() >= generation && !self.state.knows_id(*chunk);
+            let unknown = request.max_chunk.filter(is_unknown)?;
             Some(format!("has chunk {unknown}, which is missing from the master's log"))
         }
     }
 
-    /// The registration is in the log; answers once it is on the disk.
-    pub(crate) fn server_logged(&mut self, registration: Registration, answer: &Answer, index: LogIndex) {
+    /// Completes a registration whose record is applied. Replies once the record is durable.
+    pub(crate) fn server_logged(&mut self, registration: Registration, result: &CommandResult, index: LogIndex) {
         let Registration { caller, process, .. } = registration;
-        let Answer::Server(num) = *answer else { return self.fail(caller, Status::TooBig) };
+        let CommandResult::Server(num) = *result else { return self.fail(caller, Status::TooBig) };
         if self.cluster.add_server(num) {
             self.observe_join(num);
         }
@@ -149,9 +149,9 @@ impl Core {
             return;
         }
         self.control.unknown.clear_server(num);
-        self.replication.forget_reports(num);
+        self.replication.clear_reports(num);
         if !self.server_registered(caller.conn, num, process) {
-            self.end_copies_to(num);
+            self.end_backfills_to(num);
         }
         let registered = Registered {
             num,

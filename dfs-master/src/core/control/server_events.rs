@@ -98,7 +98,7 @@ impl Core {
             };
             self.observed(server).reported = Reported::Down;
             let (label, replicas) = (self.server_label(server), self.state.chunks.replicas_on(server));
-            let severity = if self.is_maintained(server) { Severity::Info } else { Severity::Warning };
+            let severity = if self.is_in_maintenance(server) { Severity::Info } else { Severity::Warning };
             self.event(
                 severity,
                 "server-down",

@@ -79,7 +79,7 @@ impl Core {
         if request.chunks.len() > UNKNOWN_BATCH {
             return Err(Status::TooBig);
         }
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
         let refused = if request.force { None } else { self.why_keep_unknown() };
@@ -145,14 +145,14 @@ impl Core {
     /// Returns whether the id belongs to a range from which no more chunks are allocated.
     pub(super) fn is_retired_id(&self, chunk: ChunkId) -> bool {
         chunk.generation() < self.generation()
-            || self.is_of_leaders_before(chunk)
-            || self.replication.gc().may_have_forgotten(chunk)
+            || self.is_from_previous_leader(chunk)
+            || self.replication.gc().may_have_expired(chunk)
     }
 
-    /// An id of a range that a leader before this one reserved: it may have been given out by a record that a power
-    /// cut took back. One of this leader's own range that is nowhere was given out by a log that is lost, which
-    /// reserved the same range.
-    fn is_of_leaders_before(&self, chunk: ChunkId) -> bool {
+    /// Returns whether the id is in a range that a previous leader reserved. A power cut may have lost the record that
+    /// allocated it. In contrast, an unknown id in this leader's own range comes from a lost log that reserved the same
+    /// range.
+    fn is_from_previous_leader(&self, chunk: ChunkId) -> bool {
         self.state.knows_id(chunk) && !self.engine.ids().is_ours(chunk.counter())
     }
 }

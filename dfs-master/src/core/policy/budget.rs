@@ -4,42 +4,42 @@ use dfs_proto::units::{CHUNK_SIZE_MAX, Micros};
 
 use super::{ChunkView, Limits, ServerView, UnderWay};
 
-/// Bytes that copies may move.
+/// A token bucket of the bytes that copies may transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Purse {
+pub struct TokenBucket {
     bytes: u64,
     filled: Micros,
 }
 
-impl Purse {
-    /// Full.
+impl TokenBucket {
+    /// Returns a full bucket.
     #[must_use]
-    pub fn new(limits: &Limits, pace: Pace, now: Micros) -> Purse {
-        Purse { bytes: most(limits.budget_at(pace), limits.burst_ms), filled: now }
+    pub fn new(limits: &Limits, pace: Pace, now: Micros) -> TokenBucket {
+        TokenBucket { bytes: capacity(limits.budget_at(pace), limits.burst_ms), filled: now }
     }
 
-    /// As somebody else's, who had so much left.
+    /// Returns a bucket that holds `bytes`, to continue from a recorded state.
     #[must_use]
-    pub fn holding(bytes: u64, now: Micros) -> Purse {
-        Purse { bytes, filled: now }
+    pub fn with_bytes(bytes: u64, now: Micros) -> TokenBucket {
+        TokenBucket { bytes, filled: now }
     }
 
-    /// With what came in since.
+    /// Adds the tokens that have accrued since the last refill.
     #[must_use]
-    pub fn fill(self, limits: &Limits, pace: Pace, now: Micros) -> Purse {
+    pub fn fill(self, limits: &Limits, pace: Pace, now: Micros) -> TokenBucket {
         let rate = limits.budget_at(pace);
         let us = now.0.saturating_sub(self.filled.0);
-        let came = u64::try_from(u128::from(rate) * u128::from(us) / 1_000_000).unwrap_or(u64::MAX);
-        Purse {
-            bytes: self.bytes.saturating_add(came).min(most(rate, limits.burst_ms)),
+        let accrued = u64::try_from(u128::from(rate) * u128::from(us) / 1_000_000).unwrap_or(u64::MAX);
+        TokenBucket {
+            bytes: self.bytes.saturating_add(accrued).min(capacity(rate, limits.burst_ms)),
             filled: now.max(self.filled),
         }
     }
 
-    /// Without what copies move that were decided on.
+    /// Deducts the bytes of decided copies.
     #[must_use]
-    pub fn spend(self, bytes: u64) -> Purse {
-        Purse { bytes: self.bytes.saturating_sub(bytes), ..self }
+    pub fn spend(self, bytes: u64) -> TokenBucket {
+        TokenBucket { bytes: self.bytes.saturating_sub(bytes), ..self }
     }
 
     #[must_use]
@@ -48,12 +48,12 @@ impl Purse {
     }
 }
 
-/// One chunk at least, or none could ever be copied.
-fn most(rate: u64, burst_ms: u64) -> u64 {
+/// Returns the bucket's capacity. It is at least one chunk, or no chunk could ever be copied.
+fn capacity(rate: u64, burst_ms: u64) -> u64 {
     (rate / 1000).saturating_mul(burst_ms).max(u64::from(CHUNK_SIZE_MAX))
 }
 
-/// How much of the budget is used: less while copies seem to disturb who has nothing to do with them.
+/// The share of the budget that is used. It shrinks while copies appear to disturb unrelated traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pace {
     permille: u16,
@@ -65,13 +65,13 @@ impl Default for Pace {
     }
 }
 
-/// A server that answers slower than usual by more than this is disturbed.
+/// A server is disturbed if its service time is above this share of the usual one.
 const SLOWER_PERMILLE: u64 = 1500;
-/// Regained in a second: ten seconds from nothing to all.
+/// The increase per second, so a full recovery takes 10 s.
 const FASTER_PERMILLE: u16 = 100;
 
 impl Pace {
-    /// As somebody else's.
+    /// Returns the given pace, to continue from a recorded state.
     #[must_use]
     pub fn of_permille(permille: u16) -> Pace {
         Pace { permille: permille.min(1000) }
@@ -82,8 +82,8 @@ impl Pace {
         self.permille
     }
 
-    /// Takes in how the cluster does. To be called once a second: halves while copies are made and it is disturbed. What
-    /// disturbs it while none is made is not theirs.
+    /// Updates the pace. Call it once a second. It halves while a raise is running and the cluster is disturbed. A
+    /// disturbance without a raise is not caused by copies.
     #[must_use]
     pub fn observe(self, chunks: &[ChunkView], servers: &[ServerView]) -> Pace {
         let permille = if are_disturbed(chunks, servers) {
@@ -95,14 +95,14 @@ impl Pace {
     }
 }
 
-/// Whether a server that needs so long for a request, and as a rule so long, is disturbed.
+/// Returns whether a server's service time is far above its usual one.
 #[must_use]
 pub fn is_disturbed(p99_us: u32, usual_p99_us: u32) -> bool {
     u64::from(p99_us) * 1000 > u64::from(usual_p99_us) * SLOWER_PERMILLE
 }
 
-/// Whether half of the servers that hold no chunk being raised answer much slower than usual. Those that do are slow because
-/// of the heat, which copies take away.
+/// Returns whether at least half of the servers that hold no chunk being raised are much slower than usual. The holders
+/// are slow because of the load, which the copies relieve.
 fn are_disturbed(chunks: &[ChunkView], servers: &[ServerView]) -> bool {
     let raised = |chunk: &&ChunkView| matches!(chunk.under_way, Some(UnderWay::Raise { .. }));
     if !chunks.iter().any(|chunk| raised(&chunk)) {
@@ -112,14 +112,14 @@ fn are_disturbed(chunks: &[ChunkView], servers: &[ServerView]) -> bool {
         chunks.iter().filter(raised).any(|chunk| chunk.replicas.contains(&server.server))
     };
     let known = |server: &&ServerView| server.is_serving() && server.p99_us > 0 && server.usual_p99_us > 0;
-    let apart: Vec<&ServerView> = servers.iter().filter(known).filter(|server| !holds(server)).collect();
-    let slow = apart.iter().filter(|server| is_disturbed(server.p99_us, server.usual_p99_us));
-    !apart.is_empty() && slow.count() * 2 >= apart.len()
+    let unrelated: Vec<&ServerView> = servers.iter().filter(known).filter(|server| !holds(server)).collect();
+    let slow = unrelated.iter().filter(|server| is_disturbed(server.p99_us, server.usual_p99_us));
+    !unrelated.is_empty() && slow.count() * 2 >= unrelated.len()
 }
 
-/// Of a figure that comes once a second, the median of the last five minutes: of thirty samples, ten seconds apart.
+/// The median of a per-second metric over the last five minutes, from 30 samples taken 10 s apart.
 #[derive(Clone, Debug, Default)]
-pub struct Usual {
+pub struct Baseline {
     samples: Vec<u32>,
     next: usize,
     sampled: Option<Micros>,
@@ -128,9 +128,9 @@ pub struct Usual {
 const SAMPLES: usize = 30;
 const SAMPLE_MS: u64 = 10_000;
 
-impl Usual {
+impl Baseline {
     #[must_use]
-    pub fn observe(mut self, value: u32, now: Micros) -> Usual {
+    pub fn observe(mut self, value: u32, now: Micros) -> Baseline {
         let early = self.sampled.is_some_and(|at| now.ms_since(at) < SAMPLE_MS);
         // A server without requests has no service time.
         if early || value == 0 {
@@ -146,7 +146,7 @@ impl Usual {
         self
     }
 
-    /// 0 while nothing is known.
+    /// Returns the median, or 0 without samples.
     #[must_use]
     pub fn median(&self) -> u32 {
         let mut sorted = self.samples.clone();
@@ -162,24 +162,24 @@ mod tests {
     use crate::core::policy::tests::{chunk, limits, secs, servers};
 
     #[test]
-    fn a_purse_fills_at_the_rate_and_keeps_ten_seconds() {
+    fn bucket_refills_at_budget_rate_up_to_burst() {
         let limits = Limits {
             budget_bytes_per_s: 20 << 20,
             floor_bytes_per_s: 0,
             burst_ms: 10_000,
             ..limits(300, 100)
         };
-        let purse = Purse::new(&limits, Pace::default(), secs(0));
-        assert_eq!(purse.bytes() >> 20, 199);
-        let purse = purse.spend(purse.bytes()).fill(&limits, Pace::default(), secs(3));
-        assert_eq!(purse.bytes(), 60 << 20);
-        assert_eq!(purse.fill(&limits, Pace::default(), secs(99)).bytes() >> 20, 199);
+        let bucket = TokenBucket::new(&limits, Pace::default(), secs(0));
+        assert_eq!(bucket.bytes() >> 20, 199);
+        let bucket = bucket.spend(bucket.bytes()).fill(&limits, Pace::default(), secs(3));
+        assert_eq!(bucket.bytes(), 60 << 20);
+        assert_eq!(bucket.fill(&limits, Pace::default(), secs(99)).bytes() >> 20, 199);
         let little = Limits { budget_bytes_per_s: 1000, ..limits };
-        assert_eq!(Purse::new(&little, Pace::default(), secs(0)).bytes(), 64 << 20, "one chunk");
+        assert_eq!(TokenBucket::new(&little, Pace::default(), secs(0)).bytes(), 64 << 20, "one chunk");
     }
 
     #[test]
-    fn the_pace_halves_while_others_are_disturbed_and_leaves_a_floor() {
+    fn pace_halves_under_disturbance_down_to_floor() {
         let mut view = servers(4);
         let mut raised = chunk(1, 1000, &[1, 2]);
         raised.under_way = Some(UnderWay::Raise { to_come: 1 });
@@ -190,7 +190,7 @@ mod tests {
         let pace = Pace::default();
         view[0].p99_us = 9000;
         view[1].p99_us = 9000;
-        assert_eq!(pace.observe(&chunks, &view), pace, "they hold what is raised");
+        assert_eq!(pace.observe(&chunks, &view), pace, "they hold the raised chunk");
         view[3].p99_us = 1501;
         let mut slow = pace.observe(&chunks, &view);
         assert_eq!(slow.permille(), 500);
@@ -206,8 +206,8 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_is_a_median() {
-        let mut usual = Usual::default();
+    fn baseline_is_median_of_recent_samples() {
+        let mut usual = Baseline::default();
         assert_eq!(usual.median(), 0);
         for at in 0..400_u32 {
             let value = if at >= 300 { 900 } else { 100 };

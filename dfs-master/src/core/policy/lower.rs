@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
-use super::planner::{Desk, Planner};
+use super::planner::{ServerPlan, Planner};
 use super::{ChunkView, Direction, Held, Kind, Reason, ServerView};
 
-/// Servers that are short of space give back surplus replicas, the coldest first, however much they are read. The chunks,
-/// hottest first; those that lose one.
+/// Removes surplus replicas from servers that are short of space, coldest first and regardless of load. `chunks` must
+/// be sorted hottest first. Returns the chunks that lose a replica.
 pub(super) fn for_space(planner: &mut Planner<'_>, chunks: &[&ChunkView]) -> BTreeSet<ChunkId> {
     let mut freed = BTreeSet::new();
     let short: Vec<&ServerView> =
-        planner.desks.values().map(|desk| desk.view).filter(|view| view.short_bytes() > 0).collect();
+        planner.servers.values().map(|plan| plan.view).filter(|view| view.short_bytes() > 0).collect();
     for view in short {
         let mut wanted = view.short_bytes();
         for chunk in chunks.iter().rev() {
@@ -20,30 +20,30 @@ pub(super) fn for_space(planner: &mut Planner<'_>, chunks: &[&ChunkView]) -> BTr
                 break;
             }
             let (replicas, goal) = (chunk.replicas.len(), chunk.goal);
-            let free_to_change = planner.is_unsettled(chunk).is_none()
-                && planner.cools(chunk, Direction::Down).is_none()
+            let free_to_change = planner.change_blocker(chunk).is_none()
+                && planner.cooldown(chunk, Direction::Down).is_none()
                 && !freed.contains(&chunk.chunk);
-            if replicas <= goal || !free_to_change || !may_go(planner, chunk, view.server) {
+            if replicas <= goal || !free_to_change || !may_remove(planner, chunk, view.server) {
                 continue;
             }
             wanted = wanted.saturating_sub(chunk.bytes);
             freed.insert(chunk.chunk);
             let free_permille = view.free_bytes / (view.total_bytes / 1000).max(1);
             let reason = Reason::Space { server: view.server, free_permille, replicas, goal };
-            goes(planner, chunk, view.server, reason);
+            remove_replica(planner, chunk, view.server, reason);
         }
     }
     freed
 }
 
-/// A chunk that is not hot loses a replica that it has too many, or it is said why not.
+/// Removes a surplus replica from a chunk that is not hot, or records why not.
 pub(super) fn cold(planner: &mut Planner<'_>, chunk: &ChunkView) {
     let replicas = chunk.replicas.len();
     if replicas <= chunk.goal {
         return;
     }
-    match why(planner, chunk).and_then(|reason| loses(planner, chunk).map(|server| (server, reason))) {
-        Ok((server, reason)) => goes(planner, chunk, server, reason),
+    match why(planner, chunk).and_then(|reason| choose_removal(planner, chunk).map(|server| (server, reason))) {
+        Ok((server, reason)) => remove_replica(planner, chunk, server, reason),
         Err(held) => planner.hold(chunk, held),
     }
 }
@@ -54,7 +54,7 @@ fn why(planner: &Planner<'_>, chunk: &ChunkView) -> Result<Reason, Held> {
     let limits = planner.limits.for_chunk(chunk.profile);
     let (min, after_ms) = (limits.min, limits.lower_after_ms);
     let cold_in_ms = chunk.memory.cold_in_ms(&limits, replicas - 1, planner.now);
-    if let Some(held) = planner.is_unsettled(chunk) {
+    if let Some(held) = planner.change_blocker(chunk) {
         return Err(held);
     }
     let bound = planner.bound(chunk);
@@ -63,40 +63,40 @@ fn why(planner: &Planner<'_>, chunk: &ChunkView) -> Result<Reason, Held> {
     } else if !read.is_under(min, replicas - 1) {
         return Err(Held::Used { read, replicas, min, after_ms });
     } else if cold_in_ms > 0 {
-        let left_ms = cold_in_ms.max(chunk.memory.cools_ms(Direction::Down, limits.cooldown_ms, planner.now));
+        let left_ms = cold_in_ms.max(chunk.memory.cooldown_left_ms(Direction::Down, limits.cooldown_ms, planner.now));
         return Err(Held::NotColdLongEnough { read, replicas, min, left_ms });
     } else {
         Reason::Cold { peak, over_ms: after_ms, replicas, min }
     };
-    planner.cools(chunk, Direction::Down).map_or(Ok(reason), Err)
+    planner.cooldown(chunk, Direction::Down).map_or(Ok(reason), Err)
 }
 
-/// Who loses its replica: the busiest that may, of equals the fullest.
-fn loses(planner: &Planner<'_>, chunk: &ChunkView) -> Result<ServerNum, Held> {
-    let may = planner.holders(&chunk.replicas).filter(|desk| may_go(planner, chunk, desk.view.server));
-    let busiest = may.max_by_key(|desk| (desk.busy(), desk.used_permille(), desk.view.server));
+/// Chooses the server that loses its replica: the busiest eligible one, and the fullest among equals.
+fn choose_removal(planner: &Planner<'_>, chunk: &ChunkView) -> Result<ServerNum, Held> {
+    let may = planner.holders(&chunk.replicas).filter(|plan| may_remove(planner, chunk, plan.view.server));
+    let busiest = may.max_by_key(|plan| (plan.busy(), plan.used_permille(), plan.view.server));
     let (replicas, goal) = (chunk.replicas.len(), chunk.goal);
-    busiest.map(|desk| desk.view.server).ok_or(Held::Spread { replicas, goal })
+    busiest.map(|plan| plan.view.server).ok_or(Held::Spread { replicas, goal })
 }
 
-/// Whether the others are in as many racks and on as many hosts as the goal asks for and they were. The primary stays:
-/// writes that it has numbered are known to it alone.
-fn may_go(planner: &Planner<'_>, chunk: &ChunkView, server: ServerNum) -> bool {
-    let all: Vec<&Desk<'_>> = planner.holders(&chunk.replicas).collect();
-    let others: Vec<&Desk<'_>> = all.iter().filter(|desk| desk.view.server != server).copied().collect();
-    let racks = |desks: &[&Desk<'_>]| {
-        desks.iter().filter_map(|desk| desk.view.rack.as_deref()).collect::<BTreeSet<_>>().len()
+/// Returns whether a replica can be removed. The others must span as many racks and hosts as before, up to the goal.
+/// The primary stays, because only it knows the writes that it has numbered.
+fn may_remove(planner: &Planner<'_>, chunk: &ChunkView, server: ServerNum) -> bool {
+    let all: Vec<&ServerPlan<'_>> = planner.holders(&chunk.replicas).collect();
+    let others: Vec<&ServerPlan<'_>> = all.iter().filter(|plan| plan.view.server != server).copied().collect();
+    let racks = |servers: &[&ServerPlan<'_>]| {
+        servers.iter().filter_map(|plan| plan.view.rack.as_deref()).collect::<BTreeSet<_>>().len()
     };
     let hosts =
-        |desks: &[&Desk<'_>]| desks.iter().map(|desk| desk.view.host.as_str()).collect::<BTreeSet<_>>().len();
-    let asked = |had: usize| had.min(chunk.goal);
+        |servers: &[&ServerPlan<'_>]| servers.iter().map(|plan| plan.view.host.as_str()).collect::<BTreeSet<_>>().len();
+    let required = |had: usize| had.min(chunk.goal);
     chunk.replicas.contains(&server)
         && chunk.replicas.first() != Some(&server)
-        && racks(&others) >= asked(racks(&all))
-        && hosts(&others) >= asked(hosts(&all))
+        && racks(&others) >= required(racks(&all))
+        && hosts(&others) >= required(hosts(&all))
 }
 
-fn goes(planner: &mut Planner<'_>, chunk: &ChunkView, server: ServerNum, reason: Reason) {
+fn remove_replica(planner: &mut Planner<'_>, chunk: &ChunkView, server: ServerNum, reason: Reason) {
     let left: Vec<ServerNum> = chunk.replicas.iter().copied().filter(|other| *other != server).collect();
     planner.shift(chunk.read, &chunk.replicas, &left);
     planner.decide(chunk, Kind::Lower { server }, reason);

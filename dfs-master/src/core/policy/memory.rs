@@ -6,59 +6,59 @@ use dfs_proto::units::Micros;
 
 use super::{ChunkView, CostRate, Direction, Limits};
 
-/// Parts of the time that is looked back on, and one that is under way.
+/// Ten slots for the look-back period, and one for the current interval.
 const SLOTS: usize = 11;
-/// Heartbeats come once a second: a look sooner than this sees the same ones.
+/// Heartbeats come once a second, so a sample sooner than this would repeat the previous one.
 const STEP_MS: u64 = 500;
-/// After so long without a look nothing is known of what was between.
+/// After this long without a sample, the load in between is unknown.
 const GAP_MS: u64 = 5_000;
-/// What is left of a measured load without requests, in permille, after so many seconds: its half-life is 10 s.
+/// The share of a measured load, in permille, that is left after each second without requests. Its half-life is 10 s.
 const LEFT_PERMILLE: [u64; 6] = [1000, 933, 871, 812, 758, 707];
-/// The load of the last few seconds is told from the whole of what was measured by a look that long ago.
+/// The recent load is derived from the current sample and one that is at least this old.
 const RECENT_MS: u64 = 2_500;
-/// A load that falls by more than this in a second is not there any more. Without requests it falls by
-/// 67 permille: this is what a quarter of the requests leaves.
+/// A load that falls by more than this per second has ended. Without requests it falls by 67 permille, so this
+/// corresponds to a quarter of the requests.
 const FALLING_PERMILLE: u64 = 50;
 
-/// What was seen of a chunk, second by second.
+/// A chunk's load history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Memory {
-    seen: Option<Seen>,
-    /// The looks before the last one, the newest first.
+    seen: Option<Sample>,
+    /// The samples before the latest, newest first.
     before: [Option<(Micros, CostRate)>; 4],
     hot_since: Option<Micros>,
     peaks: [CostRate; SLOTS],
     last: Option<Change>,
-    /// When the last change went against the one before.
+    /// When a change last reversed the direction of the previous one.
     reversed: Option<Micros>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Seen {
+struct Sample {
     at: Micros,
     read: CostRate,
     replicas: usize,
-    /// Without a gap.
+    /// The start of the unbroken series of samples.
     since: Micros,
-    /// When the first of the peaks began.
+    /// When the interval of `peaks[0]` began.
     slot: Micros,
 }
 
-/// A change that was decided on.
+/// A decided change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Change {
     pub direction: Direction,
     pub at: Micros,
 }
 
-/// What steps once a second does so however often the policy looks.
+/// Limits per-second updates to once a second, however often the policy runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Seconds {
     last: Option<Micros>,
 }
 
 impl Seconds {
-    /// Whether this look is the first of its second.
+    /// Returns whether this step is the first of its second.
     pub fn is_new(&mut self, now: Micros) -> bool {
         let new = self.last.is_none_or(|last| now.ms_since(last) >= STEP_MS);
         if new {
@@ -68,16 +68,16 @@ impl Seconds {
     }
 }
 
-/// Takes in what a chunk's load is now. To be called once a second.
+/// Records a chunk's current load. Call it once a second.
 #[must_use]
 pub fn observe(memory: Memory, chunk: &ChunkView, limits: &Limits, now: Micros) -> Memory {
-    look(memory, chunk.read, chunk.replicas.len(), &limits.for_chunk(chunk.profile), now)
+    observe_load(memory, chunk.read, chunk.replicas.len(), &limits.for_chunk(chunk.profile), now)
 }
 
-/// [`observe`], of one of whom no more has to be known: there are many that are read, and few that matter.
+/// Like [`observe`], but needs no [`ChunkView`]. Many chunks are read, and few need a view.
 #[must_use]
-pub fn look(memory: Memory, read: CostRate, replicas: usize, limits: &Limits, now: Micros) -> Memory {
-    let begins = Seen { at: now, read, replicas, since: now, slot: now };
+pub fn observe_load(memory: Memory, read: CostRate, replicas: usize, limits: &Limits, now: Micros) -> Memory {
+    let begins = Sample { at: now, read, replicas, since: now, slot: now };
     let Some(seen) = memory.seen.filter(|seen| now.ms_since(seen.at) <= GAP_MS) else {
         let mut peaks = [CostRate(0); SLOTS];
         peaks[0] = read;
@@ -86,32 +86,32 @@ pub fn look(memory: Memory, read: CostRate, replicas: usize, limits: &Limits, no
     };
     let past_ms = now.ms_since(seen.at);
     if past_ms < STEP_MS {
-        // A change that was carried out is looked at once more. The looks that the recent load is told from stay apart.
+        // This is the extra step after a completed change. Keep the spacing of the samples that give the recent load.
         let hot_since = memory.hot_since.filter(|_| seen.replicas == replicas);
-        return Memory { seen: Some(Seen { replicas, ..seen }), hot_since, ..memory };
+        return Memory { seen: Some(Sample { replicas, ..seen }), hot_since, ..memory };
     }
     let since = memory.hot_since.filter(|_| seen.replicas == replicas).unwrap_or(now);
     let mut before = memory.before;
     before.rotate_right(1);
     before[0] = Some((seen.at, seen.read));
     let recent = recent(&before, begins).unwrap_or(read);
-    // The measured load takes seconds to follow a crowd that has come.
+    // The decayed rate takes seconds to follow a sudden crowd.
     let hot = recent.max(read).exceeds(limits.max, replicas) && !falls(seen.read, read, past_ms);
     let (peaks, slot) = peaks(memory.peaks, seen.slot, recent, limits, now);
-    let seen = Seen { slot, since: seen.since, ..begins };
+    let seen = Sample { slot, since: seen.since, ..begins };
     Memory { seen: Some(seen), before, hot_since: hot.then_some(since), peaks, ..memory }
 }
 
 fn falls(before: CostRate, now: CostRate, past_ms: u64) -> bool {
-    // Both sides times a million.
+    // Both sides are scaled by a million.
     let kept = 1_000_000_u64.saturating_sub(FALLING_PERMILLE * past_ms);
     u128::from(now.0) * 1_000_000 < u128::from(before.0) * u128::from(kept)
 }
 
-/// What was read in the last three seconds, told from the measure now and then.
-fn recent(before: &[Option<(Micros, CostRate)>; 4], seen: Seen) -> Option<CostRate> {
-    let looks = before.iter().flatten();
-    let then = looks.map(|(at, read)| (seen.at.ms_since(*at), read)).find(|(ms, _)| *ms >= RECENT_MS);
+/// Derives the read load of the last three seconds from the current decayed rate and an earlier one.
+fn recent(before: &[Option<(Micros, CostRate)>; 4], seen: Sample) -> Option<CostRate> {
+    let samples = before.iter().flatten();
+    let then = samples.map(|(at, read)| (seen.at.ms_since(*at), read)).find(|(ms, _)| *ms >= RECENT_MS);
     then.filter(|(ms, _)| *ms <= GAP_MS).map(|(ms, read)| {
         let left = left_permille(ms);
         let came = (u128::from(seen.read.0) * 1000).saturating_sub(u128::from(read.0) * u128::from(left));
@@ -148,7 +148,7 @@ fn slot_ms(limits: &Limits) -> u64 {
 }
 
 impl Memory {
-    /// Notes a decision on the chunk.
+    /// Records a decision for the chunk.
     #[must_use]
     pub fn changed(self, direction: Direction, now: Micros) -> Memory {
         let turned = self.last.is_some_and(|last| last.direction != direction);
@@ -156,47 +156,47 @@ impl Memory {
         Memory { last: Some(Change { direction, at: now }), reversed, hot_since: None, ..self }
     }
 
-    /// The last decision on it.
+    /// Returns the last decision for the chunk.
     #[must_use]
     pub fn last(&self) -> Option<Change> {
         self.last
     }
 
-    /// How long it is hot, without a break.
+    /// Returns how long the chunk has been continuously hot.
     #[must_use]
     pub fn hot_ms(&self, now: Micros) -> u64 {
         self.hot_since.map_or(0, |since| now.ms_since(since))
     }
 
-    /// What it was read in the last three seconds, where that is more than the measured load, which follows it slowly: else
-    /// a sudden crowd would get its replicas bit by bit.
+    /// Returns the higher of the recent load and the decayed rate. The decayed rate alone lags, so a sudden crowd would
+    /// get its replicas bit by bit.
     #[must_use]
     pub fn load(&self) -> CostRate {
         let Some(seen) = self.seen else { return CostRate(0) };
         self.recent().max(seen.read)
     }
 
-    /// What it was read in the last three seconds; what is measured, where nobody looked for so long.
+    /// Returns the read load of the last three seconds, or the decayed rate if the samples do not reach back that far.
     #[must_use]
     pub fn recent(&self) -> CostRate {
         let Some(seen) = self.seen else { return CostRate(0) };
         recent(&self.before, seen).unwrap_or(seen.read)
     }
 
-    /// The same of a chunk that may not be watched yet, of which `read` is measured.
+    /// Like [`Self::recent`], but returns the decayed rate `read` if the chunk has no samples yet.
     #[must_use]
     pub fn now(&self, read: CostRate) -> CostRate {
         self.seen.map_or(read, |_| self.recent())
     }
 
-    /// How long its load is watched, without a break.
+    /// Returns how long the load has been sampled without a gap.
     #[must_use]
-    pub fn watched_ms(&self, now: Micros) -> u64 {
+    pub fn sampled_ms(&self, now: Micros) -> u64 {
         self.seen.map_or(0, |seen| now.ms_since(seen.since))
     }
 
-    /// The highest load of three seconds since replicas may be taken away for the lack of it, or since it is watched. Not of
-    /// the measure, which tells for minutes of a crowd that has gone.
+    /// Returns the highest three-second load within `lower_after`, or since sampling began. The decayed rate would show
+    /// a departed crowd for minutes.
     #[must_use]
     pub fn peak(&self) -> CostRate {
         self.peaks.iter().copied().max().unwrap_or_default()
@@ -206,7 +206,7 @@ impl Memory {
     #[must_use]
     pub fn cold_in_ms(&self, limits: &Limits, fewer: usize, now: Micros) -> u64 {
         let newest = self.peaks.iter().position(|peak| !peak.is_under(limits.min, fewer));
-        let expires = |(age, seen): (usize, Seen)| {
+        let expires = |(age, seen): (usize, Sample)| {
             ((SLOTS - age) as u64)
                 .saturating_mul(slot_ms(limits))
                 .saturating_sub(now.ms_since(seen.slot))
@@ -215,21 +215,21 @@ impl Memory {
         newest
             .zip(self.seen)
             .map_or(0, expires)
-            .max(limits.lower_after_ms.saturating_sub(self.watched_ms(now)))
+            .max(limits.lower_after_ms.saturating_sub(self.sampled_ms(now)))
     }
 
-    /// How long it can't be changed in this direction any more; 0 if it can.
+    /// Returns the remaining cooldown for a change in this direction, or 0 if the change is allowed.
     #[must_use]
-    pub fn cools_ms(&self, direction: Direction, cooldown_ms: u64, now: Micros) -> u64 {
+    pub fn cooldown_left_ms(&self, direction: Direction, cooldown_ms: u64, now: Micros) -> u64 {
         let reverses = self.last.is_some_and(|last| last.direction != direction);
         let until = self.reversed.filter(|_| reverses).map(|at| at.plus_ms(cooldown_ms));
         until.map_or(0, |until| until.ms_since(now))
     }
 
-    /// Whether nothing has to be remembered of a chunk that is at its goal and not read. How much it was read counts
-    /// only for replicas above the goal.
+    /// Returns whether the history of an unread chunk at its goal can be dropped. Past load matters only for surplus
+    /// replicas.
     #[must_use]
-    pub fn is_forgettable(&self, cooldown_ms: u64, now: Micros) -> bool {
+    pub fn is_evictable(&self, cooldown_ms: u64, now: Micros) -> bool {
         self.last.is_none_or(|last| now.ms_since(last.at) >= cooldown_ms)
     }
 }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_is_new_once() {
+    fn each_second_is_new_only_once() {
         let mut seconds = Seconds::default();
         let new: Vec<u64> = [0, 300, 499, 1_000, 1_300, 2_000]
             .into_iter()
@@ -255,8 +255,8 @@ mod tests {
     }
 
     #[test]
-    fn a_look_after_a_change_leaves_what_is_known_of_the_recent_load() {
-        // A crowd has gone: the measure falls by its half-life, and nothing was read in the last three seconds.
+    fn extra_sample_after_change_preserves_recent_load() {
+        // A crowd has left: the rate decays by its half-life, and nothing was read in the last three seconds.
         let mut memory = Memory::default();
         for (at, read) in [(10, 1000), (11, 933), (12, 871), (13, 812), (14, 758)] {
             memory = observe(memory, &chunk(1, read, &[1, 2, 3]), &limits(300, 100), secs(at));
@@ -270,17 +270,17 @@ mod tests {
     }
 
     #[test]
-    fn heat_is_without_a_break_and_of_one_set_of_replicas() {
+    fn hot_time_resets_on_gap_or_replica_change() {
         let hot = watch(Memory::default(), 1000, 3, 10, 14);
         assert_eq!(hot.hot_ms(secs(14)), 4_000);
         assert_eq!(watch(hot, 1000, 2, 15, 16).hot_ms(secs(16)), 1_000, "other replicas");
         assert_eq!(watch(hot, 800, 3, 15, 16).hot_ms(secs(16)), 0, "less");
-        assert_eq!(watch(hot, 1000, 3, 30, 31).hot_ms(secs(31)), 1_000, "nobody looked");
+        assert_eq!(watch(hot, 1000, 3, 30, 31).hot_ms(secs(31)), 1_000, "a gap between samples");
         assert_eq!(hot.changed(Direction::Up, secs(14)).hot_ms(secs(14)), 0);
     }
 
     #[test]
-    fn a_load_that_only_decays_is_no_heat() {
+    fn decaying_load_is_not_hot() {
         let (mut memory, mut read) = (watch(Memory::default(), 10_000, 3, 0, 1), 10_000.0_f64);
         for at in 2..6 {
             read *= 0.933;
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_that_has_gone_is_no_peak_although_the_measure_tells_of_it() {
+    fn decayed_rate_of_departed_crowd_does_not_extend_peak() {
         let limits = limits(300, 100);
         let (mut memory, mut read) = (watch(Memory::default(), 10_000, 3, 0, 20), 10_000.0_f64);
         let mut cold = None;
@@ -302,12 +302,12 @@ mod tests {
             }
         }
         let after_s = limits.lower_after_ms / 1000;
-        // The time is looked back on in tenths.
+        // The look-back period has a resolution of a tenth.
         assert!(cold.is_some_and(|s| s > after_s && s <= after_s + after_s / 10 + 5), "{cold:?}");
     }
 
     #[test]
-    fn the_load_of_a_crowd_is_known_before_it_is_all_in_the_measure() {
+    fn sudden_load_is_detected_before_decayed_rate_catches_up() {
         let mut memory = watch(Memory::default(), 100, 3, 0, 1);
         let mut read = 100.0_f64;
         for at in 2..=6 {
@@ -319,35 +319,35 @@ mod tests {
     }
 
     #[test]
-    fn looks_sooner_than_heartbeats_see_nothing_new() {
+    fn sample_sooner_than_heartbeat_is_ignored() {
         let memory = watch(Memory::default(), 1000, 3, 0, 3);
         let chunk = chunk(1, 0, &[1, 2, 3]);
         assert_eq!(observe(memory, &chunk, &limits(300, 100), secs(3).plus_ms(400)), memory);
     }
 
     #[test]
-    fn a_peak_is_remembered_for_as_long_as_asked() {
+    fn peak_is_kept_for_lower_after() {
         let memory = watch(watch(Memory::default(), 900, 3, 0, 10), 30, 3, 11, 610);
         assert_eq!(memory.peak(), CostRate::per_second(900));
         let memory = watch(memory, 30, 3, 611, 671);
-        assert_eq!((memory.peak(), memory.watched_ms(secs(671))), (CostRate::per_second(30), 671_000));
-        assert_eq!(watch(memory, 30, 3, 700, 700).watched_ms(secs(700)), 0);
+        assert_eq!((memory.peak(), memory.sampled_ms(secs(671))), (CostRate::per_second(30), 671_000));
+        assert_eq!(watch(memory, 30, 3, 700, 700).sampled_ms(secs(700)), 0);
     }
 
     #[test]
-    fn a_chunk_that_was_only_read_is_forgotten_at_once() {
-        assert!(watch(Memory::default(), 900, 3, 0, 10).is_forgettable(60_000, secs(11)));
+    fn history_without_changes_is_evictable_at_once() {
+        assert!(watch(Memory::default(), 900, 3, 0, 10).is_evictable(60_000, secs(11)));
     }
 
     #[test]
-    fn what_is_turned_round_rests() {
+    fn reversal_starts_cooldown() {
         let up = Memory::default().changed(Direction::Up, secs(0));
-        assert_eq!(up.cools_ms(Direction::Down, 60_000, secs(1)), 0, "the first time");
+        assert_eq!(up.cooldown_left_ms(Direction::Down, 60_000, secs(1)), 0, "the first time");
         let down = up.changed(Direction::Down, secs(10));
-        assert_eq!(down.cools_ms(Direction::Up, 60_000, secs(20)), 50_000);
-        assert_eq!(down.cools_ms(Direction::Down, 60_000, secs(20)), 0, "on");
+        assert_eq!(down.cooldown_left_ms(Direction::Up, 60_000, secs(20)), 50_000);
+        assert_eq!(down.cooldown_left_ms(Direction::Down, 60_000, secs(20)), 0, "same direction");
         let on = down.changed(Direction::Down, secs(20));
-        assert_eq!(on.cools_ms(Direction::Up, 60_000, secs(70)), 0);
-        assert!(!on.is_forgettable(60_000, secs(70)) && on.is_forgettable(60_000, secs(80)));
+        assert_eq!(on.cooldown_left_ms(Direction::Up, 60_000, secs(70)), 0);
+        assert!(!on.is_evictable(60_000, secs(70)) && on.is_evictable(60_000, secs(80)));
     }
 }

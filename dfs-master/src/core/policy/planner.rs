@@ -10,16 +10,16 @@ use dfs_proto::units::Micros;
 use super::thresholds::permille_of;
 use super::{
     COPIES_IN, COPIES_OUT, ChunkView, CostRate, Decision, Direction, Held, Kind, Lack, Limits, Outcome,
-    ROOM_PERMILLE, Reason, ServerView, UnderWay, View,
+    FREE_AFTER_COPY_PERMILLE, Reason, ServerView, UnderWay, View,
 };
 
 /// Servers whose utilisation differs by less are equally busy.
 const NOISE_PERMILLE: u64 = 50;
 
-/// A server, with what was decided in this call.
-pub(super) struct Desk<'a> {
+/// A server's state, including the effects of this step's decisions.
+pub(super) struct ServerPlan<'a> {
     pub(super) view: &'a ServerView,
-    /// With the load that decided copies bring and take, once they serve.
+    /// Its utilisation once the decided changes have taken effect.
     pub(super) permille: u64,
     pub(super) free_bytes: u64,
     pub(super) copies_in: usize,
@@ -27,9 +27,9 @@ pub(super) struct Desk<'a> {
     copies_out: Vec<usize>,
 }
 
-impl<'a> Desk<'a> {
-    fn new(view: &'a ServerView) -> Desk<'a> {
-        Desk {
+impl<'a> ServerPlan<'a> {
+    fn new(view: &'a ServerView) -> ServerPlan<'a> {
+        ServerPlan {
             view,
             permille: u64::from(view.utilisation_permille),
             free_bytes: view.free_bytes,
@@ -38,7 +38,7 @@ impl<'a> Desk<'a> {
         }
     }
 
-    /// How busy it is, but for noise.
+    /// Returns the utilisation in steps that hide noise.
     pub(super) fn busy(&self) -> u64 {
         self.permille / NOISE_PERMILLE
     }
@@ -49,9 +49,9 @@ impl<'a> Desk<'a> {
         u64::try_from(used * 1000 / total).unwrap_or(1000)
     }
 
-    /// Whether it has room for a chunk, and its share is still free then.
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
-        let keep = permille_of(self.view.total_bytes, ROOM_PERMILLE);
+    /// Returns whether [`FREE_AFTER_COPY_PERMILLE`] of the server stays free after it receives `bytes`.
+    pub(super) fn has_space(&self, bytes: u64) -> bool {
+        let keep = permille_of(self.view.total_bytes, FREE_AFTER_COPY_PERMILLE);
         self.free_bytes.checked_sub(bytes).is_some_and(|left| left >= keep) && self.view.total_bytes > 0
     }
 
@@ -74,7 +74,7 @@ impl<'a> Desk<'a> {
         self.copies_out[wave] += 1;
     }
 
-    /// What a load is of what it can serve.
+    /// Returns a load as a share of the server's capacity.
     fn permille_of_load(&self, load: CostRate) -> u64 {
         let capacity = CostRate::of_capacity(self.view.capacity_bytes_per_s).0.max(1);
         u64::try_from(u128::from(load.0) * 1000 / u128::from(capacity)).unwrap_or(u64::MAX)
@@ -84,7 +84,7 @@ impl<'a> Desk<'a> {
 pub(super) struct Planner<'a> {
     pub(super) limits: Limits,
     pub(super) now: Micros,
-    pub(super) desks: BTreeMap<ServerNum, Desk<'a>>,
+    pub(super) servers: BTreeMap<ServerNum, ServerPlan<'a>>,
     budget_bytes: u64,
     surplus_used: u64,
     surplus_allowed: u64,
@@ -93,19 +93,19 @@ pub(super) struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     pub(super) fn new(view: &'a View, limits: Limits, now: Micros) -> Planner<'a> {
-        let desks: BTreeMap<_, _> =
-            view.servers.iter().map(|server| (server.server, Desk::new(server))).collect();
+        let servers: BTreeMap<_, _> =
+            view.servers.iter().map(|server| (server.server, ServerPlan::new(server))).collect();
         let surplus_used =
             view.chunks.iter().fold(0, |sum: u64, chunk| sum.saturating_add(surplus_of(chunk)));
         let serving = view.servers.iter().filter(|server| server.is_serving());
-        // What would be free without them.
+        // The space that would be free without surplus replicas.
         let free = serving.fold(surplus_used, |sum, server| sum.saturating_add(server.free_bytes));
         let surplus_allowed = permille_of(free, limits.surplus_permille);
         let budget_bytes = view.budget_bytes;
         Planner {
             limits,
             now,
-            desks,
+            servers,
             budget_bytes,
             surplus_used,
             surplus_allowed,
@@ -113,8 +113,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// How many replicas the chunk may have: a directory can ask for less than the cluster allows, nobody for less than the
-    /// goal.
+    /// Returns the most replicas that the chunk may have. A directory can lower the cluster's limit, but no limit is
+    /// below the goal.
     pub(super) fn bound(&self, chunk: &ChunkView) -> usize {
         chunk.max_replicas.unwrap_or(usize::MAX).min(self.limits.max_replicas).max(chunk.goal)
     }
@@ -124,10 +124,10 @@ impl<'a> Planner<'a> {
         n <= self.bound(chunk) && chunk.load().exceeds(self.limits.for_chunk(chunk.profile).max, n)
     }
 
-    /// Why its replicas can't be changed at all.
-    pub(super) fn is_unsettled(&self, chunk: &ChunkView) -> Option<Held> {
+    /// Returns the reason, if any, why the chunk's replicas cannot be changed at all.
+    pub(super) fn change_blocker(&self, chunk: &ChunkView) -> Option<Held> {
         let (replicas, goal) = (chunk.replicas.len(), chunk.goal);
-        let serves = |server: &ServerNum| self.desks.get(server).is_some_and(|desk| desk.view.is_serving());
+        let serves = |server: &ServerNum| self.servers.get(server).is_some_and(|plan| plan.view.is_serving());
         if chunk.under_way.is_some() {
             return Some(Held::UnderWay);
         }
@@ -138,58 +138,58 @@ impl<'a> Planner<'a> {
         unfit.map(|server| Held::Unsettled { server: *server })
     }
 
-    pub(super) fn cools(&self, chunk: &ChunkView, direction: Direction) -> Option<Held> {
-        let left_ms = chunk.memory.cools_ms(direction, self.limits.cooldown_ms, self.now);
+    pub(super) fn cooldown(&self, chunk: &ChunkView, direction: Direction) -> Option<Held> {
+        let left_ms = chunk.memory.cooldown_left_ms(direction, self.limits.cooldown_ms, self.now);
         (left_ms > 0).then_some(Held::Cooldown { direction, left_ms })
     }
 
-    pub(super) fn busiest(&self, chunk: &ChunkView) -> Option<&Desk<'a>> {
+    pub(super) fn busiest(&self, chunk: &ChunkView) -> Option<&ServerPlan<'a>> {
         self.holders(&chunk.replicas)
-            .max_by_key(|desk| (desk.view.utilisation_permille, Reverse(desk.view.server)))
+            .max_by_key(|plan| (plan.view.utilisation_permille, Reverse(plan.view.server)))
     }
 
-    pub(super) fn holders(&self, replicas: &[ServerNum]) -> impl Iterator<Item = &Desk<'a>> {
-        replicas.iter().filter_map(|server| self.desks.get(server))
+    pub(super) fn holders(&self, replicas: &[ServerNum]) -> impl Iterator<Item = &ServerPlan<'a>> {
+        replicas.iter().filter_map(|server| self.servers.get(server))
     }
 
-    /// Copies of the chunk that can be paid for, and what ends them.
+    /// Returns how many copies of the chunk the budget and the surplus space allow, and which of the two is the limit.
     pub(super) fn affordable(&self, chunk: &ChunkView) -> (usize, Lack) {
         let bytes = chunk.bytes.max(1);
-        let paid = self.budget_bytes / bytes;
-        let room = self.surplus_allowed.saturating_sub(self.surplus_used) / bytes;
-        let lack = if paid <= room {
+        let by_budget = self.budget_bytes / bytes;
+        let by_space = self.surplus_allowed.saturating_sub(self.surplus_used) / bytes;
+        let lack = if by_budget <= by_space {
             Lack::Budget { left_bytes: self.budget_bytes, bytes: chunk.bytes }
         } else {
             Lack::Surplus { used_bytes: self.surplus_used, allowed_bytes: self.surplus_allowed }
         };
-        (usize::try_from(paid.min(room)).unwrap_or(usize::MAX), lack)
+        (usize::try_from(by_budget.min(by_space)).unwrap_or(usize::MAX), lack)
     }
 
-    /// One more copy of the chunk counts from here on.
+    /// Accounts for one more copy of the chunk.
     pub(super) fn begin_copy(&mut self, chunk: &ChunkView, step: super::CopyStep) {
         self.budget_bytes = self.budget_bytes.saturating_sub(chunk.bytes);
         self.surplus_used = self.surplus_used.saturating_add(chunk.bytes);
         self.outcome.copied_bytes = self.outcome.copied_bytes.saturating_add(chunk.bytes);
-        if let Some(source) = self.desks.get_mut(&step.source) {
+        if let Some(source) = self.servers.get_mut(&step.source) {
             source.gives(step.wave);
         }
-        if let Some(target) = self.desks.get_mut(&step.target) {
+        if let Some(target) = self.servers.get_mut(&step.target) {
             target.copies_in += 1;
             target.free_bytes = target.free_bytes.saturating_sub(chunk.bytes);
         }
     }
 
-    /// The chunk's load is shared by others from here on.
+    /// Moves the chunk's read load from the servers `before` to the servers `after`.
     pub(super) fn shift(&mut self, read: CostRate, before: &[ServerNum], after: &[ServerNum]) {
         let (old, new) = (read.spread_over(before.len()), read.spread_over(after.len()));
         let all: BTreeSet<ServerNum> = before.iter().chain(after).copied().collect();
         for server in all {
-            let Some(desk) = self.desks.get_mut(&server) else { continue };
+            let Some(plan) = self.servers.get_mut(&server) else { continue };
             if before.contains(&server) {
-                desk.permille = desk.permille.saturating_sub(desk.permille_of_load(old));
+                plan.permille = plan.permille.saturating_sub(plan.permille_of_load(old));
             }
             if after.contains(&server) {
-                desk.permille = desk.permille.saturating_add(desk.permille_of_load(new));
+                plan.permille = plan.permille.saturating_add(plan.permille_of_load(new));
             }
         }
     }
@@ -203,7 +203,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Bytes of replicas above the goal, those to come with them.
+/// Returns the bytes of a chunk's replicas above its goal, including those still being added.
 fn surplus_of(chunk: &ChunkView) -> u64 {
     let to_come = match chunk.under_way {
         Some(UnderWay::Raise { to_come }) => to_come,

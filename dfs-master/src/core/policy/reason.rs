@@ -8,7 +8,7 @@ use super::{CostRate, Direction};
 /// Why a chunk's replicas change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reason {
-    /// Its replicas are read too much.
+    /// The read load per replica is above the max threshold.
     Hot {
         read: CostRate,
         /// The load of the last three seconds.
@@ -18,9 +18,9 @@ pub enum Reason {
         hot_ms: u64,
         busiest: ServerNum,
         busiest_permille: u16,
-        /// Replicas that would have 0.7 of `max`, within the bound.
+        /// The number of replicas that brings each to 0.7 of `max`, within the bound.
         wanted: usize,
-        /// Replicas that there will be.
+        /// The number of replicas after the raise.
         to: usize,
         /// Why `to` is less than `wanted`.
         lack: Option<Lack>,
@@ -36,7 +36,7 @@ pub enum Reason {
 /// Why a chunk that is hot or above its goal is left unchanged. The load log records only [`Held::name`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Held {
-    /// One change at a time.
+    /// Another change is in progress.
     UnderWay,
     /// It has fewer members than its goal: repair comes first.
     BelowGoal {
@@ -47,7 +47,7 @@ pub enum Held {
     Unsettled {
         server: ServerNum,
     },
-    /// As many as it may have.
+    /// It has the most replicas allowed.
     AtBound {
         read: CostRate,
         replicas: usize,
@@ -77,7 +77,7 @@ pub enum Held {
         direction: Direction,
         left_ms: u64,
     },
-    /// Wanted, and impossible now.
+    /// A raise is needed but impossible now.
     Lack(Lack),
     /// It has more replicas than its goal, and they are used.
     Used {
@@ -93,17 +93,17 @@ pub enum Held {
         min: CostRate,
         left_ms: u64,
     },
-    /// Every replica but the primary is the only one in a rack or on a host that the goal asks for.
+    /// Every replica but the primary is the only one in a rack or on a host that the goal requires.
     Spread {
         replicas: usize,
         goal: usize,
     },
 }
 
-/// What is missing for a copy.
+/// The resource that a copy lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Lack {
-    /// All that take replicas have one.
+    /// All servers that accept replicas already have one.
     Servers {
         serving: usize,
     },
@@ -114,7 +114,7 @@ pub enum Lack {
     Space {
         bytes: u64,
     },
-    /// Copies in, or out, are at the limit.
+    /// Incoming or outgoing copies are at their limit.
     Copies,
     Budget {
         left_bytes: u64,
@@ -127,7 +127,7 @@ pub enum Lack {
 }
 
 impl Reason {
-    /// For logs.
+    /// Returns the name used in logs.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -150,7 +150,7 @@ impl Held {
         }
     }
 
-    /// For logs.
+    /// Returns the name used in logs.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {

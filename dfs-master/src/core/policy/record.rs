@@ -5,37 +5,37 @@ use dfs_proto::units::{ChunkIndex, Micros, Timespec};
 
 use super::{ChunkView, CostRate, Decision, Limits, Pace, ServerView, Thresholds};
 
-/// A second of the policy.
+/// One step of the policy.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LoadSecond {
     pub at: Micros,
     pub wall: Timespec,
-    /// Nothing is remembered of before: it is this leader's first.
+    /// This is the leader's first step, so there is no history.
     pub first: bool,
     pub thresholds: Thresholds,
     pub limits: Limits,
     pub pace: Pace,
-    /// What copies might move before it decided.
+    /// The bytes available for copies before the decisions.
     pub budget_bytes: u64,
     pub chunks: Vec<ChunkSeen>,
     pub rest: Rest,
-    /// Chunks that are no more, of those with more replicas than their goal or changing ones.
+    /// Deleted chunks that were above their goal or changing in the previous step.
     pub gone: Vec<ChunkId>,
     pub servers: Vec<ServerView>,
     pub decisions: Vec<Decision>,
 }
 
-/// A chunk as the policy saw it; its memory is left out, which follows from the seconds before.
+/// A chunk as the policy saw it. Its history is omitted, because it follows from the earlier steps.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ChunkSeen {
     pub view: ChunkView,
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// [`Held::name`](super::Held::name), if it was looked at and left alone.
+    /// [`Held::name`](super::Held::name), if the chunk was examined and left unchanged.
     pub held: Option<String>,
 }
 
-/// Chunks that are read or written, and too many to be told of.
+/// The totals of the chunks with traffic that are too many to list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rest {
     pub chunks: u64,

@@ -5,10 +5,10 @@ use dfs_proto::admin::Policy;
 use super::{CopyBudget, Threshold, Thresholds};
 
 impl Thresholds {
-    /// These, with what an operator names of them.
+    /// Returns the thresholds with an operator's changes applied.
     ///
     /// # Errors
-    /// In words, when something is no option's value, or all together contradict each other.
+    /// A message, if a value is invalid or the values contradict each other.
     pub fn changed_by(self, change: &Policy) -> Result<Thresholds, String> {
         let threshold = |text: &Option<String>, old: Threshold| {
             text.as_ref().map_or(Ok(old), |text| text.parse().map_err(|bad| format!("{bad}")))
@@ -31,7 +31,7 @@ impl Thresholds {
         Ok(new)
     }
 
-    /// Every option, as an operator would write it.
+    /// Returns every option in the syntax that an operator uses.
     #[must_use]
     pub fn as_written(&self) -> Policy {
         let budget = match self.budget {

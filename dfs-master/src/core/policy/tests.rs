@@ -1,4 +1,4 @@
-//! The policy's table, its invariants and what it comes to in small clusters.
+//! Tests the policy's decision table, its invariants, and its behaviour in small simulated clusters.
 
 mod checks;
 mod invariants;
@@ -24,7 +24,7 @@ pub(super) fn sentence(held: &Held) -> String {
     Wording { scale: Scale::default(), name: |server: ServerNum| server.to_string() }.held(held)
 }
 
-/// What a measure is in whole numbers.
+/// Truncates a rate to a whole number.
 pub(super) fn whole(measure: f64) -> u64 {
     #[expect(
         clippy::cast_possible_truncation,
@@ -35,7 +35,7 @@ pub(super) fn whole(measure: f64) -> u64 {
     whole
 }
 
-/// Thresholds of so many units a second.
+/// Builds thresholds in cost units per second.
 pub(super) fn thresholds(max: u64, min: u64) -> Thresholds {
     let per_second = |units| Threshold::PerSecond(CostRate::per_second(units));
     Thresholds { max: per_second(max), min: per_second(min), ..Thresholds::default() }
@@ -45,7 +45,7 @@ pub(super) fn limits(max: u64, min: u64) -> Limits {
     thresholds(max, min).limits(&servers(4))
 }
 
-/// Servers of 1 Gbit/s, each on its own host, half full and 10 % busy.
+/// Builds servers of 1 Gbit/s, each on its own host, half full and 10 % busy.
 pub(super) fn servers(count: u16) -> Vec<ServerView> {
     let server = |server| ServerView {
         server: num(server),
@@ -68,7 +68,7 @@ pub(super) fn servers(count: u16) -> Vec<ServerView> {
     (1..=count).map(server).collect()
 }
 
-/// A closed chunk of 64 MiB with a goal of 2, read so much.
+/// Builds a finalized chunk of 64 MiB with a goal of 2, read at `read` units per second.
 pub(super) fn chunk(id: u64, read: u64, replicas: &[u16]) -> ChunkView {
     ChunkView {
         chunk: ChunkId(id),

@@ -7,35 +7,37 @@ use super::units::{CopyBudget, RequestSize, Scale, Threshold, Unit};
 use super::{Condition, CostRate, Profile, ServerView};
 use crate::core::placement::{MEMBERS_MAX, median};
 
-/// `auto` is this part of the median server's capacity: four chunks as hot as that fill a server. Of those whose capacity is
-/// known, if there are any: in a young cluster the first that is full tells more than what is assumed of all others.
+/// `auto` is the median server's capacity divided by this, so four hot chunks saturate a server. Only known capacities
+/// count, if there are any. In a new cluster, the first saturated server is better evidence than the values assumed for
+/// the others.
 const AUTO_PARTS: u64 = 4;
-/// The lower threshold is at most this part of the upper one: a replica that goes must not make the others hot.
+/// The min threshold is at most the max threshold divided by this, so that removing a replica does not make the others
+/// hot.
 pub(super) const MIN_PARTS: u64 = 3;
-/// Of all servers' capacity, what copies may use by themselves.
+/// The `auto` budget, as a share of the capacity of all servers.
 const AUTO_BUDGET_PERMILLE: u64 = 200;
-/// Of one server's, what a hot chunk's copies may use however much is going on.
+/// The share of one server's capacity that copies may use, however far the pace has dropped.
 const FLOOR_PERMILLE: u64 = 200;
 /// Time for which an explicit budget accumulates.
 const BURST_MS: u64 = 10_000;
 /// The same for `auto`: enough to copy a whole chunk to every server at once, even on 100 Mbit/s links.
 const AUTO_BURST_MS: u64 = 30_000;
 
-/// The policy's options. Times in milliseconds.
+/// The policy's options. Times are in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Thresholds {
-    /// A replica that is read more is hot.
+    /// A chunk is hot if its read load per replica is above this.
     pub max: Threshold,
-    /// Replicas that would be read less with one fewer of them are too many.
+    /// A replica is unneeded if the read load per replica would be below this without it.
     pub min: Threshold,
-    /// Of any chunk, unless its goal is higher.
+    /// The limit for every chunk, unless its goal is higher.
     pub max_replicas: usize,
     pub raise_after_ms: u64,
     pub lower_after_ms: u64,
-    /// A chunk whose direction was reversed is not reversed again for so long.
+    /// A chunk whose direction was reversed is not reversed again for this long.
     pub cooldown_ms: u64,
     pub budget: CopyBudget,
-    /// Of the free space, what replicas above their goals may take.
+    /// The share of the free space that surplus replicas may use.
     pub surplus_permille: u64,
 }
 
@@ -47,7 +49,7 @@ impl Default for Thresholds {
             max_replicas: MEMBERS_MAX,
             raise_after_ms: 3_000,
             lower_after_ms: 600_000,
-            // Long against a copy of a chunk, short against the heat that it is for.
+            // Long compared with copying a chunk, and short compared with the load that a copy serves.
             cooldown_ms: 60_000,
             budget: CopyBudget::Auto,
             surplus_permille: 200,
@@ -55,7 +57,7 @@ impl Default for Thresholds {
     }
 }
 
-/// Why thresholds can't be used.
+/// Why thresholds are invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadThresholds {
     #[error("the max threshold is 0: every chunk that is read would be hot")]
@@ -82,7 +84,7 @@ pub enum BadThresholds {
 
 impl Thresholds {
     /// # Errors
-    /// When they contradict each other, or would make the policy work against itself.
+    /// If the values contradict each other, or would make the policy oscillate.
     pub fn check(&self) -> Result<(), BadThresholds> {
         let Thresholds { max, min, .. } = *self;
         match (max.parts(), min.parts()) {
@@ -111,7 +113,7 @@ impl Thresholds {
         Ok(())
     }
 
-    /// What they come to with these servers.
+    /// Returns the effective values for these servers.
     #[must_use]
     pub fn limits(&self, servers: &[ServerView]) -> Limits {
         let up = servers.iter().filter(|server| server.condition != Condition::Down);
@@ -187,7 +189,7 @@ pub struct Limits {
     pub budget_bytes_per_s: u64,
     /// Unused budget accumulates for this long.
     pub burst_ms: u64,
-    /// What is left of the budget when it has shrunk as far as it may.
+    /// The lowest budget that the pace can leave.
     pub floor_bytes_per_s: u64,
     pub surplus_permille: u64,
 }
@@ -213,7 +215,7 @@ impl Limits {
         Scale { unit: parts.map_or(Unit::Bytes, |(unit, _)| unit), size }
     }
 
-    /// What copies may move now.
+    /// Returns the bytes per second that copies may transfer at this pace.
     #[must_use]
     pub fn budget_at(&self, pace: Pace) -> u64 {
         permille_of(self.budget_bytes_per_s, u64::from(pace.permille())).max(self.floor_bytes_per_s)

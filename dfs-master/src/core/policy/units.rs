@@ -25,7 +25,7 @@ pub enum Threshold {
 pub enum CopyBudget {
     /// A fifth of the capacity of all servers.
     Auto,
-    /// Bytes.
+    /// Bytes per second.
     PerSecond(u64),
 }
 

@@ -12,22 +12,22 @@ use dfs_proto::note::{FileNote, NOTE_PATH_MAX, NotedGoals};
 use dfs_proto::protect::SNAPSHOTS_DIR;
 
 use crate::core::Core;
-use crate::core::state::command::{Answer, Command};
+use crate::core::state::command::{CommandResult, Command};
 use crate::core::state::namespace::{Namespace, snapshots_dir};
 use crate::core::state::ops::{self, NsCommand};
 
-/// Names remembered of directories, and as many of files: what is written within the half minute in which a close
-/// may still want the name, and some 6 MiB.
+/// Slots for directory names, and as many for file names. They cover the files written in the half minute before
+/// finalization needs their names, and take about 6 MiB.
 const NAMES_MAX: u64 = 1 << 16;
-/// Entries looked at for one whose name is not remembered: 10 us, as long as the record of a create takes.
+/// Most directory entries searched for an uncached name. This takes 10 us, as long as applying a create.
 const SCAN_MAX: usize = 256;
 
-/// Each name has one place, which the next one of that place takes: nothing has to be thrown away.
+/// A direct-mapped cache of names by inode. A new name overwrites its slot, so no eviction is needed.
 #[derive(Clone, Debug, Default)]
-struct Names(BTreeMap<u64, (Ino, Box<[u8]>)>);
+struct NameCache(BTreeMap<u64, (Ino, Box<[u8]>)>);
 
-impl Names {
-    fn learn(&mut self, ino: Ino, name: &[u8]) {
+impl NameCache {
+    fn cache_name(&mut self, ino: Ino, name: &[u8]) {
         self.0.insert(ino.0 % NAMES_MAX, (ino, name.into()));
     }
 
@@ -37,18 +37,18 @@ impl Names {
     }
 }
 
-/// See the module.
+/// The name caches from which paths are built.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Paths {
-    dirs: Names,
-    files: Names,
+pub(crate) struct Backrefs {
+    dirs: NameCache,
+    files: NameCache,
 }
 
-impl Paths {
-    pub(super) fn learn(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
+impl Backrefs {
+    pub(super) fn cache_name(&mut self, kind: FileKind, ino: Ino, name: &[u8]) {
         match kind {
-            FileKind::Dir => self.dirs.learn(ino, name),
-            FileKind::File => self.files.learn(ino, name),
+            FileKind::Dir => self.dirs.cache_name(ino, name),
+            FileKind::File => self.files.cache_name(ino, name),
             FileKind::Symlink
             | FileKind::Fifo
             | FileKind::Socket
@@ -57,7 +57,7 @@ impl Paths {
         }
     }
 
-    /// The name of an inode in the directory that it lies in, if it is remembered or among the first `scan` entries.
+    /// Returns an inode's name in `dir`, if it is cached or among the first `scan` entries.
     fn name_of(
         &mut self,
         ns: &Namespace,
@@ -70,11 +70,12 @@ impl Paths {
             return Some(name.into());
         }
         let found = ns.entries(dir, 0).take(scan).find(|entry| entry.ino == ino)?;
-        self.learn(kind, ino, found.name);
+        self.cache_name(kind, ino, found.name);
         Some(found.name.into())
     }
 
-    /// The path from the root; its end, without the `/` in front, where the rest is not found soon or is too long.
+    /// Returns the path from the root. If an ancestor's name is not found quickly or the path is too long, returns only
+    /// its tail, without a leading `/`.
     fn path_of(&mut self, ns: &Namespace, ino: Ino) -> Vec<u8> {
         let mut parts: Vec<Box<[u8]>> = Vec::new();
         let (mut at, mut len) = (ino, 0);
@@ -97,14 +98,15 @@ impl Paths {
 }
 
 impl Core {
-    /// The path for people, empty for a file that has no name. Of what is not found soon `/...` takes the place.
-    pub(crate) fn path_in_short(&mut self, ino: Ino) -> Vec<u8> {
+    /// Returns the path for display, or an empty one for an unlinked file. `/...` replaces ancestors that are not found
+    /// quickly.
+    pub(crate) fn display_path(&mut self, ino: Ino) -> Vec<u8> {
         let path = self.replication.backrefs.path_of(&self.state.ns, ino);
         let named = || self.state.ns.inode(ino).is_ok_and(|inode| inode.nlink > 0);
         if path.starts_with(b"/") || !named() { path } else { [b"/.../", &path[..]].concat() }
     }
 
-    /// Returns the name of an inode in a directory. Searches the whole directory unless the name is remembered.
+    /// Returns the name of an inode in a directory. Searches the whole directory unless the name is cached.
     pub(crate) fn name_in(&mut self, dir: Ino, ino: Ino) -> Option<Name> {
         if ino == snapshots_dir(dir) {
             return Some(Name::from(SNAPSHOTS_DIR));
@@ -114,8 +116,8 @@ impl Core {
         Some(Name::from(&name[..]))
     }
 
-    /// What a replica of the file is to keep of it now.
-    pub(crate) fn note_of(&mut self, ino: Ino) -> Option<FileNote> {
+    /// Returns the file's current back-reference.
+    pub(crate) fn backref_of(&mut self, ino: Ino) -> Option<FileNote> {
         let attr = self.state.ns.getattr(ino).ok()?;
         let path = self.replication.backrefs.path_of(&self.state.ns, ino);
         let note = FileNote::new(&path, attr.size, attr.size_epoch, self.state.ns.chunk_size());
@@ -124,22 +126,22 @@ impl Core {
         Some(FileNote { goals: NotedGoals { file: goal(ino), dir: goal(dir) }, ..note })
     }
 
-    /// A record may have given an inode a name.
-    pub(crate) fn learn_name(&mut self, command: &Command, answer: &Answer) {
-        let (ino, name): (Ino, &Name) = match (command, answer) {
-            (Command::Create { create, .. }, Answer::Created(attr)) => (attr.ino, &create.name),
-            (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), Answer::Attr(attr)) => (attr.ino, name),
-            (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), Answer::Attr(attr)) => (attr.ino, name),
-            (Command::Publish { publish, .. }, Answer::Renamed(_)) => (publish.ino, &publish.name),
-            (Command::Ns(NsCommand::LinkUnnamed(link)), Answer::Attr(attr)) => (attr.ino, &link.name),
+    /// Caches the name that an applied record gave to an inode, if any.
+    pub(crate) fn learn_name(&mut self, command: &Command, result: &CommandResult) {
+        let (ino, name): (Ino, &Name) = match (command, result) {
+            (Command::Create { create, .. }, CommandResult::Created(attr)) => (attr.ino, &create.name),
+            (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), CommandResult::Attr(attr)) => (attr.ino, name),
+            (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), CommandResult::Attr(attr)) => (attr.ino, name),
+            (Command::Publish { publish, .. }, CommandResult::Renamed(_)) => (publish.ino, &publish.name),
+            (Command::Ns(NsCommand::LinkUnnamed(link)), CommandResult::Attr(attr)) => (attr.ino, &link.name),
             (
                 Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)),
-                Answer::Renamed(renamed),
+                CommandResult::Renamed(renamed),
             ) => (renamed.ino, &op.new_name),
             _ => return,
         };
         if let Ok(inode) = self.state.ns.inode(ino) {
-            self.replication.backrefs.learn(inode.kind, ino, name);
+            self.replication.backrefs.cache_name(inode.kind, ino, name);
         }
     }
 }
@@ -176,12 +178,12 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_found_with_hints_and_without_and_after_a_rename() {
+    fn path_is_found_without_cache_and_after_rename() {
         let mut ns = tree();
         let dir = make(&mut ns, Ino::ROOT, "dir", true);
         let file = make(&mut ns, dir, "file", false);
-        let mut paths = Paths::default();
-        assert_eq!(paths.path_of(&ns, file), b"/dir/file");
+        let mut backrefs = Backrefs::default();
+        assert_eq!(backrefs.path_of(&ns, file), b"/dir/file");
         let rename = ops::Rename {
             parent: Ino::ROOT,
             name: Name::from(b"dir".to_vec()),
@@ -192,34 +194,34 @@ mod tests {
             by: root(),
         };
         ns.apply(&NsCommand::Rename(rename)).unwrap();
-        assert_eq!(paths.path_of(&ns, file), b"/moved/file", "the remembered name is not believed");
+        assert_eq!(backrefs.path_of(&ns, file), b"/moved/file", "the stale cached name is ignored");
     }
 
     #[test]
-    fn what_is_not_found_soon_leaves_the_end_of_the_path() {
+    fn unresolved_ancestor_yields_path_tail() {
         let mut ns = tree();
         let mut dirs = Vec::new();
         for n in 0..2000 {
             dirs.push(make(&mut ns, Ino::ROOT, &format!("d{n}"), true));
         }
         let files: Vec<Ino> = dirs.iter().map(|dir| make(&mut ns, *dir, "f", false)).collect();
-        let mut paths = Paths::default();
-        let ends = files.iter().filter(|file| paths.path_of(&ns, **file) == b"f").count();
+        let mut backrefs = Backrefs::default();
+        let ends = files.iter().filter(|file| backrefs.path_of(&ns, **file) == b"f").count();
         assert!(ends > 1000, "{ends}");
         for (n, dir) in dirs.iter().enumerate() {
-            paths.learn(FileKind::Dir, *dir, format!("d{n}").as_bytes());
+            backrefs.cache_name(FileKind::Dir, *dir, format!("d{n}").as_bytes());
         }
-        assert_eq!(paths.path_of(&ns, files[1999]), b"/d1999/f");
+        assert_eq!(backrefs.path_of(&ns, files[1999]), b"/d1999/f");
     }
 
     #[test]
-    fn a_nameless_file_has_no_path() {
+    fn unlinked_file_has_no_path() {
         let mut ns = tree();
         let file = make(&mut ns, Ino::ROOT, "file", false);
-        let mut paths = Paths::default();
-        paths.learn(FileKind::File, file, b"file");
+        let mut backrefs = Backrefs::default();
+        backrefs.cache_name(FileKind::File, file, b"file");
         let name = Name::from(b"file".to_vec());
         ns.apply(&NsCommand::Unlink(ops::Unlink { parent: Ino::ROOT, name, now: NOW, by: root() })).unwrap();
-        assert_eq!(paths.path_of(&ns, file), b"");
+        assert_eq!(backrefs.path_of(&ns, file), b"");
     }
 }

@@ -12,14 +12,14 @@ use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::Members;
 use crate::core::state::table::CowTable;
 
-/// Slots in the table's own entry; further members go into a map of their own.
+/// Slots stored in the table entry. Further members go into a separate map.
 const INLINE: usize = 4;
 
-/// Eight bytes a chunk: member `n` of the config is confirmed for incarnation `slots[n]` of its server.
+/// Member `n` of the configuration is confirmed for incarnation `slots[n]` of its server. Takes eight bytes per chunk.
 #[derive(Clone, Copy, Debug, Default)]
 struct Slots([Incarnation; INLINE]);
 
-/// The confirmations.
+/// The incarnation for which each member is confirmed, by chunk and position.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmed {
     near: CowTable<Slots>,
@@ -27,7 +27,7 @@ pub(crate) struct Confirmed {
 }
 
 impl Confirmed {
-    /// The incarnation of the member at place `at` that was confirmed last.
+    /// Returns the incarnation for which the member at position `at` was last confirmed.
     #[must_use]
     pub(crate) fn get(&self, chunk: ChunkId, at: usize) -> Option<Incarnation> {
         let slot = match at {
@@ -50,14 +50,14 @@ impl Confirmed {
         }
     }
 
-    /// Confirms the members of a new configuration: `incarnation` tells each one's, or none.
+    /// Confirms the members of a new configuration. A member for which `incarnation` returns `None` stays unconfirmed.
     pub(super) fn set_all(
         &mut self,
         chunk: ChunkId,
         members: &Members,
         incarnation: impl Fn(ServerNum) -> Option<Incarnation>,
     ) {
-        self.forget(chunk);
+        self.remove_chunk(chunk);
         for (at, server) in members.iter().enumerate() {
             if let Some(incarnation) = incarnation(server) {
                 self.set(chunk, at, incarnation);
@@ -65,7 +65,7 @@ impl Confirmed {
         }
     }
 
-    /// The member that was at place `at` has left `members`: the others are confirmed as before.
+    /// Shifts the confirmations after the member at position `at` has left. `members` are those that remain.
     pub(super) fn leave(&mut self, chunk: ChunkId, members: &Members, at: usize) {
         let then = |n: usize| self.get(chunk, n + usize::from(n >= at));
         let kept: Vec<_> = members.iter().enumerate().map(|(n, server)| (server, then(n))).collect();
@@ -73,8 +73,8 @@ impl Confirmed {
         self.set_all(chunk, members, of);
     }
 
-    /// Takes every confirmation of a chunk back.
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+    /// Revokes all confirmations of a chunk.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.near.remove(chunk.0);
         let far: Vec<_> = self.far.range((chunk, 0)..=(chunk, usize::MAX)).map(|(key, _)| *key).collect();
         for key in far {

@@ -10,26 +10,28 @@ use dfs_proto::control::FenceAnswer;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
 use dfs_proto::status::Status;
 
-use super::forget_members;
-use super::recovery::MemberStanding;
+use super::remove_members;
+use super::recovery::MemberState;
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::ChunkMeta;
 
-/// Notes kept. More damage than this needs no longer list; what is still there is reported again.
-const NOTES_MAX: usize = 65_536;
+/// Most failed replicas tracked. A longer list would not help, and damage that persists is reported again.
+const REPORTS_MAX: usize = 65_536;
 
-/// Replicas that their servers said failed, of the chunk's version then: a recovery since may have gone on without
-/// them. Soft: a server says it again after it registered, or when the replica is used.
+/// Replicas that their servers reported as failed. Each report is tied to the chunk's version, because a later recovery
+/// may have excluded the replica.
+///
+/// This is soft state: a server repeats the report after it registers, or when the replica is used.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Damage {
     failed: BTreeMap<(ChunkId, ServerNum), (ChunkVersion, Incarnation)>,
 }
 
 impl Damage {
-    fn note(&mut self, chunk: ChunkId, server: ServerNum, said: (ChunkVersion, Incarnation)) {
-        if self.failed.len() < NOTES_MAX || self.failed.contains_key(&(chunk, server)) {
-            self.failed.insert((chunk, server), said);
+    fn note(&mut self, chunk: ChunkId, server: ServerNum, report: (ChunkVersion, Incarnation)) {
+        if self.failed.len() < REPORTS_MAX || self.failed.contains_key(&(chunk, server)) {
+            self.failed.insert((chunk, server), report);
         }
     }
 
@@ -38,21 +40,21 @@ impl Damage {
         self.failed.is_empty()
     }
 
-    /// As which incarnation of the server said of this version.
+    /// Returns the incarnation of the server that reported a failure at this version.
     fn failed(&self, chunk: ChunkId, version: ChunkVersion, server: ServerNum) -> Option<Incarnation> {
-        let said = self.failed.get(&(chunk, server)).filter(|said| said.0 == version);
-        said.map(|said| said.1)
+        let report = self.failed.get(&(chunk, server)).filter(|report| report.0 == version);
+        report.map(|report| report.1)
     }
 
-    /// The chunk has other members, or a new version.
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
-        forget_members(&mut self.failed, chunk);
+    /// Drops the reports of a chunk that has new members or a new version.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        remove_members(&mut self.failed, chunk);
     }
 }
 
 impl Core {
-    /// A server says that a replica of its own failed, or is gone.
-    pub(crate) fn lost_at(&mut self, chunk: ChunkId, server: ServerNum) {
+    /// Handles a server's report that one of its replicas has failed or is missing.
+    pub(crate) fn replica_lost(&mut self, chunk: ChunkId, server: ServerNum) {
         let live = self.cluster.servers().get(server).map(|live| live.incarnation);
         if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.layout.is_held_by(server))
             && let Some(incarnation) = live
@@ -63,26 +65,26 @@ impl Core {
         self.exclude(chunk, server);
     }
 
-    /// Servers whose old replica of a chunk is kept for a person.
-    pub(crate) fn keeps_given_up(&self, chunk: ChunkId) -> Vec<ServerNum> {
-        let Some(given_up) = self.state.given_up.get(&chunk) else { return Vec::new() };
+    /// Returns the servers that keep an old replica of a discarded chunk for an operator to inspect.
+    pub(crate) fn discarded_holders(&self, chunk: ChunkId) -> Vec<ServerNum> {
+        let Some(given_up) = self.state.accepted_losses.get(&chunk) else { return Vec::new() };
         given_up.iter().copied().chain(self.replication.gc.stale_holders(chunk)).collect()
     }
 
-    /// What is wrong with each member; `None` when some member is good, or may be.
+    /// Returns each member's fault, or `None` if some member is or may be good.
     pub(crate) fn faults(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Vec<DamagedReplica>> {
         let fault = |server: ServerNum, why| {
             let name = self.state.servers.get(server).map(|server| server.info.name.clone());
             DamagedReplica { server, name: name.unwrap_or_default(), why }
         };
-        // A server says so of blocks that no member has.
-        let hopeless = meta.layout.holders().filter_map(|server| {
-            let blocks = self.hopeless(chunk, server);
+        // A server reports blocks as unrecoverable when no member has a good copy.
+        let unrecoverable = meta.layout.holders().filter_map(|server| {
+            let blocks = self.unrecoverable_blocks(chunk, server);
             (!blocks.is_empty()).then(|| fault(server, ReplicaFault::Corrupt { blocks }))
         });
-        let hopeless: Vec<DamagedReplica> = hopeless.collect();
-        if !hopeless.is_empty() {
-            return Some(hopeless);
+        let unrecoverable: Vec<DamagedReplica> = unrecoverable.collect();
+        if !unrecoverable.is_empty() {
+            return Some(unrecoverable);
         }
         let members = meta.layout.replicas().iter().enumerate();
         members.map(|(at, server)| Some(fault(server, self.fault(chunk, meta, at, server)?))).collect()
@@ -95,13 +97,13 @@ impl Core {
             Some(ReplicaFault::Failed) => true,
             Some(ReplicaFault::Missing) => meta.written,
             Some(ReplicaFault::Away { .. } | ReplicaFault::Corrupt { .. }) | None => {
-                !self.hopeless(chunk, server).is_empty()
+                !self.unrecoverable_blocks(chunk, server).is_empty()
             }
         }
     }
 
-    /// Blocks that a server which is up serves to nobody, because no member has them.
-    fn hopeless(&self, chunk: ChunkId, server: ServerNum) -> Vec<u32> {
+    /// Returns the chunk's unrecoverable blocks as reported by a server, if it is up.
+    fn unrecoverable_blocks(&self, chunk: ChunkId, server: ServerNum) -> Vec<u32> {
         let up = self.cluster.servers().is_up(server, self.now.mono);
         let live = self.cluster.servers().get(server).filter(|_| up);
         let blocks = live.into_iter().flat_map(|live| &live.scrub.blocks);
@@ -117,16 +119,16 @@ impl Core {
         at: usize,
         server: ServerNum,
     ) -> Option<ReplicaFault> {
-        let standing = self.member_standing(chunk, meta, at, server);
-        // What an earlier process said, its next one may see otherwise.
-        let said = self.replication.damage.failed(chunk, meta.version, server);
+        let member_state = self.member_state(chunk, meta, at, server);
+        // A report from an earlier process does not count: the replica may work after a restart.
+        let report = self.replication.damage.failed(chunk, meta.version, server);
         let live = self.cluster.servers().get(server);
-        let failed = said.is_some_and(|then| live.is_some_and(|live| live.is_of_boot(then)));
-        if standing != MemberStanding::Gone && failed {
+        let failed = report.is_some_and(|then| live.is_some_and(|live| live.is_of_boot(then)));
+        if member_state != MemberState::Gone && failed {
             return Some(ReplicaFault::Failed);
         }
-        let answer = self.replication.recovery.answer_of(chunk, server);
-        match answer.filter(|(process, _)| self.process(server).as_ref() == Some(*process)) {
+        let reply = self.replication.recovery.reply_of(chunk, server);
+        match reply.filter(|(process, _)| self.process(server).as_ref() == Some(*process)) {
             Some((_, FenceAnswer::Missing)) => return Some(ReplicaFault::Missing),
             Some((_, FenceAnswer::Refused(Status::DiskFailed | Status::Io | Status::NoChunk))) => {
                 return Some(ReplicaFault::Failed);
@@ -134,11 +136,11 @@ impl Core {
             Some((_, FenceAnswer::Holds(_))) => return None,
             Some((_, FenceAnswer::Refused(_))) | None => {}
         }
-        match standing {
-            // It serves, or may come, or says soon what it has.
-            MemberStanding::Serving(_) | MemberStanding::Waiting | MemberStanding::Unconfirmed => None,
-            MemberStanding::Gone => {
-                let live = self.cluster.servers().get(server).filter(|live| live.spoke);
+        match member_state {
+            // The member serves, may return, or will report its replica soon.
+            MemberState::Serving(_) | MemberState::Waiting | MemberState::Unconfirmed => None,
+            MemberState::Gone => {
+                let live = self.cluster.servers().get(server).filter(|live| live.has_heartbeat);
                 let silent_ms = live.map(|live| self.now.mono.ms_since(live.heard));
                 Some(ReplicaFault::Away { silent_ms })
             }

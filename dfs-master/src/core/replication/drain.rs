@@ -7,25 +7,25 @@ use dfs_proto::ids::ServerNum;
 use crate::core::Core;
 
 impl Core {
-    /// Whether durably no configuration names the server, which is drained.
+    /// Returns whether the server is draining and durably in no configuration.
     pub(crate) fn is_removable(&self, server: ServerNum) -> bool {
         if !self.state.servers.is_draining(server) || self.state.chunks.replicas_on(server) != 0 {
             return false;
         }
-        // Copies that were begun before the order: by this leader, or by one before as a walk found them.
-        let copying = self.replication.backfills.copies_to().contains_key(&server)
-            || self.cluster.census().stake(server).is_none_or(|stake| stake.coming > 0);
+        // Backfills from before the drain: this leader's, and a previous leader's that the scan has found.
+        let copying = self.replication.backfills.count_by_target().contains_key(&server)
+            || self.cluster.census().impact(server).is_none_or(|impact| impact.coming > 0);
         !copying
     }
 
-    /// Whether the server was emptied on purpose, is down, and nobody misses it: it is not waited for.
+    /// Returns whether the server is down and was emptied on purpose, so that nothing waits for it.
     pub(crate) fn is_gone(&self, server: ServerNum) -> bool {
-        let is_empty = || self.is_removable(server) && self.given_up_on(server) == 0;
+        let is_empty = || self.is_removable(server) && self.discarded_replicas_on(server) == 0;
         !self.cluster.servers().is_up(server, self.now.mono) && (self.is_unlisted(server) || is_empty())
     }
 
-    /// Replicas there that are for a person to look at.
-    pub(crate) fn given_up_on(&self, server: ServerNum) -> u64 {
-        self.state.given_up.values().filter(|servers| servers.contains(&server)).count() as u64
+    /// Counts the server's replicas of discarded chunks, which are kept for an operator to inspect.
+    pub(crate) fn discarded_replicas_on(&self, server: ServerNum) -> u64 {
+        self.state.accepted_losses.values().filter(|servers| servers.contains(&server)).count() as u64
     }
 }

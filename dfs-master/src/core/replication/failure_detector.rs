@@ -10,81 +10,81 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
-use super::forget_members;
+use super::remove_members;
 use super::gc::Need;
 use crate::core::Core;
 
-/// How long a member that lives must have been silent to its chunk's primary, or the primary to a
-/// client, before it is excluded: longer than a retry, shorter than a user's patience.
-const SILENT_TO_PRIMARY_MS: u64 = 2_000;
-const SILENT_TO_CLIENT_MS: u64 = 6_000;
-/// A doubt that nobody repeated for so long is over.
-const DOUBT_FADES_MS: u64 = 8_000;
-/// Doubts kept; more would be a network in pieces, where excluding one by one helps nobody.
-const DOUBTS_MAX: usize = 65_536;
+/// How long a live member must be unresponsive to its primary, or a primary to a client, before it is excluded. Both
+/// are longer than a retry and shorter than a user would wait.
+const UNRESPONSIVE_TO_PRIMARY_MS: u64 = 2_000;
+const UNRESPONSIVE_TO_CLIENT_MS: u64 = 6_000;
+/// A suspicion expires if it is not repeated for this long.
+const SUSPICION_EXPIRY_MS: u64 = 8_000;
+/// Most suspicions tracked. More would mean a badly partitioned network, where excluding single members does not help.
+const SUSPICIONS_MAX: usize = 65_536;
 
-/// One member that is doubted.
+/// The first and the latest report about one member.
 #[derive(Clone, Copy, Debug)]
-struct Doubt {
+struct Suspect {
     first: Micros,
     last: Micros,
 }
 
-/// All doubts.
+/// Unconfirmed reports of unresponsive members.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Doubts {
-    table: BTreeMap<(ChunkId, ServerNum), Doubt>,
-    /// When one of two servers, the lower first, was last excluded on the other's word. A write over several of their chunks
-    /// would wait for the same finding anew at each.
-    apart: BTreeMap<(ServerNum, ServerNum), Micros>,
+pub(crate) struct Suspicions {
+    table: BTreeMap<(ChunkId, ServerNum), Suspect>,
+    /// For a pair of servers, lower number first: when one was last excluded on the other's report. Otherwise a write
+    /// to several chunks that they share would wait out the delay for each.
+    partitioned: BTreeMap<(ServerNum, ServerNum), Micros>,
 }
 
-impl Doubts {
-    /// How long the member has been doubted, this report included.
+impl Suspicions {
+    /// Records a report, and returns how long the member has been suspected.
     fn add(&mut self, chunk: ChunkId, server: ServerNum, now: Micros) -> u64 {
-        if self.table.len() >= DOUBTS_MAX {
+        if self.table.len() >= SUSPICIONS_MAX {
             self.table.clear();
         }
-        let doubt = self.table.entry((chunk, server)).or_insert(Doubt { first: now, last: now });
-        if now.ms_since(doubt.last) > DOUBT_FADES_MS {
-            doubt.first = now;
+        let suspect = self.table.entry((chunk, server)).or_insert(Suspect { first: now, last: now });
+        if now.ms_since(suspect.last) > SUSPICION_EXPIRY_MS {
+            suspect.first = now;
         }
-        doubt.last = now;
-        now.ms_since(doubt.first)
+        suspect.last = now;
+        now.ms_since(suspect.first)
     }
 
-    /// Whether another member of the chunk is doubted as well.
+    /// Returns whether another member of the chunk is also suspected.
     fn other(&self, chunk: ChunkId, server: ServerNum, now: Micros) -> bool {
         let of_chunk = self.table.range((chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX)));
         of_chunk
             .into_iter()
-            .any(|((_, other), doubt)| *other != server && now.ms_since(doubt.last) <= DOUBT_FADES_MS)
+            .any(|((_, other), suspect)| *other != server && now.ms_since(suspect.last) <= SUSPICION_EXPIRY_MS)
     }
 
-    fn are_apart(&self, one: ServerNum, other: ServerNum, now: Micros) -> bool {
-        self.apart
+    fn are_partitioned(&self, one: ServerNum, other: ServerNum, now: Micros) -> bool {
+        self.partitioned
             .get(&(one.min(other), one.max(other)))
-            .is_some_and(|at| now.ms_since(*at) <= DOUBT_FADES_MS)
+            .is_some_and(|at| now.ms_since(*at) <= SUSPICION_EXPIRY_MS)
     }
 
-    fn found_apart(&mut self, one: ServerNum, other: ServerNum, now: Micros) {
-        self.apart.retain(|_, at| now.ms_since(*at) <= DOUBT_FADES_MS);
-        self.apart.insert((one.min(other), one.max(other)), now);
+    fn mark_partitioned(&mut self, one: ServerNum, other: ServerNum, now: Micros) {
+        self.partitioned.retain(|_, at| now.ms_since(*at) <= SUSPICION_EXPIRY_MS);
+        self.partitioned.insert((one.min(other), one.max(other)), now);
     }
 
-    /// The chunk has other members now.
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
-        forget_members(&mut self.table, chunk);
+    /// Drops the suspicions about a chunk's members.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        remove_members(&mut self.table, chunk);
     }
 }
 
 impl Core {
-    /// Takes reports of clients, and of the server `by`.
+    /// Handles failure reports from the server `by`, or from a client if it is `None`.
     pub(crate) fn suspected(&mut self, by: Option<ServerNum>, reports: &[SuspectReport]) {
         for report in reports {
             match report.what {
                 Suspicion::RefusedUnix => self.proven_dead(report),
-                // The servers mend it among themselves, and heartbeats tell how that goes.
+                // The servers repair the block among themselves, and report the result in heartbeats.
                 Suspicion::Corrupt { block } => {
                     let chunk = report.chunk.unwrap_or_default();
                     log::warn!(
@@ -115,7 +115,7 @@ impl Core {
                         self.stranded(chunk, report.server, report.boot);
                     }
                 }
-                // What a primary left pending only a recovery settles, and no writer may ever ask for one.
+                // Only a recovery completes the writes that a primary left pending, and no writer may ever request one.
                 Suspicion::Pending => {
                     if let Some(chunk) = report.chunk
                         && let Some(meta) = self.state.chunks.get(chunk)
@@ -127,24 +127,26 @@ impl Core {
                     if let Some(chunk) = report.chunk {
                         // A server says this of its own replica when that is readable again.
                         if by == Some(report.server) {
-                            self.replication.recovery.ask_again(chunk, report.server);
+                            self.replication.recovery.retry_fence(chunk, report.server);
                         }
                         self.missing(chunk, report.server);
                     }
                 }
                 Suspicion::Silent => {
-                    // Who has led the chunk and was left out may not have heard that yet.
+                    // A former primary may not know yet that it was excluded.
                     let counts = |chunk: &ChunkId| by.is_none_or(|by| self.is_member(*chunk, by));
                     if let Some(chunk) = report.chunk.filter(counts) {
-                        self.silent_to_peer(chunk, report.server, by);
+                        self.unresponsive_to_peer(chunk, report.server, by);
                     }
                 }
             }
         }
     }
 
-    /// A size that was committed covers a chunk that no member has: what was written was lost with the log's tail and
-    /// every kernel. A recovery finds out, and the chunk begins empty; or goes on with those that have it.
+    /// Starts a recovery for a chunk whose file is missing on a member.
+    ///
+    /// A committed size can cover a chunk that no member has, if the writes were lost with the log's tail and every
+    /// page cache. The recovery then makes the chunk empty. Otherwise it continues with the members that have it.
     pub(super) fn missing(&mut self, chunk: ChunkId, server: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         if meta.is_active() && meta.layout.replicas().contains(server) {
@@ -152,56 +154,56 @@ impl Core {
         }
     }
 
-    /// A client could not write at a place.
-    pub(crate) fn place_failed(&mut self, failed: &FailedPlace) {
+    /// Handles a client's report that a write to a server failed.
+    pub(crate) fn location_failed(&mut self, failed: &FailedPlace) {
         let current = self.state.chunks.get(failed.chunk).is_some_and(|meta| meta.version == failed.version);
         if current {
-            self.doubt(failed.chunk, failed.server, SILENT_TO_CLIENT_MS, true);
+            self.suspect(failed.chunk, failed.server, UNRESPONSIVE_TO_CLIENT_MS, true);
         }
     }
 
-    fn silent_to_peer(&mut self, chunk: ChunkId, server: ServerNum, by: Option<ServerNum>) {
+    fn unresponsive_to_peer(&mut self, chunk: ChunkId, server: ServerNum, by: Option<ServerNum>) {
         let now = self.now.mono;
-        let is_known = by.is_some_and(|by| self.replication.suspicions.are_apart(by, server, now));
-        let is_excluded = self.doubt(chunk, server, if is_known { 0 } else { SILENT_TO_PRIMARY_MS }, false);
-        // Who has no room has answered.
+        let is_known = by.is_some_and(|by| self.replication.suspicions.are_partitioned(by, server, now));
+        let is_excluded = self.suspect(chunk, server, if is_known { 0 } else { UNRESPONSIVE_TO_PRIMARY_MS }, false);
+        // A full server did respond, so it is not partitioned.
         if let Some(by) = by.filter(|_| is_excluded && !self.is_full(server)) {
-            self.replication.suspicions.found_apart(by, server, now);
+            self.replication.suspicions.mark_partitioned(by, server, now);
         }
     }
 
-    /// Whether the member is excluded for it.
-    fn doubt(&mut self, chunk: ChunkId, server: ServerNum, enough_ms: u64, yields: bool) -> bool {
+    /// Records a suspicion, and excludes the member once it has lasted `enough_ms`. Returns whether it was excluded.
+    fn suspect(&mut self, chunk: ChunkId, server: ServerNum, enough_ms: u64, is_from_client: bool) -> bool {
         let Some(meta) = self.state.chunks.get(chunk) else { return false };
         let now = self.now.mono;
-        // Who leaves refuses what comes to it.
+        // A member that is being removed refuses requests by design.
         if !meta.layout.replicas().contains(server) || meta.leaving == Some(server) {
             return false;
         }
         let all_up = meta.layout.replicas().iter().all(|member| self.cluster.servers().is_up(member, now));
         if !all_up {
-            // A member's lease is running out, and recovery follows by itself.
+            // A member's lease is expiring, which leads to a recovery anyway.
             self.recover_on_demand(chunk, &meta);
             return false;
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
         if self.is_full(server)
             && self.awaits_space(Need::Write, |other| other == server)
-            && !self.gives_up_on_full(&meta, server)
+            && !self.should_exclude_full(&meta, server)
         {
-            self.replication.suspicions.forget(chunk);
+            self.replication.suspicions.remove_chunk(chunk);
             return false;
         }
-        let doubted_ms = self.replication.suspicions.add(chunk, server, now);
-        // A primary waits for its secondaries, so its own word about one of them counts for more.
-        let blame_elsewhere = yields && self.replication.suspicions.other(chunk, server, now);
-        let excludes = doubted_ms >= enough_ms && !blame_elsewhere && meta.layout.replicas().len() > 1;
+        let suspected_ms = self.replication.suspicions.add(chunk, server, now);
+        // A primary waits for its secondaries, so its report about one of them outweighs a client's about the primary.
+        let blame_elsewhere = is_from_client && self.replication.suspicions.other(chunk, server, now);
+        let excludes = suspected_ms >= enough_ms && !blame_elsewhere && meta.layout.replicas().len() > 1;
         if excludes {
             let is_full = self.is_full(server);
             let why = if is_full { "out of space" } else { "unresponsive" };
             log::warn!(chunk:%, server:%; "excluding a replica: its server sends heartbeats but was reported {why} (first report \
-             {doubted_ms} ms ago)");
-            self.replication.suspicions.forget(chunk);
+             {suspected_ms} ms ago)");
+            self.replication.suspicions.remove_chunk(chunk);
             if is_full && meta.layout.is_above(self.state.min_write(&meta)) {
                 self.exclude_full(chunk, server);
             } else {

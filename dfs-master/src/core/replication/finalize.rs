@@ -24,85 +24,86 @@ use dfs_proto::units::Micros;
 use self::awaited::Awaited;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::After;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::{BlockCount, CloseDone, Command};
+use crate::core::state::command::{BlockCount, FinalizedChunk, Command};
 
-/// Chunks waited for to stay idle; a scan names the others again. With the default delay, 8,700 a second can be finalized.
+/// Most idle chunks queued. A later scan finds the others. With the default delay, this allows 8,700 finalizations per
+/// second.
 const IDLE_MAX: usize = 1 << 18;
-/// Closes under way at once: a wave of them is a batch of each primary.
+/// Most finalizations in one wave, so that each primary gets at most one batch.
 const JOBS_MAX: usize = COMMAND_BATCH;
-/// A close that failed is tried again after this.
-const AGAIN_MS: u64 = 10_000;
-/// What becomes due meanwhile goes together: many chunks cost a disk one sync of all that it has, few cost it a
-/// flush of its cache for each.
+/// Delay before a failed finalization is retried.
+const RETRY_MS: u64 = 10_000;
+/// Chunks that become due within this time are finalized together. Many chunks cost a disk one sync of the filesystem,
+/// while a few cost one cache flush each.
 const GATHER_MS: u64 = 1_000;
-/// While a server is busier than this, in permille, few are closed at a time.
+/// While any server's utilisation is above this, waves are limited to `JOBS_WHILE_BUSY` chunks.
 const BUSY_PERMILLE: u16 = 700;
 const JOBS_WHILE_BUSY: usize = 32;
 
-/// What a close is of.
+/// The version and write epoch that a finalization applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Opening {
+pub(crate) struct WriteEpoch {
     pub(crate) version: ChunkVersion,
     pub(crate) open_num: OpenNum,
 }
 
 #[derive(Clone, Debug)]
 struct Job {
-    of: Opening,
+    epoch: WriteEpoch,
     since: Micros,
-    /// Members that have not answered.
-    waits: BTreeSet<ServerNum>,
-    /// The secondaries were asked.
-    spread: bool,
-    /// What the primary has.
-    held: Option<(u128, Seq)>,
-    why: Why,
+    /// Members that have not replied.
+    pending: BTreeSet<ServerNum>,
+    /// The request was sent to the secondaries.
+    sent_to_secondaries: bool,
+    /// The primary's digest and last sequence number.
+    primary_state: Option<(u128, Seq)>,
+    why: FinalizeReason,
 }
 
-/// Why a chunk is closed.
+/// Why a chunk is finalized.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Why {
-    /// Nobody writes it.
+pub(crate) enum FinalizeReason {
+    /// It has no writer.
     Idle,
-    /// It is closed only to go: its file is being written.
+    /// It is finalized only to be dropped as a hole, while its file is being written.
     Hole,
-    /// What may still be under way to it is to be over.
-    Unsettled,
+    /// An abandoned write may still be in flight, and must be refused.
+    AbandonedWrite,
     /// A snapshot or a copy-on-write waits for it, or a quota needs its block count.
     Demanded,
-    /// It is closed, and what its headers say of the file is old.
-    Noted,
+    /// It is already finalized, but its back-references are outdated.
+    BackrefUpdate,
 }
 
-/// Who was given the right to write a chunk since all of it was last on the disks.
+/// The sessions that have received a write capability since the chunk was last fully synced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Writers {
-    Nobody,
+    None,
     One(SessionId),
     Several,
 }
 
-/// Chunks that nobody writes, and when they are due.
+/// Idle chunks, and when each is due for finalization.
 #[derive(Clone, Debug, Default)]
 struct Idle {
     due: BTreeMap<ChunkId, Micros>,
-    /// The same in the order in which they are due: looked at on every tick.
+    /// The same entries ordered by due time, which every tick checks.
     order: BTreeSet<(Micros, ChunkId)>,
 }
 
 impl Idle {
-    /// The first time that is said counts. Whether the chunk is among them.
+    /// Queues a chunk, keeping its due time if it is already queued. Returns false if the queue is full.
     fn add(&mut self, chunk: ChunkId, due: Micros) -> bool {
         let known = self.due.contains_key(&chunk);
-        let room = self.due.len() < IDLE_MAX;
-        if room && !known {
+        let has_capacity = self.due.len() < IDLE_MAX;
+        if has_capacity && !known {
             self.due.insert(chunk, due);
             self.order.insert((due, chunk));
         }
-        known || room
+        known || has_capacity
     }
 
     fn remove(&mut self, chunk: ChunkId) {
@@ -118,110 +119,110 @@ impl Idle {
     }
 }
 
-/// Closes under way.
+/// Finalizations that are queued or in progress.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Closing {
+pub(crate) struct Finalizer {
     idle: Idle,
     jobs: BTreeMap<ChunkId, Job>,
     awaited: Awaited,
-    /// When the next ones may begin.
+    /// The earliest start of the next wave.
     next: Micros,
-    /// Members may refuse the opening that the log names: the next writer gets another.
+    /// Chunks whose members may refuse writes of the logged write epoch. The next writer gets a new one.
     tried: BTreeSet<ChunkId>,
-    /// Closed chunks whose members are to be told of their file anew.
-    noted_wrong: BTreeSet<ChunkId>,
-    /// Openings whose records may not be on the disk yet.
+    /// Finalized chunks whose members need new back-references.
+    outdated_backrefs: BTreeSet<ChunkId>,
+    /// The records that began write epochs and may not be durable yet.
     opened: BTreeMap<ChunkId, LogIndex>,
-    /// For open chunks, as far as this leader has seen it all.
+    /// The writers of each open chunk, if this leader has seen them all.
     writers: BTreeMap<ChunkId, Writers>,
     /// Chunks that only a membership change has reopened. No client has had a write capability since they were finalized.
     reconfigured: BTreeSet<ChunkId>,
-    /// Replicas that differed although every member called them whole, since this leader began.
+    /// Replicas that differed although all members reported them as intact, since this leader's election.
     diverged: u64,
 }
 
-impl Closing {
-    /// A chunk is closed, or gone.
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
-        self.begin_anew(chunk);
+impl Finalizer {
+    /// Drops the state of a chunk that is finalized or deleted.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.reset(chunk);
         self.writers.remove(&chunk);
-        self.awaited.forget(chunk);
+        self.awaited.remove_chunk(chunk);
         self.reconfigured.remove(&chunk);
     }
 
-    fn begin_anew(&mut self, chunk: ChunkId) {
+    fn reset(&mut self, chunk: ChunkId) {
         self.idle.remove(chunk);
         self.jobs.remove(&chunk);
         self.tried.remove(&chunk);
-        self.noted_wrong.remove(&chunk);
+        self.outdated_backrefs.remove(&chunk);
     }
 
-    /// What the members of a closed chunk keep of its file is old. Whether there is room to remember it.
-    pub(crate) fn tell_anew(&mut self, chunk: ChunkId, now: Micros) -> bool {
+    /// Queues new back-references for a finalized chunk. Returns false if the queue is full.
+    pub(crate) fn schedule_backref_update(&mut self, chunk: ChunkId, now: Micros) -> bool {
         let added = self.idle.add(chunk, now);
         if added {
-            self.noted_wrong.insert(chunk);
+            self.outdated_backrefs.insert(chunk);
         }
         added
     }
 
-    /// All that was ever written to the chunk is on its members' disks.
-    pub(super) fn all_is_synced(&mut self, chunk: ChunkId) {
-        self.writers.insert(chunk, Writers::Nobody);
+    /// Records that all writes to the chunk are on its members' disks.
+    pub(super) fn note_synced(&mut self, chunk: ChunkId) {
+        self.writers.insert(chunk, Writers::None);
     }
 
-    /// Whether others than `session` may have written to an open chunk what is not on its members' disks.
+    /// Returns whether an open chunk may have unsynced writes from sessions other than `session`.
     #[must_use]
     pub(crate) fn others_wrote(&self, chunk: ChunkId, session: SessionId) -> bool {
         match self.writers.get(&chunk) {
-            Some(Writers::Nobody) => false,
+            Some(Writers::None) => false,
             Some(Writers::One(writer)) => *writer != session,
             Some(Writers::Several) | None => true,
         }
     }
 
-    /// The record at `index` has opened the chunk anew: its members refuse nothing.
+    /// Records that record `index` began a new write epoch, whose writes no member refuses.
     pub(crate) fn opened(&mut self, chunk: ChunkId, index: LogIndex) {
-        self.begin_anew(chunk);
+        self.reset(chunk);
         self.opened.insert(chunk, index);
     }
 
-    /// The record at `index` has opened the chunk anew, if it was closed.
+    /// Records that record `index` began a new write epoch if the chunk was finalized.
     pub(super) fn may_be_opened(&mut self, chunk: ChunkId, index: LogIndex) {
         self.opened.insert(chunk, index);
     }
 
-    /// Somebody is about to write it.
-    pub(super) fn touched(&mut self, chunk: ChunkId, session: SessionId) {
+    /// Records that the session is about to write the chunk.
+    pub(super) fn note_writer(&mut self, chunk: ChunkId, session: SessionId) {
         self.idle.remove(chunk);
         self.reconfigured.remove(&chunk);
         if let Some(writers) = self.writers.get_mut(&chunk) {
             *writers = match *writers {
-                Writers::Nobody => Writers::One(session),
+                Writers::None => Writers::One(session),
                 Writers::One(writer) if writer == session => Writers::One(session),
                 Writers::One(_) | Writers::Several => Writers::Several,
             };
         }
     }
 
-    /// Whether members may refuse writes of the opening that the log names.
+    /// Returns whether members may refuse writes of the logged write epoch.
     fn is_refused(&self, chunk: ChunkId) -> bool {
         self.tried.contains(&chunk)
     }
 
-    /// Nobody writes the chunk now. Whether there is room to remember it.
-    pub(super) fn seen_idle(&mut self, chunk: ChunkId, due: Micros) -> bool {
+    /// Queues an idle chunk. Returns false if the queue is full.
+    pub(super) fn schedule(&mut self, chunk: ChunkId, due: Micros) -> bool {
         self.idle.add(chunk, due)
     }
 
-    /// Nobody writes the chunk, and it is to be closed with the next ones.
-    fn hurry(&mut self, chunk: ChunkId, now: Micros) {
+    /// Queues an idle chunk for the next wave.
+    fn schedule_now(&mut self, chunk: ChunkId, now: Micros) {
         self.idle.remove(chunk);
         self.idle.add(chunk, now);
     }
 
     #[must_use]
-    pub(crate) fn is_closing(&self, chunk: ChunkId) -> bool {
+    pub(crate) fn is_finalizing(&self, chunk: ChunkId) -> bool {
         self.jobs.contains_key(&chunk)
     }
 
@@ -237,35 +238,35 @@ impl Closing {
 }
 
 impl Core {
-    /// Whether nobody writes the chunk, or could without asking first.
+    /// Returns whether the chunk can be finalized, and no client can write it without a request to the master.
     pub(crate) fn is_idle(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        self.can_close(chunk, meta)
+        self.can_finalize(chunk, meta)
             && (!self.coherence.grants().is_written(meta.ino) || self.state.is_immutable(chunk, meta))
     }
 
-    /// Whether the chunk can be closed now, though somebody may have to ask for another opening of it then.
-    pub(crate) fn can_close(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+    /// Returns whether the chunk can be finalized now, even if a writer would then have to reopen it.
+    pub(crate) fn can_finalize(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         meta.open
             && meta.is_active()
             && meta.learners.is_empty()
             && meta.leaving.is_none()
             && self.may_hold_bytes(chunk, meta)
-            && !self.replication.finalizer.is_closing(chunk)
+            && !self.replication.finalizer.is_finalizing(chunk)
             && !self.replication.recovery.is_running(chunk)
-            && self.coherence.sessions().all_spoke()
+            && self.coherence.sessions().all_resumed()
             && self.state.ns.intent(meta.ino).is_none()
     }
 
-    /// Whether something may have been written to an open chunk that its file has. Of all that writers have put between two
-    /// commits of a size, the log calls only the last chunk written.
+    /// Returns whether an open chunk may contain data of its file. Of the chunks written between two size commits, the
+    /// log marks only the last as written.
     pub(crate) fn may_hold_bytes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         meta.synced || meta.written || self.state.is_committed(chunk, meta)
     }
 
     /// Returns whether a client may have a valid write capability for an open chunk, or unsynced writes in it.
     pub(crate) fn may_be_written(&self, chunk: ChunkId) -> bool {
-        let closing = &self.replication.finalizer;
-        closing.writers.get(&chunk) != Some(&Writers::Nobody) && !closing.reconfigured.contains(&chunk)
+        let finalizer = &self.replication.finalizer;
+        finalizer.writers.get(&chunk) != Some(&Writers::None) && !finalizer.reconfigured.contains(&chunk)
     }
 
     /// Notes the finalized chunks that a membership change is about to reopen. Call it before the command is applied.
@@ -280,24 +281,24 @@ impl Core {
         self.replication.finalizer.reconfigured.extend(finalized);
     }
 
-    /// A writer needs another opening of the chunk.
+    /// Returns whether a writer needs a new write epoch.
     pub(crate) fn must_reopen(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         !meta.open || self.replication.finalizer.is_refused(chunk)
     }
 
-    /// What a capability to write has to wait for.
-    pub(crate) fn after_opening(&self, chunk: ChunkId) -> After {
+    /// Returns the condition for releasing a write capability: the chunk's write epoch must be durable.
+    pub(crate) fn after_write_epoch(&self, chunk: ChunkId) -> After {
         self.replication.finalizer.opened.get(&chunk).map_or(After::Now, |index| self.after_durable(*index))
     }
 
-    pub(crate) fn close_tick(&mut self) {
+    pub(crate) fn finalize_tick(&mut self) {
         let durable = self.engine.log().durable;
         self.replication.finalizer.opened.retain(|_, index| *index > durable);
         self.replication.finalizer.awaited.expire(self.now.mono);
-        // Those that a mount waits for do not keep a wave of others from beginning.
-        let under_way =
-            self.replication.finalizer.jobs.values().any(|job| matches!(job.why, Why::Idle | Why::Noted));
-        if self.engine.hold().stands() || under_way {
+        // Finalizations that a client waits for do not delay the next wave.
+        let is_wave_running =
+            self.replication.finalizer.jobs.values().any(|job| matches!(job.why, FinalizeReason::Idle | FinalizeReason::BackrefUpdate));
+        if self.engine.hold().is_active() || is_wave_running {
             return;
         }
         let now = self.now.mono;
@@ -315,35 +316,35 @@ impl Core {
         if busy || due.len() < JOBS_MAX {
             self.replication.finalizer.next = now.plus_ms(GATHER_MS);
         }
-        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for chunk in due {
             let Some(meta) = self.state.chunks.get(chunk) else { continue };
-            let Some(why) = self.why_to_close(chunk, &meta) else { continue };
-            match self.begin_close(chunk, &meta, why) {
-                Some(primary) => asks.entry(primary).or_default().push(chunk),
+            let Some(why) = self.finalize_reason(chunk, &meta) else { continue };
+            match self.begin_finalize(chunk, &meta, why) {
+                Some(primary) => by_server.entry(primary).or_default().push(chunk),
                 None => {
-                    self.replication.finalizer.seen_idle(chunk, now.plus_ms(AGAIN_MS));
+                    self.replication.finalizer.schedule(chunk, now.plus_ms(RETRY_MS));
                 }
             }
         }
-        self.ask_to_close(asks);
+        self.send_finalize(by_server);
     }
 
-    fn why_to_close(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Why> {
-        let noted_wrong = !meta.open && self.replication.finalizer.noted_wrong.contains(&chunk);
-        if noted_wrong { Some(Why::Noted) } else { self.is_idle(chunk, meta).then_some(Why::Idle) }
+    fn finalize_reason(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<FinalizeReason> {
+        let outdated_backrefs = !meta.open && self.replication.finalizer.outdated_backrefs.contains(&chunk);
+        if outdated_backrefs { Some(FinalizeReason::BackrefUpdate) } else { self.is_idle(chunk, meta).then_some(FinalizeReason::Idle) }
     }
 
-    /// The primary, which is to be asked first, if all members are there to be asked.
-    pub(crate) fn begin_close(&mut self, chunk: ChunkId, meta: &ChunkMeta, why: Why) -> Option<ServerNum> {
+    /// Creates a finalization job if all members serve. Returns the primary, which gets the first request.
+    pub(crate) fn begin_finalize(&mut self, chunk: ChunkId, meta: &ChunkMeta, why: FinalizeReason) -> Option<ServerNum> {
         let primary = meta.layout.replicas().primary().filter(|_| self.all_serve(chunk, meta, None))?;
-        let of = Opening { version: meta.version, open_num: meta.open_num };
+        let epoch = WriteEpoch { version: meta.version, open_num: meta.open_num };
         let job = Job {
-            of,
+            epoch,
             since: self.now.mono,
-            waits: meta.layout.replicas().iter().collect(),
-            spread: false,
-            held: None,
+            pending: meta.layout.replicas().iter().collect(),
+            sent_to_secondaries: false,
+            primary_state: None,
             why,
         };
         self.replication.finalizer.jobs.insert(chunk, job);
@@ -352,86 +353,86 @@ impl Core {
 
     /// Starts to finalize chunks although they may have writers. Starts a recovery where one must come first.
     pub(crate) fn finalize_now(&mut self, chunks: impl IntoIterator<Item = ChunkId>) {
-        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for chunk in chunks {
-            let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.engine.hold().stands()) else {
+            let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.engine.hold().is_active()) else {
                 continue;
             };
             match self
-                .can_close(chunk, &meta)
-                .then(|| self.begin_close(chunk, &meta, Why::Demanded))
+                .can_finalize(chunk, &meta)
+                .then(|| self.begin_finalize(chunk, &meta, FinalizeReason::Demanded))
                 .flatten()
             {
-                Some(primary) => asks.entry(primary).or_default().push(chunk),
+                Some(primary) => by_server.entry(primary).or_default().push(chunk),
                 None => self.recover_on_demand(chunk, &meta),
             }
         }
-        self.ask_to_close(asks);
+        self.send_finalize(by_server);
     }
 
-    pub(crate) fn ask_to_close(&mut self, asks: BTreeMap<ServerNum, Vec<ChunkId>>) {
+    pub(crate) fn send_finalize(&mut self, by_server: BTreeMap<ServerNum, Vec<ChunkId>>) {
         let term = self.term();
-        for (server, all) in asks {
+        for (server, all) in by_server {
             for part in all.chunks(COMMAND_BATCH) {
-                let mut named: Vec<(ChunkId, Opening)> = Vec::with_capacity(part.len());
+                let mut named: Vec<(ChunkId, WriteEpoch)> = Vec::with_capacity(part.len());
                 let mut chunks = Vec::with_capacity(part.len());
                 for chunk in part {
-                    let Some(Job { of, held, why, .. }) = self.replication.finalizer.jobs.get(chunk) else {
+                    let Some(Job { epoch, primary_state, why, .. }) = self.replication.finalizer.jobs.get(chunk) else {
                         continue;
                     };
-                    let (of, seq, anew) = (*of, held.map(|(_, seq)| seq), *why == Why::Noted);
+                    let (epoch, seq, anew) = (*epoch, primary_state.map(|(_, seq)| seq), *why == FinalizeReason::BackrefUpdate);
                     let ino = self.state.chunks.get(*chunk).map(|meta| meta.ino);
-                    let note = ino.and_then(|ino| self.note_of(ino));
+                    let note = ino.and_then(|ino| self.backref_of(ino));
                     if !anew {
                         self.replication.finalizer.tried.insert(*chunk);
                     }
-                    let Opening { version, open_num } = of;
+                    let WriteEpoch { version, open_num } = epoch;
                     chunks.push(CloseChunk { chunk: *chunk, version, open_num, seq, note, anew });
-                    named.push((*chunk, of));
+                    named.push((*chunk, epoch));
                 }
                 let request = Close { term, chunks };
-                let asked = Asked::Close { server, chunks: named.clone() };
-                if !self.call(server, &request, asked, COMMAND_DEADLINE_MS, self.state.applied) {
-                    named.iter().for_each(|(chunk, _)| self.close_failed(*chunk));
+                let pending_call = PendingCall::Finalize { server, chunks: named.clone() };
+                if !self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
+                    named.iter().for_each(|(chunk, _)| self.finalize_failed(*chunk));
                 }
             }
         }
     }
 
-    /// A close under way is in vain.
-    pub(super) fn end_close(&mut self, chunk: ChunkId) {
+    /// Cancels the chunk's finalization, if one is in progress.
+    pub(super) fn cancel_finalize(&mut self, chunk: ChunkId) {
         if self.replication.finalizer.jobs.contains_key(&chunk) {
-            self.close_failed(chunk);
+            self.finalize_failed(chunk);
         }
     }
 
-    /// Members may have closed it; the scan finds it again.
-    pub(crate) fn close_failed(&mut self, chunk: ChunkId) {
+    /// Ends a failed finalization and schedules a retry. Some members may have finalized their replicas.
+    pub(crate) fn finalize_failed(&mut self, chunk: ChunkId) {
         self.replication.finalizer.jobs.remove(&chunk);
-        let due = self.now.mono.plus_ms(AGAIN_MS);
-        self.replication.finalizer.seen_idle(chunk, due);
+        let due = self.now.mono.plus_ms(RETRY_MS);
+        self.replication.finalizer.schedule(chunk, due);
     }
 
-    pub(crate) fn closed(
+    pub(crate) fn finalize_completed(
         &mut self,
         server: ServerNum,
-        chunks: &[(ChunkId, Opening)],
+        chunks: &[(ChunkId, WriteEpoch)],
         result: Result<Closed, Status>,
     ) {
         let failure = result.as_ref().err().copied();
-        let mut answers = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
-        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut replies = result.map(|closed| closed.answers).unwrap_or_default().into_iter();
+        let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
-        for (chunk, of) in chunks {
-            let answer = answers.next();
-            let Some(job) = self.replication.finalizer.jobs.get_mut(chunk).filter(|job| job.of == *of) else {
+        for (chunk, epoch) in chunks {
+            let reply = replies.next();
+            let Some(job) = self.replication.finalizer.jobs.get_mut(chunk).filter(|job| job.epoch == *epoch) else {
                 continue;
             };
-            let Some(CloseAnswer::Closed { digest, seq, blocks }) = answer else {
-                log::debug!("chunk {chunk}: {server} refused to finalize it: {answer:?}");
-                self.close_failed(*chunk);
-                match (answer, failure) {
-                    // The log calls it written, by a size that reaches there: nobody else may ever ask for it.
+            let Some(CloseAnswer::Closed { digest, seq, blocks }) = reply else {
+                log::debug!("chunk {chunk}: {server} refused to finalize it: {reply:?}");
+                self.finalize_failed(*chunk);
+                match (reply, failure) {
+                    // A committed size marks the chunk as written, and no client may ever request its recovery.
                     (Some(CloseAnswer::Refused(Status::NoChunk)), _) => self.missing(*chunk, server),
                     (Some(CloseAnswer::Refused(status)), _) | (_, Some(status)) => {
                         self.member_failed_to_finalize(*chunk, server, status);
@@ -440,95 +441,95 @@ impl Core {
                 }
                 continue;
             };
-            let held = *job.held.get_or_insert((digest, seq));
+            let primary_state = *job.primary_state.get_or_insert((digest, seq));
             let (why, empty) = (job.why, is_of_nothing(digest));
-            job.waits.remove(&server);
-            if held.1 != seq {
+            job.pending.remove(&server);
+            if primary_state.1 != seq {
                 log::warn!(
                     chunk:%, server:%;
-                    "a replica was finalized at write {seq} but its primary at {}; starting recovery", held.1
+                    "a replica was finalized at write {seq} but its primary at {}; starting recovery", primary_state.1
                 );
-                self.close_failed(*chunk);
-            } else if held.0 != digest {
+                self.finalize_failed(*chunk);
+            } else if primary_state.0 != digest {
                 self.replicas_differ(*chunk, server);
-            } else if why == Why::Hole && !empty {
-                self.close_failed(*chunk);
-            } else if job.waits.is_empty() {
-                let all = CloseDone { chunk: *chunk, version: of.version, open_num: of.open_num, digest };
+            } else if why == FinalizeReason::Hole && !empty {
+                self.finalize_failed(*chunk);
+            } else if job.pending.is_empty() {
+                let all = FinalizedChunk { chunk: *chunk, version: epoch.version, open_num: epoch.open_num, digest };
                 match why {
-                    Why::Unsettled if empty => {
-                        // It would go if it were closed, but somebody may be about to repeat a write. All members
-                        // refuse what was sent before, which is what matters here.
-                        self.coherence.settle_chunk(*chunk);
-                        self.close_failed(*chunk);
+                    FinalizeReason::AbandonedWrite if empty => {
+                        // Finalizing would drop the empty chunk, but a client may be about to retry a write. It is
+                        // enough that all members now refuse earlier writes.
+                        self.coherence.resolve_abandoned_writes(*chunk);
+                        self.finalize_failed(*chunk);
                     }
-                    Why::Noted => self.replication.finalizer.forget(*chunk),
-                    Why::Hole => holes.push(all),
-                    Why::Idle if empty && self.becomes_hole(*chunk) => holes.push(all),
-                    Why::Idle | Why::Unsettled | Why::Demanded => {
+                    FinalizeReason::BackrefUpdate => self.replication.finalizer.remove_chunk(*chunk),
+                    FinalizeReason::Hole => holes.push(all),
+                    FinalizeReason::Idle if empty && self.becomes_hole(*chunk) => holes.push(all),
+                    FinalizeReason::Idle | FinalizeReason::AbandonedWrite | FinalizeReason::Demanded => {
                         // A replica that was never written has no file, and reports no count.
-                        let blocks = blocks.or((empty && why == Why::Demanded).then_some(0));
+                        let blocks = blocks.or((empty && why == FinalizeReason::Demanded).then_some(0));
                         counts.extend(blocks.map(|blocks| BlockCount {
                             chunk: *chunk,
-                            open_num: of.open_num,
+                            open_num: epoch.open_num,
                             blocks,
                         }));
                         done.push(all);
                     }
                 }
-            } else if !job.spread {
-                job.spread = true;
-                for other in &job.waits {
-                    asks.entry(*other).or_default().push(*chunk);
+            } else if !job.sent_to_secondaries {
+                job.sent_to_secondaries = true;
+                for other in &job.pending {
+                    by_server.entry(*other).or_default().push(*chunk);
                 }
             }
         }
-        self.ask_to_close(asks);
+        self.send_finalize(by_server);
         self.log_counts(counts);
-        if !done.is_empty() && !self.propose_own(Command::CloseChunks { chunks: done.clone() }) {
-            done.iter().for_each(|done| self.close_failed(done.chunk));
+        if !done.is_empty() && !self.propose_own(Command::FinalizeChunks { chunks: done.clone() }) {
+            done.iter().for_each(|done| self.finalize_failed(done.chunk));
         }
         if !holes.is_empty() && !self.propose_own(Command::DropHoles { chunks: holes.clone() }) {
-            holes.iter().for_each(|hole| self.close_failed(hole.chunk));
+            holes.iter().for_each(|hole| self.finalize_failed(hole.chunk));
         }
     }
 
-    /// Whether an empty chunk is so because its writers made it so, and is in one place alone.
+    /// Returns whether an empty chunk can become a hole: it has lost no data, and is not shared.
     fn becomes_hole(&self, chunk: ChunkId) -> bool {
         let meta = self.state.chunks.get(chunk);
         meta.is_some_and(|meta| meta.lossy == ChunkVersion(0) && !self.state.is_immutable(chunk, &meta))
     }
 
-    /// Members that have the same writes have not the same bytes.
+    /// Starts a recovery for members that applied the same writes but have different digests.
     fn replicas_differ(&mut self, chunk: ChunkId, server: ServerNum) {
         self.replication.finalizer.diverged += 1;
         log::error!(
             chunk:%, server:%;
             "a replica differs from its primary although both applied every write; starting recovery"
         );
-        self.close_failed(chunk);
+        self.finalize_failed(chunk);
         if let Some(meta) = self.state.chunks.get(chunk) {
             self.recover_anyway(chunk, &meta);
         }
     }
 
-    /// Chunks are closed in the log.
-    pub(crate) fn close_applied(&mut self, chunks: &[CloseDone]) {
+    /// Handles an applied `FinalizeChunks` record.
+    pub(crate) fn finalize_applied(&mut self, chunks: &[FinalizedChunk]) {
         for done in chunks {
             let meta = self.state.chunks.get(done.chunk);
             if meta.is_some_and(|meta| !meta.open && meta.open_num == done.open_num) {
-                self.replication.finalizer.forget(done.chunk);
-                self.coherence.settle_chunk(done.chunk);
+                self.replication.finalizer.remove_chunk(done.chunk);
+                self.coherence.resolve_abandoned_writes(done.chunk);
             } else {
-                self.close_failed(done.chunk);
+                self.finalize_failed(done.chunk);
             }
         }
     }
 
-    /// Logs those that change something. Where the log takes none, files go on counting holes as blocks.
+    /// Logs the block counts that have changed. If the log refuses the record, the files keep counting holes as blocks.
     pub(crate) fn log_counts(&mut self, counts: impl IntoIterator<Item = BlockCount>) {
-        let news = counts.into_iter().filter(|count| !self.state.miscounted(count).is_empty());
-        let chunks: Vec<BlockCount> = news.collect();
+        let changed = counts.into_iter().filter(|count| !self.state.miscounted(count).is_empty());
+        let chunks: Vec<BlockCount> = changed.collect();
         if !chunks.is_empty() {
             self.propose_own(Command::CountBlocks { chunks });
         }

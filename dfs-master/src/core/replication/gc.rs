@@ -21,13 +21,13 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::aged::Aged;
-use self::rate_limit::Brake;
+use self::rate_limit::DeletionLimit;
 use self::reclaim::Reclaim;
 use self::trash::TrashDemand;
-use super::recovery::MemberStanding;
+use super::recovery::MemberState;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
 use crate::core::state::ops::FreeInodes;
@@ -35,75 +35,75 @@ use crate::core::state::tombstones::Tombstones;
 
 pub(crate) use self::reclaim::{ChunkSizes, Need};
 
-/// Orphans looked at in a tick.
-const ORPHANS: usize = 4096;
-/// With so many chunks a record frees no further file: it takes some milliseconds, in which nobody else is served.
+/// Most orphans examined per tick.
+const ORPHANS_PER_TICK: usize = 4096;
+/// A record frees no further file after this many chunks, because applying it blocks all requests for milliseconds.
 const FREED_CHUNKS: u64 = 4096;
-/// Tombstones looked at in a round.
-const TOMBSTONES: usize = 8192;
-/// Old replicas looked at in a round: their members' standing takes longer.
-const OLD: usize = 4096;
-/// Rounds come once a second.
+/// Most tombstones examined per round.
+const TOMBSTONES_PER_ROUND: usize = 8192;
+/// Most stale replicas examined per round. Each takes longer than a tombstone, because its chunk's members are checked.
+const STALE_PER_ROUND: usize = 4096;
+/// The usual interval between rounds.
 const ROUND_MS: u64 = 1_000;
 /// The interval between rounds while a writer needs the space.
 const URGENT_ROUND_MS: u64 = 250;
-/// A tombstone outlives its replicas by a week: a server that was away for longer is looked at by a
-/// person before what it brings back is believed.
+/// A tombstone outlives its replicas by a week. If a server was offline for longer, an operator decides about the
+/// replicas that it brings back.
 const HORIZON_S: i64 = 7 * 24 * 3600;
-/// A server with less than one part in so many free gets its space back sooner, but not before this (D2).
+/// A server with less than 1/`SHORT_PARTS` of its space free deletes after at most `SHORT_DELAY_MS` (D2).
 const SHORT_PARTS: u64 = 10;
 const SHORT_DELAY_MS: u64 = 60_000;
-/// Replicas to delete that are remembered; inventories name the others again.
+/// Most stale replicas tracked. Later inventories report the others again.
 const STALE_MAX: usize = 1 << 20;
 
-/// A replica that no configuration counts on.
+/// A replica that is in no configuration.
 #[derive(Clone, Copy, Debug)]
 struct Stale {
-    /// What the log held when it was known to be stale.
+    /// The last applied record when the replica was found to be stale.
     index: LogIndex,
     since: Micros,
-    why: Why,
+    why: StaleReason,
 }
 
-/// How it came to be one.
+/// Why a replica is stale.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Why {
-    /// A recovery went on without it, or a server brought it back.
+enum StaleReason {
+    /// A recovery excluded it, or a server's inventory reported it.
     LeftBehind,
-    /// The log had it leave while others stayed.
+    /// A logged graceful removal dropped it while the other members stayed.
     Left,
-    /// The same, and a configuration was content without it: nobody need wait (D3).
+    /// It left a chunk that is at its goal without it, so its deletion needs no delay (D3).
     Surplus,
 }
 
-/// What is under way.
+/// The progress of garbage collection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gc {
     freeing: bool,
     finishing: bool,
     orphan_cursor: Ino,
     last_round: Micros,
-    /// Tombstones whose replicas are not all known to be gone, by the records that made them.
+    /// Tombstones whose replicas are not all known to be deleted, ordered by the record that created them.
     unfinished: BTreeSet<(LogIndex, ChunkId)>,
     cursor: (LogIndex, ChunkId),
-    /// Those of them that are of discarded clones.
+    /// The subset of `unfinished` that belongs to discarded clones.
     discarded: BTreeSet<(LogIndex, ChunkId)>,
-    /// Where the search for tombstones that are past their time goes on.
+    /// Where the search for expired tombstones continues.
     horizon_cursor: ChunkId,
-    /// Records older than the delay, and than the one of servers that are short of space.
+    /// The records older than the deletion delay, and (`soon`) older than the delay of servers that are short of space.
     old: Aged,
     soon: Aged,
-    /// Servers that have been told to delete these and have not answered.
+    /// The chunks of each server's outstanding DELETE.
     busy: BTreeMap<ServerNum, Vec<ChunkId>>,
-    /// Which servers of a tombstone have deleted.
+    /// The servers that have deleted their replica, per tombstone.
     deleted: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
     stale: BTreeMap<(ServerNum, ChunkId), Stale>,
     stale_cursor: (ServerNum, ChunkId),
-    brake: Brake,
+    rate_limit: DeletionLimit,
     reclaim: Reclaim,
     trash: TrashDemand,
-    /// The highest chunk whose tombstone this leader has given up.
-    forgotten: ChunkId,
+    /// The highest chunk whose tombstone this leader has expired.
+    highest_expired: ChunkId,
 }
 
 impl Gc {
@@ -123,7 +123,7 @@ impl Gc {
 
     /// Returns the last records that are older than the delay, and than the delay of servers that are short of space.
     pub(super) fn age(&mut self, now: Micros, applied: LogIndex, delay_ms: u64) -> (LogIndex, LogIndex) {
-        (self.old.look(now, applied, delay_ms), self.soon.look(now, applied, delay_ms.min(SHORT_DELAY_MS)))
+        (self.old.advance(now, applied, delay_ms), self.soon.advance(now, applied, delay_ms.min(SHORT_DELAY_MS)))
     }
 
     /// Adds a replica of unknown size to a server's pending deletions.
@@ -136,85 +136,85 @@ impl Gc {
         self.reclaim.is_urgent(now)
     }
 
-    /// Unfinished tombstones of records up to `limit`: each call gives the next ones, and begins again after the last.
+    /// Returns the next batch of unfinished tombstones of records up to `limit`. Wraps around after the last.
     fn next_unfinished(&mut self, limit: LogIndex) -> Vec<(LogIndex, ChunkId)> {
         let left = self.unfinished.range(self.cursor..).take_while(|(index, _)| *index <= limit);
-        let next: Vec<(LogIndex, ChunkId)> = left.take(TOMBSTONES).copied().collect();
-        let last = next.last().filter(|_| next.len() == TOMBSTONES);
+        let next: Vec<(LogIndex, ChunkId)> = left.take(TOMBSTONES_PER_ROUND).copied().collect();
+        let last = next.last().filter(|_| next.len() == TOMBSTONES_PER_ROUND);
         let after = |(index, chunk): &(LogIndex, ChunkId)| (*index, ChunkId(chunk.0.saturating_add(1)));
         self.cursor = last.map(after).unwrap_or_default();
         next
     }
 
-    /// A server has a replica that it should not have.
+    /// Records a replica that is in no configuration.
     pub(super) fn stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
         if self.stale.len() < STALE_MAX {
-            self.stale.entry((server, chunk)).or_insert(Stale { index, since: now, why: Why::LeftBehind });
+            self.stale.entry((server, chunk)).or_insert(Stale { index, since: now, why: StaleReason::LeftBehind });
         }
     }
 
-    /// The log had it leave.
+    /// Records a stale replica that a graceful removal has left.
     pub(super) fn left(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
         self.stale(server, chunk, index, now);
-        self.is_stale_for(server, chunk, Why::Left);
+        self.set_stale_reason(server, chunk, StaleReason::Left);
     }
 
-    /// A replica above the goal has left, which nobody need wait for.
+    /// Exempts a stale replica from the deletion delay, because it was above the goal.
     pub(crate) fn surplus(&mut self, server: ServerNum, chunk: ChunkId) {
-        self.is_stale_for(server, chunk, Why::Surplus);
+        self.set_stale_reason(server, chunk, StaleReason::Surplus);
     }
 
-    fn is_stale_for(&mut self, server: ServerNum, chunk: ChunkId, why: Why) {
+    fn set_stale_reason(&mut self, server: ServerNum, chunk: ChunkId, why: StaleReason) {
         if let Some(stale) = self.stale.get_mut(&(server, chunk)) {
             stale.why = why;
         }
     }
 
-    /// Old replicas that wait because very many went within the hour.
+    /// Returns the number of stale replicas that the hourly deletion limit defers.
     pub(crate) fn held(&self) -> u64 {
-        self.brake.held()
+        self.rate_limit.held()
     }
 
-    /// Orders under way for replicas that count for the brake.
-    fn braked_under_way(&self) -> u64 {
+    /// Counts the deletions in flight that are subject to the hourly limit.
+    fn limited_in_flight(&self) -> u64 {
         let named =
             self.busy.iter().flat_map(|(server, chunks)| chunks.iter().map(|chunk| (*server, *chunk)));
         let counts = |named: &(ServerNum, ChunkId)| {
-            self.stale.get(named).is_some_and(|stale| stale.why == Why::LeftBehind)
+            self.stale.get(named).is_some_and(|stale| stale.why == StaleReason::LeftBehind)
         };
         named.filter(counts).count() as u64
     }
 
-    /// It became a member again.
+    /// Records that a stale replica is a member again.
     pub(super) fn not_stale(&mut self, server: ServerNum, chunk: ChunkId) {
         self.stale.remove(&(server, chunk));
     }
 
-    /// Whether it has an old replica that a fill can start from.
+    /// Returns whether the server has a stale replica that a backfill can start from.
     pub(crate) fn has_stale(&self, server: ServerNum, chunk: ChunkId) -> bool {
         self.stale.contains_key(&(server, chunk))
     }
 
-    /// Servers that have a replica of the chunk which no configuration counts on.
+    /// Returns the servers that have a stale replica of the chunk.
     pub(crate) fn stale_holders(&self, chunk: ChunkId) -> impl Iterator<Item = ServerNum> + '_ {
         self.stale.keys().filter(move |(_, of)| *of == chunk).map(|(server, _)| *server)
     }
 
-    /// How many replicas of each server go.
+    /// Counts the stale replicas of each server.
     pub(crate) fn stale_counts(&self) -> BTreeMap<ServerNum, usize> {
         let mut counts = BTreeMap::new();
         self.stale.keys().for_each(|(server, _)| *counts.entry(*server).or_insert(0) += 1);
         counts
     }
 
-    /// Whether an order to delete is under way there.
+    /// Returns whether a DELETE of this replica is in flight.
     pub(crate) fn is_deleting(&self, server: ServerNum, chunk: ChunkId) -> bool {
         self.busy.get(&server).is_some_and(|chunks| chunks.contains(&chunk))
     }
 
-    /// Whether a chunk that is nowhere may have had a tombstone under this leader.
-    pub(crate) fn may_have_forgotten(&self, chunk: ChunkId) -> bool {
-        chunk <= self.forgotten
+    /// Returns whether an unknown chunk may have had a tombstone that this leader expired.
+    pub(crate) fn may_have_expired(&self, chunk: ChunkId) -> bool {
+        chunk <= self.highest_expired
     }
 
     pub(super) fn freed(&mut self) {
@@ -229,7 +229,7 @@ impl Gc {
 impl Core {
     /// Frees orphans and deletes replicas. Stale replicas of `raising` chunks stay, because a backfill may resume from them.
     pub(crate) fn gc_tick(&mut self, raising: &BTreeSet<ChunkId>) {
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return;
         }
         self.free_orphans();
@@ -248,15 +248,15 @@ impl Core {
         }
     }
 
-    /// Frees nameless inodes that nobody has open. Until every session has spoken, one that has not may
-    /// have any of them open.
+    /// Frees unlinked inodes that no client has open. Waits until every session has reconnected, because a missing one
+    /// may have any of them open.
     fn free_orphans(&mut self) {
-        if self.replication.gc.freeing || !self.coherence.sessions().all_spoke() {
+        if self.replication.gc.freeing || !self.coherence.sessions().all_resumed() {
             return;
         }
         let from = self.replication.gc.orphan_cursor;
         let (mut inos, mut chunks, mut next) = (Vec::new(), 0, Ino(0));
-        for ino in self.state.ns.orphans().skip_while(|ino| *ino < from).take(ORPHANS) {
+        for ino in self.state.ns.orphans().skip_while(|ino| *ino < from).take(ORPHANS_PER_TICK) {
             next = Ino(ino.0 + 1);
             // A truncation in progress ends with its file: it may be waiting for the space that this frees.
             if self.coherence.grants().is_in_use(ino) {
@@ -332,16 +332,15 @@ impl Core {
         self.finish_tombstones(done, forget);
     }
 
-    /// Finished tombstones that are past their time, among the next ones. By the time of day, which outlives this
-    /// process: when it jumps, servers that were away are recognised for less long or for longer, and nothing is
-    /// deleted for that.
+    /// Returns the expired tombstones in the next batch. Uses the wall clock, which survives restarts. A clock jump
+    /// only changes how long the replicas of offline servers are recognised, and deletes no data.
     fn past_horizon(&mut self) -> Vec<ChunkId> {
         let keep_s = HORIZON_S.saturating_add_unsigned(self.config.gc_delay_ms / 1000);
         let (from, mut past, mut next) = (self.replication.gc.horizon_cursor, Vec::new(), ChunkId(0));
-        for (chunk, tombstone) in self.state.tombstones.iter_from(from).take(TOMBSTONES) {
+        for (chunk, tombstone) in self.state.tombstones.iter_from(from).take(TOMBSTONES_PER_ROUND) {
             next = ChunkId(chunk.0.saturating_add(1));
-            // What a person is to look at must not come back as a chunk that nobody knows.
-            let kept = self.state.given_up.contains_key(&chunk);
+            // Replicas that are kept for an operator must not reappear as unknown chunks.
+            let kept = self.state.accepted_losses.contains_key(&chunk);
             if tombstone.done && !kept && self.now.wall.sec.saturating_sub(tombstone.sec) > keep_s {
                 past.push(chunk);
             }
@@ -350,14 +349,14 @@ impl Core {
         past
     }
 
-    /// Servers whose disks are about to be full.
+    /// Returns the servers whose disks are nearly full.
     fn short_of_space(&self) -> BTreeSet<ServerNum> {
         let is_short = |(total, free): (u64, u64)| free < total / SHORT_PARTS;
         let short = self.cluster.servers().iter().filter(|(_, live)| is_short(live.space()));
         short.map(|(server, _)| server).collect()
     }
 
-    /// Adds orders for replicas that configurations left behind. Whether a checkpoint is needed first.
+    /// Adds delete orders for stale replicas. Returns whether some need a newer checkpoint first.
     fn order_stale(
         &mut self,
         short: &BTreeSet<ServerNum>,
@@ -369,20 +368,20 @@ impl Core {
         let (now, from) = (self.now.mono, self.replication.gc.stale_cursor);
         let (all, chunk_size) =
             (self.cluster.census().amount(), u64::from(self.state.ns.chunk_size().bytes()));
-        let under_way = self.replication.gc.braked_under_way();
-        let mut room = self.replication.gc.brake.room(now, all, chunk_size, under_way);
-        let (mut last, mut looked, checkpoint) = (from, 0, self.majority_checkpoint());
-        for ((server, chunk), stale) in self.replication.gc.stale.range(from..).take(OLD) {
-            (last, looked) = ((*server, ChunkId(chunk.0.saturating_add(1))), looked + 1);
-            let kept = self.state.given_up.contains_key(chunk);
+        let in_flight = self.replication.gc.limited_in_flight();
+        let mut allowance = self.replication.gc.rate_limit.allowance(now, all, chunk_size, in_flight);
+        let (mut last, mut examined, checkpoint) = (from, 0, self.majority_checkpoint());
+        for ((server, chunk), stale) in self.replication.gc.stale.range(from..).take(STALE_PER_ROUND) {
+            (last, examined) = ((*server, ChunkId(chunk.0.saturating_add(1))), examined + 1);
+            let kept = self.state.accepted_losses.contains_key(chunk);
             let meta = self.state.chunks.get(*chunk);
-            let surplus = stale.why == Why::Surplus && meta.is_some();
+            let surplus = stale.why == StaleReason::Surplus && meta.is_some();
             // A replica that a recovery left behind keeps its delay for as long as its chunk lives.
-            let is_expedited = expedited.contains(server) && (meta.is_none() || stale.why == Why::Left);
+            let is_expedited = expedited.contains(server) && (meta.is_none() || stale.why == StaleReason::Left);
             if kept || (!surplus && !is_expedited && now.ms_since(stale.since) < self.config.gc_delay_ms) {
                 continue;
             }
-            // Who can't be told must not use up what may go.
+            // A server that is down must not use up the hourly allowance.
             if !self.cluster.servers().is_up(*server, now) {
                 continue;
             }
@@ -399,12 +398,13 @@ impl Core {
                     if raising.contains(chunk) || !self.is_spare(*server, *chunk, &meta) {
                         continue;
                     }
-                    // Where there is no room, programs would be told so for the sake of old bytes.
-                    let braked = stale.why == Why::LeftBehind && !short.contains(server);
-                    if braked && !room.take(self.chunk_bytes(&meta)) {
+                    // A server that is short of space is exempt, or applications would get ENOSPC because of stale
+                    // data.
+                    let is_limited = stale.why == StaleReason::LeftBehind && !short.contains(server);
+                    if is_limited && !allowance.take(self.chunk_bytes(&meta)) {
                         continue;
                     }
-                    // What it has is of an earlier configuration than the one it is not in.
+                    // The stale replica belongs to a configuration before the current one.
                     let before = dfs_proto::ids::ConfigNum(meta.config.0.saturating_sub(1));
                     Some((meta.version, before))
                 }
@@ -412,21 +412,21 @@ impl Core {
             let order = DeleteChunk { chunk: *chunk, up_to, tombstone: index, surplus };
             orders.entry(*server).or_default().push(order);
         }
-        let ended = looked < OLD;
+        let ended = examined < STALE_PER_ROUND;
         self.replication.gc.stale_cursor = if ended { (ServerNum(0), ChunkId(0)) } else { last };
-        self.replication.gc.brake.hold(room.held, ended);
+        self.replication.gc.rate_limit.defer(allowance.held, ended);
         wants_checkpoint
     }
 
-    /// D5: whether a replica that is no member's can go. Until every member has all of it on its disk, and the log what it
-    /// hashes to, an old replica may be the last that holds something; and so it may while members are away.
+    /// Returns whether a stale replica can be deleted (D5). It may hold the last copy of some data until all members
+    /// have synced and the digest is logged, and also while members are offline.
     fn is_spare(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let holds = meta.layout.is_held_by(server) || meta.learners.contains(&server);
-        // A learner whose record is on its way to the log may be this server.
+        // This server may be a learner whose record is proposed but not applied.
         let holds = holds || self.replication.backfills.is_running(chunk);
 
         let serves = |(at, member): (usize, ServerNum)| {
-            matches!(self.member_standing(chunk, meta, at, member), MemberStanding::Serving(_))
+            matches!(self.member_state(chunk, meta, at, member), MemberState::Serving(_))
         };
         !holds
             && meta.is_active()
@@ -446,8 +446,8 @@ impl Core {
             chunks.truncate(COMMAND_BATCH);
             let named: Vec<ChunkId> = chunks.iter().map(|order| order.chunk).collect();
             let request = Delete { term, checkpoint, chunks };
-            let asked = Asked::Delete { server, chunks: named.clone() };
-            if self.call(server, &request, asked, COMMAND_DEADLINE_MS, checkpoint) {
+            let pending_call = PendingCall::Delete { server, chunks: named.clone() };
+            if self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, checkpoint) {
                 self.replication.gc.busy.insert(server, named);
             }
         }
@@ -465,10 +465,10 @@ impl Core {
             removed.push(*chunk);
             let stale = self.replication.gc.stale.remove(&(server, *chunk));
             if let Some(meta) = self.state.chunks.get(*chunk)
-                && stale.is_some_and(|stale| stale.why == Why::LeftBehind)
+                && stale.is_some_and(|stale| stale.why == StaleReason::LeftBehind)
             {
                 let bytes = self.chunk_bytes(&meta);
-                self.replication.gc.brake.deleted(bytes);
+                self.replication.gc.rate_limit.deleted(bytes);
             }
             if self.state.tombstones.get(*chunk).is_some_and(|tombstone| !tombstone.done) {
                 self.replication.gc.deleted.entry(*chunk).or_default().insert(server);
@@ -483,10 +483,10 @@ impl Core {
             return;
         }
         forget.iter().for_each(|chunk| self.replication.gc.reclaim.expire(*chunk));
-        let forgotten = forget.iter().max().copied().unwrap_or_default();
+        let highest_expired = forget.iter().max().copied().unwrap_or_default();
         if self.propose_own(Command::Tombstones { done: done.clone(), forget }) {
             self.replication.gc.finishing = true;
-            self.replication.gc.forgotten = self.replication.gc.forgotten.max(forgotten);
+            self.replication.gc.highest_expired = self.replication.gc.highest_expired.max(highest_expired);
             done.iter().for_each(|chunk| {
                 self.replication.gc.deleted.remove(chunk);
                 if let Some(tombstone) = self.state.tombstones.get(*chunk) {
@@ -514,9 +514,9 @@ mod tests {
     use crate::core::state::tombstones::Tombstone;
 
     #[test]
-    fn unfinished_tombstones_take_turns_the_oldest_first_and_no_finished_one_does() {
+    fn unfinished_tombstones_are_visited_in_batches_oldest_first() {
         let mut tombstones = Tombstones::default();
-        let (all, few) = (3 * TOMBSTONES as u64, TOMBSTONES as u64 + 5);
+        let (all, few) = (3 * TOMBSTONES_PER_ROUND as u64, TOMBSTONES_PER_ROUND as u64 + 5);
         for chunk in 0..all {
             let (index, version, done) = (LogIndex(all - chunk), ChunkVersion(1), chunk < all - few);
             tombstones
@@ -525,7 +525,7 @@ mod tests {
         let mut gc = Gc::new(&tombstones);
         for _ in 0..2 {
             let turns = [gc.next_unfinished(LogIndex(all)), gc.next_unfinished(LogIndex(all))];
-            assert_eq!([turns[0].len(), turns[1].len()], [TOMBSTONES, 5]);
+            assert_eq!([turns[0].len(), turns[1].len()], [TOMBSTONES_PER_ROUND, 5]);
             assert!(turns.iter().flatten().map(|(index, _)| index.0).eq(1..=few));
         }
         assert_eq!(gc.next_unfinished(LogIndex(7)).len(), 7);

@@ -40,7 +40,7 @@ impl Intents {
         !self.shed.is_empty()
     }
 
-    pub(super) fn forget(&mut self, chunk: ChunkId) {
+    pub(super) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.lowering.remove(&chunk);
         self.shed.remove(&chunk);
         self.moves.remove(&chunk);

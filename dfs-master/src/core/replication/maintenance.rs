@@ -9,87 +9,87 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use crate::core::Core;
 use crate::core::state::chunks::ChunkMeta;
 
-/// A chunk that is written goes on without a server that is about to go where so many stay: one could be the last good
-/// one the moment after.
+/// A chunk that is being written excludes a server in maintenance only if this many members remain. A single one could
+/// be the last good replica a moment later.
 const STAY_AT_LEAST: usize = 2;
 
 /// Replicas that are expected back from maintenance.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Away {
-    /// Chunks that go on without a member in maintenance: its replica is to count again, and no other is made for it. A
-    /// leader that takes over does not know, and has them made.
-    without: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
+pub(crate) struct AwaitedReturns {
+    /// Members that were excluded during their maintenance. Their replicas still count towards the goal, so they are
+    /// not re-replicated. A new leader does not know of them, and re-replicates.
+    excluded: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
 }
 
-impl Away {
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
-        self.without.remove(&chunk);
+impl AwaitedReturns {
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.excluded.remove(&chunk);
     }
 }
 
 impl Core {
-    /// Replicas of a chunk that count towards its goal: those that stay, and those that servers in maintenance will have
-    /// again. Where too few are elsewhere, a server in maintenance counts for nothing.
-    pub(crate) fn counting(&self, chunk: ChunkId, meta: &ChunkMeta) -> usize {
+    /// Counts the replicas towards a chunk's goal: those that stay, and those expected back from maintenance. Servers
+    /// in maintenance do not count if fewer replicas than a write needs are elsewhere.
+    pub(crate) fn effective_replicas(&self, chunk: ChunkId, meta: &ChunkMeta) -> usize {
         let staying = meta.layout.holders().filter(|server| !self.should_leave(chunk, *server));
-        if self.nobody_is_maintained() {
+        if self.no_server_in_maintenance() {
             return staying.count();
         }
-        let (away, here): (Vec<ServerNum>, Vec<ServerNum>) =
-            staying.partition(|server| self.is_maintained(*server));
-        if here.len() < self.state.min_write(meta) {
-            return here.len();
+        let (in_maintenance, in_service): (Vec<ServerNum>, Vec<ServerNum>) =
+            staying.partition(|server| self.is_in_maintenance(*server));
+        if in_service.len() < self.state.min_write(meta) {
+            return in_service.len();
         }
-        let without = self.replication.maintenance.without.get(&chunk);
-        let back =
-            without.map_or(0, |without| without.iter().filter(|s| !meta.layout.is_held_by(**s)).count());
-        here.len() + away.len() + back
+        let excluded = self.replication.maintenance.excluded.get(&chunk);
+        let returning =
+            excluded.map_or(0, |excluded| excluded.iter().filter(|s| !meta.layout.is_held_by(**s)).count());
+        in_service.len() + in_maintenance.len() + returning
     }
 
-    /// A chunk is about to go on with these members.
-    pub(super) fn goes_on_with(&mut self, chunk: ChunkId, members: &[ServerNum]) {
-        if self.nobody_is_maintained() {
+    /// Records the servers in maintenance that a new configuration with `members` excludes.
+    pub(super) fn note_maintenance_exclusions(&mut self, chunk: ChunkId, members: &[ServerNum]) {
+        if self.no_server_in_maintenance() {
             return;
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let goes = |server: &ServerNum| !members.contains(server) && self.is_maintained(*server);
+        let goes = |server: &ServerNum| !members.contains(server) && self.is_in_maintenance(*server);
         let gone: Vec<ServerNum> = meta.layout.holders().filter(goes).collect();
         if !gone.is_empty() {
-            self.replication.maintenance.without.entry(chunk).or_default().extend(gone);
+            self.replication.maintenance.excluded.entry(chunk).or_default().extend(gone);
         }
     }
 
-    /// Whether a chunk that is written should go on without a member that is about to go, or with another primary: then
-    /// that server's stop costs no writer anything. All members serve.
+    /// Returns whether a chunk that is being written should exclude a member in maintenance, or change its primary.
+    /// That server can then stop without delaying a writer. Requires that all members serve.
     pub(crate) fn should_hand_over(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        if self.nobody_is_maintained() || !self.has_writer(meta) {
+        if self.no_server_in_maintenance() || !self.has_writer(meta) {
             return false;
         }
-        let stay = |server: &ServerNum| !self.is_maintained(*server) && !self.should_leave(chunk, *server);
-        let goes = |server: &ServerNum| self.is_maintained(*server);
+        let stay = |server: &ServerNum| !self.is_in_maintenance(*server) && !self.should_leave(chunk, *server);
+        let goes = |server: &ServerNum| self.is_in_maintenance(*server);
         let stays = meta.layout.holders().filter(stay).count();
         let led = meta.layout.replicas().primary().is_some_and(|server| goes(&server));
         meta.layout.holders().any(|server| goes(&server))
             && (self.is_enough(meta, stays) || (led && stays > 0))
     }
 
-    /// Of members that are chosen: those in maintenance lead nothing, and are no members of what is written, where that
-    /// costs the chunk nothing that it needs.
+    /// Sorts members in maintenance last, so that they do not become the primary. Removes them instead if the chunk is
+    /// being written and enough others remain.
     pub(super) fn put_maintained_last<T>(
         &self,
         chunk: ChunkId,
         members: &mut Vec<T>,
         server: impl Fn(&T) -> ServerNum,
     ) {
-        if self.nobody_is_maintained() {
+        if self.no_server_in_maintenance() {
             return;
         }
         let written = self.state.chunks.get(chunk).filter(|meta| self.has_writer(meta));
-        let stays = members.iter().filter(|member| !self.is_maintained(server(member))).count();
+        let stays = members.iter().filter(|member| !self.is_in_maintenance(server(member))).count();
         if written.is_some_and(|meta| self.is_enough(&meta, stays)) {
-            members.retain(|member| !self.is_maintained(server(member)));
+            members.retain(|member| !self.is_in_maintenance(server(member)));
         } else {
-            members.sort_by_key(|member| self.is_maintained(server(member)));
+            members.sort_by_key(|member| self.is_in_maintenance(server(member)));
         }
     }
 
@@ -100,9 +100,9 @@ impl Core {
     /// Stops counting the excluded replicas of servers whose maintenance has ended.
     pub(crate) fn stop_awaiting_returns(&mut self) {
         let servers = &self.state.servers;
-        self.replication.maintenance.without.retain(|_, without| {
-            without.retain(|server| servers.maintenance(*server).is_some());
-            !without.is_empty()
+        self.replication.maintenance.excluded.retain(|_, excluded| {
+            excluded.retain(|server| servers.maintenance(*server).is_some());
+            !excluded.is_empty()
         });
     }
 }

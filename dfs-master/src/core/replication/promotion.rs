@@ -8,9 +8,9 @@ use dfs_proto::status::Status;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::{Answer, Command};
+use crate::core::state::command::{CommandResult, Command};
 
-/// A learner's promotion whose record is under way.
+/// A promotion whose record is proposed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Promotion {
     pub(crate) caller: Caller,
@@ -26,8 +26,8 @@ impl Core {
     ) -> Result<(), Status> {
         let LearnerReady { chunk, version, config, learner, ready } = request;
         if self.is_promoted(&request) {
-            // Said again: the first answer may be on its way still.
-            self.taken_in(caller, self.state.applied);
+            // A retry. The first reply may still be in flight.
+            self.acknowledge_promotion(caller, self.state.applied);
             return Ok(());
         }
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
@@ -50,13 +50,13 @@ impl Core {
             self.reply(caller, &Done {});
             return Ok(());
         };
-        self.replication.backfills.filled(chunk, learner.server, process);
+        self.replication.backfills.completed(chunk, learner.server, process);
         let command = Command::CommitLearner { chunk, version, config, server: learner.server };
         self.propose(None, command, Then::Promote(Promotion { caller, request }))?;
         Ok(())
     }
 
-    /// Whether the learner is a member by now: its primary must not go on without it.
+    /// Returns whether the learner is already a member. Its primary must then not continue without it.
     fn is_promoted(&self, request: &LearnerReady) -> bool {
         let meta = self.state.chunks.get(request.chunk);
         meta.is_some_and(|meta| {
@@ -66,16 +66,16 @@ impl Core {
         })
     }
 
-    pub(crate) fn promoted(&mut self, promotion: &Promotion, answer: &Answer, index: LogIndex) {
-        match answer {
-            Answer::Failed(status) if !self.is_promoted(&promotion.request) => {
+    pub(crate) fn promoted(&mut self, promotion: &Promotion, result: &CommandResult, index: LogIndex) {
+        match result {
+            CommandResult::Failed(status) if !self.is_promoted(&promotion.request) => {
                 self.fail(promotion.caller, *status)
             }
-            _ => self.taken_in(promotion.caller, index),
+            _ => self.acknowledge_promotion(promotion.caller, index),
         }
     }
 
-    fn taken_in(&mut self, caller: Caller, index: LogIndex) {
+    fn acknowledge_promotion(&mut self, caller: Caller, index: LogIndex) {
         let after = self.after_durable(index);
         self.reply_at(caller, &Done {}, index, after);
     }

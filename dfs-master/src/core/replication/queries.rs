@@ -6,12 +6,12 @@ use crate::core::Core;
 use crate::core::state::chunks::ChunkMeta;
 
 impl Core {
-    /// Whether somebody has it open for writing, and need not ask before the first write.
+    /// Returns whether a client has the chunk's file open for writing, and can write without a request to the master.
     pub(crate) fn has_writer(&self, meta: &ChunkMeta) -> bool {
         meta.open && !meta.is_shared() && self.coherence.grants().is_written(meta.ino)
     }
 
-    /// What a copy moves: what of the file lies in the chunk.
+    /// Returns the bytes of the file that lie in the chunk, which a backfill has to transfer.
     pub(crate) fn chunk_bytes(&self, meta: &ChunkMeta) -> u64 {
         let size = u64::from(self.state.ns.chunk_size().bytes());
         let file = self.state.ns.largest_size(meta.ino);
@@ -22,7 +22,7 @@ impl Core {
         self.state.chunks.get(chunk).is_some_and(|meta| meta.layout.is_held_by(server))
     }
 
-    /// Whether no file of the chunk is known anywhere.
+    /// Returns whether no server is known to have a file of the chunk.
     pub(crate) fn is_new(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         !meta.synced && !meta.written && !self.replication.seen.contains(chunk.0)
     }

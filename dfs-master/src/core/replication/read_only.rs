@@ -13,58 +13,59 @@ use dfs_proto::meta::FailedPlace;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::forget_members;
+use super::remove_members;
 use crate::core::cluster::liveness::{Incarnation, LiveServer};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::{Core, placement};
 
-/// Notes kept; a server whose note was dropped refuses the next write, and is noted again.
-const NOTES_MAX: usize = 65_536;
+/// Most refusals tracked. If one is dropped, the server refuses the next write and it is recorded again.
+const REFUSALS_MAX: usize = 65_536;
 
-/// Members that stay when one leaves for want of room: nothing is lost with the next disk.
+/// A full member is excluded only if this many remain, so that the next disk failure loses no data.
 const REPLICAS_KEPT: usize = 2;
 
-/// A writer that waits for room asks far more often. Once none does, the replica may stay: its disk may have room again.
-const GROWTH_FADES_MS: u64 = 10_000;
+/// A writer that waits for space retries far more often than this. Once none does, the replica may stay, because its
+/// disk may have space again.
+const GROWTH_EXPIRY_MS: u64 = 10_000;
 
-/// What a member's disk refuses.
+/// The kind of write that a member's disk refuses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Refuses {
+enum Refusal {
     Writes,
-    /// Those that need room, as a writer said last at this time.
+    /// Writes that need more space. Holds the time of a writer's latest report.
     Growth(Micros),
 }
 
-/// Which members' disks are read-only or full, as the incarnation said that refused a write.
+/// Members whose disks are read-only or full, with the incarnation that refused a write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadOnly {
-    noted: BTreeMap<(ChunkId, ServerNum), (Incarnation, Refuses)>,
+    refusals: BTreeMap<(ChunkId, ServerNum), (Incarnation, Refusal)>,
 }
 
 impl ReadOnly {
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
-        forget_members(&mut self.noted, chunk);
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        remove_members(&mut self.refusals, chunk);
     }
 
-    /// The server has a new replica of the chunk. Those are on disks that take writes.
-    pub(super) fn made_anew(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.noted.remove(&(chunk, server));
+    /// Drops the refusal after the server has received a new replica, which is always on a writable disk.
+    pub(super) fn replica_replaced(&mut self, chunk: ChunkId, server: ServerNum) {
+        self.refusals.remove(&(chunk, server));
     }
 }
 
-/// What can be done for who wants to write to a chunk.
+/// Whether a chunk can be made writable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Writable {
-    /// Every member takes writes, as far as is known.
+    /// All members accept writes, as far as is known.
     Yes,
-    /// It goes on without those that don't.
+    /// The read-only members are being replaced.
     Soon,
-    /// No member does, and there is no other server.
+    /// No member accepts writes, and no other server is available.
     No,
 }
 
 impl Core {
-    /// A server refused a write, because its disk takes none. Of the disk of its next process that says nothing.
+    /// Handles a write that a server refused because its disk is read-only. Ignores reports about an earlier process.
     pub(super) fn refused_by_disk(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
         if self.cluster.servers().get(server).is_none_or(|live| live.boot != Some(boot)) {
             return;
@@ -79,19 +80,19 @@ impl Core {
             return;
         };
         let incarnation = live.incarnation;
-        if self.note(chunk, server, (incarnation, Refuses::Writes)) {
+        if self.record_refusal(chunk, server, (incarnation, Refusal::Writes)) {
             log::warn!(chunk:%, server:%; "moving a replica off a read-only disk");
         }
         self.leave_read_only(chunk, &meta);
     }
 
-    /// A server has a replica on a disk that takes no writes, and nobody writes to it: it is copied elsewhere, and leaves.
+    /// Moves a replica off a read-only disk although the chunk has no writer.
     pub(super) fn stranded(&mut self, chunk: ChunkId, server: ServerNum, boot: BootId) {
         let Some(live) = self.cluster.servers().get(server).filter(|live| live.boot == Some(boot)) else {
             return;
         };
         let incarnation = live.incarnation;
-        if self.is_member(chunk, server) && self.note(chunk, server, (incarnation, Refuses::Writes)) {
+        if self.is_member(chunk, server) && self.record_refusal(chunk, server, (incarnation, Refusal::Writes)) {
             self.cluster.request_scan();
             // The copy does not wait for the scan to reach the chunk.
             if let Some(meta) = self.state.chunks.get(chunk)
@@ -102,43 +103,43 @@ impl Core {
         }
     }
 
-    /// Whether that is news.
-    fn note(&mut self, chunk: ChunkId, server: ServerNum, what: (Incarnation, Refuses)) -> bool {
-        if self.replication.read_only.noted.len() >= NOTES_MAX {
-            let mut noted = std::mem::take(&mut self.replication.read_only.noted);
-            noted.retain(|&(chunk, server), _| self.is_member(chunk, server));
-            // Those that are dropped are told again.
-            let most = noted.keys().nth(NOTES_MAX / 2).copied();
-            most.into_iter().for_each(|most| drop(noted.split_off(&most)));
-            self.replication.read_only.noted = noted;
+    /// Records a refusal. Returns whether it is new.
+    fn record_refusal(&mut self, chunk: ChunkId, server: ServerNum, entry: (Incarnation, Refusal)) -> bool {
+        if self.replication.read_only.refusals.len() >= REFUSALS_MAX {
+            let mut refusals = std::mem::take(&mut self.replication.read_only.refusals);
+            refusals.retain(|&(chunk, server), _| self.is_member(chunk, server));
+            // Dropped entries are reported again.
+            let most = refusals.keys().nth(REFUSALS_MAX / 2).copied();
+            most.into_iter().for_each(|most| drop(refusals.split_off(&most)));
+            self.replication.read_only.refusals = refusals;
         }
-        self.replication.read_only.noted.insert((chunk, server), what) != Some(what)
+        self.replication.read_only.refusals.insert((chunk, server), entry) != Some(entry)
     }
 
-    /// Whether the server's replica is to go elsewhere: an operator drains it, or its disk refuses writes to it.
+    /// Returns whether a replica should move: its server is being drained, or its disk refuses writes to it.
     pub(crate) fn should_leave(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        self.is_emptied(server) || self.noted(chunk, server).is_some()
+        self.is_being_emptied(server) || self.disk_refusal(chunk, server).is_some()
     }
 
-    /// Whether the replica moves because a writer found no room there.
-    pub(super) fn lacks_room(&self, chunk: ChunkId, server: ServerNum) -> bool {
-        matches!(self.noted(chunk, server), Some(Refuses::Growth(_)))
+    /// Returns whether the replica is moving because a write to it ran out of space.
+    pub(super) fn lacks_space(&self, chunk: ChunkId, server: ServerNum) -> bool {
+        matches!(self.disk_refusal(chunk, server), Some(Refusal::Growth(_)))
     }
 
-    fn noted(&self, chunk: ChunkId, server: ServerNum) -> Option<Refuses> {
-        let (then, refuses) = self.replication.read_only.noted.get(&(chunk, server))?;
-        let is_over = matches!(refuses, Refuses::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_FADES_MS);
-        (self.cluster.servers().get(server)?.is_of_boot(*then) && !is_over).then_some(*refuses)
+    fn disk_refusal(&self, chunk: ChunkId, server: ServerNum) -> Option<Refusal> {
+        let (then, refusal) = self.replication.read_only.refusals.get(&(chunk, server))?;
+        let is_over = matches!(refusal, Refusal::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_EXPIRY_MS);
+        (self.cluster.servers().get(server)?.is_of_boot(*then) && !is_over).then_some(*refusal)
     }
 
-    /// Whether the disk of the server's replica takes no writes, by its word; or none of its disks does.
+    /// Returns whether the server has reported the replica's disk, or all of its disks, as read-only.
     fn is_read_only(&self, chunk: ChunkId, server: ServerNum) -> bool {
         self.cluster.servers().get(server).is_some_and(LiveServer::is_read_only)
-            || self.noted(chunk, server) == Some(Refuses::Writes)
+            || self.disk_refusal(chunk, server) == Some(Refusal::Writes)
     }
 
-    /// Has a chunk go on without members that take no writes. Where none takes any, one of them is left to be copied
-    /// from, if there is a server to copy to.
+    /// Excludes the members that accept no writes. If that is all of them, keeps one as the source of a backfill,
+    /// provided that a target exists.
     fn leave_read_only(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Writable {
         let can_be_read = |server: &ServerNum| !self.has_failed(chunk, meta, *server);
         let (stuck, rest): (Vec<ServerNum>, Vec<ServerNum>) =
@@ -169,7 +170,7 @@ impl Core {
     pub(crate) fn leave_full(&mut self, failed: &FailedPlace) -> Result<(), Status> {
         let FailedPlace { chunk, version, server, .. } = *failed;
         let meta = self.state.chunks.get(chunk).filter(|meta| meta.is_active() && meta.version == version);
-        // Else it has other members by now, or soon.
+        // Otherwise the chunk has been reconfigured, or soon will be.
         let Some(meta) = meta.filter(|meta| meta.layout.replicas().primary() == Some(server)) else {
             return Ok(());
         };
@@ -187,9 +188,9 @@ impl Core {
     fn replace_full_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) -> Status {
         let others: Vec<ServerNum> =
             meta.layout.replicas().iter().filter(|member| *member != server).collect();
-        let roomy = placement::roomy(self.cluster.candidates());
-        let is_replaced = roomy.iter().any(|server| !others.contains(server));
-        if !is_replaced && !others.iter().all(|other| roomy.contains(other)) {
+        let with_spare_space = placement::with_spare_space(self.cluster.candidates());
+        let is_replaced = with_spare_space.iter().any(|server| !others.contains(server));
+        if !is_replaced && !others.iter().all(|other| with_spare_space.contains(other)) {
             return Status::NoSpace;
         }
         if others.len() >= REPLICAS_KEPT.min(self.state.goal_of(meta)) {
@@ -197,27 +198,28 @@ impl Core {
             self.exclude_full(chunk, server);
             return Status::Recovering;
         }
-        if roomy.iter().any(|server| !meta.layout.replicas().contains(*server))
+        if with_spare_space.iter().any(|server| !meta.layout.replicas().contains(*server))
             && !self.is_read_only(chunk, server)
             && let Some(incarnation) = self.cluster.servers().get(server).map(|live| live.incarnation)
         {
-            if !self.lacks_room(chunk, server) {
+            if !self.lacks_space(chunk, server) {
                 log::info!(chunk:%, server:%; "the primary's disk is full; moving its replica");
             }
-            self.note(chunk, server, (incarnation, Refuses::Growth(self.now.mono)));
+            self.record_refusal(chunk, server, (incarnation, Refusal::Growth(self.now.mono)));
         }
-        // One that a server in maintenance will have again is not made anew, and would be waited for in vain.
-        let lacks_one = self.counting(chunk, meta) < self.state.goal_of(meta);
+        // A replica that is expected back from maintenance is not re-replicated, so the writer would wait in vain.
+        let lacks_one = self.effective_replicas(chunk, meta) < self.state.goal_of(meta);
         if lacks_one && self.repair_on_demand(chunk, meta) == Status::Recovering {
             return Status::Recovering;
         }
         Status::NoSpace
     }
 
-    /// Before a place to write to is given out, or a record logged that a write must follow.
+    /// Checks that the members accept writes. Call it before issuing a location for writing, or logging a record that a
+    /// write must follow.
     ///
     /// # Errors
-    /// `Recovering` while members that take writes are sought, `DiskFailed` when there are none to be found.
+    /// `Recovering` while read-only members are being replaced, `DiskFailed` if there is no replacement.
     pub(crate) fn check_disks(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
         let read_only = meta.layout.replicas().iter().any(|server| self.is_read_only(chunk, server));
         if !read_only && self.replication.damage.is_empty() && meta.is_active() {
@@ -230,7 +232,7 @@ impl Core {
         }
     }
 
-    /// Whether every member is there, and none has a replica that its disk did not fail: to wait is of no use.
+    /// Returns whether all members are present and all their replicas have failed, so that waiting is useless.
     pub(crate) fn is_failed_everywhere(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let known = !self.replication.damage.is_empty() || !meta.is_active();
         known

@@ -25,22 +25,21 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use self::base::{Base, choose, most_alike};
+use self::base::{Base, choose, most_identical};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::cluster::liveness::Incarnation;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Activation, Command};
 
-pub(crate) use self::member_state::MemberStanding;
+pub(crate) use self::member_state::MemberState;
 
-/// Recoveries that a scan keeps under way; more wait for the next pass. Those that somebody waits for
-/// are not bounded by it.
+/// Most recoveries that a scan keeps in progress. Others wait for the next pass. Recoveries on demand are not limited.
 const BACKGROUND_JOBS_MAX: usize = 2048;
 
-/// The process that is asked, and that an answer counts for: one that comes late, after the server was started
-/// again, says nothing of what the next process has.
+/// The server process that a request went to. A late reply that arrives after a restart says nothing about the replicas
+/// of the new process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Process {
     server: ServerNum,
@@ -48,74 +47,73 @@ pub(crate) struct Process {
     incarnation: Incarnation,
 }
 
-/// What is known of a chunk's members since it was fenced.
+/// The progress of fencing a chunk's members.
 #[derive(Clone, Debug)]
-struct Asking {
+struct Fencing {
     version: ChunkVersion,
-    /// The record that says so.
+    /// The record that logged `version`.
     index: LogIndex,
     since: Micros,
-    asked: BTreeSet<ServerNum>,
-    answers: BTreeMap<ServerNum, (Process, FenceAnswer)>,
-    /// Processes that serve nothing older any more by their own word, and can't say what they hold: the disk does not
-    /// answer, or is full.
-    mute: BTreeMap<ServerNum, Process>,
-    /// What it held when it was fenced is on its disk.
+    outstanding: BTreeSet<ServerNum>,
+    replies: BTreeMap<ServerNum, (Process, FenceAnswer)>,
+    /// Processes that have confirmed the fence but cannot report their replica, because the disk is stalled or full.
+    stalled: BTreeMap<ServerNum, Process>,
+    /// The process that has synced its replica since it was fenced.
     synced: Option<Process>,
 }
 
-/// The configuration to come.
+/// The next configuration.
 #[derive(Clone, Debug)]
 struct Plan {
     version: ChunkVersion,
     members: Vec<Process>,
-    /// Members of the configuration before that are not in this one, but for those that have no file.
+    /// Members of the previous configuration that are excluded, except those without a file.
     left: Vec<ServerNum>,
     /// Some member has a file.
-    filled: bool,
+    has_file: bool,
     ops: Vec<OpRecord>,
     seq: Seq,
-    /// The base's kernel rebooted, or nobody has a file any more.
+    /// The base's kernel rebooted, no member has a file any more, or bad blocks were zeroed.
     lossy: bool,
 }
 
 #[derive(Clone, Debug)]
 enum Phase {
-    /// To be logged with the next batch.
+    /// Waits to be logged with the next batch.
     Starting,
-    /// Its record is proposed.
+    /// The `Recovering` record is proposed.
     Logged(ChunkVersion),
-    Asking(Asking),
-    /// The base syncs what it has, and settles blocks that are torn on every survivor.
+    Fencing(Fencing),
+    /// The base syncs its replica, and resolves blocks that are torn on every survivor.
     Reconciling {
-        asking: Asking,
+        fencing: Fencing,
         base: Process,
     },
-    /// The dismissal of the member at this place is proposed.
+    /// The dismissal of the member at this position is proposed.
     Dismissing(usize),
-    /// Its second record is proposed.
+    /// The `Activate` record is proposed.
     Activating(Plan),
 }
 
 impl Phase {
-    /// What the members were asked, while answers count.
-    fn asking_mut(&mut self) -> Option<&mut Asking> {
+    /// Returns the fencing state, in the phases that accept replies.
+    fn fencing_mut(&mut self) -> Option<&mut Fencing> {
         match self {
-            Phase::Asking(asking) | Phase::Reconciling { asking, .. } => Some(asking),
+            Phase::Fencing(fencing) | Phase::Reconciling { fencing, .. } => Some(fencing),
             Phase::Starting | Phase::Logged(_) | Phase::Dismissing(_) | Phase::Activating(_) => None,
         }
     }
 }
 
-/// Recoveries under way.
+/// Recoveries in progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recovery {
     jobs: BTreeMap<ChunkId, Phase>,
     starting: BTreeSet<ChunkId>,
     decided: BTreeMap<ChunkId, Activation>,
-    /// Members to be left out although they live, and whether it is only that they have no room for a write.
+    /// Live members to exclude. The flag is set if the only reason is a lack of space.
     excluded: BTreeMap<ChunkId, BTreeMap<ServerNum, bool>>,
-    /// Chunks whose bad blocks an operator has given up: they become zeros.
+    /// Chunks for which an operator has accepted data loss. Their bad blocks become zeros.
     zeroing: BTreeSet<ChunkId>,
 }
 
@@ -127,11 +125,11 @@ impl Recovery {
 
     /// Returns how many more recoveries a scan may start.
     #[must_use]
-    pub(crate) fn background_room(&self) -> usize {
+    pub(crate) fn background_capacity(&self) -> usize {
         BACKGROUND_JOBS_MAX.saturating_sub(self.jobs.len())
     }
 
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.jobs.remove(&chunk);
         self.starting.remove(&chunk);
         self.decided.remove(&chunk);
@@ -139,22 +137,22 @@ impl Recovery {
         self.zeroing.remove(&chunk);
     }
 
-    /// What a member answered that is the same process still.
-    pub(super) fn answer_of(&self, chunk: ChunkId, server: ServerNum) -> Option<(&Process, &FenceAnswer)> {
-        let Phase::Asking(asking) = self.jobs.get(&chunk)? else { return None };
-        asking.answers.get(&server).map(|(process, answer)| (process, answer))
+    /// Returns a member's reply to the fence, and the process that sent it.
+    pub(super) fn reply_of(&self, chunk: ChunkId, server: ServerNum) -> Option<(&Process, &FenceAnswer)> {
+        let Phase::Fencing(fencing) = self.jobs.get(&chunk)? else { return None };
+        fencing.replies.get(&server).map(|(process, reply)| (process, reply))
     }
 
     pub(crate) fn zero_bad_blocks(&mut self, chunk: ChunkId) {
         self.zeroing.insert(chunk);
     }
 
-    /// Drops a member's refusal of the fence, so that it is asked again.
-    pub(super) fn ask_again(&mut self, chunk: ChunkId, server: ServerNum) {
-        if let Some(Phase::Asking(asking)) = self.jobs.get_mut(&chunk)
-            && matches!(asking.answers.get(&server), Some((_, FenceAnswer::Refused(_))))
+    /// Drops a member's refusal of the fence, so that the request is repeated.
+    pub(super) fn retry_fence(&mut self, chunk: ChunkId, server: ServerNum) {
+        if let Some(Phase::Fencing(fencing)) = self.jobs.get_mut(&chunk)
+            && matches!(fencing.replies.get(&server), Some((_, FenceAnswer::Refused(_))))
         {
-            asking.answers.remove(&server);
+            fencing.replies.remove(&server);
         }
     }
 
@@ -170,12 +168,12 @@ impl Recovery {
         self.starting.insert(chunk);
     }
 
-    /// Members of the chunk to be left out.
-    fn left_out(&self, chunk: ChunkId) -> BTreeSet<ServerNum> {
+    /// Returns the members to exclude.
+    fn to_exclude(&self, chunk: ChunkId) -> BTreeSet<ServerNum> {
         self.excluded.get(&chunk).into_iter().flat_map(|excluded| excluded.keys()).copied().collect()
     }
 
-    /// Those of them that are not as good as any other.
+    /// Returns the members to exclude for a reason other than a lack of space.
     fn unfit(&self, chunk: ChunkId) -> BTreeSet<ServerNum> {
         let excluded = self.excluded.get(&chunk).into_iter().flatten();
         excluded.filter(|(_, is_full)| !**is_full).map(|(server, _)| *server).collect()
@@ -183,7 +181,7 @@ impl Recovery {
 }
 
 impl Core {
-    /// Somebody waits for the chunk: recovers it if that is needed and can begin now.
+    /// Starts a recovery for a chunk that a request waits for, if it needs one and can complete it.
     pub(crate) fn recover_on_demand(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         self.request_reports(chunk, meta);
         if !self.replication.recovery.is_running(chunk)
@@ -194,38 +192,38 @@ impl Core {
         }
     }
 
-    /// The chunk has other members now: whatever was asked of those before is void.
-    pub(crate) fn recover_anew(&mut self, chunk: ChunkId) {
-        self.replication.recovery.forget(chunk);
+    /// Restarts the recovery of a chunk whose members have changed, and discards all earlier replies.
+    pub(crate) fn restart_recovery(&mut self, chunk: ChunkId) {
+        self.replication.recovery.remove_chunk(chunk);
         self.replication.recovery.start(chunk);
     }
 
-    /// The chunk needs a new version although its members are well.
+    /// Starts a recovery for a chunk that needs a new version although its members are healthy.
     pub(crate) fn recover_anyway(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         if self.can_recover(chunk, meta) {
             self.replication.recovery.start(chunk);
         }
     }
 
-    /// A scan found that the chunk needs it.
+    /// Starts a recovery that a scan has found necessary, unless too many are running.
     pub(crate) fn recover_in_background(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        let room = self.replication.recovery.background_room() > 0;
-        if room && !self.replication.recovery.is_running(chunk) && self.can_recover(chunk, meta) {
+        let has_capacity = self.replication.recovery.background_capacity() > 0;
+        if has_capacity && !self.replication.recovery.is_running(chunk) && self.can_recover(chunk, meta) {
             self.replication.recovery.start(chunk);
         }
     }
 
-    /// A replica is lost, corrupt or out of its peers' reach: the chunk goes on without it.
+    /// Excludes a replica that is lost, corrupt or unreachable for its peers.
     pub(super) fn exclude(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.leave_out(chunk, server, false);
+        self.mark_excluded(chunk, server, false);
     }
 
-    /// A member has no room for a write: the chunk goes on without it, if enough others have the same bytes.
+    /// Excludes a member that has no space for a write, if enough others have the same data.
     pub(super) fn exclude_full(&mut self, chunk: ChunkId, server: ServerNum) {
-        self.leave_out(chunk, server, true);
+        self.mark_excluded(chunk, server, true);
     }
 
-    fn leave_out(&mut self, chunk: ChunkId, server: ServerNum, is_full: bool) {
+    fn mark_excluded(&mut self, chunk: ChunkId, server: ServerNum, is_full: bool) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         if meta.learners.contains(&server) {
             self.drop_learner(chunk, server);
@@ -238,7 +236,7 @@ impl Core {
         }
     }
 
-    /// Logs what is ready to be logged.
+    /// Proposes the pending `Recovering` and `Activate` records.
     pub(crate) fn recovery_pump(&mut self) {
         while !self.replication.recovery.starting.is_empty() {
             let batch: Vec<ChunkId> =
@@ -274,39 +272,39 @@ impl Core {
         }
     }
 
-    /// Chunks are fenced in the log: their members are asked.
+    /// Handles an applied `Recovering` record by fencing the members.
     pub(crate) fn recovering_applied(&mut self, index: LogIndex, chunks: &[(ChunkId, ChunkVersion)]) {
         let since = self.now.mono;
-        let mut to_ask = Vec::new();
+        let mut to_fence = Vec::new();
         for (chunk, version) in chunks {
             self.learners_lost(*chunk);
-            self.replication.removals.forget(*chunk);
+            self.replication.removals.remove_chunk(*chunk);
             self.replication.finalizer.opened(*chunk, index);
-            let (asked, answers, mute) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-            let asking = Asking { version: *version, index, since, asked, answers, mute, synced: None };
+            let (outstanding, replies, stalled) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+            let fencing = Fencing { version: *version, index, since, outstanding, replies, stalled, synced: None };
             if let Some(phase) = self.replication.recovery.jobs.get_mut(chunk)
                 && matches!(phase, Phase::Logged(logged) if logged == version)
             {
-                *phase = Phase::Asking(asking);
-                to_ask.push(*chunk);
+                *phase = Phase::Fencing(fencing);
+                to_fence.push(*chunk);
             }
         }
-        self.ask(&to_ask);
+        self.send_fences(&to_fence);
     }
 
-    /// Asks every member that can be reached and has not answered, many chunks in a message.
-    fn ask(&mut self, chunks: &[ChunkId]) {
+    /// Sends a batched FENCE to every reachable member that has not replied.
+    fn send_fences(&mut self, chunks: &[ChunkId]) {
         let mut by_server: BTreeMap<ServerNum, Vec<(ChunkId, ChunkVersion)>> = BTreeMap::new();
         let mut index = LogIndex(0);
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(*chunk) else { continue };
-            let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get_mut(chunk) else { continue };
+            let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get_mut(chunk) else { continue };
             for server in meta.layout.replicas().iter() {
                 let live = self.cluster.servers().get(server);
                 let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());
-                if reachable && !asking.answers.contains_key(&server) && asking.asked.insert(server) {
-                    by_server.entry(server).or_default().push((*chunk, asking.version));
-                    index = index.max(asking.index);
+                if reachable && !fencing.replies.contains_key(&server) && fencing.outstanding.insert(server) {
+                    by_server.entry(server).or_default().push((*chunk, fencing.version));
+                    index = index.max(fencing.index);
                 }
             }
         }
@@ -319,19 +317,19 @@ impl Core {
                 };
                 let Some(process) = self.process(server) else { continue };
                 let request = Fence { term, chunks: part.iter().map(fence).collect() };
-                let asked = Asked::Fence { process, chunks: part.to_vec() };
-                self.call(server, &request, asked, COMMAND_DEADLINE_MS, index);
+                let pending_call = PendingCall::Fence { process, chunks: part.to_vec() };
+                self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, index);
             }
         }
     }
 
-    /// What runs on the server now.
+    /// Returns the server's current process.
     pub(super) fn process(&self, server: ServerNum) -> Option<Process> {
         let live = self.cluster.servers().get(server)?;
         Some(Process { server, boot: live.boot?, incarnation: live.incarnation })
     }
 
-    /// A server answered a FENCE, or did not.
+    /// Handles the reply to a FENCE, or its failure.
     pub(crate) fn fenced(
         &mut self,
         process: Process,
@@ -341,29 +339,29 @@ impl Core {
         let server = process.server;
         let current = self.process(server) == Some(process);
         let is_restored = self.cluster.servers().get(server).is_some_and(|live| live.is_restored);
-        let mut answers = result.map(|fenced| fenced.answers).unwrap_or_default().into_iter();
+        let mut replies = result.map(|fenced| fenced.answers).unwrap_or_default().into_iter();
         for (chunk, version) in chunks {
-            let answer = answers.next();
+            let reply = replies.next();
             let job = self.replication.recovery.jobs.get_mut(chunk);
-            let Some(asking) = job.and_then(Phase::asking_mut) else { continue };
-            if asking.version != *version {
+            let Some(fencing) = job.and_then(Phase::fencing_mut) else { continue };
+            if fencing.version != *version {
                 continue;
             }
-            asking.asked.remove(&server);
-            let answer = answer.filter(|_| current);
-            // It has fenced the chunk in memory before it began to wait for its disk.
-            if let Some(FenceAnswer::Refused(Status::Deadline | Status::NoSpace)) = answer {
-                asking.mute.insert(server, process);
+            fencing.outstanding.remove(&server);
+            let reply = reply.filter(|_| current);
+            // The server fenced the chunk in memory before it began to wait for its disk.
+            if let Some(FenceAnswer::Refused(Status::Deadline | Status::NoSpace)) = reply {
+                fencing.stalled.insert(server, process);
             }
-            if let Some(mut answer) = answer.filter(is_final) {
-                if let FenceAnswer::Holds(state) = &mut answer
+            if let Some(mut reply) = reply.filter(is_final) {
+                if let FenceAnswer::Holds(state) = &mut reply
                     && is_restored
                     && state.class == ReplicaClass::Restarted
                 {
-                    // The kernel is the same, and the disk is not what it had.
+                    // The kernel is the same, but the restored disk has lost data.
                     state.class = ReplicaClass::Rebooted;
                 }
-                let is_lost = match answer {
+                let is_lost = match reply {
                     FenceAnswer::Refused(Status::DiskFailed) => true,
                     // A chunk that was never synced may have no file yet, or have lost it in a power cut.
                     FenceAnswer::Missing | FenceAnswer::Refused(Status::NoChunk) => {
@@ -371,7 +369,7 @@ impl Core {
                     }
                     FenceAnswer::Holds(_) | FenceAnswer::Refused(_) => false,
                 };
-                asking.answers.insert(server, (process, answer));
+                fencing.replies.insert(server, (process, reply));
                 if is_lost {
                     self.note_failure(*chunk, server);
                 }
@@ -380,16 +378,16 @@ impl Core {
         }
     }
 
-    /// Asks again who did not answer, and goes on with what is there.
+    /// Repeats unanswered fences, and advances the recoveries that have enough replies.
     pub(crate) fn recovery_tick(&mut self) {
         self.report_failures();
         let mut waiting = Vec::new();
-        let mut over = Vec::new();
+        let mut orphaned = Vec::new();
         for (chunk, phase) in &self.replication.recovery.jobs {
             match phase {
-                Phase::Asking(_) => waiting.push(*chunk),
+                Phase::Fencing(_) => waiting.push(*chunk),
                 Phase::Reconciling { base, .. } if self.process(base.server) != Some(*base) => {
-                    over.push(*chunk)
+                    orphaned.push(*chunk)
                 }
                 Phase::Starting
                 | Phase::Logged(_)
@@ -398,42 +396,42 @@ impl Core {
                 | Phase::Activating(_) => {}
             }
         }
-        for chunk in over {
-            // Its answer would come with the deadline, and from a process that is gone.
-            if let Some(Phase::Reconciling { asking, .. }) = self.replication.recovery.jobs.remove(&chunk) {
-                self.replication.recovery.jobs.insert(chunk, Phase::Asking(asking));
+        for chunk in orphaned {
+            // The base's process has exited. Do not wait for the call's deadline.
+            if let Some(Phase::Reconciling { fencing, .. }) = self.replication.recovery.jobs.remove(&chunk) {
+                self.replication.recovery.jobs.insert(chunk, Phase::Fencing(fencing));
                 waiting.push(chunk);
             }
         }
         for chunk in &waiting {
-            self.drop_old_answers(*chunk);
+            self.drop_old_replies(*chunk);
         }
-        self.ask(&waiting);
+        self.send_fences(&waiting);
         waiting.iter().for_each(|chunk| self.decide(*chunk));
         let excluded: Vec<ChunkId> = self.replication.recovery.excluded.keys().copied().collect();
         for chunk in excluded {
             match self.state.chunks.get(chunk) {
                 Some(meta) => self.recover_on_demand(chunk, &meta),
-                None => self.replication.recovery.forget(chunk),
+                None => self.replication.recovery.remove_chunk(chunk),
             }
         }
     }
 
-    /// An answer of a process that has ended says nothing of the next one.
-    fn drop_old_answers(&mut self, chunk: ChunkId) {
-        let Some(Phase::Asking(asking)) = self.replication.recovery.jobs.get_mut(&chunk) else { return };
+    /// Drops replies from earlier incarnations, which say nothing about the current one.
+    fn drop_old_replies(&mut self, chunk: ChunkId) {
+        let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get_mut(&chunk) else { return };
         let servers = self.cluster.servers();
         let current = |process: &Process| {
             servers.get(process.server).is_some_and(|live| live.incarnation == process.incarnation)
         };
-        asking.answers.retain(|_, (process, _)| current(process));
+        fencing.replies.retain(|_, (process, _)| current(process));
     }
 }
 
-/// Whether an answer says what there is, and not that it could not be found out in time.
-fn is_final(answer: &FenceAnswer) -> bool {
+/// Returns whether a reply describes the replica, rather than a transient failure to inspect it.
+fn is_final(reply: &FenceAnswer) -> bool {
     !matches!(
-        answer,
+        reply,
         FenceAnswer::Refused(
             Status::Deadline
                 | Status::Overloaded

@@ -21,46 +21,46 @@ use super::ReplicaEvent;
 use super::recovery::Process;
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::{Command, Departure};
+use crate::core::state::command::{Command, MemberRemoval};
 
-/// Members that leave at once: writers of these chunks wait for one more round trip.
+/// Most removals in progress. Writers of these chunks wait for one more round trip.
 const JOBS_MAX: usize = 256;
-/// A member that does not say so in time is left out by a recovery, which asks all.
+/// If a member does not withdraw within this time, a recovery excludes it, which fences all members.
 const WITHDRAW_MAX_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug)]
 struct Job {
     server: ServerNum,
-    /// Its place among the members.
+    /// Its position among the members.
     at: usize,
     since: Micros,
-    /// The process that was asked and has not answered.
-    asked: Option<Process>,
-    /// The process that serves nothing of the chunk any more.
+    /// The process with an outstanding WITHDRAW.
+    requested: Option<Process>,
+    /// The process that has stopped serving the chunk.
     withdrawn: Option<Process>,
-    /// Its end is proposed.
+    /// The `FinishRemovals` record is proposed.
     ending: bool,
 }
 
-/// Members that leave, and those that could.
+/// Removals that are queued or in progress.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Leaving {
+pub(crate) struct Removals {
     wanted: BTreeMap<ChunkId, ServerNum>,
     jobs: BTreeMap<ChunkId, Job>,
 }
 
-impl Leaving {
+impl Removals {
     pub(super) fn want(&mut self, chunk: ChunkId, server: ServerNum) {
         if !self.jobs.contains_key(&chunk) {
             self.wanted.insert(chunk, server);
         }
     }
 
-    /// Whether another member could leave at once.
+    /// Returns whether another removal could start at once.
     #[must_use]
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.wanted.len() + self.jobs.len() < JOBS_MAX
     }
 
@@ -69,59 +69,59 @@ impl Leaving {
         self.jobs.contains_key(&chunk)
     }
 
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.wanted.remove(&chunk);
         self.jobs.remove(&chunk);
     }
 
-    /// Follows the departure that the log names.
+    /// Starts a job for the removal that the log records.
     fn begin(&mut self, chunk: ChunkId, meta: &ChunkMeta, since: Micros) {
         let Some(server) = meta.leaving else { return };
         let Some(at) = meta.layout.replicas().iter().position(|member| member == server) else { return };
-        let job = Job { server, at, since, asked: None, withdrawn: None, ending: false };
+        let job = Job { server, at, since, requested: None, withdrawn: None, ending: false };
         self.jobs.insert(chunk, job);
     }
 }
 
 impl Core {
-    /// A scan found that this member should leave. All members serve.
-    pub(crate) fn let_go(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
+    /// Removes a member that a scan has selected. Requires that all members serve.
+    pub(crate) fn remove_member(&mut self, chunk: ChunkId, meta: &ChunkMeta, server: ServerNum) {
         if meta.layout.replicas().primary() == Some(server) {
-            // Writes that it has numbered are known to it alone; the recovery goes on without it.
+            // Only the primary knows the writes that it has numbered, so removing it takes a recovery.
             self.recover_in_background(chunk, meta);
         } else {
             self.replication.removals.want(chunk, server);
         }
     }
 
-    /// A scan found a departure that nobody follows: the leader before had chosen it.
-    pub(crate) fn adopt_departure(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+    /// Takes over a removal that a previous leader began.
+    pub(crate) fn adopt_removal(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         self.replication.removals.begin(chunk, meta, self.now.mono);
     }
 
-    pub(crate) fn leave_tick(&mut self) {
-        self.begin_departures();
-        self.ask_to_withdraw();
-        self.end_departures();
+    pub(crate) fn removal_tick(&mut self) {
+        self.begin_removals();
+        self.send_withdraws();
+        self.end_removals();
     }
 
-    fn begin_departures(&mut self) {
-        let room = JOBS_MAX.saturating_sub(self.replication.removals.jobs.len());
+    fn begin_removals(&mut self) {
+        let capacity = JOBS_MAX.saturating_sub(self.replication.removals.jobs.len());
         let wanted = std::mem::take(&mut self.replication.removals.wanted);
         let mut leaving = Vec::new();
         for (chunk, server) in wanted {
-            match self.departure(chunk, server).filter(|_| !self.is_busy(chunk)) {
-                Some(departure) if leaving.len() < room => leaving.push(departure),
-                // The others have not heard of the last change yet, as a rule.
+            match self.removal(chunk, server).filter(|_| !self.is_busy(chunk)) {
+                Some(removal) if leaving.len() < capacity => leaving.push(removal),
+                // Usually the other members have not received the last change yet.
                 None if self.replication.intents.lowering(chunk) == Some(server) => {
                     self.replication.removals.want(chunk, server)
                 }
-                // A pass of the scan names the others again.
+                // A later pass of the scan finds the others again.
                 Some(_) | None => {}
             }
         }
         if !leaving.is_empty() {
-            self.propose_own(Command::Leave { leaving });
+            self.propose_own(Command::BeginRemovals { leaving });
         }
     }
 
@@ -129,49 +129,49 @@ impl Core {
         self.replication.recovery.is_running(chunk) || self.replication.backfills.is_running(chunk)
     }
 
-    /// What is logged of the member, if the others are as many as the goal and all serve.
-    fn departure(&self, chunk: ChunkId, server: ServerNum) -> Option<Departure> {
+    /// Returns the record for removing a member, if the others meet the goal and all serve.
+    fn removal(&self, chunk: ChunkId, server: ServerNum) -> Option<MemberRemoval> {
         let meta = self.state.chunks.get(chunk).filter(ChunkMeta::is_active)?;
-        let well =
+        let is_safe =
             meta.layout.is_above(self.state.goal_of(&meta)) && self.all_serve(chunk, &meta, Some(server));
         let ChunkMeta { version, config, .. } = meta;
-        well.then_some(Departure { chunk, version, config, server })
+        is_safe.then_some(MemberRemoval { chunk, version, config, server })
     }
 
-    /// The choice is in the log.
-    pub(crate) fn leave_applied(&mut self, leaving: &[Departure]) {
-        for Departure { chunk, server, .. } in leaving {
+    /// Handles an applied `BeginRemovals` record.
+    pub(crate) fn leave_applied(&mut self, leaving: &[MemberRemoval]) {
+        for MemberRemoval { chunk, server, .. } in leaving {
             let meta = self.state.chunks.get(*chunk);
             if let Some(meta) = meta.filter(|meta| meta.leaving == Some(*server)) {
-                // A close that was begun would wait for it.
-                self.end_close(*chunk);
+                // A finalization in progress would wait for the removed member.
+                self.cancel_finalize(*chunk);
                 self.replication.removals.begin(*chunk, &meta, self.now.mono);
             }
         }
-        self.ask_to_withdraw();
+        self.send_withdraws();
     }
 
-    fn ask_to_withdraw(&mut self) {
-        let mut asks: BTreeMap<ServerNum, Vec<WithdrawChunk>> = BTreeMap::new();
+    fn send_withdraws(&mut self) {
+        let mut by_server: BTreeMap<ServerNum, Vec<WithdrawChunk>> = BTreeMap::new();
         for (chunk, job) in &self.replication.removals.jobs {
-            let waits = !self.has_withdrawn(job) && job.asked.is_none() && !job.ending;
+            let waits = !self.has_withdrawn(job) && job.requested.is_none() && !job.ending;
             let meta = self.state.chunks.get(*chunk).filter(|meta| waits && meta.leaving == Some(job.server));
             if let Some(meta) = meta {
                 let config = ConfigNum(meta.config.0 + 1);
-                let ask = WithdrawChunk { chunk: *chunk, version: meta.version, config };
-                asks.entry(job.server).or_default().push(ask);
+                let withdrawal = WithdrawChunk { chunk: *chunk, version: meta.version, config };
+                by_server.entry(job.server).or_default().push(withdrawal);
             }
         }
         let term = self.term();
-        for (server, all) in asks {
+        for (server, all) in by_server {
             let Some(process) = self.process(server) else { continue };
             for part in all.chunks(COMMAND_BATCH) {
                 let request = Withdraw { term, chunks: part.to_vec() };
-                let asked = Asked::Withdraw { process, chunks: part.to_vec() };
-                if self.call(server, &request, asked, CALL_DEADLINE_MS, self.state.applied) {
-                    for ask in part {
-                        if let Some(job) = self.replication.removals.jobs.get_mut(&ask.chunk) {
-                            job.asked = Some(process);
+                let pending_call = PendingCall::Withdraw { process, chunks: part.to_vec() };
+                if self.call(server, &request, pending_call, CALL_DEADLINE_MS, self.state.applied) {
+                    for withdrawal in part {
+                        if let Some(job) = self.replication.removals.jobs.get_mut(&withdrawal.chunk) {
+                            job.requested = Some(process);
                         }
                     }
                 }
@@ -179,12 +179,12 @@ impl Core {
         }
     }
 
-    /// Whether the process that runs now serves nothing more.
+    /// Returns whether the server's current process has stopped serving the chunk.
     fn has_withdrawn(&self, job: &Job) -> bool {
         job.withdrawn.is_some() && job.withdrawn == self.process(job.server)
     }
 
-    /// A member serves nothing of these chunks any more, or does not say so.
+    /// Handles the reply to a WITHDRAW, or its failure.
     pub(crate) fn withdrew(
         &mut self,
         process: Process,
@@ -192,29 +192,29 @@ impl Core {
         result: Result<Withdrawn, Status>,
     ) {
         let results = result.map(|withdrawn| withdrawn.results).unwrap_or_default();
-        for (at, asked) in chunks.iter().enumerate() {
-            let Some(meta) = self.state.chunks.get(asked.chunk) else { continue };
-            let current = (meta.version, meta.config.0 + 1) == (asked.version, asked.config.0);
-            let Some(job) = self.replication.removals.jobs.get_mut(&asked.chunk) else { continue };
-            if !current || job.asked != Some(process) {
+        for (at, requested) in chunks.iter().enumerate() {
+            let Some(meta) = self.state.chunks.get(requested.chunk) else { continue };
+            let current = (meta.version, meta.config.0 + 1) == (requested.version, requested.config.0);
+            let Some(job) = self.replication.removals.jobs.get_mut(&requested.chunk) else { continue };
+            if !current || job.requested != Some(process) {
                 continue;
             }
-            job.asked = None;
+            job.requested = None;
             match results.get(at) {
                 Some(Status::Ok) => job.withdrawn = Some(process),
-                // It has no file that it could refuse to write: a recovery goes on without it.
+                // The member has no file on which to refuse writes, so a recovery excludes it.
                 Some(Status::NoChunk) => {
                     let server = job.server;
-                    self.replication.removals.forget(asked.chunk);
-                    self.exclude(asked.chunk, server);
+                    self.replication.removals.remove_chunk(requested.chunk);
+                    self.exclude(requested.chunk, server);
                 }
                 Some(_) | None => {}
             }
         }
-        self.end_departures();
+        self.end_removals();
     }
 
-    fn end_departures(&mut self) {
+    fn end_removals(&mut self) {
         let now = self.now.mono;
         let mut left = Vec::new();
         let mut late = Vec::new();
@@ -224,8 +224,8 @@ impl Core {
             let gone = self.has_withdrawn(job)
                 || self.is_fenced(*chunk, job.at, job.server)
                 || planted!(LeaveUnfenced);
-            match self.departure(*chunk, job.server).filter(|_| gone) {
-                Some(departure) => left.push(departure),
+            match self.removal(*chunk, job.server).filter(|_| gone) {
+                Some(removal) => left.push(removal),
                 None if now.ms_since(job.since) > WITHDRAW_MAX_MS => late.push((*chunk, meta)),
                 None => {}
             }
@@ -233,21 +233,21 @@ impl Core {
         for (chunk, meta) in late {
             self.recover_anyway(chunk, &meta);
         }
-        if !left.is_empty() && self.propose_own(Command::Left { left: left.clone() }) {
-            for departure in left {
-                if let Some(job) = self.replication.removals.jobs.get_mut(&departure.chunk) {
+        if !left.is_empty() && self.propose_own(Command::FinishRemovals { left: left.clone() }) {
+            for removal in left {
+                if let Some(job) = self.replication.removals.jobs.get_mut(&removal.chunk) {
                     job.ending = true;
                 }
             }
         }
     }
 
-    /// Members have left: the others are told, and then it.
-    pub(crate) fn left_applied(&mut self, index: LogIndex, left: &[Departure]) {
-        for Departure { chunk, config, server, .. } in left {
+    /// Handles an applied `FinishRemovals` record. Notifies the remaining members, then the removed one.
+    pub(crate) fn left_applied(&mut self, index: LogIndex, left: &[MemberRemoval]) {
+        for MemberRemoval { chunk, config, server, .. } in left {
             let Some(job) = self.replication.removals.jobs.remove(chunk) else { continue };
             let meta = self.state.chunks.get(*chunk);
-            // Passed over, if a recovery came first.
+            // The record had no effect if a recovery came first.
             let Some(meta) = meta.filter(|meta| {
                 meta.is_active() && meta.config.0 == config.0 + 1 && !meta.layout.replicas().contains(*server)
             }) else {
@@ -255,11 +255,11 @@ impl Core {
             };
             self.replication.confirmed.leave(*chunk, meta.layout.replicas(), job.at);
             let active = self.active_config(*chunk, &meta, Vec::new(), Seq(0));
-            self.tell_confirmed(index, &active, meta.layout.replicas(), None);
+            self.notify_confirmed(index, &active, meta.layout.replicas(), None);
             let (chunk, version, config) = (*chunk, meta.version, meta.config);
-            self.cluster.tell(*server, index, ServerEvent::NotMember { chunk, version, config });
+            self.cluster.queue_event(*server, index, ServerEvent::NotMember { chunk, version, config });
             self.replication.gc.left(*server, chunk, index, self.now.mono);
-            self.replication.suspicions.forget(chunk);
+            self.replication.suspicions.remove_chunk(chunk);
             self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server: *server });
         }
     }

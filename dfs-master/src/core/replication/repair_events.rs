@@ -21,7 +21,7 @@ pub(crate) struct Run {
 
 impl Core {
     /// Notes the copies that repair has started. Those that only move a replica do not count.
-    pub(super) fn observe_repair_copies(&mut self, learners: &[LearnerChange]) {
+    pub(super) fn observe_repair_backfills(&mut self, learners: &[LearnerChange]) {
         let mut metas = learners.iter().filter_map(|learner| self.state.chunks.get(learner.chunk));
         if !metas.any(|meta| meta.layout.is_below(self.state.goal_of(&meta))) {
             return;
@@ -51,7 +51,7 @@ impl Core {
             let seconds = active.ms_since(started).div_ceil(1000);
             let message = format!("repair finished in {seconds} s; replicas created: {created}");
             self.event(Severity::Info, "repair-finished", &message);
-        } else if began.ms_since(active) >= STALL_MS && self.replication.backfills.copies_to().is_empty() {
+        } else if began.ms_since(active) >= STALL_MS && self.replication.backfills.count_by_target().is_empty() {
             let message = format!(
                 "repair stalled with {} below goal; check `dfs server list` and `dfs damaged`",
                 chunks(below)

@@ -9,31 +9,31 @@ use dfs_proto::control::{COMMAND_BATCH, ReportReplicas, ReportedReplicas};
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 use dfs_proto::status::Status;
 
-use super::recovery::MemberStanding;
+use super::recovery::MemberState;
 use crate::core::Core;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::cluster::liveness::{Incarnation, Inventory};
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::ChunkMeta;
 
 /// Requests remembered per server. Further chunks wait for the inventory.
-const ASKED_MAX: usize = 1 << 18;
+const REQUESTED_MAX: usize = 1 << 18;
 
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// The chunks asked for since each server's registration, and whether it has replied.
-    asked: BTreeMap<ServerNum, BTreeMap<ChunkId, bool>>,
+    /// The chunks requested since each server's registration, and whether it has replied.
+    requested: BTreeMap<ServerNum, BTreeMap<ChunkId, bool>>,
     unsent: BTreeMap<ServerNum, Vec<ChunkId>>,
 }
 
 impl Reports {
     /// Returns whether the server's inventory will add nothing about this chunk.
     pub(super) fn is_reported(&self, server: ServerNum, chunk: ChunkId) -> bool {
-        self.asked.get(&server).and_then(|chunks| chunks.get(&chunk)) == Some(&true)
+        self.requested.get(&server).and_then(|chunks| chunks.get(&chunk)) == Some(&true)
     }
 
-    pub(super) fn forget_server(&mut self, server: ServerNum) {
-        self.asked.remove(&server);
+    pub(super) fn clear_server(&mut self, server: ServerNum) {
+        self.requested.remove(&server);
         self.unsent.remove(&server);
     }
 }
@@ -44,12 +44,12 @@ impl Core {
         for (at, server) in meta.layout.replicas().iter().enumerate() {
             let live = self.cluster.servers().get(server);
             if live.is_some_and(|live| live.reports_on_demand && live.inventory == Inventory::Awaited)
-                && self.member_standing(chunk, meta, at, server) == MemberStanding::Waiting
+                && self.member_state(chunk, meta, at, server) == MemberState::Waiting
             {
                 let reports = &mut self.replication.reports;
-                let asked = reports.asked.entry(server).or_default();
-                if asked.len() < ASKED_MAX && !asked.contains_key(&chunk) {
-                    asked.insert(chunk, false);
+                let requested = reports.requested.entry(server).or_default();
+                if requested.len() < REQUESTED_MAX && !requested.contains_key(&chunk) {
+                    requested.insert(chunk, false);
                     reports.unsent.entry(server).or_default().push(chunk);
                 }
             }
@@ -63,9 +63,9 @@ impl Core {
             };
             for chunks in all.chunks(COMMAND_BATCH) {
                 let request = ReportReplicas { term: self.term(), chunks: chunks.to_vec() };
-                let asked = Asked::Report { server, incarnation, chunks: chunks.to_vec() };
+                let pending_call = PendingCall::Report { server, incarnation, chunks: chunks.to_vec() };
                 // A server that is unreachable registers again, which clears its requests.
-                self.call(server, &request, asked, CALL_DEADLINE_MS, LogIndex(0));
+                self.call(server, &request, pending_call, CALL_DEADLINE_MS, LogIndex(0));
             }
         }
     }
@@ -78,15 +78,15 @@ impl Core {
     ) {
         let is_current =
             self.cluster.servers().get(server).is_some_and(|live| live.incarnation == incarnation);
-        let Some(asked) = self.replication.reports.asked.get_mut(&server).filter(|_| is_current) else {
+        let Some(requested) = self.replication.reports.requested.get_mut(&server).filter(|_| is_current) else {
             return;
         };
         let Ok(ReportedReplicas { replicas }) = result else {
             return chunks.iter().for_each(|chunk| {
-                asked.remove(chunk);
+                requested.remove(chunk);
             });
         };
-        asked.extend(chunks.iter().map(|chunk| (*chunk, true)));
+        requested.extend(chunks.iter().map(|chunk| (*chunk, true)));
         for replica in &replicas {
             if let Some(meta) = self.state.chunks.get(replica.chunk) {
                 self.inventoried(server, replica, &meta);

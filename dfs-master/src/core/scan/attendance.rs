@@ -3,14 +3,14 @@
 use dfs_proto::ids::{ChunkId, ServerNum};
 
 use crate::core::Core;
-use crate::core::replication::recovery::MemberStanding;
+use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, Members};
 
 #[derive(Debug, Default)]
 pub(super) struct Attendance {
     pub(super) serving: Members,
     /// Members that may serve, or whose process runs, and that are not confirmed.
-    pub(super) unsettled: Members,
+    pub(super) unconfirmed: Members,
     pub(super) gone: usize,
     pub(super) needs_recovery: bool,
 }
@@ -20,16 +20,16 @@ impl Core {
         let mut found = Attendance { needs_recovery: !meta.is_active(), ..Attendance::default() };
         let mut in_maintenance = false;
         for (at, server) in meta.layout.replicas().iter().enumerate() {
-            match self.member_standing(chunk, meta, at, server) {
-                MemberStanding::Serving(_) => found.serving.push(server),
-                MemberStanding::Waiting => found.unsettled.push(server),
-                MemberStanding::Unconfirmed => {
-                    found.unsettled.push(server);
+            match self.member_state(chunk, meta, at, server) {
+                MemberState::Serving(_) => found.serving.push(server),
+                MemberState::Waiting => found.unconfirmed.push(server),
+                MemberState::Unconfirmed => {
+                    found.unconfirmed.push(server);
                     found.needs_recovery = true;
                 }
-                MemberStanding::Gone => {
+                MemberState::Gone => {
                     found.gone += 1;
-                    if self.is_maintained(server) {
+                    if self.is_in_maintenance(server) {
                         in_maintenance |= self.is_overdue(server);
                     } else {
                         found.needs_recovery |= self.is_overdue(server);

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
-use super::REST_MS;
+use super::PAUSE_MS;
 use crate::core::Core;
-use crate::core::cluster::liveness::{Incarnation, Inventory, LiveServer, Standing};
+use crate::core::cluster::liveness::{Incarnation, Inventory, LiveServer, Liveness};
 
 /// Entries compared in one tick, as a multiple of the full pass's slice.
 const COMPARED_SLICES: usize = 64;
@@ -56,7 +56,7 @@ impl Core {
             search.cursor = cursor;
             // Some chunks of a dead server can be recovered only once another member is back.
             let repeats = cursor.is_none() && search.cause == Cause::Dead;
-            search.again = repeats.then(|| now.plus_ms(REST_MS.max(2 * now.ms_since(search.began))));
+            search.again = repeats.then(|| now.plus_ms(PAUSE_MS.max(2 * now.ms_since(search.began))));
         }
     }
 
@@ -86,13 +86,13 @@ impl Core {
     }
 
     fn loss_cause(&self, server: ServerNum, live: &LiveServer) -> Option<Cause> {
-        match live.standing(self.now.mono) {
-            Standing::Up => {
+        match live.liveness(self.now.mono) {
+            Liveness::Up => {
                 (live.inventory == Inventory::Complete).then_some(Cause::Listed(live.incarnation))
             }
-            Standing::Silent => None,
-            Standing::Gone => {
-                let is_lost = self.is_overdue(server) && !self.is_maintained(server);
+            Liveness::Unresponsive => None,
+            Liveness::Gone => {
+                let is_lost = self.is_overdue(server) && !self.is_in_maintenance(server);
                 (is_lost && self.state.chunks.replicas_on(server) > 0).then_some(Cause::Dead)
             }
         }
@@ -100,7 +100,7 @@ impl Core {
 
     /// Searches one slice. Returns where to continue, which is the same chunk while too many recoveries are running.
     fn recover_replicas_of(&mut self, server: ServerNum, from: ChunkId) -> Option<ChunkId> {
-        let most = self.config.scan_slice.min(self.replication.recovery().background_room());
+        let most = self.config.scan_slice.min(self.replication.recovery().background_capacity());
         let (chunks, next) =
             self.state.chunks.find_member(server, from, COMPARED_SLICES * self.config.scan_slice, most);
         for chunk in chunks {

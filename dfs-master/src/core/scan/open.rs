@@ -4,7 +4,7 @@
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
-use super::CALM_REST_MS;
+use super::CALM_PAUSE_MS;
 use crate::core::Core;
 
 #[derive(Clone, Debug, Default)]
@@ -40,6 +40,6 @@ impl Core {
             }
         }
         self.scan.open =
-            OpenPass { cursor, next: now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3)) };
+            OpenPass { cursor, next: now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3)) };
     }
 }

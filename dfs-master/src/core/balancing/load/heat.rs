@@ -9,7 +9,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::policy::{CostRate, RequestSize, left_permille};
 
-/// A report is good for so long: one more heartbeat may be late.
+/// How long a report stays valid. This allows for one late heartbeat.
 const REPORT_MS: u64 = 2_500;
 
 /// One chunk's load, from one server or summed over all.
@@ -41,7 +41,7 @@ pub(super) struct Heat {
 }
 
 impl Heat {
-    pub(super) fn heard(
+    pub(super) fn store_report(
         &mut self,
         server: ServerNum,
         hot: &[ChunkHeat],
@@ -61,7 +61,7 @@ impl Heat {
         self.reports.insert(server, (now, hot.iter().enumerate().map(report).collect()));
     }
 
-    /// What all servers say of each chunk, by chunk. Reports that are too old are dropped.
+    /// Sums the servers' reports per chunk, ordered by chunk. Drops expired reports.
     pub(super) fn sums(&mut self, now: Micros) -> Vec<Reported> {
         self.reports.retain(|_, (at, _)| now.ms_since(*at) <= REPORT_MS);
         let mut all: Vec<Reported> = Vec::new();
@@ -98,7 +98,7 @@ mod tests {
     fn old_report_decays_only_if_reads_have_stopped() {
         for (recent_milli, expected) in [(0, 933), (1000, 1000)] {
             let mut load = Heat::default();
-            load.heard(
+            load.store_report(
                 ServerNum(1),
                 &[heat(7, 1000)],
                 &[HeatDetail { recent_milli, ..HeatDetail::default() }],
@@ -109,11 +109,11 @@ mod tests {
     }
 
     #[test]
-    fn the_last_report_of_each_server_counts_and_only_for_so_long() {
+    fn latest_report_per_server_counts_until_it_expires() {
         let mut load = Heat::default();
-        load.heard(ServerNum(1), &[heat(7, 5), heat(3, 1)], &[], Micros(0));
-        load.heard(ServerNum(2), &[heat(3, 90)], &[], Micros(0));
-        load.heard(ServerNum(2), &[heat(3, 10)], &[], Micros(1_000_000));
+        load.store_report(ServerNum(1), &[heat(7, 5), heat(3, 1)], &[], Micros(0));
+        load.store_report(ServerNum(2), &[heat(3, 90)], &[], Micros(0));
+        load.store_report(ServerNum(2), &[heat(3, 10)], &[], Micros(1_000_000));
         let sums: Vec<_> =
             load.sums(Micros(1_000_000)).iter().map(|sum| (sum.chunk.0, sum.read_milli)).collect();
         assert_eq!(sums, [(3, 11), (7, 5)]);

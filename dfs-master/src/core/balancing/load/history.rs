@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Timespec;
 
-/// Remembered, of all chunks together: a few hundred bytes each.
+/// Most events kept for all chunks together. Each takes a few hundred bytes.
 const EVENTS: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -21,12 +21,12 @@ impl History {
         self.events.push_back((chunk, wall, what));
     }
 
-    /// Of all, the newest first.
+    /// Returns the events of all chunks, newest first.
     pub(super) fn newest(&self) -> impl Iterator<Item = &(ChunkId, Timespec, String)> {
         self.events.iter().rev()
     }
 
-    /// Of one chunk, the oldest first.
+    /// Returns the events of one chunk, oldest first.
     pub(super) fn of(&self, chunk: ChunkId) -> Vec<(Timespec, String)> {
         let of = self.events.iter().filter(|(other, _, _)| *other == chunk);
         of.map(|(_, wall, what)| (*wall, what.clone())).collect()

@@ -6,7 +6,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::policy::CopyStep;
-use crate::core::replication::recovery::MemberStanding;
+use crate::core::replication::recovery::MemberState;
 use crate::core::replication::rereplicate::TRIES_IN_A_ROW;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::{Command, LearnerChange};
@@ -45,7 +45,7 @@ impl Raise {
 
 impl Core {
     /// Starts the backfills that are due.
-    pub(super) fn raise_on(&mut self) {
+    pub(super) fn advance_raises(&mut self) {
         let mut learners = Vec::new();
         for chunk in self.balancing.load.raises.keys().copied().collect::<Vec<_>>() {
             if let Err(why) = self.advance_raise(chunk, &mut learners) {
@@ -53,7 +53,7 @@ impl Core {
             }
         }
         // If the log refuses the record, the next tick tries again.
-        self.begin_copies(&learners, Command::RaiseParallel { learners: learners.clone() });
+        self.begin_backfills(&learners, Command::RaiseParallel { learners: learners.clone() });
     }
 
     fn advance_raise(
@@ -80,13 +80,13 @@ impl Core {
         let copies = raise.copies.clone();
 
         for PlannedCopy { step: CopyStep { target, .. }, not_before, .. } in copies {
-            if self.replication.backfills().is_copying_to(chunk, target) {
+            if self.replication.backfills().is_running_to(chunk, target) {
                 continue;
             }
             if now < not_before || self.replication.backfills().targets(chunk).count() >= allowed {
                 break;
             }
-            if self.can_get(target, chunk, &meta) {
+            if self.can_accept_replica(target, chunk, &meta) {
                 self.replication.track_backfill(chunk, source, target, now);
                 learners.push(LearnerChange { chunk, server: target });
             } else {
@@ -105,7 +105,7 @@ impl Core {
         let is_stable =
             meta.is_active() && meta.leaving.is_none() && !self.replication.recovery().is_running(chunk);
         let serves = |primary: &ServerNum| {
-            matches!(self.member_standing(chunk, meta, 0, *primary), MemberStanding::Serving(_))
+            matches!(self.member_state(chunk, meta, 0, *primary), MemberState::Serving(_))
         };
         meta.layout.replicas().primary().filter(|primary| is_stable && serves(primary))
     }
@@ -114,7 +114,7 @@ impl Core {
     pub(super) fn exclude_dead_holders(&mut self, chunk: ChunkId) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         let is_gone =
-            |(at, server)| matches!(self.member_standing(chunk, &meta, at, server), MemberStanding::Gone);
+            |(at, server)| matches!(self.member_state(chunk, &meta, at, server), MemberState::Gone);
         if meta.layout.replicas().iter().enumerate().any(is_gone) {
             self.recover_in_background(chunk, &meta);
         }
@@ -125,11 +125,11 @@ impl Core {
         let Some(raise) = self.balancing.load.raises.remove(&chunk) else { return };
         let what = format!("raise cancelled: {why}");
         log::info!("chunk {chunk}: {what}");
-        self.balancing.load.past.add(chunk, self.now.wall, what);
+        self.balancing.load.history.add(chunk, self.now.wall, what);
         let has_goal =
             self.state.chunks.get(chunk).is_some_and(|meta| !meta.layout.is_below(self.state.goal_of(&meta)));
         for step in raise.steps() {
-            if has_goal && self.replication.backfills().is_copying_to(chunk, step.target) {
+            if has_goal && self.replication.backfills().is_running_to(chunk, step.target) {
                 self.drop_learner(chunk, step.target);
             }
         }
@@ -149,7 +149,7 @@ impl Core {
     }
 
     /// Records a failed backfill, and schedules its retry if it belongs to a raise.
-    pub(crate) fn not_raised(&mut self, chunk: ChunkId, target: ServerNum) {
+    pub(crate) fn raise_copy_failed(&mut self, chunk: ChunkId, target: ServerNum) {
         let name = self.server_name(target);
         let Some(raise) = self.balancing.load.raises.get_mut(&chunk) else { return };
         let Some(copy) = raise.copies.iter_mut().find(|copy| copy.step.target == target) else { return };
@@ -162,7 +162,7 @@ impl Core {
                 format!("abandoned the copy to {name} after {TRIES_IN_A_ROW} attempts"),
             );
         } else {
-            self.balancing.load.past.add(chunk, self.now.wall, format!("the copy to {name} was interrupted"));
+            self.balancing.load.history.add(chunk, self.now.wall, format!("the copy to {name} was interrupted"));
         }
     }
 
@@ -173,6 +173,6 @@ impl Core {
         if raise.copies.is_empty() {
             load.raises.remove(&chunk);
         }
-        load.past.add(chunk, self.now.wall, what);
+        load.history.add(chunk, self.now.wall, what);
     }
 }

@@ -8,11 +8,11 @@ use crate::core::Core;
 use crate::core::io::Effect;
 use crate::core::policy::{ChunkSeen, ChunkView, Decision, Held, Limits, LoadSecond, Rest, View};
 
-/// Chunks that are told of because they are read or written, the busiest first: as many as one server reports. Those that the
-/// policy has to look at come besides.
+/// Most chunks logged only for their traffic, busiest first. This equals the size of one server's report. The chunks
+/// that the policy has to examine are logged in addition.
 pub(super) const BUSIEST: usize = 512;
 
-/// What is known before the decisions are carried out.
+/// The results of a policy step, before its decisions are carried out.
 pub(super) struct Seen {
     pub(super) first: bool,
     pub(super) limits: Limits,
@@ -25,10 +25,10 @@ impl Core {
         let named: BTreeSet<ChunkId> = view.chunks.iter().map(|chunk| chunk.chunk).collect();
         let special = |chunk: &&ChunkView| chunk.under_way.is_some() || chunk.replicas.len() > chunk.goal;
         let special = view.chunks.iter().filter(special).map(|chunk| chunk.chunk).collect();
-        let told = std::mem::replace(&mut self.balancing.load.told, special);
+        let logged = std::mem::replace(&mut self.balancing.load.logged, special);
         let mut rest = Rest::default();
-        for (_, watched) in self.balancing.load.chunks.iter().filter(|(chunk, _)| !named.contains(chunk)) {
-            let (read, write) = (watched.read, watched.write);
+        for (_, tracked) in self.balancing.load.chunks.iter().filter(|(chunk, _)| !named.contains(chunk)) {
+            let (read, write) = (tracked.read, tracked.write);
             rest.chunks += u64::from(read.0 > 0 || write.0 > 0);
             rest.read.0 = rest.read.0.saturating_add(read.0);
             rest.write.0 = rest.write.0.saturating_add(write.0);
@@ -50,7 +50,7 @@ impl Core {
             budget_bytes: view.budget_bytes,
             chunks: view.chunks.into_iter().filter_map(chunk).collect(),
             rest,
-            gone: told.difference(&named).copied().collect(),
+            gone: logged.difference(&named).copied().collect(),
             servers: view.servers,
             decisions: seen.decisions,
         };

@@ -9,7 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 use serde_bytes::ByteBuf;
 
-use super::Watched;
+use super::TrackedChunk;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
@@ -17,7 +17,7 @@ use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
 
-/// Chunks that one answer names.
+/// Most chunks in one reply.
 const CHUNKS_MAX: usize = 1_000;
 
 impl Core {
@@ -55,9 +55,9 @@ impl Core {
         self.state.policy.limits(&self.server_views())
     }
 
-    pub(crate) fn heat(&mut self, asked: &Heat) -> Result<HeatReport, Status> {
-        let most = usize::try_from(asked.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
-        let chunks: Vec<ChunkId> = match asked.ino {
+    pub(crate) fn heat(&mut self, request: &Heat) -> Result<HeatReport, Status> {
+        let most = usize::try_from(request.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
+        let chunks: Vec<ChunkId> = match request.ino {
             Some(ino) => {
                 let of = self.state.ns.chunks(ino, dfs_proto::units::ChunkIndex(0), u64::MAX)?;
                 of.into_iter().map(|(_, chunk)| chunk).take(most).collect()
@@ -68,11 +68,11 @@ impl Core {
                     .load
                     .chunks
                     .iter()
-                    .map(|(chunk, watched)| (watched.read.0.saturating_add(watched.write.0), *chunk))
+                    .map(|(chunk, tracked)| (tracked.read.0.saturating_add(tracked.write.0), *chunk))
                     .filter(|(cost, _)| *cost > 0)
                     .collect();
                 let hotter = |a: &(u64, ChunkId), b: &(u64, ChunkId)| b.0.cmp(&a.0).then(a.1.cmp(&b.1));
-                // Of a hundred thousand a few are asked for, every other second: the rest need no order.
+                // Requests come every 2 s and want a few of up to 100,000 chunks, so do not sort the rest.
                 if busy.len() > most {
                     busy.select_nth_unstable_by(most, hotter);
                     busy.truncate(most);
@@ -88,11 +88,11 @@ impl Core {
 
     fn chunk_heat(&mut self, chunk: ChunkId, limits: &Limits) -> Option<ChunkHeatReport> {
         let meta = self.state.chunks.get(chunk)?;
-        let path = self.path_in_short(meta.ino);
-        let watched = self.balancing.load.chunks.get(&chunk);
-        let read = watched.map(|watched| watched.read).unwrap_or_default();
+        let path = self.display_path(meta.ino);
+        let tracked = self.balancing.load.chunks.get(&chunk);
+        let read = tracked.map(|tracked| tracked.read).unwrap_or_default();
         let to_come = self.balancing.load.raises.get(&chunk).map_or(0, |raise| raise.steps().len());
-        let (load, profile) = (watched.map(Watched::load).unwrap_or_default(), self.profile(chunk));
+        let (load, profile) = (tracked.map(TrackedChunk::load).unwrap_or_default(), self.profile(chunk));
         Some(ChunkHeatReport {
             chunk,
             ino: meta.ino,
@@ -103,29 +103,29 @@ impl Core {
             read_bytes_per_s: profile.request_size.bytes_per_s(load),
             read_requests_per_s: profile.request_size.requests_milli(load) / 1000,
             hot: load.exceeds(limits.for_chunk(profile).max, meta.layout.replicas().len()),
-            write_milli: watched.map_or(0, |watched| watched.write.0),
+            write_milli: tracked.map_or(0, |tracked| tracked.write.0),
             goal: u8::try_from(self.state.goal_of(&meta)).unwrap_or(u8::MAX),
             to_come: u8::try_from(to_come).unwrap_or(u8::MAX),
             replicas: meta.layout.replicas().iter().map(|server| self.server_name(server)).collect(),
         })
     }
 
-    pub(crate) fn explain_chunk(&mut self, asked: &ExplainChunk) -> Result<ChunkExplained, Status> {
-        let chunk = match *asked {
+    pub(crate) fn explain_chunk(&mut self, request: &ExplainChunk) -> Result<ChunkExplained, Status> {
+        let chunk = match *request {
             ExplainChunk::Chunk(chunk) => chunk,
             ExplainChunk::At(ino, index) => self.state.ns.chunk_at(ino, index)?.ok_or(Status::NoChunk)?,
         };
         let limits = self.limits().for_chunk(self.profile(chunk));
         let mut heat = self.chunk_heat(chunk, &limits).ok_or(Status::NoChunk)?;
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
-        // Only a person asks for this: large directories are searched.
+        // Only operators request this, so searching large directories is acceptable.
         heat.path = ByteBuf::from(self.state.ns.path_of(meta.ino).unwrap_or_default());
         let load = |server| self.cluster.servers().get(server).map(|live| live.load).unwrap_or_default();
         let is_unknown =
             |server| load(server).utilisation_unknown || !self.cluster.servers().is_up(server, self.now.mono);
-        let watched = self.balancing.load.chunks.get(&chunk);
+        let tracked = self.balancing.load.chunks.get(&chunk);
         let (read, scale) =
-            (watched.map(Watched::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
+            (tracked.map(TrackedChunk::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
         let [total, per_replica, max, min] =
             [read, read.spread_over(meta.layout.replicas().len()), limits.max, limits.min]
                 .map(|rate| scale.format(rate));
@@ -139,12 +139,12 @@ impl Core {
                 .collect(),
             utilisation_unknown: meta.layout.replicas().iter().map(is_unknown).collect(),
             rates: Some(ExplainedRates { total, per_replica, max, min }),
-            lower_in_ms: watched.and_then(|watched| watched.held.as_ref()?.lower_in_ms()),
+            lower_in_ms: tracked.and_then(|tracked| tracked.held.as_ref()?.lower_in_ms()),
             max_milli: limits.max.0,
             min_milli: limits.min.0,
             now: self.current_reason(chunk, &meta, &limits),
             wall: self.now.wall,
-            past: self.balancing.load.past.of(chunk),
+            past: self.balancing.load.history.of(chunk),
             max_replicas: u8::try_from(self.most_replicas(meta.ino)).unwrap_or(u8::MAX),
         })
     }
@@ -162,8 +162,8 @@ impl Core {
 
     /// Explains the chunk's number of replicas. `limits` are the chunk's own.
     fn current_reason(&self, chunk: ChunkId, meta: &ChunkMeta, limits: &Limits) -> String {
-        let unwatched = Watched::default();
-        let watched = self.balancing.load.chunks.get(&chunk).unwrap_or(&unwatched);
+        let untracked = TrackedChunk::default();
+        let tracked = self.balancing.load.chunks.get(&chunk).unwrap_or(&untracked);
         let (wording, replicas, goal) =
             (self.wording(chunk, limits), meta.layout.replicas().len(), self.state.goal_of(meta));
         let down = meta
@@ -173,7 +173,7 @@ impl Core {
             .find(|server| !self.cluster.servers().is_up(*server, self.now.mono));
         match (
             self.under_way(chunk, meta),
-            watched.held.as_ref().filter(|held| **held != Held::UnderWay),
+            tracked.held.as_ref().filter(|held| **held != Held::UnderWay),
             down,
         ) {
             (Some(UnderWay::Raise { to_come }), ..) => {
@@ -182,25 +182,25 @@ impl Core {
             (Some(UnderWay::Lower), ..) => "a surplus replica is being removed".to_owned(),
             (Some(UnderWay::Other), ..) => "a repair, a recovery or a move is in progress".to_owned(),
             (None, Some(held @ Held::Written), _) => {
-                let seconds = watched.writes.quiet_in_ms(self.now.mono).div_ceil(1000);
+                let seconds = tracked.writes.quiet_in_ms(self.now.mono).div_ceil(1000);
                 format!("{}; it can be raised after another {seconds} s without writes", wording.held(held))
             }
             (None, Some(held), _) => wording.held(held),
             (None, None, Some(server)) => wording.held(&Held::Unsettled { server }),
             _ if replicas < goal => wording.held(&Held::BelowGoal { replicas, goal }),
-            _ if replicas > goal || watched.load().exceeds(limits.max, replicas) => {
+            _ if replicas > goal || tracked.load().exceeds(limits.max, replicas) => {
                 "its replicas or settings have just changed; the policy has not evaluated them yet".to_owned()
             }
-            _ => wording.at_goal(watched.load(), replicas, limits.max),
+            _ => wording.at_goal(tracked.load(), replicas, limits.max),
         }
     }
 
-    pub(crate) fn chunk_changes(&mut self, asked: &ChunkChanges) -> ChangeReport {
-        let most = usize::try_from(asked.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
-        let newest: Vec<_> = self.balancing.load.past.newest().take(most).cloned().collect();
+    pub(crate) fn chunk_changes(&mut self, request: &ChunkChanges) -> ChangeReport {
+        let most = usize::try_from(request.most).unwrap_or(CHUNKS_MAX).min(CHUNKS_MAX);
+        let newest: Vec<_> = self.balancing.load.history.newest().take(most).cloned().collect();
         let changes = newest.into_iter().map(|(chunk, wall, what)| {
             let ino = self.state.chunks.get(chunk).map(|meta| meta.ino);
-            let path = ino.map(|ino| self.path_in_short(ino)).filter(|path| !path.is_empty());
+            let path = ino.map(|ino| self.display_path(ino)).filter(|path| !path.is_empty());
             let path = path.map(|path| path_in_words(&path)).unwrap_or_default();
             ChunkChange { chunk, path, unix_s: wall.sec, what }
         });

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn single_pass_is_told_from_a_loop() {
+    fn single_pass_is_distinguished_from_loop() {
         let (mut pass, mut rate, mut now) = (Pass::default(), 0, Micros(0));
         let mut read = |seconds, mb_per_s: u64, readers| {
             for _ in 0..seconds {

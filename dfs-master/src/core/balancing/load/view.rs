@@ -42,18 +42,18 @@ fn read_utilisation(load: &ServerLoad, median: Option<u64>) -> u16 {
 }
 
 impl Core {
-    /// The chunks that the policy could do something about; those that are busy besides, if they are to be told of.
+    /// Builds a view of the chunks that the policy may act on. Adds the busiest others if the load log is enabled.
     pub(super) fn load_view(&self, servers: Vec<ServerView>, limits: &Limits) -> View {
         let load = &self.balancing.load;
         let mut seen: BTreeSet<ChunkId> =
-            load.above.iter().chain(load.raises.keys()).chain(&load.told).copied().collect();
+            load.above.iter().chain(load.raises.keys()).chain(&load.logged).copied().collect();
         let mut busy = Vec::new();
-        for (chunk, watched) in &load.chunks {
-            let (read, write) = (watched.read, watched.write);
+        for (chunk, tracked) in &load.chunks {
+            let (read, write) = (tracked.read, tracked.write);
             let replicas = || self.state.chunks.get(*chunk).map_or(0, |meta| meta.layout.replicas().len());
-            // One that is below it is hot with no number of replicas.
-            let now = watched.memory.load().max(read);
-            let max = limits.for_chunk(watched.profile).max;
+            // A chunk below the threshold with one replica cannot be hot, which saves the lookup.
+            let now = tracked.memory.load().max(read);
+            let max = limits.for_chunk(tracked.profile).max;
             if now.exceeds(max, 1) && now.exceeds(max, replicas()) {
                 seen.insert(*chunk);
             } else if self.config.load_log && (read.0 > 0 || write.0 > 0) {
@@ -70,27 +70,27 @@ impl Core {
 
     fn chunk_view(&self, chunk: ChunkId) -> Option<ChunkView> {
         let meta = self.state.chunks.get(chunk)?;
-        let watched = self.balancing.load.chunks.get(&chunk);
+        let tracked = self.balancing.load.chunks.get(&chunk);
         let bytes = self.chunk_bytes(&meta);
         Some(ChunkView {
             chunk,
             bytes,
-            read: watched.map(|watched| watched.read).unwrap_or_default(),
-            write: watched.map(|watched| watched.write).unwrap_or_default(),
+            read: tracked.map(|tracked| tracked.read).unwrap_or_default(),
+            write: tracked.map(|tracked| tracked.write).unwrap_or_default(),
             replicas: meta.layout.replicas().iter().collect(),
             goal: self.state.goal_of(&meta),
             max_replicas: self.state.max_at(meta.ino),
             written: self.is_written(chunk),
             closed: !meta.open,
             profile: self.profile(chunk),
-            remaining_bytes: watched.and_then(|watched| watched.pass.remaining(bytes)),
+            remaining_bytes: tracked.and_then(|tracked| tracked.pass.remaining(bytes)),
             under_way: self.under_way(chunk, &meta),
-            memory: watched.map(|watched| watched.memory).unwrap_or_default(),
+            memory: tracked.map(|tracked| tracked.memory).unwrap_or_default(),
         })
     }
 
     pub(super) fn profile(&self, chunk: ChunkId) -> Profile {
-        self.balancing.load.chunks.get(&chunk).map(|watched| watched.profile).unwrap_or_default()
+        self.balancing.load.chunks.get(&chunk).map(|tracked| tracked.profile).unwrap_or_default()
     }
 
     /// Returns whether the chunk was written in the last few seconds.
@@ -99,7 +99,7 @@ impl Core {
             .load
             .chunks
             .get(&chunk)
-            .is_some_and(|watched| watched.writes.quiet_in_ms(self.now.mono) > 0)
+            .is_some_and(|tracked| tracked.writes.quiet_in_ms(self.now.mono) > 0)
     }
 
     pub(super) fn under_way(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<UnderWay> {
@@ -128,12 +128,12 @@ impl Core {
             *copies_out.entry(step.source).or_insert(0) += 1;
         }
         let chunk_size = u64::from(self.state.ns.chunk_size().bytes());
-        let coming = self.replication.backfills().copies_to();
+        let coming = self.replication.backfills().count_by_target();
         let leaving = self.replication.gc().stale_counts();
         let bytes = |of: &BTreeMap<ServerNum, usize>, server: ServerNum| {
             (of.get(&server).copied().unwrap_or(0) as u64).saturating_mul(chunk_size)
         };
-        // Of whom nobody knows what it can, it is taken that it can what the others can.
+        // A server of unknown capacity is assumed to have the median of the others.
         let median = median(self.state.servers.iter().filter_map(|server| {
             let load = self.cluster.servers().get(server.num)?.load;
             (!load.capacity_assumed && load.capacity_bytes_per_s > 0).then_some(load.capacity_bytes_per_s)
@@ -171,7 +171,7 @@ impl Core {
             Condition::Down
         } else if server.draining {
             Condition::Draining
-        } else if self.is_emptied(server.num) {
+        } else if self.is_being_emptied(server.num) {
             Condition::ReadOnly
         } else if takes() {
             Condition::Serving
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_saturated_inbound_link_leaves_room_for_reads() {
+    fn saturated_inbound_link_leaves_capacity_for_reads() {
         // Reported utilisation, inbound and outbound traffic, and the result; all in permille of the link.
         let table = [
             (1000, 980, 10, 10),

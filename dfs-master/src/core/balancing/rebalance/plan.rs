@@ -15,39 +15,39 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 
 use crate::core::placement::Site;
 
-/// Servers' shares differ by more: replicas move.
+/// Rebalancing starts when the usage ratios differ by more than this.
 pub(super) const BEGIN_PERMILLE: u64 = 50;
-/// And until they differ by no more than this.
+/// Rebalancing stops when they differ by at most this.
 pub(super) const END_PERMILLE: u64 = 30;
-/// A server that is busier serves whom it serves.
+/// A server above this utilisation is not used as a target.
 const BUSY_PERMILLE: u16 = 600;
-/// Share of a server that is free after a copy came: it is to be evened out, not filled.
-const ROOM_PERMILLE: u64 = 20;
-/// Of the fullest, and of the emptiest, so many are looked at for one move.
+/// The share of a target that must stay free after a move.
+const FREE_AFTER_COPY_PERMILLE: u64 = 20;
+/// How many of the fullest and of the emptiest servers are considered for one move.
 const SERVERS: usize = 8;
 
-/// A server that takes replicas.
+/// The disk usage of a server that accepts replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Shelf {
+pub(super) struct ServerUsage {
     pub(super) server: ServerNum,
     pub(super) rack: Option<String>,
     pub(super) host: String,
-    /// Bytes of the replicas that stay there, and of those that come.
+    /// Bytes of the replicas that stay there, and of incoming ones.
     pub(super) used: u64,
-    /// What it offers.
+    /// Its capacity in bytes.
     pub(super) total: u64,
-    /// What is left on its disks.
+    /// Free bytes on its disks.
     pub(super) free: u64,
     pub(super) utilisation_permille: u16,
 }
 
-/// A replica that could move: of a chunk that nobody writes, that is whole and has no change under way.
+/// A replica that can move: its chunk is intact, and has no writer and no change in progress.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Movable {
     pub(super) chunk: ChunkId,
     pub(super) bytes: u64,
     pub(super) members: Vec<ServerNum>,
-    /// Cost of its reads a second, in thousandths.
+    /// Its read cost per second, in thousandths.
     pub(super) read_milli: u64,
     pub(super) from: ServerNum,
 }
@@ -58,17 +58,17 @@ pub(super) struct Move {
     pub(super) from: ServerNum,
     pub(super) to: ServerNum,
     pub(super) bytes: u64,
-    pub(super) why: Why,
+    pub(super) why: MoveReason,
 }
 
-/// How full both were, in permille.
+/// The usage ratios of the source and the target when the move was planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Why {
+pub(super) struct MoveReason {
     pub(super) from_permille: u64,
     pub(super) to_permille: u64,
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let points = |permille: u64| format!("{}.{}", permille / 10, permille % 10);
         let (from, to) = (points(self.from_permille), points(self.to_permille));
@@ -76,28 +76,28 @@ impl fmt::Display for Why {
     }
 }
 
-/// What [`plan`] comes to.
+/// The result of [`plan`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Plan {
-    /// The shares are being evened out.
+    /// Rebalancing is in progress.
     pub(super) active: bool,
     pub(super) moves: Vec<Move>,
 }
 
-impl Shelf {
+impl ServerUsage {
     pub(super) fn permille(&self) -> u64 {
         share(self.used, self.total)
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
-        self.free.saturating_sub(bytes) > self.total / 1000 * ROOM_PERMILLE
+    fn has_space(&self, bytes: u64) -> bool {
+        self.free.saturating_sub(bytes) > self.total / 1000 * FREE_AFTER_COPY_PERMILLE
     }
 
     fn site(&self) -> Site<'_> {
         Site { rack: self.rack.as_deref(), host: &self.host }
     }
 
-    fn shares(&self, others: &[&Shelf]) -> u8 {
+    fn shares(&self, others: &[&ServerUsage]) -> u8 {
         self.site().shares(others.iter().map(|other| other.site()))
     }
 }
@@ -106,33 +106,33 @@ fn share(used: u64, total: u64) -> u64 {
     u64::try_from(u128::from(used) * 1000 / u128::from(total.max(1))).unwrap_or(u64::MAX)
 }
 
-/// By how much the fullest and the emptiest differ.
-pub(super) fn spread(shelves: &[Shelf]) -> u64 {
-    let all = || shelves.iter().filter(|shelf| shelf.total > 0).map(Shelf::permille);
+/// Returns the usage gap between the fullest and the emptiest server, in permille.
+pub(super) fn spread(usages: &[ServerUsage]) -> u64 {
+    let all = || usages.iter().filter(|usage| usage.total > 0).map(ServerUsage::permille);
     all().max().unwrap_or(0) - all().min().unwrap_or(0)
 }
 
-/// Up to `most` moves; `active` as the plan before said.
-pub(super) fn plan(mut shelves: Vec<Shelf>, movable: &[Movable], active: bool, most: usize) -> Plan {
-    shelves.retain(|shelf| shelf.total > 0);
+/// Plans up to `most` moves. `active` comes from the previous plan.
+pub(super) fn plan(mut usages: Vec<ServerUsage>, movable: &[Movable], active: bool, most: usize) -> Plan {
+    usages.retain(|usage| usage.total > 0);
     let limit = if active { END_PERMILLE } else { BEGIN_PERMILLE };
-    if spread(&shelves) <= limit {
+    if spread(&usages) <= limit {
         return Plan::default();
     }
-    // The coldest first: whoever reads a replica finds it where it was.
+    // Move the coldest chunks first, so that readers keep their cached locations.
     let mut movable: Vec<&Movable> = movable.iter().filter(|chunk| chunk.bytes > 0).collect();
     movable.sort_by_key(|chunk| (chunk.read_milli, chunk.chunk));
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
     while moves.len() < most
-        && let Some(next) = next_move(&shelves, &movable, &moved)
+        && let Some(next) = next_move(&usages, &movable, &moved)
     {
         moved.insert(next.chunk);
-        for shelf in &mut shelves {
-            if shelf.server == next.from {
-                shelf.used = shelf.used.saturating_sub(next.bytes);
-            } else if shelf.server == next.to {
-                shelf.used += next.bytes;
-                shelf.free = shelf.free.saturating_sub(next.bytes);
+        for usage in &mut usages {
+            if usage.server == next.from {
+                usage.used = usage.used.saturating_sub(next.bytes);
+            } else if usage.server == next.to {
+                usage.used += next.bytes;
+                usage.free = usage.free.saturating_sub(next.bytes);
             }
         }
         moves.push(next);
@@ -140,10 +140,10 @@ pub(super) fn plan(mut shelves: Vec<Shelf>, movable: &[Movable], active: bool, m
     Plan { active: true, moves }
 }
 
-/// From the fullest to the emptiest, else between the next two that differ enough.
-fn next_move(shelves: &[Shelf], movable: &[&Movable], moved: &BTreeSet<ChunkId>) -> Option<Move> {
-    let mut by_share: Vec<&Shelf> = shelves.iter().collect();
-    by_share.sort_by_key(|shelf| (shelf.permille(), shelf.server));
+/// Finds a move from the fullest to the emptiest server, or else between the next pair that differs enough.
+fn next_move(usages: &[ServerUsage], movable: &[&Movable], moved: &BTreeSet<ChunkId>) -> Option<Move> {
+    let mut by_share: Vec<&ServerUsage> = usages.iter().collect();
+    by_share.sort_by_key(|usage| (usage.permille(), usage.server));
     for from in by_share.iter().rev().take(SERVERS) {
         for to in by_share.iter().take(SERVERS) {
             if from.permille().saturating_sub(to.permille()) <= END_PERMILLE {
@@ -154,8 +154,8 @@ fn next_move(shelves: &[Shelf], movable: &[&Movable], moved: &BTreeSet<ChunkId>)
             }
             let of =
                 movable.iter().filter(|chunk| chunk.from == from.server && !moved.contains(&chunk.chunk));
-            if let Some(chunk) = of.into_iter().find(|chunk| is_better(shelves, chunk, from, to)) {
-                let why = Why { from_permille: from.permille(), to_permille: to.permille() };
+            if let Some(chunk) = of.into_iter().find(|chunk| is_better(usages, chunk, from, to)) {
+                let why = MoveReason { from_permille: from.permille(), to_permille: to.permille() };
                 let (from, to) = (from.server, to.server);
                 return Some(Move { chunk: chunk.chunk, from, to, bytes: chunk.bytes, why });
             }
@@ -164,14 +164,14 @@ fn next_move(shelves: &[Shelf], movable: &[&Movable], moved: &BTreeSet<ChunkId>)
     None
 }
 
-/// Whether the chunk is as well off there, and the two servers are nearer to each other after.
-fn is_better(shelves: &[Shelf], chunk: &Movable, from: &Shelf, to: &Shelf) -> bool {
-    if chunk.members.contains(&to.server) || !to.has_room(chunk.bytes) {
+/// Returns whether the move keeps the chunk's spread over failure domains, and narrows the gap between the two servers.
+fn is_better(usages: &[ServerUsage], chunk: &Movable, from: &ServerUsage, to: &ServerUsage) -> bool {
+    if chunk.members.contains(&to.server) || !to.has_space(chunk.bytes) {
         return false;
     }
-    let stays = |shelf: &&Shelf| chunk.members.contains(&shelf.server) && shelf.server != from.server;
-    let others: Vec<&Shelf> = shelves.iter().filter(stays).collect();
-    // Whom nothing is known of may share anything with the new one.
+    let stays = |usage: &&ServerUsage| chunk.members.contains(&usage.server) && usage.server != from.server;
+    let others: Vec<&ServerUsage> = usages.iter().filter(stays).collect();
+    // An unknown member may share any failure domain with the target.
     let known = others.len() + 1 == chunk.members.len();
     let after =
         (share(from.used.saturating_sub(chunk.bytes), from.total), share(to.used + chunk.bytes, to.total));

@@ -1,9 +1,9 @@
-//! What operators can set, and what it comes to.
+//! Tests the operator's settings and their effective values.
 
 use super::*;
 
 #[test]
-fn the_defaults_are_what_the_design_says() {
+fn defaults_match_design() {
     let thresholds = Thresholds::default();
     thresholds.check().unwrap();
     let limits = thresholds.limits(&servers(5));
@@ -11,11 +11,11 @@ fn the_defaults_are_what_the_design_says() {
     assert_eq!((limits.max.to_string(), limits.min.to_string()), ("506/s".to_owned(), "168/s".to_owned()));
     assert_eq!((limits.max_replicas, limits.raise_after_ms, limits.lower_after_ms), (16, 3_000, 600_000));
     assert_eq!(limits.budget_bytes_per_s, 125_000_000);
-    assert_eq!(thresholds.limits(&[]).max, CostRate(u64::MAX), "nobody is there: nothing is hot");
+    assert_eq!(thresholds.limits(&[]).max, CostRate(u64::MAX), "nothing is hot without servers");
 }
 
 #[test]
-fn the_median_server_counts_and_not_those_that_are_away() {
+fn auto_uses_median_of_servers_that_are_up() {
     let mut view = servers(5);
     view[0].capacity_bytes_per_s = 1 << 40;
     view[1].capacity_bytes_per_s = 1 << 10;
@@ -26,14 +26,14 @@ fn the_median_server_counts_and_not_those_that_are_away() {
     assert_eq!(Thresholds::default().limits(&view).max.0, 4);
 }
 
-/// Or a hot chunk of a young cluster, on two servers that are full, would wait until all others have been full.
+/// Otherwise a hot chunk on two saturated servers of a new cluster would wait until all others had been saturated too.
 #[test]
-fn what_is_assumed_of_servers_does_not_count_where_one_knows() {
+fn known_capacity_overrides_assumed_capacities() {
     let mut view = servers(6);
     view.iter_mut().for_each(|server| {
         (server.capacity_bytes_per_s, server.capacity_assumed) = (1_250_000_000, true);
     });
-    assert_eq!(Thresholds::default().limits(&view).max.to_string(), "5066/s", "of nobody anything is known");
+    assert_eq!(Thresholds::default().limits(&view).max.to_string(), "5066/s", "no capacity is known");
     (view[1].capacity_bytes_per_s, view[1].capacity_assumed) = (125_000_000, false);
     let limits = Thresholds::default().limits(&view);
     assert_eq!(limits.max.to_string(), "506/s");
@@ -41,22 +41,22 @@ fn what_is_assumed_of_servers_does_not_count_where_one_knows() {
 }
 
 #[test]
-fn what_contradicts_itself_is_refused_in_words() {
-    let said = |thresholds: Thresholds| thresholds.check().unwrap_err().to_string();
-    assert!(said(thresholds(300, 101)).contains("101 is above a third of the max threshold 300"));
+fn contradictory_settings_are_refused_with_reason() {
+    let message = |thresholds: Thresholds| thresholds.check().unwrap_err().to_string();
+    assert!(message(thresholds(300, 101)).contains("101 is above a third of the max threshold 300"));
     assert!(
-        said(Thresholds { max: Threshold::BytesPerSecond(1 << 30), ..thresholds(300, 100) })
+        message(Thresholds { max: Threshold::BytesPerSecond(1 << 30), ..thresholds(300, 100) })
             .contains("different units")
     );
     thresholds(300, 100).check().unwrap();
-    assert!(said(thresholds(0, 0)).contains("max threshold is 0"));
+    assert!(message(thresholds(0, 0)).contains("max threshold is 0"));
     let with = Thresholds::default();
-    assert_eq!(said(Thresholds { max_replicas: 17, ..with }), "max replicas must be from 1 to 16, not 17");
+    assert_eq!(message(Thresholds { max_replicas: 17, ..with }), "max replicas must be from 1 to 16, not 17");
     assert!(
-        said(Thresholds { lower_after_ms: 3_000, ..with }).contains("must be shorter than --lower-after")
+        message(Thresholds { lower_after_ms: 3_000, ..with }).contains("must be shorter than --lower-after")
     );
-    assert!(said(Thresholds { budget: CopyBudget::PerSecond(0), ..with }).contains("budget cannot be 0"));
-    assert!(said(Thresholds { surplus_permille: 1001, ..with }).contains("at most 100%"));
+    assert!(message(Thresholds { budget: CopyBudget::PerSecond(0), ..with }).contains("budget cannot be 0"));
+    assert!(message(Thresholds { surplus_permille: 1001, ..with }).contains("at most 100%"));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn auto_follows_the_slowest_holder() {
 
 /// Two hot chunks do not both go to the server that is idle.
 #[test]
-fn decisions_count_for_the_next_one() {
+fn each_decision_accounts_for_earlier_ones() {
     let mut view = View { servers: servers(4), budget_bytes: 1 << 40, ..View::default() };
     view.servers[0].utilisation_permille = 900;
     view.servers[3].utilisation_permille = 0;
@@ -95,9 +95,9 @@ fn decisions_count_for_the_next_one() {
     assert_eq!(outcome.decisions.iter().map(targets).collect::<Vec<_>>(), [vec![4], vec![2]]);
 }
 
-/// A disk that is full gives back as much as it needs, of the coldest chunks.
+/// A full disk frees only as much as it needs, from the coldest chunks.
 #[test]
-fn a_full_disk_gives_back_what_it_needs_and_no_more() {
+fn full_disk_frees_only_needed_space() {
     let mut view = View { servers: servers(4), ..View::default() };
     view.servers[2].free_bytes = view.servers[2].total_bytes / 20 - (100 << 20);
     view.chunks = (1..=5).map(|id| chunk(id, id * 10, &[1, 2, 3])).collect();
@@ -107,5 +107,5 @@ fn a_full_disk_gives_back_what_it_needs_and_no_more() {
     let from = Kind::Lower { server: num(3) };
     assert_eq!(lowered, [(1, &from), (2, &from)]);
     view.servers[2].freeing_bytes = 100 << 20;
-    assert!(decide(&view, &thresholds(300, 100), secs(9)).decisions.is_empty(), "it is on its way");
+    assert!(decide(&view, &thresholds(300, 100), secs(9)).decisions.is_empty(), "the space is being freed");
 }

@@ -1,4 +1,4 @@
-//! Whatever the view, decisions keep the limits.
+//! Property tests: decisions respect the limits for any view.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ fn any_server() -> impl Strategy<Value = ServerView> {
 
 type Drawn = (ChunkView, Option<(Direction, u64)>, u64);
 
-/// A chunk on some of so many servers, what it was changed last, and how long it is watched.
+/// Generates a chunk on some of the servers, with its last change and how long it has been sampled.
 fn any_chunk(servers: u16) -> impl Strategy<Value = Drawn> {
     let under_way = prop_oneof![
         60 => Just(None),
@@ -99,9 +99,9 @@ prop_compose! {
                 let other = if direction == Direction::Up { Direction::Down } else { Direction::Up };
                 chunk.memory = chunk.memory.changed(other, secs(0)).changed(direction, secs(NOW - ago));
             }
-            // Nobody needs a look every second of ten minutes here, but every five.
-            let looks = if watched < 10 { 1 } else { 5 };
-            for at in (NOW - watched..=NOW).rev().step_by(looks).collect::<Vec<_>>().into_iter().rev() {
+            // Over ten minutes, a sample every 5 s is enough.
+            let step_s = if watched < 10 { 1 } else { 5 };
+            for at in (NOW - watched..=NOW).rev().step_by(step_s).collect::<Vec<_>>().into_iter().rev() {
                 chunk.memory = observe(chunk.memory, &chunk, &limits, secs(at));
             }
             view.chunks.push(chunk);
@@ -115,7 +115,7 @@ struct Checked<'a> {
     thresholds: &'a Thresholds,
     copies_in: BTreeMap<ServerNum, usize>,
     copies_out: BTreeMap<(ServerNum, usize), usize>,
-    came: BTreeMap<ServerNum, u64>,
+    received: BTreeMap<ServerNum, u64>,
 }
 
 impl<'a> Checked<'a> {
@@ -126,8 +126,8 @@ impl<'a> Checked<'a> {
     fn decision(&mut self, decision: &Decision) {
         let chunk = self.view.chunks.iter().find(|chunk| chunk.chunk == decision.chunk).unwrap();
         assert!(chunk.under_way.is_none());
-        let cools = chunk.memory.cools_ms(decision.direction(), self.thresholds.cooldown_ms, secs(NOW));
-        assert_eq!(cools, 0);
+        let cooldown = chunk.memory.cooldown_left_ms(decision.direction(), self.thresholds.cooldown_ms, secs(NOW));
+        assert_eq!(cooldown, 0);
         assert!(chunk.replicas.iter().all(|server| self.server(*server).is_serving()), "{decision:?}");
         match &decision.kind {
             Kind::Raise { copies } => self.raise(chunk, copies),
@@ -149,8 +149,8 @@ impl<'a> Checked<'a> {
             assert_eq!(has.insert(step.target, step.wave + 1), None, "has a copy: {copies:?}");
             let target = self.server(step.target);
             assert!(target.is_serving());
-            *self.came.entry(step.target).or_default() += chunk.bytes;
-            let left = target.free_bytes.checked_sub(self.came[&step.target]);
+            *self.received.entry(step.target).or_default() += chunk.bytes;
+            let left = target.free_bytes.checked_sub(self.received[&step.target]);
             assert!(left.is_some_and(|left| left >= target.total_bytes / 10));
             let (mut coming, mut going) = (target.copies_in, 0);
             if step.wave == 0 {
@@ -190,10 +190,10 @@ proptest! {
         let outcome = decide(&view, &thresholds, secs(NOW));
         let chunks: BTreeSet<ChunkId> = outcome.decisions.iter().map(|decision| decision.chunk)
             .chain(outcome.held.iter().map(|(chunk, _)| *chunk)).collect();
-        prop_assert_eq!(chunks.len(), outcome.decisions.len() + outcome.held.len(), "one word a chunk");
+        prop_assert_eq!(chunks.len(), outcome.decisions.len() + outcome.held.len(), "one outcome per chunk");
         prop_assert!(outcome.copied_bytes <= view.budget_bytes);
-        let (copies_in, copies_out, came) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let mut checked = Checked { view: &view, thresholds: &thresholds, copies_in, copies_out, came };
+        let (copies_in, copies_out, received) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut checked = Checked { view: &view, thresholds: &thresholds, copies_in, copies_out, received };
         outcome.decisions.iter().for_each(|decision| checked.decision(decision));
         let surplus = view.chunks.iter().map(|chunk| {
             let to_come = if let Some(UnderWay::Raise { to_come }) = chunk.under_way { to_come } else { 0 };
@@ -208,7 +208,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_the_view_is_of_no_consequence((view, thresholds) in any_view()) {
+    fn decisions_are_independent_of_view_order((view, thresholds) in any_view()) {
         let mut turned = view.clone();
         turned.chunks.reverse();
         turned.servers.reverse();

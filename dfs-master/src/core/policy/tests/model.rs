@@ -1,27 +1,27 @@
-//! A small cluster in seconds: clients ask for chunks, servers serve what they can, copies take their time, and the policy
-//! is asked once a second. No chance but a seed.
+//! A model of a small cluster in steps of one second. Clients request chunks, servers serve up to their capacity,
+//! copies take time, and the policy runs once per step. A seed determines all randomness.
 //!
-//! Measured as chunk servers measure: a rate with a half-life of 10 s, and utilisation as asked for over capacity.
+//! Load is measured as on chunk servers: a rate with a half-life of 10 s, and utilisation as demand over capacity.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::core::placement::Rng;
 
-/// What is left of a rate after a second.
+/// The share of a rate that is left after one second.
 const LEFT: f64 = 0.933_032_991_536_807_4;
 pub(super) const UNIT: f64 = 65_536.0;
-/// What a copy takes besides its bytes: two records of the log, the learner's sync and digest.
+/// The fixed cost of a copy: two log records, and the learner's sync and digest.
 const COPY_S: f64 = 0.15;
 
 /// How clients share a chunk's load among its replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Sharing {
     Equal,
-    /// As many requests go to a server as it answers.
+    /// Requests are shared in proportion to each server's capacity.
     BySpeed,
-    /// More go to who was less busy than the chunk's other servers, and fewer to who was busier, until they are equally busy or
-    /// one has all: what clients come to that compare two replicas by expected time and by how busy they are.
+    /// Requests shift from a chunk's busier servers to its less busy ones, until they are equally busy or one has all.
+    /// This models clients that compare two replicas by expected time and utilisation.
     ByCost,
 }
 
@@ -30,25 +30,25 @@ pub(super) enum Sharing {
 pub(super) enum Copying {
     /// One at a time, each from all replicas. This is a lower bound on the speed of the cluster's pipeline.
     Each,
-    /// Each from one replica, several at once, new ones being sources for the next.
+    /// Several at once, each from one replica. New replicas become sources for the next.
     Tree,
 }
 
-/// How much of its share a server loses in a second, for being all busy beside one that is idle: e^-1. Clients compare with
-/// every request; they are there sooner.
+/// Beside an idle server, a saturated one keeps e^-1 of its share per second. Real clients compare on every request,
+/// and converge sooner.
 const SHIFT: f64 = 1.0;
 
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) view: ChunkView,
-    /// Units a second that clients ask for.
-    pub(super) asked: f64,
-    /// As measured.
+    /// The clients' demand, in units per second.
+    pub(super) requested: f64,
+    /// The measured, decayed rate.
     rate: f64,
     copies: Vec<(CopyStep, Option<f64>)>,
     /// Each replica's part of the requests, by [`Sharing::ByCost`].
     parts: Vec<(ServerNum, f64)>,
-    /// When it was changed, and how.
+    /// The time and direction of each change.
     pub(super) changes: Vec<(u64, Direction)>,
 }
 
@@ -58,21 +58,21 @@ pub(super) struct Cluster {
     pub(super) items: Vec<Item>,
     pub(super) thresholds: Thresholds,
     pub(super) sharing: Sharing,
-    /// Without, replicas stay as they are.
-    pub(super) follows: bool,
-    /// Bytes a second that a server gives to a copy, beside its readers.
+    /// Whether the policy runs. Otherwise replicas are static.
+    pub(super) runs_policy: bool,
+    /// Bytes per second that a server gives to a copy, in addition to its readers.
     pub(super) copy_rate: f64,
     pub(super) copying: Copying,
     pub(super) now: u64,
     pub(super) copied: u64,
-    /// Bytes of copies that were decided on, and what the budget had for them.
+    /// The bytes of all decided copies, and (`allowed`) the budget available for them.
     pub(super) decided: u64,
     pub(super) allowed: f64,
-    /// Served of what was asked for, in the last second.
+    /// The share of the demand that was served in the last second.
     pub(super) served: f64,
-    /// Asked of a server over what it can, unclamped.
+    /// Each server's demand over its capacity, unclamped.
     pub(super) demand: BTreeMap<ServerNum, f64>,
-    pub(super) purse: Option<Purse>,
+    pub(super) bucket: Option<TokenBucket>,
 }
 
 impl Cluster {
@@ -83,7 +83,7 @@ impl Cluster {
             items: Vec::new(),
             thresholds,
             sharing: Sharing::Equal,
-            follows: true,
+            runs_policy: true,
             copy_rate: 50e6,
             copying: Copying::Each,
             now: 0,
@@ -92,11 +92,11 @@ impl Cluster {
             allowed: 0.0,
             served: 0.0,
             demand: BTreeMap::new(),
-            purse: None,
+            bucket: None,
         }
     }
 
-    /// Chunks of 64 MiB on `goal` servers each, drawn.
+    /// Adds chunks of 64 MiB, each on `goal` random servers.
     pub(super) fn fill(&mut self, count: u64, goal: usize, seed: u64) {
         let mut rng = Rng(seed);
         for id in 1..=count {
@@ -109,7 +109,7 @@ impl Cluster {
             }
             let view = ChunkView { goal, ..chunk(id, 0, &on) };
             let (copies, parts, changes) = (Vec::new(), Vec::new(), Vec::new());
-            self.items.push(Item { view, asked: 0.0, rate: 0.0, copies, parts, changes });
+            self.items.push(Item { view, requested: 0.0, rate: 0.0, copies, parts, changes });
         }
     }
 
@@ -121,8 +121,8 @@ impl Cluster {
         self.now += 1;
         self.serve();
         self.copy();
-        if self.follows {
-            self.follow();
+        if self.runs_policy {
+            self.run_policy();
         }
     }
 
@@ -134,13 +134,13 @@ impl Cluster {
         if self.sharing != Sharing::ByCost {
             return;
         }
-        for item in self.items.iter_mut().filter(|item| item.asked > 0.0) {
+        for item in self.items.iter_mut().filter(|item| item.requested > 0.0) {
             let parts = std::mem::take(&mut item.parts);
             let new = 1.0 / item.view.replicas.len() as f64;
             let part = |server: &ServerNum| {
                 let old = parts.iter().find(|(other, _)| other == server).map_or(new, |(_, part)| *part);
                 let busy = self.demand.get(server).copied().unwrap_or(0.0);
-                // None is left without requests: a client asks a quiet server again, to see how it does.
+                // Every server keeps some requests, because clients probe the ones that they avoid.
                 (*server, (old * (-SHIFT * busy.min(4.0)).exp()).max(1e-4))
             };
             item.parts = item.view.replicas.iter().map(part).collect();
@@ -151,35 +151,35 @@ impl Cluster {
 
     fn serve(&mut self) {
         self.route();
-        let mut asked: BTreeMap<ServerNum, f64> = BTreeMap::new();
+        let mut requested: BTreeMap<ServerNum, f64> = BTreeMap::new();
         let share = |cluster: &Cluster, item: &Item, server: ServerNum| match cluster.sharing {
-            Sharing::Equal => item.asked / item.view.replicas.len() as f64,
+            Sharing::Equal => item.requested / item.view.replicas.len() as f64,
             Sharing::BySpeed => {
                 let all: f64 = item.view.replicas.iter().map(|other| cluster.speed(*other)).sum();
-                item.asked * cluster.speed(server) / all
+                item.requested * cluster.speed(server) / all
             }
             Sharing::ByCost => {
                 let part = item.parts.iter().find(|(other, _)| *other == server);
-                item.asked * part.map_or(0.0, |(_, part)| *part)
+                item.requested * part.map_or(0.0, |(_, part)| *part)
             }
         };
-        for item in self.items.iter().filter(|item| item.asked > 0.0) {
+        for item in self.items.iter().filter(|item| item.requested > 0.0) {
             for server in &item.view.replicas {
-                *asked.entry(*server).or_default() += share(self, item, *server);
+                *requested.entry(*server).or_default() += share(self, item, *server);
             }
         }
         let servers = self.servers.iter().map(|view| view.server);
-        self.demand = servers.map(|num| (num, asked.get(&num).unwrap_or(&0.0) / self.speed(num))).collect();
+        self.demand = servers.map(|num| (num, requested.get(&num).unwrap_or(&0.0) / self.speed(num))).collect();
         let (mut all, mut done) = (0.0, 0.0);
         let mut rates = Vec::with_capacity(self.items.len());
         for item in &self.items {
             let mut served = 0.0;
-            if item.asked > 0.0 {
+            if item.requested > 0.0 {
                 for server in &item.view.replicas {
                     served += share(self, item, *server) / self.demand[server].max(1.0);
                 }
             }
-            all += item.asked;
+            all += item.requested;
             done += served;
             rates.push(item.rate * LEFT + served * (1.0 - LEFT));
         }
@@ -202,7 +202,7 @@ impl Cluster {
         assert!(self.servers.iter().all(|view| view.copies_in <= COPIES_IN && view.copies_out <= COPIES_OUT));
     }
 
-    /// The first copy of a chunk goes on, and the next in what is left of the second.
+    /// Advances a chunk's first copy, and the next ones in the rest of the second.
     fn copy_each(&mut self, at: usize) {
         let mut seconds = 1.0;
         while seconds > 0.0
@@ -210,7 +210,7 @@ impl Cluster {
         {
             let view = &self.items[at].view;
             let (size, sources) = (view.bytes, view.replicas.len() as f64);
-            // Whoever gets it is less busy, and has a link of its own.
+            // The target is less busy, and has its own link.
             let link = self.speed(step.target) * UNIT;
             let rate = (self.copy_rate * sources).min(link);
             let left = left.unwrap_or(size as f64 + COPY_S * rate);
@@ -229,7 +229,7 @@ impl Cluster {
         self.items[at].view.under_way = (to_come > 0).then_some(UnderWay::Raise { to_come });
     }
 
-    /// Copies go on, and those begin whose source has the chunk and a copy to spare.
+    /// Advances the copies, and starts those whose source has the chunk and a free slot.
     fn copy_in_trees(&mut self) {
         for at in 0..self.items.len() {
             let mut copies = std::mem::take(&mut self.items[at].copies);
@@ -263,18 +263,18 @@ impl Cluster {
         &mut self.servers[usize::from(server.0) - 1]
     }
 
-    fn follow(&mut self) {
+    fn run_policy(&mut self) {
         let now = secs(self.now);
         let limits = self.thresholds.limits(&self.servers);
-        let purse = self.purse.unwrap_or_else(|| {
-            let full = Purse::new(&limits, Pace::default(), now);
+        let bucket = self.bucket.unwrap_or_else(|| {
+            let full = TokenBucket::new(&limits, Pace::default(), now);
             self.allowed = full.bytes() as f64;
             full
         });
         self.allowed += limits.budget_bytes_per_s as f64;
-        let purse = purse.fill(&limits, Pace::default(), now);
+        let bucket = bucket.fill(&limits, Pace::default(), now);
         let mut view =
-            View { chunks: Vec::new(), servers: self.servers.clone(), budget_bytes: purse.bytes() };
+            View { chunks: Vec::new(), servers: self.servers.clone(), budget_bytes: bucket.bytes() };
         for item in &mut self.items {
             let surplus = item.view.replicas.len() > item.view.goal;
             if item.view.read.0 >= 1000 || surplus {
@@ -283,7 +283,7 @@ impl Cluster {
             }
         }
         let outcome = decide(&view, &self.thresholds, now);
-        self.purse = Some(purse.spend(outcome.copied_bytes));
+        self.bucket = Some(bucket.spend(outcome.copied_bytes));
         self.decided += outcome.copied_bytes;
         for decision in outcome.decisions {
             self.carry_out(decision);
@@ -315,7 +315,7 @@ impl Cluster {
         assert!(item.view.replicas.len() + item.copies.len() <= 16, "above the bound");
     }
 
-    /// Between the busiest server and the median one, of what they can.
+    /// Returns the utilisation gap between the busiest server and the median one.
     pub(super) fn spread(&self) -> f64 {
         let mut all: Vec<f64> = self.demand.values().copied().collect();
         all.sort_by(f64::total_cmp);
@@ -334,7 +334,7 @@ impl Cluster {
         self.items.iter().map(|item| item.changes.len()).sum()
     }
 
-    /// Seconds between two turns of one chunk, of all turns and chunks.
+    /// Returns the seconds between consecutive reversals, for all chunks.
     fn between_turns(&self) -> Vec<u64> {
         let turns = |item: &Item| -> Vec<u64> {
             let pairs = item.changes.windows(2).filter(|pair| pair[0].1 != pair[1].1);
@@ -353,7 +353,7 @@ impl Cluster {
     }
 }
 
-/// The share of each of `count`, most first, of a Zipf distribution.
+/// Returns the shares of `count` items in a Zipf distribution, largest first.
 pub(super) fn zipf(count: u64, exponent: f64) -> Vec<f64> {
     let weights: Vec<f64> = (1..=count).map(|rank| (rank as f64).powf(-exponent)).collect();
     let all: f64 = weights.iter().sum();

@@ -9,39 +9,39 @@ use std::sync::{Mutex, PoisonError};
 
 use super::model::Cluster;
 
-/// Of each shape in the tests that everybody runs.
+/// The default number of seeds per shape.
 const SEEDS: u64 = 4;
 
-/// What one run came to.
+/// The results of one run.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-struct Came {
-    /// Turns of a chunk that came within a cooldown of its last turn.
+struct RunResult {
+    /// Reversals within a cooldown of the chunk's previous reversal.
     early_turns: usize,
-    /// Bytes of copies that were decided on, over what the budget had by then.
+    /// The bytes of decided copies, relative to the available budget.
     budget: f64,
-    /// Changes, or replicas, that are still there when all should be settled.
+    /// Changes or surplus replicas that remain when the cluster should have converged.
     unsettled: usize,
-    /// Between the busiest server and the median one, over what it is with static replicas and random routing.
+    /// The gap between the busiest and the median server, relative to that with static replicas and random routing.
     spread: Option<f64>,
-    /// The same with static replicas and the routing alone: what part of it the policy has.
+    /// The same with static replicas and load-aware routing, which isolates the policy's contribution.
     routed: Option<f64>,
-    /// Changes that this load is no reason for.
+    /// Changes that this load does not justify.
     unwanted: usize,
     changes: usize,
 }
 
-impl Came {
-    fn of(cluster: &Cluster) -> Came {
+impl RunResult {
+    fn of(cluster: &Cluster) -> RunResult {
         let cooldown_s = cluster.thresholds.cooldown_ms / 1000;
         let budget = cluster.decided as f64 / cluster.allowed.max(1.0);
         let early_turns = cluster.turns_within(cooldown_s);
-        Came { early_turns, budget, changes: cluster.changes(), ..Came::default() }
+        RunResult { early_turns, budget, changes: cluster.changes(), ..RunResult::default() }
     }
 
-    /// The worse of both, property by property.
-    fn worse(self, other: Came) -> Came {
+    /// Returns the worse value of each property.
+    fn worse(self, other: RunResult) -> RunResult {
         let worse = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
-        Came {
+        RunResult {
             early_turns: self.early_turns.max(other.early_turns),
             budget: self.budget.max(other.budget),
             unsettled: self.unsettled.max(other.unsettled),
@@ -52,7 +52,7 @@ impl Came {
         }
     }
 
-    fn keeps(&self) -> bool {
+    fn satisfies_properties(&self) -> bool {
         self.early_turns == 0
             && self.budget <= 1.05
             && self.unsettled == 0
@@ -63,7 +63,7 @@ impl Came {
 
 struct Shape {
     name: &'static str,
-    run: fn(u64) -> Came,
+    run: fn(u64) -> RunResult,
 }
 
 const SHAPES: [Shape; 8] = [
@@ -77,11 +77,11 @@ const SHAPES: [Shape; 8] = [
     Shape { name: "slow server", run: loads::slow_server },
 ];
 
-/// Of one shape's seeds: the worst of each property, and those that keep one not. A replica below a goal, above a bound, or a
-/// copy above what servers take is an assertion of the model: it counts as the seed's failure.
-fn run(shape: &Shape, seeds: u64) -> (Came, Vec<u64>) {
+/// Runs one shape's seeds. Returns the worst value of each property, and the seeds that violate one. The model asserts
+/// the goal, the bound and the copy limits, and a failed assertion also fails the seed.
+fn run(shape: &Shape, seeds: u64) -> (RunResult, Vec<u64>) {
     let next = AtomicU64::new(1);
-    let came: Mutex<(Came, Vec<u64>)> = Mutex::default();
+    let result: Mutex<(RunResult, Vec<u64>)> = Mutex::default();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -92,16 +92,16 @@ fn run(shape: &Shape, seeds: u64) -> (Came, Vec<u64>) {
                         return;
                     }
                     let one = catch_unwind(|| (shape.run)(seed));
-                    let mut came = came.lock().unwrap_or_else(PoisonError::into_inner);
-                    came.0 = came.0.worse(*one.as_ref().unwrap_or(&Came::default()));
-                    if !one.is_ok_and(|one| one.keeps()) {
-                        came.1.push(seed);
+                    let mut result = result.lock().unwrap_or_else(PoisonError::into_inner);
+                    result.0 = result.0.worse(*one.as_ref().unwrap_or(&RunResult::default()));
+                    if !one.is_ok_and(|one| one.satisfies_properties()) {
+                        result.1.push(seed);
                     }
                 }
             });
         }
     });
-    came.into_inner().unwrap_or_else(PoisonError::into_inner)
+    result.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[test]

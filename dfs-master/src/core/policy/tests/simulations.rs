@@ -1,59 +1,59 @@
-//! What the policy comes to over time. `cargo test -p dfs-master --lib policy::tests::simulations -- --nocapture` prints
-//! the figures.
+//! Simulates the policy over time. `cargo test -p dfs-master --lib policy::tests::simulations -- --nocapture` prints
+//! the results.
 
 use super::model::*;
 use super::*;
 use crate::core::placement::Rng;
 
-/// What one server of 1 Gbit/s serves: 1,907 units a second.
+/// The capacity of a 1 Gbit/s server: 1,907 units per second.
 const LINK: f64 = 125e6 / UNIT;
 
-/// A thousand files read as a Zipf distribution says, by as many as make the servers `busy` on the whole.
-fn zipf_cluster(servers: Vec<ServerView>, sharing: Sharing, follows: bool, seed: u64, busy: f64) -> Cluster {
-    let mut cluster = Cluster { sharing, follows, ..Cluster::new(servers, Thresholds::default()) };
+/// Builds a cluster with 1,000 files that are read in a Zipf distribution, at a mean utilisation of `busy`.
+fn zipf_cluster(servers: Vec<ServerView>, sharing: Sharing, runs_policy: bool, seed: u64, busy: f64) -> Cluster {
+    let mut cluster = Cluster { sharing, runs_policy, ..Cluster::new(servers, Thresholds::default()) };
     cluster.fill(1000, 2, seed);
     let all: f64 = cluster.servers.iter().map(|view| view.capacity_bytes_per_s as f64 / UNIT).sum();
     for (item, share) in cluster.items.iter_mut().zip(zipf(1000, 1.1)) {
-        item.asked = share * all * busy;
+        item.requested = share * all * busy;
     }
     cluster
 }
 
 #[test]
-fn zipf_the_spread_of_utilisation_is_halved() {
+fn policy_halves_utilisation_spread_under_zipf_load() {
     for seed in 1..=3 {
-        let run = |follows| {
-            let mut cluster = zipf_cluster(servers(12), Sharing::Equal, follows, seed, 0.55);
+        let run = |runs_policy| {
+            let mut cluster = zipf_cluster(servers(12), Sharing::Equal, runs_policy, seed, 0.55);
             cluster.run(45);
             let settled = cluster.changes();
             cluster.run(15);
             assert_eq!(cluster.changes(), settled, "converges");
             (cluster.spread(), cluster.served, cluster.surplus(), cluster.copied >> 20)
         };
-        let (still, policy) = (run(false), run(true));
+        let (fixed, policy) = (run(false), run(true));
         println!(
-            "zipf, seed {seed}: spread, served, surplus replicas, MiB: static {still:.2?}, policy {policy:.2?}"
+            "zipf, seed {seed}: spread, served, surplus replicas, MiB: static {fixed:.2?}, policy {policy:.2?}"
         );
-        assert!(policy.0 <= still.0 / 2.0);
+        assert!(policy.0 <= fixed.0 / 2.0);
         assert!(policy.1 > 0.99);
     }
 }
 
 #[test]
-fn servers_of_unequal_capacity_are_used_by_what_they_can() {
+fn unequal_servers_are_loaded_by_capacity() {
     let mut uneven = servers(12);
     for server in &mut uneven {
         server.capacity_bytes_per_s =
             [62_500_000, 125_000_000, 250_000_000][usize::from(server.server.0) % 3];
     }
-    let run = |follows| {
-        let mut cluster = zipf_cluster(uneven.clone(), Sharing::BySpeed, follows, 7, 0.5);
+    let run = |runs_policy| {
+        let mut cluster = zipf_cluster(uneven.clone(), Sharing::BySpeed, runs_policy, 7, 0.5);
         cluster.run(60);
         (cluster.spread(), cluster.served, cluster.surplus())
     };
-    let (still, policy) = (run(false), run(true));
-    println!("unequal servers: spread, served, surplus replicas: static {still:.2?}, policy {policy:.2?}");
-    assert!(policy.0 <= still.0 / 2.0 && policy.1 > 0.99);
+    let (fixed, policy) = (run(false), run(true));
+    println!("unequal servers: spread, served, surplus replicas: static {fixed:.2?}, policy {policy:.2?}");
+    assert!(policy.0 <= fixed.0 / 2.0 && policy.1 > 0.99);
 }
 
 #[test]
@@ -69,13 +69,13 @@ fn one_slow_server_gets_no_copies() {
     assert!(cluster.surplus() > 0 && on_it(&cluster) == before);
 }
 
-/// Seconds from the first read of a crowd to the last replica that it needs.
+/// Returns the seconds from a crowd's first read until the chunk has `replicas` replicas.
 fn raised_after(copying: Copying, links: f64, replicas: usize) -> u64 {
     let mut cluster = Cluster::new(servers(20), Thresholds::default());
     cluster.copying = copying;
     cluster.fill(200, 2, 5);
     cluster.run(30);
-    cluster.items[9].asked = links * LINK;
+    cluster.items[9].requested = links * LINK;
     let began = cluster.now;
     while cluster.items[9].view.replicas.len() < replicas && cluster.now < began + 60 {
         cluster.second();
@@ -83,9 +83,9 @@ fn raised_after(copying: Copying, links: f64, replicas: usize) -> u64 {
     cluster.now - began
 }
 
-/// What copies of one chunk at once would gain.
+/// Measures the gain from copying one chunk in parallel.
 #[test]
-fn copies_one_after_the_other_are_not_much_later() {
+fn sequential_copies_are_nearly_as_fast_as_tree() {
     for (links, replicas, worse) in [(4.0, 4, 1), (8.0, 8, 3), (16.0, 16, 8)] {
         let [each, tree] =
             [Copying::Each, Copying::Tree].map(|copying| raised_after(copying, links, replicas));
@@ -101,7 +101,7 @@ fn flash_crowd_is_served_within_seconds() {
     let mut cluster = Cluster::new(servers(20), Thresholds::default());
     cluster.fill(200, 2, 5);
     cluster.run(30);
-    cluster.items[9].asked = 16.0 * LINK;
+    cluster.items[9].requested = 16.0 * LINK;
     let limits = cluster.thresholds.limits(&cluster.servers);
     let (mut hot, mut decided, mut first, mut all, began) = (None, None, None, None, cluster.now);
     for _ in 0..60 {
@@ -128,7 +128,7 @@ fn flash_crowd_is_served_within_seconds() {
     assert!(all.unwrap() <= 20 + hot.unwrap() && cluster.served > 0.99);
     let (_, first) = decided.unwrap();
     assert!(matches!(first, Some(UnderWay::Raise { to_come: 8.. })), "{first:?}: straight to the target");
-    cluster.items[9].asked = 0.0;
+    cluster.items[9].requested = 0.0;
     let cooled = cluster.now;
     let mut last = 0;
     for _ in 0..800 {
@@ -138,19 +138,19 @@ fn flash_crowd_is_served_within_seconds() {
         }
     }
     println!("flash crowd: back at the goal {last} s after the last read");
-    // The measured load of a link or more takes a minute to decay, and a tenth of the time is not told apart.
+    // A decayed rate of a link or more takes a minute to fade, and the delay has a resolution of a tenth.
     assert!((600..=750).contains(&last), "{last}");
     let free: u64 = cluster.servers.iter().map(|view| view.free_bytes).sum();
     assert_eq!(free, 20 * (500 << 30), "and the space with it");
 }
 
 #[test]
-fn four_clients_of_one_file_with_one_copy() {
+fn single_replica_scales_to_four_clients() {
     let thresholds = Thresholds { max_replicas: 4, ..Thresholds::default() };
     let mut cluster = Cluster::new(servers(6), thresholds);
     cluster.fill(1, 1, 11);
     // Each client takes a link's worth.
-    cluster.items[0].asked = 4.0 * LINK;
+    cluster.items[0].requested = 4.0 * LINK;
     let mut enough = None;
     for _ in 0..30 {
         cluster.second();
@@ -177,7 +177,7 @@ fn diurnal_replicas_come_and_go_once_a_day() {
         let phase = (second % DAY) as f64 / DAY as f64 * std::f64::consts::TAU;
         let busy = (1.0 - phase.cos()) / 2.0;
         for (item, share) in cluster.items.iter_mut().zip(&shares) {
-            item.asked = share * busy * 10.0 * LINK * 0.6;
+            item.requested = share * busy * 10.0 * LINK * 0.6;
         }
         cluster.second();
         most = most.max(cluster.surplus());
@@ -204,7 +204,7 @@ fn diurnal_replicas_come_and_go_once_a_day() {
 }
 
 #[test]
-fn a_scan_raises_nothing() {
+fn sequential_scan_raises_nothing() {
     // Readers go through all chunks, one after the other, as fast as one server gives them.
     for link in [12_500_000, 125_000_000, 1_250_000_000_u64] {
         let mut view = servers(8);
@@ -214,12 +214,12 @@ fn a_scan_raises_nothing() {
         // 64 MiB in requests of 1 MiB.
         let (mut at, mut left) = (0, 1088.0_f64);
         for _ in 0..200 {
-            let mut room = link as f64 / UNIT;
-            cluster.items.iter_mut().for_each(|item| item.asked = 0.0);
-            while room > 0.0 {
-                let part = left.min(room);
-                cluster.items[at].asked += part;
-                (room, left) = (room - part, left - part);
+            let mut capacity = link as f64 / UNIT;
+            cluster.items.iter_mut().for_each(|item| item.requested = 0.0);
+            while capacity > 0.0 {
+                let part = left.min(capacity);
+                cluster.items[at].requested += part;
+                (capacity, left) = (capacity - part, left - part);
                 if left <= 0.0 {
                     (at, left) = ((at + 1) % 400, 1088.0);
                 }
@@ -233,16 +233,16 @@ fn a_scan_raises_nothing() {
 
 #[test]
 fn one_hit_wonders_raise_nothing() {
-    // Each second another chunk is read whole by a few at once, on servers that are busy anyhow.
+    // A few clients read a different whole chunk each second, on servers that are already busy.
     let mut cluster = Cluster::new(servers(8), Thresholds::default());
     cluster.fill(600, 2, 19);
     let mut rng = Rng(23);
     for _ in 0..300 {
         for (at, item) in cluster.items.iter_mut().enumerate() {
-            item.asked = if at < 200 { 50.0 } else { 0.0 };
+            item.requested = if at < 200 { 50.0 } else { 0.0 };
         }
         let wonder = 200 + rng.below(400);
-        cluster.items[wonder].asked = 4.0 * 1088.0;
+        cluster.items[wonder].requested = 4.0 * 1088.0;
         cluster.second();
     }
     println!("one-hit wonders: {} changes", cluster.changes());
@@ -250,8 +250,9 @@ fn one_hit_wonders_raise_nothing() {
 }
 
 #[test]
-fn flapping_loads_do_not_turn_chunks_round_within_a_cooldown() {
-    // Loads that rise just when replicas have gone, and cease just when they have come; disks that are short at times.
+fn flapping_load_causes_no_reversal_within_cooldown() {
+    // Loads rise just when replicas are removed and stop just when they are added. Disks are periodically short of
+    // space.
     let thresholds = Thresholds {
         lower_after_ms: 10_000,
         cooldown_ms: 120_000,
@@ -264,11 +265,11 @@ fn flapping_loads_do_not_turn_chunks_round_within_a_cooldown() {
     for second in 0..SECONDS {
         for item in &mut cluster.items {
             let up = item.view.replicas.len() == item.view.goal;
-            item.asked = if up { 200.0 } else { 0.0 };
+            item.requested = if up { 200.0 } else { 0.0 };
         }
         let short = (second / 50) % 3 == 0;
         for server in cluster.servers.iter_mut().filter(|server| server.server.0 <= 2) {
-            // As another user of the disk would.
+            // Simulates another user of the disk.
             server.total_bytes = if short { 20_000 << 30 } else { 1000 << 30 };
         }
         cluster.second();
@@ -287,13 +288,13 @@ fn flapping_loads_do_not_turn_chunks_round_within_a_cooldown() {
 }
 
 #[test]
-fn the_budget_is_kept_and_used() {
-    // More is hot than can be copied for.
+fn budget_is_respected_and_used() {
+    // The demand for copies exceeds the budget.
     let budget = CopyBudget::PerSecond(10_000_000);
     let mut cluster = Cluster::new(servers(16), Thresholds { budget, ..thresholds(50, 16) });
     cluster.fill(100, 2, 31);
     for item in &mut cluster.items {
-        (item.asked, item.view.bytes) = (220.0, 32 << 20);
+        (item.requested, item.view.bytes) = (220.0, 32 << 20);
     }
     const SECONDS: u64 = 800;
     cluster.run(SECONDS);
@@ -304,7 +305,7 @@ fn the_budget_is_kept_and_used() {
 }
 
 #[test]
-fn a_full_cluster_gives_surplus_back_and_takes_none() {
+fn full_cluster_removes_all_surplus_replicas() {
     let mut cluster = zipf_cluster(servers(12), Sharing::Equal, true, 1, 0.55);
     cluster.run(60);
     assert!(cluster.surplus() > 5);

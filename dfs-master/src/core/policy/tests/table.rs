@@ -1,14 +1,14 @@
-//! Every row of the table in `docs/design/load-policy.md` is what the code does.
+//! Checks the code against every row of the decision table in `docs/design/load-policy.md`.
 
 use super::*;
 
 const DOC: &str = include_str!("../../../../../docs/design/load-policy.md");
 const HEADING: &str = "## Decision table";
 const COLUMNS: [&str; 7] = ["Case", "Holders", "Load", "For", "Busy", "Conditions", "Outcome"];
-/// Cases that the text promises.
+/// The table must have at least this many cases.
 const ROWS_MIN: usize = 50;
 
-/// A time long after everything that rows remember.
+/// A time later than any history that a row describes.
 const NOW: u64 = 10_000;
 
 struct Row<'a> {
@@ -17,7 +17,7 @@ struct Row<'a> {
     read: u64,
     secs: u64,
     holders_percent: u16,
-    besides: Vec<&'a str>,
+    conditions: Vec<&'a str>,
     then: &'a str,
 }
 
@@ -42,7 +42,7 @@ fn rows() -> Vec<Row<'static>> {
     assert_eq!(cells.next().expect("a head"), COLUMNS);
     assert!(cells.next().expect("a rule").iter().all(|cell| cell.starts_with("---")));
     let row = |cells: Vec<&'static str>| {
-        let [case, on, read, secs, holders, besides, then] = cells[..] else {
+        let [case, on, read, secs, holders, conditions, then] = cells[..] else {
             panic!("a row has {} cells: {cells:?}", cells.len())
         };
         Row {
@@ -51,19 +51,19 @@ fn rows() -> Vec<Row<'static>> {
             read: number(read),
             secs: number(secs),
             holders_percent: small(holders),
-            besides: besides.split(';').map(str::trim).filter(|word| !word.is_empty()).collect(),
+            conditions: conditions.split(';').map(str::trim).filter(|word| !word.is_empty()).collect(),
             then,
         }
     };
     cells.map(row).collect()
 }
 
-/// What a row describes.
+/// The policy's inputs for one row.
 struct Case {
     view: View,
     thresholds: Thresholds,
     memory: Memory,
-    /// The load before, and whether it came to what it is as one that nobody makes any more.
+    /// The earlier load, and (`decays`) whether the row's load is only the decay of reads that have stopped.
     before: u64,
     decays: bool,
 }
@@ -79,11 +79,11 @@ fn case(row: &Row<'_>) -> Case {
     let view = View { chunks: vec![chunk(1, row.read, &row.on)], servers, budget_bytes: 4 << 30 };
     let (thresholds, memory) = (thresholds(300, 100), Memory::default());
     let mut case = Case { view, thresholds, memory, before: 0, decays: false };
-    row.besides.iter().for_each(|word| besides(&mut case, &row.on, word));
+    row.conditions.iter().for_each(|word| conditions(&mut case, &row.on, word));
     case
 }
 
-fn besides(case: &mut Case, on: &[u16], phrase: &str) {
+fn conditions(case: &mut Case, on: &[u16], phrase: &str) {
     let words: Vec<&str> = phrase.split(' ').collect();
     let changed = |memory: Memory, first: Direction, second: Direction, ago: u64| {
         memory.changed(first, secs(NOW - ago - 600)).changed(second, secs(NOW - ago))
@@ -109,17 +109,17 @@ fn besides(case: &mut Case, on: &[u16], phrase: &str) {
         ["surplus", percent, "%"] => case.thresholds.surplus_permille = number(percent) * 10,
         ["only", count, "servers"] => case.view.servers.truncate(usize::from(small(count))),
         ["no", "racks"] => case.view.servers.iter_mut().for_each(|server| server.rack = None),
-        [who, ref what @ ..] => {
-            let named = |server: &&mut ServerView| match who {
+        [subject, ref what @ ..] => {
+            let named = |server: &&mut ServerView| match subject {
                 "others" => !on.contains(&server.server.0),
-                who => server.server == num(small(who)),
+                subject => server.server == num(small(subject)),
             };
             let mut some = false;
             for server in case.view.servers.iter_mut().filter(named) {
                 some = true;
                 of_server(server, what);
             }
-            assert!(some, "nobody is '{phrase}'");
+            assert!(some, "no server matches '{phrase}'");
         }
         [] => {}
     }
@@ -136,11 +136,11 @@ fn of_server(server: &mut ServerView, what: &[&str]) {
         ["down"] => server.condition = Condition::Down,
         [count, "copies", "in"] => server.copies_in = usize::from(small(count)),
         [count, "copies" | "copy", "out"] => server.copies_out = usize::from(small(count)),
-        _ => panic!("what is '{}'?", what.join(" ")),
+        _ => panic!("unknown condition '{}'", what.join(" ")),
     }
 }
 
-/// Watches the chunk for as long as the row says.
+/// Samples the chunk's load for the row's duration.
 fn watch(row: &Row<'_>, case: &mut Case) {
     let limits = case.thresholds.limits(&case.view.servers);
     let begin = NOW - row.secs;
@@ -161,7 +161,7 @@ fn watch(row: &Row<'_>, case: &mut Case) {
     case.view.chunks[0].memory = case.memory;
 }
 
-/// What came out, as the table writes it.
+/// Returns the outcome in the table's notation, and its explanation.
 fn outcome(case: &Case) -> (String, String) {
     let outcome = decide(&case.view, &case.thresholds, secs(NOW));
     match (&outcome.decisions[..], &outcome.held[..]) {
@@ -183,7 +183,7 @@ fn targets(copies: &[CopyStep]) -> String {
 }
 
 #[test]
-fn every_row_of_the_table_is_what_the_code_does() {
+fn decisions_match_every_table_row() {
     let rows = rows();
     assert!(rows.len() >= ROWS_MIN, "{} rows", rows.len());
     let mut wrong = Vec::new();
@@ -203,9 +203,9 @@ fn every_row_of_the_table_is_what_the_code_does() {
     assert!(sentences == include_str!("sentences.txt"), "the explanations are now:\n{sentences}");
 }
 
-/// Whatever the policy can say stands in the table.
+/// Every reason that the policy can give appears in the table.
 #[test]
-fn the_table_has_every_reason() {
+fn table_covers_every_reason() {
     let rows = rows();
     let named: BTreeSet<&str> =
         rows.iter().filter_map(|row| row.then.rsplit_once(": ")).map(|(_, name)| name).collect();

@@ -11,12 +11,12 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::replication::recovery::MemberStanding;
+use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
 
 /// How long a backfill, or a member that reports a stalled disk, may delay the finalization.
-const PATIENCE_MS: u64 = 2_000;
+const GRACE_MS: u64 = 2_000;
 /// A chunk whose recovery takes longer than this counts as unavailable.
 const RECOVERY_MAX_MS: u64 = 10_000;
 /// Backfills wait for the finalization for at most this long.
@@ -47,7 +47,7 @@ impl Awaited {
         })
     }
 
-    pub(super) fn forget(&mut self, chunk: ChunkId) {
+    pub(super) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.0.remove(&chunk);
     }
 
@@ -62,22 +62,22 @@ impl Core {
         let (chunks, now): (Vec<ChunkId>, _) = (chunks.into_iter().collect(), self.now.mono);
         for &chunk in &chunks {
             let Some(meta) = self.state.chunks.get(chunk) else { continue };
-            let closing = &mut self.replication.finalizer;
+            let finalizer = &mut self.replication.finalizer;
             let new = Entry { since: now, last_request: now, late: None, obstacle: None };
-            let entry = closing.awaited.0.entry(chunk).or_insert(new);
+            let entry = finalizer.awaited.0.entry(chunk).or_insert(new);
             entry.last_request = now;
-            if now.ms_since(entry.since) < PATIENCE_MS {
+            if now.ms_since(entry.since) < GRACE_MS {
                 continue;
             }
-            let job = closing.jobs.get(&chunk).filter(|job| now.ms_since(job.since) >= PATIENCE_MS);
-            let is_asked = |server: &ServerNum| {
+            let job = finalizer.jobs.get(&chunk).filter(|job| now.ms_since(job.since) >= GRACE_MS);
+            let is_outstanding = |server: &ServerNum| {
                 job.is_some_and(|job| {
-                    job.waits.contains(server)
-                        && (job.spread || meta.layout.replicas().primary() == Some(*server))
+                    job.pending.contains(server)
+                        && (job.sent_to_secondaries || meta.layout.replicas().primary() == Some(*server))
                 })
             };
-            let asked: Vec<ServerNum> = meta.layout.replicas().iter().filter(is_asked).collect();
-            if let Some(server) = asked.into_iter().find(|server| self.is_stalled(*server)) {
+            let outstanding: Vec<ServerNum> = meta.layout.replicas().iter().filter(is_outstanding).collect();
+            if let Some(server) = outstanding.into_iter().find(|server| self.is_stalled(*server)) {
                 self.member_failed_to_finalize(chunk, server, Status::Deadline);
             }
             if self.replication.finalizer.defers_backfill(chunk) {
@@ -103,11 +103,11 @@ impl Core {
         since: Micros,
     ) -> bool {
         let is_sound = |(at, other): (usize, ServerNum)| {
-            matches!(self.member_standing(chunk, meta, at, other), MemberStanding::Serving(_))
+            matches!(self.member_state(chunk, meta, at, other), MemberState::Serving(_))
                 && self.fault(chunk, meta, at, other).is_none()
         };
         self.is_stalled(server)
-            && self.now.mono.ms_since(since) >= PATIENCE_MS
+            && self.now.mono.ms_since(since) >= GRACE_MS
             && meta.layout.replicas().iter().enumerate().filter(|(_, other)| *other != server).all(is_sound)
     }
 
@@ -125,7 +125,7 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk).filter(|_| is_unfit) else { return };
         let is_healthy = |(at, other): (usize, ServerNum)| {
             other != server
-                && matches!(self.member_standing(chunk, &meta, at, other), MemberStanding::Serving(_))
+                && matches!(self.member_state(chunk, &meta, at, other), MemberState::Serving(_))
                 && !(status == Status::NoSpace && self.is_full(other))
                 && !self.is_stalled(other)
                 && self.cluster.servers().get(other).is_some_and(|live| !live.is_read_only())
@@ -138,7 +138,7 @@ impl Core {
         }
     }
 
-    /// Excludes a primary that has not answered a command in time. It would have reported a secondary that delays it.
+    /// Excludes a primary that has not replied to a command in time. It would have reported a secondary that delays it.
     pub(crate) fn replace_slow_primary(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         // A full secondary stays while it deletes, and the primary waits for it.
         let can_take_over = |server| !self.is_full(server) && !self.is_stalled(server);
@@ -191,7 +191,7 @@ impl Core {
         assert!(!meta.is_active(), "{chunk} is suspended while it is active");
         for server in meta.layout.replicas().iter() {
             let event = ServerEvent::NotMember { chunk, version: meta.fence(), config: meta.config };
-            self.cluster.tell(server, self.state.applied, event);
+            self.cluster.queue_event(server, self.state.applied, event);
         }
     }
 

@@ -2,15 +2,15 @@
 
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 
-use super::{Gc, Need, TOMBSTONES};
+use super::{Gc, Need, TOMBSTONES_PER_ROUND};
 use crate::core::Core;
-use crate::core::state::chunks::Pointer;
+use crate::core::state::chunks::ChunkSlot;
 
 impl Gc {
     /// Returns the newest unfinished tombstones of discarded clones. Old ones wait for servers that are down.
     pub(super) fn next_discarded(&mut self) -> Vec<(LogIndex, ChunkId)> {
         self.discarded.retain(|key| self.unfinished.contains(key));
-        self.discarded.iter().rev().take(TOMBSTONES).copied().collect()
+        self.discarded.iter().rev().take(TOMBSTONES_PER_ROUND).copied().collect()
     }
 }
 
@@ -27,7 +27,7 @@ impl Core {
     }
 
     /// Estimates the disk usage of one replica of the chunk in a slot.
-    pub(crate) fn replica_size(&self, slot: Pointer) -> u64 {
+    pub(crate) fn replica_size(&self, slot: ChunkSlot) -> u64 {
         self.replica_sizes(slot.ino, slot.index).next().map_or(0, |(_, bytes)| bytes.into())
     }
 
@@ -39,7 +39,7 @@ impl Core {
     /// Expedites deletions on a member that has no space for a clone. Returns whether the writer should wait.
     pub(crate) fn awaits_space_for_clone(&mut self, server: ServerNum, bytes: u64) -> bool {
         if self.fits(server, bytes) {
-            // One of its disks is full, or the figure is old.
+            // One of its disks is full, or the reported free space is outdated.
             self.try_to_free(server, bytes.max(1), &self.orphan_bytes()) && self.may_wait_uncertain(server)
         } else {
             self.awaits_space(Need::Bytes(bytes), |other| other == server)

@@ -8,33 +8,33 @@ use dfs_proto::units::Micros;
 
 use crate::core::cluster::census::Amount;
 
-/// Of the chunks, and of their bytes.
+/// The hourly limit, as a share of all chunks and of their bytes.
 const PERCENT: u64 = 5;
-/// So many may always go: a share of a small cluster is next to nothing.
+/// The lowest limit, because a share of a small cluster is next to nothing.
 const CHUNKS_MIN: u64 = 256;
 const HOUR_MS: u64 = 3_600_000;
 
-/// What went in the hour under way. Lost with the process, as the hour is.
+/// The deletions of the current hour. This is soft state: a restart begins a new hour.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Brake {
+pub(super) struct DeletionLimit {
     since: Micros,
     gone: Amount,
-    /// Replicas that had to wait, in the pass over them that is under way, and in the last one.
-    holding: u64,
+    /// Replicas deferred in the current pass, and (`held`) in the previous one.
+    deferring: u64,
     held: u64,
 }
 
-/// What may be ordered now.
+/// The deletions that may be ordered now.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room {
+pub(super) struct Allowance {
     left: Amount,
-    /// Replicas that found none.
+    /// Replicas that exceeded the allowance.
     pub(super) held: u64,
 }
 
-impl Room {
+impl Allowance {
     pub(super) fn take(&mut self, bytes: u64) -> bool {
-        // One that is larger than what is left goes, or a large chunk would wait for ever.
+        // A replica may exceed the remaining bytes, or a large chunk would wait forever.
         let fits = self.left.chunks > 0 && self.left.bytes > 0;
         if fits {
             self.left.chunks -= 1;
@@ -46,19 +46,20 @@ impl Room {
     }
 }
 
-impl Brake {
-    /// What may go yet, in a cluster that has `all` in chunks of at most `chunk_size`, while `under_way` is being deleted.
-    pub(super) fn room(&mut self, now: Micros, all: Amount, chunk_size: u64, under_way: u64) -> Room {
+impl DeletionLimit {
+    /// Returns the remaining allowance. `all` is the cluster's data. Each of the `in_flight` deletions counts as a full
+    /// chunk.
+    pub(super) fn allowance(&mut self, now: Micros, all: Amount, chunk_size: u64, in_flight: u64) -> Allowance {
         if now.ms_since(self.since) >= HOUR_MS {
             (self.since, self.gone) = (now, Amount::default());
         }
         let chunks = (all.chunks.saturating_mul(PERCENT) / 100).max(CHUNKS_MIN);
         let bytes = (all.bytes.saturating_mul(PERCENT) / 100).max(CHUNKS_MIN.saturating_mul(chunk_size));
         let left = Amount {
-            chunks: chunks.saturating_sub(self.gone.chunks).saturating_sub(under_way),
-            bytes: bytes.saturating_sub(self.gone.bytes).saturating_sub(under_way.saturating_mul(chunk_size)),
+            chunks: chunks.saturating_sub(self.gone.chunks).saturating_sub(in_flight),
+            bytes: bytes.saturating_sub(self.gone.bytes).saturating_sub(in_flight.saturating_mul(chunk_size)),
         };
-        Room { left, held: 0 }
+        Allowance { left, held: 0 }
     }
 
     pub(super) fn deleted(&mut self, bytes: u64) {
@@ -66,13 +67,13 @@ impl Brake {
         self.gone.bytes = self.gone.bytes.saturating_add(bytes);
     }
 
-    /// So many had to wait in a part of a pass, or in the last part of it.
-    pub(super) fn hold(&mut self, held: u64, ended: bool) {
-        self.holding += held;
+    /// Adds the replicas deferred in one slice of a pass. `ended` marks the last slice.
+    pub(super) fn defer(&mut self, held: u64, ended: bool) {
+        self.deferring += held;
         if !ended {
             return;
         }
-        let held = std::mem::take(&mut self.holding);
+        let held = std::mem::take(&mut self.deferring);
         if held > 0 && self.held == 0 {
             log::error!(
                 "deletion limit reached: {} stale replicas were deleted within an hour ({PERCENT}% of all \
@@ -84,7 +85,7 @@ impl Brake {
         self.held = held;
     }
 
-    /// Replicas that wait for the next hour.
+    /// Returns the number of replicas that wait for the next hour.
     pub(super) fn held(&self) -> u64 {
         self.held
     }
@@ -96,39 +97,39 @@ mod tests {
 
     const SIZE: u64 = 1 << 20;
 
-    /// Takes all that may go, and has it deleted.
-    fn empty(brake: &mut Brake, at_ms: u64, all: Amount, bytes: u64) -> u64 {
-        let mut room = brake.room(Micros(at_ms * 1000), all, SIZE, 0);
+    /// Deletes replicas until the allowance is used up, and returns their number.
+    fn empty(rate_limit: &mut DeletionLimit, at_ms: u64, all: Amount, bytes: u64) -> u64 {
+        let mut allowance = rate_limit.allowance(Micros(at_ms * 1000), all, SIZE, 0);
         let mut count = 0;
-        while room.take(bytes) {
-            brake.deleted(bytes);
+        while allowance.take(bytes) {
+            rate_limit.deleted(bytes);
             count += 1;
         }
         count
     }
 
     #[test]
-    fn a_twentieth_in_an_hour() {
+    fn deletes_at_most_five_percent_per_hour() {
         for (chunks, bytes, each, may) in [
             (100_000, 100_000 * SIZE, SIZE, 5_000),
-            // Chunks that are full, among many that are not.
+            // Full chunks, in a cluster where many are not.
             (100_000, 50_000 * SIZE, SIZE, 2_500),
             (100, 100 * SIZE, SIZE, CHUNKS_MIN),
             (0, 0, SIZE, CHUNKS_MIN),
         ] {
-            let (all, mut brake) = (Amount { chunks, bytes }, Brake::default());
-            assert_eq!(empty(&mut brake, 5, all, each), may, "{all:?}");
-            assert_eq!(empty(&mut brake, HOUR_MS - 1, all, each), 0, "{all:?}");
-            assert_eq!(empty(&mut brake, HOUR_MS, all, each), may, "{all:?}");
+            let (all, mut rate_limit) = (Amount { chunks, bytes }, DeletionLimit::default());
+            assert_eq!(empty(&mut rate_limit, 5, all, each), may, "{all:?}");
+            assert_eq!(empty(&mut rate_limit, HOUR_MS - 1, all, each), 0, "{all:?}");
+            assert_eq!(empty(&mut rate_limit, HOUR_MS, all, each), may, "{all:?}");
         }
     }
 
     #[test]
-    fn what_is_under_way_counts() {
+    fn deletions_in_flight_count_against_limit() {
         let all = Amount { chunks: 100_000, bytes: 100_000 * SIZE };
-        let mut room = Brake::default().room(Micros(0), all, SIZE, 4_999);
-        assert!(room.take(SIZE));
-        assert!(!room.take(SIZE));
-        assert_eq!(room.held, 1);
+        let mut allowance = DeletionLimit::default().allowance(Micros(0), all, SIZE, 4_999);
+        assert!(allowance.take(SIZE));
+        assert!(!allowance.take(SIZE));
+        assert_eq!(allowance.held, 1);
     }
 }

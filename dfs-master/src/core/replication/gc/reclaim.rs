@@ -33,7 +33,7 @@ const ORPHAN_SCAN_MAX: usize = 4096;
 const OVERHEAD_BLOCKS: u32 = 3;
 /// Chunk servers omit one part in this many from the free space that they report.
 const RESERVE_PARTS: u64 = 20;
-/// If a primary refuses a write although its heartbeat shows free space, the writer waits this long for a newer figure.
+/// If a primary refuses a write although its heartbeat shows free space, the writer waits this long for a newer report.
 const MISMATCH_WAIT_MS: u64 = 3_000;
 /// The writer then retries until this time, because the server may have emptied its trash.
 const MISMATCH_RETRY_MS: u64 = 5_000;
@@ -177,7 +177,7 @@ impl Core {
         let ns = &self.state.ns;
         ns.file(ino).into_iter().flat_map(move |inode| {
             ns.chunks_from(ino, &inode, first).map(move |(index, chunk)| {
-                let blocks = ns.filled.get(ino, index).unwrap_or(ns.blocks_below(inode.size, index));
+                let blocks = ns.block_counts.get(ino, index).unwrap_or(ns.blocks_below(inode.size, index));
                 (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE)
             })
         })
@@ -187,7 +187,7 @@ impl Core {
     pub(super) fn add_to_backlogs(&mut self, chunk: ChunkId, bytes: u32) {
         let Some(tombstone) = self.state.tombstones.get(chunk) else { return };
         let gc = &mut self.replication.gc;
-        let may_have_stale = !gc.stale.is_empty() && !self.state.given_up.contains_key(&chunk);
+        let may_have_stale = !gc.stale.is_empty() && !self.state.accepted_losses.contains_key(&chunk);
         let stale = self.state.servers.iter().take_while(|_| may_have_stale).map(|server| server.num);
         let stale = stale.filter(|server| gc.stale.contains_key(&(*server, chunk)));
         for server in tombstone.servers.iter().copied().chain(stale) {
@@ -249,7 +249,7 @@ impl Core {
             // Replicas of unknown size occupy at most the used space that live files do not explain.
             let overhead = self.state.chunks.replicas_on(server) * u64::from(OVERHEAD_BLOCKS * BLOCK_SIZE);
             let in_files =
-                self.cluster.census().stake(server).map_or(capacity, |stake| stake.bytes + overhead);
+                self.cluster.census().impact(server).map_or(capacity, |impact| impact.bytes + overhead);
             let unknown = backlog.pending().plus(backlog.unreported(now)).unknown.saturating_mul(chunk_size);
             sum += (known + unknown.min(capacity.saturating_sub(known + in_files))).min(capacity);
         }
@@ -287,7 +287,7 @@ impl Core {
         // Preallocation can double the disk usage of a recently written chunk.
         let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
         let is_enough = at_most >= deficit;
-        // What a deleted snapshot frees is known only after its sweep.
+        // The space that a deleted snapshot frees is known only after its sweep.
         if !is_enough && !self.state.ns.needs_sweep() && !self.demand_trash(server, deficit + chunk_size) {
             self.replication.gc.reclaim.server(server).waiting = None;
             return false;
@@ -304,7 +304,7 @@ impl Core {
     }
 
     /// Returns whether a chunk can continue without its full member, and has waited long enough for it.
-    pub(in crate::core::replication) fn gives_up_on_full(
+    pub(in crate::core::replication) fn should_exclude_full(
         &mut self,
         meta: &ChunkMeta,
         server: ServerNum,
@@ -313,11 +313,11 @@ impl Core {
     }
 
     fn can_continue_without(&self, meta: &ChunkMeta, server: ServerNum) -> bool {
-        let mut roomy = placement::roomy(self.cluster.candidates());
-        roomy.retain(|other| *other != server);
-        let is_replaceable = roomy.iter().any(|other| !meta.layout.is_held_by(*other));
+        let mut with_spare_space = placement::with_spare_space(self.cluster.candidates());
+        with_spare_space.retain(|other| *other != server);
+        let is_replaceable = with_spare_space.iter().any(|other| !meta.layout.is_held_by(*other));
         let others: Vec<ServerNum> = meta.layout.holders().filter(|member| *member != server).collect();
-        let is_dispensable = others.len() >= 2 && others.iter().all(|other| roomy.contains(other));
+        let is_dispensable = others.len() >= 2 && others.iter().all(|other| with_spare_space.contains(other));
         is_replaceable || is_dispensable
     }
 
@@ -369,7 +369,7 @@ impl Core {
     /// `Recovering` if the chunk would lack replicas now, and deletions are about to change that.
     pub(crate) fn reclaim_for_new_chunk(&mut self, goal: usize) -> Result<(), Status> {
         let headroom = HEADROOM_CHUNKS * u64::from(self.state.ns.chunk_size().bytes());
-        let low = self.cluster.candidates().iter().filter(|candidate| candidate.room() < headroom);
+        let low = self.cluster.candidates().iter().filter(|candidate| candidate.usable_bytes() < headroom);
         let low: Vec<ServerNum> = low.map(|candidate| candidate.server).collect();
         low.iter().for_each(|server| self.expedite(*server));
         let takers = if low.is_empty() { goal } else { placement::takers(self.cluster.candidates()).0 };
@@ -410,7 +410,7 @@ impl Core {
         let is_full = self.is_full(server);
         let is_partly_full = !is_full && deficit.is_some();
         let is_freeing = is_freeing && (!is_partly_full || self.may_wait_uncertain(server));
-        let is_freeing = is_freeing && !(is_full && self.gives_up_on_full(meta, server));
+        let is_freeing = is_freeing && !(is_full && self.should_exclude_full(meta, server));
         let state = self.replication.gc.reclaim.server(server);
         // The master does not know which disk holds the replica, so only a retry can tell whether it has space.
         if !is_full && state.backlog.deleted_before(heard, now) && is_freeing {

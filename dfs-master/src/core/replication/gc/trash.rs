@@ -77,7 +77,7 @@ impl Core {
     pub(crate) fn is_only_in_trash(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let ns = &self.state.ns;
         let is_doomed = |ino| ns.is_trashed(ino) || ns.is_orphan(ino);
-        meta.pointers().all(|slot| is_doomed(slot.ino) && !ns.is_saved_chunk(slot.ino, slot.index, chunk))
+        meta.slots().all(|slot| is_doomed(slot.ino) && !ns.is_saved_chunk(slot.ino, slot.index, chunk))
     }
 
     /// Returns the layout and the replica size of each chunk of a trashed file that nothing outside the trash uses.

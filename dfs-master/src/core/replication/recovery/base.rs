@@ -13,41 +13,41 @@ use std::cmp::Reverse;
 use dfs_proto::control::{ReplicaClass, ReplicaState};
 use dfs_proto::planted;
 
-/// The choice.
+/// The chosen base replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Base {
-    /// Its place among the holders.
+    /// Its position among the holders.
     pub(super) at: usize,
-    /// It has torn blocks, as all of its class have, and must settle them before it is copied from.
+    /// It has torn blocks, as do all replicas of its class. They must be resolved before it is copied.
     pub(super) torn: bool,
 }
 
-/// How good a replica is among these; greater is better.
+/// Ranks a replica among `holders`. Greater is better.
 fn rank(state: &ReplicaState, holders: &[&ReplicaState]) -> (ReplicaClass, bool, u32, usize, u64, u32) {
     let class = if planted!(BaseIgnoresClass) { ReplicaClass::Rebooted } else { state.class };
-    let (alike, amount) = match class {
-        ReplicaClass::Intact => (alike(state, holders), state.applied.0),
+    let (identical, amount) = match class {
+        ReplicaClass::Intact => (identical(state, holders), state.applied.0),
         ReplicaClass::Restarted | ReplicaClass::Rebooted => (0, state.synced.0),
     };
-    (class, state.bad_blocks == 0, state.version.0, alike, amount, state.good_blocks)
+    (class, state.bad_blocks == 0, state.version.0, identical, amount, state.good_blocks)
 }
 
-/// How many that were held all along have these bytes.
-fn alike(state: &ReplicaState, holders: &[&ReplicaState]) -> usize {
+/// Counts the intact replicas with the same digest as `state`.
+fn identical(state: &ReplicaState, holders: &[&ReplicaState]) -> usize {
     let intact = holders.iter().filter(|other| other.class == ReplicaClass::Intact);
     intact.filter(|other| other.digest == state.digest).count()
 }
 
-/// The most of them that were held all along and have the same bytes.
-pub(super) fn most_alike(holders: &[&ReplicaState]) -> usize {
-    holders.iter().map(|state| alike(state, holders)).max().unwrap_or(0)
+/// Returns the size of the largest group of identical intact replicas.
+pub(super) fn most_identical(holders: &[&ReplicaState]) -> usize {
+    holders.iter().map(|state| identical(state, holders)).max().unwrap_or(0)
 }
 
-/// The best of the holders, the earliest among equals. `None` when there are none.
+/// Chooses the best holder, and the earliest among equals. Returns `None` if there are no holders.
 pub(super) fn choose(holders: &[&ReplicaState]) -> Option<Base> {
     let best = holders.iter().enumerate().max_by_key(|(at, state)| (rank(state, holders), Reverse(*at)));
     best.map(|(at, state)| {
-        // A bad block under a process that never stopped is rot, and rot is not settled by belief.
+        // A bad block under a process that never stopped is corrupt, not torn, so it must not be accepted unchanged.
         let torn = state.class != ReplicaClass::Intact && state.bad_blocks > 0;
         Base { at, torn }
     })
@@ -77,28 +77,28 @@ mod tests {
     }
 
     #[test]
-    fn by_the_table() {
+    fn base_is_ranked_by_class_then_data() {
         use ReplicaClass::{Intact, Rebooted, Restarted};
         assert_eq!(best(&[]), None);
-        // The class counts before everything.
+        // The class outranks everything else.
         let table = [
             (
                 vec![state(Rebooted, 9, 9, 9, 0), state(Restarted, 1, 1, 1, 0), state(Intact, 0, 0, 0, 0)],
                 (2, false),
             ),
             (vec![state(Rebooted, 9, 9, 9, 0), state(Restarted, 1, 1, 1, 0)], (1, false)),
-            // Among the intact, what was applied.
+            // Among intact replicas, the applied sequence number decides.
             (vec![state(Intact, 4, 9, 9, 0), state(Intact, 5, 0, 1, 0)], (1, false)),
-            // Among the others, what was synced, then the blocks.
+            // Among the others, the synced sequence number decides, then the number of good blocks.
             (vec![state(Rebooted, 9, 3, 1, 0), state(Rebooted, 0, 4, 1, 0)], (1, false)),
             (vec![state(Rebooted, 9, 3, 1, 0), state(Rebooted, 0, 3, 2, 0)], (1, false)),
-            // Equals: the earliest, which is the old primary if it is there.
+            // Among equals the earliest wins, which is the old primary if it is present.
             (vec![state(Intact, 4, 0, 1, 0), state(Intact, 4, 0, 1, 0)], (0, false)),
-            // A torn block is settled only when no other of the class is whole.
+            // A torn block is resolved only if all replicas of the class have one.
             (vec![state(Rebooted, 0, 9, 9, 1), state(Rebooted, 0, 3, 3, 0)], (1, false)),
             (vec![state(Rebooted, 0, 9, 9, 1), state(Rebooted, 0, 3, 3, 2)], (0, true)),
             (vec![state(Restarted, 0, 0, 9, 1), state(Rebooted, 0, 3, 3, 0)], (0, true)),
-            // Rot is not settled.
+            // Corruption does not count as torn.
             (vec![state(Intact, 7, 0, 9, 1), state(Rebooted, 0, 3, 3, 0)], (0, false)),
         ];
         for (holders, expected) in table {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn of_processes_that_held_it_all_along_the_most_that_are_alike_stay() {
+    fn most_common_digest_wins_among_intact_replicas() {
         use ReplicaClass::{Intact, Rebooted};
         let state = |class, applied, digest| ReplicaState { digest, ..state(class, applied, applied, 1, 0) };
         let [alone, first, second] = [state(Intact, 9, 1), state(Intact, 7, 2), state(Intact, 8, 2)];
