@@ -30,7 +30,7 @@ use self::metadata_leases::MetadataLeases;
 use self::session_table::LiveSessions;
 use crate::core::config::CoreConfig;
 use crate::core::state::State;
-use crate::core::state::chunks::Pointer;
+use crate::core::state::chunks::ChunkSlot;
 
 /// A term's grant ids start at the term shifted left by this many bits, so that no id is issued twice.
 const GRANT_TERM_SHIFT: u32 = 40;
@@ -71,7 +71,7 @@ impl Coherence {
     }
 
     /// Remembers a new chunk, so that it can be dropped if the session ends without writing it.
-    pub(crate) fn note_allocation(&mut self, session: SessionId, at: Pointer, chunk: ChunkId) {
+    pub(crate) fn note_allocation(&mut self, session: SessionId, at: ChunkSlot, chunk: ChunkId) {
         if let Some(live) = self.sessions.get_mut(session) {
             live.allocated(at.ino, at.index, chunk);
         }

@@ -4,7 +4,7 @@ use dfs_proto::group::MasterAddr;
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use dfs_proto::units::ChunkSize;
 
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command;
 use crate::core::state::group::Leases;
 use crate::wal::entry::{ConfState, HardState, LogEntry, NodeId};
@@ -165,7 +165,7 @@ pub struct RecoveredCheckpoint {
     pub index: LogIndex,
     pub term: Term,
     pub conf: ConfState,
-    pub image: StateImage,
+    pub image: StateCheckpoint,
 }
 
 /// Why a core cannot start from the recovered checkpoint and log.

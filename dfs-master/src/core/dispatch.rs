@@ -125,7 +125,7 @@ impl Core {
         self.size_queries_tick();
         self.closing_locks_tick();
         self.refresh_candidates();
-        self.settle_lost_servers();
+        self.reset_lost_servers();
         self.observe_outages();
         self.update_removals();
         self.maintenance_tick();
@@ -134,8 +134,8 @@ impl Core {
         self.load_tick();
         self.repair_tick();
         self.balance_tick();
-        self.leave_tick();
-        self.close_tick();
+        self.removal_tick();
+        self.finalize_tick();
         self.truncate_tick();
         self.unshare_tick();
         self.allowances_tick();
@@ -194,7 +194,7 @@ impl Core {
     pub(crate) fn replica_event(&mut self, chunk: ChunkId, event: ReplicaEvent<'_>) {
         match event {
             ReplicaEvent::Added { meta, server } => self.raised(chunk, meta, server),
-            ReplicaEvent::BackfillFailed { server } => self.not_raised(chunk, server),
+            ReplicaEvent::BackfillFailed { server } => self.raise_copy_failed(chunk, server),
             ReplicaEvent::Removed { meta, server } => self.lowered(chunk, meta, server),
             ReplicaEvent::Recovered { meta, excluded } => self.shed_by_recovery(chunk, meta, excluded),
         }

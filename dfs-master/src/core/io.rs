@@ -17,7 +17,7 @@ use dfs_proto::units::{Micros, Timespec};
 
 use crate::core::policy::LoadSecond;
 use crate::core::raft::Envelope;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 use crate::wal::record::Record;
 
@@ -108,7 +108,7 @@ pub enum Input {
     },
     /// How [`Effect::FetchCheckpoint`] ended: the loaded state, whose file is on the disk, or the reason for the failure.
     CheckpointFetched {
-        result: Result<StateImage, String>,
+        result: Result<StateCheckpoint, String>,
     },
     /// This master's directory has credentials that the log may lack.
     Bootstrap(Box<Bootstrap>),
@@ -163,7 +163,7 @@ pub enum Effect {
     Notify { conn: ConnId, op: Op, body: Bytes, after: After },
     /// Write the image as a checkpoint, on another thread, then [`Input::CheckpointDone`]. The log is on the
     /// disk up to it.
-    Checkpoint { index: LogIndex, term: Term, image: StateImage },
+    Checkpoint { index: LogIndex, term: Term, image: StateCheckpoint },
     /// Append to the load log, for later analysis. Nothing depends on the entry, so it may be lost.
     LogLoad { second: Box<LoadSecond> },
     /// Close the connection after the messages that were sent before.

@@ -33,7 +33,7 @@ use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::{Answer, Command, PROTECTION_VERSION, SAFETY_VERSION};
+use crate::core::state::command::{CommandResult, Command, PROTECTION_VERSION, SAFETY_VERSION};
 use crate::core::state::namespace::Caller as User;
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
@@ -194,8 +194,8 @@ impl Core {
     }
 
     /// Resumes the continuation of an applied record.
-    pub(crate) fn protect_step(&mut self, step: Step, answer: &Answer) {
-        let result = if let Answer::Failed(status) = answer { Err(*status) } else { Ok(()) };
+    pub(crate) fn protect_step(&mut self, step: Step, answer: &CommandResult) {
+        let result = if let CommandResult::Failed(status) = answer { Err(*status) } else { Ok(()) };
         match (step, result) {
             (Step::Background, _) => self.protection.in_flight -= 1,
             (Step::Reply(caller, event), Ok(())) => {

@@ -67,7 +67,7 @@ impl World {
             let to = meta.learners.first().copied()?;
             Some(Backfill { chunk: *chunk, to, ino: meta.ino, index: meta.index })
         };
-        let now = state.for_load.iter().find_map(backfill_of);
+        let now = state.hot_chunks.iter().find_map(backfill_of);
         if let Some(backfill) = now.filter(|_| now != self.backfills.now) {
             let learners = state.chunks.get(backfill.chunk).map(|meta| meta.learners).unwrap_or_default();
             self.backfills.begun += 1;

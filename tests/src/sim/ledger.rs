@@ -51,7 +51,7 @@ impl Ledger {
             None if is_group => drop(self.members.insert(applied, members.clone())),
             Some(_) | None => {}
         }
-        if let Some(index) = core.state().trail.differs().filter(|_| is_group) {
+        if let Some(index) = core.state().running_hash.mismatch().filter(|_| is_group) {
             self.broken = Some(("I25", format!("a master's state differs from the leader's since {index}")));
         }
     }

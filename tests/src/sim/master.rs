@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use dfs_disk::sim::SimDisk;
 use dfs_master::core::raft::Envelope;
-use dfs_master::core::state::checkpoint::{ReadError, StateImage};
+use dfs_master::core::state::checkpoint::{ReadError, StateCheckpoint};
 use dfs_master::core::{
     After, CallNum, ConnId, Core, CoreConfig, Effect, Input, Now, Peer, Recovered, RecoveredCheckpoint, ReqId,
 };
@@ -77,7 +77,7 @@ struct Running {
     unsynced: VecDeque<(RecordNum, u64)>,
     held: Vec<Held>,
     sync: Sync,
-    checkpoint: Option<(LogIndex, Term, StateImage)>,
+    checkpoint: Option<(LogIndex, Term, StateCheckpoint)>,
     inputs: VecDeque<Input>,
     /// The write time of each record that counts as committed before it is synced.
     written: VecDeque<(LogIndex, Tick)>,
@@ -223,7 +223,7 @@ impl Master {
         let checkpoint = loop {
             match load(&recovered) {
                 Ok(checkpoint) => break checkpoint,
-                Err(error @ (ReadError::File(wal::CheckpointError::Io { .. }) | ReadError::Image(_))) => {
+                Err(error @ (ReadError::File(wal::CheckpointError::Io { .. }) | ReadError::Decode(_))) => {
                     return Err(log_error(&error));
                 }
                 Err(ReadError::File(error)) => {
@@ -327,7 +327,7 @@ impl Master {
             NodeEvent::Frame { conn, frame } => running.request(fabric, conn, frame),
             NodeEvent::CallEnded { call, end } => {
                 let Some(call) = running.calls.remove(&call) else { return };
-                running.inputs.push_back(Input::Answer { call, result: result_of(end) });
+                running.inputs.push_back(Input::CallResult { call, result: result_of(end) });
             }
             NodeEvent::Closed { conn } => {
                 running.peers.closed(conn);
@@ -414,8 +414,8 @@ impl Running {
                     }
                 }
             }
-            Effect::Reply { conn, req, op, status, detail, body, dirs, words, promised, after } => {
-                let flags = if promised { PROMISED } else { Flags::NONE };
+            Effect::Reply { conn, req, op, status, detail, body, dirs, words, is_leased, after } => {
+                let flags = if is_leased { PROMISED } else { Flags::NONE };
                 let out =
                     Outgoing { status, flags, words, meta: body, ..Outgoing::new(op) }.with_payload(dirs);
                 self.send(fabric, conn, after, Send::Reply { req, out, detail });
@@ -570,7 +570,7 @@ impl Running {
         &mut self,
         disk: &SimDisk,
         id: EntryId,
-        image: &StateImage,
+        image: &StateCheckpoint,
     ) -> Result<(), wal::CheckpointError> {
         let store = CheckpointStore::new(disk.clone(), &self.identity);
         let mut writer = store.begin(id, image.conf(), image.sections())?;
@@ -596,6 +596,6 @@ fn result_of(end: CallEnd) -> Result<bytes::Bytes, Status> {
 fn load(recovered: &wal::Recovered<SimDisk>) -> Result<Option<RecoveredCheckpoint>, ReadError> {
     let Some(file) = recovered.open_checkpoint()? else { return Ok(None) };
     let meta = file.meta().clone();
-    let image = StateImage::read(file, || {})?;
+    let image = StateCheckpoint::read(file, || {})?;
     Ok(Some(RecoveredCheckpoint { index: meta.id.index, term: meta.id.term, conf: meta.conf, image }))
 }

@@ -202,7 +202,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         server_lease_ms: 2_000,
         heartbeat_ms: 333,
         session_lease_ms: 10_000,
-        promise_ms: 2_500,
+        metadata_lease_ms: 2_500,
         cache_lease_ms: 800,
         entries_kept: if shape.masters > 1 && fabric.rng.coin() { 4 } else { 1_000 },
         repair_delay_ms: 1_500 + fabric.rng.below(3_000),

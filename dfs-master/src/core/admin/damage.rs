@@ -13,8 +13,8 @@ use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::Caller;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, GiveUp};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{CommandResult, Command, AcceptDataLoss};
 
 /// Chunks examined per request.
 const SLICE: usize = 4096;
@@ -56,11 +56,11 @@ impl Core {
             }
             let Some(replicas) = self.faults(chunk, &meta) else { continue };
             // Report every file that references the chunk.
-            let slots: Vec<Pointer> = match of {
-                Some(ino) => vec![Pointer { ino, index: ChunkIndex(key) }],
+            let slots: Vec<ChunkSlot> = match of {
+                Some(ino) => vec![ChunkSlot { ino, index: ChunkIndex(key) }],
                 None => self.state.visible_slots(chunk, &meta).collect(),
             };
-            part.chunks.extend(slots.into_iter().map(|Pointer { ino, index }| DamagedChunk {
+            part.chunks.extend(slots.into_iter().map(|ChunkSlot { ino, index }| DamagedChunk {
                 ino,
                 index,
                 chunk,
@@ -130,8 +130,8 @@ impl Core {
             }
         };
         let filled = matches!(way, RepairWay::Stale(_));
-        let give_up = GiveUp { chunk, version, config, members, filled };
-        self.propose(None, Command::GiveUp(give_up), Then::ReplyDurable(caller))?;
+        let give_up = AcceptDataLoss { chunk, version, config, members, has_replica: filled };
+        self.propose(None, Command::AcceptDataLoss(give_up), Then::ReplyDurable(caller))?;
         Ok(())
     }
 
@@ -143,7 +143,7 @@ impl Core {
         meta: &ChunkMeta,
         faults: &[DamagedReplica],
     ) -> Result<Vec<ServerNum>, Status> {
-        let kept = self.keeps_given_up(chunk);
+        let kept = self.discarded_holders(chunk);
         let now = self.now.mono;
         let is_empty_member = |fault: &&DamagedReplica| {
             fault.why == ReplicaFault::Missing
@@ -163,26 +163,26 @@ impl Core {
         Ok(members)
     }
 
-    /// Handles an applied `GiveUp` record: starts a recovery on the new members, and notifies the former ones.
-    pub(crate) fn data_loss_accepted(&mut self, index: LogIndex, give_up: &GiveUp, answer: &Answer) {
+    /// Handles an applied `AcceptDataLoss` record: starts a recovery on the new members, and notifies the former ones.
+    pub(crate) fn data_loss_accepted(&mut self, index: LogIndex, give_up: &AcceptDataLoss, answer: &CommandResult) {
         let chunk = give_up.chunk;
-        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == CommandResult::Done) else { return };
         log::warn!(
             chunk:%, members:? = meta.layout.replicas();
             "discarded the chunk's unavailable replicas at an operator's request"
         );
-        self.forget_chunk(chunk);
+        self.remove_chunk(chunk);
         for server in &give_up.members {
             self.replication.unmark_stale(*server, chunk);
         }
         let (version, config) = (meta.version, meta.config);
-        for server in self.state.given_up.get(&chunk).cloned().unwrap_or_default() {
-            self.cluster.tell(server, index, ServerEvent::NotMember { chunk, version, config });
+        for server in self.state.accepted_losses.get(&chunk).cloned().unwrap_or_default() {
+            self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
         }
-        self.recover_anew(chunk);
+        self.restart_recovery(chunk);
         // The clients' cached data of the chunk is now stale. The reply does not wait for the recalls, because a client
         // that must flush first can do so only after this.
-        for Pointer { ino, .. } in meta.pointers() {
+        for ChunkSlot { ino, .. } in meta.slots() {
             if self.clear_grants(ino, SessionId(0), true).is_err() {
                 log::info!("inode {ino}: recalling grants");
             }

@@ -31,7 +31,7 @@ impl Core {
 
     /// Returns why the cluster cannot spare the server, and a remedy.
     fn why_not_drained(&self, server: ServerNum, force: bool) -> Option<String> {
-        let (others, goal) = (self.takers_beside(server), self.state.highest_goal());
+        let (others, goal) = (self.other_targets(server), self.state.highest_goal());
         let least = min_write_for(goal);
         let (accept, besides) = (others_accept(others), self.describe_excluded_servers(server));
         if others < least {
@@ -54,7 +54,7 @@ impl Core {
     /// Describes the other servers that are up but accept no replicas.
     fn describe_excluded_servers(&self, server: ServerNum) -> String {
         let idle = |other: &&crate::core::state::servers::Server| {
-            let kept_out = self.is_emptied(other.num) || self.is_maintained(other.num);
+            let kept_out = self.is_being_emptied(other.num) || self.is_in_maintenance(other.num);
             other.num != server && kept_out && self.cluster.servers().is_up(other.num, self.now.mono)
         };
         let names: Vec<&str> =
@@ -88,9 +88,9 @@ impl Core {
     }
 
     fn why_no_space(&self, server: ServerNum) -> Option<String> {
-        let bytes = self.cluster.census().stake(server)?.bytes;
+        let bytes = self.cluster.census().impact(server)?.bytes;
         let others = self.cluster.candidates().iter().filter(|other| other.server != server);
-        let free: u64 = others.map(Candidate::room).sum();
+        let free: u64 = others.map(Candidate::usable_bytes).sum();
         (bytes > free).then(|| {
             format!(
                 "it stores {} MiB, but the other servers have only {} MiB free; add a disk or a server, \

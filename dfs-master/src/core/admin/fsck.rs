@@ -14,7 +14,7 @@ use crate::core::dispatch::continuations::PendingCall;
 use crate::core::engine::request::Caller;
 use crate::core::io::ConnId;
 use crate::core::state::State;
-use crate::core::state::check::{Checker, Held, end_of};
+use crate::core::state::check::{Checker, Inventory, comparison_end};
 
 /// Entries checked per request. This blocks all other requests for about two milliseconds.
 const SLICE: usize = 4096;
@@ -57,7 +57,7 @@ impl Core {
         let (mut found, more) = checker.take(FINDINGS_MAX);
         let part = FsckPart {
             index: checker.index(),
-            done: ended && !checker.has_found(),
+            done: ended && !checker.has_findings(),
             more,
             looked: checker.looked(),
             found: Vec::new(),
@@ -106,7 +106,7 @@ impl Core {
     }
 
     /// Returns a finding for each of these replicas that has blocks which no member can supply.
-    fn unrecoverable(&self, held: &Held<'_>) -> Vec<Finding> {
+    fn unrecoverable(&self, held: &Inventory<'_>) -> Vec<Finding> {
         let blocks = self.cluster.servers().get(held.server).into_iter().flat_map(|live| &live.scrub.blocks);
         let chunks: BTreeSet<ChunkId> = blocks.map(|(chunk, _)| *chunk).collect();
         let finding = |chunk: ChunkId| {
@@ -128,9 +128,9 @@ impl Core {
             Ok(holdings) => holdings,
             Err(status) => return self.fail(*caller, status),
         };
-        let next = end_of(&self.state, *from, next);
+        let next = comparison_end(&self.state, *from, next);
         replicas.retain(|replica| next.is_none_or(|next| replica.chunk < next));
-        let held = Held { server: *server, from: *from, to: next, replicas: &replicas };
+        let held = Inventory { server: *server, from: *from, to: next, replicas: &replicas };
         let now = held.compare(&self.state);
         // The inventory was taken between the two states, so only a finding that both states produce is real.
         let then = if now.is_empty() { Vec::new() } else { held.compare(before) };

@@ -38,7 +38,7 @@ impl Core {
     ) -> Result<Vec<String>, String> {
         let Some(for_ms) = for_ms else {
             // Replacing all disks ends the maintenance before the operator does.
-            return if self.is_maintained(server) || self.is_replacement(server) {
+            return if self.is_in_maintenance(server) || self.is_replacement(server) {
                 Ok(Vec::new())
             } else {
                 Err("it is not in maintenance".to_owned())
@@ -52,40 +52,40 @@ impl Core {
             return Err("it is being drained; run `dfs server undrain` first".to_owned());
         }
         if force {
-            return Ok(self.notes_on(self.cluster.census().stake(server).unwrap_or_default()));
+            return Ok(self.notes_on(self.cluster.census().impact(server).unwrap_or_default()));
         }
-        let (others, need) = (self.takers_beside(server), min_write_for(self.state.highest_goal()));
+        let (others, need) = (self.other_targets(server), min_write_for(self.state.highest_goal()));
         if others < need {
             return Err(format!(
                 "{} new chunks, and writes need {need}; start or add a server, or use --force",
                 others_accept(others)
             ));
         }
-        let Some(stake) = self.cluster.census().stake(server) else {
+        let Some(impact) = self.cluster.census().impact(server) else {
             return Err(
                 "the master has just started and is still scanning chunks; retry in a few seconds".to_owned()
             );
         };
-        if stake.sole > 0 {
+        if impact.sole > 0 {
             return Err(format!(
                 "it holds the only available replica of {}; wait for repair, run `dfs server drain` \
                  first, or use --force",
-                chunks(stake.sole)
+                chunks(impact.sole)
             ));
         }
-        Ok(self.notes_on(stake))
+        Ok(self.notes_on(impact))
     }
 
-    fn notes_on(&self, stake: ServerStake) -> Vec<String> {
+    fn notes_on(&self, impact: ServerStake) -> Vec<String> {
         let mut notes = Vec::new();
-        if stake.sole > 0 {
-            notes.push(format!("{} will be unreadable while the server is down", chunks(stake.sole)));
+        if impact.sole > 0 {
+            notes.push(format!("{} will be unreadable while the server is down", chunks(impact.sole)));
         }
-        if stake.thin > 0 {
+        if impact.thin > 0 {
             let need = min_write_for(self.state.highest_goal());
             notes.push(format!(
                 "{} would have fewer than the {need} replicas that a write needs, and will be re-replicated",
-                chunks(stake.thin)
+                chunks(impact.thin)
             ));
         }
         notes

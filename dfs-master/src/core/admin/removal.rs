@@ -16,8 +16,8 @@ impl Core {
         if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
-        let may_be_connecting = !live.spoke && !live.lease.is_over(self.now.mono);
-        let sole = self.cluster.census().stake(server).filter(|_| !may_be_connecting).map(|stake| stake.sole);
+        let may_be_connecting = !live.has_heartbeat && !live.lease.is_over(self.now.mono);
+        let sole = self.cluster.census().impact(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
         let is_up = self.cluster.servers().is_up(server, self.now.mono);
         let why = match sole {
             _ if is_up && self.is_removable(server) => "it is running; stop it, then remove it".to_owned(),

@@ -21,7 +21,7 @@ use super::reader_callbacks;
 use crate::core::Core;
 use crate::core::engine::lease;
 use crate::core::engine::request::{Caller, Client, RequestKey};
-use crate::core::state::command::{Answer, Command};
+use crate::core::state::command::{CommandResult, Command};
 use crate::core::state::ops::NsCommand;
 use crate::core::state::table::CowTable;
 
@@ -190,10 +190,10 @@ impl Invalidation {
     }
 
     /// Returns the names and attributes that an applied command has changed.
-    fn by(command: &Command, answer: &Answer) -> Invalidation {
+    fn by(command: &Command, answer: &CommandResult) -> Invalidation {
         let name = |dir: Ino, name: &Name| (dir, name.clone());
         let (inos, names) = match (command, answer) {
-            (_, Answer::Failed(_)) => return Invalidation::default(),
+            (_, CommandResult::Failed(_)) => return Invalidation::default(),
             (Command::Create { create, .. }, _) => (Vec::new(), vec![name(create.parent, &create.name)]),
             (Command::Commit(file), _) => (vec![file.commit.ino], Vec::new()),
             (Command::Publish { publish, .. }, _) => {
@@ -237,10 +237,10 @@ impl Invalidation {
 }
 
 /// Returns the inodes in the result of a removal or a rename.
-fn inos_of(answer: &Answer) -> Vec<Ino> {
+fn inos_of(answer: &CommandResult) -> Vec<Ino> {
     match answer {
-        Answer::Removed(removed) => vec![removed.ino],
-        Answer::Renamed(renamed) => {
+        CommandResult::Removed(removed) => vec![removed.ino],
+        CommandResult::Renamed(renamed) => {
             [renamed.ino].into_iter().chain(renamed.replaced.map(|replaced| replaced.ino)).collect()
         }
         _ => Vec::new(),
@@ -292,9 +292,9 @@ impl Core {
     }
 
     /// Calls back the sessions whose caches an applied record has invalidated. The reply to `request_key` waits for them.
-    pub(crate) fn call_back(&mut self, command: &Command, answer: &Answer, request_key: Option<RequestKey>) {
+    pub(crate) fn call_back(&mut self, command: &Command, answer: &CommandResult, request_key: Option<RequestKey>) {
         if let Some(ino) =
-            reader_callbacks::written_by(command).filter(|_| !matches!(answer, Answer::Failed(_)))
+            reader_callbacks::written_by(command).filter(|_| !matches!(answer, CommandResult::Failed(_)))
         {
             self.call_readers(ino, request_key);
         }
@@ -304,7 +304,7 @@ impl Core {
         }
         let mut invalidation = Invalidation::by(command, answer);
         // The result of an exchange names only the first inode. The second now has the first one's old name.
-        if let (Command::Ns(NsCommand::Rename(op)), Answer::Renamed(_)) = (command, answer)
+        if let (Command::Ns(NsCommand::Rename(op)), CommandResult::Renamed(_)) = (command, answer)
             && op.mode == RenameMode::Exchange
         {
             invalidation.inos.extend(self.state.ns.child(op.parent, &op.name).map(|(ino, _)| ino));

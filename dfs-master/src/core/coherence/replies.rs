@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::core::Core;
 use crate::core::engine::request::Caller;
 use crate::core::io::After;
-use crate::core::state::command::Answer;
+use crate::core::state::command::CommandResult;
 
 impl Core {
     /// Like [`Core::reply`], and grants a lease on these inodes.
@@ -23,19 +23,19 @@ impl Core {
     }
 
     /// Replies with the result of an applied command.
-    pub(crate) fn reply_with_result(&mut self, caller: Caller, answer: &Answer, index: LogIndex, durable: bool) {
+    pub(crate) fn reply_with_result(&mut self, caller: Caller, answer: &CommandResult, index: LogIndex, durable: bool) {
         let after = if durable { self.after_durable(index) } else { After::Now };
         match answer {
-            Answer::Failed(status) => self.fail(caller, *status),
-            Answer::Attr(attr) if caller.op == Op::Mkdir => {
+            CommandResult::Failed(status) => self.fail(caller, *status),
+            CommandResult::Attr(attr) if caller.op == Op::Mkdir => {
                 let watched = self.mark_complete_dir(caller.conn, attr.ino);
                 let made = meta::MadeDir { attr: *attr, watched };
                 self.reply_with_lease_at(caller, &made, [attr.ino], index, after);
             }
-            Answer::Attr(attr) | Answer::Created(attr) => {
+            CommandResult::Attr(attr) | CommandResult::Created(attr) => {
                 self.reply_with_lease_at(caller, attr, [attr.ino], index, after);
             }
-            Answer::Removed(removed) => {
+            CommandResult::Removed(removed) => {
                 self.coherence.complete_dirs.removed(
                     removed.ino,
                     caller.conn,
@@ -43,7 +43,7 @@ impl Core {
                 );
                 self.reply_with_lease_at(caller, removed, [], index, after);
             }
-            Answer::Renamed(renamed) if caller.op == Op::Publish => {
+            CommandResult::Renamed(renamed) if caller.op == Op::Publish => {
                 match self.state.ns.getattr(renamed.ino) {
                     Ok(attr) => {
                         let published = meta::Published { attr, replaced: renamed.replaced };
@@ -53,8 +53,8 @@ impl Core {
                     Err(_) => self.fail(caller, Status::BadHandle),
                 }
             }
-            Answer::Renamed(renamed) => self.reply_with_lease_at(caller, renamed, [], index, after),
-            Answer::Done | Answer::Placed(_) | Answer::Session(_) | Answer::Server(_) | Answer::Intended => {
+            CommandResult::Renamed(renamed) => self.reply_with_lease_at(caller, renamed, [], index, after),
+            CommandResult::Done | CommandResult::Placed(_) | CommandResult::Session(_) | CommandResult::Server(_) | CommandResult::Intended => {
                 self.reply_with_lease_at(caller, &Done {}, [], index, after);
             }
         }

@@ -15,7 +15,7 @@ use crate::core::engine::lease;
 use crate::core::engine::reply::low_half;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::io::ConnId;
-use crate::core::state::command::{Answer, Command, Unused};
+use crate::core::state::command::{CommandResult, Command, Unused};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::security::SecurityCommand;
 
@@ -47,10 +47,10 @@ impl Core {
         &mut self,
         caller: Caller,
         tail_kept: bool,
-        answer: &Answer,
+        answer: &CommandResult,
         index: LogIndex,
     ) {
-        let Answer::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
+        let CommandResult::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
         let Some(link) = self.engine.bind_session(caller.conn, *session) else {
             // The connection has closed, so no client will use the session.
             self.propose_own(Command::EndSession { session: *session });
@@ -269,7 +269,7 @@ impl Core {
         self.engine.unbind_session(session);
         let servers: Vec<_> = self.cluster.servers().iter().map(|(server, _)| server).collect();
         for server in servers {
-            self.cluster.tell(server, index, ServerEvent::SessionEnded { session });
+            self.cluster.queue_event(server, index, ServerEvent::SessionEnded { session });
         }
         live.map(|live| live.unwritten.into_values().collect()).unwrap_or_default()
     }

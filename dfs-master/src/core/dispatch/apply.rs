@@ -7,8 +7,8 @@ use dfs_proto::ids::{ChunkId, LogIndex, NodeId};
 
 use crate::core::Core;
 use crate::core::replication::gc::ChunkSizes;
-use crate::core::state::chunks::Pointer;
-use crate::core::state::command::{Answer, Command, Record};
+use crate::core::state::chunks::ChunkSlot;
+use crate::core::state::command::{CommandResult, Command, Record};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
@@ -73,8 +73,8 @@ impl Core {
         let record = Record::decode(&entry.data)
             .unwrap_or_else(|why| panic!("record {} of the log does not decode: {why}", entry.index));
         match &record.command {
-            Command::SetGoal(set) if self.dispatcher.leading => self.goals_change(set),
-            Command::Publish { publish, .. } if self.dispatcher.leading => self.goal_passes_on(publish),
+            Command::SetGoal(set) if self.dispatcher.leading => self.note_goal_change(set),
+            Command::Publish { publish, .. } if self.dispatcher.leading => self.note_inherited_goal(publish),
             _ => {}
         }
         let last_master = self.state.group.last;
@@ -104,7 +104,7 @@ impl Core {
         if self.dispatcher.leading {
             for chunk in &outcome.dropped {
                 self.schedule_deletion(*chunk, &sizes);
-                self.forget_chunk(*chunk);
+                self.remove_chunk(*chunk);
             }
             self.references_dropped(&record.command, &sizes);
             self.applied(entry.index, &record, &outcome);
@@ -119,7 +119,7 @@ impl Core {
             let request_key = by_record.or_else(|| caller.and_then(|caller| self.request_key_of(&caller)));
             match &record.command {
                 Command::Protect(command) => self.call_back_protect(command, removed, request_key),
-                command => self.call_back(command, &outcome.answer, request_key),
+                command => self.call_back(command, &outcome.result, request_key),
             }
         }
         if let Some(pending) = pending {
@@ -152,8 +152,8 @@ impl Core {
     /// Notifies the folders of an applied record, whichever leader proposed it.
     #[expect(clippy::too_many_lines, reason = "a table; a new record has to take its place in it")]
     fn applied(&mut self, index: LogIndex, record: &Record, outcome: &Outcome) {
-        self.learn_name(&record.command, &outcome.answer);
-        self.follow_quotas(&record.command, &outcome.answer);
+        self.learn_name(&record.command, &outcome.result);
+        self.follow_quotas(&record.command, &outcome.result);
         if let Some((origin, ino)) = record.origin.zip(outcome.created_by(&record.command)) {
             self.claim_logged(origin.session, ino);
         }
@@ -171,10 +171,10 @@ impl Core {
                 self.learners_applied(index, learners);
             }
             Command::DropLearners { learners } => self.learners_dropped(learners),
-            Command::CommitLearner { .. } if matches!(outcome.answer, Answer::Failed(_)) => {}
+            Command::CommitLearner { .. } if matches!(outcome.result, CommandResult::Failed(_)) => {}
             Command::CommitLearner { chunk, server, .. } => self.learner_committed(index, *chunk, *server),
-            Command::Leave { leaving } => self.leave_applied(leaving),
-            Command::Left { left } => self.left_applied(index, left),
+            Command::BeginRemovals { leaving } => self.leave_applied(leaving),
+            Command::FinishRemovals { left } => self.left_applied(index, left),
             Command::DrainServer { .. } => {
                 self.refresh_candidates();
                 self.cluster.request_scan();
@@ -189,8 +189,8 @@ impl Core {
             }
             Command::LogEvents { .. } => self.engine.events_logged(),
             Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
-            Command::CloseChunks { chunks } => {
-                self.close_applied(chunks);
+            Command::FinalizeChunks { chunks } => {
+                self.finalize_applied(chunks);
                 self.wake_snapshot();
             }
             Command::Protect(command) => self.protect_applied(command),
@@ -204,11 +204,11 @@ impl Core {
             }
             Command::Allocate { ino, index: at, chunk } => {
                 self.allocated(chunk.id);
-                self.spare_allocated(Pointer { ino: *ino, index: at.awaited() }, chunk.id);
+                self.spare_allocated(ChunkSlot { ino: *ino, index: at.awaited() }, chunk.id);
             }
-            Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.answer),
-            Command::Unshare(unshare) => self.unshared(unshare, &outcome.answer),
-            Command::GiveUp(give_up) => self.data_loss_accepted(index, give_up, &outcome.answer),
+            Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.result),
+            Command::Unshare(unshare) => self.unshared(unshare, &outcome.result),
+            Command::AcceptDataLoss(give_up) => self.data_loss_accepted(index, give_up, &outcome.result),
             Command::Commit(commit) | Command::Publish { commit, .. } => {
                 self.commit_applied(record.origin, commit)
             }
@@ -222,23 +222,23 @@ impl Core {
             | Command::Remove { .. }
             | Command::OpenSession { .. }
             | Command::RegisterServer(_)
-            | Command::SettleServer { .. }
+            | Command::ServerReconciled { .. }
             | Command::CountBlocks { .. }
-            | Command::PassInodes { .. }
-            | Command::PassSessions { .. }
+            | Command::SkipInodes { .. }
+            | Command::SkipSessions { .. }
             | Command::Group(_)
             | Command::Security(_)
             | Command::StateHash(_) => {}
         }
-        if let Some(mark) = self.state.trail.made_at(index) {
+        if let Some(mark) = self.state.running_hash.mark_at(index) {
             self.propose_own(Command::StateHash(mark));
         }
     }
 
     /// Drops the leader's state of a chunk that was deleted or discarded.
-    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
-        self.replication.forget_chunk(chunk);
-        self.balancing.forget_chunk(chunk);
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.replication.remove_chunk(chunk);
+        self.balancing.remove_chunk(chunk);
         self.coherence.resolve_abandoned_writes(chunk);
     }
 }

@@ -23,13 +23,13 @@ use crate::core::fs::open::OpenFlow;
 use crate::core::fs::truncate::Truncation;
 use crate::core::io::{After, CallNum};
 use crate::core::protect::Step;
-use crate::core::replication::finalize::Opening;
+use crate::core::replication::finalize::WriteEpoch;
 use crate::core::replication::promotion::Promotion;
 use crate::core::replication::recovery::Process;
 use crate::core::security::Redeemed;
 use crate::core::state::Outcome;
-use crate::core::state::chunks::Pointer;
-use crate::core::state::command::{Answer, Origin};
+use crate::core::state::chunks::ChunkSlot;
+use crate::core::state::command::{CommandResult, Origin};
 
 /// The continuation of a proposal.
 #[derive(Debug)]
@@ -114,10 +114,10 @@ pub(crate) enum PendingCall {
     AddLearner { chunk: ChunkId, learner: Member },
     Delete { server: ServerNum, chunks: Vec<ChunkId> },
     Zero { ino: Ino, size_epoch: SizeEpoch, version: ChunkVersion },
-    Finalize { server: ServerNum, chunks: Vec<(ChunkId, Opening)> },
+    Finalize { server: ServerNum, chunks: Vec<(ChunkId, WriteEpoch)> },
     Withdraw { process: Process, chunks: Vec<WithdrawChunk> },
     StartScrub { server: ServerNum },
-    Clone { slot: Pointer, own: ChunkId, server: ServerNum },
+    Clone { slot: ChunkSlot, own: ChunkId, server: ServerNum },
     Inventory(Box<InventoryCheck>),
     Examine { caller: Caller },
     Report { server: ServerNum, incarnation: Incarnation, chunks: Vec<ChunkId> },
@@ -131,7 +131,7 @@ fn decode<T: serde::de::DeserializeOwned>(result: Result<Bytes, Status>) -> Resu
 impl Core {
     /// Resumes the continuation of an applied record.
     pub(super) fn then(&mut self, index: LogIndex, origin: Option<Origin>, then: Then, outcome: &Outcome) {
-        let answer = &outcome.answer;
+        let answer = &outcome.result;
         match then {
             Then::Nothing | Then::SecurityWork => {}
             Then::Protect(step) => self.protect_step(*step, answer),
@@ -143,8 +143,8 @@ impl Core {
             Then::WriteLocation { caller, session, ino, index: at, only } => {
                 let result = match answer {
                     // The chunk was deleted while the record was in flight. The retry finds the slot's current chunk.
-                    Answer::Failed(Status::NoChunk) => Err(Status::Recovering),
-                    Answer::Failed(status) => Err(*status),
+                    CommandResult::Failed(Status::NoChunk) => Err(Status::Recovering),
+                    CommandResult::Failed(status) => Err(*status),
                     _ => self.reply_write_location(caller, session, ino, (at, only), index),
                 };
                 if let Err(status) = result {
@@ -184,9 +184,9 @@ impl Core {
             PendingCall::Reconcile { process, chunk, version, settle } => {
                 self.reconciled(process, (chunk, version), settle, decode(result));
             }
-            PendingCall::AddLearner { chunk, learner } => self.learner_taken(chunk, learner, decode(result)),
+            PendingCall::AddLearner { chunk, learner } => self.add_learner_completed(chunk, learner, decode(result)),
             PendingCall::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
-            PendingCall::Finalize { server, chunks } => self.closed(server, &chunks, decode(result)),
+            PendingCall::Finalize { server, chunks } => self.finalize_completed(server, &chunks, decode(result)),
             PendingCall::Zero { ino, size_epoch, version } => {
                 self.zeroed(ino, (size_epoch, version), decode(result))
             }

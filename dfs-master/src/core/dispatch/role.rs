@@ -19,7 +19,7 @@ use crate::core::fs::Fs;
 use crate::core::io::Effect;
 use crate::core::protect::Protection;
 use crate::core::scan::Scan;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::{Command, PROTECTION_VERSION};
 use crate::core::state::protect::ProtectCommand;
 use crate::wal::entry::EntryId;
@@ -54,7 +54,7 @@ impl Core {
             self.propose_own(Command::Genesis { cluster, generation, chunk_size, goal });
         } else {
             let below = Ino(self.state.ns.next_ino().0 + INOS_LOST_MAX);
-            self.propose_own(Command::PassInodes { below });
+            self.propose_own(Command::SkipInodes { below });
         }
         self.enable_default_trash();
         self.reserve_ids();
@@ -103,7 +103,7 @@ impl Core {
     }
 
     /// Replaces a follower's state with the leader's checkpoint.
-    pub(super) fn install(&mut self, id: EntryId, image: StateImage) {
+    pub(super) fn install(&mut self, id: EntryId, image: StateCheckpoint) {
         self.follow_role();
         log::info!("continuing from the leader's checkpoint at record {}", id.index);
         self.engine.checkpoint_installed(id, image.terms());

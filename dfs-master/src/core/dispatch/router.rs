@@ -17,9 +17,9 @@ use crate::core::engine::reply::SUPERSEDED;
 use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
-use crate::core::state::command::{Answer, Origin};
+use crate::core::state::command::{CommandResult, Origin};
 use crate::core::state::security::Limits;
-use crate::core::state::sessions::{KEPT_MAX, Known};
+use crate::core::state::sessions::{REPLY_CACHE_MAX, CacheLookup};
 
 impl Core {
     /// Serves a request, now or when its record is applied.
@@ -118,9 +118,9 @@ impl Core {
         body: &[u8],
     ) -> Result<bool, Status> {
         let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
-        let answer = match session.known(origin.rid) {
+        let answer = match session.lookup(origin.rid) {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
-            Known::Answered(Answer::Attr(attr))
+            CacheLookup::Cached(CommandResult::Attr(attr))
                 if matches!(client.caller.op, Op::CreateUnnamed | Op::CreateStaged)
                     && self.may_be_freed(attr) =>
             {
@@ -128,13 +128,13 @@ impl Core {
             }
             // Return the attributes as of the record that the reply names, because clients order attributes by that
             // index.
-            Known::Answered(Answer::Attr(attr)) => {
-                Answer::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
+            CacheLookup::Cached(CommandResult::Attr(attr)) => {
+                CommandResult::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
             }
-            Known::Answered(answer) => answer.clone(),
+            CacheLookup::Cached(answer) => answer.clone(),
             // The client has already acknowledged the reply. This is a late duplicate.
-            Known::Over => return Err(Status::Invalid),
-            Known::New => {
+            CacheLookup::Acknowledged => return Err(Status::Invalid),
+            CacheLookup::New => {
                 let in_flight = match self.engine.continuation_of(origin) {
                     Some(then) => {
                         Some(then.caller_mut().map(|caller| std::mem::replace(caller, client.caller)))
@@ -145,7 +145,7 @@ impl Core {
                     before.into_iter().for_each(|before| self.fail(before, SUPERSEDED));
                     return Ok(true);
                 }
-                return if origin.rid.0 >= origin.done.0.saturating_add(KEPT_MAX) {
+                return if origin.rid.0 >= origin.done.0.saturating_add(REPLY_CACHE_MAX) {
                     Err(Status::Overloaded)
                 } else {
                     Ok(false)
@@ -154,10 +154,10 @@ impl Core {
         };
         let then = self.then_of(client, body)?;
         // The cached answer may be that of another operation, and must not open its file unchecked.
-        if let (Then::Open(flow), Answer::Attr(attr) | Answer::Created(attr)) = (&then, &answer) {
+        if let (Then::Open(flow), CommandResult::Attr(attr) | CommandResult::Created(attr)) = (&then, &answer) {
             self.confinement(limits, client.session).open(attr.ino, flow.access(), flow.writes())?;
         }
-        let outcome = Outcome { answer, dropped: Vec::new() };
+        let outcome = Outcome { result: answer, dropped: Vec::new() };
         self.then(self.state.applied, client.origin, then, &outcome);
         Ok(true)
     }
@@ -261,7 +261,7 @@ impl Core {
                 self.screen_server_reports(caller.conn, server, &mut trouble);
                 let ReportTrouble { reports, failed } = trouble;
                 self.suspected(Some(server), &reports);
-                failed.iter().for_each(|chunk| self.lost_at(*chunk, server));
+                failed.iter().for_each(|chunk| self.replica_lost(*chunk, server));
                 self.reply(caller, &Done {});
                 Ok(())
             }

@@ -7,7 +7,7 @@ use super::Engine;
 use crate::core::Core;
 use crate::core::config::CoreConfig;
 use crate::core::io::Effect;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 
 /// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every server
@@ -65,7 +65,7 @@ impl Core {
         self.engine.log.bytes = 0;
         self.engine.log.records = 0;
         let terms = self.engine.log.terms_up_to(self.state.applied);
-        let image = StateImage::new(self.state.clone(), members).with_terms(terms);
+        let image = StateCheckpoint::new(self.state.clone(), members).with_terms(terms);
         self.engine.log.held = Some((self.state.applied, self.engine.log.applied_term, image));
         self.release_checkpoint();
     }

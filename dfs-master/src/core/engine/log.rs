@@ -11,7 +11,7 @@ use super::persist::Syncing;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::offline::TERMS_KEPT;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::{Command, Origin, Record};
 use crate::wal::entry::{ConfState, EntryId, EntryKind, HardState, LogEntry};
 
@@ -50,7 +50,7 @@ pub(crate) struct LogProgress {
     /// A checkpoint is being written, or waits to be.
     pub(super) checkpointing: bool,
     /// A checkpoint that waits until the log is durable up to its index. It must not get ahead of the log.
-    pub(super) held: Option<(LogIndex, Term, StateImage)>,
+    pub(super) held: Option<(LogIndex, Term, StateCheckpoint)>,
     /// A checkpoint was requested before the log size requires one.
     pub(super) checkpoint_wanted: bool,
     /// Another master waits for it.

@@ -95,7 +95,7 @@ impl Core {
     }
 
     pub(crate) fn hold_on_hash_mismatch(&mut self) {
-        if let Some(index) = self.state.trail.differs() {
+        if let Some(index) = self.state.running_hash.mismatch() {
             self.enter_hold(format!(
                 "state hash mismatch at record {index}: this build replays the log differently, or memory is faulty"
             ));
@@ -124,7 +124,7 @@ impl Core {
         let was = std::mem::replace(&mut self.engine.hold, Hold { attempts, ..Hold::default() });
         // This record comes first, so that no crash leaves the new generation without it.
         let passed =
-            self.propose(None, Command::PassSessions { last: session_base(generation) }, Then::Nothing);
+            self.propose(None, Command::SkipSessions { last: session_base(generation) }, Then::Nothing);
         match passed
             .and_then(|_| self.propose(None, Command::NewGeneration { generation }, Then::Recovered(caller)))
         {

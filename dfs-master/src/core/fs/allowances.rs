@@ -83,7 +83,7 @@ impl Core {
     /// Returns the allowance of an open for writing, if the file is under a byte quota.
     pub(super) fn first_allowance(&mut self, ino: Ino, session: SessionId) -> Option<Allowance> {
         let ns = &self.state.ns;
-        let room = ns.byte_quotas(ino).map(|(subject, _)| ns.room(subject)).min()?;
+        let room = ns.byte_quotas(ino).map(|(subject, _)| ns.quota_left(subject)).min()?;
         let pool = ns.pool_of(ino);
         self.fs.allowances.writers.entry((session, ino)).or_default().pool = pool;
         let bytes = match pool {
@@ -314,7 +314,7 @@ impl Core {
     pub(crate) fn announce_quotas(&mut self) {
         self.assign_pools(self.coherence.grants().opens().collect(), true);
         let (ns, reserved) = (&self.state.ns, self.reserved_bytes(None));
-        let short = reserved.into_iter().filter(|(subject, bytes)| *bytes > ns.room(*subject));
+        let short = reserved.into_iter().filter(|(subject, bytes)| *bytes > ns.quota_left(*subject));
         let short: BTreeSet<Subject> = short.map(|(subject, _)| subject).collect();
         self.recall_allowances(&short, None);
     }

@@ -8,7 +8,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
-use crate::core::state::command::{Answer, Command, CommitFile, Origin, Unused};
+use crate::core::state::command::{CommandResult, Command, CommitFile, Origin, Unused};
 use crate::core::state::namespace::{Caller as By, to_ns};
 use crate::core::state::ops::{self, NsCommand};
 
@@ -24,7 +24,7 @@ impl Core {
         if ino.is_in_snapshot() && size_at_least.is_none() && mtime.is_none() && set.is_none() {
             // A reader's atime or fsync.
             let attr = self.state.ns.getattr(ino)?;
-            self.reply_with_result(client.caller, &Answer::Attr(attr), self.state.applied, false);
+            self.reply_with_result(client.caller, &CommandResult::Attr(attr), self.state.applied, false);
             return Ok(());
         }
         if self.state.ns.intent(ino).is_some() {
@@ -59,7 +59,7 @@ impl Core {
         if nothing && unused.is_empty() && synced.iter().all(|chunk| self.is_synced(*chunk)) {
             // Nothing is left to commit, so an fsync waits only for the log to be durable.
             let attr = self.state.ns.getattr(ino)?;
-            self.reply_with_result(client.caller, &Answer::Attr(attr), self.state.applied, durable);
+            self.reply_with_result(client.caller, &CommandResult::Attr(attr), self.state.applied, durable);
             return Ok(());
         }
         let then = if durable { Then::ReplyDurable(client.caller) } else { Then::Reply(client.caller) };

@@ -18,8 +18,8 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::finalize::Why;
-use crate::core::state::command::CloseDone;
+use crate::core::replication::finalize::FinalizeReason;
+use crate::core::state::command::FinalizedChunk;
 
 /// A `DropHoles` request that waits for the finalization of its chunks.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl Core {
                 by_primary.entry(primary).or_default().push(hole.chunk);
             }
         }
-        self.ask_to_close(by_primary);
+        self.send_finalize(by_primary);
         let pending = chunks.iter().map(|hole| hole.chunk).collect();
         self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, pending });
         Ok(())
@@ -60,13 +60,13 @@ impl Core {
         let HoleChunk { index, chunk, version } = *hole;
         let is_in_slot = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
         let meta = self.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
-        let may = meta.closes_at(version, meta.open_num)
-            && !self.replication.finalizer().is_closing(chunk)
+        let may = meta.can_finalize_at(version, meta.open_num)
+            && !self.replication.finalizer().is_finalizing(chunk)
             && !self.replication.recovery().is_running(chunk)
             && self.coherence.sessions().all_resumed()
             && !self.engine.hold().is_active()
             && self.state.ns.intent(ino).is_none();
-        if may { self.begin_close(chunk, &meta, Why::Hole) } else { None }
+        if may { self.begin_finalize(chunk, &meta, FinalizeReason::Hole) } else { None }
     }
 
     /// Replies to the requests that have no chunk left in finalization.
@@ -76,7 +76,7 @@ impl Core {
         }
         let closing = self.replication.finalizer();
         let finished = |waiting: &mut Waiting| {
-            waiting.pending.retain(|chunk| closing.is_closing(*chunk));
+            waiting.pending.retain(|chunk| closing.is_finalizing(*chunk));
             waiting.pending.is_empty()
         };
         let finished: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., finished).collect();
@@ -90,10 +90,10 @@ impl Core {
 
     /// Handles an applied `DropHoles` record. A chunk that still exists has changed meanwhile, so its finalization
     /// failed.
-    pub(crate) fn holes_applied(&mut self, chunks: &[CloseDone]) {
+    pub(crate) fn holes_applied(&mut self, chunks: &[FinalizedChunk]) {
         for hole in chunks {
             if self.state.chunks.contains(hole.chunk) {
-                self.close_failed(hole.chunk);
+                self.finalize_failed(hole.chunk);
             }
         }
     }

@@ -16,8 +16,8 @@ use dfs_proto::units::{ChunkIndex, MasterMs};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::replication::recovery::MemberState;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, Unused};
 use crate::core::state::min_write_for;
 
@@ -42,7 +42,7 @@ impl Core {
         for (index, chunk) in chunks {
             // Every chunk in the file table is in the chunk map (I18).
             let place =
-                self.read_location(client.session, Pointer { ino, index }, chunk).ok_or(Status::Io)?;
+                self.read_location(client.session, ChunkSlot { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
                 let failed = |meta: ChunkMeta| self.is_failed_everywhere(chunk, &meta);
                 if self.state.chunks.get(chunk).is_some_and(failed) {
@@ -94,7 +94,7 @@ impl Core {
             return Err(Status::ReadOnly);
         }
         if let Some((chunk, since)) = only.zip(since) {
-            self.check_needs_sync(Pointer { ino, index }, chunk, since)?;
+            self.check_needs_sync(ChunkSlot { ino, index }, chunk, since)?;
         }
         let grant = self.coherence.grants().held(ino, session);
         if !self.coherence.grants().is_open(ino, session, true)
@@ -117,7 +117,7 @@ impl Core {
             Some(chunk) => {
                 match failed.filter(|failed| failed.chunk == chunk) {
                     Some(failed) if failed.full => self.leave_full(&failed)?,
-                    Some(failed) => self.place_failed(&failed),
+                    Some(failed) => self.location_failed(&failed),
                     None => {}
                 }
                 if acked.is_some_and(|acked| acked < chunk)
@@ -149,8 +149,8 @@ impl Core {
     }
 
     /// Ends a sync of a chunk that is immutable or has left its slot. See [`MapWrite::since`].
-    fn check_needs_sync(&mut self, slot: Pointer, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
-        let made_here = |meta: &ChunkMeta| meta.headed() == slot || meta.pointers().any(|at| at == slot);
+    fn check_needs_sync(&mut self, slot: ChunkSlot, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
+        let made_here = |meta: &ChunkMeta| meta.header_slot() == slot || meta.slots().any(|at| at == slot);
         let Some(meta) = self.state.chunks.get(chunk).filter(made_here) else { return Ok(()) };
         let is_immutable = self.state.is_immutable(chunk, &meta);
         let has_left = self.state.ns.chunk_at(slot.ino, slot.index)? != Some(chunk);
@@ -164,7 +164,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         // A truncation moves a chunk to the trash without finalizing it, so a write may have reached it afterwards.
-        let is_of_slot = meta.pointers().any(|at| at == slot);
+        let is_of_slot = meta.slots().any(|at| at == slot);
         if is_immutable && is_of_slot { Err(Status::Exists) } else { Ok(()) }
     }
 
@@ -234,7 +234,7 @@ impl Core {
         self.check_disks(chunk, &meta)?;
         self.check_unfrozen(ino)?;
         if self.state.is_immutable(chunk, &meta) {
-            return Err(self.unshare(Pointer { ino, index: at }, chunk, &meta));
+            return Err(self.unshare(ChunkSlot { ino, index: at }, chunk, &meta));
         }
         if self.shed(chunk, &meta) {
             return Err(Status::Recovering);
@@ -250,7 +250,7 @@ impl Core {
             return Ok(());
         }
         let place = self.write_location(session, chunk)?;
-        let after = self.after_opening(chunk);
+        let after = self.after_write_epoch(chunk);
         self.reply_at(caller, &place, index, after);
         Ok(())
     }
@@ -260,7 +260,7 @@ impl Core {
     pub(super) fn read_location(
         &mut self,
         session: SessionId,
-        at: Pointer,
+        at: ChunkSlot,
         chunk: ChunkId,
     ) -> Option<ChunkPlace> {
         let meta = self.state.chunks.get(chunk)?;
@@ -272,7 +272,7 @@ impl Core {
         Some(self.build_location(session, at, chunk, &meta, members, Rights { read: true, write: false }))
     }
 
-    /// Returns a write location. [`Core::after_opening`] gives the record that must be durable before it is sent.
+    /// Returns a write location. [`Core::after_write_epoch`] gives the record that must be durable before it is sent.
     ///
     /// # Errors
     /// `Recovering` while the chunk is finalized or a member does not serve. `NoServers` if there are too few servers.
@@ -304,11 +304,11 @@ impl Core {
         );
         members.retain(|member| meta.leaving != Some(member.server));
         let rights = Rights { read: true, write: true };
-        let at = Pointer { ino: meta.ino, index: meta.index };
+        let at = ChunkSlot { ino: meta.ino, index: meta.index };
         let mut place = self.build_location(session, at, chunk, &meta, members, rights);
         place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {
-            place.note = self.note_of(meta.ino);
+            place.note = self.backref_of(meta.ino);
             self.coherence.note_allocation(session, at, chunk);
         }
         Ok(place)
@@ -317,12 +317,12 @@ impl Core {
     /// Returns the members that serve now, each with its confirmed incarnation. The primary is first if it serves.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
         let states = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
-            let state = self.member_standing(chunk, meta, at, server);
+            let state = self.member_state(chunk, meta, at, server);
             (server, state)
         });
         let serving = states.filter_map(|(server, state)| match state {
-            MemberStanding::Serving(boot) => Some(Member { server, boot }),
-            MemberStanding::Waiting | MemberStanding::Unconfirmed | MemberStanding::Gone => None,
+            MemberState::Serving(boot) => Some(Member { server, boot }),
+            MemberState::Waiting | MemberState::Unconfirmed | MemberState::Gone => None,
         });
         serving.collect()
     }
@@ -342,7 +342,7 @@ impl Core {
     fn build_location(
         &self,
         session: SessionId,
-        at: Pointer,
+        at: ChunkSlot,
         chunk: ChunkId,
         meta: &ChunkMeta,
         members: Vec<Member>,

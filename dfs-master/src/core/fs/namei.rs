@@ -10,7 +10,7 @@ use dfs_proto::units::Timespec;
 
 use super::size_query::WriterSize;
 use crate::core::Core;
-use crate::core::cluster::liveness::Standing;
+use crate::core::cluster::liveness::Liveness;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::state::command::{Command, SAFETY_VERSION};
@@ -189,9 +189,9 @@ impl Core {
     /// Returns whether a new leader still awaits the first heartbeat of some server. Without it the cluster may look full.
     fn may_have_more_space(&self) -> bool {
         let now = self.now.mono;
-        let mut unreported = self.cluster.servers().iter().filter(|(_, live)| !live.spoke);
+        let mut unreported = self.cluster.servers().iter().filter(|(_, live)| !live.has_heartbeat);
         let is_young = now.ms_since(self.engine.elected()) < SERVERS_BACK_MS;
-        (is_young || self.space().0 == 0) && unreported.any(|(_, live)| live.standing(now) == Standing::Silent)
+        (is_young || self.space().0 == 0) && unreported.any(|(_, live)| live.liveness(now) == Liveness::Unresponsive)
     }
 
     fn statfs(&self) -> FsStats {

@@ -11,9 +11,9 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::finalize::abandoned::Settling;
-use crate::core::state::chunks::Pointer;
-use crate::core::state::command::{Answer, Command, Origin};
+use crate::core::replication::finalize::abandoned::GrantReadiness;
+use crate::core::state::chunks::ChunkSlot;
+use crate::core::state::command::{CommandResult, Command, Origin};
 use crate::core::state::namespace::{self, Caller as By};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
 use crate::core::{After, Core, Effect};
@@ -188,37 +188,37 @@ impl Core {
     }
 
     /// Continues an open after one of its records was applied.
-    pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &Answer) {
+    pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &CommandResult) {
         let caller = flow.caller;
         let found = match (answer, &flow.create) {
             // Another request created the file between the check and the record.
-            (Answer::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.created => {
+            (CommandResult::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.created => {
                 self.state.ns.child(create.parent, &create.name).map(|(ino, _)| ino)
             }
             _ => None,
         };
         let result = match (answer, found) {
             (_, Some(ino)) => self.open_existing(flow, ino),
-            (Answer::Failed(status), None) => Err(*status),
-            (Answer::Created(attr), None) => {
+            (CommandResult::Failed(status), None) => Err(*status),
+            (CommandResult::Created(attr), None) => {
                 (flow.created, flow.truncate, flow.allocated) = (true, false, true);
                 flow.ino = Some(attr.ino);
                 self.open_next(flow, attr.ino)
             }
             // The file was truncated or created without a name, now or by an earlier attempt.
-            (Answer::Attr(attr), None) => {
+            (CommandResult::Attr(attr), None) => {
                 flow.truncate = false;
                 flow.ino = Some(attr.ino);
                 self.open_next(flow, attr.ino)
             }
             (
-                Answer::Done
-                | Answer::Placed(_)
-                | Answer::Removed(_)
-                | Answer::Renamed(_)
-                | Answer::Session(_)
-                | Answer::Server(_)
-                | Answer::Intended,
+                CommandResult::Done
+                | CommandResult::Placed(_)
+                | CommandResult::Removed(_)
+                | CommandResult::Renamed(_)
+                | CommandResult::Session(_)
+                | CommandResult::Server(_)
+                | CommandResult::Intended,
                 None,
             ) => match flow.ino {
                 Some(ino) => self.open_next(flow, ino),
@@ -278,10 +278,10 @@ impl Core {
         if !self.coherence.grants().would_upgrade(ino, session, write) {
             return Ok(true);
         }
-        match self.settle(ino, write) {
-            Settling::Settled => Ok(true),
-            Settling::Wait => Err(Status::Recalling),
-            Settling::InDoubt => Ok(false),
+        match self.prepare_grant(ino, write) {
+            GrantReadiness::Ready => Ok(true),
+            GrantReadiness::Wait => Err(Status::Recalling),
+            GrantReadiness::InDoubt => Ok(false),
         }
     }
 
@@ -300,13 +300,13 @@ impl Core {
         }
         let first = match self.state.ns.chunk_at(ino, ChunkIndex(0))? {
             // The first write asks for its location, which removes the surplus replicas.
-            Some(chunk) if write && self.state.for_load.contains(&chunk) => None,
-            Some(chunk) if write && self.after_opening(chunk) == After::Now => {
+            Some(chunk) if write && self.state.hot_chunks.contains(&chunk) => None,
+            Some(chunk) if write && self.after_write_epoch(chunk) == After::Now => {
                 self.write_location(flow.session, chunk).ok()
             }
             Some(_) if write => None,
             Some(chunk) => {
-                let at = Pointer { ino, index: ChunkIndex(0) };
+                let at = ChunkSlot { ino, index: ChunkIndex(0) };
                 self.read_location(flow.session, at, chunk).filter(|place| !place.members.is_empty())
             }
             None => None,

@@ -11,7 +11,7 @@ use dfs_proto::units::BLOCK_SIZE;
 use super::recount::{Requester, Demand};
 use crate::core::Core;
 use crate::core::engine::request::Client;
-use crate::core::state::command::{Answer, Command};
+use crate::core::state::command::{CommandResult, Command};
 use crate::core::state::ops::{NsCommand, Rename};
 
 /// With this much room left, a change does not wait for its files to be flushed. Clients commit every second.
@@ -70,7 +70,7 @@ impl Core {
         self.inherit_allowances()?;
         let demand = Demand { requester: Requester::Client(client.session, client.caller.op), bytes, sources };
         let ns = &self.state.ns;
-        if demand.bytes.iter().any(|(subject, bytes)| ns.room(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
+        if demand.bytes.iter().any(|(subject, bytes)| ns.quota_left(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
         {
             // A client cannot flush a file during its own setattr, and does so before.
             let own = matches!(command, NsCommand::Setattr(_)).then_some(client.session);
@@ -116,18 +116,18 @@ impl Core {
     }
 
     /// Tells the writers of the files whose quotas an applied record may have changed.
-    pub(crate) fn follow_quotas(&mut self, command: &Command, answer: &Answer) {
+    pub(crate) fn follow_quotas(&mut self, command: &Command, answer: &CommandResult) {
         if self.state.ns.quotas.is_empty() || !self.has_inherited_allowances() {
             return;
         }
         let opens = match (command, answer) {
-            (_, Answer::Failed(_)) => return,
+            (_, CommandResult::Failed(_)) => return,
             (Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)), _) => {
                 self.opens_moved_by(op)
             }
             (Command::Ns(NsCommand::Setattr(op)), _) => self.opens_of(op.ino, false),
             (Command::Ns(NsCommand::LinkUnnamed(op)), _) => self.opens_of(op.ino, false),
-            (_, Answer::Removed(removed)) => self.opens_of(removed.ino, false),
+            (_, CommandResult::Removed(removed)) => self.opens_of(removed.ino, false),
             // This also covers the rarer causes, such as a restore from the trash.
             (Command::Commit(file), _) => self.opens_of(file.commit.ino, false),
             _ => return,

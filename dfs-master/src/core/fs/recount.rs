@@ -115,7 +115,7 @@ impl Core {
         let (mut short, mut free) = (BTreeSet::new(), u64::MAX);
         for (subject, bytes) in &demand.bytes {
             let taken = bytes.saturating_add(reserved.get(subject).copied().unwrap_or(0));
-            let room = self.state.ns.room(*subject);
+            let room = self.state.ns.quota_left(*subject);
             if *bytes > 0 && taken > room {
                 short.insert(*subject);
             }
@@ -333,10 +333,10 @@ impl Core {
             let open: Vec<ChunkId> = waiter.chunks.iter().copied().filter(is_open).collect();
             if *requester == Requester::Leader {
                 // Nothing prevents their reopening, so each gets one attempt.
-                waiter.chunks.retain(|chunk| self.replication.finalizer().is_closing(*chunk));
+                waiter.chunks.retain(|chunk| self.replication.finalizer().is_finalizing(*chunk));
             } else {
                 self.finalize_now(open.iter().copied());
-                waiter.is_stuck = open.iter().any(|chunk| !self.replication.finalizer().is_closing(*chunk));
+                waiter.is_stuck = open.iter().any(|chunk| !self.replication.finalizer().is_finalizing(*chunk));
             }
         }
         self.fs.recounts.0 = waiters;

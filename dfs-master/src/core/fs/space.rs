@@ -14,7 +14,7 @@ impl Core {
         for subject in subjects.into_iter().rev() {
             let (limit, used) = (ns.limit(subject), ns.used_by(subject));
             if limit.bytes.is_some() {
-                space.free_bytes = space.free_bytes.min(ns.room(subject));
+                space.free_bytes = space.free_bytes.min(ns.quota_left(subject));
                 space.total_bytes = used.bytes.saturating_add(space.free_bytes);
                 space.limit_bytes = limit.bytes;
             }

@@ -21,9 +21,9 @@ use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, Origin};
+use crate::core::replication::recovery::MemberState;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{CommandResult, Command, Origin};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand, TruncateBy, TruncateStep};
 
@@ -135,7 +135,7 @@ impl Core {
             && let Some(meta) =
                 self.state.chunks.get(chunk).filter(|meta| self.state.is_immutable(chunk, meta))
         {
-            return Err(self.unshare(Pointer { ino, index }, chunk, &meta));
+            return Err(self.unshare(ChunkSlot { ino, index }, chunk, &meta));
         }
         self.clear_grants(ino, client.session, true)?;
         self.coherence.end_grant_wait(ino, client.session, true);
@@ -161,10 +161,10 @@ impl Core {
     }
 
     /// Continues a truncation after one of its records was applied.
-    pub(crate) fn continue_truncation(&mut self, truncation: Truncation, _: Option<Origin>, answer: &Answer, index: LogIndex) {
+    pub(crate) fn continue_truncation(&mut self, truncation: Truncation, _: Option<Origin>, answer: &CommandResult, index: LogIndex) {
         let ino = truncation.ino;
         match answer {
-            Answer::Intended => {
+            CommandResult::Intended => {
                 if let Some(intent) = self.state.ns.intent(ino) {
                     let chunk = intent.boundary.chunk;
                     self.replication.note_reopened(chunk, index);
@@ -173,7 +173,7 @@ impl Core {
                 self.zero(ino);
                 return;
             }
-            Answer::Failed(status) => {
+            CommandResult::Failed(status) => {
                 let mine = self.fs.truncations.end(ino, truncation.origin).is_some();
                 if mine && self.state.ns.intent(ino).is_some() {
                     // The session's end was logged before the truncation's last record. The truncation must still
@@ -186,14 +186,14 @@ impl Core {
                 }
                 return;
             }
-            Answer::Attr(_)
-            | Answer::Done
-            | Answer::Created(_)
-            | Answer::Removed(_)
-            | Answer::Renamed(_)
-            | Answer::Placed(_)
-            | Answer::Session(_)
-            | Answer::Server(_) => {}
+            CommandResult::Attr(_)
+            | CommandResult::Done
+            | CommandResult::Created(_)
+            | CommandResult::Removed(_)
+            | CommandResult::Renamed(_)
+            | CommandResult::Placed(_)
+            | CommandResult::Session(_)
+            | CommandResult::Server(_) => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.
         let caller = self.fs.truncations.end(ino, truncation.origin).and_then(|job| job.caller).or(truncation.caller);
@@ -225,7 +225,7 @@ impl Core {
         let Some(meta) = self.state.chunks.get(chunk) else { return self.abort_truncation(ino) };
         let primary = meta.layout.replicas().primary().filter(|server| {
             meta.is_active()
-                && matches!(self.member_standing(chunk, &meta, 0, *server), MemberStanding::Serving(_))
+                && matches!(self.member_state(chunk, &meta, 0, *server), MemberState::Serving(_))
         });
         let sent = primary.is_some_and(|primary| {
             let (version, config, open_num) = (meta.version, meta.config, meta.open_num);
@@ -340,7 +340,7 @@ impl Core {
         let now = self.now.mono;
         let inos: Vec<Ino> = self.state.ns.intents().map(|(ino, _)| ino).collect();
         for ino in inos {
-            let origin = self.state.cuts.get(&ino).copied();
+            let origin = self.state.truncations.get(&ino).copied();
             let truncation = Truncation { caller: None, ino, rest: None, origin };
             self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(now)));
         }

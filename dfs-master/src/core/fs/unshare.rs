@@ -22,8 +22,8 @@ use dfs_proto::units::Micros;
 use self::plan::{Fault, Plan};
 use crate::core::Core;
 use crate::core::dispatch::continuations::PendingCall;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, LearnerChange, NewChunk, Unshare, Unused};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{CommandResult, Command, LearnerChange, NewChunk, Unshare, Unused};
 
 /// A disk may have to copy a whole chunk, and to sync it.
 const CLONE_DEADLINE_MS: u32 = 60_000;
@@ -130,14 +130,14 @@ impl Job {
 /// The copies in progress: at most one per slot that a client waits for.
 #[derive(Debug, Default)]
 pub(crate) struct Unsharing {
-    jobs: BTreeMap<Pointer, Job>,
+    jobs: BTreeMap<ChunkSlot, Job>,
     /// Slow servers, and until when they are avoided.
     slow: BTreeMap<ServerNum, Micros>,
 }
 
 impl Core {
     /// Starts or continues the copy of the chunk in a slot. Returns the status for the client that waits for it.
-    pub(super) fn unshare(&mut self, slot: Pointer, source: ChunkId, meta: &ChunkMeta) -> Status {
+    pub(super) fn unshare(&mut self, slot: ChunkSlot, source: ChunkId, meta: &ChunkMeta) -> Status {
         let now = self.now.mono;
         let is_current = |job: &Job| {
             let is_over = job.refused.is_some_and(|at| now.ms_since(at) >= REFUSED_MS);
@@ -156,7 +156,7 @@ impl Core {
         status
     }
 
-    fn begin_attempt(&mut self, slot: Pointer, job: &mut Job, meta: &ChunkMeta) -> Result<(), Status> {
+    fn begin_attempt(&mut self, slot: ChunkSlot, job: &mut Job, meta: &ChunkMeta) -> Result<(), Status> {
         if let Some(discarded) = self.state.ns.chunk_at(slot.ino, slot.index.spare())? {
             self.drop_spare(slot, discarded);
             return Ok(());
@@ -194,7 +194,7 @@ impl Core {
     }
 
     /// Runs `step` on the slot's job, if there is one, and then advances the job.
-    fn update_unshare(&mut self, slot: Pointer, step: impl FnOnce(&mut Core, &mut Job)) {
+    fn update_unshare(&mut self, slot: ChunkSlot, step: impl FnOnce(&mut Core, &mut Job)) {
         let Some(mut job) = self.fs.unsharing.jobs.remove(&slot) else { return };
         step(self, &mut job);
         if self.advance_unshare(slot, &mut job) {
@@ -217,7 +217,7 @@ impl Core {
     }
 
     /// Returns whether the job is still needed.
-    fn advance_unshare(&mut self, slot: Pointer, job: &mut Job) -> bool {
+    fn advance_unshare(&mut self, slot: ChunkSlot, job: &mut Job) -> bool {
         if matches!(job.phase, Phase::Allocating { .. } | Phase::Placing(_)) {
             return true;
         }
@@ -229,7 +229,7 @@ impl Core {
             return false;
         };
         match &mut job.phase {
-            &mut Phase::Moving(to) if self.replication.backfills().is_copying_to(job.source, to) => {}
+            &mut Phase::Moving(to) if self.replication.backfills().is_running_to(job.source, to) => {}
             &mut Phase::Moving(to) => {
                 job.faults
                     .extend((!source.layout.replicas().contains(to)).then_some((to, Fault::TakesNoReplica)));
@@ -247,7 +247,7 @@ impl Core {
 
     fn advance_attempt(
         &mut self,
-        slot: Pointer,
+        slot: ChunkSlot,
         attempt: &mut Attempt,
         (from, source): (ChunkId, &ChunkMeta),
     ) -> Progress {
@@ -290,7 +290,7 @@ impl Core {
         {
             let mut to = self.active_config(own, &meta, Vec::new(), Seq(1));
             (to.index, to.closed) = (slot.index, true);
-            let (term, version, note) = (self.term(), source.version, self.note_of(slot.ino));
+            let (term, version, note) = (self.term(), source.version, self.backref_of(slot.ino));
             let request = CloneChunk { term, from, version, digest, to, note };
             let pending_call = PendingCall::Clone { slot, own, server };
             if !self.call(server, &request, pending_call, CLONE_DEADLINE_MS, self.state.applied) {
@@ -302,7 +302,7 @@ impl Core {
     }
 
     /// Handles an applied allocation. If it is a slot's clone, its members create it.
-    pub(crate) fn spare_allocated(&mut self, slot: Pointer, allocated: ChunkId) {
+    pub(crate) fn spare_allocated(&mut self, slot: ChunkSlot, allocated: ChunkId) {
         self.update_unshare(slot, |core, job| {
             let Phase::Allocating { own, digest } = job.phase else { return };
             if own != allocated {
@@ -325,7 +325,7 @@ impl Core {
     /// Handles a member's reply to a clone request.
     pub(crate) fn cloned(
         &mut self,
-        slot: Pointer,
+        slot: ChunkSlot,
         own: ChunkId,
         server: ServerNum,
         result: Result<Done, Status>,
@@ -376,15 +376,15 @@ impl Core {
     }
 
     /// Handles an applied `Unshare` record.
-    pub(crate) fn unshared(&mut self, unshare: &Unshare, answer: &Answer) {
+    pub(crate) fn unshared(&mut self, unshare: &Unshare, answer: &CommandResult) {
         let Unshare { ino, index, own, .. } = *unshare;
-        let slot = Pointer { ino, index };
+        let slot = ChunkSlot { ino, index };
         self.update_unshare(slot, |core, job| match answer {
             _ if job.own() != Some(own) => {}
-            Answer::Done => job.phase = Phase::Planning,
+            CommandResult::Done => job.phase = Phase::Planning,
             _ => core.discard_attempt(slot, job),
         });
-        if let Some(meta) = self.state.chunks.get(own).filter(|_| *answer == Answer::Done)
+        if let Some(meta) = self.state.chunks.get(own).filter(|_| *answer == CommandResult::Done)
             && meta.layout.is_below(self.state.goal_of(&meta))
         {
             let members = meta.layout.replicas().len();
@@ -393,7 +393,7 @@ impl Core {
     }
 
     /// Drops the job's clone, and counts its replicas as space that is about to be free.
-    fn discard_attempt(&mut self, slot: Pointer, job: &mut Job) {
+    fn discard_attempt(&mut self, slot: ChunkSlot, job: &mut Job) {
         let Some(own) = job.own() else { return };
         job.phase = Phase::Planning;
         let Some(meta) = self.state.chunks.get(own) else { return };
@@ -415,7 +415,7 @@ impl Core {
     }
 
     /// Drops an allocation at a spare index, unless a job is making it.
-    pub(crate) fn drop_spare(&mut self, slot: Pointer, own: ChunkId) {
+    pub(crate) fn drop_spare(&mut self, slot: ChunkSlot, own: ChunkId) {
         let is_in_use = self.fs.unsharing.jobs.get(&slot).is_some_and(|job| job.own() == Some(own));
         let unused = Unused { ino: slot.ino, index: slot.index.spare(), chunk: own };
         if !is_in_use

@@ -9,7 +9,7 @@ use super::peers::majority;
 use crate::core::Core;
 use crate::core::io::Effect;
 use crate::core::raft::RaftMessage;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 
 /// The most entries kept for a member that is catching up: about 400 MiB of creates.
@@ -42,8 +42,8 @@ impl Core {
     /// Ends a fetch. Returns the state to continue from, if Raft still wants it.
     pub(crate) fn checkpoint_fetched(
         &mut self,
-        result: Result<StateImage, String>,
-    ) -> Option<(EntryId, StateImage)> {
+        result: Result<StateCheckpoint, String>,
+    ) -> Option<(EntryId, StateCheckpoint)> {
         let message = self.group.fetching.take()?;
         let id = message.checkpoint.as_ref()?.id;
         let image = result

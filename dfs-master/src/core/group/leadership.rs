@@ -80,7 +80,7 @@ impl Core {
 
     /// Returns why this member must not lead.
     pub(super) fn own_trouble(&self) -> Option<String> {
-        let differs = self.state.trail.differs().map(|index| {
+        let differs = self.state.running_hash.mismatch().map(|index| {
             format!("its state differs from the leader's since record {index}; remove it and join it again")
         });
         differs.or_else(|| self.group.trouble.clone())

@@ -94,7 +94,7 @@ impl Core {
         let (kind, from) = (message.kind, message.from);
         match self.engine.raft_mut().step(message) {
             Ok(()) => return true,
-            Err(error @ BadMessage::BehindItself { .. }) => {
+            Err(error @ BadMessage::LogRolledBack { .. }) => {
                 log::error!("the leader's heartbeat shows that this master has lost records: {error}");
                 self.engine.emit(Effect::Retire { rolled_back: true });
             }

@@ -263,7 +263,7 @@ impl Core {
     fn is_writable_below(&self, root: Ino, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         self.may_be_written(chunk)
             && !meta.index.is_spare()
-            && meta.pointers().any(|slot| self.state.ns.is_below(root, slot.ino))
+            && meta.slots().any(|slot| self.state.ns.is_below(root, slot.ino))
     }
 
     pub(super) fn snapshot_logged(&mut self, result: Result<(), Status>) {

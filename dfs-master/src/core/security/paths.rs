@@ -113,7 +113,7 @@ impl Tool<'_> {
             .state
             .chunks
             .get(chunk)
-            .map_or(Ok(()), |meta| meta.pointers().try_for_each(|at| self.may(at.ino, WRITE)))
+            .map_or(Ok(()), |meta| meta.slots().try_for_each(|at| self.may(at.ino, WRITE)))
     }
 
     fn may_set_goal(&self, SetGoal { ino, goal, below }: SetGoal) -> Result<(), Status> {

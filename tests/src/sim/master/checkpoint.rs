@@ -1,8 +1,8 @@
 //! The oracle for checkpoints: loading one gives the state that was written.
 
-use dfs_master::core::state::checkpoint::{ImageError, ImageReader, StateImage};
+use dfs_master::core::state::checkpoint::{CheckpointDecodeError, CheckpointDecoder, StateCheckpoint};
 
-fn blocks(image: &StateImage) -> Vec<(u16, Vec<u8>)> {
+fn blocks(image: &StateCheckpoint) -> Vec<(u16, Vec<u8>)> {
     let mut blocks = Vec::new();
     let Ok(()) = image.write::<std::convert::Infallible>(&mut |section, block| {
         blocks.push((section, block.to_vec()));
@@ -11,14 +11,14 @@ fn blocks(image: &StateImage) -> Vec<(u16, Vec<u8>)> {
     blocks
 }
 
-fn load(image: &StateImage, blocks: &[(u16, Vec<u8>)]) -> Result<StateImage, ImageError> {
-    let mut reader = ImageReader::new(&image.sections())?;
+fn load(image: &StateCheckpoint, blocks: &[(u16, Vec<u8>)]) -> Result<StateCheckpoint, CheckpointDecodeError> {
+    let mut reader = CheckpointDecoder::new(&image.sections())?;
     blocks.iter().try_for_each(|(section, block)| reader.block(*section, block))?;
     reader.finish()
 }
 
 /// Writes, loads and rewrites the image. Describes the difference, if any.
-pub(super) fn round_trip(image: &StateImage) -> Option<String> {
+pub(super) fn round_trip(image: &StateCheckpoint) -> Option<String> {
     let written = blocks(image);
     let again = match load(image, &written) {
         Ok(loaded) => blocks(&loaded),

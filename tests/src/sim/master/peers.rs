@@ -4,7 +4,7 @@ use dfs_disk::read_file;
 use dfs_disk::sim::SimDisk;
 use dfs_master::core::Input;
 use dfs_master::core::raft::Envelope;
-use dfs_master::core::state::checkpoint::StateImage;
+use dfs_master::core::state::checkpoint::StateCheckpoint;
 use dfs_master::wal::{CheckpointStore, EntryId, checkpoint};
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
@@ -46,7 +46,7 @@ impl Running {
             let source = source.ok_or_else(|| anyhow::anyhow!("the source is unreachable"))?;
             let mut download = CheckpointStore::new(disk.clone(), &self.identity).download(id)?;
             download.append(&read_file(source, &checkpoint::path(id.index), usize::MAX)?)?;
-            let image = StateImage::read(download.read_back()?, || {})?;
+            let image = StateCheckpoint::read(download.read_back()?, || {})?;
             download.publish()?;
             anyhow::Ok(image)
         };

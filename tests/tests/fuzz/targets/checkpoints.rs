@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use dfs_disk::sim::SimDisk;
-use dfs_master::core::state::checkpoint::{ImageReader, StateImage};
+use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::wal::{Block, CheckpointMeta, CheckpointStore, Section, checkpoint};
 use dfs_proto::ids::LogIndex;
 
@@ -87,14 +87,14 @@ pub(super) fn run_state(input: &[u8]) -> bool {
     true
 }
 
-fn load(blocks: &Blocks) -> Option<StateImage> {
+fn load(blocks: &Blocks) -> Option<StateCheckpoint> {
     let required: Vec<Section> = (1..=7).map(|id| Section { id, version: 1 }).collect();
-    let mut reader = ImageReader::new(&required).unwrap();
+    let mut reader = CheckpointDecoder::new(&required).unwrap();
     blocks.iter().try_for_each(|(section, payload)| reader.block(*section, payload)).ok()?;
     reader.finish().ok()
 }
 
-fn save(image: &StateImage) -> Blocks {
+fn save(image: &StateCheckpoint) -> Blocks {
     let mut blocks = Blocks::new();
     let Ok(()) = image.write(&mut |section, payload| {
         blocks.push((section, payload.to_vec()));

@@ -11,8 +11,8 @@ use dfs_proto::units::Micros;
 
 use super::Job;
 use crate::core::Core;
-use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::replication::recovery::MemberState;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::min_write_for;
 
 /// If the only possible members lack space although their heartbeats show some, they are asked again this often and at
@@ -55,7 +55,7 @@ impl Core {
 
     pub(super) fn plan_unshare(
         &mut self,
-        slot: Pointer,
+        slot: ChunkSlot,
         job: &mut Job,
         meta: &ChunkMeta,
     ) -> Result<Plan, Status> {
@@ -119,10 +119,10 @@ impl Core {
         for (at, server) in
             meta.layout.replicas().iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
         {
-            match self.member_standing(source, meta, at, server) {
-                MemberStanding::Serving(_) => holders.push(server),
-                MemberStanding::Waiting => return None,
-                MemberStanding::Unconfirmed | MemberStanding::Gone => {}
+            match self.member_state(source, meta, at, server) {
+                MemberState::Serving(_) => holders.push(server),
+                MemberState::Waiting => return None,
+                MemberState::Unconfirmed | MemberState::Gone => {}
             }
         }
         (!holders.is_empty() && !self.replication.recovery().is_running(source)).then_some(holders)
@@ -174,10 +174,10 @@ impl Core {
             candidates.filter(is_unfit).chain(meta.layout.replicas().iter()).collect();
         let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;
         let is_busy =
-            self.replication.backfills().copies_to().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);
+            self.replication.backfills().count_by_target().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);
         // A secondary leaves without a recovery.
         let from = *holders.last()?;
-        Some(if is_busy || !self.can_get(to, job.source, meta) {
+        Some(if is_busy || !self.can_accept_replica(to, job.source, meta) {
             Plan::Wait
         } else {
             Plan::Move { from, to }
