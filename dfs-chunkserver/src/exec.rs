@@ -10,12 +10,12 @@ use dfs_proto::ids::{ChunkId, OsBootId, Seq};
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::io::{
-    BlockRun, FinalizeItem, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FoundReplica,
+    BlockRun, DiskDone, DiskFault, DiskIx, DiskOp, FenceItem, FencedReplica, FinalizeItem, FoundReplica,
     RepairDone, ReplicaHeader, ScrubDone, ScrubMark,
 };
 use crate::store::{
-    Contents, Durability, Header, HeaderChange, RepairOutcome, Mhwm, Opened, Progress, ReadBlocks, ReadMode,
-    Scrubbed, RepairData, Store, StoreError, ToFinalize, Verified, Write, is_resource_exhaustion,
+    Contents, Durability, Header, HeaderChange, Mhwm, Opened, Progress, ReadBlocks, ReadMode, RepairData,
+    RepairOutcome, Scrubbed, Store, StoreError, ToFinalize, Verified, Write, is_resource_exhaustion,
 };
 
 /// The environment of an operation.
@@ -86,7 +86,9 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::Repair { chunk, offset, entries, data, insist } => {
             let repair_data = RepairData { entries: entries.clone(), data: data.clone() };
             match store.repair_blocks(*chunk, offset / BLOCK_SIZE, &repair_data, *insist) {
-                Ok(RepairOutcome { repaired, bad, differ }) => DiskDone::Repaired(RepairDone { repaired, bad, differ }),
+                Ok(RepairOutcome { repaired, bad, differ }) => {
+                    DiskDone::Repaired(RepairDone { repaired, bad, differ })
+                }
                 Err(error) => DiskDone::Failed(fault_of(&error)),
             }
         }

@@ -11,7 +11,7 @@ use dfs_proto::listing::{Line, ListedCopy, ListedDisk, ListedReplica, ListedUnfi
 use dfs_proto::units::Timespec;
 
 use crate::log_mirror;
-use crate::store::{Header, OpenError, Survey, DiskIdentity, chunk_file, survey, survey_label};
+use crate::store::{DiskIdentity, Header, OpenError, Survey, chunk_file, survey, survey_label};
 
 /// Print the replica headers on a stopped server's disks, as one JSON object per line
 #[derive(Parser, Clone, Debug)]

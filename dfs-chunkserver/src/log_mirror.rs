@@ -79,7 +79,9 @@ impl MirrorStatus {
 
     /// Records that the mirror has caught up with the master.
     fn caught_up(&self, generation: Generation, index: LogIndex, now: Micros) {
-        self.with(|fields| *fields = StatusFields { generation, index, caught_up_at: Some(now), trouble: None });
+        self.with(|fields| {
+            *fields = StatusFields { generation, index, caught_up_at: Some(now), trouble: None }
+        });
     }
 
     /// Records why the mirror cannot be updated. Logs the reason only when it changes.

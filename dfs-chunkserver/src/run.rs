@@ -28,7 +28,9 @@ use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
 use crate::driver::saved_masters;
 use crate::driver::server::{REPORTS_MAX, Server};
-use crate::driver::startup::{Ids, Ready, StartError, OpenedStore, disk_ix, open_disks, open_keyring, public_addr};
+use crate::driver::startup::{
+    Ids, OpenedStore, Ready, StartError, disk_ix, open_disks, open_keyring, public_addr,
+};
 use crate::exec;
 use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, run_mirroring};
 use crate::store::{Mhwm, SHORT_RESERVES};
@@ -92,7 +94,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let around =
         Arc::new(AroundCopy { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    tokio::spawn(run_mirroring(mirrors(&server, cluster)?, master.clone(), sources, link.copy.clone(), around));
+    tokio::spawn(run_mirroring(
+        mirrors(&server, cluster)?,
+        master.clone(),
+        sources,
+        link.copy.clone(),
+        around,
+    ));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
         welcome: Welcome { keyring, ..Welcome::new(config.name.clone(), cluster, ids.boot) },

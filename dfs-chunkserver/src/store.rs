@@ -65,7 +65,7 @@ pub use self::disk_set::{LoadedDisks, load_all};
 pub use self::error::{Damage, OpenError, StoreError};
 pub use self::evidence::{BadPart, Evidence};
 pub use self::header::{Header, HeaderChange};
-pub use self::header_scan::{Survey, DiskIdentity, survey, survey_label};
+pub use self::header_scan::{DiskIdentity, Survey, survey, survey_label};
 pub(crate) use self::layout::LABEL;
 pub use self::layout::chunk_path as chunk_file;
 pub use self::metrics::Metrics;
@@ -75,7 +75,7 @@ pub use self::progress::Progress;
 pub use self::read::{ReadBlocks, ReadMode, TableCopy, Verified};
 pub use self::record::{Label, Mhwm};
 pub use self::recover::{Expect, Opened};
-pub use self::repair::{RepairOutcome, RepairData};
+pub use self::repair::{RepairData, RepairOutcome};
 pub use self::scan::{ScanOptions, Unfit};
 pub use self::scrub::Scrubbed;
 pub(crate) use self::space::{SHORT_RESERVES, reserve_of};
@@ -340,7 +340,10 @@ impl<D: Disk> Store<D> {
             let source = std::io::ErrorKind::ReadOnlyFilesystem.into();
             return Err(StoreError::Io { what: "cannot mark a clean shutdown after a failed sync", source });
         }
-        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))?;
+        self.packs
+            .sync()
+            .inspect_err(|_| self.mark_suspect())
+            .map_err(StoreError::io("cannot sync a pack"))?;
         self.sync_open_files()?;
         self.prepare_next_start()?;
         record::mark_clean(&self.disk, self.hb_ctr())

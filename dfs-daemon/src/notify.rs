@@ -143,7 +143,8 @@ impl Startup {
         let steps = Arc::new(Mutex::new(steps));
         status(text);
         let ((stop, wait), of) = (channel(), Arc::clone(&steps));
-        let thread = std::thread::Builder::new().name("startup".into()).spawn(move || extend_timeout(&of, &wait))?;
+        let thread =
+            std::thread::Builder::new().name("startup".into()).spawn(move || extend_timeout(&of, &wait))?;
         Ok(Startup { steps, thread: Some((stop, thread)) })
     }
 

@@ -223,7 +223,8 @@ fn attribute(wrong: clap::Error, from: Option<&(PathBuf, Vec<Entry>)>) -> Settin
     let Some(entry) = entries.iter().find(|entry| entry.shown == name) else { return wrong.into() };
     let message = wrong.to_string();
     // The first paragraph includes the list of possible values.
-    let message = message.lines().map(str::trim).take_while(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
+    let message =
+        message.lines().map(str::trim).take_while(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
     let message = message.strip_prefix("error: ").unwrap_or(&message);
     SettingsError::Value { path: path.clone(), key: entry.key.clone(), wrong: message.to_owned() }
 }

@@ -284,7 +284,12 @@ impl Disk for SimDisk {
             }
             (Err(err), Open::New | Open::OrNew | Open::Existing) => return Err(err),
         };
-        Ok(SimFile { machine: self.machine.clone(), node, path: path.to_owned(), incarnation: state.incarnation })
+        Ok(SimFile {
+            machine: self.machine.clone(),
+            node,
+            path: path.to_owned(),
+            incarnation: state.incarnation,
+        })
     }
 
     fn create_dir_all(&self, path: &str) -> io::Result<()> {

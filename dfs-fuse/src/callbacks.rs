@@ -158,7 +158,9 @@ impl Callbacks {
     /// Returns how long the kernel may cache a name whose lease lasts for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
         let names = self.mounted.get().map(Mounted::names);
-        let Some(mut names) = names.filter(|names| names.can_invalidate_all) else { return left.min(SHORT_NAME_TTL) };
+        let Some(mut names) = names.filter(|names| names.can_invalidate_all) else {
+            return left.min(SHORT_NAME_TTL);
+        };
         names.until = names.until.max(Instant::now() + left);
         left
     }
@@ -211,10 +213,9 @@ impl Callbacks {
 
     async fn drop_names(&self, names: Vec<DirName>) {
         let Some(mounted) = self.mounted.get() else { return };
-        let is_listed = mounted
-            .names()
-            .listed
-            .is_some_and(|(listed, at)| at.elapsed() < LISTING_LOCK_WAIT && names.iter().any(|(dir, _)| *dir == listed));
+        let is_listed = mounted.names().listed.is_some_and(|(listed, at)| {
+            at.elapsed() < LISTING_LOCK_WAIT && names.iter().any(|(dir, _)| *dir == listed)
+        });
         let limit = if is_listed { LISTING_LOCK_WAIT } else { LOCK_WAIT };
         let dropped = tokio::time::timeout(limit, submit(&self.names, names)).await;
         if dropped.is_err() && !mounted.invalidate_all_entries() {
@@ -285,7 +286,8 @@ impl Jobs {
                     mounted.check_invalidate_all();
                     checked = Instant::now();
                 }
-                let job = match names.recv_timeout(SUBMOUNT_CHECK_INTERVAL.saturating_sub(checked.elapsed())) {
+                let job = match names.recv_timeout(SUBMOUNT_CHECK_INTERVAL.saturating_sub(checked.elapsed()))
+                {
                     Ok(job) => job,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
@@ -427,7 +429,10 @@ mod tests {
             began.elapsed()
         };
         callbacks.listing_begins(Ino(5));
-        assert_eq!([wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await], [LOCK_WAIT, LISTING_LOCK_WAIT, LOCK_WAIT]);
+        assert_eq!(
+            [wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await],
+            [LOCK_WAIT, LISTING_LOCK_WAIT, LOCK_WAIT]
+        );
         callbacks.listing_begins(Ino(5));
         callbacks.listing_ends(Ino(5));
         assert_eq!(wait(Ino(5)).await, LOCK_WAIT);

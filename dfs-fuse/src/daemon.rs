@@ -116,7 +116,9 @@ impl Child {
             ),
             Some((&LEFT, _)) => Outcome::LeftToAutomount,
             Some(_) => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
-            None => Outcome::Failed(format!("the client {} before the mount was ready", self.wait_for_exit())),
+            None => {
+                Outcome::Failed(format!("the client {} before the mount was ready", self.wait_for_exit()))
+            }
         }
     }
 

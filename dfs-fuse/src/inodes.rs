@@ -147,7 +147,8 @@ struct AttrVersion {
 impl KernelInode {
     fn record_reply(&mut self, attr: &Attr) {
         let (now, new) = (clock::now(), AttrVersion::from(attr));
-        self.ambiguous |= self.reported.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_RETENTION);
+        self.ambiguous |=
+            self.reported.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_RETENTION);
         self.reported = Some((new, now));
         self.lag.record_reply(attr.size);
         let owner = Owner::Is(attr.uid);
@@ -533,7 +534,10 @@ mod tests {
         inodes.written(INO, 1);
         assert!(!inodes.is_listing_valid(INO, after), "the bytes may not be committed");
         inodes.changed(INO);
-        assert!(!inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION), "another change does not commit them");
+        assert!(
+            !inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION),
+            "another change does not commit them"
+        );
         inodes.committed(INO);
         assert!(inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION));
         inodes.written(INO, 1);

@@ -29,7 +29,7 @@ mod supervise;
 use std::io::Write;
 use std::process::ExitCode;
 
-use config::{Config, ConfigError, Origin, Action};
+use config::{Action, Config, ConfigError, Origin};
 use daemon::{Report, Side};
 use dfs_daemon::pages;
 use dfs_proto::words::{in_words, printable};

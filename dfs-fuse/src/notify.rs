@@ -151,6 +151,8 @@ mod tests {
     async fn invalidation_completes_without_a_mount() {
         let (notify, jobs) = channel();
         drop(jobs);
-        tokio::time::timeout(std::time::Duration::from_secs(60), notify.invalidate_pages(Ino(1))).await.unwrap();
+        tokio::time::timeout(std::time::Duration::from_secs(60), notify.invalidate_pages(Ino(1)))
+            .await
+            .unwrap();
     }
 }

@@ -31,7 +31,7 @@ use crate::adapter::{Recalls, Session, Shared};
 use crate::config::{Config, Origin, RetryMode};
 use crate::daemon::{Mounted, Report};
 use crate::inodes::Inodes;
-use crate::mount::{self, UnmountMode, Mount, MountPoint};
+use crate::mount::{self, Mount, MountPoint, UnmountMode};
 use crate::page_cache::PageCache;
 use crate::{admin, callbacks, notify};
 use stop::{End, Signals};

@@ -141,7 +141,10 @@ fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
         }
         ExitReason::Signal(_) | ExitReason::Unknown => Some(mounted.device),
     };
-    log_line(Level::Error, &format!("the client for {} {reason}; mounting again", config.mount_point.display()));
+    log_line(
+        Level::Error,
+        &format!("the client for {} {reason}; mounting again", config.mount_point.display()),
+    );
     Ended::Crashed { left }
 }
 

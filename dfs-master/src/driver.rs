@@ -131,7 +131,8 @@ impl Driver {
             stopping: false,
             published: security::Published::default(),
         };
-        let (inner, dirty, read_limiter) = (Mutex::new(inner), Condvar::new(), log_mirror::ReadLimiter::default());
+        let (inner, dirty, read_limiter) =
+            (Mutex::new(inner), Condvar::new(), log_mirror::ReadLimiter::default());
         let stats = Stats::default();
         let peers = Peers::new(
             Hello::new(Role::Master, "master", Some(identity.cluster)).with_keyring(&keys.keyring),

@@ -84,7 +84,9 @@ impl Acl {
         let mut named = users.iter().chain(&groups);
         let unmasked = mask.is_none() && named.clone().next().is_some();
         let all = [owner, group, other].into_iter().chain(mask).chain(named.clone().copied());
-        if unmasked || named.any(|entry| entry.id == UNDEFINED_ID) || all.into_iter().any(|e| e.rights & !ALL != 0)
+        if unmasked
+            || named.any(|entry| entry.id == UNDEFINED_ID)
+            || all.into_iter().any(|e| e.rights & !ALL != 0)
         {
             return Err(Status::Invalid);
         }

@@ -61,7 +61,7 @@ use crate::admin::Side;
 use crate::conn::calls::Calls;
 use crate::conn::channel::Established;
 use crate::conn::flight::{Entry, Serving};
-use crate::conn::outbox::{SendOutcome, Outbox, Waiter};
+use crate::conn::outbox::{Outbox, SendOutcome, Waiter};
 use crate::conn::reader::Reader;
 use crate::frame::wire::WireFrame;
 use crate::frame::{Frame, Outgoing};

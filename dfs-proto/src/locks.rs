@@ -268,11 +268,16 @@ impl<O: Copy + Eq> RecordLocks<O> {
         if !self.held.iter().any(hit) {
             return false;
         }
-        let (affected, mut rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held).into_iter().partition(hit);
+        let (affected, mut rest): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.held).into_iter().partition(hit);
         let mut relocked = Vec::new();
         for held in affected {
             rest.extend(held.range.without(range).map(|range| Locked { range, ..held }));
-            relocked.extend(to(held.kind).map(|kind| Locked { range: held.range.within(range), kind, ..held }));
+            relocked.extend(to(held.kind).map(|kind| Locked {
+                range: held.range.within(range),
+                kind,
+                ..held
+            }));
         }
         self.held = rest;
         for held in relocked {

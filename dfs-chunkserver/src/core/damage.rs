@@ -74,7 +74,13 @@ impl Damage {
                 let is_repeat = self.repaired.contains_key(&(chunk, block));
                 entry.corrupt.insert(
                     block,
-                    CorruptBlock { since, unrecoverable: false, is_lost_at_primary: false, is_postponed: false, is_repeat },
+                    CorruptBlock {
+                        since,
+                        unrecoverable: false,
+                        is_lost_at_primary: false,
+                        is_postponed: false,
+                        is_repeat,
+                    },
                 );
                 self.counts.found += u64::from(!is_repeat);
                 entry.tries = 0;
@@ -89,7 +95,8 @@ impl Damage {
     /// Records the start of a write to these blocks.
     pub(crate) fn written(&mut self, chunk: ChunkId, blocks: &Blocks, at: (ChunkVersion, Seq)) {
         let Some(entry) = self.chunks.get_mut(&chunk) else { return };
-        for state in entry.corrupt.iter_mut().filter(|(block, _)| blocks.contains(**block)).map(|(_, state)| state)
+        for state in
+            entry.corrupt.iter_mut().filter(|(block, _)| blocks.contains(**block)).map(|(_, state)| state)
         {
             state.since = state.since.max(at);
         }
@@ -98,7 +105,10 @@ impl Damage {
     /// Returns whether a write after `seq`, in the same version, may have changed a corrupt block of the range.
     pub(crate) fn is_older(&self, chunk: ChunkId, range: Range, version: ChunkVersion, seq: Seq) -> bool {
         let Some(entry) = self.chunks.get(&chunk) else { return false };
-        entry.corrupt.range(blocks_of(range)).any(|(_, state)| state.since.0 == version && state.since.1 > seq)
+        entry
+            .corrupt
+            .range(blocks_of(range))
+            .any(|(_, state)| state.since.0 == version && state.since.1 > seq)
     }
 
     /// Records that `count` blocks of the range were repaired. Only those in `left` are still corrupt.
@@ -156,7 +166,8 @@ impl Damage {
     /// Returns whether the replica has corrupt blocks in the range that another member may still repair.
     pub(crate) fn is_repairable(&self, chunk: ChunkId, range: Option<Range>) -> bool {
         let blocks = range.map_or(0..u32::MAX, blocks_of);
-        let mut corrupt = self.chunks.get(&chunk).into_iter().flat_map(|entry| entry.corrupt.range(blocks.clone()));
+        let mut corrupt =
+            self.chunks.get(&chunk).into_iter().flat_map(|entry| entry.corrupt.range(blocks.clone()));
         corrupt.any(|(_, state)| !state.unrecoverable && !state.is_lost_at_primary)
     }
 
@@ -195,7 +206,11 @@ impl Damage {
         let mut blocks = Vec::new();
         for (&chunk, entry) in &self.chunks {
             blocks.extend(
-                entry.corrupt.iter().filter(|(_, state)| state.unrecoverable).map(|(&block, _)| (chunk, block)),
+                entry
+                    .corrupt
+                    .iter()
+                    .filter(|(_, state)| state.unrecoverable)
+                    .map(|(&block, _)| (chunk, block)),
             );
             if blocks.len() >= most {
                 break;
@@ -207,8 +222,10 @@ impl Damage {
 
     /// Returns the first `most` corrupt blocks, to be saved for the next process.
     pub(crate) fn first(&self, most: usize) -> Vec<(ChunkId, u32)> {
-        let all =
-            self.chunks.iter().flat_map(|(&chunk, entry)| entry.corrupt.keys().map(move |&block| (chunk, block)));
+        let all = self
+            .chunks
+            .iter()
+            .flat_map(|(&chunk, entry)| entry.corrupt.keys().map(move |&block| (chunk, block)));
         all.take(most).collect()
     }
 
@@ -217,7 +234,9 @@ impl Damage {
     pub(crate) fn runs(&self, chunk: ChunkId, is_retry: bool) -> Vec<Range> {
         let mut runs: Vec<Range> = Vec::new();
         let Some(entry) = self.chunks.get(&chunk) else { return runs };
-        for (&block, _) in entry.corrupt.iter().filter(|(_, state)| is_retry || !(state.unrecoverable || state.is_postponed)) {
+        for (&block, _) in
+            entry.corrupt.iter().filter(|(_, state)| is_retry || !(state.unrecoverable || state.is_postponed))
+        {
             let offset = block.saturating_mul(BLOCK_SIZE);
             match runs.last_mut() {
                 Some(last) if last.end() == offset && last.len < IO_MAX => last.len += BLOCK_SIZE,
@@ -230,7 +249,8 @@ impl Damage {
     /// Returns a corrupt block among `blocks`, and whether it is unrecoverable. Prefers an unrecoverable one.
     pub(crate) fn find_among(&self, chunk: ChunkId, blocks: &Blocks) -> Option<(u32, bool)> {
         let corrupt = self.chunks.get(&chunk)?.corrupt.iter().filter(|(block, _)| blocks.contains(**block));
-        let mut found: Vec<(u32, bool)> = corrupt.map(|(&block, state)| (block, state.unrecoverable)).collect();
+        let mut found: Vec<(u32, bool)> =
+            corrupt.map(|(&block, state)| (block, state.unrecoverable)).collect();
         found.sort_unstable_by_key(|(_, unrecoverable)| !unrecoverable);
         found.first().copied()
     }

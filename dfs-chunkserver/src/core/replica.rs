@@ -305,7 +305,9 @@ impl Replica {
     pub(crate) fn takes_part(&self) -> bool {
         match self.state {
             MemberState::Active | MemberState::Reconfirming | MemberState::Learner => true,
-            MemberState::Unconfirmed | MemberState::Fenced | MemberState::Removed | MemberState::Failed => false,
+            MemberState::Unconfirmed | MemberState::Fenced | MemberState::Removed | MemberState::Failed => {
+                false
+            }
         }
     }
 
@@ -340,7 +342,8 @@ impl Replica {
         self.reopen(config.open_num);
         // The master that finalized the replica allows no more writes in that epoch, so a configuration that says
         // otherwise is late. Without its digest, the replica could not be cloned.
-        let stays_finalized = !unclean && self.digest.is_some() && self.finalized && self.finalized_in == term;
+        let stays_finalized =
+            !unclean && self.digest.is_some() && self.finalized && self.finalized_in == term;
         if config.open_num == self.open_num && !stays_finalized {
             self.finalized = config.closed;
         }

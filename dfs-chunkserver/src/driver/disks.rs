@@ -169,7 +169,9 @@ impl DiskHandle {
             let since = Micros(self.syncing_since.load(Ordering::Relaxed));
             self.syncs.load(Ordering::Relaxed) > 0 && clock::now().ms_since(since) >= LONG_SYNC_MS
         };
-        average.load(Ordering::Relaxed) < quick_us && self.truncations.load(Ordering::Relaxed) == 0 && !syncs_long()
+        average.load(Ordering::Relaxed) < quick_us
+            && self.truncations.load(Ordering::Relaxed) == 0
+            && !syncs_long()
     }
 
     /// Returns the average latency that applies to a write starting now, and the limit below which it counts as quick.

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, watch};
 use crate::clock;
 use crate::config::Config;
 use crate::core::io::Input;
-use crate::driver::load::{Environment, At};
+use crate::driver::load::{At, Environment};
 use crate::driver::requests::FromMaster;
 use crate::driver::server::{Report, Server};
 use crate::driver::startup::{Ids, disk_report, public_addr};

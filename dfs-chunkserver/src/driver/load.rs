@@ -259,7 +259,8 @@ impl LoadMeter {
             network.bytes_in.max(network.bytes_out)
         };
         let (link, congested) = samples.observe_link(network, per_s(moved), us);
-        let process = permille(at.cpu.0.saturating_sub(last.cpu.0), us.saturating_mul(environment.cores.max(1)));
+        let process =
+            permille(at.cpu.0.saturating_sub(last.cpu.0), us.saturating_mul(environment.cores.max(1)));
         let workers = permille(at.worker_busy.0.saturating_sub(last.worker_busy.0), us);
         let machine = process.max(workers).max(permille(environment.worst_disk_us, us));
         let queue = self.in_flight.load(Ordering::Relaxed);

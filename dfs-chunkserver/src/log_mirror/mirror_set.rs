@@ -128,7 +128,9 @@ impl<D: Disk> MirrorSet<D> {
     /// Reloads the mirrors from the disks, after an error.
     pub(crate) fn reopen(&mut self) {
         (self.slots, self.current, self.fetch) = (Vec::new(), None, None);
-        for (disk_index, disk) in self.disks.iter().enumerate().filter(|(disk_index, _)| !self.failed[*disk_index]) {
+        for (disk_index, disk) in
+            self.disks.iter().enumerate().filter(|(disk_index, _)| !self.failed[*disk_index])
+        {
             for dir in SLOT_NAMES.map(dir_of) {
                 match Slot::open(disk, disk_index, &dir) {
                     Ok(slot) => self.slots.extend(slot.filter(|slot| slot.about.cluster == self.cluster)),
@@ -265,14 +267,17 @@ impl<D: Disk> MirrorSet<D> {
     fn begin(&mut self, listing: &LogListing, excluded: Option<usize>) -> Result<usize, MirrorError> {
         let lens = listing.snapshots.iter().map(|s| s.len).chain(listing.segments.iter().map(|s| s.len));
         let need = lens.sum();
-        let usable = (0..self.disks.len()).filter(|disk_index| !self.failed[*disk_index] && Some(*disk_index) != excluded);
-        let free_space = usable.filter_map(|disk_index| Some((free_space(&self.disks[disk_index])?, disk_index))).max();
+        let usable = (0..self.disks.len())
+            .filter(|disk_index| !self.failed[*disk_index] && Some(*disk_index) != excluded);
+        let free_space =
+            usable.filter_map(|disk_index| Some((free_space(&self.disks[disk_index])?, disk_index))).max();
         let (free_space, disk_index) = free_space.ok_or(MirrorError::NoDisk)?;
         if free_space < need {
             return Err(MirrorError::Full(need));
         }
         self.remove_all_but_best()?;
-        let taken: Vec<&str> = self.slots.iter().filter(|s| s.disk_index == disk_index).map(|s| s.dir.as_str()).collect();
+        let taken: Vec<&str> =
+            self.slots.iter().filter(|s| s.disk_index == disk_index).map(|s| s.dir.as_str()).collect();
         let dir = SLOT_NAMES.map(dir_of).into_iter().find(|dir| !taken.contains(&dir.as_str()));
         let dir = dir.ok_or(MirrorError::NoDisk)?;
         let about = CopyAbout {

@@ -16,7 +16,7 @@ use dfs_proto::listing::CopyAbout;
 use serde::{Deserialize, Serialize};
 
 use super::FIRST_MASTER;
-use super::plan::{CHECKPOINTS, Fetch, Contents};
+use super::plan::{CHECKPOINTS, Contents, Fetch};
 
 const ABOUT: &str = "copy.json";
 const SOURCE: &str = "source.json";

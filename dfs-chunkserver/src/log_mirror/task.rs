@@ -58,7 +58,8 @@ pub(crate) async fn run_mirroring<D: Disk, A: MirrorHost>(
         let Some(conn) = conn else { continue };
         let done = match conn.call(&ListLog {}, CALL_LIMIT).await {
             Ok(led) => {
-                let done = update(&mirrors, (&conn, led.body), &mut sources, &mirror_status, &host, &mut pass).await;
+                let done =
+                    update(&mirrors, (&conn, led.body), &mut sources, &mirror_status, &host, &mut pass).await;
                 if matches!(&done, Err(Stopped::Call(error)) if !is_routine(error)) {
                     sources.failed();
                 }
@@ -92,7 +93,9 @@ async fn update<D: Disk, A: MirrorHost>(
     let (conn, listing) = sources.select((leader, &led), pinned).await?;
     let listing = Arc::new(listing);
     let pause = match round(mirrors, &conn, &listing, mirror_status, host).await? {
-        Round::Done => verify(mirrors, &conn, mirror_status, host, pass, &listing).await.map(|()| POLL_INTERVAL)?,
+        Round::Done => {
+            verify(mirrors, &conn, mirror_status, host, pass, &listing).await.map(|()| POLL_INTERVAL)?
+        }
         Round::MoreToCome => Duration::ZERO,
     };
     sources.served(listing.durable, led.durable);
@@ -186,7 +189,11 @@ async fn on_disk<D: Disk, T: Send + 'static>(
 }
 
 /// Handles the error that ended a round. Returns the pause before the next round.
-async fn handle_error<D: Disk>(mirrors: &Shared<D>, mirror_status: &MirrorStatus, stopped: &Stopped) -> Duration {
+async fn handle_error<D: Disk>(
+    mirrors: &Shared<D>,
+    mirror_status: &MirrorStatus,
+    stopped: &Stopped,
+) -> Duration {
     match stopped {
         Stopped::Call(CallError::Status(Status::Hold, why)) => {
             mirror_status.trouble(&format!("the master is on hold: {why}"));

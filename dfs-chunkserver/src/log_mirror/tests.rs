@@ -236,11 +236,7 @@ fn zeroed_tail_is_repaired_but_a_different_tail_starts_a_new_mirror() {
             assert_is(&disk, A, &master);
         } else {
             assert_is(&disk, B, &master);
-            assert_eq!(
-                file(&disk, &path)[4096],
-                0xff,
-                "a corrupt or diverged mirror is kept for inspection"
-            );
+            assert_eq!(file(&disk, &path)[4096], 0xff, "a corrupt or diverged mirror is kept for inspection");
         }
     }
 }
@@ -483,7 +479,11 @@ fn flipped_bit_in_any_file_rebuilds_the_mirror() {
         assert!(verify_all(&mut mirrors, &master).1, "{path}");
         follow(&mut mirrors, &master, 1000).unwrap();
         assert_is(&disk, "master-copy/b", &master);
-        assert_eq!(dirs(&disk).len(), 2, "the corrupt mirror stays until the new one has its own checkpoints");
+        assert_eq!(
+            dirs(&disk).len(),
+            2,
+            "the corrupt mirror stays until the new one has its own checkpoints"
+        );
         assert!(!verify_all(&mut mirrors, &master).1);
         for _ in 0..2 {
             master.append(50);

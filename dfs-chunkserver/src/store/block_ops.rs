@@ -14,7 +14,7 @@ use super::finalized::may_be_torn;
 use super::header::{Header, HeaderChange};
 use super::layout::BLOCK;
 use super::packed::Cause;
-use super::read::{ReadMode, read_unverified, matches};
+use super::read::{ReadMode, matches, read_unverified};
 use super::table::{HOLE, entry_of, sector_of};
 use super::write::write_sectors;
 

@@ -160,7 +160,8 @@ impl<F> Chunk<F> {
         let lifecycle = if header.failed { Lifecycle::Failed } else { Lifecycle::Present };
         let chunk = Chunk::new(header, lifecycle, Slots::NONE, 0);
         let mut state = chunk.write();
-        (state.packed, state.has_preallocation) = (Some(Packed { location: Some(location), ..Packed::default() }), false);
+        (state.packed, state.has_preallocation) =
+            (Some(Packed { location: Some(location), ..Packed::default() }), false);
         drop(state);
         chunk
     }

@@ -8,7 +8,7 @@ use super::Store;
 use super::chunk::Lifecycle;
 use super::error::StoreError;
 use super::layout::{BLOCK, index, small};
-use super::read::{ReadMode, read_unverified, matches};
+use super::read::{ReadMode, matches, read_unverified};
 use super::table::HOLE;
 
 impl<D: Disk> Store<D> {
@@ -48,7 +48,8 @@ impl<D: Disk> Store<D> {
                 if *entry == HOLE && own != HOLE {
                     holes.push(block);
                 } else if own == *entry && own != HOLE {
-                    let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
+                    let read =
+                        whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
                     *differs = !read || matches(own, bytes).is_err();
                 }
             }

@@ -129,7 +129,8 @@ impl HeaderChange {
         }
         // A slow disk can apply changes out of order. An earlier write epoch must not return, and a finalized one must
         // not reopen.
-        let is_stale = |write_epoch| write_epoch < header.open_num || (write_epoch == header.open_num && !header.open);
+        let is_stale =
+            |write_epoch| write_epoch < header.open_num || (write_epoch == header.open_num && !header.open);
         let same_version = self.version.is_none_or(|version| version == header.version);
         if !(same_version && self.open_num.is_some_and(is_stale)) {
             header.open_num = self.open_num.unwrap_or(header.open_num);

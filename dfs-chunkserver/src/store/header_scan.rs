@@ -19,7 +19,7 @@ use super::layout::{BLOCK, chunk_path, pack_path};
 use super::pack::Packs;
 use super::record::{self, Label, Mhwm};
 use super::recover::take_lock;
-use super::scan::{Found, ScanOptions, Scan, Unfit};
+use super::scan::{Found, Scan, ScanOptions, Unfit};
 use super::table::Table;
 
 /// A disk's identity, with the high-water mark and start counter of its server.
@@ -52,7 +52,8 @@ pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
     let identity = survey_label(&disk)?;
     let fences = Fences::read(&disk)?;
     let scan = Scan { disk: &disk, cluster: identity.label.cluster, os_boot: None };
-    let Found { replicas: found, strays, damaged_slots, .. } = scan.run(&Summaries::new(), ScanOptions::SERIAL)?;
+    let Found { replicas: found, strays, damaged_slots, .. } =
+        scan.run(&Summaries::new(), ScanOptions::SERIAL)?;
     if strays.iter().any(|stray| stray.is_dir && stray.unfit == Unfit::Unreadable) {
         let source = std::io::Error::other("see the preceding errors");
         return Err(OpenError::Io { what: "cannot list all chunks", source });
@@ -76,7 +77,9 @@ pub fn survey<D: Disk>(disk: D) -> Result<Survey, OpenError> {
                 _pack = Some(file);
                 replicas.push(record.header);
             }
-            Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+            Err(error) if is_resource_exhaustion(&error) => {
+                return Err(OpenError::io("cannot read a pack")(error));
+            }
             Err(_) => unfit.push((format!("{}, chunk {id}", pack_path(location.pack)), Unfit::Header)),
         }
     }

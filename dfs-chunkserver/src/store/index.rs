@@ -109,7 +109,9 @@ impl<D: Disk> Index<D> {
         let (summaries, entries) = match (read(disk, id), record::is_upgraded(disk)?) {
             (Ok(found), true) => found,
             (Err(error), _) if error.kind() == io::ErrorKind::NotFound => Default::default(),
-            (Err(error), _) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot read the index")(error)),
+            (Err(error), _) if is_resource_exhaustion(&error) => {
+                return Err(OpenError::io("cannot read the index")(error));
+            }
             (found, _) => {
                 let why = found.map_or_else(|error| error.to_string(), |_| "disk.json is older".to_owned());
                 log::warn!("cannot use the index: {why}; reading all chunk headers instead");

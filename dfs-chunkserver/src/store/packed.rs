@@ -12,7 +12,7 @@ use dfs_disk::{Disk, DiskFile, Open};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Body, Holes, Packed, Lifecycle, State, Stream, locked};
+use super::chunk::{Body, Holes, Lifecycle, Packed, State, Stream, locked};
 use super::error::{Damage, StoreError, is_resource_exhaustion};
 use super::file::{ChunkFile, View};
 use super::header::{Header, Slots};
@@ -109,7 +109,9 @@ impl<D: Disk> Store<D> {
     pub(super) fn commit(&self, state: &mut State<D::File>, cause: Cause) -> Result<(), StoreError> {
         match self.append_record(state, cause) {
             Ok(()) => Ok(()),
-            Err(StoreError::Io { what, source }) if !is_resource_exhaustion(&source) => Err(self.fail(state, what, source)),
+            Err(StoreError::Io { what, source }) if !is_resource_exhaustion(&source) => {
+                Err(self.fail(state, what, source))
+            }
             Err(error) => {
                 self.counters.no_space.add(matches!(error, StoreError::NoSpace).into());
                 self.roll_back(state).and(Err(error))

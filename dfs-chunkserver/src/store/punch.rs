@@ -21,7 +21,7 @@ use super::error::StoreError;
 use super::layout::BLOCK;
 use super::packed::Cause;
 use super::table::HOLE;
-use super::zero::{holes_within, punch, partial_ends, write_zeros};
+use super::zero::{holes_within, partial_ends, punch, write_zeros};
 
 impl<D: Disk> Store<D> {
     /// Zeroes ascending, disjoint ranges. Durable only after [`Store::sync`].

@@ -24,7 +24,7 @@ use super::pack::{Listed, Packs};
 use super::record::{self, Label, Mhwm};
 use super::replicas::Replicas;
 use super::resting::Home;
-use super::scan::{Found, ScanOptions, Scan, Stray, Unfit};
+use super::scan::{Found, Scan, ScanOptions, Stray, Unfit};
 use super::summary::Summary;
 use super::trash::trashed_bytes;
 use super::{Store, StoreConfig};
@@ -245,7 +245,9 @@ fn gather<D: Disk>(
                 }
                 Chunk::packed(record.header, location)
             }
-            Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+            Err(error) if is_resource_exhaustion(&error) => {
+                return Err(OpenError::io("cannot read a pack")(error));
+            }
             Err(error) => {
                 log::error!(chunk:% = id; "{error}; the replica has failed");
                 Chunk::unreadable(id, Some(location))
@@ -280,7 +282,8 @@ struct StrayOutcome<F> {
 
 /// Moves stray files to `strays`. An unreadable file keeps its name, because it may become readable again.
 fn quarantine_strays<D: Disk>(disk: &D, strays: Vec<Stray>) -> StrayOutcome<D::File> {
-    let mut outcome = StrayOutcome { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), dir_failed: false };
+    let mut outcome =
+        StrayOutcome { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), dir_failed: false };
     let is_movable = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
     let has_dir = !strays.iter().any(is_movable)
         || make_strays(disk).inspect_err(|error| log::error!("cannot create {STRAYS}: {error}")).is_ok();

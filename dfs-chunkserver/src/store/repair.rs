@@ -18,7 +18,7 @@ use super::error::StoreError;
 use super::evidence::{BadPart, Evidence};
 use super::layout::{BLOCK, data_at, index, small};
 use super::packed::Cause;
-use super::read::{ReadMode, read_unverified, matches};
+use super::read::{ReadMode, matches, read_unverified};
 use super::table::{HOLE, UNKNOWN, entry_of, sector_of};
 use super::write::write_sectors;
 
@@ -89,7 +89,13 @@ impl<D: Disk> Store<D> {
     /// - `BadChecksum` if the supplied data does not match its checksums. Nothing has changed.
     /// - `NoSpace` or `EvidenceNotSaved` if the evidence cannot be saved. Nothing has changed.
     /// - `Io` if the replica has failed permanently.
-    pub fn repair_blocks(&self, id: ChunkId, first: u32, supplied: &RepairData, insist: bool) -> Result<RepairOutcome, StoreError> {
+    pub fn repair_blocks(
+        &self,
+        id: ChunkId,
+        first: u32,
+        supplied: &RepairData,
+        insist: bool,
+    ) -> Result<RepairOutcome, StoreError> {
         let blocks = small(supplied.entries.len());
         if first.checked_add(blocks).is_none_or(|end| end > self.config.chunk_size.blocks()) {
             return Err(StoreError::Invalid);

@@ -105,7 +105,10 @@ impl Location {
 /// Returns whether the disk has all that is known of a replica.
 fn can_rest<F>(state: &State<F>) -> bool {
     let durable = state.named && !state.dirty() && state.durable_version == state.header.version;
-    state.lifecycle == Lifecycle::Present && summary::is_idle(&state.header) && durable && state.unwritten.is_none()
+    state.lifecycle == Lifecycle::Present
+        && summary::is_idle(&state.header)
+        && durable
+        && state.unwritten.is_none()
 }
 
 impl<D: Disk> Store<D> {
@@ -122,8 +125,12 @@ impl<D: Disk> Store<D> {
     /// Like [`Store::find`], but a replica with an unreadable header is returned as failed.
     pub(super) fn find_to_remove(&self, id: ChunkId) -> Result<Shared<D::File>, StoreError> {
         self.find_with(id, true, |home| match (self.read_resting(id, home), home) {
-            (Err(error), Home::Pack(location)) if !is_resource_exhaustion(&error) => Ok(Chunk::unreadable(id, Some(location))),
-            (Err(error), Home::File { .. }) if !is_resource_exhaustion(&error) => Ok(Chunk::unreadable(id, None)),
+            (Err(error), Home::Pack(location)) if !is_resource_exhaustion(&error) => {
+                Ok(Chunk::unreadable(id, Some(location)))
+            }
+            (Err(error), Home::File { .. }) if !is_resource_exhaustion(&error) => {
+                Ok(Chunk::unreadable(id, None))
+            }
             (read, _) => read,
         })
     }

@@ -102,7 +102,11 @@ impl<D: Disk> Scan<'_, D> {
     /// # Errors
     /// Only for failures that concern no single file: `chunks/` cannot be listed, or the process is out of descriptors
     /// or memory.
-    pub(super) fn run(&self, index: &Summaries, scan_options: ScanOptions<'_>) -> Result<Found<D::File>, OpenError> {
+    pub(super) fn run(
+        &self,
+        index: &Summaries,
+        scan_options: ScanOptions<'_>,
+    ) -> Result<Found<D::File>, OpenError> {
         self.disk.list(CHUNKS).map_err(OpenError::io("cannot list the chunks"))?;
         let next = AtomicU16::new(0);
         let work = || -> Result<Found<D::File>, OpenError> {
@@ -134,7 +138,9 @@ impl<D: Disk> Scan<'_, D> {
         let dir = format!("{CHUNKS}/{low:02x}");
         let entries = match self.disk.names(&dir) {
             Ok(entries) => entries,
-            Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot list a directory")(error)),
+            Err(error) if is_resource_exhaustion(&error) => {
+                return Err(OpenError::io("cannot list a directory")(error));
+            }
             Err(error) => {
                 log::error!("cannot list {dir}: {error}");
                 found.strays.push(Stray { path: dir, is_dir: true, chunk: None, unfit: Unfit::Unreadable });
@@ -148,9 +154,9 @@ impl<D: Disk> Scan<'_, D> {
                 continue;
             }
             let scanned = match chunk {
-                Some(id) if !is_dir => {
-                    self.read_header(id, &mut found.damaged_slots).map_err(OpenError::io("cannot open a chunk"))?
-                }
+                Some(id) if !is_dir => self
+                    .read_header(id, &mut found.damaged_slots)
+                    .map_err(OpenError::io("cannot open a chunk"))?,
                 Some(_) | None => Err(Unfit::Name),
             };
             match scanned {

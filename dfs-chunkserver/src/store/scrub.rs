@@ -22,7 +22,7 @@ use super::file::ChunkFile;
 use super::header::{self, SlotContent};
 use super::layout::{BLOCK, SECTOR, SECTOR_ENTRIES, SLOTS, TABLE_AT, chunk_path, data_at, index, pack_path};
 use super::packed::Cause;
-use super::read::{ReadMode, read_unverified, matches};
+use super::read::{ReadMode, matches, read_unverified};
 use super::repair::evidence_of;
 use super::table::{HOLE, UNKNOWN};
 use super::write::write_sectors;
@@ -215,7 +215,9 @@ impl<D: Disk> Store<D> {
         for (block, on_disk) in blocks {
             let mut state = chunk.write();
             state.usable()?;
-            let Some(body) = state.body.as_ref().filter(|_| state.lifecycle == Lifecycle::Present) else { break };
+            let Some(body) = state.body.as_ref().filter(|_| state.lifecycle == Lifecycle::Present) else {
+                break;
+            };
             // Skips the block if its cached copy is no longer intact.
             let Some(good) = cached_if_intact(body, block) else { continue };
             let entry = body.table.get(block);

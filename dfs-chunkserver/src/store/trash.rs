@@ -51,7 +51,8 @@ impl<D: Disk> Store<D> {
     /// # Errors
     /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
-        let blocks = self.remove_replica(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
+        let blocks =
+            self.remove_replica(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
         self.trash
             .bytes
             .fetch_add(u64::from(blocks) * u64::from(dfs_proto::units::BLOCK_SIZE), Ordering::Relaxed);
@@ -89,7 +90,10 @@ impl<D: Disk> Store<D> {
         }
         drop(state);
         self.remove_replica(id, &name, true)?;
-        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))?;
+        self.packs
+            .sync()
+            .inspect_err(|_| self.mark_suspect())
+            .map_err(StoreError::io("cannot sync a pack"))?;
         log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
         self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }

@@ -15,7 +15,7 @@ use dfs_proto::planted;
 use dfs_proto::units::BLOCK_SIZE;
 
 use super::Store;
-use super::chunk::{Body, Holes, Packed, Lifecycle, Shared, State, Stream};
+use super::chunk::{Body, Holes, Lifecycle, Packed, Shared, State, Stream};
 use super::error::{Damage, StoreError};
 use super::file::ChunkFile;
 use super::header::{self, Slots};
@@ -23,7 +23,7 @@ use super::layout::{BLOCK, DATA_AT, SECTOR, SLOTS, TABLE_AT, chunk_path, data_at
 use super::pack::Data;
 use super::packed::Cause;
 use super::pieces::{Piece, Write};
-use super::read::{ReadMode, read_unverified, matches};
+use super::read::{ReadMode, matches, read_unverified};
 use super::table::{HOLE, Table, entry_of, sector_of};
 
 /// The largest preallocation step for a sequential writer: an eighth of a 64 MiB chunk.
@@ -96,7 +96,8 @@ impl<D: Disk> Store<D> {
             && !is_new
             && new > 0
         {
-            preallocate_for_write(body, pieces, overwritten > 0).inspect_err(|_| self.counters.no_space.add(1))?;
+            preallocate_for_write(body, pieces, overwritten > 0)
+                .inspect_err(|_| self.counters.no_space.add(1))?;
         }
         let Some(body) = &mut state.body else { return Err(StoreError::NoChunk(chunk.id)) };
         state.writes += 1;
@@ -339,7 +340,11 @@ fn count(table: Option<&Table>, pieces: &[Piece<'_>]) -> (u32, u32) {
 /// Preallocates the space whose lack could not be rolled back in the middle of a write:
 /// - new table sectors, which are written after the data;
 /// - new blocks, if the write also overwrites existing ones.
-fn preallocate_for_write<F: DiskFile>(body: &Body<F>, pieces: &[Piece<'_>], overwrites: bool) -> Result<(), StoreError> {
+fn preallocate_for_write<F: DiskFile>(
+    body: &Body<F>,
+    pieces: &[Piece<'_>],
+    overwrites: bool,
+) -> Result<(), StoreError> {
     let page = u64::from(BLOCK_SIZE);
     let end = pieces.iter().map(|piece| piece.block() + piece.blocks()).max().unwrap_or(0);
     let pages = |table_bytes: usize| (TABLE_AT + table_bytes as u64).next_multiple_of(page);

@@ -4,7 +4,7 @@ use std::io::IoSlice;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use dfs_chunkserver::store::{
-    Expect, LoadedDisks, Label, Mhwm, OpenError, ScanOptions, Store, StoreError, Unfit, load_all, survey,
+    Expect, Label, LoadedDisks, Mhwm, OpenError, ScanOptions, Store, StoreError, Unfit, load_all, survey,
 };
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
@@ -271,7 +271,11 @@ fn kill_during_the_startup_scan_leaves_a_clean_disk_clean() {
     };
     let (store, opened) =
         Store::load(disk.clone(), EXPECT, small(), ScanOptions { threads: 3, step: &count }).unwrap();
-    assert_eq!((opened.replicas.len(), steps.into_inner()), (300, 256), "the callback runs for each directory");
+    assert_eq!(
+        (opened.replicas.len(), steps.into_inner()),
+        (300, 256),
+        "the callback runs for each directory"
+    );
     assert!(opened.replicas.is_sorted_by_key(|header| header.chunk));
     drop(store);
     disk.crash_process();
@@ -366,7 +370,10 @@ fn survey_reports_headers_fences_and_extents_and_changes_nothing() {
     let before = disk.list("chunks/01").unwrap();
     let found = survey(disk.clone()).unwrap();
     assert_eq!((found.identity.label, found.identity.starts), (LABEL, 1));
-    assert_eq!((found.identity.mhwm.generation, found.identity.mhwm.max_meta_index), (Generation(2), LogIndex(99)));
+    assert_eq!(
+        (found.identity.mhwm.generation, found.identity.mhwm.max_meta_index),
+        (Generation(2), LogIndex(99))
+    );
     let extents: Vec<u32> = found.replicas.iter().map(|header| header.extent).collect();
     assert_eq!(extents, [10, 4100, 8192], "the last extent is rounded up to a block");
     assert_eq!(found.replicas[0].version, ChunkVersion(8), "the fence log takes precedence");

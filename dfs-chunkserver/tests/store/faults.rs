@@ -1,7 +1,8 @@
 //! Tests each fault of the model separately: failed syncs and writes, flipped bits, bad sectors and a full disk.
 
 use dfs_chunkserver::store::{
-    Damage, Durability, Expect, HeaderChange, ReadMode, RepairData, Store, StoreConfig, StoreError, ToFinalize, Unfit,
+    Damage, Durability, Expect, HeaderChange, ReadMode, RepairData, Store, StoreConfig, StoreError,
+    ToFinalize, Unfit,
 };
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_disk::{Disk, DiskFile, Open};
@@ -55,7 +56,10 @@ fn failed_sync_fails_the_replica_permanently() {
         assert!(store.suspect() && store.header(id(1)).unwrap().failed);
         assert!(store.mark_clean_shutdown().is_err());
         let store = reopen(&disk, store);
-        assert!(matches!(read(&store, id(1), 0, 10), Err(StoreError::Failed(_))), "the failure survives a restart");
+        assert!(
+            matches!(read(&store, id(1), 0, 10), Err(StoreError::Failed(_))),
+            "the failure survives a restart"
+        );
         store.quarantine(id(1)).unwrap();
         store.create(header(id(1))).unwrap();
     }
@@ -235,7 +239,10 @@ fn corrupt_block_is_repaired_from_another_member() {
     disk.flip_bit(&path(id(1)), DATA_AT + 5000, 0);
     let good = [7; BLOCK];
     let supplied = |bytes: &[u8]| RepairData { entries: vec![crc32c(&good).0], data: bytes.to_vec().into() };
-    assert!(matches!(store.repair_blocks(id(1), 1, &supplied(&[8; BLOCK]), true), Err(StoreError::BadChecksum { .. })));
+    assert!(matches!(
+        store.repair_blocks(id(1), 1, &supplied(&[8; BLOCK]), true),
+        Err(StoreError::BadChecksum { .. })
+    ));
     store.repair_blocks(id(1), 1, &supplied(&good), true).unwrap();
     write(&store, id(1), 5000, &[9; 10]).unwrap();
     let store = reopen(&disk, store);

@@ -2,7 +2,7 @@
 //! after they are saved as evidence.
 
 use bytes::Bytes;
-use dfs_chunkserver::store::{BadPart, Evidence, RepairOutcome, RepairData, Store, StoreError};
+use dfs_chunkserver::store::{BadPart, Evidence, RepairData, RepairOutcome, Store, StoreError};
 use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::ids::Seq;
@@ -54,13 +54,20 @@ fn repair_replaces_only_corrupt_blocks() {
 
     write(&other, id(1), 0, &[9; 4096]).unwrap();
     let newer = other.repair_data(id(1), 0, BLOCKS).unwrap();
-    assert_eq!(store.repair_blocks(id(1), 0, &newer, true).unwrap(), RepairOutcome { repaired: 1, ..RepairOutcome::default() });
+    assert_eq!(
+        store.repair_blocks(id(1), 0, &newer, true).unwrap(),
+        RepairOutcome { repaired: 1, ..RepairOutcome::default() }
+    );
     let bytes = read(&store, id(1), 0, 16_384).unwrap().data;
     assert!(bytes[..8192].iter().all(|byte| *byte == 7), "block 0 is unchanged and block 1 is repaired");
     let saved = store.evidence().unwrap();
     assert_eq!(locations(&saved), [(1, BadPart::Block, DATA_AT + 4096)]);
     assert_eq!((saved[0].bytes[10], saved[0].bytes[11], saved[0].stored), (6, 7, good.entries[1]));
-    assert_eq!(store.repair_blocks(id(1), 0, &newer, true).unwrap(), RepairOutcome::default(), "nothing is bad");
+    assert_eq!(
+        store.repair_blocks(id(1), 0, &newer, true).unwrap(),
+        RepairOutcome::default(),
+        "nothing is bad"
+    );
 }
 
 #[test]
@@ -73,7 +80,11 @@ fn block_with_a_different_checksum_is_accepted_only_on_insist() {
     assert_eq!(left, RepairOutcome { differ: vec![0], ..RepairOutcome::default() });
     assert_eq!(store.verify(id(1)).unwrap().bad, [0]);
     let none = RepairData { entries: vec![1], data: Bytes::new() };
-    assert_eq!(store.repair_blocks(id(1), 0, &none, true).unwrap().bad, [0], "the peer's block is corrupt too");
+    assert_eq!(
+        store.repair_blocks(id(1), 0, &none, true).unwrap().bad,
+        [0],
+        "the peer's block is corrupt too"
+    );
     assert_eq!(store.repair_blocks(id(1), 0, &supplied, true).unwrap().repaired, 1);
     assert_eq!(read(&store, id(1), 0, 1).unwrap().data[0], 9);
 }
@@ -84,7 +95,10 @@ fn corrupt_or_malformed_repair_data_is_refused() {
     flip(&disk, DATA_AT + 10);
     let good = other.repair_data(id(1), 0, 1).unwrap();
     let wrong = RepairData { data: vec![3; BLOCK].into(), ..good.clone() };
-    assert!(matches!(store.repair_blocks(id(1), 0, &wrong, true), Err(StoreError::BadChecksum { offset: 0, .. })));
+    assert!(matches!(
+        store.repair_blocks(id(1), 0, &wrong, true),
+        Err(StoreError::BadChecksum { offset: 0, .. })
+    ));
     let short = RepairData { data: Bytes::new(), ..good.clone() };
     assert!(matches!(store.repair_blocks(id(1), 0, &short, true), Err(StoreError::Invalid)));
     assert!(matches!(store.repair_blocks(id(1), 16, &good, true), Err(StoreError::Invalid)));
@@ -99,7 +113,10 @@ fn repair_changes_nothing_until_the_evidence_is_saved() {
         disk.fail(call, "evidence.log");
         let supplied = other.repair_data(id(1), 0, 1).unwrap();
         // The error does not fail the replica.
-        assert!(matches!(store.repair_blocks(id(1), 0, &supplied, true), Err(StoreError::EvidenceNotSaved(_))));
+        assert!(matches!(
+            store.repair_blocks(id(1), 0, &supplied, true),
+            Err(StoreError::EvidenceNotSaved(_))
+        ));
         assert_eq!(store.verify(id(1)).unwrap().bad, [0]);
         disk.heal();
         assert_eq!(store.repair_blocks(id(1), 0, &supplied, true).unwrap().repaired, 1);
@@ -147,7 +164,10 @@ fn stop_at_every_operation(flips: &[u64], work: impl Fn(&Store<SimDisk>)) {
         for at in changed {
             let holds =
                 |evidence: &Evidence| (evidence.at..evidence.at + evidence.bytes.len() as u64).contains(&at);
-            assert!(saved.iter().any(holds), "byte {at} was replaced without evidence, after {after} operations");
+            assert!(
+                saved.iter().any(holds),
+                "byte {at} was replaced without evidence, after {after} operations"
+            );
         }
         // Any remaining corruption still fails the read.
         let bytes = read(&store, id(1), 0, 8192);

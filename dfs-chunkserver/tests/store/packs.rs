@@ -190,7 +190,10 @@ fn corruption_survives_compaction_until_the_scrub_and_block_repair_fix_it() {
     let found = read(&store, id(0), 0, 1);
     assert!(matches!(found, Err(StoreError::Corrupt { block: 0, damage: Damage::Checksum, .. })));
     assert_eq!(store.scrub_blocks(id(0), 0).unwrap().bad, [0]);
-    assert_eq!(store.repair_blocks(id(0), 0, &peer.repair_data(id(0), 0, 1).unwrap(), false).unwrap().repaired, 1);
+    assert_eq!(
+        store.repair_blocks(id(0), 0, &peer.repair_data(id(0), 0, 1).unwrap(), false).unwrap().repaired,
+        1
+    );
     let stored = store.stored(id(0)).unwrap();
     assert!(disk.flip_bit(&stored.head_file, stored.heads[0].start + 30, 0));
     assert_eq!([0, 1].map(|_| store.scrub_head(id(0)).unwrap().rewritten), [1, 0]);

@@ -104,7 +104,8 @@ impl Sink for Filling<'_> {
         // Record the reference first, see [`Shared::attr_ttl`].
         let generation = shared.note_reference(attr, NameHash::of(*dir, &entry.name));
         let name_ttl = if entry.attr.is_some() && attr.told == stamp {
-            *name_ttl.get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, stamp)))
+            *name_ttl
+                .get_or_insert_with(|| shared.callbacks.name_ttl(shared.client.trust_listed(*dir, stamp)))
         } else {
             shared.name_ttl(*dir, stamp)
         };
@@ -167,13 +168,24 @@ struct ReaddirRequest {
     viewer: u32,
 }
 
-fn fill(shared: &Shared, dir: &OpenDir, request: ReaddirRequest, restart: bool, reply: &mut ReplyDirectoryPlus) -> Fill {
+fn fill(
+    shared: &Shared,
+    dir: &OpenDir,
+    request: ReaddirRequest,
+    restart: bool,
+    reply: &mut ReplyDirectoryPlus,
+) -> Fill {
     let mut filling = Filling { shared, reply, dir: dir.dir.ino(), viewer: request.viewer, name_ttl: None };
     lock(&dir.listing).fill(request.offset, restart, request.began, &mut filling)
 }
 
 /// Fills the reply from entries that are already fetched. Returns whether they sufficed.
-fn fill_at_once(shared: &Shared, dir: &OpenDir, request: ReaddirRequest, reply: &mut ReplyDirectoryPlus) -> bool {
+fn fill_at_once(
+    shared: &Shared,
+    dir: &OpenDir,
+    request: ReaddirRequest,
+    reply: &mut ReplyDirectoryPlus,
+) -> bool {
     // A read from the start, as after rewinddir(3), must show the current contents.
     if request.offset == 0 {
         return false;
@@ -191,7 +203,12 @@ fn fill_at_once(shared: &Shared, dir: &OpenDir, request: ReaddirRequest, reply: 
 }
 
 /// Fetches missing entries and attributes until the reply can be sent.
-async fn list(shared: &Arc<Shared>, dir: &OpenDir, request: ReaddirRequest, slot: &Slot) -> Result<(), Error> {
+async fn list(
+    shared: &Arc<Shared>,
+    dir: &OpenDir,
+    request: ReaddirRequest,
+    slot: &Slot,
+) -> Result<(), Error> {
     let mut restart = request.offset == 0;
     if restart && dir.notes_access {
         Box::pin(shared.access(dir.dir.ino())).await;

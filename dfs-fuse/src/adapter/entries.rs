@@ -123,7 +123,10 @@ impl Shared {
         let is_shared = self.client.cache_state(ino) == CacheState::Shared;
         let is_truncated = || self.inodes.lag(ino, |lag| lag.is_truncated_since(requested));
         // Drop the pages first, because the last one has zeros where the file has grown.
-        if through_pages && !is_truncated() && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared)) {
+        if through_pages
+            && !is_truncated()
+            && self.inodes.lag(ino, |lag| lag.must_drop(attr, requested, is_shared))
+        {
             self.client.forget_pages(ino).await;
             self.inodes.lag(ino, |lag| lag.dropped(attr));
         }

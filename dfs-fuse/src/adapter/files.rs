@@ -175,8 +175,7 @@ pub(crate) fn create(
             fs.inodes.changed(attr.ino);
             fs.inodes.entry(&attr, hash);
             let (handle, flags) = fs.note_open(file, flags | libc::O_CREAT, append_only);
-            let (attr_ttl, name_ttl) =
-                (fs.attr_ttl(attr.ino, attr.told), fs.entry_ttl(parent, attr.told));
+            let (attr_ttl, name_ttl) = (fs.attr_ttl(attr.ino, attr.told), fs.entry_ttl(parent, attr.told));
             reply.created_with_ttls(
                 &attr_ttl,
                 &name_ttl,

@@ -69,7 +69,8 @@ impl ReaddirCache {
             return CacheUse::Bypass;
         }
         let opens = self.opens.load(Ordering::Relaxed);
-        let is_valid = |cached: &CachedListing| opens - cached.opens <= OPENS_MAX && left(dir, cached.stamp) >= LEFT;
+        let is_valid =
+            |cached: &CachedListing| opens - cached.opens <= OPENS_MAX && left(dir, cached.stamp) >= LEFT;
         let reuses = cached.get(&dir).is_some_and(is_valid);
         claimed.insert(dir, !reuses);
         if reuses {

@@ -129,7 +129,8 @@ impl Listing {
         }
         let (stamp, requested) = (page.content.told, page.requested);
         for entry in &page.content.entries[start..] {
-            let listed = || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told: stamp }), requested);
+            let listed =
+                || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told: stamp }), requested);
             let Some(attr) = verified.filter(|attr| attr.ino == entry.ino).or_else(listed) else {
                 return if added { Fill::Done } else { Fill::Verify { ino: entry.ino } };
             };

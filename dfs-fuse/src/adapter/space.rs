@@ -51,7 +51,8 @@ pub(crate) fn fallocate(
         if effects.checks_space {
             client.check_room(&file, offset, len).await?;
         }
-        fs.before_data_change(ino, caller, DataChange { appends: !effects.zeros, unprivileged: None }).await?;
+        fs.before_data_change(ino, caller, DataChange { appends: !effects.zeros, unprivileged: None })
+            .await?;
         if effects.zeros {
             client.punch(&file, offset, len).await?;
         }

@@ -37,7 +37,11 @@ impl Shared {
     /// Returns the attributes for a reply to the user `viewer`.
     pub(super) fn kernel_attr_for(&self, attr: &Attr, viewer: u32) -> FileAttr {
         let kernel_attr = self.kernel_attr(attr);
-        if self.alias_of(viewer) == Some(attr.uid) { FileAttr { uid: viewer, ..kernel_attr } } else { kernel_attr }
+        if self.alias_of(viewer) == Some(attr.uid) {
+            FileAttr { uid: viewer, ..kernel_attr }
+        } else {
+            kernel_attr
+        }
     }
 
     /// Returns the owner that a user means in chown(2): the inverse of [`Shared::kernel_attr_for`].

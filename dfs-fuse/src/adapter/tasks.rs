@@ -79,11 +79,23 @@ enum ReleaseReason {
 
 impl Tasks {
     /// Creates a runner whose tasks run on `runtime`.
-    pub(crate) fn new(runtime: Handle, retry_mode: RetryMode, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
+    pub(crate) fn new(
+        runtime: Handle,
+        retry_mode: RetryMode,
+        stats: Arc<Stats>,
+        inodes: Arc<Inodes>,
+    ) -> Tasks {
         let parked = Arc::new(Parked::default());
         // Only a task checks for signals, so parked operations become tasks well before the first check is due.
         runtime.spawn(Arc::clone(&parked).resume_old(CHECK / 4));
-        Tasks { runtime, retry_mode, parked, stats, retries: Retries::new(inodes), interrupts: Arc::default() }
+        Tasks {
+            runtime,
+            retry_mode,
+            parked,
+            stats,
+            retries: Retries::new(inodes),
+            interrupts: Arc::default(),
+        }
     }
 
     /// Runs `operation` for the thread `pid` and passes its result to `respond`.
@@ -159,7 +171,9 @@ impl Tasks {
         let pid = waiter.pid;
         let call = Call { request: Stats::current(), pid };
         let (operation, parking) = match begin(Box::pin(operation)) {
-            Started::Done(result) => return respond(result.map_err(|error| call.report(error, &self.retries))),
+            Started::Done(result) => {
+                return respond(result.map_err(|error| call.report(error, &self.retries)));
+            }
             Started::Waits(operation, parking) => (operation, parking),
         };
         let (stats, deferred) = (Arc::clone(&self.stats), self.stats.defer(pid));

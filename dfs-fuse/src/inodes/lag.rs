@@ -165,7 +165,9 @@ impl Lag {
         if self.pages == Pages::Granted && !is_shared {
             return false;
         }
-        self.truncation.take_if(|truncation| attr.size != truncation.size || *truncation.ctime.get_or_insert(attr.ctime) != attr.ctime);
+        self.truncation.take_if(|truncation| {
+            attr.size != truncation.size || *truncation.ctime.get_or_insert(attr.ctime) != attr.ctime
+        });
         if self.truncation.is_none() && self.pages != Pages::Since(attr.ctime) {
             self.pages = Pages::Unknown;
             if attr.size >= self.size_max || self.mark != requested {

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 
-use super::{UnmountMode, MountError, MountPoint};
+use super::{MountError, MountPoint, UnmountMode};
 use crate::config::{Atime, Options, escape};
 
 const PROGRAM: &str = "fusermount3";

@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::Live;
-use crate::mount::{UnmountMode, Mount};
+use crate::mount::{Mount, UnmountMode};
 
 const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);

@@ -183,7 +183,11 @@ fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str
     }
     if server.removable {
         let what = format!("{} is drained and can be removed", server.name);
-        emit(Level::Info, what, "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.");
+        emit(
+            Level::Info,
+            what,
+            "Stop it and run `dfs server remove`, or reuse it with `dfs server undrain`.",
+        );
     }
 }
 

@@ -193,13 +193,15 @@ impl Watch {
             }
             if self.updates.receiver_count() == 0 {
                 // Without subscribers, skip the full view: its lists are long in a large cluster.
-                if let Ok(sample) = client.call_all(|driver| async move { Sample::now(&driver).await }).await {
+                if let Ok(sample) = client.call_all(|driver| async move { Sample::now(&driver).await }).await
+                {
                     self.push_sample(sample);
                 }
                 continue;
             }
             let recent = elections.recent();
-            let view = client.call_all(move |driver| async move { View::now(&driver, samples, recent).await });
+            let view =
+                client.call_all(move |driver| async move { View::now(&driver, samples, recent).await });
             let update = match view.await {
                 Ok((view, latencies)) => self.encode_update(view, latencies, &mut last),
                 Err(Refusal::Failed(why)) => serde_json::to_string(&why).map(|why| ("refused", why)),

@@ -90,7 +90,10 @@ pub fn replay(recovered: Recovered) -> Result<State, StartError> {
 ///
 /// # Errors
 /// As [`replay`].
-pub fn detach(recovered: Recovered, term_skip: u64) -> Result<Option<(EntryId, StateCheckpoint)>, StartError> {
+pub fn detach(
+    recovered: Recovered,
+    term_skip: u64,
+) -> Result<Option<(EntryId, StateCheckpoint)>, StartError> {
     let voted_in = recovered.hard_state.term;
     let mut replayed = replay_all(recovered)?;
     if !replayed.state.group.is_formed() {

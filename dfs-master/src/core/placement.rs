@@ -110,7 +110,8 @@ pub fn takers(cluster: &[Candidate]) -> (usize, usize) {
 /// Returns the servers with enough space to take over from a full one.
 #[must_use]
 pub fn with_spare_space(cluster: &[Candidate]) -> Vec<ServerNum> {
-    let with_spare_space = cluster.iter().filter(|candidate| candidate.usable_bytes() > candidate.total_bytes / SPARE_PARTS);
+    let with_spare_space =
+        cluster.iter().filter(|candidate| candidate.usable_bytes() > candidate.total_bytes / SPARE_PARTS);
     with_spare_space.map(|candidate| candidate.server).collect()
 }
 

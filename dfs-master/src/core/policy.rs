@@ -36,9 +36,9 @@ use serde::{Deserialize, Serialize};
 use self::planner::Planner;
 use crate::core::placement::Site;
 
-pub use budget::{Pace, TokenBucket, Baseline, is_disturbed};
+pub use budget::{Baseline, Pace, TokenBucket, is_disturbed};
 pub(super) use memory::left_permille;
-pub use memory::{Memory, Seconds, observe_load, observe};
+pub use memory::{Memory, Seconds, observe, observe_load};
 pub use reason::{Held, Lack, Reason};
 pub use record::{ChunkSeen, LoadSecond, Rest};
 pub use thresholds::{BadThresholds, Limits, Thresholds};

@@ -33,7 +33,7 @@ use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::{CommandResult, Command, PROTECTION_VERSION, SAFETY_VERSION};
+use crate::core::state::command::{Command, CommandResult, PROTECTION_VERSION, SAFETY_VERSION};
 use crate::core::state::namespace::Caller as User;
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
@@ -237,7 +237,8 @@ impl Core {
     pub(crate) fn protect_tick(&mut self) {
         self.protection.barrier.wake();
         self.charges_tick();
-        if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0 {
+        if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0
+        {
             return;
         }
         self.trash_tick();

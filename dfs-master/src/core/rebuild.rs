@@ -211,8 +211,9 @@ fn chunk_size(
 /// Returns the most common number of members, and the higher one in a tie. Ignores files with an explicit goal unless
 /// there are no others, because they do not reflect the cluster's goal.
 fn usual_members(chosen: &choose::Chosen<'_>) -> u8 {
-    let has_own =
-        |chunk: &&choose::Chunk<'_>| chunk.backrefs.iter().any(|(_, backref)| backref.goals.file.goal.is_some());
+    let has_own = |chunk: &&choose::Chunk<'_>| {
+        chunk.backrefs.iter().any(|(_, backref)| backref.goals.file.goal.is_some())
+    };
     let (own, others): (Vec<&choose::Chunk<'_>>, Vec<_>) = chosen.chunks.iter().partition(has_own);
     let mut counts: BTreeMap<usize, u64> = BTreeMap::new();
     for chunk in if others.is_empty() { own } else { others } {

@@ -108,7 +108,8 @@ impl Core {
     fn scan_full_slice(&mut self) {
         let now = self.now.mono;
         if self.scan.full.cursor.is_none() {
-            let is_paused = now < self.scan.full.next || (now < self.scan.full.calm_until && self.is_healthy());
+            let is_paused =
+                now < self.scan.full.next || (now < self.scan.full.calm_until && self.is_healthy());
             if is_paused && !self.cluster.census().is_stale() {
                 return;
             }
@@ -120,7 +121,8 @@ impl Core {
         let mut needs = Vec::new();
         let mut last = None;
         let all = self.state.servers.iter().map(|server| server.num);
-        let takes_nothing = |server: &ServerNum| self.is_being_emptied(*server) || self.is_in_maintenance(*server);
+        let takes_nothing =
+            |server: &ServerNum| self.is_being_emptied(*server) || self.is_in_maintenance(*server);
         let idle_up =
             all.filter(|server| takes_nothing(server) && self.cluster.servers().is_up(*server, now)).count();
         let takers = self.cluster.servers().up(now) - idle_up;
@@ -160,7 +162,9 @@ impl Core {
                 }
                 Need::Learner(server) => self.adopt_learner(chunk, &meta, server),
                 Need::HandOver => self.recover_in_background(chunk, &meta),
-                Need::Spare => self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk),
+                Need::Spare => {
+                    self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk)
+                }
                 Need::DropLearner(server) => self.drop_learner(chunk, server),
                 Need::Leave(server) => self.remove_member(chunk, &meta, server),
                 Need::AdoptRemoval => self.adopt_removal(chunk, &meta),

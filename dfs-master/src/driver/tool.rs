@@ -13,7 +13,7 @@ use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
 use tokio::sync::oneshot;
 
-use crate::driver::{Driver, Inner, Stats, PendingReply};
+use crate::driver::{Driver, Inner, PendingReply, Stats};
 
 /// No network connection has this ID.
 pub(super) const CONN: ConnId = ConnId(0);

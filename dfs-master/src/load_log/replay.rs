@@ -18,14 +18,14 @@ use dfs_proto::units::Micros;
 
 use crate::core::LoadSecond;
 use crate::core::policy::{
-    ChunkView, CopyStep, CostRate, Decision, Kind, Limits, Memory, Pace, TokenBucket, Seconds, UnderWay, View,
-    decide, observe_load,
+    ChunkView, CopyStep, CostRate, Decision, Kind, Limits, Memory, Pace, Seconds, TokenBucket, UnderWay,
+    View, decide, observe_load,
 };
 use crate::load_log::{Begins, Decoded};
 
-pub use report::{Chunk, Counts, Point, Report, ReplayedDecision};
+pub use report::{Chunk, Counts, Point, ReplayedDecision, Report};
 
-use apart::{Diverged, CopyTimes};
+use apart::{CopyTimes, Diverged};
 use report::ReportBuilder;
 
 /// The state of a replay.
@@ -85,8 +85,13 @@ impl Replay {
         let limits = thresholds.limits(&servers);
         self.chunks.retain(|_, tracked| {
             let (read, replicas) = (tracked.view.read, tracked.replicas().len());
-            tracked.view.memory =
-                observe_load(tracked.view.memory, read, replicas, &limits.for_chunk(tracked.view.profile), now);
+            tracked.view.memory = observe_load(
+                tracked.view.memory,
+                read,
+                replicas,
+                &limits.for_chunk(tracked.view.profile),
+                now,
+            );
             // Evict idle chunks by the same rule as the master.
             let idle = read.0 == 0 && tracked.view.write.0 == 0 && tracked.is_stable();
             !(idle && tracked.view.memory.is_evictable(limits.cooldown_ms, now))
@@ -172,9 +177,11 @@ impl Replay {
         let named: std::collections::BTreeSet<ChunkId> =
             simulated.keys().chain(recorded.keys()).copied().collect();
         for chunk in named {
-            let (simulated_decision, recorded_decision) = (simulated.get(&chunk).copied(), recorded.get(&chunk).copied());
+            let (simulated_decision, recorded_decision) =
+                (simulated.get(&chunk).copied(), recorded.get(&chunk).copied());
             let Some(tracked) = self.chunks.get_mut(&chunk) else { continue };
-            let same = simulated_decision.map(|decision| &decision.kind) == recorded_decision.map(|decision| &decision.kind);
+            let same = simulated_decision.map(|decision| &decision.kind)
+                == recorded_decision.map(|decision| &decision.kind);
             self.builder.compared(second, same && tracked.diverged.is_none());
             if let Some(decision) = simulated_decision {
                 tracked.view.memory = tracked.view.memory.changed(decision.direction(), second.at);
@@ -232,7 +239,12 @@ impl Tracked {
         if !matches!(self.view.under_way, Some(UnderWay::Raise { .. })) {
             self.copies.clear();
         }
-        (completed > 0).then_some(apart::CopyTime { chunk: self.view.chunk, bytes: self.view.bytes, completed, now })
+        (completed > 0).then_some(apart::CopyTime {
+            chunk: self.view.chunk,
+            bytes: self.view.bytes,
+            completed,
+            now,
+        })
     }
 
     /// Advances the simulated replica set by one second.
@@ -240,7 +252,9 @@ impl Tracked {
         let Some(diverged) = &mut self.diverged else { return };
         diverged.advance(&self.view, second, now);
         let recorded_stable = self.view.under_way.is_none() && self.copies.is_empty();
-        if recorded_stable && diverged.under_way().is_none() && diverged.replicas.len() == self.view.replicas.len()
+        if recorded_stable
+            && diverged.under_way().is_none()
+            && diverged.replicas.len() == self.view.replicas.len()
         {
             self.diverged = None;
         }

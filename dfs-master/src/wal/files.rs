@@ -45,7 +45,12 @@ pub enum Part {
 ///
 /// # Errors
 /// `InvalidData` if there are more files than a listing can hold, or an I/O error.
-pub fn list<D: Disk>(disk: &D, segments: &[RecordNum], end: SegmentOffset, verified: LogIndex) -> io::Result<Files> {
+pub fn list<D: Disk>(
+    disk: &D,
+    segments: &[RecordNum],
+    end: SegmentOffset,
+    verified: LogIndex,
+) -> io::Result<Files> {
     let entries = disk.list(DIR)?;
     let lens: BTreeMap<RecordNum, u64> = entries
         .iter()

@@ -76,7 +76,10 @@ impl LogState {
             return Err(OrderViolation::Gap { found: index, expected });
         }
         if replaces && index <= self.hard.commit.max(self.installed) {
-            return Err(OrderViolation::Committed { found: index, commit: self.hard.commit.max(self.installed) });
+            return Err(OrderViolation::Committed {
+                found: index,
+                commit: self.hard.commit.max(self.installed),
+            });
         }
         if replaces && self.appended_in >= self.hard.term {
             return Err(OrderViolation::Repeated(index));

@@ -208,7 +208,8 @@ fn make_durable<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverErr
 fn rewrite<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
     let mut at = range.start;
     while at < range.end {
-        let mut bytes = vec![0; usize::try_from(range.end - at).map_or(REWRITE_BYTES, |left| left.min(REWRITE_BYTES))];
+        let mut bytes =
+            vec![0; usize::try_from(range.end - at).map_or(REWRITE_BYTES, |left| left.min(REWRITE_BYTES))];
         let read = file.read_at(&mut bytes, at)?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

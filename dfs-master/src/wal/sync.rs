@@ -92,7 +92,10 @@ impl<D: Disk> SyncHandle<D> {
         let result = if planted!(LogNotSynced) { Ok(()) } else { self.sync_all() };
         match result {
             // Check again: a concurrent write may have failed, and the sync would not report that.
-            Ok(()) => self.latch.check().map(|()| Synced { position: self.position, segment_offset: self.segment_offset }),
+            Ok(()) => self
+                .latch
+                .check()
+                .map(|()| Synced { position: self.position, segment_offset: self.segment_offset }),
             Err(error) => Err(self.latch.fail(error)),
         }
     }

@@ -269,7 +269,10 @@ impl<D: Disk> LogWriter<D> {
             files: self.unsynced.iter().filter(dirty).map(|part| part.file.clone()).collect(),
             names: self.unnamed.is_some(),
             position: self.written(),
-            segment_offset: SegmentOffset { segment: self.segments.last().map_or(RecordNum(1), |k| k.first), end: self.at },
+            segment_offset: SegmentOffset {
+                segment: self.segments.last().map_or(RecordNum(1), |k| k.first),
+                end: self.at,
+            },
             latch: self.latch.clone(),
         }
     }

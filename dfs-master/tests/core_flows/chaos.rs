@@ -95,8 +95,12 @@ impl Chaos {
         self.writes += 1;
         let digest = self.writes;
         let cap = location.capability;
-        let accepting: Vec<ServerNum> =
-            location.members.iter().map(|m| m.server).filter(|server| self.accepts(*server, location)).collect();
+        let accepting: Vec<ServerNum> = location
+            .members
+            .iter()
+            .map(|m| m.server)
+            .filter(|server| self.accepts(*server, location))
+            .collect();
         let primary = location.members[0].server;
         if accepting.first() != Some(&primary) {
             return;

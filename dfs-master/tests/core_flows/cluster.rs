@@ -607,7 +607,8 @@ impl Cluster {
     /// Completes the backfills that were requested from `primary`. Returns the learners that were accepted.
     pub(crate) fn finish_learners(&mut self, primary: ServerNum) -> Vec<ServerNum> {
         let at = self.at(primary);
-        let (conn, requests) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].backfill_requests));
+        let (conn, requests) =
+            (self.servers[at].conn, std::mem::take(&mut self.servers[at].backfill_requests));
         let mut done = Vec::new();
         for add in requests {
             let source = self.servers[at].replicas[&add.chunk].clone();
@@ -626,7 +627,8 @@ impl Cluster {
     pub(crate) fn complete_backfills(&mut self, primary: ServerNum) {
         let mut reported = std::collections::BTreeSet::new();
         let at = self.at(primary);
-        let (conn, requests) = (self.servers[at].conn, std::mem::take(&mut self.servers[at].backfill_requests));
+        let (conn, requests) =
+            (self.servers[at].conn, std::mem::take(&mut self.servers[at].backfill_requests));
         for add in requests {
             let (chunk, version, learner) = (add.chunk, add.version, add.learner);
             let source = self.servers[at].replicas.get(&chunk);

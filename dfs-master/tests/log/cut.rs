@@ -8,7 +8,9 @@ use dfs_master::wal::{
 };
 use dfs_proto::ids::{LogIndex, Term};
 
-use crate::support::{CONFIG, open_writer, entries, entry, fresh, hard_state, identity, load, payload, replayed};
+use crate::support::{
+    CONFIG, entries, entry, fresh, hard_state, identity, load, open_writer, payload, replayed,
+};
 
 /// The progress that the log had acknowledged to the workload before the failure.
 #[derive(Clone, Copy, Debug, Default)]

@@ -13,7 +13,7 @@ use dfs_master::wal::{
 use dfs_proto::ids::{ClusterId, LogIndex, Term};
 
 use crate::support::{
-    CONFIG, open_writer, bytes_of, entries, entry, fresh, hard_state, identity, load, put, replayed, segments,
+    CONFIG, bytes_of, entries, entry, fresh, hard_state, identity, load, open_writer, put, replayed, segments,
 };
 
 const LAST: u64 = 120;

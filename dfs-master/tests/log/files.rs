@@ -5,13 +5,13 @@ use dfs_disk::Disk;
 use dfs_disk::sim::SimDisk;
 use dfs_master::wal::files::{self, Part, ReadError};
 use dfs_master::wal::{
-    CheckpointStore, EntryId, Options, SegmentOffset, RecordNum, init, prepare, recover, recover_as,
+    CheckpointStore, EntryId, Options, RecordNum, SegmentOffset, init, prepare, recover, recover_as,
 };
 use dfs_proto::checksum::crc32c;
 use dfs_proto::control::LogFile;
 use dfs_proto::ids::{LogIndex, Term};
 
-use crate::support::{CONFIG, open_writer, entries, fresh, identity, replayed};
+use crate::support::{CONFIG, entries, fresh, identity, open_writer, replayed};
 
 const ALL: u32 = 1 << 20;
 

@@ -4,7 +4,7 @@
 use dfs_disk::sim::SimDisk;
 use dfs_master::wal::{Options, recover};
 
-use crate::support::{CONFIG, open_writer, bytes_of, entries, entry, fresh, put, replayed, segments};
+use crate::support::{CONFIG, bytes_of, entries, entry, fresh, open_writer, put, replayed, segments};
 
 /// Writes ten synced entries, and a batch of three in the same segment. Returns the segment's bytes before and after
 /// the batch.

@@ -9,7 +9,7 @@ use dfs_master::wal::{
 use dfs_proto::ids::{LogIndex, Term};
 
 use crate::support::{
-    CONFIG, open_writer, command, entries, entry, fresh, hard_state, identity, put, replayed, segments,
+    CONFIG, command, entries, entry, fresh, hard_state, identity, open_writer, put, replayed, segments,
 };
 
 fn reopened(disk: &SimDisk) -> Vec<(u64, u64)> {

@@ -352,10 +352,16 @@ fn sizes_and_epochs() {
     ns.apply(&commit(file, 0, Some(3 * CHUNK + 10), Some(SetTime::Now))).unwrap();
     assert_eq!(ns.getattr(file).unwrap().blocks, 3 * CHUNK / 512 + 8);
     let truncate = |size| NsCommand::Truncate(Truncate { ino: file, size, now: at(60), by: by_path(root()) });
-    assert_eq!(ns.check(&truncate(CHUNK + 5)), Err(Status::Recovering), "the size falls inside a written chunk");
+    assert_eq!(
+        ns.check(&truncate(CHUNK + 5)),
+        Err(Status::Recovering),
+        "the size falls inside a written chunk"
+    );
     assert_eq!(ns.check(&truncate(FILE_SIZE_MAX + 1)), Err(Status::TooBig));
     // A truncation to a chunk boundary takes one record.
-    let Ok(NsOutcome::Truncated { attr, dropped }) = ns.apply(&truncate(2 * CHUNK)) else { panic!("refused") };
+    let Ok(NsOutcome::Truncated { attr, dropped }) = ns.apply(&truncate(2 * CHUNK)) else {
+        panic!("refused")
+    };
     assert_eq!((attr.size, attr.size_epoch), (2 * CHUNK, SizeEpoch(1)));
     assert_eq!(dropped, [ChunkId(102), ChunkId(103)]);
     assert_eq!(ns.check(&commit(file, 0, Some(3 * CHUNK), None)), Err(Status::OldEpoch));

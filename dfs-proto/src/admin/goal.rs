@@ -95,7 +95,10 @@ mod tests {
     fn goal_and_max_are_validated() {
         let is_valid = |goal, max| Goal { goal, max }.is_sound();
         assert!(
-            is_valid(None, None) && is_valid(Some(1), None) && is_valid(None, Some(16)) && is_valid(Some(3), Some(3))
+            is_valid(None, None)
+                && is_valid(Some(1), None)
+                && is_valid(None, Some(16))
+                && is_valid(Some(3), Some(3))
         );
         assert!(!is_valid(Some(0), None) && !is_valid(None, Some(0)) && !is_valid(Some(17), None));
         assert!(!is_valid(Some(3), Some(2)));

@@ -64,15 +64,10 @@ pub enum ConnError {
     },
     /// Dialling failed for another reason.
     #[error("{addr}: {source}")]
-    Unreachable {
-        addr: PeerAddr,
-        source: Arc<io::Error>,
-    },
+    Unreachable { addr: PeerAddr, source: Arc<io::Error> },
     /// The connection and handshake timed out.
     #[error("{addr}: connection timed out")]
-    TimedOut {
-        addr: PeerAddr,
-    },
+    TimedOut { addr: PeerAddr },
     /// The peer refused the handshake.
     #[error("{addr} refused: {}", .status.describe(.detail))]
     Handshake {
@@ -99,22 +94,13 @@ pub enum ConnError {
     },
     /// The dialled peer belongs to another cluster.
     #[error("{addr} belongs to cluster {theirs}, not to {ours}")]
-    WrongCluster {
-        addr: PeerAddr,
-        ours: ClusterId,
-        theirs: ClusterId,
-    },
+    WrongCluster { addr: PeerAddr, ours: ClusterId, theirs: ClusterId },
     /// The peer sent bytes that are not a valid frame.
     #[error("{addr}: {source}")]
-    Frame {
-        addr: PeerAddr,
-        source: FrameError,
-    },
+    Frame { addr: PeerAddr, source: FrameError },
     /// The connection ended during the handshake.
     #[error("{addr}: closed during the handshake")]
-    Closed {
-        addr: PeerAddr,
-    },
+    Closed { addr: PeerAddr },
     /// A recent dial failed, and its backoff has not expired.
     #[error("{last} (retrying in {retry_in:?})")]
     BackedOff {
@@ -144,8 +130,5 @@ pub enum BindError {
     NotASocket(PeerAddr),
     /// Any other system error.
     #[error("cannot listen at {addr}: {source}")]
-    Io {
-        addr: PeerAddr,
-        source: io::Error,
-    },
+    Io { addr: PeerAddr, source: io::Error },
 }

@@ -36,7 +36,9 @@ impl Responder {
         let slot =
             conn.inner.serving_now.begin(Entry::new(header.op, &frame.meta, Instant::now(), header.trace()));
         let one_way = header.flags.contains(Flags::ONE_WAY);
-        Responder { pending: Some(PendingRequest { conn, op: header.op, call: header.call, bytes, one_way, slot }) }
+        Responder {
+            pending: Some(PendingRequest { conn, op: header.op, call: header.call, bytes, one_way, slot }),
+        }
     }
 
     /// Sends the reply without blocking. The reply is queued if the socket is full, and dropped if the connection is

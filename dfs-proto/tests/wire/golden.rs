@@ -185,7 +185,11 @@ fn zeroing_write_matches_fixture() {
     let wire = WireFrame::new(out, CallId(1), 0).unwrap();
     let frame = check("punch", &wire, include_str!("../fixtures/punch.hex"));
     assert_eq!(WriteMeta::from_bytes(&frame.meta, 0), Ok(meta.clone()));
-    assert_eq!(WriteMeta::from_bytes(&frame.meta, 1), Err(BadMeta::Payload), "a write of zeros has no payload");
+    assert_eq!(
+        WriteMeta::from_bytes(&frame.meta, 1),
+        Err(BadMeta::Payload),
+        "a write of zeros has no payload"
+    );
     let bytes = WriteMeta { zeros: false, ..meta };
     assert_eq!(WriteMeta::from_bytes(&bytes.to_bytes(), 0), Err(BadMeta::Checksums));
 }

@@ -16,7 +16,7 @@ use dfs_proto::status::Status;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{CLUSTER, SOON, Served, act, request_for, hello, serve, serve_at, until, welcome};
+use crate::support::{CLUSTER, SOON, Served, act, hello, request_for, serve, serve_at, until, welcome};
 
 async fn refusal(hello: Hello) -> (Status, String) {
     let served = serve().await;

@@ -12,7 +12,7 @@ use dfs_proto::status::Status;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{SOON, act, request_for, hello, serve};
+use crate::support::{SOON, act, hello, request_for, serve};
 
 const MIB: u32 = 1 << 20;
 

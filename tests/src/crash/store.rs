@@ -141,8 +141,7 @@ impl Work<'_> {
         if fence {
             let fence = [(chunk, version)];
             let op = StoreStep::Fence { chunk, version };
-            return self
-                .step(op, |store| store.fence(&fence)?.into_iter().try_for_each(|one| one.map(drop)));
+            return self.step(op, |store| store.fence(&fence)?.into_iter().try_for_each(|one| one.map(drop)));
         }
         let change = HeaderChange {
             version: Some(version),

@@ -167,7 +167,8 @@ impl Directory {
         }
         if next.is_empty() {
             let events = self.recent.iter().map(|entry| format!("\n    {entry}")).collect::<String>();
-            let what = format!("{op:?} answered {got:?}, possible were {:?}; before that:{events}", self.states);
+            let what =
+                format!("{op:?} answered {got:?}, possible were {:?}; before that:{events}", self.states);
             return Some(Violation::new("names", Some(at), what));
         }
         if self.pending_may_be_lost {
@@ -279,7 +280,10 @@ mod tests {
         let mut dir = Directory::default();
         assert!(dir.check_outcome(Tick(1), NameOp::Create(1), NameOutcome::Done(Some(5))).is_none());
         dir.unknown(NameOp::Unlink(1));
-        assert!(dir.check_outcome(Tick(2), NameOp::Create(1), NameOutcome::Done(Some(6))).is_none(), "it happened");
+        assert!(
+            dir.check_outcome(Tick(2), NameOp::Create(1), NameOutcome::Done(Some(6))).is_none(),
+            "it happened"
+        );
         assert!(dir.check_outcome(Tick(3), NameOp::Lookup(1), NameOutcome::NotFound).is_some(), "again");
     }
 

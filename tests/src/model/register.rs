@@ -197,14 +197,18 @@ fn reapplied_until(history: &History, write: &Write, min_write: usize) -> Option
         Loss::Process { .. } | Loss::Server { .. } | Loss::Tail { .. } => None,
     });
     let ended: BTreeSet<u16> = ended.collect();
-    let was_alone = |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && during_write(at));
+    let was_alone =
+        |server: &u16| history.alone.iter().any(|(alone, at)| alone == server && during_write(at));
     (write.spans_sessions || ended.len() >= min_write || ended.iter().any(was_alone)).then_some(end)
 }
 
 /// Returns whether `truncation` is a truncation that overlapped `write`, and `at` is before the write's return.
 fn races_with_truncation(write: &Write, truncation: &Write, at: Tick) -> bool {
     let end = |write: &Write| write.returned.map_or(Tick(u64::MAX), |end| end.at);
-    truncation.kind == Kind::Truncate && at < end(write) && truncation.invoke < end(write) && end(truncation) > write.invoke
+    truncation.kind == Kind::Truncate
+        && at < end(write)
+        && truncation.invoke < end(write)
+        && end(truncation) > write.invoke
 }
 
 /// Returns whether all of these hold:
@@ -227,7 +231,9 @@ fn follows_unseen_truncation(history: &History, write: &Write, truncation: &Writ
     let reads = history.reads.iter();
     let writes = history.writes.iter();
     !reads.filter(|read| !read.cached).any(|r| is_reply_between(r.actor.client, r.file, r.invoke, r.at))
-        && !writes.filter(|w| w.through).any(|w| is_reply_between(w.actor.client, w.file, w.invoke, end(w.returned)))
+        && !writes
+            .filter(|w| w.through)
+            .any(|w| is_reply_between(w.actor.client, w.file, w.invoke, end(w.returned)))
 }
 
 /// One sector, with all writes and reads that cover it.
@@ -243,7 +249,8 @@ impl<'a> Register<'a> {
     fn new(history: &History, sector: u64, writes: &'a [Judged<'a>], reads: &[&'a Read]) -> Register<'a> {
         let covers = |judged: &&Judged<'_>| (judged.write.first..judged.write.end).contains(&sector);
         let lost_extension = |read: &Read| {
-            let lost = writes.iter().filter(|judged| judged.effective_at.is_none()).map(|judged| judged.write);
+            let lost =
+                writes.iter().filter(|judged| judged.effective_at.is_none()).map(|judged| judged.write);
             lost.filter(|write| write.end > sector && write.invoke < read.at)
                 .any(|write| write.actor.client == read.actor.client && write.stamp != Stamp::ZERO)
         };
@@ -299,7 +306,8 @@ impl<'a> Register<'a> {
         if let Some(w) = candidates.iter().find(is_current) {
             return self.check_reappearance(w, read);
         }
-        if candidates.iter().filter_map(|w| w.reapplied_until).any(|end| self.overwriter(read, end).is_none()) {
+        if candidates.iter().filter_map(|w| w.reapplied_until).any(|end| self.overwriter(read, end).is_none())
+        {
             return None;
         }
         let last = candidates.iter().map(|w| self.certain_since(w, read)).max().unwrap_or(Tick(0));

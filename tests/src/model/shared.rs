@@ -112,7 +112,13 @@ impl SharedDirectory {
 
     /// Checks a lookup that lasted from `begun` to `ended` and returned `found`.
     #[must_use]
-    pub fn check_lookup(&self, name: Name, found: Option<u64>, begun: Tick, ended: Tick) -> Option<Violation> {
+    pub fn check_lookup(
+        &self,
+        name: Name,
+        found: Option<u64>,
+        begun: Tick,
+        ended: Tick,
+    ) -> Option<Violation> {
         if begun < self.since {
             return None;
         }
@@ -178,7 +184,9 @@ mod tests {
         done(&mut dir, 10, Change::Create(1), Effect::Created(7));
         assert!(accepts(&dir, 1, Some(7), 20) && !accepts(&dir, 1, None, 20) && accepts(&dir, 1, None, 10));
         done(&mut dir, 30, Change::Rename(1, 2), Effect::Renamed { ino: 7, replaced: None });
-        assert!(accepts(&dir, 2, Some(7), 40) && !accepts(&dir, 1, Some(7), 40) && accepts(&dir, 1, None, 40));
+        assert!(
+            accepts(&dir, 2, Some(7), 40) && !accepts(&dir, 1, Some(7), 40) && accepts(&dir, 1, None, 40)
+        );
         done(&mut dir, 50, Change::Rename(2, 1), Effect::Renamed { ino: 7, replaced: None });
         assert!(accepts(&dir, 1, Some(7), 60) && !accepts(&dir, 1, None, 60));
         // A removal without a result may take effect at any time.

@@ -24,7 +24,9 @@ pub fn check(history: &History, file: FileNum, size: u64, last: Option<Found>) -
     };
     let survives = |write: &&&Write| {
         let after = done(write).map_or(Tick(u64::MAX), |end| end.at);
-        !truncations().any(|truncation| truncation.first < size && truncation.invoke > after && is_certain(history, truncation))
+        !truncations().any(|truncation| {
+            truncation.first < size && truncation.invoke > after && is_certain(history, truncation)
+        })
     };
     if size > 0 && !changes.iter().filter(sets).any(|write| survives(&write)) {
         return Some(format!("ends at {size}, which no write or truncation set that was not cut off since"));

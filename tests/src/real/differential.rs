@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use self::geometry::Geometry;
-use self::steps::{StepResult, Step, do_on, on_file, open, perform, step, all_attributes};
+use self::steps::{Step, StepResult, all_attributes, do_on, on_file, open, perform, step};
 use super::nodes::{Nodes, Place, Shape, Who};
 use super::volume::{FsKind, Volume};
 use super::{clock, threads};
@@ -295,7 +295,8 @@ impl Programs {
                 self.open.retain(|open| open.mount != mount);
                 self.faulty_mount = Some(mount);
                 if kind == 3 {
-                    self.send_command(DaemonCommand::Kill(client)).map(|()| vec![DaemonCommand::Start(client)])
+                    self.send_command(DaemonCommand::Kill(client))
+                        .map(|()| vec![DaemonCommand::Start(client)])
                 } else {
                     self.send_command(DaemonCommand::Signal(client, Signal::STOP))
                         .map(|()| vec![DaemonCommand::Signal(client, Signal::CONT)])
@@ -337,8 +338,9 @@ impl Programs {
                 }
                 (here, there) => self.judge(
                     words,
-                    [here, there]
-                        .map(|got| StepResult::Text(format!("{:?}", got.err().and_then(|e| e.raw_os_error())))),
+                    [here, there].map(|got| {
+                        StepResult::Text(format!("{:?}", got.err().and_then(|e| e.raw_os_error())))
+                    }),
                 ),
             };
         }
@@ -411,12 +413,17 @@ impl Programs {
         // (docs/reference/semantics.md).
         let creator = self.creator(path);
         there.sort_by_key(|mount| Some(*mount) == creator);
-        let reported: Vec<StepResult> = there.iter().map(|mount| all_attributes(&self.mounts[*mount], path)).collect();
+        let reported: Vec<StepResult> =
+            there.iter().map(|mount| all_attributes(&self.mounts[*mount], path)).collect();
         if reported.windows(2).all(|pair| pair[0] == pair[1]) {
             return Ok(());
         }
         let recent_steps: Vec<String> = self.recent_steps.iter().map(|line| format!("  {line}")).collect();
-        bail!("{}: mounts {there:?} say {reported:#?}; what was done:\n{}", path.display(), recent_steps.join("\n"))
+        bail!(
+            "{}: mounts {there:?} say {reported:#?}; what was done:\n{}",
+            path.display(),
+            recent_steps.join("\n")
+        )
     }
 
     /// Compares the tree below `dir` on all mounts.
@@ -427,7 +434,8 @@ impl Programs {
             self.agree_on(&path)?;
             for mount in 0..self.mounts.len() {
                 for inspection in steps::inspections(&path) {
-                    let results = [perform(&self.mounts[mount], &inspection), perform(&self.local, &inspection)];
+                    let results =
+                        [perform(&self.mounts[mount], &inspection), perform(&self.local, &inspection)];
                     self.judge(format!("mount {mount}, at the end: {inspection:?}"), results)?;
                 }
             }

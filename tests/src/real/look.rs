@@ -106,7 +106,8 @@ pub fn verify(shared: &Arc<Shared>, mount: &Path, options: &VerifyOptions) -> an
         timeline: (!wrong.is_empty()).then(|| record.history.timeline()),
     };
     record.history = record.history.continued(VERIFY_ACTOR, &found);
-    record.directories = held.into_iter().map(|(owner, names)| (owner, Directory::with_names(names))).collect();
+    record.directories =
+        held.into_iter().map(|(owner, names)| (owner, Directory::with_names(names))).collect();
     Ok(verified)
 }
 

@@ -111,7 +111,10 @@ impl Round {
         let lost = &flipped.everywhere;
         let bad_reads = read(&self.path)?;
         check(bad_reads.wrong.is_empty(), format!("wrong bytes were read of blocks {:?}", bad_reads.wrong));
-        check(bad_reads.refused == *lost, format!("{lost:?} rotted everywhere, {:?} can't be read", bad_reads.refused));
+        check(
+            bad_reads.refused == *lost,
+            format!("{lost:?} rotted everywhere, {:?} can't be read", bad_reads.refused),
+        );
         let _found = scrub(cluster);
         let (replicas, unrecoverable) = (SERVERS.len() as u64, lost.len() as u64);
         cluster.wait_for("all mended that can be", |status| status["blocks_hopeless"] == unrecoverable);
@@ -126,9 +129,15 @@ impl Round {
         check(repaired == repairable, format!("{repairable} blocks could be mended, {repaired} were"));
         // A sync may have overwritten a corrupt header slot before the scrub read it.
         let expected = flipped.tables..=flipped.tables + flipped.headers;
-        check(expected.contains(&rewritten), format!("{expected:?} sectors rotted, {rewritten} were written anew"));
+        check(
+            expected.contains(&rewritten),
+            format!("{expected:?} sectors rotted, {rewritten} were written anew"),
+        );
         let logged: usize = SERVERS.iter().map(|server| evidence(cluster, server)).sum();
-        check(logged as u64 == repaired + rewritten, format!("of {repaired} and {rewritten}, {logged} were kept"));
+        check(
+            logged as u64 == repaired + rewritten,
+            format!("of {repaired} and {rewritten}, {logged} were kept"),
+        );
         // Overwriting the unrecoverable blocks must restore the original contents on every disk.
         let file = fs::OpenOptions::new().write(true).open(&self.path)?;
         for index in lost {
@@ -138,7 +147,10 @@ impl Round {
         drop(file);
         cluster.wait_for("nothing damaged", |status| status["blocks_damaged"] == 0);
         let bad_reads = read(&self.path)?;
-        check(bad_reads.wrong.is_empty() && bad_reads.refused.is_empty(), format!("after all: {bad_reads:?}"));
+        check(
+            bad_reads.wrong.is_empty() && bad_reads.refused.is_empty(),
+            format!("after all: {bad_reads:?}"),
+        );
         for (held, original) in self.chunks.iter().zip(&original) {
             check(bodies(cluster, held) == *original, format!("chunk {:x} is not as it was", held.chunk));
         }
@@ -166,7 +178,10 @@ impl Round {
             chunks_of(&self.cluster, &self.path).iter().all(|held| held.holders.len() == SERVERS.len())
         });
         let bad_reads = read(&self.path)?;
-        check(bad_reads.wrong.is_empty() && bad_reads.refused.is_empty(), format!("after a restart: {bad_reads:?}"));
+        check(
+            bad_reads.wrong.is_empty() && bad_reads.refused.is_empty(),
+            format!("after a restart: {bad_reads:?}"),
+        );
         let status = scrub(&self.cluster);
         let left = (sum(&status, "found"), sum(&status, "rewritten"));
         check(left == (0, 0), format!("after a restart {left:?} blocks and sectors were still rotten"));

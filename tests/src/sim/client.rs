@@ -18,7 +18,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, NodeEvent, Links, Node, Origin};
+use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::{Shared, node_of_address};
 
 pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);

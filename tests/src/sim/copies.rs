@@ -82,7 +82,10 @@ impl World {
         if !self.injects_faults || !self.fabric.one_in(FAULT_ONE_IN) {
             return;
         }
-        let source = self.masters.state().and_then(|state| state.chunks.get(backfill.chunk)?.layout.replicas().primary());
+        let source = self
+            .masters
+            .state()
+            .and_then(|state| state.chunks.get(backfill.chunk)?.layout.replicas().primary());
         let server = |num: Option<ServerNum>| num.and_then(|num| self.fabric.server_of(num));
         let (target, source) = (server(Some(backfill.to)), server(source));
         let victim = [Some(LEADER), target, source][usize::try_from(self.fabric.rng.below(3)).unwrap_or(0)];

@@ -17,7 +17,7 @@ use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use serde::de::DeserializeOwned;
 
-use super::fabric::{CallEnd, NodeEvent, Node};
+use super::fabric::{CallEnd, Node, NodeEvent};
 
 /// Describes an event in one line.
 #[must_use]

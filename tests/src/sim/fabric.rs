@@ -10,7 +10,7 @@ mod cuts;
 mod links;
 mod queue;
 
-pub use conns::{CallEnd, CallRef, ConnRef, DialRef, Transit, Origin};
+pub use conns::{CallEnd, CallRef, ConnRef, DialRef, Origin, Transit};
 pub use cuts::Cuts;
 pub use links::Links;
 

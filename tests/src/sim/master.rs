@@ -25,7 +25,7 @@ use dfs_proto::security::Bootstrap;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, NodeEvent, Links, Node, Origin};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::ledger::Ledger;
 use crate::model::Tick;
 

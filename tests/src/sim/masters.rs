@@ -6,7 +6,7 @@ use dfs_master::core::Core;
 use dfs_master::core::state::State;
 use dfs_proto::ids::Term;
 
-use super::fabric::{Fabric, NodeEvent, Node};
+use super::fabric::{Fabric, Node, NodeEvent};
 use super::ledger::Ledger;
 use super::master::Master;
 use super::world::World;

@@ -31,7 +31,7 @@ use dfs_proto::security::Trust;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, NodeEvent, Links, Node, Origin};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::geometry::Geometry;
 use super::world::DISK_BYTES;
 use master_link::MasterLink;
@@ -183,7 +183,8 @@ impl Server {
     /// Returns whether the server has a valid lease by its own clock, and that clock has not been stalled.
     #[must_use]
     pub fn has_lease(&self, fabric: &Fabric) -> bool {
-        let requested = self.running.as_ref().and_then(|running| running.oracle.lease_sent_at(running.now(fabric)));
+        let requested =
+            self.running.as_ref().and_then(|running| running.oracle.lease_sent_at(running.now(fabric)));
         requested.is_some_and(|requested| !fabric.stalled_since(self.node, requested))
     }
 

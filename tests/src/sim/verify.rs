@@ -140,7 +140,8 @@ async fn corrupt(shared: &Arc<Shared>, net: &SimNet) -> Option<LinkId> {
     let link = await_convergence(shared, net, "healing").await?;
     let files = shared.act(|world| world.files.clone());
     for (_, ino) in files {
-        if let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await {
+        if let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await
+        {
             shared.act(|world| super::rot::flip(world, &report));
         }
     }
@@ -268,7 +269,9 @@ async fn poll_until_converged(shared: &Arc<Shared>, net: &SimNet) -> LinkId {
         if let Ok(on) = on {
             match net.request(on, &ClusterStatus {}).await {
                 Ok(report) => {
-                    if shared.act(|world| check_status(world, report)) && replicas_converged(shared, net, on).await {
+                    if shared.act(|world| check_status(world, report))
+                        && replicas_converged(shared, net, on).await
+                    {
                         return on;
                     }
                     link = Some(on);
@@ -349,7 +352,8 @@ async fn replicas_converged(shared: &Arc<Shared>, net: &SimNet, link: LinkId) ->
     }
     let (files, goal) = shared.act(|world| (world.files.clone(), usize::from(world.shape.goal)));
     for (file, ino) in files {
-        let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await else {
+        let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await
+        else {
             return false;
         };
         let odd = report.chunks.iter().find(|chunk| chunk.recovering || chunk.members.len() != goal);
@@ -428,7 +432,8 @@ async fn look_up_all(shared: &Arc<Shared>, client: &Client<SimNet>, owner: Actor
         shared.act(|world| {
             let at = world.history.tick();
             let directory = world.directories.get_mut(&owner);
-            let wrong = directory.and_then(|directory| directory.check_outcome(at, NameOp::Lookup(name), outcome));
+            let wrong =
+                directory.and_then(|directory| directory.check_outcome(at, NameOp::Lookup(name), outcome));
             if let Some(wrong) = wrong {
                 world.violate(wrong.oracle, format!("{owner:?} after healing: {}", wrong.what));
             }
@@ -458,7 +463,8 @@ fn check_finalized(world: &mut World) {
                 || matches!(logged, Ok(logged) if logged == (false, meta.open_num, meta.digest))
                     && matches!(computed, Ok(computed) if computed == meta.digest);
             if !right {
-                let what = format!("chunk {chunk} is closed as {meta:?}; server {num}: {logged:?}, {computed:?}");
+                let what =
+                    format!("chunk {chunk} is closed as {meta:?}; server {num}: {logged:?}, {computed:?}");
                 world.violate("closed", what);
             }
         }

@@ -34,8 +34,11 @@ impl World {
     /// record of completed writes.
     fn record_sole_members(&mut self) {
         let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
-        for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.layout.replicas().len() == 1) {
-            let only = self.servers.iter().find(|server| server.server_num() == meta.layout.replicas().primary());
+        for (_, meta) in
+            state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.layout.replicas().len() == 1)
+        {
+            let only =
+                self.servers.iter().find(|server| server.server_num() == meta.layout.replicas().primary());
             if let Some(Node::Server(num)) = only.map(Server::node) {
                 self.history.server_is_alone(num);
             }

@@ -107,7 +107,9 @@ fn attribute(path: &Path) -> String {
 const PROBES: &[(&str, NewProbe)] = &[
     ("stat f", |dir| path_probe(dir, "f", |path| describe_stat(fs::symlink_metadata(path)))),
     ("stat g", |dir| path_probe(dir, "g", |path| describe_stat(fs::symlink_metadata(path)))),
-    ("stat the other link of f", |dir| path_probe(dir, "h", |path| describe_stat(fs::symlink_metadata(path)))),
+    ("stat the other link of f", |dir| {
+        path_probe(dir, "h", |path| describe_stat(fs::symlink_metadata(path)))
+    }),
     ("stat d", |dir| path_probe(dir, "d", |path| describe_stat(fs::symlink_metadata(path)))),
     ("stat d/x", |dir| path_probe(dir, "d/x", |path| describe_stat(fs::symlink_metadata(path)))),
     ("stat new", |dir| path_probe(dir, "new", |path| describe_stat(fs::symlink_metadata(path)))),
@@ -251,7 +253,12 @@ fn create_tree(dir: &Path) {
 }
 
 /// Returns the results of two probes before the change and one after it. Both paths name the same directory.
-fn pair(changed: &Path, probed: &Path, probe: NewProbe, change: &dyn Fn(&Path) -> Option<File>) -> [String; 3] {
+fn pair(
+    changed: &Path,
+    probed: &Path,
+    probe: NewProbe,
+    change: &dyn Fn(&Path) -> Option<File>,
+) -> [String; 3] {
     create_tree(changed);
     let mut probe = probe(probed);
     let before = [probe(), probe()];

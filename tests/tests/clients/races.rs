@@ -98,8 +98,9 @@ fn constantly_replaced_file_is_always_present_and_complete() {
         Ok(fs::read(&there)? == b"whole" && fs::metadata(&there)?.len() == 5)
     };
     let wrong: Vec<_> = thread::scope(|scope| {
-        let prober = scope
-            .spawn(|| late(|| (0..PROBES).map(|_| probe()).filter(|seen| !matches!(seen, Ok(true))).collect()));
+        let prober = scope.spawn(|| {
+            late(|| (0..PROBES).map(|_| probe()).filter(|seen| !matches!(seen, Ok(true))).collect())
+        });
         while !prober.is_finished() {
             fs::write(cluster.path("new"), "whole").unwrap();
             fs::rename(cluster.path("new"), &here).unwrap();

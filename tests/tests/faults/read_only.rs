@@ -167,7 +167,8 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
         cluster.dev("kill", &[server]);
         let disk = cluster.local("cluster").join(server).join("disk");
         let markers = fs::read_dir(disk).unwrap().map(|entry| entry.unwrap().path());
-        let markers = markers.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("suspect-"));
+        let markers =
+            markers.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("suspect-"));
         let markers: Vec<_> = markers.collect();
         assert_eq!(markers.len(), 1);
         fs::remove_file(&markers[0]).unwrap();
@@ -237,7 +238,8 @@ fn assert_replicas_leave(fault: Fault, writers: usize) {
     };
     let stranded: Vec<&String> = names.iter().filter(|name| on_it(name)).collect();
     let holds = |name: &String| cluster.holders(&cluster.path(name)).contains(&"cs1".to_owned());
-    let on_healthy_disk: Vec<&String> = names.iter().filter(|name| holds(name) && !stranded.contains(name)).collect();
+    let on_healthy_disk: Vec<&String> =
+        names.iter().filter(|name| holds(name) && !stranded.contains(name)).collect();
     assert!(stranded.len() > writers && on_healthy_disk.len() > 1, "{stranded:?}, {on_healthy_disk:?}");
     rig.set(fault);
     // The other replica accepts the write, and a new replica may be placed on the server's healthy disk.

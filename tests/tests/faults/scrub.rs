@@ -155,8 +155,9 @@ fn primary_whose_disk_lost_a_write_is_backfilled_from_the_secondary() {
     let after_restart = chunks_of(&cluster, &path).remove(0);
     assert_eq!(after_restart.holders[0], server, "the server is no longer primary, so this tests nothing");
     let _status = scrub(&cluster);
-    cluster
-        .wait_for("the divergence is detected", |_| sum(&cluster.json(&["scrub", "status"]), "diverged") == 1);
+    cluster.wait_for("the divergence is detected", |_| {
+        sum(&cluster.json(&["scrub", "status"]), "diverged") == 1
+    });
     cluster.wait_for("all chunks have their members", |status| status["chunks_below_goal"] == 0);
     let bodies = bodies(&cluster, &chunks_of(&cluster, &path).remove(0));
     let at = usize::try_from(DATA_AT - TABLE_AT + 7 * BLOCK).unwrap();

@@ -154,7 +154,10 @@ fn doctor_reports_misconfiguration_and_dead_processes() {
     assert!(finding(&format!("port {port}")).1.contains(&format!("process {}", std::process::id())));
     let port = cluster.server_addrs()[0].clone();
     names(&format!("disk = [\"{disk}\"]\nlisten = \"{port}\""));
-    assert_eq!(finding(&format!("port {port}")), ("good".to_owned(), "is in use by dfs-chunkserver".to_owned()));
+    assert_eq!(
+        finding(&format!("port {port}")),
+        ("good".to_owned(), "is in use by dfs-chunkserver".to_owned())
+    );
     assert_eq!(level("port of cs1"), "good");
     // A server that has almost no descriptors left.
     let pid = fs::read_to_string(cluster.local("cluster/run/cs3.pid")).unwrap().trim().to_owned();

@@ -103,7 +103,10 @@ fn drain_is_refused_when_too_few_servers_would_remain() {
     let message = cluster.dfs(&["server", "drain", one, "--force"]);
     assert!(message.contains("is being drained: 1 replicas left"), "{message}");
     let message = refused(other);
-    assert!(message.contains("no other server accepts replicas"), "no server would be left for writes: {message}");
+    assert!(
+        message.contains("no other server accepts replicas"),
+        "no server would be left for writes: {message}"
+    );
     let list = cluster.json(&["server", "list"]);
     assert_eq!(
         (&server(&list, one)["draining"], &server(&list, other)["draining"]),

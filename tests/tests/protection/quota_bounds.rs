@@ -55,7 +55,10 @@ fn fill(files: &[File], gap: u64) -> u64 {
 fn assert_fills(files: Vec<File>, gap: u64, capacity: u64) {
     let accepted = fill(&files, gap);
     files.into_iter().for_each(|file| close(file).unwrap());
-    assert!((capacity - PIECE as u64..=capacity + MIB).contains(&accepted), "{accepted} bytes accepted of {capacity}");
+    assert!(
+        (capacity - PIECE as u64..=capacity + MIB).contains(&accepted),
+        "{accepted} bytes accepted of {capacity}"
+    );
 }
 
 #[test]

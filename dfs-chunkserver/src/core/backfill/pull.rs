@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
 use crate::core::replica::pull::{Fetched, LearnerState, NextFetch};
 use crate::core::replica::{MemberState, base_forward};
 use crate::core::work::{DiskWork, PeerWork, Pulled};
@@ -103,14 +103,19 @@ impl Core {
     /// Finishes or retries a piece after its disk write, and sends further fetches.
     pub(crate) fn continue_pull(&mut self, pulled: Pulled, out: &mut Vec<Effect>) {
         let chunk = pulled.chunk;
-        if !self.replicas.learner_state(chunk).is_some_and(|learner_state| learner_state.requeue_if_incomplete(pulled)) {
+        if !self
+            .replicas
+            .learner_state(chunk)
+            .is_some_and(|learner_state| learner_state.requeue_if_incomplete(pulled))
+        {
             self.finish_piece(chunk, pulled.pull, out);
         }
         self.send_fetches(chunk, out);
     }
 
     fn finish_piece(&mut self, chunk: ChunkId, pull: u64, out: &mut Vec<Effect>) {
-        if let Some((call, bits)) = self.replicas.learner_state(chunk).and_then(|learner_state| learner_state.finish_piece(pull))
+        if let Some((call, bits)) =
+            self.replicas.learner_state(chunk).and_then(|learner_state| learner_state.finish_piece(pull))
         {
             send_reply(call, Reply::Compared(bits), out);
         }

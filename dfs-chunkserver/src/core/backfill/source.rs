@@ -26,12 +26,12 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, PeerReply, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
 use crate::core::replica::backfill::{AfterReply, Backfill};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::primary_state::{PrimaryState, Waiting};
-use crate::core::replica::{Replica, check_primary, base_forward};
-use crate::core::work::{DiskWork, BackfillId, PeerWork};
+use crate::core::replica::{Replica, base_forward, check_primary};
+use crate::core::work::{BackfillId, DiskWork, PeerWork};
 
 /// Most concurrent backfills of one chunk, including those that the master has already abandoned.
 const LEARNERS_MAX: usize = 16;
@@ -116,8 +116,18 @@ impl Core {
         self.find_backfill(id.chunk, |backfill| backfill.has_id(id))
     }
 
-    fn find_backfill(&mut self, chunk: ChunkId, matches: impl Fn(&Backfill) -> bool) -> Option<&mut Backfill> {
-        self.replicas.get_mut(&chunk)?.primary.as_mut()?.backfills.iter_mut().find(|backfill| matches(backfill))
+    fn find_backfill(
+        &mut self,
+        chunk: ChunkId,
+        matches: impl Fn(&Backfill) -> bool,
+    ) -> Option<&mut Backfill> {
+        self.replicas
+            .get_mut(&chunk)?
+            .primary
+            .as_mut()?
+            .backfills
+            .iter_mut()
+            .find(|backfill| matches(backfill))
     }
 
     fn start_copying(&mut self, now: Micros, id: BackfillId, out: &mut Vec<Effect>) {
@@ -140,7 +150,8 @@ impl Core {
     }
 
     fn lock_for_backfill(&mut self, now: Micros, id: BackfillId, blocks: Blocks, out: &mut Vec<Effect>) {
-        let Some(primary) = self.replicas.get_mut(&id.chunk).and_then(|replica| replica.primary.as_mut()) else {
+        let Some(primary) = self.replicas.get_mut(&id.chunk).and_then(|replica| replica.primary.as_mut())
+        else {
             return;
         };
         if primary.must_wait(&blocks) {
@@ -151,7 +162,13 @@ impl Core {
     }
 
     /// Continues a backfill that has acquired its block lock.
-    pub(crate) fn backfill_locked(&mut self, _now: Micros, id: BackfillId, blocks: Blocks, out: &mut Vec<Effect>) {
+    pub(crate) fn backfill_locked(
+        &mut self,
+        _now: Micros,
+        id: BackfillId,
+        blocks: Blocks,
+        out: &mut Vec<Effect>,
+    ) {
         if id.part.is_some() {
             return self.part_locked(id, blocks, out);
         }
@@ -195,7 +212,13 @@ impl Core {
     }
 
     /// Handles the primary's own digest.
-    pub(crate) fn backfill_digest(&mut self, now: Micros, id: BackfillId, done: &DiskDone, out: &mut Vec<Effect>) {
+    pub(crate) fn backfill_digest(
+        &mut self,
+        now: Micros,
+        id: BackfillId,
+        done: &DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(backfill) = self.backfill_of(id) else { return };
         match done {
             DiskDone::Digest(digest) if backfill.record_own_digest(*digest) => self.compare(now, id, out),
@@ -274,7 +297,9 @@ impl Core {
         out: &mut Vec<Effect>,
     ) -> bool {
         let unreported = |backfill: &Backfill| backfill.learner() == member && !backfill.is_reported();
-        let Some(id) = self.find_backfill(chunk, unreported).map(|backfill| backfill.id(chunk)) else { return false };
+        let Some(id) = self.find_backfill(chunk, unreported).map(|backfill| backfill.id(chunk)) else {
+            return false;
+        };
         self.fail_backfill(now, id, out);
         true
     }
@@ -291,7 +316,8 @@ impl Core {
         let BackfillId { chunk, attempt, .. } = id;
         if let Some(primary) = self.replicas.get_mut(&chunk).and_then(|replica| replica.primary.as_mut()) {
             primary.backfills.retain(|backfill| !backfill.has_id(id));
-            primary.queue
+            primary
+                .queue
                 .retain(|waiting| !matches!(waiting, Waiting::Backfill { id, .. } if id.attempt == attempt));
         }
         self.members_changed(now, chunk, out);

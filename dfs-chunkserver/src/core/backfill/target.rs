@@ -10,10 +10,10 @@ use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::pull::bits_of;
 use crate::core::replica::seq_window::SeqWindow;
-use crate::core::replica::{Replica, MemberState};
+use crate::core::replica::{MemberState, Replica};
 use crate::core::work::{AppliedOp, DiskWork};
 
 impl Core {

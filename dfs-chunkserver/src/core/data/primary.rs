@@ -14,12 +14,12 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, PrimaryState, Local};
-use crate::core::replica::{Replica, MemberState};
+use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, Local, PrimaryState};
+use crate::core::replica::{MemberState, Replica};
 use crate::core::work::timers::Timer;
-use crate::core::work::{AppliedOp, DiskWork, WriteId, PeerWork, Work};
+use crate::core::work::{AppliedOp, DiskWork, PeerWork, Work, WriteId};
 
 /// How long a commit notice may wait for a FORWARD to carry it, or to be batched with those of other chunks. Until it
 /// is sent, secondaries redirect reads of the blocks here. One message per new file would cost every server more.
@@ -273,7 +273,10 @@ impl Core {
                 continue;
             };
             let entry = (chunk, replica.version, replica.committed);
-            let Some(primary) = replica.primary.as_mut().filter(|primary| primary.sent_commit < entry.2) else { continue };
+            let Some(primary) = replica.primary.as_mut().filter(|primary| primary.sent_commit < entry.2)
+            else {
+                continue;
+            };
             primary.sent_commit = entry.2;
             for &member in replica.members.iter().filter(|member| **member != me) {
                 notices.entry(member).or_default().push(entry);
@@ -286,11 +289,12 @@ impl Core {
     pub(crate) fn report_stalled_write(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let Some(primary) = replica.primary.as_ref() else { return };
-        let stuck = primary.in_flight.values().flat_map(|write| write.acks.iter()).find(|ack| match ack.state {
-            AckState::Retry { tries, .. } | AckState::Sent { tries } => tries > 1,
-            AckState::Refused(_) => true,
-            AckState::Acked => false,
-        });
+        let stuck =
+            primary.in_flight.values().flat_map(|write| write.acks.iter()).find(|ack| match ack.state {
+                AckState::Retry { tries, .. } | AckState::Sent { tries } => tries > 1,
+                AckState::Refused(_) => true,
+                AckState::Acked => false,
+            });
         if let Some(member) = stuck.map(|ack| ack.member) {
             self.suspect(now, chunk, member, Suspicion::Silent, out);
         }

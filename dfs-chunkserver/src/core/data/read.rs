@@ -150,7 +150,8 @@ impl Core {
 
     /// Parks a read until the writes before it have finished. Returns false if too many are parked.
     pub fn park_read(&mut self, call: CallToken, request: &ReadRequest) -> bool {
-        let primary = self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.primary.as_mut());
+        let primary =
+            self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.primary.as_mut());
         let Some(primary) = primary.filter(|primary| primary.parked.len() < PARKED_MAX) else { return false };
         primary.parked.push((call, Blocks::of(&[request.range])));
         true

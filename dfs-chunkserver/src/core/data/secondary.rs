@@ -12,7 +12,7 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::data::write::{NewChunk, disk_op};
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::seq_window::Seen;
 use crate::core::replica::{Applying, MemberState};

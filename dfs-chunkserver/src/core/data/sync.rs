@@ -12,7 +12,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerReply, Reply, send_reply, refuse,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, PeerReply, Reply, refuse, send_reply,
 };
 use crate::core::replica::pull::LearnerState;
 use crate::core::replica::{MemberState, check_serving};
@@ -187,7 +187,9 @@ impl Core {
                     self.sync_part(job, request.chunk, Status::WrongChunkVersion);
                 }
                 // The server has left the replica set, and reads go only to the remaining members.
-                _ if !self.has_to_sync(request.chunk, to.server) => self.sync_part(job, request.chunk, Status::Ok),
+                _ if !self.has_to_sync(request.chunk, to.server) => {
+                    self.sync_part(job, request.chunk, Status::Ok)
+                }
                 Status::NoSpace => self.sync_part(job, request.chunk, Status::NoSpace),
                 _ if is_expired => self.sync_part(job, request.chunk, Status::Recovering),
                 _ => retries.push(request),
@@ -259,7 +261,10 @@ impl Core {
             return refuse(call, Status::TooLarge, out);
         }
         if let [request] = chunks
-            && self.replicas.learner_state(request.chunk).is_some_and(|learner_state| learner_state.hold_sync(call, *request, digest))
+            && self
+                .replicas
+                .learner_state(request.chunk)
+                .is_some_and(|learner_state| learner_state.hold_sync(call, *request, digest))
         {
             // The primary retries while a learner's disk is slow. Each retry would block another of the disk's threads.
             return;
@@ -358,7 +363,8 @@ impl Core {
         }
         self.forward_sync_part(job, None, out);
         for chunk in chunks {
-            let waited = self.replicas.learner_state(*chunk).map(LearnerState::sync_finished).unwrap_or_default();
+            let waited =
+                self.replicas.learner_state(*chunk).map(LearnerState::sync_finished).unwrap_or_default();
             self.sync_waited(waited, out);
         }
     }
@@ -367,9 +373,11 @@ impl Core {
     /// another version follow it.
     fn sync_waited(&mut self, waited: Vec<(CallToken, ForwardSyncChunk, bool)>, out: &mut Vec<Effect>) {
         let plain = waited.iter().filter(|(_, _, digest)| !digest);
-        let newest = plain.map(|(_, request, _)| *request).max_by_key(|request| (request.version, request.seq));
+        let newest =
+            plain.map(|(_, request, _)| *request).max_by_key(|request| (request.version, request.seq));
         let joins = |request: &ForwardSyncChunk, digest: bool| {
-            !digest && newest.is_some_and(|newest| (request.version, request.to) == (newest.version, newest.to))
+            !digest
+                && newest.is_some_and(|newest| (request.version, request.to) == (newest.version, newest.to))
         };
         let (joined, rest): (Vec<_>, Vec<_>) =
             waited.into_iter().partition(|(_, request, digest)| joins(request, *digest));

@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::check_primary;
 use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
@@ -25,10 +25,9 @@ impl Core {
             return refuse(call, Status::NoChunk, out);
         };
         replica.reopen(body.open_num);
-        let under_way = replica
-            .primary
-            .as_ref()
-            .is_some_and(|primary| primary.in_flight.values().any(|write| write.meta.kind == ForwardKind::Zero));
+        let under_way = replica.primary.as_ref().is_some_and(|primary| {
+            primary.in_flight.values().any(|write| write.meta.kind == ForwardKind::Zero)
+        });
         if under_way && body.size_epoch <= replica.size_epoch {
             return refuse(call, Status::Recovering, out);
         }

@@ -10,12 +10,12 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::heat::Access;
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::dedup::{Done, OpSeen};
 use crate::core::replica::primary_state::{IN_FLIGHT_MAX, PrimaryState, Waiting};
 use crate::core::replica::seq_window::WINDOW;
-use crate::core::replica::{Replica, MemberState, check_primary};
+use crate::core::replica::{MemberState, Replica, check_primary};
 use crate::core::work::DiskWork;
 
 /// Largest span of sequence numbers in flight. It is half the window, so that a member never drops a number that may
@@ -236,7 +236,11 @@ impl Core {
         self.check_writable(cap.chunk)?;
         let primary = replica.primary.as_ref().ok_or(Status::NotServing)?;
         let span = primary.in_flight.first_key_value().map_or(0, |(first, _)| primary.last.0 - first.0);
-        if primary.in_flight.len() >= IN_FLIGHT_MAX || span >= SPAN_MAX { Err(Status::Overloaded) } else { Ok(()) }
+        if primary.in_flight.len() >= IN_FLIGHT_MAX || span >= SPAN_MAX {
+            Err(Status::Overloaded)
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{DiskDone, DiskToken, Effect, PeerReply, PeerToken};
-use crate::core::work::{DiskWork, WriteId, PeerWork, Pulled};
+use crate::core::work::{DiskWork, PeerWork, Pulled, WriteId};
 
 impl Core {
     pub(super) fn disk_done(&mut self, now: Micros, token: DiskToken, done: DiskDone, out: &mut Vec<Effect>) {
@@ -50,7 +50,9 @@ impl Core {
             DiskWork::Forward { chunk, version, seq, op } => {
                 self.forward_on_disk(now, (chunk, version, seq), op, &done, out);
             }
-            DiskWork::Backfill { chunk, version, call } => self.backfill_on_disk(chunk, version, call, &done, out),
+            DiskWork::Backfill { chunk, version, call } => {
+                self.backfill_on_disk(chunk, version, call, &done, out)
+            }
             DiskWork::Compare { chunk, call } => self.compared_on_disk(chunk, call, &done, out),
             DiskWork::Begin { chunk, call } => self.learner_begun(call, chunk, &done, out),
             DiskWork::Sync { job, chunks } => self.sync_on_disk(job, &chunks, &done, out),

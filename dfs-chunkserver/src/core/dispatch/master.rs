@@ -9,7 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, Effect, Reply, refuse, send_reply};
 use crate::core::work::timers::Timer;
 
 /// How long ended sessions and removed replicas are remembered. It exceeds the longest session lease (the master's

@@ -76,7 +76,9 @@ impl Core {
     pub(crate) fn advance(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         loop {
             let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-            let Some(next) = replica.primary.as_mut().and_then(|primary| primary.next_runnable()) else { break };
+            let Some(next) = replica.primary.as_mut().and_then(|primary| primary.next_runnable()) else {
+                break;
+            };
             match next {
                 Waiting::Write { calls, meta, payload, blocks } => {
                     self.begin_write(now, ReadyWrite { meta: *meta, payload, blocks, calls }, out);

@@ -39,10 +39,14 @@ impl Core {
             .take(STRANDED_SCAN)
             .map(|replica| (replica.chunk, replica.disk))
             .collect();
-        let stranded = scanned.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
+        let stranded =
+            scanned.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
         let stranded: Vec<ChunkId> = stranded.take(STRANDED_BATCH).collect();
-        let last =
-            if stranded.len() == STRANDED_BATCH { stranded.last() } else { scanned.last().map(|(chunk, _)| chunk) };
+        let last = if stranded.len() == STRANDED_BATCH {
+            stranded.last()
+        } else {
+            scanned.last().map(|(chunk, _)| chunk)
+        };
         // If a full batch ends at the last replica, the next step scans nothing and ends the pass.
         let (next, wait) = match last {
             Some(last) if scanned.len() == STRANDED_SCAN || stranded.len() == STRANDED_BATCH => {

@@ -125,8 +125,7 @@ impl Core {
         let suspect = self.faults.rechecks.suspects[&chunk];
         let replica =
             self.replicas.get(&chunk).filter(|replica| replica.has_file && replica.disk == suspect.disk);
-        let Some((state, of)) =
-            replica.map(|replica| (replica.state, (replica.version, replica.config)))
+        let Some((state, of)) = replica.map(|replica| (replica.state, (replica.version, replica.config)))
         else {
             return self.faults.cancel_recheck(chunk);
         };
@@ -135,7 +134,8 @@ impl Core {
             (MemberState::Active | MemberState::Reconfirming, _) if is_repairing => {
                 self.postpone_recheck(now, chunk, suspect, suspect.stage);
             }
-            (MemberState::Active | MemberState::Reconfirming, _) | (MemberState::Failed, Stage::Unreadable) => {
+            (MemberState::Active | MemberState::Reconfirming, _)
+            | (MemberState::Failed, Stage::Unreadable) => {
                 let disk = suspect.disk;
                 self.faults.rechecks.suspects.insert(chunk, Suspect { is_outdated: false, ..suspect });
                 self.faults.rechecks.running.insert(disk);
@@ -177,7 +177,9 @@ impl Core {
                     self.fail_replica(chunk, *fault, out);
                     Some(Stage::Unreadable)
                 }
-                (Some(MemberState::Failed), DiskDone::Examined { .. }) if suspect.stage == Stage::Unreadable => {
+                (Some(MemberState::Failed), DiskDone::Examined { .. })
+                    if suspect.stage == Stage::Unreadable =>
+                {
                     self.offer(chunk, out);
                     Some(Stage::Offered)
                 }

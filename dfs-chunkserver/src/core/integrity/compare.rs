@@ -27,7 +27,8 @@ impl Core {
         let Some(me) = self.node.me() else { return };
         let is_damaged = self.damage.is_damaged(chunk);
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let is_primary = replica.is_primary(me.server) && replica.state == MemberState::Active && replica.has_file;
+        let is_primary =
+            replica.is_primary(me.server) && replica.state == MemberState::Active && replica.has_file;
         if !is_primary || is_damaged || replica.members.len() < 2 {
             return;
         }
@@ -40,7 +41,12 @@ impl Core {
         let (version, config, seq, committed) =
             (replica.version, replica.config, primary.last, replica.committed);
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
-        self.work.disk(replica.disk, DiskWork::CompareDigests { chunk, version }, DiskOp::Digest { chunk }, out);
+        self.work.disk(
+            replica.disk,
+            DiskWork::CompareDigests { chunk, version },
+            DiskOp::Digest { chunk },
+            out,
+        );
         for member in others {
             let request = ForwardSyncChunk { chunk, version, config, seq, committed, to: member.boot };
             let work = PeerWork::CompareDigests { chunk, version, member };
@@ -106,8 +112,11 @@ impl Core {
         let finalized = self.replicas.get(&chunk).filter(|replica| replica.finalized);
         let at_finalization = finalized.and_then(|replica| replica.digest);
         let Some(correct_digest) = correct_digest(digests, own, at_finalization) else { return };
-        let others: Vec<Member> =
-            digests.iter().filter(|(_, digest)| **digest != correct_digest).map(|(member, _)| *member).collect();
+        let others: Vec<Member> = digests
+            .iter()
+            .filter(|(_, digest)| **digest != correct_digest)
+            .map(|(member, _)| *member)
+            .collect();
         if others.is_empty() {
             return;
         }
@@ -126,7 +135,11 @@ impl Core {
 
 /// Chooses the correct digest: the finalized one if any member has it, or else the most common one. The primary's
 /// breaks a tie.
-fn correct_digest(digests: &BTreeMap<Member, u128>, own: Option<u128>, at_finalization: Option<u128>) -> Option<u128> {
+fn correct_digest(
+    digests: &BTreeMap<Member, u128>,
+    own: Option<u128>,
+    at_finalization: Option<u128>,
+) -> Option<u128> {
     let count = |digest: u128| digests.values().filter(|other| **other == digest).count();
     let rank = |digest: u128| (at_finalization == Some(digest), count(digest), own == Some(digest));
     digests.values().copied().max_by_key(|digest| rank(*digest))

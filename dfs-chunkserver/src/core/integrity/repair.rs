@@ -18,12 +18,12 @@ use dfs_proto::units::{BLOCK_SIZE, IO_MAX, Micros};
 
 use crate::core::Core;
 use crate::core::data::write::disk_op;
-use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, RepairDone, PeerReply};
+use crate::core::io::{DiskDone, DiskFault, DiskOp, Effect, PeerReply, RepairDone};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::primary_state::{PrimaryState, Local};
+use crate::core::replica::primary_state::{Local, PrimaryState};
 use crate::core::replica::repair::{BlockRepair, NextSource};
 use crate::core::replica::{MemberState, base_forward};
-use crate::core::work::{AppliedOp, DiskWork, WriteId, PeerWork};
+use crate::core::work::{AppliedOp, DiskWork, PeerWork, WriteId};
 
 /// The first and the longest pause between repair attempts.
 const RETRY_MIN_MS: u64 = 500;
@@ -36,8 +36,8 @@ impl Core {
     fn retry_repair_later(&mut self, now: Micros, chunk: ChunkId) {
         let replica = self.replicas.get(&chunk);
         let primary = replica.as_ref().and_then(|replica| replica.primary.as_ref());
-        let waits =
-            primary.is_some_and(|primary| primary.in_flight.values().any(|write| write.local == Local::Damaged));
+        let waits = primary
+            .is_some_and(|primary| primary.in_flight.values().any(|write| write.local == Local::Damaged));
         let tries = self.damage.count_attempt(chunk).min(16);
         let longest = if waits { RETRY_MIN_MS } else { RETRY_MAX_MS };
         self.schedule_repair(now, chunk, RETRY_MIN_MS.saturating_mul(1 << tries).min(longest));
@@ -50,7 +50,9 @@ impl Core {
         match replica.state {
             MemberState::Active | MemberState::Reconfirming => {}
             // The replica is being compared and backfilled in full, or is about to be deleted.
-            MemberState::Learner | MemberState::Removed | MemberState::Failed => return self.damage.remove(chunk),
+            MemberState::Learner | MemberState::Removed | MemberState::Failed => {
+                return self.damage.remove(chunk);
+            }
             MemberState::Unconfirmed | MemberState::Fenced => return self.retry_repair_later(now, chunk),
         }
         let Some(me) = self.node.me().filter(|_| self.damage.is_damaged(chunk)) else { return };
@@ -84,7 +86,9 @@ impl Core {
         let seq = replica.applied.highest();
         let primary = replica.primary.get_or_insert_with(|| Box::new(PrimaryState::starting_at(seq)));
         for range in request.ranges.iter().filter(|range| is_valid_block_range(**range, chunk_size)) {
-            if primary.repair_requests.len() < REQUESTS_MAX && !primary.repair_requests.contains(&(request.member, *range)) {
+            if primary.repair_requests.len() < REQUESTS_MAX
+                && !primary.repair_requests.contains(&(request.member, *range))
+            {
                 primary.repair_requests.push((request.member, *range));
             }
         }
@@ -93,11 +97,18 @@ impl Core {
 
     /// Starts the chunk's next repair whose blocks are unlocked. The primary's blocks come first, because secondaries
     /// are repaired from them.
-    pub(crate) fn start_repair(&mut self, now: Micros, chunk: ChunkId, is_retry: bool, out: &mut Vec<Effect>) {
+    pub(crate) fn start_repair(
+        &mut self,
+        now: Micros,
+        chunk: ChunkId,
+        is_retry: bool,
+        out: &mut Vec<Effect>,
+    ) {
         let runs = self.damage.runs(chunk, is_retry);
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
-        let has_requests = replica.primary.as_ref().is_some_and(|primary| !primary.repair_requests.is_empty());
+        let has_requests =
+            replica.primary.as_ref().is_some_and(|primary| !primary.repair_requests.is_empty());
         if (runs.is_empty() && !has_requests) || !replica.is_primary(me.server) || !replica.takes_part() {
             return;
         }
@@ -118,7 +129,9 @@ impl Core {
                 let found = primary.repair_requests.iter().enumerate().find_map(|(at, (member, range))| {
                     primary.free_part(*range, Some(member.server)).map(|range| (at, range))
                 });
-                found.map(|(at, range)| BlockRepair::of_secondary(range, primary.last, primary.repair_requests.remove(at).0))
+                found.map(|(at, range)| {
+                    BlockRepair::of_secondary(range, primary.last, primary.repair_requests.remove(at).0)
+                })
             }
         };
         let Some(repair) = next else { return };
@@ -139,10 +152,15 @@ impl Core {
     /// Requests the blocks from the current source.
     fn fetch(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
-        let Some(repair) = replica.primary.as_ref().and_then(|primary| primary.repair.as_ref()) else { return };
+        let Some(repair) = replica.primary.as_ref().and_then(|primary| primary.repair.as_ref()) else {
+            return;
+        };
         let Some(source) = repair.source() else { return };
-        let meta =
-            ForwardMeta { kind: ForwardKind::Fetch, ranges: vec![repair.range()], ..base_forward(&replica, None) };
+        let meta = ForwardMeta {
+            kind: ForwardKind::Fetch,
+            ranges: vec![repair.range()],
+            ..base_forward(&replica, None)
+        };
         let work = PeerWork::Fetch { chunk, version: replica.version };
         self.work.forward(source, work, meta, Bytes::new(), out);
     }
@@ -156,7 +174,9 @@ impl Core {
         reply: PeerReply,
         out: &mut Vec<Effect>,
     ) {
-        let Some(repair) = self.repair_of(chunk, version).filter(|repair| repair.source().is_some()) else { return };
+        let Some(repair) = self.repair_of(chunk, version).filter(|repair| repair.source().is_some()) else {
+            return;
+        };
         let range = repair.range();
         match reply {
             PeerReply::RepairData { entries, data } if entries.len() == (range.len / BLOCK_SIZE) as usize => {
@@ -219,7 +239,9 @@ impl Core {
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let others: Vec<Member> = replica.members.iter().copied().filter(|member| *member != me).collect();
-        let Some(repair) = replica.primary.as_mut().and_then(|primary| primary.repair.as_mut()) else { return };
+        let Some(repair) = replica.primary.as_mut().and_then(|primary| primary.repair.as_mut()) else {
+            return;
+        };
         let range = repair.range();
         let is_repaired = self.damage.find_among(chunk, repair.blocks()).is_none();
         match repair.next_source(&others, is_repaired) {
@@ -261,7 +283,8 @@ impl Core {
             return self.end_repair(now, chunk, out);
         }
         let kind = ForwardKind::Mend;
-        let meta = ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..base_forward(&replica, None) };
+        let meta =
+            ForwardMeta { kind, ranges: vec![range], crcs: entries, seq, ..base_forward(&replica, None) };
         self.work.forward(member, PeerWork::Repair { chunk, version }, meta, data, out);
     }
 

@@ -9,14 +9,15 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::integrity::repair::{damaged_of, is_valid_block_range};
-use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::work::DiskWork;
 
 impl Core {
     /// Serves a fetch, for a primary's block repair or a learner's pull.
     pub(crate) fn take_fetch(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
-        let range = meta.ranges.first().copied().filter(|range| is_valid_block_range(*range, self.node.chunk_size()));
+        let range =
+            meta.ranges.first().copied().filter(|range| is_valid_block_range(*range, self.node.chunk_size()));
         let (Some(range), Some(replica)) = (range, self.replicas.get(&chunk)) else {
             return refuse(call, Status::Invalid, out);
         };
@@ -59,7 +60,8 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let chunk = meta.chunk;
-        let range = meta.ranges.first().copied().filter(|range| is_valid_block_range(*range, self.node.chunk_size()));
+        let range =
+            meta.ranges.first().copied().filter(|range| is_valid_block_range(*range, self.node.chunk_size()));
         let Some(range) = range else { return refuse(call, Status::Invalid, out) };
         if self.damage.is_older(chunk, range, meta.version, meta.seq) {
             return refuse(call, Status::Stale, out);

@@ -15,9 +15,9 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::io::{
     CallToken, DAMAGED_SAVED, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, ScrubDone, ScrubMark,
-    send_reply, refuse,
+    refuse, send_reply,
 };
-use crate::core::replica::{Replica, MemberState};
+use crate::core::replica::{MemberState, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::timers::Timer;
 

@@ -13,9 +13,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::dedup::Done;
-use crate::core::replica::{Replica, MemberState, check_serving};
+use crate::core::replica::{MemberState, Replica, check_serving};
 use crate::core::work::DiskWork;
 
 impl Core {

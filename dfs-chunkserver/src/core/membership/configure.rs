@@ -56,7 +56,8 @@ impl Core {
         // A backfill ends when its server is a member, even with another boot id: nothing else would end it. The same
         // holds for a learner that was promoted and has left again.
         let is_member = |server| config.members.iter().any(|member| member.server == server);
-        let is_finished = |backfill: &Backfill| is_member(backfill.learner().server) || (follows && backfill.is_reported());
+        let is_finished =
+            |backfill: &Backfill| is_member(backfill.learner().server) || (follows && backfill.is_reported());
         if let Some(primary) = replica.primary.as_mut() {
             primary.backfills.retain(|backfill| !is_finished(backfill));
         }

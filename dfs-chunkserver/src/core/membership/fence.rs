@@ -14,9 +14,10 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, send_reply, refuse,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, refuse,
+    send_reply,
 };
-use crate::core::replica::{Origin, Replica, MemberState};
+use crate::core::replica::{MemberState, Origin, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
@@ -90,7 +91,8 @@ impl Core {
                 FenceState::Done(FenceAnswer::Missing)
             };
         };
-        let serves = matches!(replica.state, MemberState::Active | MemberState::Reconfirming | MemberState::Learner);
+        let serves =
+            matches!(replica.state, MemberState::Active | MemberState::Reconfirming | MemberState::Learner);
         if replica.version > version || (replica.version == version && serves && !planted!(SameVersion)) {
             return refused(Status::WrongChunkVersion);
         }
@@ -368,7 +370,11 @@ impl Core {
                     // The known corrupt blocks are resolved. The next read or scrub finds any that remain.
                     self.damage.remove(chunk);
                 }
-                send_reply(call, Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }), out);
+                send_reply(
+                    call,
+                    Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }),
+                    out,
+                );
             }
             DiskDone::Failed(fault) => {
                 // Without space for the evidence, nothing was changed.

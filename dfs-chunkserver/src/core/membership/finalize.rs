@@ -14,7 +14,7 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, FinalizeItem, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FinalizeItem, Reply, refuse, send_reply,
 };
 use crate::core::replica::check_serving;
 use crate::core::replica::primary_state::PrimaryState;
@@ -57,7 +57,8 @@ impl Core {
         let mut work: BTreeMap<DiskIx, Vec<FinalizeItem>> = BTreeMap::new();
         for request in &body.chunks {
             let CloseChunk { chunk, version, open_num, seq: _, note: _, anew: _ } = *request;
-            let step = self.finalize_chunk(request).unwrap_or_else(|why| Step::Done(CloseAnswer::Refused(why)));
+            let step =
+                self.finalize_chunk(request).unwrap_or_else(|why| Step::Done(CloseAnswer::Refused(why)));
             let seq = self.replicas.get(&chunk).map(|replica| replica.applied.highest()).unwrap_or_default();
             let result = match step {
                 Step::Done(result) => Some(result),
@@ -91,7 +92,9 @@ impl Core {
         if request.open_num < replica.open_num {
             return Err(Status::Stale);
         }
-        let has_work = |primary: &PrimaryState| !primary.in_flight.is_empty() || !primary.queue.is_empty() || !primary.backfills.is_empty();
+        let has_work = |primary: &PrimaryState| {
+            !primary.in_flight.is_empty() || !primary.queue.is_empty() || !primary.backfills.is_empty()
+        };
         let busy = is_damaged || replica.disk_ops > 0 || !replica.applying.is_empty();
         if busy || replica.primary.as_deref().is_some_and(has_work) {
             log::debug!(
@@ -104,7 +107,8 @@ impl Core {
         }
         // Sequence numbers that were assigned but applied nowhere count too, because a member backfilled since then has
         // them.
-        let last = replica.primary.as_ref().map_or(Seq(0), |primary| primary.last).max(replica.applied.highest());
+        let last =
+            replica.primary.as_ref().map_or(Seq(0), |primary| primary.last).max(replica.applied.highest());
         let seq = request.seq.unwrap_or(last);
         if seq < last {
             return Err(Status::Stale);

@@ -13,8 +13,8 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, send_reply, refuse};
-use crate::core::replica::{Replica, MemberState};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, Reply, refuse, send_reply};
+use crate::core::replica::{MemberState, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 

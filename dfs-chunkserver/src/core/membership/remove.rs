@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::MemberState;
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;

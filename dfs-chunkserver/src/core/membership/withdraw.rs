@@ -9,7 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, send_reply, refuse};
+use crate::core::io::{CallToken, Effect, Reply, refuse, send_reply};
 use crate::core::replica::MemberState;
 
 impl Core {
@@ -41,7 +41,10 @@ impl Core {
         match replica.state {
             // Only the primary knows all assigned sequence numbers, so only a recovery can replace it.
             _ if replica.is_primary(me.server) => Err(Status::Recovering),
-            MemberState::Active | MemberState::Reconfirming | MemberState::Unconfirmed | MemberState::Removed => {
+            MemberState::Active
+            | MemberState::Reconfirming
+            | MemberState::Unconfirmed
+            | MemberState::Removed => {
                 replica.state = MemberState::Removed;
                 // A confirmation of the previous configuration may still arrive.
                 replica.withdrawn = request.config;

@@ -180,7 +180,9 @@ impl Backfill {
                 AfterReply::Promote
             }
             Stage::Comparing { .. } => AfterReply::Compare,
-            Stage::Copying | Stage::Synced | Stage::Locking | Stage::Ready | Stage::Accepted => AfterReply::Wait,
+            Stage::Copying | Stage::Synced | Stage::Locking | Stage::Ready | Stage::Accepted => {
+                AfterReply::Wait
+            }
         }
     }
 
@@ -272,7 +274,12 @@ impl Replica {
     }
 
     pub(crate) fn reported_learner(&self) -> Option<Member> {
-        self.primary.as_ref()?.backfills.iter().find(|backfill| backfill.is_reported()).map(|backfill| backfill.learner)
+        self.primary
+            .as_ref()?
+            .backfills
+            .iter()
+            .find(|backfill| backfill.is_reported())
+            .map(|backfill| backfill.learner)
     }
 
     /// Returns the backfill that `id` follows. Only an older one qualifies, so the chain has no cycles.
@@ -288,7 +295,8 @@ impl Replica {
     /// Returns whether the next part of the backfill can be fetched yet.
     pub(crate) fn is_next_part_available(&self, id: BackfillId) -> bool {
         self.backfill(id).zip(self.upstream(id)).is_none_or(|(backfill, upstream)| {
-            upstream.next > backfill.next && upstream.parts.iter().all(|part| part.range().offset != backfill.next)
+            upstream.next > backfill.next
+                && upstream.parts.iter().all(|part| part.range().offset != backfill.next)
         })
     }
 

@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, SessionId};
 
 use crate::core::io::DiskIx;
 use crate::core::replica::packed::{Packed, can_pack};
-use crate::core::replica::{Replica, MemberState};
+use crate::core::replica::{MemberState, Replica};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaMap {

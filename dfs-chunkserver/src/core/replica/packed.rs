@@ -14,7 +14,7 @@ use crate::core::replica::interner::Interner;
 use crate::core::replica::pages::{Pages, Record};
 use crate::core::replica::primary_state::PrimaryState;
 use crate::core::replica::seq_window::SeqWindow;
-use crate::core::replica::{Origin, Replica, MemberState};
+use crate::core::replica::{MemberState, Origin, Replica};
 
 /// The words of a record before its members. The op table follows the members.
 const FIXED_WORDS: usize = 18;
@@ -110,12 +110,22 @@ impl Packed {
             Origin::Held => (false, false),
             Origin::Found { same_kernel, .. } => (true, same_kernel),
         };
-        let flags: [bool; FLAG_BITS] =
-            [primary.is_some(), found, same_kernel, *finalized, *has_file, *header_due, *learner, *suspect_base];
+        let flags: [bool; FLAG_BITS] = [
+            primary.is_some(),
+            found,
+            same_kernel,
+            *finalized,
+            *has_file,
+            *header_due,
+            *learner,
+            *suspect_base,
+        ];
         let seq = applied.highest().0;
         // The other sequence numbers nearly always equal `seq`.
         let relative = |other: Seq| other.0.wrapping_sub(seq);
-        let (last, sent_commit) = primary.as_ref().map_or((0, 0), |primary| (relative(primary.last), relative(primary.sent_commit)));
+        let (last, sent_commit) = primary
+            .as_ref()
+            .map_or((0, 0), |primary| (relative(primary.last), relative(primary.sent_commit)));
         let state_word = match STATES.iter().position(|known| known == state) {
             Some(_) if *state == MemberState::Active => STATES.len() as u64 + self.registration,
             at => at.expect("every state is listed") as u64,
@@ -160,7 +170,8 @@ impl Packed {
             committed, last, sent_commit, begun, goal,
         ] = fixed;
         let flags: [bool; FLAG_BITS] = std::array::from_fn(|bit| flags >> bit & 1 == 1);
-        let [has_primary_state, found, same_kernel, finalized, has_file, header_due, learner, suspect_base] = flags;
+        let [has_primary_state, found, same_kernel, finalized, has_file, header_due, learner, suspect_base] =
+            flags;
         let absolute = |relative: u64| Seq(seq.wrapping_add(relative));
         let mut ops = OpTable::default();
         for ([session, done, _], applied) in sessions {
@@ -202,7 +213,12 @@ impl Packed {
             committed: absolute(committed),
             ops,
             begun: Begun::after(begun),
-            primary: has_primary_state.then(|| Box::new(PrimaryState { sent_commit: absolute(sent_commit), ..PrimaryState::starting_at(absolute(last)) })),
+            primary: has_primary_state.then(|| {
+                Box::new(PrimaryState {
+                    sent_commit: absolute(sent_commit),
+                    ..PrimaryState::starting_at(absolute(last))
+                })
+            }),
             ..Replica::empty(chunk, DiskIx(narrow(disk)))
         }
     }
@@ -261,7 +277,9 @@ mod tests {
             } else {
                 Origin::Held
             },
-            primary: flag(8).then(|| Box::new(PrimaryState { sent_commit: Seq(0), ..PrimaryState::starting_at(Seq(33)) })),
+            primary: flag(8).then(|| {
+                Box::new(PrimaryState { sent_commit: Seq(0), ..PrimaryState::starting_at(Seq(33)) })
+            }),
             version: ChunkVersion(u32::MAX),
             config: ConfigNum(3),
             open_num: OpenNum(4),

@@ -116,9 +116,9 @@ pub(crate) enum Waiting {
 impl Waiting {
     pub(crate) fn blocks(&self) -> &Blocks {
         match self {
-            Waiting::Write { blocks, .. } | Waiting::Zero { blocks, .. } | Waiting::Backfill { blocks, .. } => {
-                blocks
-            }
+            Waiting::Write { blocks, .. }
+            | Waiting::Zero { blocks, .. }
+            | Waiting::Backfill { blocks, .. } => blocks,
         }
     }
 }
@@ -141,12 +141,19 @@ impl PrimaryState {
 
     /// Returns the learners that receive new writes.
     pub(crate) fn learners(&self) -> Vec<Member> {
-        self.backfills.iter().filter(|backfill| backfill.takes_writes()).map(|backfill| backfill.learner()).collect()
+        self.backfills
+            .iter()
+            .filter(|backfill| backfill.takes_writes())
+            .map(|backfill| backfill.learner())
+            .collect()
     }
 
     /// Returns whether no operation that changes a replica's data is in progress.
     pub(crate) fn is_at_rest(&self) -> bool {
-        self.in_flight.is_empty() && self.queue.is_empty() && self.backfills.is_empty() && self.repair.is_none()
+        self.in_flight.is_empty()
+            && self.queue.is_empty()
+            && self.backfills.is_empty()
+            && self.repair.is_none()
     }
 
     /// Returns whether it holds nothing but `last` and `sent_commit`.

@@ -135,7 +135,13 @@ impl LearnerState {
     ) {
         for &member in meta.create.iter().filter(|member| Some(**member) != me) {
             if !self.sources.iter().any(|source| source.member == member) {
-                self.sources.push(Source { member, in_flight: 0, window: FETCHES, timeouts: 0, failed: false });
+                self.sources.push(Source {
+                    member,
+                    in_flight: 0,
+                    window: FETCHES,
+                    timeouts: 0,
+                    failed: false,
+                });
             }
         }
         let blocks = meta.ranges.iter().flat_map(|r| r.offset / BLOCK_SIZE..r.end() / BLOCK_SIZE);

@@ -51,7 +51,8 @@ pub(crate) enum NextSource {
 impl BlockRepair {
     /// Creates a repair of the primary's blocks, with `from` as its first source.
     pub(crate) fn of_primary(range: Range, seq: Seq, from: Member) -> BlockRepair {
-        let source = Source { from, tried: BTreeSet::new(), differs: None, insist: false, has_unresponsive: false };
+        let source =
+            Source { from, tried: BTreeSet::new(), differs: None, insist: false, has_unresponsive: false };
         BlockRepair { blocks: Blocks::of(&[range]), range, seq, target: Target::Primary(source) }
     }
 

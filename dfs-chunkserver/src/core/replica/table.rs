@@ -13,7 +13,7 @@ use crate::core::replica::map::{ReplicaMap, ReplicaRef};
 use crate::core::replica::primary_state::{PrimaryState, Waiting};
 use crate::core::replica::pull::LearnerState;
 use crate::core::replica::recently_removed::RecentlyRemoved;
-use crate::core::replica::{Replica, MemberState};
+use crate::core::replica::{MemberState, Replica};
 use crate::core::work::AppliedOp;
 
 /// Most replicas that stay unpacked only because they were changed since the last heartbeat.

@@ -15,7 +15,8 @@ const BLOCK0: Range = Range { offset: 0, len: 4096 };
 pub(super) fn finalize(bench: &mut Bench, at: u16, open_num: u32) -> CloseAnswer {
     let (version, open_num) = (ChunkVersion(1), OpenNum(open_num));
     let request = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
-    let call = bench.request(at, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![request] } });
+    let call =
+        bench.request(at, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![request] } });
     match &bench.replies[&call] {
         Reply::Closed(closed) => closed.answers[0],
         other => panic!("{other:?}"),
@@ -41,7 +42,8 @@ fn finalized_epoch_refuses_writes_and_next_epoch_accepts_them() {
     bench.pass(5, &[1, 2, 3]);
     let first = finalize_ok(&mut bench, 1, 1);
     assert_eq!([finalize_ok(&mut bench, 2, 1), finalize_ok(&mut bench, 3, 1)], [first; 2]);
-    let digests: Vec<_> = bench.nodes[&num(2)].core.inventory().iter().map(|replica| replica.closed).collect();
+    let digests: Vec<_> =
+        bench.nodes[&num(2)].core.inventory().iter().map(|replica| replica.closed).collect();
     assert_eq!(digests, [Some(first.0)]);
     let late = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 9);
     assert_eq!(bench.replies[&late], Reply::Failed(Status::BadCapability));
@@ -125,7 +127,11 @@ fn restarted_member_resumes_sequence_numbers_from_finalization() {
     bench.confirm_finalized(&[1, 2, 3], members);
     assert_eq!(bench.read(2, bench.cap(1, 1), 0), Ok(2));
     let late = bench.write(1, bench.cap(1, 1), 7, BLOCK0, 9);
-    assert_eq!(bench.replies[&late], Reply::Failed(Status::BadCapability), "still finalized after the restart");
+    assert_eq!(
+        bench.replies[&late],
+        Reply::Failed(Status::BadCapability),
+        "still finalized after the restart"
+    );
     // If numbering restarted at 1, the third server, which kept running, would treat this write as a duplicate.
     let cap = cap_of_epoch(&bench, 2);
     let next = bench.write(1, cap, 7, BLOCK0, 3);

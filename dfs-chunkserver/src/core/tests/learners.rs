@@ -159,7 +159,10 @@ fn write_applied_only_by_a_reported_learner_waits_for_the_master() {
             let members = bench.members(&[1, 3]);
             bench.active(&[3, 1], 1, 2, members);
         } else {
-            bench.step(num(1), Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk });
+            bench.step(
+                num(1),
+                Input::LearnerReportReply { report: bench.learners[0], status: Status::NoChunk },
+            );
         }
         assert_eq!(bench.replies[&call], Reply::Failed(status));
         assert_eq!(bench.troubles.iter().any(|(_, report)| report.failed == [CHUNK]), accepted);

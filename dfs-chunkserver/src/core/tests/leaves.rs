@@ -12,8 +12,8 @@ const BLOCK0: Range = Range { offset: 0, len: 4096 };
 
 fn withdraw(bench: &mut Bench, at: u16, version: u32, config: u32) -> Status {
     let request = WithdrawChunk { chunk: CHUNK, version: ChunkVersion(version), config: ConfigNum(config) };
-    let call =
-        bench.request(at, |call| Input::Withdraw { call, body: Withdraw { term: TERM, chunks: vec![request] } });
+    let call = bench
+        .request(at, |call| Input::Withdraw { call, body: Withdraw { term: TERM, chunks: vec![request] } });
     match &bench.replies[&call] {
         Reply::Withdrawn(withdrawn) => withdrawn.results[0],
         other => panic!("{other:?}"),

@@ -163,7 +163,11 @@ fn corrupt_table_sector_is_repaired_block_by_block() {
             bench.pass_commits();
         }
         bench.assert_equal(&[1, 2, 3]);
-        assert_eq!(evidence_of(&bench, server), [(BadPart::TableSector, TABLE_AT)], "the data was right all along");
+        assert_eq!(
+            evidence_of(&bench, server),
+            [(BadPart::TableSector, TABLE_AT)],
+            "the data was right all along"
+        );
     }
 }
 

@@ -102,7 +102,8 @@ fn read_only_replica_is_fenced_and_copied_without_changing_its_file() {
     let (version, open_num) = (ChunkVersion(2), OpenNum(1));
     let request = CloseChunk { chunk: CHUNK, version, open_num, seq: None, note: None, anew: false };
     bench.active(&[1], 2, 3, bench.members(&[1]));
-    let call = bench.request(1, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![request] } });
+    let call =
+        bench.request(1, |call| Input::Close { call, body: Close { term: TERM, chunks: vec![request] } });
     let Reply::Closed(closed) = &bench.replies[&call] else { panic!("no reply") };
     assert!(matches!(closed.answers[0], CloseAnswer::Refused(_)));
     assert_eq!(dfs_disk::read_file(&header, &path, 1 << 20).unwrap(), file);

@@ -16,11 +16,13 @@ use dfs_proto::conn::descriptor_limit;
 use dfs_proto::ids::{ClusterId, DiskId, OsBootId};
 use dfs_proto::units::CHUNK_SIZE_MAX;
 
-use super::{RETRY, StartError, OpenedStore, random};
+use super::{OpenedStore, RETRY, StartError, random};
 use crate::clock;
 use crate::config::Config;
 use crate::driver::saved_masters::{self, Saved};
-use crate::store::{Expect, LoadedDisks, LABEL, Label, OpenError, Opened, ScanOptions, Store, StoreConfig, load_all};
+use crate::store::{
+    Expect, LABEL, Label, LoadedDisks, OpenError, Opened, ScanOptions, Store, StoreConfig, load_all,
+};
 
 /// An excluded disk, and the reason.
 type Missing = (PathBuf, StartError);
@@ -46,7 +48,10 @@ pub(super) struct Disks<'a> {
 }
 
 /// Checks and locks all directories before the master is contacted, so that a wrong path is reported at once.
-pub(super) async fn check_directories<'a>(config: &'a Config, startup: &Startup) -> Result<Disks<'a>, StartError> {
+pub(super) async fn check_directories<'a>(
+    config: &'a Config,
+    startup: &Startup,
+) -> Result<Disks<'a>, StartError> {
     let began = clock::now();
     loop {
         let checked: Vec<_> = config.disks.iter().map(|path| check_directory(path)).collect();

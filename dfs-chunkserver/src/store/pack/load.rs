@@ -148,7 +148,9 @@ impl<D: Disk> Packs<D> {
         for number in numbers {
             match packs.load_one(number, &mut listed, &mut torn) {
                 Ok(()) => {}
-                Err(error) if is_resource_exhaustion(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+                Err(error) if is_resource_exhaustion(&error) => {
+                    return Err(OpenError::io("cannot read a pack")(error));
+                }
                 Err(error) => {
                     log::error!(
                         file:% = pack_path(number);

@@ -14,7 +14,7 @@ use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::Caller;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
-use crate::core::state::command::{CommandResult, Command, AcceptDataLoss};
+use crate::core::state::command::{AcceptDataLoss, Command, CommandResult};
 
 /// Chunks examined per request.
 const SLICE: usize = 4096;
@@ -150,7 +150,8 @@ impl Core {
                 && self.cluster.servers().is_up(fault.server, now)
                 && !kept.contains(&fault.server)
         };
-        let mut members: Vec<ServerNum> = faults.iter().filter(is_empty_member).map(|fault| fault.server).collect();
+        let mut members: Vec<ServerNum> =
+            faults.iter().filter(is_empty_member).map(|fault| fault.server).collect();
         let mut holders = kept;
         holders.extend(meta.layout.holders().chain(meta.learners.iter().copied()));
         holders.extend(self.replication.gc().stale_holders(chunk));
@@ -164,9 +165,16 @@ impl Core {
     }
 
     /// Handles an applied `AcceptDataLoss` record: starts a recovery on the new members, and notifies the former ones.
-    pub(crate) fn data_loss_accepted(&mut self, index: LogIndex, give_up: &AcceptDataLoss, answer: &CommandResult) {
+    pub(crate) fn data_loss_accepted(
+        &mut self,
+        index: LogIndex,
+        give_up: &AcceptDataLoss,
+        answer: &CommandResult,
+    ) {
         let chunk = give_up.chunk;
-        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == CommandResult::Done) else { return };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == CommandResult::Done) else {
+            return;
+        };
         log::warn!(
             chunk:%, members:? = meta.layout.replicas();
             "discarded the chunk's unavailable replicas at an operator's request"

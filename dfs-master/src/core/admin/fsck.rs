@@ -122,7 +122,11 @@ impl Core {
     }
 
     /// Compares a server's inventory with the state, and replies with the findings.
-    pub(crate) fn check_inventory(&mut self, inventory_check: &InventoryCheck, result: Result<Holdings, Status>) {
+    pub(crate) fn check_inventory(
+        &mut self,
+        inventory_check: &InventoryCheck,
+        result: Result<Holdings, Status>,
+    ) {
         let InventoryCheck { caller, server, from, before } = inventory_check;
         let Holdings { mut replicas, next } = match result {
             Ok(holdings) => holdings,

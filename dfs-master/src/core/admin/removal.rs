@@ -17,7 +17,8 @@ impl Core {
             return Err(Status::Hold);
         }
         let may_be_connecting = !live.has_heartbeat && !live.lease.is_over(self.now.mono);
-        let sole = self.cluster.census().impact(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
+        let sole =
+            self.cluster.census().impact(server).filter(|_| !may_be_connecting).map(|impact| impact.sole);
         let is_up = self.cluster.servers().is_up(server, self.now.mono);
         let why = match sole {
             _ if is_up && self.is_removable(server) => "it is running; stop it, then remove it".to_owned(),

@@ -28,8 +28,8 @@ use self::raises::Raise;
 use self::record::Seen;
 use self::usage::{Pass, Writes};
 use crate::core::policy::{
-    CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, TokenBucket, RequestSize, Seconds, ServerView,
-    decide, observe_load,
+    CostRate, Decision, Held, Kind, Limits, Memory, Pace, Profile, RequestSize, Seconds, ServerView,
+    TokenBucket, decide, observe_load,
 };
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::{Core, placement};
@@ -99,7 +99,8 @@ impl TrackedChunk {
             self.writes.note_write(now);
         }
         self.pass.observe(self.profile.request_size.bytes_per_s(self.read), detail.readers, now);
-        self.memory = observe_load(self.memory, self.read, holders.count, &limits.for_chunk(self.profile), now);
+        self.memory =
+            observe_load(self.memory, self.read, holders.count, &limits.for_chunk(self.profile), now);
         self.held = None;
     }
 

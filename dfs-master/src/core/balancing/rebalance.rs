@@ -135,7 +135,10 @@ impl Core {
     /// Offers a scanned chunk for a move. The chunk must be intact and need no other action.
     pub(crate) fn offer_to_move(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
         let rebalancer = &self.balancing.rebalance;
-        if rebalancer.sources.is_empty() || rebalancer.moves.contains_key(&chunk) || !self.may_move(chunk, meta) {
+        if rebalancer.sources.is_empty()
+            || rebalancer.moves.contains_key(&chunk)
+            || !self.may_move(chunk, meta)
+        {
             return;
         }
         for from in meta.layout.holders().filter(|server| rebalancer.sources.contains(server)) {

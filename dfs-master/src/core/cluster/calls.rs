@@ -46,7 +46,13 @@ impl Core {
         }
         for (server, incarnation, batch) in batches {
             let apply = Apply { term, events: batch.events };
-            self.call(server, &apply, PendingCall::Apply { server, incarnation }, CALL_DEADLINE_MS, batch.index);
+            self.call(
+                server,
+                &apply,
+                PendingCall::Apply { server, incarnation },
+                CALL_DEADLINE_MS,
+                batch.index,
+            );
         }
     }
 

@@ -78,7 +78,12 @@ pub(crate) struct FileLocks {
 
 impl FileLocks {
     /// Serves [`SetLock`]. Locks that this grants to waiters are appended to `granted`.
-    fn set(&mut self, session: SessionId, lock_request: &SetLock, granted: &mut Vec<GrantedLock>) -> Result<LockSet, Status> {
+    fn set(
+        &mut self,
+        session: SessionId,
+        lock_request: &SetLock,
+        granted: &mut Vec<GrantedLock>,
+    ) -> Result<LockSet, Status> {
         let SetLock { ino, owner, pid, range, kind, wait } = *lock_request;
         let owner = Owner { session, owner };
         let Some(kind) = kind else {
@@ -127,15 +132,20 @@ impl FileLocks {
         let mut held = false;
         self.change(lock_request.ino, session, &mut Vec::new(), |inode| {
             let before = inode.waiting.len();
-            inode.waiting.retain(|waiting| (waiting.owner.session, waiting.number) != (session, lock_request.wait));
-            held = inode.waiting.len() == before && inode.held.has(owner, lock_request.range, lock_request.kind);
+            inode
+                .waiting
+                .retain(|waiting| (waiting.owner.session, waiting.number) != (session, lock_request.wait));
+            held =
+                inode.waiting.len() == before && inode.held.has(owner, lock_request.range, lock_request.kind);
             false
         });
         LockSet { held }
     }
 
     fn test(&self, session: SessionId, lock_request: &TestLock) -> LockTested {
-        let first = self.blockers(lock_request.ino, tested_lock(session, lock_request)).min_by_key(|held| held.range.start);
+        let first = self
+            .blockers(lock_request.ino, tested_lock(session, lock_request))
+            .min_by_key(|held| held.range.start);
         let to_reply = |held: &Locked<Owner>| LockHeld {
             range: held.range,
             kind: held.kind,
@@ -148,7 +158,12 @@ impl FileLocks {
     ///
     /// # Errors
     /// If a claim conflicts with another session's lock. The session must not continue as if it held the lock.
-    fn claim(&mut self, session: SessionId, claims: &[LockClaim], granted: &mut Vec<GrantedLock>) -> Result<(), ()> {
+    fn claim(
+        &mut self,
+        session: SessionId,
+        claims: &[LockClaim],
+        granted: &mut Vec<GrantedLock>,
+    ) -> Result<(), ()> {
         let had = self.inodes_of(session);
         for ino in &had {
             self.change(*ino, session, &mut Vec::new(), |inode| {

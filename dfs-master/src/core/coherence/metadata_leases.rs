@@ -21,7 +21,7 @@ use super::reader_callbacks;
 use crate::core::Core;
 use crate::core::engine::lease;
 use crate::core::engine::request::{Caller, Client, RequestKey};
-use crate::core::state::command::{CommandResult, Command};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::ops::NsCommand;
 use crate::core::state::table::CowTable;
 
@@ -164,7 +164,10 @@ impl MetadataLeases {
     }
 
     fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
-        [&self.current, &self.previous].into_iter().filter_map(move |table| table.get(ino.0)).flat_map(Holders::iter)
+        [&self.current, &self.previous]
+            .into_iter()
+            .filter_map(move |table| table.get(ino.0))
+            .flat_map(Holders::iter)
     }
 
     pub(crate) fn is_listening(&self, session: SessionId) -> bool {
@@ -285,14 +288,19 @@ impl Core {
         inos.into_iter().all(|ino| {
             // Files that other sessions write get no lease: each write would cause a callback, and buffered writes are
             // reported late.
-            let written =
-                self.coherence.grants.is_open_by_other_writer(ino, session) || self.is_claimed_by_unresumed(ino);
+            let written = self.coherence.grants.is_open_by_other_writer(ino, session)
+                || self.is_claimed_by_unresumed(ino);
             !written && self.coherence.leases.grant(session, ino)
         })
     }
 
     /// Calls back the sessions whose caches an applied record has invalidated. The reply to `request_key` waits for them.
-    pub(crate) fn call_back(&mut self, command: &Command, answer: &CommandResult, request_key: Option<RequestKey>) {
+    pub(crate) fn call_back(
+        &mut self,
+        command: &Command,
+        answer: &CommandResult,
+        request_key: Option<RequestKey>,
+    ) {
         if let Some(ino) =
             reader_callbacks::written_by(command).filter(|_| !matches!(answer, CommandResult::Failed(_)))
         {

@@ -23,7 +23,13 @@ impl Core {
     }
 
     /// Replies with the result of an applied command.
-    pub(crate) fn reply_with_result(&mut self, caller: Caller, answer: &CommandResult, index: LogIndex, durable: bool) {
+    pub(crate) fn reply_with_result(
+        &mut self,
+        caller: Caller,
+        answer: &CommandResult,
+        index: LogIndex,
+        durable: bool,
+    ) {
         let after = if durable { self.after_durable(index) } else { After::Now };
         match answer {
             CommandResult::Failed(status) => self.fail(caller, *status),
@@ -54,7 +60,11 @@ impl Core {
                 }
             }
             CommandResult::Renamed(renamed) => self.reply_with_lease_at(caller, renamed, [], index, after),
-            CommandResult::Done | CommandResult::Placed(_) | CommandResult::Session(_) | CommandResult::Server(_) | CommandResult::Intended => {
+            CommandResult::Done
+            | CommandResult::Placed(_)
+            | CommandResult::Session(_)
+            | CommandResult::Server(_)
+            | CommandResult::Intended => {
                 self.reply_with_lease_at(caller, &Done {}, [], index, after);
             }
         }

@@ -135,7 +135,8 @@ impl LiveSessions {
     #[must_use]
     pub(super) fn expired(&self, now: Micros, lease_ms: u64) -> Vec<SessionId> {
         let lease_ms = if planted!(SessionCutShort) { lease_ms / 2 } else { lease_ms };
-        let is_expired = |live: &LiveSession| !live.ending && now >= lease::expiry_bound(live.heard, lease_ms);
+        let is_expired =
+            |live: &LiveSession| !live.ending && now >= lease::expiry_bound(live.heard, lease_ms);
         self.table.iter().filter(|(_, live)| is_expired(live)).map(|(id, _)| *id).collect()
     }
 

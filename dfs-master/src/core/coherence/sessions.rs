@@ -15,7 +15,7 @@ use crate::core::engine::lease;
 use crate::core::engine::reply::low_half;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::io::ConnId;
-use crate::core::state::command::{CommandResult, Command, Unused};
+use crate::core::state::command::{Command, CommandResult, Unused};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::security::SecurityCommand;
 

@@ -13,7 +13,7 @@ use crate::core::cluster::heartbeat::ServerProcess;
 use crate::core::cluster::liveness;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::{CommandResult, Command};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::servers::{Server, ServerInfo};
 
 /// A registration whose record is proposed.
@@ -132,14 +132,20 @@ impl Core {
                 request.max_meta_index, request.max_term
             ))
         } else {
-            let is_unknown = |chunk: &ChunkId| chunk.generation() >= generation && !self.state.knows_id(*chunk);
+            let is_unknown =
+                |chunk: &ChunkId| chunk.generation() >= generation && !self.state.knows_id(*chunk);
             let unknown = request.max_chunk.filter(is_unknown)?;
             Some(format!("has chunk {unknown}, which is missing from the master's log"))
         }
     }
 
     /// Completes a registration whose record is applied. Replies once the record is durable.
-    pub(crate) fn server_logged(&mut self, registration: Registration, result: &CommandResult, index: LogIndex) {
+    pub(crate) fn server_logged(
+        &mut self,
+        registration: Registration,
+        result: &CommandResult,
+        index: LogIndex,
+    ) {
         let Registration { caller, process, .. } = registration;
         let CommandResult::Server(num) = *result else { return self.fail(caller, Status::TooBig) };
         if self.cluster.add_server(num) {

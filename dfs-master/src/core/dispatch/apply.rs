@@ -8,7 +8,7 @@ use dfs_proto::ids::{ChunkId, LogIndex, NodeId};
 use crate::core::Core;
 use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::ChunkSlot;
-use crate::core::state::command::{CommandResult, Command, Record};
+use crate::core::state::command::{Command, CommandResult, Record};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};

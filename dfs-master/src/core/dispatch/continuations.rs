@@ -184,9 +184,13 @@ impl Core {
             PendingCall::Reconcile { process, chunk, version, settle } => {
                 self.reconciled(process, (chunk, version), settle, decode(result));
             }
-            PendingCall::AddLearner { chunk, learner } => self.add_learner_completed(chunk, learner, decode(result)),
+            PendingCall::AddLearner { chunk, learner } => {
+                self.add_learner_completed(chunk, learner, decode(result))
+            }
             PendingCall::Delete { server, chunks } => self.deleted(server, &chunks, decode(result)),
-            PendingCall::Finalize { server, chunks } => self.finalize_completed(server, &chunks, decode(result)),
+            PendingCall::Finalize { server, chunks } => {
+                self.finalize_completed(server, &chunks, decode(result))
+            }
             PendingCall::Zero { ino, size_epoch, version } => {
                 self.zeroed(ino, (size_epoch, version), decode(result))
             }

@@ -19,7 +19,7 @@ use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
 use crate::core::state::command::{CommandResult, Origin};
 use crate::core::state::security::Limits;
-use crate::core::state::sessions::{REPLY_CACHE_MAX, CacheLookup};
+use crate::core::state::sessions::{CacheLookup, REPLY_CACHE_MAX};
 
 impl Core {
     /// Serves a request, now or when its record is applied.
@@ -154,7 +154,8 @@ impl Core {
         };
         let then = self.then_of(client, body)?;
         // The cached answer may be that of another operation, and must not open its file unchecked.
-        if let (Then::Open(flow), CommandResult::Attr(attr) | CommandResult::Created(attr)) = (&then, &answer) {
+        if let (Then::Open(flow), CommandResult::Attr(attr) | CommandResult::Created(attr)) = (&then, &answer)
+        {
             self.confinement(limits, client.session).open(attr.ino, flow.access(), flow.writes())?;
         }
         let outcome = Outcome { result: answer, dropped: Vec::new() };

@@ -17,7 +17,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::recount::{Requester, Demand};
+use super::recount::{Demand, Requester};
 use crate::core::Core;
 use crate::core::engine::request::Client;
 
@@ -146,7 +146,8 @@ impl Core {
         self.set_reservation(holder, uncommitted);
         let needed = uncommitted.saturating_add(request.bytes);
         let bytes = subjects.iter().map(|subject| (*subject, needed)).collect();
-        let demand = Demand { requester: Requester::Client(session, Op::Reserve), bytes, sources: Vec::new() };
+        let demand =
+            Demand { requester: Requester::Client(session, Op::Reserve), bytes, sources: Vec::new() };
         let free = self.make_room(&demand, Some(holder))?;
         // Shares shrink with the number of holders, so that all of them together leave most of the room free.
         let holders = match holder {
@@ -274,7 +275,8 @@ impl Core {
         let has_allowance = self.fs.allowances.writers.contains_key(&(session, ino));
         let slack = if has_allowance { u64::from(ns.chunk_size().bytes()) } else { 0 };
         let bytes = ns.byte_quotas(ino).map(|(subject, _)| (subject, 1)).collect();
-        let demand = Demand { requester: Requester::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
+        let demand =
+            Demand { requester: Requester::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
         self.check_counted(&demand, slack)
     }
 

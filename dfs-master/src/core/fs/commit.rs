@@ -8,7 +8,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
-use crate::core::state::command::{CommandResult, Command, CommitFile, Origin, Unused};
+use crate::core::state::command::{Command, CommandResult, CommitFile, Origin, Unused};
 use crate::core::state::namespace::{Caller as By, to_ns};
 use crate::core::state::ops::{self, NsCommand};
 

@@ -125,7 +125,8 @@ impl Core {
                 {
                     return Err(Status::Recovering);
                 }
-                let place = self.reply_write_location(client.caller, session, ino, (index, only), self.state.applied);
+                let place =
+                    self.reply_write_location(client.caller, session, ino, (index, only), self.state.applied);
                 if place == Err(Status::DiskFailed)
                     && acked.is_none()
                     && self.is_unwritten(ino, index, chunk)?
@@ -149,7 +150,12 @@ impl Core {
     }
 
     /// Ends a sync of a chunk that is immutable or has left its slot. See [`MapWrite::since`].
-    fn check_needs_sync(&mut self, slot: ChunkSlot, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
+    fn check_needs_sync(
+        &mut self,
+        slot: ChunkSlot,
+        chunk: ChunkId,
+        since: ChunkVersion,
+    ) -> Result<(), Status> {
         let made_here = |meta: &ChunkMeta| meta.header_slot() == slot || meta.slots().any(|at| at == slot);
         let Some(meta) = self.state.chunks.get(chunk).filter(made_here) else { return Ok(()) };
         let is_immutable = self.state.is_immutable(chunk, &meta);
@@ -199,7 +205,8 @@ impl Core {
         let gone = !meta.layout.holders().any(can_take);
         // A client that has not resumed with this leader may have written to the chunk.
         let is_past_grace = !self.is_in_grace(ino);
-        let is_new = self.is_unwritten(ino, index, chunk)? && is_past_grace && self.is_unused(&unused, session);
+        let is_new =
+            self.is_unwritten(ino, index, chunk)? && is_past_grace && self.is_unused(&unused, session);
         let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
         if !droppable || !self.has_servers_for(ino) {
             return Ok(false);

@@ -157,7 +157,8 @@ impl Core {
                     let written = self.coherence.grants().is_open_by_other_writer(entry.ino, client.session);
                     entry.attr = entry.attr.filter(|_| !written);
                 }
-                let with_attrs = listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
+                let with_attrs =
+                    listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
                 self.reply_with_lease(caller, &listing, [dir].into_iter().chain(with_attrs));
             }
             Op::Getxattr => {
@@ -191,7 +192,8 @@ impl Core {
         let now = self.now.mono;
         let mut unreported = self.cluster.servers().iter().filter(|(_, live)| !live.has_heartbeat);
         let is_young = now.ms_since(self.engine.elected()) < SERVERS_BACK_MS;
-        (is_young || self.space().0 == 0) && unreported.any(|(_, live)| live.liveness(now) == Liveness::Unresponsive)
+        (is_young || self.space().0 == 0)
+            && unreported.any(|(_, live)| live.liveness(now) == Liveness::Unresponsive)
     }
 
     fn statfs(&self) -> FsStats {

@@ -13,7 +13,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::finalize::abandoned::GrantReadiness;
 use crate::core::state::chunks::ChunkSlot;
-use crate::core::state::command::{CommandResult, Command, Origin};
+use crate::core::state::command::{Command, CommandResult, Origin};
 use crate::core::state::namespace::{self, Caller as By};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
 use crate::core::{After, Core, Effect};

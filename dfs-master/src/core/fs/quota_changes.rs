@@ -8,10 +8,10 @@ use dfs_proto::protect::{Subject, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::recount::{Requester, Demand};
+use super::recount::{Demand, Requester};
 use crate::core::Core;
 use crate::core::engine::request::Client;
-use crate::core::state::command::{CommandResult, Command};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::ops::{NsCommand, Rename};
 
 /// With this much room left, a change does not wait for its files to be flushed. Clients commit every second.
@@ -68,9 +68,13 @@ impl Core {
             return Ok(());
         }
         self.inherit_allowances()?;
-        let demand = Demand { requester: Requester::Client(client.session, client.caller.op), bytes, sources };
+        let demand =
+            Demand { requester: Requester::Client(client.session, client.caller.op), bytes, sources };
         let ns = &self.state.ns;
-        if demand.bytes.iter().any(|(subject, bytes)| ns.quota_left(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
+        if demand
+            .bytes
+            .iter()
+            .any(|(subject, bytes)| ns.quota_left(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
         {
             // A client cannot flush a file during its own setattr, and does so before.
             let own = matches!(command, NsCommand::Setattr(_)).then_some(client.session);
@@ -111,7 +115,8 @@ impl Core {
     /// client copies the data, and those writes are checked exactly.
     pub(super) fn check_share(&self, command: &NsCommand) -> Result<(), Status> {
         self.state.ns.check_without_quotas(command)?;
-        let demand = Demand { requester: Requester::Leader, bytes: self.added_bytes(command)?, sources: Vec::new() };
+        let demand =
+            Demand { requester: Requester::Leader, bytes: self.added_bytes(command)?, sources: Vec::new() };
         if demand.bytes.is_empty() || self.fits_now(&demand) { Ok(()) } else { Err(Status::Quota) }
     }
 

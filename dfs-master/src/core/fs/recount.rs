@@ -251,8 +251,11 @@ impl Core {
 
     /// Recounts a quota that looks full, without delaying its writers. Returns true when that has ended.
     pub(crate) fn recount_once(&mut self, subject: Subject) -> bool {
-        let demand =
-            Demand { requester: Requester::Leader, bytes: BTreeMap::from([(subject, 1)]), sources: Vec::new() };
+        let demand = Demand {
+            requester: Requester::Leader,
+            bytes: BTreeMap::from([(subject, 1)]),
+            sources: Vec::new(),
+        };
         let is_over = match self.fs.recounts.0.get(&demand.key()) {
             Some(waiter) if waiter.chunks.is_empty() => true,
             _ => self.check_counted(&demand, 0) != Err(Status::Recovering),
@@ -336,7 +339,8 @@ impl Core {
                 waiter.chunks.retain(|chunk| self.replication.finalizer().is_finalizing(*chunk));
             } else {
                 self.finalize_now(open.iter().copied());
-                waiter.is_stuck = open.iter().any(|chunk| !self.replication.finalizer().is_finalizing(*chunk));
+                waiter.is_stuck =
+                    open.iter().any(|chunk| !self.replication.finalizer().is_finalizing(*chunk));
             }
         }
         self.fs.recounts.0 = waiters;

@@ -101,7 +101,9 @@ impl Core {
             let Some(query) = self.fs.size_queries.queries.get_mut(&number) else { continue };
             let (ino, writer) = (query.ino, query.writer);
             let timed_out = now >= lease::expiry_bound(query.since, self.config.metadata_lease_ms);
-            if timed_out || self.coherence.grants().buffering_writer(ino, query.client.session) != Some(writer) {
+            if timed_out
+                || self.coherence.grants().buffering_writer(ino, query.client.session) != Some(writer)
+            {
                 self.finish_size_query(number, WriterSize::Unavailable(ino));
             } else if now.ms_since(query.last_sent) >= RESEND_EVERY_MS {
                 query.last_sent = now;

@@ -23,7 +23,7 @@ use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::{Caller, Client};
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
-use crate::core::state::command::{CommandResult, Command, Origin};
+use crate::core::state::command::{Command, CommandResult, Origin};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand, TruncateBy, TruncateStep};
 
@@ -62,7 +62,10 @@ impl Truncations {
     /// Returns the caller of the truncation that this request started, if it is in progress.
     pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
         let same = |truncation: &&mut (Truncation, Phase)| {
-            truncation.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
+            truncation
+                .0
+                .origin
+                .is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
         };
         self.jobs.values_mut().find(same).map(|(truncation, _)| &mut truncation.caller)
     }
@@ -161,7 +164,13 @@ impl Core {
     }
 
     /// Continues a truncation after one of its records was applied.
-    pub(crate) fn continue_truncation(&mut self, truncation: Truncation, _: Option<Origin>, answer: &CommandResult, index: LogIndex) {
+    pub(crate) fn continue_truncation(
+        &mut self,
+        truncation: Truncation,
+        _: Option<Origin>,
+        answer: &CommandResult,
+        index: LogIndex,
+    ) {
         let ino = truncation.ino;
         match answer {
             CommandResult::Intended => {
@@ -196,7 +205,8 @@ impl Core {
             | CommandResult::Server(_) => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.
-        let caller = self.fs.truncations.end(ino, truncation.origin).and_then(|job| job.caller).or(truncation.caller);
+        let caller =
+            self.fs.truncations.end(ino, truncation.origin).and_then(|job| job.caller).or(truncation.caller);
         match (truncation.rest, caller) {
             (Some(rest), Some(caller)) => {
                 let command = Command::Ns(NsCommand::Setattr(rest));
@@ -224,8 +234,7 @@ impl Core {
         }
         let Some(meta) = self.state.chunks.get(chunk) else { return self.abort_truncation(ino) };
         let primary = meta.layout.replicas().primary().filter(|server| {
-            meta.is_active()
-                && matches!(self.member_state(chunk, &meta, 0, *server), MemberState::Serving(_))
+            meta.is_active() && matches!(self.member_state(chunk, &meta, 0, *server), MemberState::Serving(_))
         });
         let sent = primary.is_some_and(|primary| {
             let (version, config, open_num) = (meta.version, meta.config, meta.open_num);
@@ -302,7 +311,8 @@ impl Core {
         // The record carries the client's request id only if its session still exists. The truncation must finish
         // either way.
         let origin = origin.filter(|origin| self.state.sessions.get(origin.session).is_some());
-        let proposed = self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok();
+        let proposed =
+            self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok();
         if proposed && let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = Phase::Ending;
         }

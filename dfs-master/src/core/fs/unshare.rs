@@ -23,7 +23,7 @@ use self::plan::{Fault, Plan};
 use crate::core::Core;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
-use crate::core::state::command::{CommandResult, Command, LearnerChange, NewChunk, Unshare, Unused};
+use crate::core::state::command::{Command, CommandResult, LearnerChange, NewChunk, Unshare, Unused};
 
 /// A disk may have to copy a whole chunk, and to sync it.
 const CLONE_DEADLINE_MS: u32 = 60_000;

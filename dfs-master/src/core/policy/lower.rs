@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::{ChunkId, ServerNum};
 
-use super::planner::{ServerPlan, Planner};
+use super::planner::{Planner, ServerPlan};
 use super::{ChunkView, Direction, Held, Kind, Reason, ServerView};
 
 /// Removes surplus replicas from servers that are short of space, coldest first and regardless of load. `chunks` must
@@ -42,7 +42,8 @@ pub(super) fn cold(planner: &mut Planner<'_>, chunk: &ChunkView) {
     if replicas <= chunk.goal {
         return;
     }
-    match why(planner, chunk).and_then(|reason| choose_removal(planner, chunk).map(|server| (server, reason))) {
+    match why(planner, chunk).and_then(|reason| choose_removal(planner, chunk).map(|server| (server, reason)))
+    {
         Ok((server, reason)) => remove_replica(planner, chunk, server, reason),
         Err(held) => planner.hold(chunk, held),
     }
@@ -63,7 +64,8 @@ fn why(planner: &Planner<'_>, chunk: &ChunkView) -> Result<Reason, Held> {
     } else if !read.is_under(min, replicas - 1) {
         return Err(Held::Used { read, replicas, min, after_ms });
     } else if cold_in_ms > 0 {
-        let left_ms = cold_in_ms.max(chunk.memory.cooldown_left_ms(Direction::Down, limits.cooldown_ms, planner.now));
+        let left_ms =
+            cold_in_ms.max(chunk.memory.cooldown_left_ms(Direction::Down, limits.cooldown_ms, planner.now));
         return Err(Held::NotColdLongEnough { read, replicas, min, left_ms });
     } else {
         Reason::Cold { peak, over_ms: after_ms, replicas, min }
@@ -83,12 +85,14 @@ fn choose_removal(planner: &Planner<'_>, chunk: &ChunkView) -> Result<ServerNum,
 /// The primary stays, because only it knows the writes that it has numbered.
 fn may_remove(planner: &Planner<'_>, chunk: &ChunkView, server: ServerNum) -> bool {
     let all: Vec<&ServerPlan<'_>> = planner.holders(&chunk.replicas).collect();
-    let others: Vec<&ServerPlan<'_>> = all.iter().filter(|plan| plan.view.server != server).copied().collect();
+    let others: Vec<&ServerPlan<'_>> =
+        all.iter().filter(|plan| plan.view.server != server).copied().collect();
     let racks = |servers: &[&ServerPlan<'_>]| {
         servers.iter().filter_map(|plan| plan.view.rack.as_deref()).collect::<BTreeSet<_>>().len()
     };
-    let hosts =
-        |servers: &[&ServerPlan<'_>]| servers.iter().map(|plan| plan.view.host.as_str()).collect::<BTreeSet<_>>().len();
+    let hosts = |servers: &[&ServerPlan<'_>]| {
+        servers.iter().map(|plan| plan.view.host.as_str()).collect::<BTreeSet<_>>().len()
+    };
     let required = |had: usize| had.min(chunk.goal);
     chunk.replicas.contains(&server)
         && chunk.replicas.first() != Some(&server)

@@ -9,8 +9,8 @@ use dfs_proto::units::Micros;
 
 use super::thresholds::permille_of;
 use super::{
-    COPIES_IN, COPIES_OUT, ChunkView, CostRate, Decision, Direction, Held, Kind, Lack, Limits, Outcome,
-    FREE_AFTER_COPY_PERMILLE, Reason, ServerView, UnderWay, View,
+    COPIES_IN, COPIES_OUT, ChunkView, CostRate, Decision, Direction, FREE_AFTER_COPY_PERMILLE, Held, Kind,
+    Lack, Limits, Outcome, Reason, ServerView, UnderWay, View,
 };
 
 /// Servers whose utilisation differs by less are equally busy.

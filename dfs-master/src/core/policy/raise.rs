@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dfs_proto::ids::ServerNum;
 
-use super::planner::{ServerPlan, Planner};
+use super::planner::{Planner, ServerPlan};
 use super::{BUSY_PERMILLE, ChunkView, CopyStep, CostRate, Direction, Held, Kind, Lack, Reason};
 
 /// A raise aims at this many tenths of the max threshold per replica. That leaves headroom, and is far above the min
@@ -139,7 +139,8 @@ fn choose_target(planner: &Planner<'_>, chunk: &ChunkView, holders: &[ServerNum]
     // One second in which its writers waited for a disk does not make a server idle.
     let now = |plan: &ServerPlan<'_>| plan.permille.max(u64::from(plan.view.lately_permille));
     let idle = || {
-        with_space().filter(|plan| !planner.limits.is_auto() || now(plan) < u64::from(busiest).min(FULL_PERMILLE))
+        with_space()
+            .filter(|plan| !planner.limits.is_auto() || now(plan) < u64::from(busiest).min(FULL_PERMILLE))
     };
     let order = |plan: &&ServerPlan<'_>| {
         let num = plan.view.server;

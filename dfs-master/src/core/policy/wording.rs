@@ -7,8 +7,8 @@ use dfs_proto::ids::ServerNum;
 
 use super::raise::FULL_PERMILLE;
 use super::{
-    BUSY_PERMILLE, COPIES_IN, COPIES_OUT, CostRate, Direction, Held, Lack, RESERVE_PERMILLE, FREE_AFTER_COPY_PERMILLE,
-    Reason, Scale,
+    BUSY_PERMILLE, COPIES_IN, COPIES_OUT, CostRate, Direction, FREE_AFTER_COPY_PERMILLE, Held, Lack,
+    RESERVE_PERMILLE, Reason, Scale,
 };
 
 /// The unit of loads, and a function that names servers.
@@ -140,7 +140,9 @@ fn shortage(lack: Lack) -> String {
                 percent(u64::from(busiest_permille).min(FULL_PERMILLE))
             )
         }
-        Lack::Space { .. } => format!("no other server would keep {} free space", percent(FREE_AFTER_COPY_PERMILLE)),
+        Lack::Space { .. } => {
+            format!("no other server would keep {} free space", percent(FREE_AFTER_COPY_PERMILLE))
+        }
         Lack::Copies => {
             format!("the servers are at their limit of {COPIES_IN} incoming or {COPIES_OUT} outgoing copies")
         }

@@ -162,8 +162,11 @@ impl Core {
         }
         if let Ok(usage) = ns.usage(from) {
             // Root's copies keep their owners, whose quotas each step checks.
-            let fits =
-                ns.check_quota_space(parent, (request.user.uid, request.user.gid), Usage { length: 0, ..usage });
+            let fits = ns.check_quota_space(
+                parent,
+                (request.user.uid, request.user.gid),
+                Usage { length: 0, ..usage },
+            );
             fits.map_err(|status| refusal(status, "the clone would exceed a quota; nothing was copied"))?;
         }
         let plan = Plan::new_tree(ns, target);

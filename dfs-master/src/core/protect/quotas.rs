@@ -16,7 +16,7 @@ use super::paths::Paths;
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::engine::request::decode;
-use crate::core::fs::recount::{Requester, Demand};
+use crate::core::fs::recount::{Demand, Requester};
 use crate::core::state::namespace::{READ, SEARCH, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 

@@ -10,7 +10,7 @@ use raft::{RawNode, StateRole, Storage as _};
 
 use super::convert;
 use super::member::{MemberChange, decode_changes};
-use super::message::{BadMessage, CheckpointOffer, MessageKind, LocalState, RaftMessage};
+use super::message::{BadMessage, CheckpointOffer, LocalState, MessageKind, RaftMessage};
 use super::start::{self, RaftStart};
 use super::store::Store;
 use super::{Install, RaftStartError, ReadyOut, Refused};

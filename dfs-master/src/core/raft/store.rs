@@ -57,7 +57,8 @@ impl Store {
     pub(super) fn append(&mut self, entries: impl IntoIterator<Item = pb::Entry>) {
         for entry in entries {
             assert!(entry.index > self.base.0 && entry.index <= self.last() + 1, "a gap in raft's entries");
-            let replaced: usize = self.entries.drain(self.position(entry.index)..).map(|it| it.data.len()).sum();
+            let replaced: usize =
+                self.entries.drain(self.position(entry.index)..).map(|it| it.data.len()).sum();
             self.bytes = self.bytes - replaced + entry.data.len();
             self.entries.push_back(entry);
         }

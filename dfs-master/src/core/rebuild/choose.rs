@@ -63,7 +63,10 @@ pub(super) struct Chosen<'a> {
     pub(super) lost: Vec<Lost>,
 }
 
-pub(super) fn all<'a>(chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'a>>>, remarks: &mut Remarks) -> Chosen<'a> {
+pub(super) fn all<'a>(
+    chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'a>>>,
+    remarks: &mut Remarks,
+) -> Chosen<'a> {
     let mut chosen = Chosen::default();
     for (id, held) in chunks {
         match one(*id, held, remarks) {
@@ -135,7 +138,8 @@ fn chunk_of<'a>(
     let digest = best.digest.filter(|_| together);
     // Some members may have finalized a write epoch that others have not, so start a new one.
     let open_num = if digest.is_some() { newest } else { OpenNum(newest.0 + 1) };
-    let backrefs = members.iter().filter_map(|held| Some((held.replica.modified, held.replica.file.as_ref()?)));
+    let backrefs =
+        members.iter().filter_map(|held| Some((held.replica.modified, held.replica.file.as_ref()?)));
     Chunk {
         id,
         ino: best.ino,

@@ -97,7 +97,9 @@ impl<'a> Parts<'a> {
             self.chunks.values().flat_map(|chunk| chunk.backrefs.iter().copied()).collect();
         let start = |index: ChunkIndex| index.0 * u64::from(chunk_size.bytes());
         let is_truncated = |chunk: &Chunk<'_>| {
-            backrefs.iter().any(|(_, backref)| backref.epoch > chunk.size_epoch && backref.size <= start(chunk.index))
+            backrefs
+                .iter()
+                .any(|(_, backref)| backref.epoch > chunk.size_epoch && backref.size <= start(chunk.index))
         };
         let truncated: Vec<ChunkIndex> =
             self.chunks.values().filter(|chunk| is_truncated(chunk)).map(|chunk| chunk.index).collect();
@@ -107,7 +109,8 @@ impl<'a> Parts<'a> {
             }
         }
         let epochs = self.chunks.values().map(|chunk| chunk.size_epoch);
-        let size_epoch = epochs.chain(backrefs.iter().map(|(_, backref)| backref.epoch)).max().unwrap_or_default();
+        let size_epoch =
+            epochs.chain(backrefs.iter().map(|(_, backref)| backref.epoch)).max().unwrap_or_default();
         let size = size_of(self.chunks.values(), &backrefs, size_epoch, chunk_size);
         // Drop chunks without data. Either their first write never arrived, or a truncation removed all of it.
         let empty: Vec<ChunkIndex> =
@@ -146,7 +149,8 @@ fn size_of<'c, 'a: 'c>(
     size_epoch: SizeEpoch,
     chunk_size: ChunkSize,
 ) -> u64 {
-    let recorded = backrefs.iter().filter(|(_, backref)| backref.epoch == size_epoch).map(|(_, backref)| backref.size);
+    let recorded =
+        backrefs.iter().filter(|(_, backref)| backref.epoch == size_epoch).map(|(_, backref)| backref.size);
     let reaches = |chunk: &Chunk<'_>| {
         let end = chunk.index.0 * u64::from(chunk_size.bytes()) + u64::from(chunk.extent);
         let finalized_size = chunk.backrefs.iter().map(|(_, backref)| backref.size).max();
@@ -172,7 +176,8 @@ fn holes(indices: impl Iterator<Item = ChunkIndex>, last: u64) -> Vec<(u64, u64)
 
 /// Returns the newest back-reference. Prefers one with a full path, and then one with a partial path.
 fn newest_backref<'a>(backrefs: &[(Timespec, &'a ListedFile)]) -> Option<&'a ListedFile> {
-    let known =
-        |backref: &ListedFile| (backref.path.as_bytes().starts_with(b"/"), !backref.path.as_bytes().is_empty());
+    let known = |backref: &ListedFile| {
+        (backref.path.as_bytes().starts_with(b"/"), !backref.path.as_bytes().is_empty())
+    };
     backrefs.iter().max_by_key(|(at, backref)| (known(backref), *at)).map(|(_, backref)| *backref)
 }

@@ -206,7 +206,10 @@ fn files_without_full_path_go_to_lost_and_found() {
     assert_eq!(rebuilt.ino("/lost+found/ino-5/file"), Some(Ino(5)));
     assert_eq!(rebuilt.ino("/lost+found/ino-6/nd/of/a/path"), Some(Ino(6)));
     assert_eq!(rebuilt.ino("/lost+found/ino-7/a/b"), Some(Ino(7)), "invalid components are dropped");
-    assert_eq!((rebuilt.ino("/lost+found/ino-8/file"), rebuilt.size("/lost+found/ino-8/file")), (Some(Ino(8)), 4));
+    assert_eq!(
+        (rebuilt.ino("/lost+found/ino-8/file"), rebuilt.size("/lost+found/ino-8/file")),
+        (Some(Ino(8)), 4)
+    );
     assert_eq!(rebuilt.report.count(RemarkKind::LostAndFound), 4);
 }
 
@@ -266,7 +269,10 @@ fn newer_of_duplicate_replicas_on_a_server_wins() {
         let rebuilt = RebuildResult::of(&both);
         let meta = rebuilt.state.chunks.get(chunk_id(1)).unwrap();
         assert_eq!((rebuilt.size("/f"), meta.layout.replicas().as_slice()), (20, &[ServerNum(1)][..]));
-        assert_eq!((rebuilt.report.count(RemarkKind::Aside), rebuilt.report.count(RemarkKind::Missing)), (1, 0));
+        assert_eq!(
+            (rebuilt.report.count(RemarkKind::Aside), rebuilt.report.count(RemarkKind::Missing)),
+            (1, 0)
+        );
     }
 }
 
@@ -321,7 +327,8 @@ fn file_size_is_restored_exactly() {
     let backfilled = ListedReplica { extent: 4096, ..replica(1, 5, 0, "/f", 10) };
     let rebuilt = RebuildResult::of(&disks(&[vec![backfilled.clone()], vec![backfilled.clone()]]));
     assert_eq!(rebuilt.size("/f"), 10, "the size recorded at finalization");
-    let rebuilt = RebuildResult::of(&disks(&[vec![open(backfilled)], vec![open(replica(1, 5, 0, "/f", 10))]]));
+    let rebuilt =
+        RebuildResult::of(&disks(&[vec![open(backfilled)], vec![open(replica(1, 5, 0, "/f", 10))]]));
     assert_eq!(rebuilt.size("/f"), 10, "the other member's");
     // The chunk was written after its back-reference.
     let grown = ListedReplica { extent: 5000, ..open(replica(1, 5, 0, "/f", 10)) };

@@ -12,7 +12,7 @@ use dfs_proto::note::{FileNote, NOTE_PATH_MAX, NotedGoals};
 use dfs_proto::protect::SNAPSHOTS_DIR;
 
 use crate::core::Core;
-use crate::core::state::command::{CommandResult, Command};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::namespace::{Namespace, snapshots_dir};
 use crate::core::state::ops::{self, NsCommand};
 
@@ -130,8 +130,12 @@ impl Core {
     pub(crate) fn learn_name(&mut self, command: &Command, result: &CommandResult) {
         let (ino, name): (Ino, &Name) = match (command, result) {
             (Command::Create { create, .. }, CommandResult::Created(attr)) => (attr.ino, &create.name),
-            (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), CommandResult::Attr(attr)) => (attr.ino, name),
-            (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), CommandResult::Attr(attr)) => (attr.ino, name),
+            (Command::Ns(NsCommand::Mkdir(ops::Mkdir { name, .. })), CommandResult::Attr(attr)) => {
+                (attr.ino, name)
+            }
+            (Command::Ns(NsCommand::Mknod(ops::Mknod { name, .. })), CommandResult::Attr(attr)) => {
+                (attr.ino, name)
+            }
             (Command::Publish { publish, .. }, CommandResult::Renamed(_)) => (publish.ino, &publish.name),
             (Command::Ns(NsCommand::LinkUnnamed(link)), CommandResult::Attr(attr)) => (attr.ino, &link.name),
             (

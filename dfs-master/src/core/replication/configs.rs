@@ -5,7 +5,7 @@ use dfs_proto::control::{ActiveConfig, ReplicaInfo, ServerEvent};
 use dfs_proto::ids::{ChunkId, LogIndex, Seq, ServerNum};
 
 use crate::core::Core;
-use crate::core::state::chunks::{ChunkMeta, Members, ChunkSlot};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Members};
 
 impl Core {
     /// Builds the configuration that is sent to a chunk's members.
@@ -82,7 +82,8 @@ impl Core {
             // A report on demand or a recovery may have confirmed it since the registration.
             let incarnation = self.cluster.servers().get(server).map(|live| live.incarnation);
             let is_unconfirmed = self.replication.confirmed.get(chunk, at) != incarnation;
-            if is_unconfirmed && current && stays && (unchanged || self.held_continuously(chunk, at, server)) {
+            if is_unconfirmed && current && stays && (unchanged || self.held_continuously(chunk, at, server))
+            {
                 let new = !self.held_continuously(chunk, at, server);
                 self.confirm(chunk, meta, at, server);
                 if new {

@@ -10,8 +10,8 @@ use dfs_proto::control::FenceAnswer;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
 use dfs_proto::status::Status;
 
-use super::remove_members;
 use super::recovery::MemberState;
+use super::remove_members;
 use crate::core::Core;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::state::chunks::ChunkMeta;

@@ -10,8 +10,8 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
-use super::remove_members;
 use super::gc::Need;
+use super::remove_members;
 use crate::core::Core;
 
 /// How long a live member must be unresponsive to its primary, or a primary to a client, before it is excluded. Both
@@ -56,9 +56,9 @@ impl Suspicions {
     /// Returns whether another member of the chunk is also suspected.
     fn other(&self, chunk: ChunkId, server: ServerNum, now: Micros) -> bool {
         let of_chunk = self.table.range((chunk, ServerNum(0))..=(chunk, ServerNum(u16::MAX)));
-        of_chunk
-            .into_iter()
-            .any(|((_, other), suspect)| *other != server && now.ms_since(suspect.last) <= SUSPICION_EXPIRY_MS)
+        of_chunk.into_iter().any(|((_, other), suspect)| {
+            *other != server && now.ms_since(suspect.last) <= SUSPICION_EXPIRY_MS
+        })
     }
 
     fn are_partitioned(&self, one: ServerNum, other: ServerNum, now: Micros) -> bool {
@@ -165,7 +165,8 @@ impl Core {
     fn unresponsive_to_peer(&mut self, chunk: ChunkId, server: ServerNum, by: Option<ServerNum>) {
         let now = self.now.mono;
         let is_known = by.is_some_and(|by| self.replication.suspicions.are_partitioned(by, server, now));
-        let is_excluded = self.suspect(chunk, server, if is_known { 0 } else { UNRESPONSIVE_TO_PRIMARY_MS }, false);
+        let is_excluded =
+            self.suspect(chunk, server, if is_known { 0 } else { UNRESPONSIVE_TO_PRIMARY_MS }, false);
         // A full server did respond, so it is not partitioned.
         if let Some(by) = by.filter(|_| is_excluded && !self.is_full(server)) {
             self.replication.suspicions.mark_partitioned(by, server, now);

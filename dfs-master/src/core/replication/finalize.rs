@@ -27,7 +27,7 @@ use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::io::After;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::{BlockCount, FinalizedChunk, Command};
+use crate::core::state::command::{BlockCount, Command, FinalizedChunk};
 
 /// Most idle chunks queued. A later scan finds the others. With the default delay, this allows 8,700 finalizations per
 /// second.
@@ -296,8 +296,12 @@ impl Core {
         self.replication.finalizer.opened.retain(|_, index| *index > durable);
         self.replication.finalizer.awaited.expire(self.now.mono);
         // Finalizations that a client waits for do not delay the next wave.
-        let is_wave_running =
-            self.replication.finalizer.jobs.values().any(|job| matches!(job.why, FinalizeReason::Idle | FinalizeReason::BackrefUpdate));
+        let is_wave_running = self
+            .replication
+            .finalizer
+            .jobs
+            .values()
+            .any(|job| matches!(job.why, FinalizeReason::Idle | FinalizeReason::BackrefUpdate));
         if self.engine.hold().is_active() || is_wave_running {
             return;
         }
@@ -332,11 +336,20 @@ impl Core {
 
     fn finalize_reason(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<FinalizeReason> {
         let outdated_backrefs = !meta.open && self.replication.finalizer.outdated_backrefs.contains(&chunk);
-        if outdated_backrefs { Some(FinalizeReason::BackrefUpdate) } else { self.is_idle(chunk, meta).then_some(FinalizeReason::Idle) }
+        if outdated_backrefs {
+            Some(FinalizeReason::BackrefUpdate)
+        } else {
+            self.is_idle(chunk, meta).then_some(FinalizeReason::Idle)
+        }
     }
 
     /// Creates a finalization job if all members serve. Returns the primary, which gets the first request.
-    pub(crate) fn begin_finalize(&mut self, chunk: ChunkId, meta: &ChunkMeta, why: FinalizeReason) -> Option<ServerNum> {
+    pub(crate) fn begin_finalize(
+        &mut self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        why: FinalizeReason,
+    ) -> Option<ServerNum> {
         let primary = meta.layout.replicas().primary().filter(|_| self.all_serve(chunk, meta, None))?;
         let epoch = WriteEpoch { version: meta.version, open_num: meta.open_num };
         let job = Job {
@@ -377,10 +390,13 @@ impl Core {
                 let mut named: Vec<(ChunkId, WriteEpoch)> = Vec::with_capacity(part.len());
                 let mut chunks = Vec::with_capacity(part.len());
                 for chunk in part {
-                    let Some(Job { epoch, primary_state, why, .. }) = self.replication.finalizer.jobs.get(chunk) else {
+                    let Some(Job { epoch, primary_state, why, .. }) =
+                        self.replication.finalizer.jobs.get(chunk)
+                    else {
                         continue;
                     };
-                    let (epoch, seq, anew) = (*epoch, primary_state.map(|(_, seq)| seq), *why == FinalizeReason::BackrefUpdate);
+                    let (epoch, seq, anew) =
+                        (*epoch, primary_state.map(|(_, seq)| seq), *why == FinalizeReason::BackrefUpdate);
                     let ino = self.state.chunks.get(*chunk).map(|meta| meta.ino);
                     let note = ino.and_then(|ino| self.backref_of(ino));
                     if !anew {
@@ -425,7 +441,8 @@ impl Core {
         let (mut done, mut holes, mut counts) = (Vec::new(), Vec::new(), Vec::new());
         for (chunk, epoch) in chunks {
             let reply = replies.next();
-            let Some(job) = self.replication.finalizer.jobs.get_mut(chunk).filter(|job| job.epoch == *epoch) else {
+            let Some(job) = self.replication.finalizer.jobs.get_mut(chunk).filter(|job| job.epoch == *epoch)
+            else {
                 continue;
             };
             let Some(CloseAnswer::Closed { digest, seq, blocks }) = reply else {
@@ -455,7 +472,12 @@ impl Core {
             } else if why == FinalizeReason::Hole && !empty {
                 self.finalize_failed(*chunk);
             } else if job.pending.is_empty() {
-                let all = FinalizedChunk { chunk: *chunk, version: epoch.version, open_num: epoch.open_num, digest };
+                let all = FinalizedChunk {
+                    chunk: *chunk,
+                    version: epoch.version,
+                    open_num: epoch.open_num,
+                    digest,
+                };
                 match why {
                     FinalizeReason::AbandonedWrite if empty => {
                         // Finalizing would drop the empty chunk, but a client may be about to retry a write. It is

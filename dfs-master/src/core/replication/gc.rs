@@ -123,7 +123,10 @@ impl Gc {
 
     /// Returns the last records that are older than the delay, and than the delay of servers that are short of space.
     pub(super) fn age(&mut self, now: Micros, applied: LogIndex, delay_ms: u64) -> (LogIndex, LogIndex) {
-        (self.old.advance(now, applied, delay_ms), self.soon.advance(now, applied, delay_ms.min(SHORT_DELAY_MS)))
+        (
+            self.old.advance(now, applied, delay_ms),
+            self.soon.advance(now, applied, delay_ms.min(SHORT_DELAY_MS)),
+        )
     }
 
     /// Adds a replica of unknown size to a server's pending deletions.
@@ -149,7 +152,11 @@ impl Gc {
     /// Records a replica that is in no configuration.
     pub(super) fn stale(&mut self, server: ServerNum, chunk: ChunkId, index: LogIndex, now: Micros) {
         if self.stale.len() < STALE_MAX {
-            self.stale.entry((server, chunk)).or_insert(Stale { index, since: now, why: StaleReason::LeftBehind });
+            self.stale.entry((server, chunk)).or_insert(Stale {
+                index,
+                since: now,
+                why: StaleReason::LeftBehind,
+            });
         }
     }
 
@@ -377,7 +384,8 @@ impl Core {
             let meta = self.state.chunks.get(*chunk);
             let surplus = stale.why == StaleReason::Surplus && meta.is_some();
             // A replica that a recovery left behind keeps its delay for as long as its chunk lives.
-            let is_expedited = expedited.contains(server) && (meta.is_none() || stale.why == StaleReason::Left);
+            let is_expedited =
+                expedited.contains(server) && (meta.is_none() || stale.why == StaleReason::Left);
             if kept || (!surplus && !is_expedited && now.ms_since(stale.since) < self.config.gc_delay_ms) {
                 continue;
             }

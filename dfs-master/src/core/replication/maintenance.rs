@@ -65,7 +65,8 @@ impl Core {
         if self.no_server_in_maintenance() || !self.has_writer(meta) {
             return false;
         }
-        let stay = |server: &ServerNum| !self.is_in_maintenance(*server) && !self.should_leave(chunk, *server);
+        let stay =
+            |server: &ServerNum| !self.is_in_maintenance(*server) && !self.should_leave(chunk, *server);
         let goes = |server: &ServerNum| self.is_in_maintenance(*server);
         let stays = meta.layout.holders().filter(stay).count();
         let led = meta.layout.replicas().primary().is_some_and(|server| goes(&server));

@@ -8,7 +8,7 @@ use dfs_proto::status::Status;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::{CommandResult, Command};
+use crate::core::state::command::{Command, CommandResult};
 
 /// A promotion whose record is proposed.
 #[derive(Clone, Copy, Debug)]

@@ -92,7 +92,8 @@ impl Core {
             return;
         };
         let incarnation = live.incarnation;
-        if self.is_member(chunk, server) && self.record_refusal(chunk, server, (incarnation, Refusal::Writes)) {
+        if self.is_member(chunk, server) && self.record_refusal(chunk, server, (incarnation, Refusal::Writes))
+        {
             self.cluster.request_scan();
             // The copy does not wait for the scan to reach the chunk.
             if let Some(meta) = self.state.chunks.get(chunk)
@@ -128,7 +129,8 @@ impl Core {
 
     fn disk_refusal(&self, chunk: ChunkId, server: ServerNum) -> Option<Refusal> {
         let (then, refusal) = self.replication.read_only.refusals.get(&(chunk, server))?;
-        let is_over = matches!(refusal, Refusal::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_EXPIRY_MS);
+        let is_over =
+            matches!(refusal, Refusal::Growth(at) if self.now.mono.ms_since(*at) > GROWTH_EXPIRY_MS);
         (self.cluster.servers().get(server)?.is_of_boot(*then) && !is_over).then_some(*refusal)
     }
 

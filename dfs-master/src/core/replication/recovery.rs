@@ -281,7 +281,8 @@ impl Core {
             self.replication.removals.remove_chunk(*chunk);
             self.replication.finalizer.opened(*chunk, index);
             let (outstanding, replies, stalled) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-            let fencing = Fencing { version: *version, index, since, outstanding, replies, stalled, synced: None };
+            let fencing =
+                Fencing { version: *version, index, since, outstanding, replies, stalled, synced: None };
             if let Some(phase) = self.replication.recovery.jobs.get_mut(chunk)
                 && matches!(phase, Phase::Logged(logged) if logged == version)
             {
@@ -298,7 +299,9 @@ impl Core {
         let mut index = LogIndex(0);
         for chunk in chunks {
             let Some(meta) = self.state.chunks.get(*chunk) else { continue };
-            let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get_mut(chunk) else { continue };
+            let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get_mut(chunk) else {
+                continue;
+            };
             for server in meta.layout.replicas().iter() {
                 let live = self.cluster.servers().get(server);
                 let reachable = live.is_some_and(|live| live.is_reachable() && live.boot.is_some());

@@ -51,7 +51,9 @@ impl Core {
             let seconds = active.ms_since(started).div_ceil(1000);
             let message = format!("repair finished in {seconds} s; replicas created: {created}");
             self.event(Severity::Info, "repair-finished", &message);
-        } else if began.ms_since(active) >= STALL_MS && self.replication.backfills.count_by_target().is_empty() {
+        } else if began.ms_since(active) >= STALL_MS
+            && self.replication.backfills.count_by_target().is_empty()
+        {
             let message = format!(
                 "repair stalled with {} below goal; check `dfs server list` and `dfs damaged`",
                 chunks(below)

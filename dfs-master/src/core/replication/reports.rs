@@ -78,7 +78,8 @@ impl Core {
     ) {
         let is_current =
             self.cluster.servers().get(server).is_some_and(|live| live.incarnation == incarnation);
-        let Some(requested) = self.replication.reports.requested.get_mut(&server).filter(|_| is_current) else {
+        let Some(requested) = self.replication.reports.requested.get_mut(&server).filter(|_| is_current)
+        else {
             return;
         };
         let Ok(ReportedReplicas { replicas }) = result else {

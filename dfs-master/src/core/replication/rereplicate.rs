@@ -63,7 +63,14 @@ struct Backfill {
 
 impl Backfill {
     fn new(source: ServerNum, target: ServerNum, now: Micros) -> Backfill {
-        Backfill { source, target, since: now, resend_at: now.plus_ms(RESEND_MS), ending: false, completed: None }
+        Backfill {
+            source,
+            target,
+            since: now,
+            resend_at: now.plus_ms(RESEND_MS),
+            ending: false,
+            completed: None,
+        }
     }
 }
 
@@ -153,7 +160,10 @@ impl Backfills {
     }
 
     fn count_on(&self, server: ServerNum) -> usize {
-        self.running.values().filter(|backfill| backfill.source == server || backfill.target == server).count()
+        self.running
+            .values()
+            .filter(|backfill| backfill.source == server || backfill.target == server)
+            .count()
     }
 
     /// Counts the backfills in progress to each server.
@@ -231,8 +241,9 @@ impl Core {
             && !meta.layout.is_below(self.state.goal_of(&meta))
             && self.all_serve(chunk, &meta, None);
         let most = if is_drain_only { BACKFILLS_FOR_DRAIN } else { BACKFILLS_PER_SERVER };
-        let has_enough =
-            |server| self.is_at_backfill_limit(server, most) || is_drain_only && self.pauses_for_applications(server);
+        let has_enough = |server| {
+            self.is_at_backfill_limit(server, most) || is_drain_only && self.pauses_for_applications(server)
+        };
         if !serving || has_enough(source) {
             return Step::Later;
         }
@@ -350,7 +361,12 @@ impl Core {
     }
 
     /// Handles the primary's reply to an `AddLearner` request.
-    pub(crate) fn add_learner_completed(&mut self, chunk: ChunkId, learner: Member, result: Result<Done, Status>) {
+    pub(crate) fn add_learner_completed(
+        &mut self,
+        chunk: ChunkId,
+        learner: Member,
+        result: Result<Done, Status>,
+    ) {
         let has_siblings = self.replication.backfills.targets(chunk).count() > 1;
         if let Err(status) = result
             && let Some(backfill) = self.replication.backfills.running.get_mut(&(chunk, learner.server))
@@ -413,8 +429,11 @@ impl Core {
     pub(crate) fn learner_committed(&mut self, index: LogIndex, chunk: ChunkId, target: ServerNum) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         // A backfill that a previous leader began can finish before this one has adopted it.
-        let completed =
-            self.replication.backfills.end(chunk, target, self.now.mono).and_then(|backfill| backfill.completed);
+        let completed = self
+            .replication
+            .backfills
+            .end(chunk, target, self.now.mono)
+            .and_then(|backfill| backfill.completed);
         self.replication.backfills.failed.remove(&chunk);
         // Its previous replica may have been on a read-only disk.
         self.replication.read_only.replica_replaced(chunk, target);
@@ -493,7 +512,10 @@ impl Core {
         let servers = self.cluster.servers();
         let dead = |backfill: &Backfill| {
             let gone = |server| servers.get(server).is_none_or(|live| live.lease.is_over(now));
-            !backfill.ending && (gone(backfill.target) || gone(backfill.source) || now.ms_since(backfill.since) > BACKFILL_MAX_MS)
+            !backfill.ending
+                && (gone(backfill.target)
+                    || gone(backfill.source)
+                    || now.ms_since(backfill.since) > BACKFILL_MAX_MS)
         };
         let ended: Vec<(ChunkId, ServerNum)> = self
             .replication

@@ -11,8 +11,8 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, S
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
-use super::chunks::{ChunkMeta, Members, ChunkSlot};
-use super::command::{CommandResult, FinalizedChunk, Command, CommitFile, NewChunk, Record, Unshare, Unused};
+use super::chunks::{ChunkMeta, ChunkSlot, Members};
+use super::command::{Command, CommandResult, CommitFile, FinalizedChunk, NewChunk, Record, Unshare, Unused};
 use super::ops::{ClearChunk, Create, NsCommand, NsOutcome, Publish, SetChunk, Share, Stage, TruncateStep};
 use super::servers::Maintenance;
 use super::tombstones::Tombstone;
@@ -193,7 +193,9 @@ impl State {
             Command::Group(command) => Outcome::of(self.apply_group(command)),
             Command::Security(command) => Outcome::of(self.apply_security(command, at.wall.sec)),
             Command::Protect(command) => match self.apply_protect(command, at.wall) {
-                Ok(released) => Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, released) },
+                Ok(released) => {
+                    Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, released) }
+                }
                 Err(status) => Outcome::of(CommandResult::Failed(status)),
             },
             Command::DeleteUnknown { chunks } => self.delete_unknown(at, chunks),
@@ -511,7 +513,8 @@ impl State {
                 && meta.leaving.is_none()
         };
         let is_made = spare == Some(own) && self.chunks.get(own).is_some_and(fresh);
-        let Some(shared) = shared.filter(is_finalized).filter(|_| is_made && self.ns.intent(ino).is_none()) else {
+        let Some(shared) = shared.filter(is_finalized).filter(|_| is_made && self.ns.intent(ino).is_none())
+        else {
             return Outcome::of(CommandResult::Failed(Status::Recovering));
         };
         let mut change = |command: &NsCommand| {
@@ -523,7 +526,10 @@ impl State {
         change(&clear(index, shared));
         if is_of_nothing(digest) {
             // The private chunk has only holes. It may never be written, and then no finalization would drop it.
-            return Outcome { result: CommandResult::Done, dropped: self.release_chunks(at, vec![own, shared]) };
+            return Outcome {
+                result: CommandResult::Done,
+                dropped: self.release_chunks(at, vec![own, shared]),
+            };
         }
         change(&NsCommand::SetChunk(SetChunk { ino, index, chunk: own }));
         self.chunks.update(own, |meta| {

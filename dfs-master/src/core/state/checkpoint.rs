@@ -15,14 +15,14 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, Layout, MEMBERS_MAX, Members, ChunkSlot};
+use super::chunks::{ChunkMeta, ChunkSlot, Chunks, Layout, MEMBERS_MAX, Members};
 use super::command::Origin;
 use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
 use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::tombstones::Tombstone;
-use super::{Cluster, State, RunningHash};
+use super::{Cluster, RunningHash, State};
 use crate::core::policy::Thresholds;
 use crate::wal::checkpoint::{CheckpointError, CheckpointReader, Section};
 use crate::wal::entry::{ConfState, EntryId};
@@ -325,8 +325,10 @@ impl State {
     }
 
     fn write_heads<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut accepted_losses = self.accepted_losses.iter().map(|(chunk, servers)| (*chunk, servers.clone())).peekable();
-        let mut truncations: Vec<(Ino, Origin)> = self.truncations.iter().map(|(ino, origin)| (*ino, *origin)).collect();
+        let mut accepted_losses =
+            self.accepted_losses.iter().map(|(chunk, servers)| (*chunk, servers.clone())).peekable();
+        let mut truncations: Vec<(Ino, Origin)> =
+            self.truncations.iter().map(|(ino, origin)| (*ino, *origin)).collect();
         loop {
             let mut head = Blocks::new(HEAD, sink);
             head.put(&Head {
@@ -500,7 +502,9 @@ impl CheckpointDecoder {
                 state.sessions.restore(id, session);
             }),
             SERVERS => each(section, bytes, |server: Server| state.servers.restore(server)),
-            RUNNING_HASH => each(section, bytes, |running_hash: RunningHash| state.running_hash = running_hash),
+            RUNNING_HASH => {
+                each(section, bytes, |running_hash: RunningHash| state.running_hash = running_hash)
+            }
             POLICY => each(section, bytes, |policy: Thresholds| state.policy = policy),
             MAINTENANCE => each(section, bytes, |(server, maintenance): (ServerNum, Maintenance)| {
                 state.servers.restore_maintenance(server, maintenance);
@@ -572,7 +576,11 @@ fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), CheckpointDec
 }
 
 /// Reads the entries of a block.
-fn each<T: DeserializeOwned>(section: u16, bytes: &[u8], mut take: impl FnMut(T)) -> Result<(), CheckpointDecodeError> {
+fn each<T: DeserializeOwned>(
+    section: u16,
+    bytes: &[u8],
+    mut take: impl FnMut(T),
+) -> Result<(), CheckpointDecodeError> {
     let mut rest = bytes;
     while !rest.is_empty() {
         let (entry, after) =

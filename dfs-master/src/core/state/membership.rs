@@ -16,7 +16,9 @@ use dfs_proto::status::Status;
 
 use super::State;
 use super::chunks::{ChunkMeta, ChunkState, Layout, MEMBERS_MAX, Members};
-use super::command::{Activation, CommandResult, FinalizedChunk, MemberRemoval, AcceptDataLoss, LearnerChange};
+use super::command::{
+    AcceptDataLoss, Activation, CommandResult, FinalizedChunk, LearnerChange, MemberRemoval,
+};
 
 impl State {
     pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) -> CommandResult {
@@ -131,7 +133,11 @@ impl State {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
             let has_capacity = meta.layout.replicas().len() + meta.learners.len() < MEMBERS_MAX;
             let quiet = meta.is_active() && meta.learners.len() < most && meta.leaving.is_none();
-            if quiet && !meta.layout.replicas().contains(*server) && !meta.learners.contains(server) && has_capacity {
+            if quiet
+                && !meta.layout.replicas().contains(*server)
+                && !meta.learners.contains(server)
+                && has_capacity
+            {
                 self.chunks.update(*chunk, |meta| meta.learners.push(*server));
             }
         }

@@ -6,7 +6,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::State;
 use super::chunks::ChunkSlot;
-use super::command::{CommandResult, BlockCount, Command, CommitFile};
+use super::command::{BlockCount, Command, CommandResult, CommitFile};
 use super::ops::NsCommand;
 
 impl State {
@@ -32,7 +32,8 @@ impl State {
             // A chunk that is finalized under its writer can have blocks beyond the committed size. Without an entry, the
             // commit's growth would count as holes. Logs before format 7 must replay without that entry.
             let below = self.ns.blocks_below(size, slot.index);
-            let allocated = (blocks < below || (blocks > below && self.ns.uses_protection())).then_some(blocks);
+            let allocated =
+                (blocks < below || (blocks > below && self.ns.uses_protection())).then_some(blocks);
             (allocated != self.ns.block_counts.get(slot.ino, slot.index)).then_some((slot, allocated))
         };
         meta.map_or(Vec::new(), |meta| meta.slots().filter_map(wrong).collect())

@@ -99,8 +99,8 @@ fn shift(servers: &mut BTreeMap<ServerNum, (ServerView, Shift)>, costs: &Costs, 
     let bytes = i128::from(view.bytes);
     for (num, (_, shift)) in servers.iter_mut() {
         let (was, is) = (view.replicas.contains(num), simulated.contains(num));
-        let load =
-            f64::from(u8::from(is)) * simulated_each.0 as f64 - f64::from(u8::from(was)) * recorded_each.0 as f64;
+        let load = f64::from(u8::from(is)) * simulated_each.0 as f64
+            - f64::from(u8::from(was)) * recorded_each.0 as f64;
         if load != 0.0 {
             shift.permille += load * costs.of_chunk_on(tracked, *num);
         }

@@ -10,7 +10,7 @@ use dfs_proto::ids::{ClusterId, LogIndex};
 
 use super::super::entry::{EntryId, RecordNum};
 use super::super::order::LogState;
-use super::super::reader::{Cursor, Truncation, Sweep};
+use super::super::reader::{Cursor, Sweep, Truncation};
 use super::super::record::{Decoded, Fault, Record, Stored};
 use super::super::segment::{self, BadHeader, Header};
 use super::super::writer::SegmentInfo;

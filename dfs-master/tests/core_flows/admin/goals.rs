@@ -9,7 +9,7 @@ use dfs_proto::meta::{Attr, ChunkPlace, Create, Creds, Mkdir, Mknod, Release};
 use dfs_proto::note::NotedGoals;
 use dfs_proto::status::Status;
 
-use crate::balancing::load::{hot, fixed_thresholds, set};
+use crate::balancing::load::{fixed_thresholds, hot, set};
 use crate::cluster::{Client, Cluster, RW};
 
 /// A goal change takes effect within this time, whereas load-driven replicas stay for ten idle minutes.

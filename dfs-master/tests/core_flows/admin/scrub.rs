@@ -16,7 +16,8 @@ fn reported(what: Suspicion) -> (Cluster, dfs_proto::ids::ChunkId, ServerNum) {
     let (_, location) = cluster.written_file(client, "f");
     let about = location.members[2];
     let conn = cluster.server(about.server).conn;
-    let report = SuspectReport { server: about.server, boot: about.boot, chunk: Some(location.chunk()), what };
+    let report =
+        SuspectReport { server: about.server, boot: about.boot, chunk: Some(location.chunk()), what };
     cluster.call(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
     cluster.run(500);
     (cluster, location.chunk(), about.server)

@@ -7,7 +7,7 @@ use dfs_proto::control::ChunkHeat;
 use dfs_proto::ids::{ChunkId, Handle, Ino, ServerNum};
 use dfs_proto::meta::Release;
 
-use crate::balancing::load::{hot, fixed_thresholds, set};
+use crate::balancing::load::{fixed_thresholds, hot, set};
 use crate::cluster::{Client, Cluster, RW};
 
 const CHUNK: u64 = 64 << 10;
@@ -82,7 +82,10 @@ fn failover_in_any_phase_of_a_move_leaves_no_surplus() {
             backfill(&mut cluster);
             assert!(chunks.iter().all(|chunk| members(&cluster, *chunk) >= 2), "I15");
         }
-        assert!(chunks.iter().all(|chunk| members(&cluster, *chunk) == 2), "phase {phase}: a surplus replica is left");
+        assert!(
+            chunks.iter().all(|chunk| members(&cluster, *chunk) == 2),
+            "phase {phase}: a surplus replica is left"
+        );
         let on = |server: ServerNum| cluster.core.state().chunks.replicas_on(server);
         assert!(on(new) >= 18, "phase {phase}: rebalancing stopped at {}", on(new));
         for server in &cluster.servers {
@@ -119,7 +122,10 @@ fn new_leader_replans_a_raise_and_later_lowers_it() {
 #[test]
 fn new_leader_finishes_removing_surplus_replicas_for_a_writer() {
     let mut hot = hot();
-    set(&mut hot.cluster, Policy { lower_after_ms: Some(3_600_000), max_replicas: Some(3), ..fixed_thresholds() });
+    set(
+        &mut hot.cluster,
+        Policy { lower_after_ms: Some(3_600_000), max_replicas: Some(3), ..fixed_thresholds() },
+    );
     hot.read(1_600, 12_000);
     assert_eq!(hot.replicas(), 3);
     let ino = hot.attr.ino;

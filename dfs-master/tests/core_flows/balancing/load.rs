@@ -181,7 +181,8 @@ fn clients_with_the_file_open_are_notified_of_new_replicas() {
     }
     let notified = std::mem::take(&mut hot.cluster.notified);
     let of = |client: Client| {
-        let mine = notified.iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::LocationsChanged);
+        let mine =
+            notified.iter().filter(|(conn, op, _)| *conn == client.conn && *op == Op::LocationsChanged);
         mine.map(|(_, _, body)| rmp_serde::from_slice::<LocationsChanged>(body).unwrap().chunks)
             .collect::<Vec<_>>()
     };
@@ -253,7 +254,10 @@ fn policy_is_validated_logged_and_survives_a_restart() {
     let refused = set(&mut cluster, high).refused.unwrap();
     assert!(refused.contains("above a third"), "{refused}");
     let bad = Policy { max_threshold: Some("much".to_owned()), ..Policy::default() };
-    assert!(set(&mut cluster, bad).refused.unwrap().contains("invalid threshold"), "the refusal gives the reason");
+    assert!(
+        set(&mut cluster, bad).refused.unwrap().contains("invalid threshold"),
+        "the refusal gives the reason"
+    );
     assert_eq!(cluster.changes_logged(), records, "nothing was logged");
     let changed = set(&mut cluster, fixed_thresholds());
     assert_eq!((changed.refused.as_ref(), changed.max_milli, changed.min_milli), (None, 300_000, 100_000));

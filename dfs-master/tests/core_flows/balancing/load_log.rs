@@ -87,7 +87,11 @@ fn replay_with_other_thresholds_reports_their_effect() {
     let more = with("150", "50");
     // The replay reaches all servers in one raise, whereas the recording takes two.
     let (replayed_counts, recorded_counts) = (more.replayed, more.recorded);
-    assert!(replayed_counts.raises == 1 && replayed_counts.above_goal_seconds > recorded_counts.above_goal_seconds, "{replayed_counts:?} {recorded_counts:?}");
+    assert!(
+        replayed_counts.raises == 1
+            && replayed_counts.above_goal_seconds > recorded_counts.above_goal_seconds,
+        "{replayed_counts:?} {recorded_counts:?}"
+    );
     assert_eq!(more.course.last().unwrap().replayed, 0, "it is cold in the end");
     let one = Policy { max_replicas: Some(1), ..Policy::default() };
     assert_eq!(replayed(&lines, one).replayed.raises, 0);

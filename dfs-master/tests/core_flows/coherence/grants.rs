@@ -75,7 +75,11 @@ fn waiting_open_blocks_only_conflicting_grants_and_expires() {
     assert_eq!(cluster.open(a, ino, 2, RW).unwrap_err(), Status::Recalling);
     release_and_return_grants(&mut cluster, b, ino, 1);
     cluster.run(4000);
-    assert_eq!(cluster.open(b, ino, 2, RW).unwrap().grant.kind, GrantKind::Write, "neither waiter has retried");
+    assert_eq!(
+        cluster.open(b, ino, 2, RW).unwrap().grant.kind,
+        GrantKind::Write,
+        "neither waiter has retried"
+    );
 }
 
 #[test]
@@ -188,8 +192,9 @@ fn no_read_grant_while_a_chunk_cannot_be_finalized() {
     assert_eq!(open_with_retries(&mut cluster, b, ino, 1), GrantKind::None);
     assert!(cluster.now_ms - began < 2_000);
     // A recovery that excludes the member also fences the writes in doubt.
-    cluster
-        .until(60_000, |cluster| cluster.meta(chunk).is_active() && !cluster.members(chunk).contains(offline));
+    cluster.until(60_000, |cluster| {
+        cluster.meta(chunk).is_active() && !cluster.members(chunk).contains(offline)
+    });
     assert_eq!(open_with_retries(&mut cluster, b, ino, 2), GrantKind::Read);
 }
 

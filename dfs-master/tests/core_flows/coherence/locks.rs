@@ -58,7 +58,11 @@ fn lock_passes_between_clients() {
     // The last close releases the locks.
     cluster.call(b.conn, &Release { handles: vec![(ino, Handle(2))], unsettled: Vec::new() }).unwrap();
     assert_eq!(woken_waits(&mut cluster, a), [9]);
-    assert_eq!(cluster.call(b.conn, &set_lock(ino, WRITE, None)), Err(Status::Stale), "the file is no longer open");
+    assert_eq!(
+        cluster.call(b.conn, &set_lock(ino, WRITE, None)),
+        Err(Status::Stale),
+        "the file is no longer open"
+    );
     assert_eq!(counts(&mut cluster), [1, 0]);
 }
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use dfs_master::core::policy::Thresholds;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::state::command::{
-    Activation, BlockCount, FinalizedChunk, Command, CommitFile, MemberRemoval, AcceptDataLoss, LearnerChange, NewChunk,
-    Origin, Record, Unshare, Unused,
+    AcceptDataLoss, Activation, BlockCount, Command, CommitFile, FinalizedChunk, LearnerChange,
+    MemberRemoval, NewChunk, Origin, Record, Unshare, Unused,
 };
 use dfs_master::core::state::group::{GroupCommand, Leases, Master};
 use dfs_master::core::state::namespace::{Caller, SubtreeId};

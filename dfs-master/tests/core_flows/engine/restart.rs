@@ -21,7 +21,8 @@ pub(crate) fn claim(location: &ChunkPlace) -> OpenClaim {
 fn checkpoint_and_log_give_the_same_state() {
     let mut cluster = Cluster::with(4, 3, |config| config.checkpoint_records = 40);
     let client = cluster.client();
-    let locations: Vec<ChunkPlace> = (0..30).map(|n| cluster.written_file(client, &format!("f{n}")).1).collect();
+    let locations: Vec<ChunkPlace> =
+        (0..30).map(|n| cluster.written_file(client, &format!("f{n}")).1).collect();
     cluster.kill(locations[0].members[0].server);
     cluster.run(70_000);
     let hash = cluster.core.state().hash();

@@ -158,7 +158,11 @@ fn empty_chunk_after_data_loss_is_finalized_and_kept() {
         .unwrap();
     cluster.run(FINALIZED_MS);
     let meta = cluster.meta(location.chunk());
-    assert_eq!((meta.open, meta.digest), (false, digest_of(&[]).0), "it is kept, so that a later sync reports the loss");
+    assert_eq!(
+        (meta.open, meta.digest),
+        (false, digest_of(&[]).0),
+        "it is kept, so that a later sync reports the loss"
+    );
 }
 
 #[test]

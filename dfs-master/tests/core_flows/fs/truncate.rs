@@ -117,7 +117,8 @@ fn no_write_location_is_issued_during_a_truncation() {
         "the retry supersedes it"
     );
     cluster.run(8_000);
-    let reply = cluster.take_reply(client.conn, again).expect("the truncation continues with another primary");
+    let reply =
+        cluster.take_reply(client.conn, again).expect("the truncation continues with another primary");
     assert_eq!(reply.status, Status::Ok);
     let truncated: Attr = rmp_serde::from_slice(&reply.body).unwrap();
     assert_eq!(truncated.size, CHUNK + 100);

@@ -39,7 +39,8 @@ fn getattr_queries_the_writer_each_time() {
         cluster.call(other.conn, &TellSize { ino, number, size: 1 }).unwrap();
         assert!(cluster.take_reply(other.conn, getattr).is_none());
         cluster.call(writer.conn, &TellSize { ino, number, size }).unwrap();
-        let attr: Attr = rmp_serde::from_slice(&cluster.take_reply(other.conn, getattr).unwrap().body).unwrap();
+        let attr: Attr =
+            rmp_serde::from_slice(&cluster.take_reply(other.conn, getattr).unwrap().body).unwrap();
         assert_eq!(attr.size, size);
     }
     let listing =
@@ -77,7 +78,8 @@ fn open_for_writing_calls_back_lease_holders() {
     let rid = cluster.last_rid(writer) + 1;
     let open = cluster.send(writer.conn, &Open { ino, handle, access, truncate: false, creds }, rid, rid);
     assert!(cluster.take_reply(writer.conn, open).is_none());
-    let notifications = cluster.notified.iter().find(|(conn, op, _)| *conn == other.conn && *op == Op::Callback);
+    let notifications =
+        cluster.notified.iter().find(|(conn, op, _)| *conn == other.conn && *op == Op::Callback);
     let call: Callback = rmp_serde::from_slice(&notifications.unwrap().2).unwrap();
     assert_eq!(call.inos, [ino]);
     cluster.call(other.conn, &CalledBack { numbers: vec![call.number] }).unwrap();

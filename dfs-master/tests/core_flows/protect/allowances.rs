@@ -188,7 +188,11 @@ fn pooled_allowance_counts_until_it_is_returned() {
     site.cluster.run(20_000);
     assert_eq!(reserve_pooled(&mut site, second, FREE_BYTES / 2, 0), Err(Status::Recovering));
     assert_eq!(notices(&mut site, first.0), [QuotaNotice { recall: vec![POOL], ..QuotaNotice::default() }]);
-    assert_eq!(reserve_pooled(&mut site, first, BLOCK, FREE_BYTES / 2), Ok(BLOCK), "no spare while another waits");
+    assert_eq!(
+        reserve_pooled(&mut site, first, BLOCK, FREE_BYTES / 2),
+        Ok(BLOCK),
+        "no spare while another waits"
+    );
     give_back(&mut site, first.0, FREE_BYTES / 2 + 1);
     assert_eq!(reserve_pooled(&mut site, second, FREE_BYTES / 2, 0), Err(Status::Recovering));
     give_back(&mut site, first.0, FREE_BYTES / 2);
@@ -288,9 +292,12 @@ fn estimate_gives_no_event() {
 
 #[test]
 fn open_file_is_flushed_before_it_moves_under_a_quota_and_told_afterwards() {
-    for (limit, replies, waits) in
-        [(FREE_BYTES, true, 0), (FREE_BYTES, false, 2_000), ((4 << 30) - 1, false, 2_000), (4 << 30, false, 0)]
-    {
+    for (limit, replies, waits) in [
+        (FREE_BYTES, true, 0),
+        (FREE_BYTES, false, 2_000),
+        ((4 << 30) - 1, false, 2_000),
+        (4 << 30, false, 0),
+    ] {
         let mut site = Site::new();
         let (dir, mover) = (limited_dir(&mut site, limit), site.client);
         let (client, ino) = writer(&mut site, "f");

@@ -238,7 +238,8 @@ fn snapshot_suspends_an_unavailable_chunk_and_delays_no_other_writer() {
     for fault in [Fault::Dead, Fault::Paused] {
         let mut site = site(2, 1);
         let (attr, location) = site.file("f");
-        let (chunk, server, version) = (location.chunk(), location.members[0].server, location.capability.version);
+        let (chunk, server, version) =
+            (location.chunk(), location.members[0].server, location.capability.version);
         inject(&mut site.cluster, server, chunk, fault);
         site.cluster.run(2_000);
         let req = site.cluster.send(site.tool, &snapshot(), 0, 0);
@@ -311,7 +312,12 @@ fn truncation_of_an_unavailable_chunk_freezes_no_tree() {
         let mut site = site(2, 1);
         let (attr, location) = site.file("f");
         let server = location.members[0].server;
-        inject(&mut site.cluster, server, location.chunk(), if is_logged { Fault::Paused } else { Fault::Dead });
+        inject(
+            &mut site.cluster,
+            server,
+            location.chunk(),
+            if is_logged { Fault::Paused } else { Fault::Dead },
+        );
         site.cluster.send(site.client.conn, &set_size(attr.ino, 100), 1_000, 1_000);
         site.cluster.run(7_000);
         let began = site.cluster.now_ms;
@@ -345,10 +351,15 @@ fn writer_waits_for_the_space_of_a_deleted_snapshot() {
         let (_, location) = site.cluster.written_file(site.client, "new");
         set_free_percent(&mut site.cluster, &[1, 2, 3].map(ServerNum), 1);
         let client = site.client;
-        site.cluster.until(5_000, |cluster| report_no_space(cluster, client, &location) == Err(Status::NoSpace));
+        site.cluster
+            .until(5_000, |cluster| report_no_space(cluster, client, &location) == Err(Status::NoSpace));
         site.cluster.call(site.tool, &DeleteSnapshot { id }).unwrap();
         site.cluster.until(3_000, |cluster| {
-            assert_eq!(report_no_space(cluster, client, &location), Err(Status::Recovering), "retention {keep_s}");
+            assert_eq!(
+                report_no_space(cluster, client, &location),
+                Err(Status::Recovering),
+                "retention {keep_s}"
+            );
             cluster.servers.iter().all(|server| server.deleted == [held.chunk()])
         });
     }

@@ -179,7 +179,11 @@ fn replica_that_differs_from_the_finalized_digest_is_excluded() {
     let meta = cluster.meta(location.chunk());
     assert!(meta.version > ChunkVersion(1), "a recovery compares them");
     assert!(!readers(&mut cluster, client, &attr).contains(&wrong));
-    assert_eq!((meta.open, meta.open_num), (true, OpenNum(2)), "members changed, so it is finalized again later");
+    assert_eq!(
+        (meta.open, meta.open_num),
+        (true, OpenNum(2)),
+        "members changed, so it is finalized again later"
+    );
 }
 
 #[test]

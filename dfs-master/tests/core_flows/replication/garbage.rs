@@ -120,7 +120,10 @@ fn wall_clock_jumps_do_not_affect_the_gc_delay() {
         cluster.run(if restarts { 20_000 } else { 15_000 });
         assert!(cluster.servers.iter().all(|server| server.deleted.is_empty()), "{days} {restarts}");
         cluster.run(5_000);
-        assert!(cluster.servers.iter().all(|server| server.deleted == [location.chunk()]), "{days} {restarts}");
+        assert!(
+            cluster.servers.iter().all(|server| server.deleted == [location.chunk()]),
+            "{days} {restarts}"
+        );
     }
 }
 

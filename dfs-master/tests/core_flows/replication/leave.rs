@@ -132,10 +132,7 @@ fn time_to_drain(service_us: u32) -> u64 {
 #[test]
 fn drain_slows_down_under_application_load() {
     let (idle, used) = (time_to_drain(0), time_to_drain(100));
-    assert!(
-        (idle + idle / 3..4 * idle).contains(&used),
-        "{idle} tenths of a second, and {used} under load"
-    );
+    assert!((idle + idle / 3..4 * idle).contains(&used), "{idle} tenths of a second, and {used} under load");
 }
 
 #[test]
@@ -147,7 +144,10 @@ fn member_is_removed_only_after_it_confirms_the_withdrawal() {
         (Some(drained), 4),
         "the choice is in the log: {meta:?}"
     );
-    assert!(!nums(&read_location(&mut cluster, client, ino)).contains(&drained), "readers avoid the leaving member");
+    assert!(
+        !nums(&read_location(&mut cluster, client, ino)).contains(&drained),
+        "readers avoid the leaving member"
+    );
     // Writes continue: the primary holds back any that the leaving member refuses.
     let write = MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked: None, since: None };
     assert!(cluster.call(client.conn, &write).is_ok());
@@ -279,7 +279,10 @@ fn drain_reports_progress_blockers_and_removability() {
     cluster.add_server(4, &[]);
     run_with_backfills(&mut cluster, 20_000);
     let progress = report(&mut cluster, drained);
-    assert!(progress.removable && progress.replicas == 0 && progress.stake.unwrap().no_server == 0, "{progress:?}");
+    assert!(
+        progress.removable && progress.replicas == 0 && progress.stake.unwrap().no_server == 0,
+        "{progress:?}"
+    );
     // Once it is stopped, neither the server nor its log mirror is counted. Both count again when it returns.
     let known = |cluster: &mut Cluster| {
         let tool = cluster.connect(Role::Tool);

@@ -133,7 +133,8 @@ fn chunk_on_failed_disks_fails_reads_and_writes() {
     let version = cluster.meta(location.chunk()).fence();
     // The writer reports an acknowledged write, because a chunk without one could simply be replaced.
     let acked = Some(location.chunk());
-    let request = MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked, since: None };
+    let request =
+        MapWrite { ino: attr.ino, index: ChunkIndex(0), failed: None, only: None, acked, since: None };
     assert_eq!(cluster.call(client.conn, &request), Err(Status::DiskFailed));
     assert_eq!(read(&mut cluster, client, &attr), Err(Status::DiskFailed));
     cluster.run(60_000);
@@ -144,7 +145,8 @@ fn chunk_on_failed_disks_fails_reads_and_writes() {
 fn stranded_replicas_move_without_dropping_below_the_goal() {
     let mut cluster = Cluster::new(4, 3);
     let client = cluster.client();
-    let locations: Vec<ChunkPlace> = (0..8).map(|n| cluster.written_file(client, &format!("f{n}")).1).collect();
+    let locations: Vec<ChunkPlace> =
+        (0..8).map(|n| cluster.written_file(client, &format!("f{n}")).1).collect();
     let broken = ServerNum(2);
     let held: Vec<&ChunkPlace> =
         locations.iter().filter(|location| members(&cluster, location).contains(&broken)).collect();

@@ -13,7 +13,11 @@ fn read_location(cluster: &mut Cluster, client: Client, location: &ChunkPlace) -
     cluster.call(client.conn, &read).map(|map| map.places[0].clone())
 }
 
-fn write_location(cluster: &mut Cluster, client: Client, location: &ChunkPlace) -> Result<ChunkPlace, Status> {
+fn write_location(
+    cluster: &mut Cluster,
+    client: Client,
+    location: &ChunkPlace,
+) -> Result<ChunkPlace, Status> {
     cluster.map_write(client, location.capability.ino, location.index.0)
 }
 
@@ -321,7 +325,8 @@ fn sole_remaining_replica_is_synced_first() {
     let client = cluster.client();
     let (_, location) = cluster.written_file(client, "f");
     let all = nums(&location);
-    let reconciled = |cluster: &Cluster, num| cluster.server(num).replicas[&location.chunk()].reconciled.clone();
+    let reconciled =
+        |cluster: &Cluster, num| cluster.server(num).replicas[&location.chunk()].reconciled.clone();
     cluster.kill(all[0]);
     wait_moved(&mut cluster, client, &location);
     assert!(reconciled(&cluster, all[1]).is_empty(), "two have it still");
@@ -597,7 +602,8 @@ fn recovery_of_a_thousand_chunks_takes_few_records() {
     let before = cluster.entries.len();
     cluster.revive(dead, false);
     cluster.run(1_000);
-    let done = locations.iter().filter(|location| cluster.meta(location.chunk()).version == ChunkVersion(2)).count();
+    let done =
+        locations.iter().filter(|location| cluster.meta(location.chunk()).version == ChunkVersion(2)).count();
     assert_eq!(done, 1000);
     let records = cluster.entries.len() - before;
     assert!(records <= 10, "{records} records");

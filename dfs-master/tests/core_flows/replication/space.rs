@@ -28,7 +28,8 @@ pub(crate) fn report_no_space(
     client: Client,
     location: &ChunkPlace,
 ) -> Result<ChunkPlace, Status> {
-    let (chunk, version, server) = (location.chunk(), location.capability.version, location.members[0].server);
+    let (chunk, version, server) =
+        (location.chunk(), location.capability.version, location.members[0].server);
     let failed = Some(FailedPlace { chunk, version, server, full: true });
     let (ino, index) = (location.capability.ino, location.index);
     cluster.call(client.conn, &MapWrite { ino, index, failed, only: None, acked: None, since: None })
@@ -134,7 +135,8 @@ fn full_primary_moves_while_a_member_is_in_maintenance() {
     cluster.call(tool, &MaintainServer { server: offline, for_ms: Some(600_000), force: false }).unwrap();
     cluster.kill(offline);
     let (conn, chunk) = (cluster.server(primary).conn, Some(location.chunk()));
-    let report = SuspectReport { server: offline, boot: location.members[2].boot, chunk, what: Suspicion::Silent };
+    let report =
+        SuspectReport { server: offline, boot: location.members[2].boot, chunk, what: Suspicion::Silent };
     let trouble = ReportTrouble { reports: vec![report], failed: Vec::new() };
     cluster.until(30_000, |cluster| {
         cluster.call(conn, &trouble).unwrap();

@@ -89,7 +89,8 @@ fn unwritten_chunk_on_dead_servers_is_replaced() {
     let ino = cluster.create(client, "f", 1).unwrap().opened.attr.ino;
     let location = cluster.map_write(client, ino, 0).unwrap();
     let server = location.members[0].server;
-    let request = |acked| MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked, since: None };
+    let request =
+        |acked| MapWrite { ino, index: ChunkIndex(0), failed: None, only: None, acked, since: None };
     let none = Some(ChunkId(0));
     // The chunk stays while its server may return, or until the writer confirms that no write was acknowledged.
     assert_eq!(cluster.call(client.conn, &request(none)).unwrap().chunk(), location.chunk());

@@ -1,6 +1,6 @@
 //! Draws the records of a sequence. Each follows the leader's protocol, but many are refused.
 
-use dfs_master::core::state::command::{BlockCount, FinalizedChunk, Command, NewChunk, Unshare};
+use dfs_master::core::state::command::{BlockCount, Command, FinalizedChunk, NewChunk, Unshare};
 use dfs_master::core::state::ops::*;
 use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
 use dfs_proto::ids::{ChunkId, Ino, OpenNum, ServerNum};

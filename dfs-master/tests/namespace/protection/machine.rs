@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_disk::sim::Rng;
 use dfs_master::core::state::State;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
-use dfs_master::core::state::command::{CommandResult, Command, Record};
+use dfs_master::core::state::command::{Command, CommandResult, Record};
 use dfs_master::core::state::ops::{CopyStep, NsCommand};
 use dfs_master::core::state::protect::ProtectCommand;
 use dfs_master::core::state::servers::ServerInfo;

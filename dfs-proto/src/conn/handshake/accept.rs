@@ -6,7 +6,7 @@ use rustls::ServerConnection;
 use tokio::time::timeout;
 
 use super::{Acceptor, HANDSHAKE_MAX, conn_error, wrong_version};
-use crate::conn::channel::{Channel, Failure, Established};
+use crate::conn::channel::{Channel, Established, Failure};
 use crate::conn::reader::linger;
 use crate::conn::tls::limit;
 use crate::conn::{ConnError, Hello, PeerAddr, PeerInfo, PeerSaid, Role, Stream};
@@ -34,7 +34,10 @@ impl From<Failure> for Refusal {
 }
 
 /// Runs the handshake of an accepted stream.
-pub(crate) async fn receive(stream: Stream, acceptor: &Acceptor) -> Result<(Established, PeerInfo), ConnError> {
+pub(crate) async fn receive(
+    stream: Stream,
+    acceptor: &Acceptor,
+) -> Result<(Established, PeerInfo), ConnError> {
     let addr = stream.peer_addr();
     let broken = |error| conn_error(&addr, Failure::Io(error));
     let is_owner = stream.is_from_owner();

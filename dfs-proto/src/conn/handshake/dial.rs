@@ -10,7 +10,7 @@ use rustls::pki_types::ServerName;
 use tokio::time::timeout;
 
 use super::{conn_error, wrong_version};
-use crate::conn::channel::{Channel, Failure, Established};
+use crate::conn::channel::{Channel, Established, Failure};
 use crate::conn::tls::config::Configs;
 use crate::conn::{ConnError, Hello, PeerAddr, PeerInfo, PeerSaid, Role, Stream, Target, Welcome};
 use crate::frame::{Frame, Outgoing};

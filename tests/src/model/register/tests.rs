@@ -264,7 +264,11 @@ fn write_may_be_reapplied_after_the_only_member_restarts() {
     run.read(B, slow);
     run.0.server_ended(1);
     run.0.server_is_alone(2);
-    assert_eq!(run.violations(), 1, "server 1 was alone only before the write, and server 2 has not restarted");
+    assert_eq!(
+        run.violations(),
+        1,
+        "server 1 was alone only before the write, and server 2 has not restarted"
+    );
     run.0.server_is_alone(1);
     assert_eq!(run.violations(), 0);
 }

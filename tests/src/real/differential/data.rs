@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::geometry::{BLOCK, MIB, index, pick};
-use super::steps::{OpenMode, OnFile, Step, do_on, done, perform, text_result};
+use super::steps::{OnFile, OpenMode, Step, do_on, done, perform, text_result};
 use super::{DaemonCommand, Programs, SERVERS, Who, bytes};
 
 const FILES: [&str; 3] = ["data-0", "data-1", "data-2"];
@@ -236,8 +236,8 @@ impl Workload<'_> {
         let source = self.choose(|descriptor| descriptor.mount == mount);
         let from_at = self.programs.geometry.offset(&mut self.programs.rng);
         let (from, to) = (&self.open[source], &self.open[slot]);
-        let results =
-            [0, 1].map(|side| text_result(bytes::copy(&from.sides[side], &to.sides[side], [from_at, at], len)));
+        let results = [0, 1]
+            .map(|side| text_result(bytes::copy(&from.sides[side], &to.sides[side], [from_at, at], len)));
         let what = format!("{}: copy {len} bytes from {} at {from_at} to {at}", to.describe(), from.name);
         self.programs.judge(what, results)
     }

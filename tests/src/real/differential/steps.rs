@@ -148,8 +148,17 @@ pub(super) fn on_file(rng: &mut Rng, geometry: &Geometry) -> OnFile {
 pub(super) fn step(rng: &mut Rng, geometry: &Geometry, files: bool) -> Step {
     let (one, two) = (path(rng), path(rng));
     if files && rng.below(20) > 0 || rng.below(2) == 0 {
-        let open_mode = [OpenMode::Read, OpenMode::Write, OpenMode::Write, OpenMode::Append, OpenMode::Create, OpenMode::Create, OpenMode::CreateNew];
-        let open_mode = if rng.below(30) == 0 { OpenMode::Truncate } else { open_mode[index(rng, open_mode.len())] };
+        let open_mode = [
+            OpenMode::Read,
+            OpenMode::Write,
+            OpenMode::Write,
+            OpenMode::Append,
+            OpenMode::Create,
+            OpenMode::Create,
+            OpenMode::CreateNew,
+        ];
+        let open_mode =
+            if rng.below(30) == 0 { OpenMode::Truncate } else { open_mode[index(rng, open_mode.len())] };
         return match rng.below(12) {
             0 => Step::Copy(one, two, geometry.offset(rng), geometry.offset(rng), 1 + rng.below(70_000)),
             _ => Step::File(one, open_mode, on_file(rng, geometry)),
@@ -285,7 +294,10 @@ pub(super) fn perform(root: &Path, step: &Step) -> StepResult {
 }
 
 fn copy(from: &Path, to: &Path, offsets: [u64; 2], len: u64) -> StepResult {
-    text_result(open(from, OpenMode::Read).and_then(|from| bytes::copy(&from, &open(to, OpenMode::Write)?, offsets, len)))
+    text_result(
+        open(from, OpenMode::Read)
+            .and_then(|from| bytes::copy(&from, &open(to, OpenMode::Write)?, offsets, len)),
+    )
 }
 
 fn set_times(path: &Path, seconds: i64) -> io::Result<()> {

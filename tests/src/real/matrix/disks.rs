@@ -11,7 +11,7 @@ use dfs_disk::sim::Rng;
 
 use super::Bounds;
 use super::rig::{Rig, SERVERS};
-use super::rows::{READ_FAILOVER, EXCLUDED, USUAL, holder, seconds, two_holders};
+use super::rows::{EXCLUDED, READ_FAILOVER, USUAL, holder, seconds, two_holders};
 use crate::model::stamp::SECTOR;
 use crate::real::clock;
 use crate::real::nodes::Who;
@@ -59,7 +59,8 @@ pub(super) fn scrub(rig: &Rig) -> anyhow::Result<serde_json::Value> {
         let repaired = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
         Ok(repaired.then_some(status))
     })?;
-    final_status.with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
+    final_status
+        .with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
 }
 
 /// Flips a random bit. Returns false if there was none to flip, because files come and go.

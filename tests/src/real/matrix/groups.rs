@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use dfs_proto::ids::Term;
 use rustix::process::Signal;
 
-use super::rig::{VERIFIER, Rig, port};
-use super::rows::{READ_FAILOVER, EXCLUDED, holder, seconds};
+use super::rig::{Rig, VERIFIER, port};
+use super::rows::{EXCLUDED, READ_FAILOVER, holder, seconds};
 use super::{Bounds, Needs, Row};
 use crate::real::faulty::Fault;
 use crate::real::nodes::Who;

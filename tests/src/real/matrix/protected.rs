@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use rustix::process::Signal;
 
-use super::rig::{VERIFIER, Rig};
+use super::rig::{Rig, VERIFIER};
 use super::rows::seconds;
 use super::{Bounds, Needs, Row, disks};
 use crate::model::Actor;

@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, OsBootId};
 use dfs_proto::units::{BLOCK_SIZE, ChunkSize, IO_MAX};
 use rustix::process::Signal;
 
-use super::rig::{VERIFIER, Rig, SERVERS};
+use super::rig::{Rig, SERVERS, VERIFIER};
 use crate::real::clock;
 use crate::real::nodes::Who;
 
@@ -120,7 +120,8 @@ impl Rig {
             let mut first: Option<Blocks> = None;
             for member in &placement.members {
                 let store = stores.get(member).ok_or_else(|| anyhow!("no server {member}"))?;
-                let bytes = stored(store, placement.chunk).with_context(|| format!("{placement:?} at {member}"))?;
+                let bytes =
+                    stored(store, placement.chunk).with_context(|| format!("{placement:?} at {member}"))?;
                 if first.get_or_insert_with(|| bytes.clone()) != &bytes {
                     self.report.violations.push(format!("equal: {placement:?}: {member} has other bytes"));
                 }

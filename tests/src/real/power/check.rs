@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use super::USABLE_LIMIT;
-use super::rig::{VERIFIER, Rig};
+use super::rig::{Rig, VERIFIER};
 use crate::model::FileNum;
 use crate::model::stamp::{SECTOR, Stamp, fill};
 use crate::real::clock;
@@ -77,7 +77,8 @@ impl Rig {
         let mount = self.nodes.at(VERIFIER);
         let files = self.all_files().iter().map(|file| file.num).collect();
         let min_write = if self.nodes.shape().replicas >= 3 { 2 } else { 1 };
-        let verified = verify(&self.shared, &mount, &VerifyOptions { files, min_write, limit: USABLE_LIMIT })?;
+        let verified =
+            verify(&self.shared, &mount, &VerifyOptions { files, min_write, limit: USABLE_LIMIT })?;
         let took = clock::now().saturating_sub(began);
         verified.save_timeline(&self.dir())?;
         self.report.violations.extend(verified.violations);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Kind, Program, Shared, close, home_of};
 use crate::model::Actor;
-use crate::model::names::{NameOutcome, Name, NameOp};
+use crate::model::names::{Name, NameOp, NameOutcome};
 use crate::real::clock;
 
 const NAMES: u8 = 5;

@@ -10,7 +10,7 @@ use dfs_proto::ids::{BootId, ServerNum};
 use dfs_proto::security::Authn;
 
 use super::queue::Due;
-use super::{Event, Fabric, NodeEvent, Incarnation, Node};
+use super::{Event, Fabric, Incarnation, Node, NodeEvent};
 
 /// Identifies a connection. Numbers are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]

@@ -46,7 +46,9 @@ impl Links {
 
     fn send(&mut self, fabric: &mut Fabric, origin: &Origin, to: Node, what: Waiting) {
         match self.links.get_mut(&to) {
-            Some(Link::Open(conn)) if fabric.is_open(origin.node, *conn) => start(fabric, origin.node, *conn, what),
+            Some(Link::Open(conn)) if fabric.is_open(origin.node, *conn) => {
+                start(fabric, origin.node, *conn, what)
+            }
             Some(Link::Dialling { waiting, .. }) => waiting.push(what),
             Some(Link::Open(_)) | None => {
                 let dial = fabric.dial(origin.clone(), to);

@@ -1,6 +1,6 @@
 //! Faults among the members of a group. They are planned in addition to those of a single master.
 
-use super::{FIRST_US, Fault, IoCrash, Direction, cut, go_down, lasting, master, pick, direction};
+use super::{Direction, FIRST_US, Fault, IoCrash, cut, direction, go_down, lasting, master, pick};
 use crate::sim::fabric::{Fabric, Node};
 use crate::sim::masters::LEADER;
 use crate::sim::world::{Shape, World};
@@ -102,7 +102,11 @@ impl GroupFault {
                 for node in supporters.iter().copied() {
                     // Without new entries on their disks, they can vote for the others.
                     Fault::HangDisk(node, delay).inject(world);
-                    world.plan.add(&mut world.fabric, delay, Fault::Cut(node, leader, Direction::Both, 1_000_000));
+                    world.plan.add(
+                        &mut world.fabric,
+                        delay,
+                        Fault::Cut(node, leader, Direction::Both, 1_000_000),
+                    );
                     world.plan.add(&mut world.fabric, delay, Fault::Power(node, 1_000));
                 }
             }

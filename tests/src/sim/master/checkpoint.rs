@@ -11,7 +11,10 @@ fn blocks(image: &StateCheckpoint) -> Vec<(u16, Vec<u8>)> {
     blocks
 }
 
-fn load(image: &StateCheckpoint, blocks: &[(u16, Vec<u8>)]) -> Result<StateCheckpoint, CheckpointDecodeError> {
+fn load(
+    image: &StateCheckpoint,
+    blocks: &[(u16, Vec<u8>)],
+) -> Result<StateCheckpoint, CheckpointDecodeError> {
     let mut reader = CheckpointDecoder::new(&image.sections())?;
     blocks.iter().try_for_each(|(section, block)| reader.block(*section, block))?;
     reader.finish()

@@ -11,7 +11,7 @@ use dfs_proto::frame::Outgoing;
 use dfs_proto::request::Op;
 
 use super::{Master, Running, TIMER_FETCH};
-use crate::sim::fabric::{Fabric, NodeEvent, Node, Origin};
+use crate::sim::fabric::{Fabric, Node, NodeEvent, Origin};
 use crate::sim::node_of_address;
 
 impl Master {
@@ -24,8 +24,13 @@ impl Master {
 
 impl Running {
     pub(super) fn send_peer(&mut self, fabric: &mut Fabric, address: &str, envelope: &Envelope) {
-        let origin =
-            Origin { node: self.node, role: Role::Master, name: "master".to_owned(), server: None, boot: None };
+        let origin = Origin {
+            node: self.node,
+            role: Role::Master,
+            name: "master".to_owned(),
+            server: None,
+            boot: None,
+        };
         // The real transport drops messages while it reconnects or its queue is full.
         if let Some(to) = node_of_address(address).filter(|to| *to != self.node && !fabric.one_in(200)) {
             self.peers.notify(fabric, &origin, to, Outgoing::new(Op::Replicate).with_meta(envelope.encode()));

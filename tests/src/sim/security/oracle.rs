@@ -9,7 +9,7 @@ use dfs_proto::security::{Authn, allows};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use crate::sim::fabric::{CallEnd, CallRef, NodeEvent, Node};
+use crate::sim::fabric::{CallEnd, CallRef, Node, NodeEvent};
 use crate::sim::world::World;
 
 #[derive(Debug, Default)]

@@ -107,7 +107,10 @@ async fn step(program: &mut Program, node: Node, file: FileNum, handle: &FileHan
     match locked {
         Ok(()) => {
             let client = program.client.clone();
-            record_grant(program, Holder { actor, file, range, kind, class, node, client, handle: handle.clone() });
+            record_grant(
+                program,
+                Holder { actor, file, range, kind, class, node, client, handle: handle.clone() },
+            );
             if is_flock {
                 check_independence(program, handle, request).await;
             }

@@ -5,7 +5,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
 
 use super::{BOTH, Program, ROOT};
-use crate::model::names::{NameOutcome, Directory, Name, NameOp};
+use crate::model::names::{Directory, Name, NameOp, NameOutcome};
 
 const NAMES: u64 = 5;
 

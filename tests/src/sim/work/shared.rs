@@ -63,7 +63,9 @@ async fn look_up(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
         world.note([62, u64::from(name), 0], || format!("{actor:?} looks at shared {name}: {found:?}"));
         let ended = world.history.tick();
         let found = found.ok().map(|found| found.map(|ino| ino.0));
-        if let Some(wrong) = found.and_then(|found| world.shared_names.check_lookup(name, found, begun, ended)) {
+        if let Some(wrong) =
+            found.and_then(|found| world.shared_names.check_lookup(name, found, begun, ended))
+        {
             world.violate(wrong.oracle, format!("{actor:?} {}", wrong.what));
         }
     });

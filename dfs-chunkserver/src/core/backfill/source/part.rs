@@ -13,9 +13,9 @@ use crate::core::Core;
 use crate::core::io::{BlockRun, DiskDone, DiskFault, Effect, PeerReply};
 use crate::core::replica::backfill::NextPart;
 use crate::core::replica::backfill::part::{Part, PartStep};
-use crate::core::replica::blocks::Blocks;
 use crate::core::replica::base_forward;
-use crate::core::work::{DiskWork, BackfillId, PeerWork};
+use crate::core::replica::blocks::Blocks;
+use crate::core::work::{BackfillId, DiskWork, PeerWork};
 
 impl Core {
     /// Starts as many parts as may be in progress. After the last part, starts the learner's sync.
@@ -30,7 +30,12 @@ impl Core {
                 NextPart::Sync => return self.sync_learner(id, false, out),
                 NextPart::Lock(range) => range,
             };
-            self.lock_for_backfill(now, BackfillId { part: Some(range.offset), ..id }, Blocks::of(&[range]), out);
+            self.lock_for_backfill(
+                now,
+                BackfillId { part: Some(range.offset), ..id },
+                Blocks::of(&[range]),
+                out,
+            );
         }
     }
 
@@ -48,7 +53,13 @@ impl Core {
     }
 
     /// Handles the local disk's result: the checksum table of a part, or the data of a piece.
-    pub(crate) fn backfill_read(&mut self, now: Micros, id: BackfillId, done: DiskDone, out: &mut Vec<Effect>) {
+    pub(crate) fn backfill_read(
+        &mut self,
+        now: Micros,
+        id: BackfillId,
+        done: DiskDone,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(part) = self.part_of(id) else { return };
         match (done, part.step()) {
             (DiskDone::Table(entries), PartStep::ReadingTable) => {
@@ -160,8 +171,12 @@ impl Core {
         let Some(replica) = self.replicas.get(&id.chunk) else { return };
         let Some(backfill) = replica.backfill(id) else { return };
         for BlockRun { range, crcs, data } in runs {
-            let meta =
-                ForwardMeta { kind: ForwardKind::Fill, ranges: vec![range], crcs, ..base_forward(&replica, None) };
+            let meta = ForwardMeta {
+                kind: ForwardKind::Fill,
+                ranges: vec![range],
+                crcs,
+                ..base_forward(&replica, None)
+            };
             self.work.forward(backfill.learner(), PeerWork::Backfill(id), meta, data, out);
         }
     }

@@ -46,7 +46,11 @@ impl Core {
         }
         if is_first {
             load.above.insert(chunk);
-            load.history.add(chunk, self.now.wall, "written: removing the replicas above its goal".to_owned());
+            load.history.add(
+                chunk,
+                self.now.wall,
+                "written: removing the replicas above its goal".to_owned(),
+            );
         }
         self.cancel_raise(chunk, "the chunk was written");
         let has_several = meta.layout.replicas().len() + meta.learners.len() > self.state.goal_of(meta) + 1;

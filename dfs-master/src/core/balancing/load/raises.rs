@@ -113,8 +113,7 @@ impl Core {
     /// Recovers a hot chunk without holders whose lease has expired. Its readers cannot wait for the repair delay.
     pub(super) fn exclude_dead_holders(&mut self, chunk: ChunkId) {
         let Some(meta) = self.state.chunks.get(chunk) else { return };
-        let is_gone =
-            |(at, server)| matches!(self.member_state(chunk, &meta, at, server), MemberState::Gone);
+        let is_gone = |(at, server)| matches!(self.member_state(chunk, &meta, at, server), MemberState::Gone);
         if meta.layout.replicas().iter().enumerate().any(is_gone) {
             self.recover_in_background(chunk, &meta);
         }
@@ -162,7 +161,11 @@ impl Core {
                 format!("abandoned the copy to {name} after {TRIES_IN_A_ROW} attempts"),
             );
         } else {
-            self.balancing.load.history.add(chunk, self.now.wall, format!("the copy to {name} was interrupted"));
+            self.balancing.load.history.add(
+                chunk,
+                self.now.wall,
+                format!("the copy to {name} was interrupted"),
+            );
         }
     }
 

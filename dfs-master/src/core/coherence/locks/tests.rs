@@ -68,7 +68,11 @@ fn released_range_goes_to_waiters_in_arrival_order() {
     assert_eq!(table.set(A, &lock_request(X, (0, 99), WRITE, None)), HELD);
     assert_eq!(table.set(B, &lock_request(X, (0, 9), READ, Some(1))), WAITS);
     assert_eq!(table.set(C, &lock_request(X, (5, 60), WRITE, Some(2))), WAITS);
-    assert_eq!(table.set(C, &lock_request(X, (5, 60), WRITE, Some(2))), WAITS, "a retry keeps its place in the queue");
+    assert_eq!(
+        table.set(C, &lock_request(X, (5, 60), WRITE, Some(2))),
+        WAITS,
+        "a retry keeps its place in the queue"
+    );
     assert_eq!(table.locks.count(C), 1);
     let freed = table.frees(|locks, granted| {
         locks.set(A, &lock_request(X, (0, 49), None, None), granted).unwrap();

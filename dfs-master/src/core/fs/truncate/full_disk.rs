@@ -11,7 +11,7 @@ use dfs_proto::meta::SetTime;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::{Truncation, Phase, Truncations};
+use super::{Phase, Truncation, Truncations};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::state::command::Command;

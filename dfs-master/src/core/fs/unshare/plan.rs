@@ -173,8 +173,12 @@ impl Core {
         let unfit: Vec<ServerNum> =
             candidates.filter(is_unfit).chain(meta.layout.replicas().iter()).collect();
         let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;
-        let is_busy =
-            self.replication.backfills().count_by_target().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);
+        let is_busy = self
+            .replication
+            .backfills()
+            .count_by_target()
+            .get(&to)
+            .is_some_and(|count| *count >= MOVES_PER_SERVER);
         // A secondary leaves without a recovery.
         let from = *holders.last()?;
         Some(if is_busy || !self.can_accept_replica(to, job.source, meta) {

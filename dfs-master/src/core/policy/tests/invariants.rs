@@ -126,7 +126,8 @@ impl<'a> Checked<'a> {
     fn decision(&mut self, decision: &Decision) {
         let chunk = self.view.chunks.iter().find(|chunk| chunk.chunk == decision.chunk).unwrap();
         assert!(chunk.under_way.is_none());
-        let cooldown = chunk.memory.cooldown_left_ms(decision.direction(), self.thresholds.cooldown_ms, secs(NOW));
+        let cooldown =
+            chunk.memory.cooldown_left_ms(decision.direction(), self.thresholds.cooldown_ms, secs(NOW));
         assert_eq!(cooldown, 0);
         assert!(chunk.replicas.iter().all(|server| self.server(*server).is_serving()), "{decision:?}");
         match &decision.kind {

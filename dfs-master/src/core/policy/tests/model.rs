@@ -169,7 +169,8 @@ impl Cluster {
             }
         }
         let servers = self.servers.iter().map(|view| view.server);
-        self.demand = servers.map(|num| (num, requested.get(&num).unwrap_or(&0.0) / self.speed(num))).collect();
+        self.demand =
+            servers.map(|num| (num, requested.get(&num).unwrap_or(&0.0) / self.speed(num))).collect();
         let (mut all, mut done) = (0.0, 0.0);
         let mut rates = Vec::with_capacity(self.items.len());
         for item in &self.items {

@@ -9,7 +9,13 @@ use crate::core::placement::Rng;
 const LINK: f64 = 125e6 / UNIT;
 
 /// Builds a cluster with 1,000 files that are read in a Zipf distribution, at a mean utilisation of `busy`.
-fn zipf_cluster(servers: Vec<ServerView>, sharing: Sharing, runs_policy: bool, seed: u64, busy: f64) -> Cluster {
+fn zipf_cluster(
+    servers: Vec<ServerView>,
+    sharing: Sharing,
+    runs_policy: bool,
+    seed: u64,
+    busy: f64,
+) -> Cluster {
     let mut cluster = Cluster { sharing, runs_policy, ..Cluster::new(servers, Thresholds::default()) };
     cluster.fill(1000, 2, seed);
     let all: f64 = cluster.servers.iter().map(|view| view.capacity_bytes_per_s as f64 / UNIT).sum();

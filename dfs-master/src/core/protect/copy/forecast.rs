@@ -135,7 +135,8 @@ impl Forecast {
     pub(super) fn has_room(&self, ns: &Namespace, dir: Ino, size: Usage) -> bool {
         ns.quotas_above(dir).all(|subject| {
             let changes = self.changes.get(&subject).copied().unwrap_or_default();
-            let mut all = limits_and_usage(ns, subject).into_iter().zip(changes).zip([size.bytes, size.inodes]);
+            let mut all =
+                limits_and_usage(ns, subject).into_iter().zip(changes).zip([size.bytes, size.inodes]);
             all.all(|(((limit, used), change), more)| {
                 limit.is_none_or(|limit| change.result(used).saturating_add(more) <= limit)
             })

@@ -33,13 +33,17 @@ impl Core {
             WriteDoubt::None => return GrantReadiness::Ready,
             WriteDoubt::Presumed => {
                 let (finalizer, now) = (&mut self.replication.finalizer, self.now.mono);
-                self.coherence.abandoned().chunks_of(ino).for_each(|chunk| finalizer.schedule_now(chunk, now));
+                self.coherence
+                    .abandoned()
+                    .chunks_of(ino)
+                    .for_each(|chunk| finalizer.schedule_now(chunk, now));
                 return GrantReadiness::InDoubt;
             }
             WriteDoubt::Blocking { may_wait } => may_wait,
         };
         let finalizer = &self.replication.finalizer;
-        let others = self.coherence.abandoned().chunks_of(ino).filter(|chunk| !finalizer.is_finalizing(*chunk));
+        let others =
+            self.coherence.abandoned().chunks_of(ino).filter(|chunk| !finalizer.is_finalizing(*chunk));
         let chunks: Vec<ChunkId> = others.take(PER_OPEN_MAX).collect();
         let mut by_server: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         let mut all_started = chunks.len() < PER_OPEN_MAX;

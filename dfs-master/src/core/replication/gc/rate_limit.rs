@@ -49,7 +49,13 @@ impl Allowance {
 impl DeletionLimit {
     /// Returns the remaining allowance. `all` is the cluster's data. Each of the `in_flight` deletions counts as a full
     /// chunk.
-    pub(super) fn allowance(&mut self, now: Micros, all: Amount, chunk_size: u64, in_flight: u64) -> Allowance {
+    pub(super) fn allowance(
+        &mut self,
+        now: Micros,
+        all: Amount,
+        chunk_size: u64,
+        in_flight: u64,
+    ) -> Allowance {
         if now.ms_since(self.since) >= HOUR_MS {
             (self.since, self.gone) = (now, Amount::default());
         }

@@ -11,7 +11,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, LogIndex, Seq, ServerNum}
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
-use super::{Fencing, Base, Phase, Plan, Process, choose, most_identical};
+use super::{Base, Fencing, Phase, Plan, Process, choose, most_identical};
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
@@ -84,7 +84,9 @@ fn left_behind(meta: &ChunkMeta, members: &[Process], tally: &Tally<'_>) -> Vec<
 impl Core {
     /// Advances a recovery if its members' replies allow it.
     pub(super) fn decide(&mut self, chunk: ChunkId) {
-        let Some(meta) = self.state.chunks.get(chunk) else { return self.replication.recovery.remove_chunk(chunk) };
+        let Some(meta) = self.state.chunks.get(chunk) else {
+            return self.replication.recovery.remove_chunk(chunk);
+        };
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
         match self.verdict(chunk, &meta, fencing) {
             Verdict::Wait => {}
@@ -119,7 +121,8 @@ impl Core {
                 // The server runs without one of its disks, which may hold the replica. That is ruled out if the server
                 // received the chunk since it started, and irrelevant if the chunk was discarded.
                 Some((process, FenceAnswer::Refused(Status::NoChunk)))
-                    if self.held_continuously(chunk, at, server) || self.state.accepted_losses.contains_key(&chunk) =>
+                    if self.held_continuously(chunk, at, server)
+                        || self.state.accepted_losses.contains_key(&chunk) =>
                 {
                     tally.missing.push(*process);
                     tally.untouched |= self.held_continuously(chunk, at, server);
@@ -144,8 +147,8 @@ impl Core {
                     let heard = self.cluster.servers().get(server).map(|live| live.heard);
                     tally.may_return |=
                         heard.is_some_and(|heard| self.now.mono.ms_since(heard) < self.config.lossy_wait_ms);
-                    tally.blocked |=
-                        !self.is_fenced(chunk, at, server) && !self.can_do_without(chunk, at, server, fencing);
+                    tally.blocked |= !self.is_fenced(chunk, at, server)
+                        && !self.can_do_without(chunk, at, server, fencing);
                 }
             }
         }

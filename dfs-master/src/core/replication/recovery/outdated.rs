@@ -10,7 +10,7 @@ use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 use super::Phase;
 use crate::core::Core;
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::{CommandResult, Command, MemberRemoval};
+use crate::core::state::command::{Command, CommandResult, MemberRemoval};
 
 impl Core {
     /// Returns whether a replica may lack synced data. The evidence is its server's start counter or an old chunk
@@ -43,7 +43,9 @@ impl Core {
         let MemberRemoval { chunk, server, .. } = *removal;
         let Some(&Phase::Dismissing(at)) = self.replication.recovery.jobs.get(&chunk) else { return };
         self.replication.recovery.jobs.remove(&chunk);
-        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *result == CommandResult::Done) else { return };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *result == CommandResult::Done) else {
+            return;
+        };
         log::warn!(
             chunk:%, server:%;
             "a replica comes from an older disk image; waiting for the chunk's other replicas; see `dfs damaged`"

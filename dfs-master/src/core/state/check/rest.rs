@@ -107,7 +107,11 @@ fn counters(state: &State, book: &mut Book) {
     ];
     for (what, recorded, counted) in counts {
         if recorded != counted {
-            book.find(FindingKind::Counter, what.to_owned(), format!("counter {recorded}, counted {counted}"));
+            book.find(
+                FindingKind::Counter,
+                what.to_owned(),
+                format!("counter {recorded}, counted {counted}"),
+            );
         }
     }
     if state.ns.goals.counts() != book.goals {

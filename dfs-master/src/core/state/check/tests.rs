@@ -12,7 +12,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use super::Checker;
 use crate::core::state::State;
 use crate::core::state::chunks::{Layout, Members};
-use crate::core::state::command::{CommandResult, Command, CommitFile, NewChunk, Origin, Record};
+use crate::core::state::command::{Command, CommandResult, CommitFile, NewChunk, Origin, Record};
 use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{self, NsCommand};
 use crate::core::state::servers::ServerInfo;

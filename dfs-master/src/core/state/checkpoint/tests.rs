@@ -24,7 +24,10 @@ fn accepted_losses_are_split_across_heads_and_round_trip() {
             .unwrap();
         // Up to the limit there is a single head, as older builds expect.
         assert_eq!(heads, if count > LOSSES_PER_HEAD as u64 { 2 } else { 1 });
-        assert!(reader.finish().unwrap().state.accepted_losses == checkpoint.state.accepted_losses, "{count}");
+        assert!(
+            reader.finish().unwrap().state.accepted_losses == checkpoint.state.accepted_losses,
+            "{count}"
+        );
     }
 }
 

@@ -4,7 +4,7 @@
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
-use super::{ChunkMeta, ChunkState, Layout, Members, ChunkSlot};
+use super::{ChunkMeta, ChunkSlot, ChunkState, Layout, Members};
 
 /// The number of members stored inline. Goals above 4 are rare.
 const INLINE: usize = 4;

@@ -121,7 +121,12 @@ impl Namespace {
     }
 
     /// Checks that `more` fits into `dir` and the quotas of these owners.
-    pub(crate) fn check_quota_space(&self, dir: Ino, (uid, gid): (u32, u32), more: Usage) -> Result<(), Status> {
+    pub(crate) fn check_quota_space(
+        &self,
+        dir: Ino,
+        (uid, gid): (u32, u32),
+        more: Usage,
+    ) -> Result<(), Status> {
         self.check_fits(self.quotas_on(dir, uid, gid), more)
     }
 

@@ -15,7 +15,11 @@ use crate::core::state::namespace::{Phase, SubtreeId};
 const UNUSED_GRACE_S: u64 = 60;
 
 impl State {
-    pub(in crate::core::state) fn apply_security(&mut self, command: &SecurityCommand, now_s: i64) -> CommandResult {
+    pub(in crate::core::state) fn apply_security(
+        &mut self,
+        command: &SecurityCommand,
+        now_s: i64,
+    ) -> CommandResult {
         match command {
             SecurityCommand::OpenSession { name, os_boot, principal } => {
                 let session = self.sessions.open(name.clone(), *os_boot);

@@ -9,7 +9,7 @@ use dfs_proto::units::{ChunkSize, Timespec};
 use super::*;
 use crate::core::state::State;
 use crate::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
-use crate::core::state::command::{CommandResult, Command, Record};
+use crate::core::state::command::{Command, CommandResult, Record};
 use crate::core::state::namespace::{Caller, Phase};
 use crate::core::state::ops::{self, NsCommand};
 use crate::wal::entry::ConfState;

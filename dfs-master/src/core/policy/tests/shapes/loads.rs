@@ -23,7 +23,8 @@ fn count(of: usize) -> u16 {
 /// random routing.
 fn files_of(views: &[ServerView], busy: f64, seed: u64) -> (RunResult, Cluster) {
     let run = |runs_policy: bool, sharing: Sharing| {
-        let mut cluster = Cluster { sharing, runs_policy, ..Cluster::new(views.to_vec(), Thresholds::default()) };
+        let mut cluster =
+            Cluster { sharing, runs_policy, ..Cluster::new(views.to_vec(), Thresholds::default()) };
         cluster.fill(1000, 2, seed);
         let all: f64 = views.iter().map(|view| view.capacity_bytes_per_s as f64 / UNIT).sum();
         for (item, share) in cluster.items.iter_mut().zip(super::super::model::zipf(1000, 1.1)) {

@@ -9,7 +9,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use super::{Sample, chunk, findings, sample, server};
 use crate::core::state::State;
-use crate::core::state::chunks::{ChunkMeta, ChunkState, Layout, Members, ChunkSlot};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot, ChunkState, Layout, Members};
 use crate::core::state::namespace::{Directory, Payload};
 use crate::core::state::ops::{Boundary, Intent};
 use crate::core::state::servers::Server;
@@ -404,13 +404,17 @@ const FINALIZED: &[Injection] = &[
 const REST: &[Injection] = &[
     Injection {
         what: "a given-up replica of a server that never registered",
-        inject: |s| s.state.accepted_losses = Arc::new([(chunk(1), vec![ServerNum(9)])].into_iter().collect()),
+        inject: |s| {
+            s.state.accepted_losses = Arc::new([(chunk(1), vec![ServerNum(9)])].into_iter().collect())
+        },
         kind: FindingKind::Chunk,
         expected: &["chunk 0001000000000001", "was discarded on s9, which never registered"],
     },
     Injection {
         what: "a given-up chunk that nothing names",
-        inject: |s| s.state.accepted_losses = Arc::new([(chunk(70), vec![ServerNum(1)])].into_iter().collect()),
+        inject: |s| {
+            s.state.accepted_losses = Arc::new([(chunk(70), vec![ServerNum(1)])].into_iter().collect())
+        },
         kind: FindingKind::Chunk,
         expected: &["was discarded but has neither a file nor a tombstone"],
     },

@@ -251,8 +251,12 @@ fn load_intent(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Re
     if namespace.file(ino).is_err() {
         return Err(Fault::Damaged("a truncation refers to a non-file"));
     }
-    let boundary =
-        Boundary { chunk: ChunkId(chunk), index: ChunkIndex(index), from: zero_from, size_epoch: SizeEpoch(epoch) };
+    let boundary = Boundary {
+        chunk: ChunkId(chunk),
+        index: ChunkIndex(index),
+        from: zero_from,
+        size_epoch: SizeEpoch(epoch),
+    };
     namespace.intents.insert(ino, Intent { size, boundary });
     Ok(())
 }
