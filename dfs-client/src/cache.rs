@@ -1,7 +1,8 @@
 //! The metadata caches, and the invalidation of these and of the kernel's caches.
 //!
 //! Owns cached attributes, negative entries, listings and the queue of callback acknowledgements. May use `inode` and
-//! the folders below it.
+//! the folders below it. It holds no [`Rpc`](crate::rpc::Rpc), whose events invalidate it: the two methods that send
+//! requests take one as an argument.
 
 mod attrs;
 mod invalidate;
@@ -9,7 +10,10 @@ mod listings;
 mod negative;
 mod page;
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
 
 pub(crate) use self::attrs::has_nothing_to_lose;
 pub use self::listings::LISTING_LEFT;
@@ -20,13 +24,58 @@ use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;
 use self::listings::Listings;
 use self::negative::Absent;
+use crate::env::Env;
+use crate::inode::InodeTable;
+use crate::lease::{Leases, Told};
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::session::Session;
 
-/// The state of this folder.
-#[derive(Debug, Default)]
-pub(crate) struct Caches {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Caches<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    leases: Arc<Mutex<Leases>>,
+    inodes: Arc<InodeTable>,
+
     attrs: Mutex<AttrCache>,
     /// May be held while the link state or the leases are read.
     absent: Mutex<Absent>,
     listings: Mutex<Listings>,
     acks: Mutex<CallbackAcks>,
+}
+
+impl<N: Net> Caches<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        leases: &Arc<Mutex<Leases>>,
+        inodes: &Arc<InodeTable>,
+    ) -> Arc<Caches<N>> {
+        Arc::new(Caches {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            leases: Arc::clone(leases),
+            inodes: Arc::clone(inodes),
+            attrs: Mutex::default(),
+            absent: Mutex::default(),
+            listings: Mutex::default(),
+            acks: Mutex::default(),
+        })
+    }
+
+    /// Returns how much longer this inode's cached attributes are valid.
+    pub(crate) fn trust(&self, ino: Ino, told: Told) -> Duration {
+        if told.has_no_lease() {
+            return Duration::ZERO;
+        }
+        let now = self.env.now();
+        lock(&self.leases).trust(ino, told, now)
+    }
+
+    /// Records that the master knows of a write or truncation by this client, which earlier listings do not show.
+    pub(crate) fn note_written(&self, ino: Ino) {
+        let now = self.env.now();
+        lock(&self.leases).note_written(ino, now);
+    }
 }

@@ -8,7 +8,7 @@ mod read;
 mod sync;
 mod write;
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use dfs_proto::units::Micros;
 
@@ -16,9 +16,36 @@ pub(crate) use self::locate::MapView;
 pub(crate) use self::read::Source;
 pub(crate) use self::write::{Put, Taken, written_at};
 
-/// The state of this folder.
-#[derive(Debug, Default)]
-pub(crate) struct ChunkOps {
+use crate::env::Env;
+use crate::inode::InodeTable;
+use crate::net::Net;
+use crate::rpc::Rpc;
+use crate::session::Session;
+
+/// The folders that this one uses, and its own state.
+pub(crate) struct ChunkOps<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    rpc: Arc<Rpc<N>>,
+
     /// When a chunk was last found to have moved off an unresponsive server.
     moved: Mutex<Option<Micros>>,
+}
+
+impl<N: Net> ChunkOps<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        rpc: &Arc<Rpc<N>>,
+    ) -> Arc<ChunkOps<N>> {
+        Arc::new(ChunkOps {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            rpc: Arc::clone(rpc),
+            moved: Mutex::default(),
+        })
+    }
 }

@@ -1,9 +1,11 @@
-//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops` and `namespace`
-//! folders. Names are bytes, and errors correspond to POSIX errors.
+//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops`
+//! folder. Names are bytes, and errors correspond to POSIX errors.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::meta::Attr;
+use dfs_proto::security::Export;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -12,7 +14,7 @@ pub use crate::inode::FileHandle;
 pub use crate::inode::SetAttrs;
 pub use crate::namespace::{DirHandle, DirPage};
 
-use crate::config::{Config, Upcalls};
+use crate::config::{Caller, Config, Upcalls};
 use crate::error::{Error, Result};
 use crate::metrics::Counts;
 use crate::mutex::lock;
@@ -74,29 +76,29 @@ impl<N: Net> Client<N> {
         let mut backoff = Backoff::default();
         while let Err(error) = shared.first_session(notices.clone()).await {
             log::info!("cannot open a session: {error}");
-            let wait = backoff.next(&mut lock(&shared.rng));
+            let wait = backoff.next(&mut lock(&shared.env.rng));
             if error.is_denial() || tokio::time::Instant::now() + wait >= until {
                 return Err(ConnectError::NoMaster(error));
             }
             tokio::time::sleep(wait).await;
         }
-        shared.spawn(Arc::clone(&shared).keep_session(notices));
-        shared.spawn(Arc::clone(&shared).serve_notices(incoming));
-        shared.spawn(Arc::clone(&shared).run_timers());
-        shared.spawn(Arc::clone(&shared).send_releases());
+        shared.env.spawn(Arc::clone(&shared).keep_session(notices));
+        shared.env.spawn(Arc::clone(&shared).serve_notices(incoming));
+        shared.env.spawn(Arc::clone(&shared).run_timers());
+        shared.env.spawn(Arc::clone(&shared.files).send_releases());
         Ok(Client { shared })
     }
 
     /// Returns the bytes held by write buffers and read-ahead.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
-        self.shared.memory.used()
+        self.shared.env.memory.used()
     }
 
     /// Returns the counters of hedged and retried requests.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        self.shared.counts.now()
+        self.shared.env.counts.now()
     }
 
     /// Returns how much longer the session is certain to last, or `None` while the client is disconnected.
@@ -110,7 +112,7 @@ impl<N: Net> Client<N> {
     /// ended.
     #[must_use]
     pub fn lease_left(&self) -> Duration {
-        self.shared.session.lease_left(self.shared.now())
+        self.shared.session.lease_left(self.shared.env.now())
     }
 
     /// Flushes all files, closes the session and stops the client, within `deadline`.
@@ -122,7 +124,7 @@ impl<N: Net> Client<N> {
         let mut tasks = JoinSet::new();
         for inode in shared.io.dirty_inodes() {
             let shared = Arc::clone(shared);
-            tasks.spawn(async move { shared.settle(&inode, shared.patience()).await });
+            tasks.spawn(async move { shared.io.settle(&inode, shared.env.patience()).await });
         }
         let all = async {
             let mut outcome = Ok(());
@@ -137,12 +139,25 @@ impl<N: Net> Client<N> {
         shared.files.stop();
         settled
     }
+
+    /// Returns the limits of the client's credential. Paths start at its `root`, and the master refuses inodes outside it
+    /// with [`Error::Stale`](crate::Error::Stale).
+    #[must_use]
+    pub fn export(&self) -> Export {
+        self.shared.env.net.export()
+    }
+
+    /// Returns the caller for the client's own requests on an inode, such as clearing a setuid bit: root, or the inode's
+    /// owner if the export squashes root.
+    #[must_use]
+    pub fn privileged_caller(&self, attr: &Attr) -> Caller {
+        self.shared.env.privileged(attr)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Caller;
     use crate::net::tcp::TcpNet;
     use dfs_proto::ids::Ino;
     use dfs_proto::meta::{Access, SetxattrMode};

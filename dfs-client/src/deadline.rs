@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::Patience;
 use crate::error::{Error, Result};
-use crate::net::Net;
-use crate::shared::Shared;
 
 /// The time at which an operation fails. A `hard` mount has none.
 #[derive(Clone, Copy, Debug)]
@@ -39,15 +36,5 @@ impl Until {
             Some(at) => tokio::time::timeout_at(at, work).await.map_err(|_elapsed| Error::TimedOut),
             None => Ok(work.await),
         }
-    }
-}
-
-impl<N: Net> Shared<N> {
-    /// Returns the deadline of an operation that starts now.
-    pub(crate) fn patience(&self) -> Until {
-        Until(match self.config.patience {
-            Patience::Hard => None,
-            Patience::Soft(limit) => Some(tokio::time::Instant::now() + limit),
-        })
     }
 }

@@ -3,14 +3,13 @@
 //! The master enforces the export. Decisions that the client takes without the master must use the mapped user.
 
 use dfs_proto::meta::{Attr, Creds};
-use dfs_proto::security::{Export, Squash};
+use dfs_proto::security::Squash;
 
-use crate::client::Client;
 use crate::config::Caller;
+use crate::env::Env;
 use crate::net::Net;
-use crate::shared::Shared;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Env<N> {
     pub(crate) fn squashes(&self) -> bool {
         self.net.export().squash != Squash::None
     }
@@ -25,21 +24,5 @@ impl<N: Net> Shared<N> {
     /// Returns the caller with the most rights to an inode: root, or the inode's owner if the export squashes root.
     pub(crate) fn privileged(&self, attr: &Attr) -> Caller {
         if self.squashes() { Caller { uid: attr.uid, gid: attr.gid, pid: 0 } } else { Caller::default() }
-    }
-}
-
-impl<N: Net> Client<N> {
-    /// Returns the limits of the client's credential. Paths start at its `root`, and the master refuses inodes outside it
-    /// with [`Error::Stale`](crate::Error::Stale).
-    #[must_use]
-    pub fn export(&self) -> Export {
-        self.shared.net.export()
-    }
-
-    /// Returns the caller for the client's own requests on an inode, such as clearing a setuid bit: root, or the inode's
-    /// owner if the export squashes root.
-    #[must_use]
-    pub fn privileged_caller(&self, attr: &Attr) -> Caller {
-        self.shared.privileged(attr)
     }
 }

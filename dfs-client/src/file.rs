@@ -24,12 +24,26 @@ use self::deferred_close::Kept;
 use self::grant_returns::Returns;
 use self::release::Releases;
 use self::reopen::Suspended;
-use crate::inode::Inode;
+use crate::cache::Caches;
+use crate::env::Env;
+use crate::inode::{Inode, InodeTable};
+use crate::io::Io;
+use crate::lock::Locks;
 use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::Rpc;
+use crate::session::Session;
 
-/// The state of this folder.
-#[derive(Debug, Default)]
-pub(crate) struct Files {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Files<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    cache: Arc<Caches<N>>,
+    rpc: Arc<Rpc<N>>,
+    locks: Arc<Locks<N>>,
+    io: Arc<Io<N>>,
+
     releases: Releases,
     returns: Mutex<Returns>,
     /// The idle list: inodes that keep their grant without an open handle, oldest first.
@@ -38,7 +52,32 @@ pub(crate) struct Files {
     suspended: Mutex<Suspended>,
 }
 
-impl Files {
+impl<N: Net> Files<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        cache: &Arc<Caches<N>>,
+        rpc: &Arc<Rpc<N>>,
+        locks: &Arc<Locks<N>>,
+        io: &Arc<Io<N>>,
+    ) -> Arc<Files<N>> {
+        Arc::new(Files {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            cache: Arc::clone(cache),
+            rpc: Arc::clone(rpc),
+            locks: Arc::clone(locks),
+            io: Arc::clone(io),
+            releases: Releases::default(),
+            returns: Mutex::default(),
+            idle: Mutex::default(),
+            kept: Mutex::default(),
+            suspended: Mutex::default(),
+        })
+    }
+
     /// Returns whether a handle of the file waits to be reopened.
     pub(crate) fn is_suspended(&self, ino: Ino) -> bool {
         lock(&self.suspended).contains(ino)

@@ -55,8 +55,6 @@ pub(crate) use self::write_buffer::{Batch, Held};
 
 use crate::error::Error;
 use crate::mutex::lock;
-use crate::net::Net;
-use crate::shared::Shared;
 
 /// An inode that is open or keeps a grant.
 #[derive(Debug)]
@@ -148,12 +146,6 @@ impl Inode {
     /// Returns whether the end of this inode's session explains `error`.
     pub(crate) fn ended_with(&self, error: Error) -> bool {
         matches!(error, Error::Io | Error::Stale) && self.lock().is_dead()
-    }
-}
-
-impl<N: Net> Shared<N> {
-    pub(crate) fn inode(&self, ino: Ino) -> Option<Arc<Inode>> {
-        self.inodes.get(ino)
     }
 }
 

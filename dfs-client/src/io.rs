@@ -26,28 +26,68 @@ use std::sync::{Arc, Mutex};
 use dfs_proto::ids::{Ino, LogIndex};
 
 pub(crate) use self::barrier::Cut;
+pub(crate) use self::pause::Pauses;
 pub(crate) use self::reflink::OpenPlace;
 pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::write::Placed;
 
-use self::pause::Pauses;
 use self::pools::Pools;
 use self::unsynced_closed::Owed;
-use crate::inode::{Inode, State};
+use crate::cache::Caches;
+use crate::chunk::ChunkOps;
+use crate::env::Env;
+use crate::inode::{Inode, InodeTable, State};
+use crate::lock::Locks;
 use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::Rpc;
+use crate::session::Session;
 
-/// The state of this folder. Its locks are taken after the inode table and an inode's state.
-#[derive(Debug, Default)]
-pub(crate) struct Io {
+/// The folders that this one uses, and its own state. Its locks are taken after the inode table and an inode's state.
+pub(crate) struct Io<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    cache: Arc<Caches<N>>,
+    pauses: Arc<Pauses<N>>,
+    rpc: Arc<Rpc<N>>,
+    chunks: Arc<ChunkOps<N>>,
+    locks: Arc<Locks<N>>,
+
     /// The dirty list: inodes with data to write or attributes to commit.
     dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
     owed: Mutex<Owed>,
-    pauses: Pauses,
     pools: Mutex<Pools>,
 }
 
-impl Io {
+impl<N: Net> Io<N> {
+    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        cache: &Arc<Caches<N>>,
+        pauses: &Arc<Pauses<N>>,
+        rpc: &Arc<Rpc<N>>,
+        chunks: &Arc<ChunkOps<N>>,
+        locks: &Arc<Locks<N>>,
+    ) -> Arc<Io<N>> {
+        Arc::new(Io {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            cache: Arc::clone(cache),
+            pauses: Arc::clone(pauses),
+            rpc: Arc::clone(rpc),
+            chunks: Arc::clone(chunks),
+            locks: Arc::clone(locks),
+            dirty: Mutex::default(),
+            owed: Mutex::default(),
+            pools: Mutex::default(),
+        })
+    }
+
     /// Returns a snapshot of the dirty list.
     pub(crate) fn dirty_inodes(&self) -> Vec<Arc<Inode>> {
         lock(&self.dirty).values().cloned().collect()

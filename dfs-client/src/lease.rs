@@ -14,10 +14,6 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Micros;
 
-use crate::mutex::lock;
-use crate::net::Net;
-use crate::shared::Shared;
-
 /// What is asked for so soon after a change of our own is believed for so long at most: the kernel may take in an answer of
 /// before the change after it, when its programs run in that order.
 const OWN_CHANGE: Duration = Duration::from_secs(1);
@@ -38,6 +34,11 @@ pub struct Told {
 }
 
 impl Told {
+    /// Returns whether the reply came without a lease.
+    pub(crate) fn has_no_lease(self) -> bool {
+        self.until == Micros(0)
+    }
+
     fn left(self, now: Micros) -> Duration {
         Duration::from_micros(self.until.0.saturating_sub(now.0))
     }
@@ -243,6 +244,12 @@ impl Leases {
         if self.is_called_back(ino, told) { Told::default() } else { Told { count, ..told } }
     }
 
+    /// Records a write or truncation by this client, which earlier listings do not show.
+    pub(crate) fn note_written(&mut self, ino: Ino, now: Micros) {
+        let count = self.next(now);
+        self.written.young.insert(ino, count);
+    }
+
     /// The count at our last change of the inode.
     pub(crate) fn last_change(&self, ino: Ino) -> Option<u64> {
         self.changed.last(ino).map(|own| own.count)
@@ -257,24 +264,6 @@ impl Leases {
     /// Returns whether a lease was handed out since the last call.
     pub(crate) fn take_believed(&mut self) -> bool {
         std::mem::take(&mut self.believed)
-    }
-}
-
-impl<N: Net> Shared<N> {
-    pub(crate) fn trust(&self, ino: Ino, told: Told) -> Duration {
-        if told.until == Micros(0) {
-            return Duration::ZERO;
-        }
-        let now = self.now();
-        lock(&self.leases).trust(ino, told, now)
-    }
-
-    /// The master knows of writes of ours, or of a truncation, that a listing from before does not show.
-    pub(crate) fn note_written(&self, ino: Ino) {
-        let now = self.now();
-        let mut leases = lock(&self.leases);
-        let count = leases.next(now);
-        leases.written.young.insert(ino, count);
     }
 }
 

@@ -13,9 +13,10 @@
 //!
 //! | Folder | Owns |
 //! |---|---|
+//! | `ops` | The public methods, which sequence steps across folders |
 //! | `dispatch` | The master connection, and the routing of the master's messages and of timers |
-//! | `ops` | The public methods on open files |
-//! | `namespace` | The public methods on names, directories and attributes |
+//! | `shared` | The construction of the folders below, each with only those that it uses |
+//! | `namespace` | Directory listings, name changes and feature probes |
 //! | `prefetch` | Speculative opens and listings |
 //! | `file` | Opens, releases, grant recalls and reopens |
 //! | `io` | Reads, writes, writeback and fsync within one session |
@@ -26,6 +27,7 @@
 //! | `rpc` | Requests to the master and the chunk servers |
 //! | `lease` | The validity of cached metadata |
 //! | `session` | The session's lease, link state and request ids |
+//! | `env` | Settings, the network, the clock, randomness and the memory budget |
 //!
 //! Invariants of everything below [`fs`]:
 //! - The only clocks are [`net::Net::now`] and tokio's, the only randomness is the seed, and the library starts no
@@ -40,9 +42,9 @@ pub mod error;
 pub mod fs;
 pub mod net;
 
-mod shared;
-mod dispatch;
 mod ops;
+mod dispatch;
+mod shared;
 mod namespace;
 mod prefetch;
 mod file;
@@ -55,6 +57,7 @@ mod rpc;
 mod lease;
 mod session;
 mod export;
+mod env;
 mod deadline;
 mod memory;
 mod metrics;
@@ -70,5 +73,4 @@ pub use io::Seek;
 pub use lease::{Found, Told, ToldAttr};
 pub use lock::LockAsk;
 pub use metrics::Counts;
-pub use namespace::CAPABILITY;
-pub use ops::{ChunkLocation, Place, Publication};
+pub use ops::{CAPABILITY, ChunkLocation, Place, Publication};

@@ -6,7 +6,7 @@
 //!   therefore never exceed what the master granted. A request whose reply was lost takes effect when it is repeated.
 //! - One lock request per inode is in flight at a time. A queued request is not in flight: the master notifies it.
 //!
-//! Owns no state apart from each inode's `LockState`. May use `inode` and the folders below it.
+//! Owns the users' lock quotas and each inode's `LockState`. May use `inode` and the folders below it.
 
 mod append;
 mod closing;
@@ -19,11 +19,13 @@ use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
 
 use crate::deadline::Until;
+use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile};
+use crate::inode::{InodeTable, LockQuotas};
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
+use crate::rpc::{Refused, Rpc, Scope};
+use crate::session::Session;
 
 /// The master's call may be lost with a connection; so often it is asked whether the lock has come.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -41,7 +43,32 @@ pub struct LockAsk {
     pub kind: LockKind,
 }
 
-impl<N: Net> Shared<N> {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Locks<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    rpc: Arc<Rpc<N>>,
+
+    pub(crate) quotas: LockQuotas,
+}
+
+impl<N: Net> Locks<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        rpc: &Arc<Rpc<N>>,
+    ) -> Arc<Locks<N>> {
+        Arc::new(Locks {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            rpc: Arc::clone(rpc),
+            quotas: LockQuotas::default(),
+        })
+    }
+
     /// Acquires a lock within one session. `interrupted` makes the request wait for conflicting locks.
     pub(crate) async fn lock(
         self: &Arc<Self>,
@@ -52,11 +79,11 @@ impl<N: Net> Shared<N> {
         let inode = &file.inode;
         let LockAsk { owner, pid, range, kind } = ask;
         file.await_closes(ask, interrupted.is_some()).await;
-        let wait = interrupted.is_some().then(|| self.number());
+        let wait = interrupted.is_some().then(|| self.env.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
         // Before it is asked for: the call may come before the answer is taken in.
         let _line = wait.map(|number| Line::stand(inode, number));
-        let mut unanswered = Unanswered { shared: self, file, request: Some(request) };
+        let mut unanswered = Unanswered { locks: self, file, request: Some(request) };
         let result = self.acquire(file, request, interrupted).await;
         if result != Err(Error::TimedOut) {
             unanswered.request = None;
@@ -73,16 +100,20 @@ impl<N: Net> Shared<N> {
         let inode = &file.inode;
         let SetLock { owner, range, kind, wait, .. } = request;
         let (Some(number), Some(interrupted)) = (wait, interrupted) else {
-            return self.set_lock(file, &request, self.patience()).await?.then_some(()).ok_or(Error::Locked);
+            return self
+                .set_lock(file, &request, self.env.patience())
+                .await?
+                .then_some(())
+                .ok_or(Error::Locked);
         };
         // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
         let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
-        if downgrades && self.set_lock(file, &request, self.patience()).await? {
+        if downgrades && self.set_lock(file, &request, self.env.patience()).await? {
             return Ok(());
         }
         let acquire = async {
             // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
-            while !self.set_lock(file, &request, self.patience()).await? {
+            while !self.set_lock(file, &request, self.env.patience()).await? {
                 let granted =
                     inode.until(|state| (state.is_dead() || state.locks.take_granted(number)).then_some(()));
                 let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
@@ -118,7 +149,7 @@ impl<N: Net> Shared<N> {
             Box::pin(self.send_due_unlocks(inode, until)).await?;
         }
         loop {
-            let answer = match self.ask_in(request, Scope::Session(inode.incarnation), until).await {
+            let answer = match self.rpc.ask_in(request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => answer,
                 Err(refused) => {
                     if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
@@ -177,7 +208,7 @@ impl<N: Net> Shared<N> {
         let until = Until::within(CANCEL_WAIT);
         let asked = async {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
-            self.ask_in(&cancel, Scope::Session(inode.incarnation), until).await
+            self.rpc.ask_in(&cancel, Scope::Session(inode.incarnation), until).await
         };
         match asked.await {
             Ok(answer) if !answer.body.held => {}
@@ -198,15 +229,15 @@ impl<N: Net> Shared<N> {
     /// Withdraws an abandoned request in the background: removes it from the master's queue, and resets the owner's locks in its
     /// range to those recorded here.
     fn withdraw(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
-        let (shared, inode) = (Arc::clone(self), Arc::clone(&file.inode));
+        let (locks, inode) = (Arc::clone(self), Arc::clone(&file.inode));
         let withdraw = async move {
             if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
                 let cancel = CancelLock { ino, owner, range, kind, wait };
-                shared.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+                locks.rpc.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
             }
-            shared.tell_parts(&inode, request).await
+            locks.tell_parts(&inode, request).await
         };
-        self.spawn(async move {
+        self.env.spawn(async move {
             if let Err(error) = withdraw.await {
                 log::debug!(ino:% = request.ino; "cannot withdraw a lock request: {error}");
             }
@@ -220,14 +251,14 @@ impl<N: Net> Shared<N> {
         let parts = inode.lock().locks.parts(request.owner, request.range);
         for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
             let part = SetLock { range, kind, wait: None, ..request };
-            self.ask_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            self.rpc.ask_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
         }
         Ok(())
     }
 
     /// The master gave a lock to one who waits.
     pub(crate) fn lock_given(&self, given: &LockGiven) {
-        let Some(inode) = self.inode(given.ino) else { return };
+        let Some(inode) = self.inodes.get(given.ino) else { return };
         let mut state = inode.lock();
         if state.locks.note_granted(given.wait) {
             drop(state);
@@ -239,7 +270,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
         let file = &file.open();
         let request = all_unlocked(file, owner);
-        let told = self.patience().bound(self.tell_parts(&file.inode, request)).await;
+        let told = self.env.patience().bound(self.tell_parts(&file.inode, request)).await;
         if told == Err(Error::TimedOut) {
             self.withdraw(file, request);
         }
@@ -261,14 +292,14 @@ impl<N: Net> Shared<N> {
             self.send_due_unlocks(inode, until).await?;
         }
         let request = TestLock { ino: inode.ino, owner, range, kind };
-        let held = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+        let held = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
         Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
     }
 }
 
 /// Withdraws a request that is dropped or times out. The master may have granted or queued it.
 struct Unanswered<'a, N: Net> {
-    shared: &'a Arc<Shared<N>>,
+    locks: &'a Arc<Locks<N>>,
     file: &'a Arc<OpenFile>,
     request: Option<SetLock>,
 }
@@ -276,7 +307,7 @@ struct Unanswered<'a, N: Net> {
 impl<N: Net> Drop for Unanswered<'_, N> {
     fn drop(&mut self) {
         if let Some(request) = self.request {
-            self.shared.withdraw(self.file, request);
+            self.locks.withdraw(self.file, request);
         }
     }
 }

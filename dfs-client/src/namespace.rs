@@ -1,52 +1,83 @@
-//! The public methods on names, directories and attributes.
+//! Directory listings, name changes, and the probes for the master's features.
 //!
-//! Owns the list of directories with unsynced changes, and the recent activity of processes. May use `prefetch` and the folders below it.
+//! Owns the list of directories with unsynced changes, and the recent activity of processes. May use `prefetch` and the
+//! folders below it.
 
-mod attrs;
-mod inspect;
-mod namei;
+mod changes;
+mod features;
 mod readdir;
 mod removers;
-mod statfs;
 mod unsynced_dirs;
-mod validity;
-mod xattrs;
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use dfs_proto::ids::{Ino, LogIndex};
 
+pub(crate) use self::changes::NameChange;
 pub use self::readdir::{DirHandle, DirPage};
-pub use self::xattrs::CAPABILITY;
 
 use self::removers::Removers;
 use self::unsynced_dirs::DirChanges;
+use crate::cache::Caches;
+use crate::env::Env;
+use crate::inode::InodeTable;
+use crate::lease::Leases;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
-use crate::shared::Shared;
+use crate::prefetch::Prefetch;
+use crate::rpc::Rpc;
+use crate::session::Session;
 
-/// The state of this folder.
-#[derive(Debug, Default)]
-pub(crate) struct Namespace {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Namespace<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    leases: Arc<Mutex<Leases>>,
+    inodes: Arc<InodeTable>,
+    cache: Arc<Caches<N>>,
+    rpc: Arc<Rpc<N>>,
+    prefetch: Arc<Prefetch<N>>,
+
     dir_changes: Mutex<DirChanges>,
     removers: Mutex<Removers>,
     /// Whether the master on this link knows quotas.
     has_quotas: Mutex<Option<(LinkId, bool)>>,
 }
 
-impl Namespace {
+impl<N: Net> Namespace<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        leases: &Arc<Mutex<Leases>>,
+        inodes: &Arc<InodeTable>,
+        cache: &Arc<Caches<N>>,
+        rpc: &Arc<Rpc<N>>,
+        prefetch: &Arc<Prefetch<N>>,
+    ) -> Arc<Namespace<N>> {
+        Arc::new(Namespace {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            leases: Arc::clone(leases),
+            inodes: Arc::clone(inodes),
+            cache: Arc::clone(cache),
+            rpc: Arc::clone(rpc),
+            prefetch: Arc::clone(prefetch),
+            dir_changes: Mutex::default(),
+            removers: Mutex::default(),
+            has_quotas: Mutex::default(),
+        })
+    }
+
     /// Marks the directory changes after `durable` as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
         lock(&self.dir_changes).tail_lost(durable);
     }
-}
 
-impl<N: Net> Shared<N> {
     /// The directory was changed by the record at this index.
     pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
         let durable = self.session.log_seen().1;
         if index > durable {
-            lock(&self.namespace.dir_changes).note(dir, index, durable);
+            lock(&self.dir_changes).note(dir, index, durable);
         }
     }
 }

@@ -1,15 +1,24 @@
-//! The public methods on open files. Most run an operation of `io` or `lock`, and repeat it on the reopened file if the
-//! session ends.
+//! The public methods of [`Client`](crate::Client). They sequence steps across folders. Most methods on an open file run
+//! an operation of `io` or `lock`, and repeat it on the reopened file if the session ends.
 //!
-//! Owns no state. May use `namespace` and the folders below it.
+//! Owns no state. May use every folder below it.
 
+mod attrs;
 mod copy;
 mod data;
+mod dir;
+mod inspect;
 mod locations;
 mod lock;
+mod namei;
 mod open;
 mod publish;
+mod statfs;
+mod takeover;
+mod validity;
+mod xattrs;
 
 pub use self::copy::Place;
 pub use self::locations::ChunkLocation;
 pub use self::publish::Publication;
+pub use self::xattrs::CAPABILITY;

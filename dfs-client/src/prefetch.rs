@@ -5,14 +5,53 @@
 mod open;
 mod tree;
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use self::open::Early;
 use self::tree::Walks;
+use crate::cache::Caches;
+use crate::env::Env;
+use crate::file::Files;
+use crate::inode::InodeTable;
+use crate::io::Io;
+use crate::net::Net;
+use crate::rpc::Rpc;
+use crate::session::Session;
 
-/// The state of this folder.
-#[derive(Debug, Default)]
-pub(crate) struct Prefetch {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Prefetch<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    cache: Arc<Caches<N>>,
+    rpc: Arc<Rpc<N>>,
+    io: Arc<Io<N>>,
+    files: Arc<Files<N>>,
+
     early_opens: Mutex<Early>,
     walks: Mutex<Walks>,
+}
+
+impl<N: Net> Prefetch<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        cache: &Arc<Caches<N>>,
+        rpc: &Arc<Rpc<N>>,
+        io: &Arc<Io<N>>,
+        files: &Arc<Files<N>>,
+    ) -> Arc<Prefetch<N>> {
+        Arc::new(Prefetch {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            cache: Arc::clone(cache),
+            rpc: Arc::clone(rpc),
+            io: Arc::clone(io),
+            files: Arc::clone(files),
+            early_opens: Mutex::default(),
+            walks: Mutex::default(),
+        })
+    }
 }

@@ -11,7 +11,7 @@ mod master;
 mod retry;
 mod route;
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use dfs_proto::meta::Servers;
 use tokio::sync::Notify;
@@ -22,29 +22,43 @@ pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
 
 use self::chunk_servers::Directory;
 use self::hedge::Timed;
-use crate::config::Config;
 use crate::deadline::Until;
+use crate::env::Env;
 use crate::error::Result;
+use crate::lease::Leases;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
+use crate::session::Session;
 
-/// The state of this folder.
-#[derive(Debug)]
-pub(crate) struct Rpc {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Rpc<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    leases: Arc<Mutex<Leases>>,
+    events: Box<dyn RpcEvents>,
+
     servers: Mutex<Directory>,
     /// Wakes the reads that wait for a server's window.
     window_changed: Notify,
     timed: Mutex<Timed>,
 }
 
-impl Rpc {
-    pub(crate) fn new(config: &Config) -> Rpc {
-        Rpc {
-            servers: Mutex::new(Directory::new(config.os_boot, config.hedging)),
+impl<N: Net> Rpc<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        leases: &Arc<Mutex<Leases>>,
+        events: Box<dyn RpcEvents>,
+    ) -> Arc<Rpc<N>> {
+        Arc::new(Rpc {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            leases: Arc::clone(leases),
+            events,
+            servers: Mutex::new(Directory::new(env.config.os_boot, env.config.hedging)),
             window_changed: Notify::new(),
             timed: Mutex::default(),
-        }
+        })
     }
 
     /// Returns the version of the cached chunk server list.
@@ -55,24 +69,22 @@ impl Rpc {
     pub(crate) fn replace_servers(&self, servers: Servers) {
         lock(&self.servers).replace(servers);
     }
+
+    /// Sleeps before another try, unless patience ends first.
+    pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
+        self.env.counts.retries.one_more();
+        let wait = backoff.next(&mut lock(&self.env.rng));
+        until.check()?;
+        tokio::time::sleep(wait).await;
+        until.check()
+    }
 }
 
-/// The events that the RPC layer reports upwards. The dispatcher implements this.
-pub(crate) trait RpcEvents {
+/// The events that the RPC layer reports upwards. An implementation must not hold the [`Rpc`], which owns it.
+pub(crate) trait RpcEvents: Send + Sync {
     /// Reports that the link to the master is gone, and with it the master's callbacks.
     fn on_link_lost(&self);
 
     /// Reports that a mutation was abandoned and may have taken effect. The master sends no callback for a client's own change.
     fn on_outcome_unknown(&self);
-}
-
-impl<N: Net> Shared<N> {
-    /// Sleeps before another try, unless patience ends first.
-    pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
-        self.counts.retries.one_more();
-        let wait = backoff.next(&mut lock(&self.rng));
-        until.check()?;
-        tokio::time::sleep(wait).await;
-        until.check()
-    }
 }

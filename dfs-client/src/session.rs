@@ -25,8 +25,7 @@ use self::link_state::Watched;
 use self::master_clock::{MasterClock, lease_until};
 use self::request_ids::RequestIds;
 use crate::mutex::lock;
-use crate::net::{LinkId, Net};
-use crate::shared::Shared;
+use crate::net::LinkId;
 
 /// Of a client that has none.
 const NO_SESSION: SessionId = SessionId(0);
@@ -153,6 +152,11 @@ impl Session {
             state.lease_until.min(state.cache_until)
         };
         Duration::from_micros(until.0.saturating_sub(now.0))
+    }
+
+    /// Returns whether the session's lease and its cache lease are certain to hold. Grants are valid only then.
+    pub(crate) fn lease_stands(&self, now: Micros) -> bool {
+        !self.cache_left(now).is_zero()
     }
 
     /// Starts the cache lease of a resumed session. The grants that the master did not confirm must have been dropped.
@@ -383,12 +387,5 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         lock(&self.session.state).requests.answered(self.id);
         self.session.answered.notify_waiters();
-    }
-}
-
-impl<N: Net> Shared<N> {
-    /// Returns whether the session's lease and its cache lease are certain to hold. Grants are valid only then.
-    pub(crate) fn lease_stands(&self) -> bool {
-        !self.session.cache_left(self.now()).is_zero()
     }
 }

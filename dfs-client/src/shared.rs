@@ -1,99 +1,99 @@
-//! [`Shared`]: the settings and services that every folder may use, and one private state per folder.
+//! [`Shared`]: builds the folders from the bottom up, and gives each one the folders that it uses.
+//!
+//! Only the top layer (`ops`, `client` and `dispatch`) sees all of them. No folder holds one above it.
 //!
 //! Lock order: the inode table, an inode's state, a handle's binding, then any other lock. The others are held only for
 //! a lookup. They are not held together, except where a field's comment says so.
 
-use std::future::Future;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
-
-use dfs_proto::units::Micros;
+use std::sync::{Arc, Mutex};
 
 use crate::cache::Caches;
 use crate::chunk::ChunkOps;
 use crate::config::{Config, SharedUpcalls};
+use crate::env::Env;
 use crate::file::Files;
-use crate::inode::{InodeTable, LockQuotas};
-use crate::io::Io;
+use crate::inode::InodeTable;
+use crate::io::{Io, Pauses};
 use crate::lease::Leases;
-use crate::memory::Memory;
-use crate::metrics::Counters;
+use crate::lock::Locks;
 use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::prefetch::Prefetch;
-use crate::rng::Rng;
-use crate::rpc::Rpc;
+use crate::rpc::{Rpc, RpcEvents};
 use crate::session::Session;
 
-/// The state of one client.
+/// The folders of one client.
 pub(crate) struct Shared<N: Net> {
-    pub(crate) config: Config,
-    pub(crate) net: N,
-    pub(crate) upcalls: SharedUpcalls,
-    /// Lets threads outside the runtime start tasks.
-    pub(crate) runtime: tokio::runtime::Handle,
-    pub(crate) memory: Memory,
-    pub(crate) rng: Mutex<Rng>,
-    pub(crate) counts: Counters,
-    counter: AtomicU64,
-
-    pub(crate) namespace: Namespace,
-    pub(crate) prefetch: Prefetch,
-    pub(crate) files: Files,
-    pub(crate) io: Io,
-    pub(crate) chunks: ChunkOps,
-    pub(crate) cache: Caches,
-    pub(crate) inodes: InodeTable,
-    pub(crate) lock_quotas: LockQuotas,
-    pub(crate) rpc: Rpc,
-    pub(crate) leases: Mutex<Leases>,
-    pub(crate) session: Session,
+    pub(crate) env: Arc<Env<N>>,
+    pub(crate) session: Arc<Session>,
+    pub(crate) leases: Arc<Mutex<Leases>>,
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) cache: Arc<Caches<N>>,
+    pub(crate) pauses: Arc<Pauses<N>>,
+    pub(crate) rpc: Arc<Rpc<N>>,
+    pub(crate) chunks: Arc<ChunkOps<N>>,
+    pub(crate) locks: Arc<Locks<N>>,
+    pub(crate) io: Arc<Io<N>>,
+    pub(crate) files: Arc<Files<N>>,
+    pub(crate) prefetch: Arc<Prefetch<N>>,
+    pub(crate) namespace: Arc<Namespace<N>>,
 }
 
 impl<N: Net> std::fmt::Debug for Shared<N> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("Shared").field("config", &self.env.config).finish_non_exhaustive()
     }
 }
 
 impl<N: Net> Shared<N> {
     /// Creates the state of a client without a session. Must run within a tokio runtime.
     pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Shared<N> {
+        let env = Arc::new(Env::new(config, net, upcalls));
+        let session = Arc::new(Session::new());
+        let leases = Arc::default();
+        let inodes = Arc::default();
+        let cache = Caches::new(&env, &session, &leases, &inodes);
+        let pauses = Pauses::new(&env, &session, &inodes);
+        let events = Invalidator { cache: Arc::clone(&cache), pauses: Arc::clone(&pauses) };
+        let rpc = Rpc::new(&env, &session, &leases, Box::new(events));
+        let chunks = ChunkOps::new(&env, &session, &inodes, &rpc);
+        let locks = Locks::new(&env, &session, &inodes, &rpc);
+        let io = Io::new(&env, &session, &inodes, &cache, &pauses, &rpc, &chunks, &locks);
+        let files = Files::new(&env, &session, &inodes, &cache, &rpc, &locks, &io);
+        let prefetch = Prefetch::new(&env, &session, &inodes, &cache, &rpc, &io, &files);
+        let namespace = Namespace::new(&env, &session, &leases, &inodes, &cache, &rpc, &prefetch);
         Shared {
-            runtime: tokio::runtime::Handle::current(),
-            memory: Memory::new(config.memory_bytes),
-            rng: Mutex::new(Rng::new(config.seed)),
-            counts: Counters::default(),
-            counter: AtomicU64::new(0),
-            namespace: Namespace::default(),
-            prefetch: Prefetch::default(),
-            files: Files::default(),
-            io: Io::default(),
-            chunks: ChunkOps::default(),
-            cache: Caches::default(),
-            inodes: InodeTable::default(),
-            lock_quotas: LockQuotas::default(),
-            rpc: Rpc::new(&config),
-            leases: Mutex::default(),
-            session: Session::new(),
-            config,
-            net,
-            upcalls,
+            env,
+            session,
+            leases,
+            inodes,
+            cache,
+            pauses,
+            rpc,
+            chunks,
+            locks,
+            io,
+            files,
+            prefetch,
+            namespace,
         }
     }
+}
 
-    pub(crate) fn now(&self) -> Micros {
-        self.net.now()
+/// Drops the state that a failure in the RPC layer has made invalid. This is the only upward call between folders.
+struct Invalidator<N: Net> {
+    cache: Arc<Caches<N>>,
+    pauses: Arc<Pauses<N>>,
+}
+
+impl<N: Net> RpcEvents for Invalidator<N> {
+    fn on_link_lost(&self) {
+        self.cache.forget_absent();
+        self.cache.end_promises();
+        self.pauses.expire_pauses();
     }
 
-    /// Starts a background task that is traced as part of the current request.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // In a box, as it would be held twice else: before its first step, and from then on.
-        drop(self.runtime.spawn(dfs_proto::trace::carry(Box::pin(task))));
-    }
-
-    /// Returns a number that is unique in this client.
-    pub(crate) fn number(&self) -> u64 {
-        self.counter.fetch_add(1, Ordering::Relaxed) + 1
+    fn on_outcome_unknown(&self) {
+        self.cache.doubt_all();
     }
 }

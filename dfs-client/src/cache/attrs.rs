@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{Attr, FileKind};
 
+use crate::cache::Caches;
 use crate::lease::{Marks, Told, ToldAttr};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Answer;
-use crate::shared::Shared;
 
 /// Most inodes in each of two generations that are remembered to be bare: a listing of so many files costs no question about any
 /// of them. Some 10 MiB in all.
@@ -77,42 +77,42 @@ impl AttrCache {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Caches<N> {
     /// Records whether an inode is bare, for as long as `told` holds.
     pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
-        lock(&self.cache.attrs).note(attr, told);
+        lock(&self.attrs).note(attr, told);
     }
 
     /// Returns a directory's attributes as of this client's last change, while their lease holds.
     pub(crate) fn dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        let seen = lock(&self.cache.attrs).dirs.get(&ino)?.seen;
+        let seen = lock(&self.attrs).dirs.get(&ino)?.seen;
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
     /// What was promised with the word that the inode is bare, while that holds.
     pub(crate) fn told_bare(&self, ino: Ino) -> Option<Told> {
         let told = {
-            let attrs = lock(&self.cache.attrs);
+            let attrs = lock(&self.attrs);
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
         told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero())
     }
 
-    /// Something else of the inode is about to be changed here. `told`: of [`Shared::told_bare`].
+    /// Something else of the inode is about to be changed here. `told`: of [`Caches::told_bare`].
     pub(crate) fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
         told.map(|told| Bare { told, last_change: lock(&self.leases).last_change(ino) })
     }
 
-    /// [`Shared::changed_attrs`], but that the inode is bare is as true as before: programs that copy files
+    /// [`Caches::changed_attrs`], but that the inode is bare is as true as before: programs that copy files
     /// change one thing after the other, and ask for these in between.
     pub(crate) fn changed_but_bare(&self, ino: Ino, bare: Option<Bare>) {
         // Another change of ours may have given it one.
         let bare = bare.filter(|bare| lock(&self.leases).last_change(ino) == bare.last_change);
         self.changed_attrs(ino);
         if let Some(bare) = bare {
-            let told = lock(&self.leases).change(ino, bare.told, self.now());
-            lock(&self.cache.attrs).bare.insert_within(BARE_MAX, ino, told);
+            let told = lock(&self.leases).change(ino, bare.told, self.env.now());
+            lock(&self.attrs).bare.insert_within(BARE_MAX, ino, told);
         }
     }
 
@@ -120,30 +120,30 @@ impl<N: Net> Shared<N> {
     /// leases from before it.
     pub(crate) fn note_dirs<T>(&self, answer: &Answer<T>) -> Option<Told> {
         let dirs = answer.dirs.as_ref()?;
-        let now = self.now();
+        let now = self.env.now();
         let mut lease = answer.told;
         for attr in dirs {
             lease = lock(&self.leases).change(attr.ino, answer.told, now);
-            lock(&self.cache.attrs).note_dir(*attr, lease, answer.index);
+            lock(&self.attrs).note_dir(*attr, lease, answer.index);
         }
         Some(lease)
     }
 
     /// We have changed the inode: what is remembered of its attributes is old, and what was asked for before.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
-        lock(&self.leases).change(ino, Told::default(), self.now());
+        lock(&self.leases).change(ino, Told::default(), self.env.now());
         self.forget_attrs(ino);
     }
 
     /// Drops the cached attributes of an inode.
     pub(super) fn forget_attrs(&self, ino: Ino) {
-        lock(&self.cache.attrs).forget(ino, self.session.log_seen().0);
-        if let Some(inode) = self.inode(ino) {
+        lock(&self.attrs).forget(ino, self.session.log_seen().0);
+        if let Some(inode) = self.inodes.get(ino) {
             inode.lock().attrs.invalidate();
         }
     }
 
-    /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Shared::note_dirs`]. The reply may have
+    /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Caches::note_dirs`]. The reply may have
     /// waited for one client while another found the inode and changed it.
     pub(crate) fn told_of_new(&self, attr: Attr, told: Told, dirs_told: Option<Told>) -> ToldAttr {
         let is_changed = lock(&self.leases).is_called_back(attr.ino, told);

@@ -10,13 +10,13 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Callback, CalledBack};
 use dfs_proto::planted;
 
+use crate::cache::Caches;
 use crate::cache::attrs::AttrCache;
 use crate::config::{Ack, Changed};
 use crate::deadline::Until;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
+use crate::rpc::{Refused, Rpc, Scope};
 
 /// The callbacks that are processed and not yet acknowledged.
 #[derive(Debug, Default)]
@@ -25,32 +25,32 @@ pub(super) struct CallbackAcks {
     is_sending: bool,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Caches<N> {
     /// Handles the master's callback about another client's change.
-    pub(crate) fn called_back(self: &Arc<Self>, callback: Callback) {
+    pub(crate) fn called_back(self: &Arc<Self>, rpc: &Arc<Rpc<N>>, callback: Callback) {
         let Callback { number, inos, names, dirs, files } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
-        lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.now());
+        lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
         inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
         let (ack, done) = Ack::new();
         if !planted!(KernelNotCalled) {
             let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
-            self.upcalls.changed(Changed { inos, names, dirs, files }, ack);
+            self.env.upcalls.changed(Changed { inos, names, dirs, files }, ack);
         }
-        let shared = Arc::clone(self);
+        let (cache, rpc) = (Arc::clone(self), Arc::clone(rpc));
         let incarnation = self.session.incarnation();
-        self.spawn(async move {
+        self.env.spawn(async move {
             // However it ended: the kernel is there no more, or holds nothing of it.
             let _ = done.await;
-            shared.confirm(number, incarnation).await;
+            cache.confirm(&rpc, number, incarnation).await;
         });
     }
 
     /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
-    async fn confirm(&self, number: u64, incarnation: u64) {
+    async fn confirm(&self, rpc: &Rpc<N>, number: u64, incarnation: u64) {
         {
-            let mut acks = lock(&self.cache.acks);
+            let mut acks = lock(&self.acks);
             acks.done.push(number);
             if std::mem::replace(&mut acks.is_sending, true) {
                 return;
@@ -58,14 +58,14 @@ impl<N: Net> Shared<N> {
         }
         loop {
             let numbers = {
-                let mut acks = lock(&self.cache.acks);
+                let mut acks = lock(&self.acks);
                 acks.is_sending = !acks.done.is_empty();
                 std::mem::take(&mut acks.done)
             };
             if numbers.is_empty() {
                 return;
             }
-            match self.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
+            match rpc.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
                 Ok(_) | Err(Refused::SessionLost) => {}
                 Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
             }
@@ -75,13 +75,13 @@ impl<N: Net> Shared<N> {
     /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
     pub(crate) fn end_promises(&self) {
         lock(&self.leases).end_all();
-        *lock(&self.cache.attrs) = AttrCache::default();
+        *lock(&self.attrs) = AttrCache::default();
     }
 
     /// The same, and the kernel forgets all as soon as it can.
     pub(crate) fn doubt_all(&self) {
         self.end_promises();
-        self.upcalls.forget_all(Ack::new().0);
+        self.env.upcalls.forget_all(Ack::new().0);
     }
 
     /// Has the kernel forget all that it was told. Before a master hears of the session again: it takes it for one that
@@ -92,7 +92,7 @@ impl<N: Net> Shared<N> {
             return;
         }
         let (ack, done) = Ack::new();
-        self.upcalls.forget_all(ack);
+        self.env.upcalls.forget_all(ack);
         let _ = done.await;
     }
 
@@ -100,7 +100,7 @@ impl<N: Net> Shared<N> {
     /// the kernel was told to believe nothing.
     pub(crate) async fn invalidate(&self, ino: Ino) {
         let (ack, done) = Ack::new();
-        self.upcalls.invalidate(ino, ack);
+        self.env.upcalls.invalidate(ino, ack);
         let limit = Duration::from_millis(self.session.facts().lease_ms);
         if tokio::time::timeout(limit, done).await.is_err() {
             log::error!(ino:%; "page cache invalidation timed out");

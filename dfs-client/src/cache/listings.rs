@@ -13,10 +13,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
 use dfs_proto::units::Micros;
 
+use crate::cache::Caches;
 use crate::cache::page::Page;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
 /// How much longer a listing must be promised to be shown again: enough for a program to go through the directory.
 pub const LISTING_LEFT: Duration = Duration::from_secs(2);
@@ -61,28 +61,28 @@ impl Listings {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Caches<N> {
     /// The first page of the directory came from the master.
     pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
         let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
         if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
-            lock(&self.cache.listings).add(dir, page.clone());
+            lock(&self.listings).add(dir, page.clone());
         }
     }
 
-    /// What [`Shared::kept_listing`] is likely to have; without a look at the entries.
+    /// What [`Caches::kept_listing`] is likely to have; without a look at the entries.
     pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
-        let page = lock(&self.cache.listings).pages.get(&dir)?.clone();
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
         (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
     /// The directory's listing, if the master would give the same now.
     pub(crate) fn kept_listing(&self, dir: Ino) -> Option<Page> {
-        let page = lock(&self.cache.listings).pages.get(&dir)?.clone();
-        let now = self.now();
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let now = self.env.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
         // First: who stops writing is noted among the promises before he is gone here.
-        if inos().any(|ino| self.inode(ino).is_some_and(|inode| inode.lock().is_written())) {
+        if inos().any(|ino| self.inodes.get(ino).is_some_and(|inode| inode.lock().is_written())) {
             return None;
         }
         let leases = lock(&self.leases);
@@ -92,9 +92,9 @@ impl<N: Net> Shared<N> {
 
     /// Frees those that are promised no more.
     pub(crate) fn sweep_listings(&self) {
-        let (now, life) = (self.now(), lock(&self.leases).life());
+        let (now, life) = (self.env.now(), lock(&self.leases).life());
         let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;
-        let mut listings = lock(&self.cache.listings);
+        let mut listings = lock(&self.listings);
         while listings.order.front().is_some_and(is_over) {
             listings.drop_oldest();
         }

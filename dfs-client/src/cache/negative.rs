@@ -13,10 +13,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::protect::SNAPSHOTS_DIR;
 use dfs_proto::units::NAME_MAX;
 
+use crate::cache::Caches;
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
-use crate::shared::Shared;
 
 /// Names remembered in all, some 16 MiB; beyond, everything is forgotten and learned anew.
 const NAMES_MAX: usize = 1 << 20;
@@ -34,11 +34,11 @@ pub(super) struct Absent {
 }
 
 /// Counts a directory as being made.
-pub(crate) struct Making<'a, N: Net>(&'a Shared<N>);
+pub(crate) struct Making<'a, N: Net>(&'a Caches<N>);
 
 impl<N: Net> Drop for Making<'_, N> {
     fn drop(&mut self) {
-        let mut absent = lock(&self.0.cache.absent);
+        let mut absent = lock(&self.0.absent);
         absent.making -= 1;
         if absent.making == 0 {
             absent.changed.clear();
@@ -66,16 +66,16 @@ impl Absent {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Caches<N> {
     /// A directory is going to be made.
     pub(crate) fn make_dir(&self) -> Making<'_, N> {
-        lock(&self.cache.absent).making += 1;
+        lock(&self.absent).making += 1;
         Making(self)
     }
 
     /// It was made, is empty, and the master tells us over this link when that changes.
     pub(crate) fn made_dir(&self, dir: Ino, link: LinkId) {
-        let mut absent = lock(&self.cache.absent);
+        let mut absent = lock(&self.absent);
         // Under the lock: a link that goes later forgets what is put in now.
         if self.session.view().link == Some(link) && !absent.changed.contains(&dir) {
             absent.dirs.insert(dir, BTreeSet::new());
@@ -84,7 +84,7 @@ impl<N: Net> Shared<N> {
 
     /// The name may be there from now on.
     pub(crate) fn may_come(&self, parent: Ino, name: &[u8]) {
-        let mut absent = lock(&self.cache.absent);
+        let mut absent = lock(&self.absent);
         let Some(names) = absent.dirs.get_mut(&parent) else {
             if absent.making > 0 {
                 absent.changed.insert(parent);
@@ -101,7 +101,7 @@ impl<N: Net> Shared<N> {
 
     /// Somebody else made a name there.
     pub(super) fn dir_changed(&self, dir: Ino) {
-        let mut absent = lock(&self.cache.absent);
+        let mut absent = lock(&self.absent);
         absent.forget(dir);
         if absent.making > 0 {
             absent.changed.insert(dir);
@@ -110,12 +110,12 @@ impl<N: Net> Shared<N> {
 
     /// The directory is gone.
     pub(crate) fn dir_gone(&self, dir: Ino) {
-        lock(&self.cache.absent).forget(dir);
+        lock(&self.absent).forget(dir);
     }
 
     /// The link is gone: nobody tells us of changes any more.
     pub(crate) fn forget_absent(&self) {
-        lock(&self.cache.absent).forget_all();
+        lock(&self.absent).forget_all();
     }
 
     /// Returns the directory's lease if the name is known not to exist.
@@ -124,12 +124,12 @@ impl<N: Net> Shared<N> {
         if name.len() > NAME_MAX || name == SNAPSHOTS_DIR {
             return None;
         }
-        let absent = lock(&self.cache.absent);
+        let absent = lock(&self.absent);
         absent.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
         let (life, told) = {
             let leases = lock(&self.leases);
             (leases.life(), leases.nothing_found(parent, leases.count()))
         };
-        self.session.heard_within(self.now(), life).then_some(told)
+        self.session.heard_within(self.env.now(), life).then_some(told)
     }
 }

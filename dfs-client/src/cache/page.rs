@@ -7,12 +7,12 @@ use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{DirEntry, READDIR_MAX, Readdir};
 use dfs_proto::units::Micros;
 
+use crate::cache::Caches;
 use crate::error::Result;
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
-use crate::shared::Shared;
+use crate::rpc::{Answer, Rpc, Scope};
 
 /// Entries of one answer to the caller: what a kernel's buffer holds, with attributes.
 const SERVE_MAX: usize = 256;
@@ -60,14 +60,14 @@ impl Page {
     }
 }
 
-impl<N: Net> Shared<N> {
-    pub(crate) async fn ask_page(&self, dir: Ino, cookie: u64) -> Result<Page> {
+impl<N: Net> Caches<N> {
+    pub(crate) async fn ask_page(&self, rpc: &Rpc<N>, dir: Ino, cookie: u64) -> Result<Page> {
         let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
-        let asked = self.now();
+        let asked = self.env.now();
         let Answer { body: listing, told, index, .. } =
-            self.ask_in(&request, Scope::Any, self.patience()).await?;
+            rpc.ask_in(&request, Scope::Any, self.env.patience()).await?;
         {
-            let mut attrs = lock(&self.cache.attrs);
+            let mut attrs = lock(&self.attrs);
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
                 attrs.note(attr, told);
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dfs_proto::meta::ChunkPlace;
 
+use crate::chunk::ChunkOps;
 use crate::chunk::locate::map_write;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
@@ -15,7 +16,6 @@ use crate::inode::{Inode, Mapped};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::Shared;
 
 /// A write or a sync that is older asks the master: most are done in a hundredth of it.
 const WRITE_SILENT: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ enum Whereabouts {
     Moved,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> ChunkOps<N> {
     /// Waits for a call under `places`, or until one of their chunks has gone on to a newer version: then
     /// `None`, the newer places are remembered, and the call's outcome is unknown.
     pub(crate) async fn unless_moved<T>(
@@ -50,8 +50,8 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Option<T> {
         let mut call = pin!(call);
-        let moved = *lock(&self.chunks.moved);
-        let again = moved.is_some_and(|at| self.now().0.saturating_sub(at.0) < LEFT_OUT_US);
+        let moved = *lock(&self.moved);
+        let again = moved.is_some_and(|at| self.env.now().0.saturating_sub(at.0) < LEFT_OUT_US);
         let wait = if again { WRITE_SILENT_AGAIN } else { WRITE_SILENT };
         if let Ok(answer) = tokio::time::timeout(wait, &mut call).await {
             return Some(answer);
@@ -81,11 +81,11 @@ impl<N: Net> Shared<N> {
             }
             let wait = match (moved, changing) {
                 (true, false) => {
-                    *lock(&self.chunks.moved) = Some(self.now());
+                    *lock(&self.moved) = Some(self.env.now());
                     return;
                 }
                 // One that stays behind would be waited for again.
-                (_, true) => backoff.next(&mut lock(&self.rng)),
+                (_, true) => backoff.next(&mut lock(&self.env.rng)),
                 (false, false) => ASK_EVERY,
             };
             tokio::time::sleep(wait).await;
@@ -110,7 +110,7 @@ impl<N: Net> Shared<N> {
             return Ok(Whereabouts::Moved);
         }
         let request = map_write(inode, old.index, None, Some(old.chunk()));
-        let answer = match self.ask_once(&request, Scope::Session(inode.incarnation), until).await {
+        let answer = match self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await {
             Err(Refused::Final(Error::Stale)) => {
                 inode.forget_place(old);
                 return Ok(Whereabouts::Moved);

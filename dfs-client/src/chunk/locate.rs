@@ -6,12 +6,12 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, FailedPlace, Getattr, MAP_MAX, MapRead, MapWrite, ReadMap};
 use dfs_proto::units::ChunkIndex;
 
+use crate::chunk::ChunkOps;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Inode, Mapped, State};
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::Shared;
 
 /// A capability is renewed when it has less than this left: one try at a chunk server may take as long.
 const EXPIRY_MARGIN_MS: u64 = 5000;
@@ -32,9 +32,9 @@ impl MapView {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> ChunkOps<N> {
     fn is_fresh(&self, place: &ChunkPlace) -> bool {
-        let now = self.session.master_now(self.now());
+        let now = self.session.master_now(self.env.now());
         now.is_none_or(|now| now.0.saturating_add(EXPIRY_MARGIN_MS) < place.capability.expires.0)
     }
 
@@ -95,7 +95,7 @@ impl<N: Net> Shared<N> {
                 // All its servers may have gone before they were sent anything.
                 request.acked = Some(inode.lock().locations.disown(index));
             }
-            let answer = self.ask_once(&request, Scope::Session(inode.incarnation), until).await?;
+            let answer = self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await?;
             if let Some(place) = answer {
                 let place = Arc::new(place);
                 let mut state = inode.lock();
@@ -108,7 +108,7 @@ impl<N: Net> Shared<N> {
                 }
             }
             drop(turn);
-            self.pause(&mut backoff, until).await?;
+            self.rpc.pause(&mut backoff, until).await?;
             waited = true;
         }
     }
@@ -185,7 +185,7 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<ReadMap, Refused> {
         let request = MapRead { ino: inode.ino, first, count: count.min(MAP_MAX) };
-        let map = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body;
+        let map = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body;
         inode.lock().see_cut(&map);
         Ok(map)
     }
@@ -202,7 +202,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn take_epoch(&self, inode: &Inode, until: Until) -> Result<()> {
         let known = inode.size_epoch();
         let answer =
-            self.ask_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
+            self.rpc.ask_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
         inode.lock().take_epoch(&answer, known);
         Ok(())
     }

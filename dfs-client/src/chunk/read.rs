@@ -12,6 +12,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::chunk::ChunkOps;
 use crate::chunk::locate::MapView;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
@@ -19,7 +20,6 @@ use crate::inode::{Inode, Mapped};
 use crate::net::{Net, NetError};
 use crate::rpc::{Admission, Assignment, Backoff, ChunkNext, Refused, after_chunk};
 use crate::session::Stamp;
-use crate::shared::Shared;
 use crate::split::Piece;
 
 /// How often every member may say that it has no good copy before the program is told: the pauses in between come
@@ -59,7 +59,7 @@ impl Source {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> ChunkOps<N> {
     /// Where the piece of a read that took the file's size under this epoch is; `None` for a hole.
     pub(crate) async fn place_of(
         &self,
@@ -88,7 +88,7 @@ impl<N: Net> Shared<N> {
     /// beyond a size that nobody has committed, and who reads after somebody was shown the cut must be shown it too. The
     /// read begins again.
     pub(crate) async fn get(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         piece: Piece,
         source: Source,
@@ -101,9 +101,9 @@ impl<N: Net> Shared<N> {
     /// are any.
     ///
     /// # Errors
-    /// As of [`Shared::get`].
+    /// As of [`ChunkOps::get`].
     pub(crate) async fn data_map(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         piece: Piece,
         source: Source,
@@ -113,7 +113,7 @@ impl<N: Net> Shared<N> {
     }
 
     async fn ask_members(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         wanted: Wanted,
         mut source: Source,
@@ -127,7 +127,8 @@ impl<N: Net> Shared<N> {
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
         let (mut rotten, mut rotten_rounds) = (0, 0);
-        let mut admission = Admission::new(self, if wanted.op == Op::Read { piece.range.len } else { 0 });
+        let mut admission =
+            Admission::new(&self.rpc, if wanted.op == Op::Read { piece.range.len } else { 0 });
         loop {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
@@ -165,17 +166,17 @@ impl<N: Net> Shared<N> {
                     rotten += usize::from(next == ChunkNext::Corrupt);
                     tried.extend(member.map(|member| member.server));
                 }
-                ChunkNext::Again => self.pause(&mut backoff, until).await?,
+                ChunkNext::Again => self.rpc.pause(&mut backoff, until).await?,
                 ChunkNext::NewPlace | ChunkNext::OldEpoch => {
                     rotten_rounds += u32::from(rotten >= place.members.len());
                     check_recoverable(rotten_rounds, &place, piece)?;
                     if let Some(member) = pending.take() {
-                        self.tell(member, place.chunk(), Suspicion::Pending);
+                        self.rpc.tell(member, place.chunk(), Suspicion::Pending);
                     }
                     rotten = 0;
                     tried.clear();
                     inode.forget_place(&place);
-                    self.pause(&mut backoff, until).await?;
+                    self.rpc.pause(&mut backoff, until).await?;
                     if let Source::Map(view) = &mut source {
                         *view = MapView::new(&self.ask_map(inode, piece.index, 1, until).await?);
                     }
@@ -190,7 +191,7 @@ impl<N: Net> Shared<N> {
 
     /// Asks `first`, and if that is slow one that was not `tried`. The bytes; or who answered without, and what follows.
     async fn ask_member(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         place: &ChunkPlace,
         (first, tried, admission): (Member, &[ServerNum], &mut Admission<'_, N>),
@@ -202,13 +203,13 @@ impl<N: Net> Shared<N> {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
             ReadRequest { capability, range, at_rest }.to_message(wanted.op)
         };
-        let deadline = until.cap(self.config.chunk_deadline);
-        let (from, answer) = self.call_either((place, tried), first, range.len, ask, deadline).await;
+        let deadline = until.cap(self.env.config.chunk_deadline);
+        let (from, answer) = self.rpc.call_either((place, tried), first, range.len, ask, deadline).await;
         admission.release(answer.is_ok().then_some(from.server));
         if let Ok(frame) = &answer
             && usize::from(frame.header.load.queue) > place.members.len()
         {
-            let now = self.now();
+            let now = self.env.now();
             inode.lock().crowd.note_readers(frame.header.load.queue, now);
         }
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
@@ -230,20 +231,22 @@ impl<N: Net> Shared<N> {
     /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
     /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
     fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
-        let lease_stands = self.lease_stands();
+        let lease_stands = self.session.lease_stands(self.env.now());
         let state = inode.lock();
         let answered = !state.ops.has_abandoned() && state.ops.is_idle(index);
         (lease_stands && state.may_cache() && answered).then_some(state.grant.id())
     }
 
-    fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
+    fn after_read(&self, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
         log::debug!("cannot read chunk {} from server {}: {error}", place.chunk(), member.server);
         if matches!(error, NetError::Status(Status::NoChunk, _)) {
-            self.report(member, place.chunk(), Suspicion::Missing);
+            self.rpc.report(member, place.chunk(), Suspicion::Missing);
         }
         let next = after_chunk(error);
         match next {
-            ChunkNext::Suspect { dead: true } => self.report(member, place.chunk(), Suspicion::RefusedUnix),
+            ChunkNext::Suspect { dead: true } => {
+                self.rpc.report(member, place.chunk(), Suspicion::RefusedUnix)
+            }
             // Not told: to exclude a silent member all are fenced until its lease is over, and a read can go to the others.
             ChunkNext::Suspect { dead: false } => {}
             ChunkNext::Corrupt => {
@@ -266,10 +269,10 @@ impl<N: Net> Shared<N> {
     /// The piece's bytes, if the answer is whole and its server's lease had not ended.
     async fn accept(&self, frame: &Frame, wanted: Wanted, until: Until) -> Result<Option<Bytes>, Refused> {
         let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
-        let stamp = || self.session.stamp(term, granted, self.now());
+        let stamp = || self.session.stamp(term, granted, self.env.now());
         let mut verdict = stamp();
         if verdict == Stamp::OtherTerm {
-            self.renew(until).await?;
+            self.rpc.renew(until).await?;
             verdict = stamp();
         }
         if verdict != Stamp::Live && !planted!(SkipReadBound) {

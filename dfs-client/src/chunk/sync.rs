@@ -11,12 +11,12 @@ use dfs_proto::status::Status;
 use dfs_proto::trace;
 use tokio::task::JoinSet;
 
+use crate::chunk::ChunkOps;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
-use crate::shared::Shared;
 
 /// Chunks of one SYNC: an answer in time also where each costs the disk some ten milliseconds.
 const SYNC_BATCH: usize = 64;
@@ -27,7 +27,7 @@ const SYNC_PATIENCE: u32 = 3;
 /// What became of a chunk's sync; `None` when the chunk went on to a newer version before there was an answer.
 type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);
 
-impl<N: Net> Shared<N> {
+impl<N: Net> ChunkOps<N> {
     /// Syncs chunks on all their members, each primary asked once for all of its own.
     pub(crate) async fn sync_chunks(
         self: &Arc<Self>,
@@ -49,9 +49,9 @@ impl<N: Net> Shared<N> {
             let mut tasks = JoinSet::new();
             for (server, group) in groups {
                 for part in group.chunks(SYNC_BATCH) {
-                    let (shared, inode, part) = (Arc::clone(self), Arc::clone(inode), part.to_vec());
-                    let sync = async move { shared.sync_group(&inode, server, part, until).await };
-                    tasks.spawn_on(trace::carry(sync), &self.runtime);
+                    let (this, inode, part) = (Arc::clone(self), Arc::clone(inode), part.to_vec());
+                    let sync = async move { this.sync_group(&inode, server, part, until).await };
+                    tasks.spawn_on(trace::carry(sync), &self.env.runtime);
                 }
             }
             while let Some(results) = tasks.join_next().await {
@@ -75,7 +75,7 @@ impl<N: Net> Shared<N> {
             if left.is_empty() {
                 return Ok(done);
             }
-            self.pause(&mut backoff, until).await?;
+            self.rpc.pause(&mut backoff, until).await?;
         }
     }
 
@@ -97,12 +97,12 @@ impl<N: Net> Shared<N> {
                 found.push((unsynced, place));
                 continue;
             }
-            let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+            let (this, inode) = (Arc::clone(self), Arc::clone(inode));
             let ask = async move {
-                let place = shared.sync_place(&inode, &unsynced, was, until).await?;
+                let place = this.sync_place(&inode, &unsynced, was, until).await?;
                 Ok::<_, Error>(place.map(|place| (unsynced, place)))
             };
-            tasks.spawn_on(trace::carry(ask), &self.runtime);
+            tasks.spawn_on(trace::carry(ask), &self.env.runtime);
         }
         while let Some(place) = tasks.join_next().await {
             found.extend(place.map_err(|_| Error::Io)??);
@@ -134,7 +134,7 @@ impl<N: Net> Shared<N> {
             if was.is_some() {
                 // The request makes the master check the chunk's members.
                 let request = OpenChunks { ino: inode.ino, first: index };
-                self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             match self.read_place(inode, index, until).await?.0 {
                 Mapped::Place(place) if place.chunk() == chunk => return Ok(Some(place)),
@@ -172,7 +172,7 @@ impl<N: Net> Shared<N> {
         let places: Vec<_> = group.iter().map(|(_, place)| Arc::clone(place)).collect();
         let answer = match Outgoing::request(&Sync { chunks }) {
             Ok(out) => {
-                let call = self.call_server(server, out, self.config.chunk_deadline * SYNC_PATIENCE);
+                let call = self.rpc.call_server(server, out, self.env.config.chunk_deadline * SYNC_PATIENCE);
                 match self.unless_moved(inode, &places, call, until).await {
                     Some(answer) => answer,
                     None => return group.into_iter().map(|(u, place)| (u, place, None)).collect(),
@@ -194,7 +194,7 @@ impl<N: Net> Shared<N> {
 
     /// Whether a chunk has to be synced again, and with which place named as failed.
     fn after_sync(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         unsynced: &Unsynced,
         place: &Arc<ChunkPlace>,
@@ -229,7 +229,7 @@ impl<N: Net> Shared<N> {
             }
             ChunkNext::Suspect { dead } => {
                 let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-                self.report(*server, cap.chunk, what);
+                self.rpc.report(*server, cap.chunk, what);
                 inode.forget_place(place);
                 Ok(Some(Some(failed)))
             }

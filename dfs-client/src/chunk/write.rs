@@ -13,12 +13,12 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::chunk::ChunkOps;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
-use crate::shared::Shared;
 
 /// How often a primary may say that no member has a good copy of a block before the program is told.
 const ROTTEN_TRIES: u32 = 8;
@@ -121,11 +121,11 @@ impl Drop for Taken<'_> {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> ChunkOps<N> {
     /// Writes on all members. Returns the place at which it was acknowledged, with the size epoch of the try that was
     /// applied. Zeros are `Stale` where their chunk is no more.
     pub(crate) async fn put(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         put: &Put,
         until: Until,
@@ -145,9 +145,9 @@ impl<N: Net> Shared<N> {
         Ok(Taken { inode, index, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
     }
 
-    /// Writes like [`Shared::put`], under the id in `taken` if the operation was tried before.
+    /// Writes like [`ChunkOps::put`], under the id in `taken` if the operation was tried before.
     pub(crate) async fn put_as<'a>(
-        self: &Arc<Self>,
+        &self,
         inode: &'a Inode,
         put: &Put,
         taken: &mut Option<Taken<'a>>,
@@ -169,9 +169,10 @@ impl<N: Net> Shared<N> {
             };
             let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
-            let deadline = until.cap(self.config.chunk_deadline);
+            let deadline = until.cap(self.env.config.chunk_deadline);
             let in_doubt = op.begin_attempt(chunk);
-            let call = self.call_server(primary.server, message(&place, primary.server, put, op), deadline);
+            let call =
+                self.rpc.call_server(primary.server, message(&place, primary.server, put, op), deadline);
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
                     inode.forget_place(&place);
@@ -215,12 +216,12 @@ impl<N: Net> Shared<N> {
             tries += 1;
             // The first question to the master waits for nothing: after a change of config that is all it takes.
             if tries > 1 {
-                self.pause(&mut backoff, until).await?;
+                self.rpc.pause(&mut backoff, until).await?;
             }
         }
     }
 
-    fn after_write(self: &Arc<Self>, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {
+    fn after_write(&self, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {
         let next = after_chunk(error);
         if inode.lock().is_dead() {
             return ChunkNext::Fail(Error::Io);
@@ -229,7 +230,7 @@ impl<N: Net> Shared<N> {
             && let Some(primary) = place.members.first()
         {
             let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-            self.report(*primary, place.chunk(), what);
+            self.rpc.report(*primary, place.chunk(), what);
         }
         next
     }

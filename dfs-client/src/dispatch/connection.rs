@@ -37,10 +37,10 @@ const PROBE_AGAIN: Duration = Duration::from_millis(100);
 impl<N: Net> Shared<N> {
     /// The first session, on a first link.
     pub(crate) async fn first_session(&self, notices: Notices) -> Result<(), NetError> {
-        let link = self.net.dial_master(notices).await?;
+        let link = self.env.net.dial_master(notices).await?;
         let opened = self.open_session(link).await;
         if opened.is_err() {
-            self.net.hang_up(link);
+            self.env.net.hang_up(link);
         }
         opened
     }
@@ -60,11 +60,11 @@ impl<N: Net> Shared<N> {
             // Open files keep their cache lease, so that long operations on them need not pause to renew it.
             let renewal = self.cache_renewal().min(self.keepalive());
             let keepalive = if self.inodes.is_empty() { self.keepalive() } else { renewal };
-            if suspected || self.session.silent_for(self.now()) >= keepalive {
+            if suspected || self.session.silent_for(self.env.now()) >= keepalive {
                 self.probe(link).await;
                 continue;
             }
-            let idle = keepalive.saturating_sub(self.session.silent_for(self.now())).min(renewal);
+            let idle = keepalive.saturating_sub(self.session.silent_for(self.env.now())).min(renewal);
             tokio::select! {
                 biased;
                 () = self.session.woken() => {}
@@ -76,7 +76,7 @@ impl<N: Net> Shared<N> {
     /// After so much silence the master is asked something: a lease lives through two of these that were lost.
     fn keepalive(&self) -> Duration {
         let lease = Duration::from_millis(self.session.facts().lease_ms);
-        self.config.keepalive.min(lease / 3)
+        self.env.config.keepalive.min(lease / 3)
     }
 
     fn cache_renewal(&self) -> Duration {
@@ -104,7 +104,7 @@ impl<N: Net> Shared<N> {
             }
             Err(error) => {
                 log::info!("disconnected from the master: {error}");
-                self.drop_link(link);
+                self.rpc.drop_link(link);
             }
         }
     }
@@ -114,11 +114,11 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         let (mut logged, mut denial) = (None, None);
         while !self.session.view().closed {
-            let (error, reached) = match self.net.dial_master(notices.clone()).await {
+            let (error, reached) = match self.env.net.dial_master(notices.clone()).await {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,
                     Err(error) => {
-                        self.net.hang_up(link);
+                        self.env.net.hang_up(link);
                         (error, true)
                     }
                 },
@@ -141,7 +141,7 @@ impl<N: Net> Shared<N> {
                 }
                 _ => log::debug!("cannot reconnect to the master: {error}"),
             }
-            let wait = backoff.next(&mut lock(&self.rng));
+            let wait = backoff.next(&mut lock(&self.env.rng));
             tokio::time::sleep(wait).await;
         }
     }
@@ -150,7 +150,7 @@ impl<N: Net> Shared<N> {
     fn deny(&self) {
         if !self.session.view().denied {
             self.session.deny();
-            self.doubt_all();
+            self.cache.doubt_all();
         }
     }
 
@@ -162,16 +162,16 @@ impl<N: Net> Shared<N> {
         deadline: Duration,
     ) -> Result<(R::Reply, Micros), NetError> {
         let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
-        let sent = self.now();
-        let frame = self.net.call(&Peer::Master(link), out, deadline).await?;
+        let sent = self.env.now();
+        let frame = self.env.net.call(&Peer::Master(link), out, deadline).await?;
         let reply = frame.decode().map_err(|_| NetError::Malformed)?;
-        self.session.heard(&frame.header, sent, self.now());
+        self.session.heard(&frame.header, sent, self.env.now());
         Ok((reply, sent))
     }
 
     async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
-        self.disbelieve().await;
-        let crate::Config { name, os_boot, recover, .. } = &self.config;
+        self.cache.disbelieve().await;
+        let crate::Config { name, os_boot, recover, .. } = &self.env.config;
         let (seen_term, seen_index, durable) = self.session.last_seen();
         let request = OpenSession {
             name: name.clone(),
@@ -182,7 +182,7 @@ impl<N: Net> Shared<N> {
             seen_term,
             seen_index,
         };
-        let (opened, sent) = self.say(link, &request, self.config.master_deadline).await?;
+        let (opened, sent) = self.say(link, &request, self.env.config.master_deadline).await?;
         // The session before may have gone with the master's last records.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
@@ -193,15 +193,15 @@ impl<N: Net> Shared<N> {
     }
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
-        self.disbelieve().await;
+        self.cache.disbelieve().await;
         let Some(session) = self.session.resumable() else { return self.open_session(link).await };
         if self.session.view().denied {
             // Releases, unlocks and grant returns have failed meanwhile, and nothing repeats them.
             return self.replace_session(link).await;
         }
         let (seen_term, seen_index, durable) = self.session.last_seen();
-        let (opens, locks) = self.claims();
-        let crate::Config { name, os_boot, recover, .. } = &self.config;
+        let (opens, locks) = self.files.claims();
+        let crate::Config { name, os_boot, recover, .. } = &self.env.config;
         let request = ResumeSession {
             session,
             seen_term,
@@ -214,14 +214,14 @@ impl<N: Net> Shared<N> {
             name: name.clone(),
             os_boot: *os_boot,
         };
-        match self.say(link, &request, self.config.master_deadline).await {
+        match self.say(link, &request, self.env.config.master_deadline).await {
             Ok((resumed, sent)) => {
                 if resumed.tail_lost {
                     log::error!("the master lost the tail of its log; unsynced changes may be lost");
                     self.lose_changes_after(durable);
                 }
                 self.session.resumed(&resumed, sent);
-                self.take_up(&resumed, durable, resumed.term != seen_term);
+                self.files.take_up(&resumed, durable, resumed.term != seen_term);
                 self.session.confirm_caches(resumed.cache_ms, sent);
                 lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
                 self.rpc.replace_servers(resumed.servers);
@@ -239,10 +239,10 @@ impl<N: Net> Shared<N> {
             "the master ended the session: unflushed writes and locks are lost, open files are reopened"
         );
         self.session.ended();
-        self.lose_everything();
+        self.files.lose_everything();
         // The reopens must wait for the new session.
         self.session.admit();
-        self.spawn(Arc::clone(self).reopen_suspended());
+        self.env.spawn(Arc::clone(&self.files).reopen_suspended());
         self.open_session(link).await
     }
 
@@ -262,7 +262,7 @@ impl<N: Net> Shared<N> {
             if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {
                 log::info!("cannot close the session: {error}");
             }
-            self.net.hang_up(link);
+            self.env.net.hang_up(link);
         }
     }
 }

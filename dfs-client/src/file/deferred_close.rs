@@ -11,10 +11,10 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Attr};
 
 use crate::config::Caller;
+use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
 /// Most handles that are kept: the headers of a large build. Each is looked at four times a second, for as long as a promise
 /// holds.
@@ -36,7 +36,7 @@ fn surely_reads(attr: &Attr, caller: Caller) -> bool {
     attr.mode & needed == needed
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Keeps a handle that its program has closed. False: it is to be closed.
     pub(super) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
@@ -46,10 +46,10 @@ impl<N: Net> Shared<N> {
         }
         state.handles.keep(open.id);
         if state.handles.len() == 1 {
-            self.memory.free(state.drop_ahead());
+            self.env.memory.free(state.drop_ahead());
         }
         let oldest = {
-            let mut kept = lock(&self.files.kept);
+            let mut kept = lock(&self.kept);
             kept.insert(open.id, Arc::clone(inode));
             kept.values().next().filter(|_| kept.len() > KEPT_MAX).cloned()
         };
@@ -62,7 +62,7 @@ impl<N: Net> Shared<N> {
 
     /// The file open for reading, if that takes no question.
     pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
-        let inode = self.inode(ino)?;
+        let inode = self.inodes.get(ino)?;
         let mut state = inode.lock();
         let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
         let id = self.take_kept(&mut state)?;
@@ -75,13 +75,13 @@ impl<N: Net> Shared<N> {
             .attrs
             .cached()
             .filter(|attr| attr.nlink > 0 && state.may_cache() && state.grant.gate() == Gate::Open)?;
-        let left = self.trust(known.ino, known.told).min(self.session.cache_left(self.now()));
+        let left = self.cache.trust(known.ino, known.told).min(self.session.cache_left(self.env.now()));
         (!left.is_zero()).then_some(known.attr)
     }
 
     fn take_kept(&self, state: &mut State) -> Option<Handle> {
         let id = state.handles.take_kept()?;
-        lock(&self.files.kept).remove(&id);
+        lock(&self.kept).remove(&id);
         Some(id)
     }
 
@@ -94,7 +94,7 @@ impl<N: Net> Shared<N> {
 
     /// Closes those that no open could use any more.
     pub(crate) fn sweep_kept(self: &Arc<Self>) {
-        let inodes: Vec<_> = lock(&self.files.kept).values().cloned().collect();
+        let inodes: Vec<_> = lock(&self.kept).values().cloned().collect();
         for inode in inodes {
             let is_over = self.unchanged(&inode.lock()).is_none();
             if is_over {

@@ -8,23 +8,23 @@ use dfs_proto::meta::Commit;
 use dfs_proto::units::ChunkIndex;
 
 use crate::error::Error;
+use crate::file::Files;
 use crate::file::recall::Back;
 use crate::inode::{Gate, Inode};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
 /// Grants of closed files given back in one message.
 const GRANTS_BACK_BATCH: usize = 64;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Gives back the oldest grants beyond the bound, some at a time: a message for each file that is closed would
     /// cost as much as its close.
     pub(super) fn trim_idle(self: &Arc<Self>) {
-        let most = self.config.idle_grants;
+        let most = self.env.config.idle_grants;
         let oldest = {
-            let mut idle = lock(&self.files.idle);
+            let mut idle = lock(&self.idle);
             if idle.len() < most + (most / 2).clamp(1, GRANTS_BACK_BATCH) {
                 return;
             }
@@ -34,18 +34,18 @@ impl<N: Net> Shared<N> {
             }
             oldest
         };
-        let shared = Arc::clone(self);
-        self.spawn(async move { shared.give_up(oldest).await });
+        let files = Arc::clone(self);
+        self.env.spawn(async move { files.give_up(oldest).await });
     }
 
     /// Evicts the inodes that are still idle under these numbers.
     pub(super) fn evict_idle(self: &Arc<Self>, numbers: &[u64]) {
         let inodes: Vec<_> = {
-            let mut idle = lock(&self.files.idle);
+            let mut idle = lock(&self.idle);
             numbers.iter().filter_map(|number| idle.remove_entry(number)).collect()
         };
         if !inodes.is_empty() {
-            self.spawn(Arc::clone(self).give_up(inodes));
+            self.env.spawn(Arc::clone(self).give_up(inodes));
         }
     }
 
@@ -59,18 +59,18 @@ impl<N: Net> Shared<N> {
                 back.extend(self.forget_idle(&inode, number).await);
                 continue;
             }
-            let shared = Arc::clone(&self);
-            self.spawn(async move {
+            let files = Arc::clone(&self);
+            self.env.spawn(async move {
                 // Of a file that is gone nothing is left to settle.
-                let settled = shared.settle(&inode, shared.patience()).await;
+                let settled = files.io.settle(&inode, files.env.patience()).await;
                 if matches!(settled, Ok(()) | Err(Error::Stale))
-                    && let Some(grant) = shared.forget_idle(&inode, number).await
+                    && let Some(grant) = files.forget_idle(&inode, number).await
                 {
-                    shared.send_back(vec![grant], inode.incarnation).await;
+                    files.send_back(vec![grant], inode.incarnation).await;
                 }
             });
         }
-        self.pay_debts();
+        self.io.pay_debts();
         if !back.is_empty() {
             self.send_back(back, incarnation).await;
         }
@@ -107,7 +107,9 @@ impl<N: Net> Shared<N> {
             return;
         }
         let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
-        if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), self.patience()).await {
+        if let Err(error) =
+            self.rpc.ask_in(&request, Scope::Session(inode.incarnation), self.env.patience()).await
+        {
             // The file may be gone, and its chunks with it.
             log::debug!("cannot release unused chunks of inode {}: {error}", inode.ino);
         }

@@ -8,6 +8,7 @@ use dfs_proto::meta::{Access, Grant, GrantKind, Open, Opened};
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
+use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Pages, SetAttrs};
 use crate::io::Cut;
 use crate::lease::{Told, ToldAttr};
@@ -15,7 +16,6 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Answer, Scope};
 use crate::session::View;
-use crate::shared::Shared;
 
 /// The parameters of an open that the master has accepted.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ pub(crate) enum OpenMode {
     Reopen,
 }
 
-/// The outcome of [`Shared::install`].
+/// The outcome of [`Files::install`].
 pub(crate) enum Installed {
     Open(ToldAttr, FileHandle),
     /// Others here have written while the file was cut blindly, before the cut or after it: it is cut again, with the
@@ -56,26 +56,26 @@ pub(crate) enum Installed {
 
 /// Counts an open as in flight until it is dropped. Its reply may carry a grant that is being returned.
 pub(crate) struct OpenTurn<'a, N: Net> {
-    shared: &'a Shared<N>,
+    files: &'a Files<N>,
     number: u64,
 }
 
 impl<'a, N: Net> OpenTurn<'a, N> {
-    pub(crate) fn begin(shared: &'a Shared<N>) -> OpenTurn<'a, N> {
-        OpenTurn { shared, number: lock(&shared.files.returns).begin_open() }
+    pub(crate) fn begin(files: &'a Files<N>) -> OpenTurn<'a, N> {
+        OpenTurn { files, number: lock(&files.returns).begin_open() }
     }
 }
 
 impl<N: Net> Drop for OpenTurn<'_, N> {
     fn drop(&mut self) {
-        lock(&self.shared.files.returns).end_open(self.number);
+        lock(&self.files.returns).end_open(self.number);
     }
 }
 
-impl<N: Net> Shared<N> {
-    pub(crate) async fn cut_for_open(self: &Arc<Self>, ino: Ino, until: Until) -> Result<Option<Cut<N>>> {
-        match self.inode(ino) {
-            Some(inode) => Ok(Some(self.begin_cut(&inode, until).await?)),
+impl<N: Net> Files<N> {
+    pub(crate) async fn cut_for_open(&self, ino: Ino, until: Until) -> Result<Option<Cut<N>>> {
+        match self.inodes.get(ino) {
+            Some(inode) => Ok(Some(self.io.begin_cut(&inode, until).await?)),
             None => Ok(None),
         }
     }
@@ -95,12 +95,12 @@ impl<N: Net> Shared<N> {
             let handle = if mode == OpenMode::Reopen { handle.for_reopen() } else { handle };
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
-            let answer = match self.ask_as(caller, Scope::Any, until, make).await {
+            let answer = match self.rpc.ask_as(caller, Scope::Any, until, make).await {
                 // Nobody knows whether it was done, and what it has opened ended with that session.
                 Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
                 answer => answer?,
             };
-            self.note_attr(&answer.body.attr, answer.told);
+            self.cache.note_attr(&answer.body.attr, answer.told);
             let new = Opening { handle, access, truncate };
             match self.install(new, answer) {
                 Installed::Open(attr, file) => return Ok((attr, file)),
@@ -134,7 +134,7 @@ impl<N: Net> Shared<N> {
         let Opened { attr, grant, first, allowance, quotas } = answer.body;
         let told = answer.told;
         if truncate.is_some() {
-            self.note_written(attr.ino);
+            self.cache.note_written(attr.ino);
         }
         let chunk = self.session.facts().chunk_size;
         // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
@@ -157,7 +157,7 @@ impl<N: Net> Shared<N> {
         let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Cutting;
         let cut_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
         if truncate.is_some() && !cut_again {
-            self.memory.free(state.buffer.truncate(0) + state.drop_ahead());
+            self.env.memory.free(state.buffer.truncate(0) + state.drop_ahead());
             state.cut_at(attr.size, chunk);
             state.attrs.clear_touched();
         }
@@ -172,10 +172,10 @@ impl<N: Net> Shared<N> {
             state.grant.take(grant);
         }
         if let Some(idle) = state.handles.insert(handle, access) {
-            lock(&self.files.idle).remove(&idle);
+            lock(&self.idle).remove(&idle);
         }
         if !held || !state.may_cache() {
-            self.memory.free(state.drop_ahead());
+            self.env.memory.free(state.drop_ahead());
             state.locations.clear();
         }
         state.sync.note_change(answer.index);
@@ -183,7 +183,7 @@ impl<N: Net> Shared<N> {
         state.take_attr(&ToldAttr { attr, told }, answer.index);
         if access.write {
             let hints = quotas.unwrap_or_default();
-            let pool = allowance.map(|_| self.pool(hints.pool));
+            let pool = allowance.map(|_| self.io.pool(hints.pool));
             if let (Some(own), Some(allowance), None) = (&pool, allowance, hints.pool) {
                 own.start(allowance, answer.sent);
             }

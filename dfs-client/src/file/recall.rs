@@ -14,11 +14,11 @@ use dfs_proto::meta::{GrantBack, GrantKind};
 use dfs_proto::planted;
 
 use crate::deadline::Until;
+use crate::file::Files;
 use crate::inode::{Gate, Inode, State};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 
 /// A grant that goes back.
 #[derive(Clone, Copy, Debug)]
@@ -29,10 +29,10 @@ pub(crate) struct Back {
     pub(crate) left: Option<u64>,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Handles the master's recall of a grant.
     pub(crate) fn recalled(self: &Arc<Self>, ino: Ino, id: GrantId) {
-        let Some(inode) = self.inode(ino) else {
+        let Some(inode) = self.inodes.get(ino) else {
             self.recalled_unknown(ino, id);
             return;
         };
@@ -41,7 +41,7 @@ impl<N: Net> Shared<N> {
             return;
         }
         if id > state.grant.last_id() {
-            lock(&self.files.returns).refuse(ino, id);
+            lock(&self.returns).refuse(ino, id);
         }
 
         self.drain_grant(&inode, &mut state, Some(id));
@@ -51,22 +51,23 @@ impl<N: Net> Shared<N> {
     /// waits for that open, which may itself wait for a grant that another mount keeps until this one is back.
     fn recalled_unknown(self: &Arc<Self>, ino: Ino, id: GrantId) {
         // The message that says so, with what it says of writes, may still be under way.
-        let left = lock(&self.files.returns).refuse(ino, id).left;
-        if self.inode(ino).is_some() {
+        let left = lock(&self.returns).refuse(ino, id).left;
+        if self.inodes.get(ino).is_some() {
             // An open has just taken its answer in, maybe without having seen that.
             self.recalled(ino, id);
             return;
         }
-        let shared = Arc::clone(self);
+        let files = Arc::clone(self);
         let incarnation = self.session.incarnation();
-        self.spawn(async move { shared.send_back(vec![Back { ino, grant: id, left }], incarnation).await });
+        self.env
+            .spawn(async move { files.send_back(vec![Back { ino, grant: id, left }], incarnation).await });
     }
 
     /// Starts returning a grant that was recalled (`id`) or has lapsed. A truncation in progress finishes first.
     pub(super) fn drain_grant(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, id: Option<GrantId>) {
         state.grant.begin_drain();
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        self.spawn(async move {
+        let (files, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.env.spawn(async move {
             inode
                 .until(|state| {
                     // A truncation under way may itself wait for this. There is nothing to write, also where another open
@@ -75,17 +76,17 @@ impl<N: Net> Shared<N> {
                     (state.is_dead() || state.grant.gate() != Gate::Cutting || clean).then_some(())
                 })
                 .await;
-            shared.hand_back(&inode, id).await;
+            files.hand_back(&inode, id).await;
         });
     }
 
     /// Returns a grant in the order that the module describes. The gate is closed, or there is nothing to write.
     async fn hand_back(self: &Arc<Self>, inode: &Arc<Inode>, id: Option<GrantId>) {
         let clean = inode.lock().is_settled() || planted!(GrantBackUnflushed);
-        let settled = if clean { Ok(()) } else { self.settle(inode, self.patience()).await };
+        let settled = if clean { Ok(()) } else { self.io.settle(inode, self.env.patience()).await };
         if let Err(error) = settled {
             log::error!(ino:% = inode.ino; "flush on grant recall failed: {error}; buffered writes are lost");
-            self.memory.free(inode.lock().lose_dirty());
+            self.env.memory.free(inode.lock().lose_dirty());
             inode.changed.notify_waiters();
             // Whoever has the file next writes over nothing that comes later.
             inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())).await;
@@ -97,11 +98,11 @@ impl<N: Net> Shared<N> {
                 self.note_given(inode.ino, id, left);
             }
             let unused = state.locations.take_unused();
-            self.memory.free(state.end_drain(id));
+            self.env.memory.free(state.end_drain(id));
             (left, unused)
         };
         inode.changed.notify_waiters();
-        self.invalidate(inode.ino).await;
+        self.cache.invalidate(inode.ino).await;
         self.release_closed(inode).await;
         self.drop_unused(inode, unused).await;
         if let Some(id) = id {
@@ -112,12 +113,12 @@ impl<N: Net> Shared<N> {
 
     /// An open may still be answered with this grant. One that was given up later stays noted.
     pub(super) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
-        lock(&self.files.returns).refuse(ino, id).left = left;
+        lock(&self.returns).refuse(ino, id).left = left;
     }
 
     /// Whether this grant, or one that came after it, was given up.
     pub(super) fn is_on_its_way_back(&self, ino: Ino, id: GrantId) -> bool {
-        lock(&self.files.returns).is_refused(ino, id)
+        lock(&self.returns).is_refused(ino, id)
     }
 
     /// Tells the master that grants are given up.
@@ -127,12 +128,12 @@ impl<N: Net> Shared<N> {
             grants: back.iter().map(|back| (back.ino, back.grant)).collect(),
             unsettled: left.iter().map(|(ino, _)| *ino).collect(),
         };
-        match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+        match self.rpc.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
             Ok(_) => self.master_knows_of(left),
             Err(Refused::SessionLost) => {}
             Err(error) => log::warn!("cannot release {} grants: {error}", request.grants.len()),
         }
-        let mut returns = lock(&self.files.returns);
+        let mut returns = lock(&self.returns);
         request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));
     }
 }

@@ -8,11 +8,11 @@ use dfs_proto::meta::Release;
 use tokio::sync::Notify;
 
 use crate::deadline::Until;
+use crate::file::Files;
 use crate::inode::{FileHandle, Inode};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
 /// How long closed handles are gathered into one message.
 const RELEASE_GATHER: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ impl Releases {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Releases a handle. Its unlocks and its flush continue in the background.
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
         let open = self.unbind(&handle);
@@ -54,17 +54,17 @@ impl<N: Net> Shared<N> {
                 self.closed(inode, open.id);
             }
         } else {
-            let (shared, inode, id) = (Arc::clone(self), Arc::clone(inode), open.id);
-            self.spawn(async move {
+            let (files, inode, id) = (Arc::clone(self), Arc::clone(inode), open.id);
+            self.env.spawn(async move {
                 if !lockers.is_empty() {
-                    shared.unlock_released(&inode).await;
+                    files.locks.unlock_released(&inode).await;
                 }
-                if let Err(error) = shared.settle(&inode, shared.patience()).await {
+                if let Err(error) = files.io.settle(&inode, files.env.patience()).await {
                     log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
                     // Its writes may still be under way.
                     inode.lock().ops.note_abandoned();
                 }
-                shared.closed(&inode, id);
+                files.closed(&inode, id);
             });
         }
     }
@@ -73,7 +73,7 @@ impl<N: Net> Shared<N> {
     pub(super) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
         if state.handles.remove(handle).is_some_and(|access| access.write) {
-            self.note_written(inode.ino);
+            self.cache.note_written(inode.ino);
         }
         state.attrs.set_newly_created(false);
         let left = state.ops.unreported();
@@ -82,24 +82,24 @@ impl<N: Net> Shared<N> {
             return;
         }
         if last {
-            self.memory.free(state.drop_ahead());
-            let number = self.number();
+            self.env.memory.free(state.drop_ahead());
+            let number = self.env.number();
             state.handles.mark_idle(number);
-            lock(&self.files.idle).insert(number, Arc::clone(inode));
+            lock(&self.idle).insert(number, Arc::clone(inode));
             if state.handles.is_published() && state.may_buffer() {
-                lock(&self.files.releases.published).push(number);
+                lock(&self.releases.published).push(number);
             }
         } else {
-            self.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
+            self.env.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
         }
         drop(state);
         let many = {
-            let mut list = lock(&self.files.releases.list);
+            let mut list = lock(&self.releases.list);
             list.push((inode.ino, handle, left));
             list.len() == 1 || list.len() >= RELEASE_BATCH
         };
         if many {
-            self.files.releases.wake.notify_one();
+            self.releases.wake.notify_one();
         }
         if last {
             self.trim_idle();
@@ -109,7 +109,7 @@ impl<N: Net> Shared<N> {
     /// Records how many abandoned writes of each inode were reported to the master.
     pub(super) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
         for (ino, count) in left {
-            if let Some(inode) = self.inode(ino) {
+            if let Some(inode) = self.inodes.get(ino) {
                 inode.lock().ops.note_reported(count);
             }
         }
@@ -118,14 +118,14 @@ impl<N: Net> Shared<N> {
     /// Tells the master of closed handles, some milliseconds' worth in one message.
     pub(crate) async fn send_releases(self: Arc<Self>) {
         loop {
-            self.files.releases.wake.notified().await;
+            self.releases.wake.notified().await;
             if self.session.view().closed {
                 return;
             }
-            if lock(&self.files.releases.list).len() < RELEASE_BATCH {
+            if lock(&self.releases.list).len() < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
-            let published = std::mem::take(&mut *lock(&self.files.releases.published));
+            let published = std::mem::take(&mut *lock(&self.releases.published));
             self.release_now().await;
             self.evict_idle(&published);
         }
@@ -134,7 +134,7 @@ impl<N: Net> Shared<N> {
     /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
         self.close_kept(inode);
-        let untold = lock(&self.files.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
         if untold {
             self.release_now().await;
         }
@@ -142,7 +142,7 @@ impl<N: Net> Shared<N> {
 
     async fn release_now(&self) {
         let incarnation = self.session.incarnation();
-        let list = std::mem::take(&mut *lock(&self.files.releases.list));
+        let list = std::mem::take(&mut *lock(&self.releases.list));
         if list.is_empty() {
             return;
         }
@@ -151,7 +151,7 @@ impl<N: Net> Shared<N> {
             handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
             unsettled: left.iter().map(|(ino, _)| *ino).collect(),
         };
-        match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+        match self.rpc.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
             Ok(_) => self.master_knows_of(left),
             Err(error) => log::debug!("cannot report closed handles: {error}"),
         }

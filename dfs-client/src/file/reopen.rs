@@ -19,13 +19,13 @@ use tokio::task::JoinSet;
 use crate::config::{Ack, Caller, Changed};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
+use crate::file::Files;
 use crate::file::open::{OpenMode, OpenTurn};
 use crate::inode::{FileHandle, Inode, OpenFile, Phase, State};
 use crate::lease::ToldAttr;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
 /// Background reopens in flight at once.
 const REOPENS_MAX: usize = 32;
@@ -57,7 +57,7 @@ impl Suspended {
 }
 
 impl FileHandle {
-    /// Returns whether the caller must now run [`Shared::reopen`].
+    /// Returns whether the caller must now run [`Files::reopen`].
     fn begin_reopen(&self) -> bool {
         let mut binding = self.binding();
         let begins = matches!(binding.phase, Phase::Suspended(_));
@@ -68,7 +68,7 @@ impl FileHandle {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Suspends or fails each handle of an inode whose session has ended. Must run before its dirty data is dropped.
     pub(super) fn suspend_handles(&self, ino: Ino, state: &mut State) {
         self.pass_errors_to_suspended(ino, state);
@@ -84,7 +84,7 @@ impl<N: Net> Shared<N> {
                 "a lock"
             } else {
                 binding.phase = Phase::Suspended(None);
-                lock(&self.files.suspended).insert(&file);
+                lock(&self.suspended).insert(&file);
                 continue;
             };
             log::error!(ino:%; "a descriptor lost {lost} with the session; the application must open the file again");
@@ -96,7 +96,7 @@ impl<N: Net> Shared<N> {
     /// inode had taken over their unsynced chunks, so its errors can concern their writes.
     pub(super) fn pass_errors_to_suspended(&self, ino: Ino, state: &State) {
         let Some(error) = state.errors.last() else { return };
-        let files: Vec<_> = lock(&self.files.suspended).of(ino).cloned().collect();
+        let files: Vec<_> = lock(&self.suspended).of(ino).cloned().collect();
         for file in files {
             lock(&file.open().seen).inherit(error);
         }
@@ -106,7 +106,7 @@ impl<N: Net> Shared<N> {
     pub(super) fn unbind(&self, file: &FileHandle) -> Arc<OpenFile> {
         let mut binding = file.binding();
         if std::mem::replace(&mut binding.phase, Phase::Released) != Phase::Open {
-            lock(&self.files.suspended).remove(file);
+            lock(&self.suspended).remove(file);
         }
         Arc::clone(&binding.open)
     }
@@ -147,7 +147,7 @@ impl<N: Net> Shared<N> {
             changed.as_mut().enable();
             if file.begin_reopen() {
                 // In its own task: a cancelled open would leak a handle at the master.
-                self.spawn(Arc::clone(self).reopen(file.clone()));
+                self.env.spawn(Arc::clone(self).reopen(file.clone()));
             }
             let waits = {
                 let binding = file.binding();
@@ -167,14 +167,14 @@ impl<N: Net> Shared<N> {
 
     /// Reopens all suspended handles.
     pub(crate) async fn reopen_suspended(self: Arc<Self>) {
-        let files = lock(&self.files.suspended).all();
+        let files = lock(&self.suspended).all();
         let mut tasks = JoinSet::new();
         for file in files {
             if tasks.len() >= REOPENS_MAX {
                 tasks.join_next().await;
             }
             if file.begin_reopen() {
-                tasks.spawn_on(Arc::clone(&self).reopen(file), &self.runtime);
+                tasks.spawn_on(Arc::clone(&self).reopen(file), &self.env.runtime);
             }
         }
         tasks.detach_all();
@@ -197,7 +197,7 @@ impl<N: Net> Shared<N> {
                     if old.access.read {
                         // Page faults and sendfile use the kernel's size without revalidating it.
                         let changed = Changed { files: vec![(ino, attr.size)], ..Changed::default() };
-                        self.upcalls.changed(changed, Ack::new().0);
+                        self.env.upcalls.changed(changed, Ack::new().0);
                     }
                     break;
                 }
@@ -214,8 +214,8 @@ impl<N: Net> Shared<N> {
     /// Opens the file with as many rights as the export gives. Permissions were checked at the original open, and later
     /// changes should not affect an open file.
     async fn open_again(self: &Arc<Self>, ino: Ino, old: &OpenFile) -> Result<(ToldAttr, FileHandle)> {
-        let caller = if self.squashes() {
-            self.privileged(&self.ask_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
+        let caller = if self.env.squashes() {
+            self.env.privileged(&self.rpc.ask_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
         } else {
             Caller::default()
         };
@@ -232,7 +232,7 @@ impl<N: Net> Shared<N> {
             }
             state.grant.capabilities_expire()
         };
-        tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.now().0))).await;
+        tokio::time::sleep(Duration::from_micros(expiry.0.saturating_sub(self.env.now().0))).await;
     }
 
     /// Points the handle to `new`. Returns false if the handle was released or the new session has ended too.
@@ -250,7 +250,7 @@ impl<N: Net> Shared<N> {
         let limit = lock(&old.stream).limit();
         lock(&new.stream).set_limit(limit);
         (binding.open, binding.phase) = (Arc::clone(new), Phase::Open);
-        lock(&self.files.suspended).remove(file);
+        lock(&self.suspended).remove(file);
         true
     }
 
@@ -263,7 +263,7 @@ impl<N: Net> Shared<N> {
         if matches!(error, Error::Stale | Error::NotFound | Error::IsDir | Error::Loop | Error::Invalid) {
             log::warn!(ino:% = file.ino(); "cannot reopen the file: it was deleted");
             binding.phase = Phase::Failed;
-            lock(&self.files.suspended).remove(file);
+            lock(&self.suspended).remove(file);
         } else {
             log::warn!(ino:% = file.ino(); "cannot reopen the file: {error}; the next call on it retries");
             binding.phase = Phase::Suspended(Some(error));

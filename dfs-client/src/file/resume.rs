@@ -9,11 +9,11 @@ use dfs_proto::meta::{Grant, GrantKind, LockClaim, OpenClaim, SessionResumed};
 use dfs_proto::planted;
 
 use crate::config::Ack;
+use crate::file::Files;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Returns the session's open handles and locks, for a resume.
     pub(crate) fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
         let inodes = self.inodes.all();
@@ -44,7 +44,7 @@ impl<N: Net> Shared<N> {
                 state.change_master();
             }
             if resumed.tail_lost {
-                self.memory.free(state.lose_tail(durable));
+                self.env.memory.free(state.lose_tail(durable));
             }
             // The master answered before it had heard that a grant is given back.
             match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
@@ -69,9 +69,9 @@ impl<N: Net> Shared<N> {
     pub(crate) fn lose_everything(&self) {
         let inodes = self.inodes.take_all();
         self.io.clear_dirty();
-        lock(&self.files.idle).clear();
+        lock(&self.idle).clear();
         let durable = self.session.log_seen().1;
-        lock(&self.files.returns).forget_all();
+        lock(&self.returns).forget_all();
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();
@@ -79,10 +79,10 @@ impl<N: Net> Shared<N> {
             let freed = state.end_session(self.session.capabilities_expire());
             self.io.keep_unsynced(inode.ino, &mut state, durable);
             drop(state);
-            self.memory.free(freed);
+            self.env.memory.free(freed);
             inode.changed.notify_waiters();
             let (ack, _) = Ack::new();
-            self.upcalls.invalidate(inode.ino, ack);
+            self.env.upcalls.invalidate(inode.ino, ack);
         }
     }
 }

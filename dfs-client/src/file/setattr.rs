@@ -9,16 +9,16 @@ use crate::cache::has_nothing_to_lose;
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::Result;
+use crate::file::Files;
 use crate::inode::{Inode, SetAttrs};
 use crate::net::Net;
 use crate::rpc::{Answer, Scope};
-use crate::shared::Shared;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Returns whether an unanswered truncation of an ended session may have been applied. Repeating it could then delete data
     /// that other clients have written since.
     pub(crate) async fn may_have_truncated(&self, inode: &Inode, until: Until) -> Result<bool> {
-        let attr = self.ask_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
+        let attr = self.rpc.ask_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
         let state = inode.lock();
         Ok((attr.size_epoch, attr.size) != (state.size.epoch(), state.size.committed()))
     }
@@ -34,39 +34,39 @@ impl<N: Net> Shared<N> {
     ) -> Result<Answer<Attr>> {
         let SetAttrs { mode, uid, gid, size, atime, mtime } = set;
         let make = |creds| Setattr { ino, handle, mode, uid, gid, size, atime, mtime, creds };
-        let bare = self.stays_bare(ino, self.told_bare(ino));
-        let answer = self.ask_as(caller, scope, until, make).await?;
-        match self.inode(ino) {
+        let bare = self.cache.stays_bare(ino, self.cache.told_bare(ino));
+        let answer = self.rpc.ask_as(caller, scope, until, make).await?;
+        match self.inodes.get(ino) {
             Some(inode) => {
                 inode.lock().sync.note_change(answer.index);
             }
             None => self.io.note_change(ino, answer.index, self.session.log_seen().1),
         }
-        self.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&answer.body)));
+        self.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&answer.body)));
         Ok(answer)
     }
 
     pub(crate) async fn setattr_open(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         handle: Option<Handle>,
         set: SetAttrs,
         caller: Caller,
         until: Until,
     ) -> Result<Attr> {
-        if let Some((shown, flight)) = self.set_while_making(inode, &set, caller) {
+        if let Some((shown, flight)) = self.io.set_while_making(inode, &set, caller) {
             if let Some(flight) = flight {
-                self.spawn(flight);
+                self.env.spawn(flight);
             }
             return Ok(shown);
         }
-        self.settle_pending(inode.ino, until).await?;
+        self.io.settle_pending(inode.ino, until).await?;
         if (set.uid.is_some() || set.gid.is_some()) && inode.lock().budget.has_owner_quotas() {
             // The new owner's quota is checked against the committed size.
-            Box::pin(self.settle_detached(inode, until)).await?;
+            Box::pin(self.io.settle_detached(inode, until)).await?;
         }
         let cut = match set.size {
-            Some(_) => Some(self.begin_cut(inode, until).await?),
+            Some(_) => Some(self.io.begin_cut(inode, until).await?),
             None => None,
         };
         let _turn = inode.turn.lock().await;
@@ -80,7 +80,7 @@ impl<N: Net> Shared<N> {
         }
         if let Some(size) = set.size {
             // Not before: until the master cut the file, readers see what was written, and a refusal loses nothing.
-            self.memory.free(state.buffer.truncate(size) + state.drop_ahead());
+            self.env.memory.free(state.buffer.truncate(size) + state.drop_ahead());
             state.cut_at(size, self.session.facts().chunk_size);
         }
         if !state.is_dead() {

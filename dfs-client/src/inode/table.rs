@@ -16,7 +16,7 @@ pub(crate) struct InodeTable(Mutex<BTreeMap<Ino, Arc<Inode>>>);
 pub(crate) struct TableGuard<'a>(MutexGuard<'a, BTreeMap<Ino, Arc<Inode>>>);
 
 impl InodeTable {
-    pub(super) fn get(&self, ino: Ino) -> Option<Arc<Inode>> {
+    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<Inode>> {
         lock(&self.0).get(&ino).cloned()
     }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::Inode;
+use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::net::Net;
-use crate::shared::Shared;
 
 /// A closed gate. Dropping it resumes the file's writes.
 pub(crate) struct Cut<N: Net> {
-    shared: Arc<Shared<N>>,
+    io: Arc<Io<N>>,
     inode: Arc<Inode>,
 }
 
@@ -26,13 +26,13 @@ impl<N: Net> Drop for Cut<N> {
     fn drop(&mut self) {
         let mut state = self.inode.lock();
         state.grant.end_cut();
-        self.shared.pump(&self.inode, &mut state);
+        self.io.pump(&self.inode, &mut state);
         drop(state);
         self.inode.changed.notify_waiters();
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Prepares a truncation: closes the gate, and commits the size so that the master knows how much to truncate.
     pub(crate) async fn begin_cut(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
         let cut = self.close_gate(inode, until).await?;
@@ -50,11 +50,11 @@ impl<N: Net> Shared<N> {
     /// writes wait, and nothing is prefetched.
     pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
         until.bound(inode.until(|state| state.grant.try_begin_cut().then_some(()))).await?;
-        let cut = Cut { shared: Arc::clone(self), inode: Arc::clone(inode) };
+        let cut = Cut { io: Arc::clone(self), inode: Arc::clone(inode) };
         until
             .bound(inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())))
             .await?;
-        self.memory.free(inode.lock().drop_ahead());
+        self.env.memory.free(inode.lock().drop_ahead());
         Ok(cut)
     }
 }

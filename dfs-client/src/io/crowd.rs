@@ -12,8 +12,8 @@ use dfs_proto::ids::Handle;
 use dfs_proto::units::ChunkIndex;
 
 use crate::inode::{Gate, Inode, Mapped, Plan, Slot, State};
+use crate::io::Io;
 use crate::net::Net;
-use crate::shared::Shared;
 use crate::split::window;
 
 /// A stream that has not read for this long gives up its prefetched data.
@@ -21,7 +21,7 @@ const IDLE: Duration = Duration::from_secs(10);
 /// Most chunks that are considered, including the current one.
 const CHUNKS_MAX: u64 = 12;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Advances the prefetch after a sequential read at `offset`.
     pub(super) fn follow_crowd(
         self: &Arc<Self>,
@@ -41,7 +41,7 @@ impl<N: Net> Shared<N> {
         state.crowd.follow(owner, offset);
         self.prefetch_later_chunks(inode, state);
         if state.crowd.begin_watch() {
-            self.spawn(Arc::clone(self).evict_when_idle(Arc::clone(inode)));
+            self.env.spawn(Arc::clone(self).evict_when_idle(Arc::clone(inode)));
         }
     }
 
@@ -54,7 +54,7 @@ impl<N: Net> Shared<N> {
         let step = window(chunk_size);
         let per_chunk = u64::from(chunk_size.bytes()) / step;
         let (current, _) = chunk_size.locate(offset);
-        let (readers, mut servers) = (state.crowd.readers(self.now()), BTreeSet::new());
+        let (readers, mut servers) = (state.crowd.readers(self.env.now()), BTreeSet::new());
         for index in current.0..current.0 + CHUNKS_MAX {
             if servers.len() >= readers {
                 return;
@@ -95,14 +95,15 @@ impl<N: Net> Shared<N> {
         step: u64,
     ) {
         let (start, len) = (at * step, step.min(state.size.visible() - at * step));
-        let Some(far) = self.memory.reserve_far(len).filter(|_| !state.buffer.overlaps(start, len)) else {
+        let Some(far) = self.env.memory.reserve_far(len).filter(|_| !state.buffer.overlaps(start, len))
+        else {
             return;
         };
         let fetch = self.add_slot(inode, state, at, Slot::new(start, len, owner, Some(far)));
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        self.spawn(async move {
+        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.env.spawn(async move {
             fetch.await;
-            shared.prefetch_later_chunks(&inode, &mut inode.lock());
+            io.prefetch_later_chunks(&inode, &mut inode.lock());
         });
     }
 
@@ -113,7 +114,7 @@ impl<N: Net> Shared<N> {
             let mut state = inode.lock();
             if state.crowd.stream() == before {
                 state.crowd.end_watch();
-                return self.memory.free(state.ahead.evict(|_, slot| slot.is_far()));
+                return self.env.memory.free(state.ahead.evict(|_, slot| slot.is_far()));
             }
         }
     }

@@ -17,10 +17,10 @@ use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{Gate, Inode, SetAttrs};
+use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
 /// Set-user-id, set-group-id and sticky: who may give them depends on more than is known here.
 const SPECIAL: u16 = 0o7000;
@@ -45,10 +45,10 @@ fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
         && !old(set.mtime)
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Has the master know what was set: it judges by that who may open the file.
     pub(crate) async fn settle_pending(&self, ino: Ino, until: Until) -> Result<()> {
-        let Some(inode) = self.inode(ino) else { return Ok(()) };
+        let Some(inode) = self.inodes.get(ino) else { return Ok(()) };
         let waits = inode.lock().attrs.pending().is_some();
         if waits { Box::pin(self.commit(&inode, Extra::default(), until)).await } else { Ok(()) }
     }
@@ -57,9 +57,9 @@ impl<N: Net> Shared<N> {
     /// on each file. Whether it waits as such.
     pub(crate) fn set_acl_while_making(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
-        let Some(inode) = self.inode(ino) else { return false };
+        let Some(inode) = self.inodes.get(ino) else { return false };
         let Some(attr) = inode.lock().attrs.cached().filter(|attr| !attr.xattrs) else { return false };
-        if self.trust(ino, attr.told).is_zero() {
+        if self.cache.trust(ino, attr.told).is_zero() {
             // Another mount may have given it one.
             return false;
         }
@@ -76,15 +76,15 @@ impl<N: Net> Shared<N> {
         set: &SetAttrs,
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
-        let now = self.now();
-        if set.size.is_some() || !self.lease_stands() {
+        let now = self.env.now();
+        if set.size.is_some() || !self.session.lease_stands(self.env.now()) {
             return None;
         }
-        let caller = self.mapped(caller);
+        let caller = self.env.mapped(caller);
         let mut state = inode.lock();
         let may_defer =
             state.attrs.is_newly_created() && state.may_buffer() && state.grant.gate() == Gate::Open;
-        if !may_defer || self.is_paused(inode, &state) {
+        if !may_defer || self.pauses.is_paused(inode, &state) {
             return None;
         }
         let attr = state.attrs.cached()?.attr;
@@ -110,10 +110,10 @@ impl<N: Net> Shared<N> {
         let first = state.writeback.start_timer(|| now);
         drop(state);
         if first {
-            lock(&self.io.dirty).insert(inode.ino, Arc::clone(inode));
+            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
         }
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        Some((shown, batch.map(|batch| async move { shared.fly(&inode, batch).await })))
+        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
+        Some((shown, batch.map(|batch| async move { io.fly(&inode, batch).await })))
     }
 }
 

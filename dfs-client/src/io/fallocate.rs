@@ -18,12 +18,12 @@ use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
+use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::Shared;
 use crate::split::within;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Makes what the file has of `offset..end` zeros on all replicas. Returns the chunks that have nothing else of it.
     async fn put_zeros(
         self: &Arc<Self>,
@@ -38,12 +38,12 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         loop {
             // Also proves that the session stands, and with it a grant.
-            let map = self.ask_map(inode, next, MAP_MAX, until).await?;
+            let map = self.chunks.ask_map(inode, next, MAP_MAX, until).await?;
             if map.size_epoch > inode.size_epoch() {
                 // Cut while an open of ours was under way, which brought a grant and the places of before: what is a hole
                 // now is not one there.
-                self.take_epoch(inode, until).await?;
-                self.pause(&mut backoff, until).await?;
+                self.chunks.take_epoch(inode, until).await?;
+                self.rpc.pause(&mut backoff, until).await?;
                 continue;
             }
             let (size, reach) = {
@@ -67,12 +67,12 @@ impl<N: Net> Shared<N> {
                     let (ranges, crcs, parts) = (vec![range], Vec::new(), Vec::new());
                     let zeros_in = Some(place.chunk());
                     let put = Put { index: place.index, ranges, crcs, parts, zeros_in, epoch: None };
-                    let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+                    let (io, inode) = (Arc::clone(self), Arc::clone(inode));
                     let task = async move {
-                        let place = shared.put_hole(&inode, put, until).await?;
+                        let place = io.put_hole(&inode, put, until).await?;
                         Ok::<_, Refused>(place.filter(|_| whole))
                     };
-                    tasks.spawn_on(trace::carry(task), &self.runtime);
+                    tasks.spawn_on(trace::carry(task), &self.env.runtime);
                 }
                 while let Some(done) = tasks.join_next().await {
                     // A task that panicked has done nothing for certain.
@@ -92,7 +92,7 @@ impl<N: Net> Shared<N> {
 
     /// Zeroes a range of one chunk. Returns the location that acknowledged it, or `None` if the chunk was truncated away.
     async fn put_hole(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         mut put: Put,
         until: Until,
@@ -100,17 +100,17 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         let mut taken = None;
         let place = loop {
-            match self.put_as(inode, &put, &mut taken, until).await {
+            match self.chunks.put_as(inode, &put, &mut taken, until).await {
                 Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {}
                 place => break Some(place?),
             }
             // The chunk has left the file. If a copy or a snapshot shared it, a private clone now holds the same data.
-            let map = self.ask_map(inode, put.index, 1, until).await?;
+            let map = self.chunks.ask_map(inode, put.index, 1, until).await?;
             let Some(successor) = map.places.iter().find(|place| place.index == put.index) else {
                 break None;
             };
             put.zeros_in = Some(successor.chunk());
-            self.pause(&mut backoff, until).await?;
+            self.rpc.pause(&mut backoff, until).await?;
         };
         drop(taken);
         let mut state = inode.lock();
@@ -130,7 +130,7 @@ impl<N: Net> Shared<N> {
         }
         for part in emptied.chunks(DROP_MAX) {
             let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
-            let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+            let answer = match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => answer,
                 Err(refused) => {
                     log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
@@ -148,18 +148,13 @@ impl<N: Net> Shared<N> {
     }
 
     /// Commits a time of change, and how long the file is at least.
-    async fn commit_size(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        size: Option<u64>,
-        until: Until,
-    ) -> Result<()> {
+    async fn commit_size(&self, inode: &Arc<Inode>, size: Option<u64>, until: Until) -> Result<()> {
         let _turn = inode.turn.lock().await;
         loop {
             let epoch = inode.size_epoch();
             match self.commit_through(inode, size, size.is_some(), epoch, until).await {
                 Ok(()) => return Ok(()),
-                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
+                Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 Err(refused) => return Err(refused.into()),
             }
             until.check()?;
@@ -181,10 +176,10 @@ impl<N: Net> Shared<N> {
         let emptied = self.put_zeros(inode, offset, end, until).await?;
         let buffers = {
             let mut state = inode.lock();
-            self.memory.free(state.punch_buffer(offset, end));
+            self.env.memory.free(state.punch_buffer(offset, end));
             let buffers = state.may_buffer();
             if buffers {
-                self.memory.free(state.note_write());
+                self.env.memory.free(state.note_write());
                 open.note_write(&state);
                 self.write_back_later(inode, &mut state);
             }

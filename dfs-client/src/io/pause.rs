@@ -15,19 +15,23 @@ use dfs_proto::units::Micros;
 use tokio::task::JoinSet;
 
 use crate::deadline::Until;
+use crate::env::Env;
 use crate::error::Error;
-use crate::inode::{Inode, State};
+use crate::inode::{Inode, InodeTable, State};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::rpc::Scope;
-use crate::shared::Shared;
+use crate::session::Session;
 
 /// A pause's link, and its number on that link.
 type Key = (LinkId, u64);
 
-/// The pauses in force.
-#[derive(Debug, Default)]
-pub(super) struct Pauses {
+/// The pauses in force. Separate from [`Io`], because the loss of a link ends them from within the RPC layer.
+pub(crate) struct Pauses<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
     /// Spares writers the lock while there is none. Changed under the lock.
     any: AtomicBool,
     all: Mutex<BTreeMap<Key, Entry>>,
@@ -49,21 +53,58 @@ enum Flush {
     Done,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Pauses<N> {
+    pub(crate) fn new(env: &Arc<Env<N>>, session: &Arc<Session>, inodes: &Arc<InodeTable>) -> Arc<Pauses<N>> {
+        Arc::new(Pauses {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            any: AtomicBool::new(false),
+            all: Mutex::default(),
+        })
+    }
+
     /// Returns whether the file is paused. The caller holds the inode's lock, so the pause's flush covers whatever it
     /// changes after a `false`.
     pub(super) fn is_paused(&self, inode: &Inode, _locked: &State) -> bool {
-        let Pauses { any, all } = &self.io.pauses;
-        any.load(Ordering::Acquire) && lock(all).values().any(|entry| entry.inos.contains(&inode.ino))
+        self.any.load(Ordering::Acquire)
+            && lock(&self.all).values().any(|entry| entry.inos.contains(&inode.ino))
     }
 
+    /// Ends all pauses.
+    pub(crate) fn unpause_writers(&self) {
+        self.end_pauses(|_, _| true);
+    }
+
+    /// Ends the pauses whose lease has expired or whose link is gone.
+    pub(crate) fn expire_pauses(&self) {
+        let (now, link) = (self.env.now(), self.session.view().link);
+        self.end_pauses(|key, entry| entry.expires <= now || Some(key.0) != link);
+    }
+
+    fn end_pauses(&self, ends: impl Fn(&Key, &Entry) -> bool) {
+        let ended: Vec<_> = {
+            let mut all = lock(&self.all);
+            let ended = all.extract_if(.., |key, entry| ends(key, entry)).collect();
+            self.any.store(!all.is_empty(), Ordering::Release);
+            ended
+        };
+        for inode in
+            ended.into_iter().flat_map(|(_, entry)| entry.inos).filter_map(|ino| self.inodes.get(ino))
+        {
+            inode.changed.notify_waiters();
+        }
+    }
+}
+
+impl<N: Net> Io<N> {
     /// Begins or extends a pause, and answers it.
     pub(crate) fn pause_writers(self: &Arc<Self>, link: LinkId, Pause { number, inos }: Pause) {
-        let (key, expires) = ((link, number), self.now().plus_ms(PAUSE_LEASE_MS));
-        let running = Flush::Running(self.number());
+        let (key, expires) = ((link, number), self.env.now().plus_ms(PAUSE_LEASE_MS));
+        let running = Flush::Running(self.env.number());
         let before = {
-            let mut all = lock(&self.io.pauses.all);
-            self.io.pauses.any.store(true, Ordering::Release);
+            let mut all = lock(&self.pauses.all);
+            self.pauses.any.store(true, Ordering::Release);
             let new = || Entry { inos: inos.iter().copied().collect(), expires, flush: Flush::Due };
             let entry = all.entry(key).or_insert_with(new);
             let before = entry.flush;
@@ -73,25 +114,26 @@ impl<N: Net> Shared<N> {
             }
             before
         };
-        let shared = Arc::clone(self);
-        self.spawn(async move {
+        let io = Arc::clone(self);
+        self.env.spawn(async move {
             if before == Flush::Due {
-                let flush = shared.flush_paused(&inos).await;
-                let mut all = lock(&shared.io.pauses.all);
+                let flush = io.flush_paused(&inos).await;
+                let mut all = lock(&io.pauses.all);
                 if let Some(entry) = all.get_mut(&key).filter(|entry| entry.flush == running) {
                     entry.flush = flush;
                 }
             }
-            shared.answer_pause(key).await;
+            io.answer_pause(key).await;
         });
     }
 
     async fn flush_paused(self: &Arc<Self>, inos: &[Ino]) -> Flush {
         let mut tasks = JoinSet::new();
-        for inode in inos.iter().filter_map(|ino| self.inode(*ino)).filter(|inode| !inode.lock().is_settled())
+        for inode in
+            inos.iter().filter_map(|ino| self.inodes.get(*ino)).filter(|inode| !inode.lock().is_settled())
         {
-            let shared = Arc::clone(self);
-            tasks.spawn_on(async move { shared.settle(&inode, shared.patience()).await }, &self.runtime);
+            let io = Arc::clone(self);
+            tasks.spawn_on(async move { io.settle(&inode, io.env.patience()).await }, &self.env.runtime);
         }
         let mut flush = Flush::Done;
         while let Some(settled) = tasks.join_next().await {
@@ -108,36 +150,13 @@ impl<N: Net> Shared<N> {
 
     /// Reports the state of a pause once. If the report is lost, the master repeats the pause.
     async fn answer_pause(&self, key: Key) {
-        let flush = lock(&self.io.pauses.all).get(&key).map(|entry| entry.flush);
+        let flush = lock(&self.pauses.all).get(&key).map(|entry| entry.flush);
         let Some(flush) = flush.filter(|_| self.session.view().link == Some(key.0)) else { return };
         let paused = Paused { number: key.1, flushed: flush == Flush::Done };
         if let Err(error) =
-            self.ask_once(&paused, Scope::Any, Until::within(self.config.master_deadline)).await
+            self.rpc.ask_once(&paused, Scope::Any, Until::within(self.env.config.master_deadline)).await
         {
             log::debug!("cannot answer a pause: {error}");
-        }
-    }
-
-    /// Ends all pauses.
-    pub(crate) fn unpause_writers(&self) {
-        self.end_pauses(|_, _| true);
-    }
-
-    /// Ends the pauses whose lease has expired or whose link is gone.
-    pub(crate) fn expire_pauses(&self) {
-        let (now, link) = (self.now(), self.session.view().link);
-        self.end_pauses(|key, entry| entry.expires <= now || Some(key.0) != link);
-    }
-
-    fn end_pauses(&self, ends: impl Fn(&Key, &Entry) -> bool) {
-        let ended: Vec<_> = {
-            let mut all = lock(&self.io.pauses.all);
-            let ended = all.extract_if(.., |key, entry| ends(key, entry)).collect();
-            self.io.pauses.any.store(!all.is_empty(), Ordering::Release);
-            ended
-        };
-        for inode in ended.into_iter().flat_map(|(_, entry)| entry.inos).filter_map(|ino| self.inode(ino)) {
-            inode.changed.notify_waiters();
         }
     }
 }

@@ -9,18 +9,18 @@ use tokio::task::JoinSet;
 
 use crate::deadline::Until;
 use crate::inode::{Inode, Pool};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
 pub(super) type Pools = BTreeMap<PoolId, Arc<Pool>>;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Returns the shared pool with this id, or without one a pool for one file.
     pub(crate) fn pool(&self, id: Option<PoolId>) -> Arc<Pool> {
         let new = || Arc::new(Pool::new(id));
-        id.map_or_else(new, |id| Arc::clone(lock(&self.io.pools).entry(id).or_insert_with(new)))
+        id.map_or_else(new, |id| Arc::clone(lock(&self.pools).entry(id).or_insert_with(new)))
     }
 
     /// Returns the bytes that a shared pool's files have accepted, and that the master does not count yet.
@@ -35,17 +35,17 @@ impl<N: Net> Shared<N> {
 
     pub(crate) fn quotas_changed(self: &Arc<Self>, link: LinkId, notice: QuotaNotice) {
         for (ino, id) in notice.files {
-            if let Some(inode) = self.inode(ino) {
+            if let Some(inode) = self.inodes.get(ino) {
                 inode.lock().budget.join(Some(self.pool(id)));
             }
         }
         for id in notice.recall {
             let pool = self.pool(Some(id));
             pool.revoke();
-            self.spawn(Arc::clone(self).recall_pool(link, pool));
+            self.env.spawn(Arc::clone(self).recall_pool(link, pool));
         }
         if !notice.flush.is_empty() {
-            self.spawn(Arc::clone(self).flush_for_master(link, notice.flush));
+            self.env.spawn(Arc::clone(self).flush_for_master(link, notice.flush));
         }
     }
 
@@ -62,7 +62,7 @@ impl<N: Net> Shared<N> {
     }
 
     async fn flush_for_master(self: Arc<Self>, link: LinkId, flushed: Vec<Ino>) {
-        let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inode(*ino)).collect();
+        let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inodes.get(*ino)).collect();
         inodes.retain(|inode| !inode.lock().is_settled());
         if !inodes.is_empty() {
             // The master waits longer for a client that has answered.
@@ -76,8 +76,8 @@ impl<N: Net> Shared<N> {
     async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
         let mut tasks = JoinSet::new();
         for inode in inodes.into_iter().filter(|inode| !inode.lock().is_settled()) {
-            let shared = Arc::clone(self);
-            tasks.spawn_on(async move { shared.settle(&inode, shared.patience()).await }, &self.runtime);
+            let io = Arc::clone(self);
+            tasks.spawn_on(async move { io.settle(&inode, io.env.patience()).await }, &self.env.runtime);
         }
         while let Some(flushed) = tasks.join_next().await {
             if let Ok(Err(error)) = flushed {
@@ -103,28 +103,28 @@ impl<N: Net> Shared<N> {
 
     /// Sends the message once, unless the link has changed: the next master may not know it. A master repeats its recalls.
     async fn send_return(&self, link: LinkId, request: &ReturnAllowances) -> bool {
-        let until = Until::within(self.config.master_deadline);
+        let until = Until::within(self.env.config.master_deadline);
         self.session.view().link == Some(link)
-            && matches!(self.ask_once(request, Scope::Any, until).await, Ok(Some(_)))
+            && matches!(self.rpc.ask_once(request, Scope::Any, until).await, Ok(Some(_)))
     }
 
     /// Returns the expired allowances, so that nobody waits for this client if it dies. Drops unused pools.
     pub(crate) fn sweep_pools(self: &Arc<Self>) {
-        let (now, link) = (self.now(), self.session.view().link);
+        let (now, link) = (self.env.now(), self.session.view().link);
         let is_reserved = |pool: &Pool| link.is_some() && pool.reserved_on() == link;
         let expired: Vec<Arc<Pool>> = {
-            let mut pools = lock(&self.io.pools);
+            let mut pools = lock(&self.pools);
             pools.retain(|_, pool| Arc::strong_count(pool) > 1 || is_reserved(pool));
             pools.values().filter(|pool| is_reserved(pool) && pool.has_expired(now)).cloned().collect()
         };
         for (pool, link) in expired.into_iter().zip(link.into_iter().cycle()) {
-            let shared = Arc::clone(self);
-            self.spawn(async move {
+            let io = Arc::clone(self);
+            self.env.spawn(async move {
                 let Ok(_turn) = pool.turn.try_lock() else { return };
-                if pool.has_expired(shared.now())
-                    && let Some(used) = shared.pool_use(&pool).filter(|used| used.uncommitted == 0)
+                if pool.has_expired(io.env.now())
+                    && let Some(used) = io.pool_use(&pool).filter(|used| used.uncommitted == 0)
                 {
-                    shared.report_use(link, &pool, used).await;
+                    io.report_use(link, &pool, used).await;
                 }
             });
         }

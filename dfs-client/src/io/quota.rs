@@ -11,10 +11,10 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, Pool, Span, State};
+use crate::io::Io;
 use crate::io::seek::Seek;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::Shared;
 
 /// The most that is written during a background renewal. If the master refuses the renewal, a quota can be exceeded by this much.
 const BRIDGE_MAX: u64 = 1 << 20;
@@ -32,7 +32,7 @@ impl Drop for Debit {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Admits a write that is buffered under the same lock, if that needs no request.
     pub(super) fn try_admit(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, span: Span) -> bool {
         if state.cost(span) > 0 && self.unmapped_slot(state, span).is_some() {
@@ -83,7 +83,7 @@ impl<N: Net> Shared<N> {
         let range = span.range(inode.lock().size.visible());
         while debit.cost > 0 && rest.len > 0 {
             let Some(index) = self.unmapped_slot(&inode.lock(), rest) else { break };
-            self.write_place(inode, index, None, None, until).await?;
+            self.chunks.write_place(inode, index, None, None, until).await?;
             let offset = chunk_size.start_of(ChunkIndex(index.0 + 1));
             rest = Span { offset, len: range.end.saturating_sub(offset), append: false };
         }
@@ -98,7 +98,7 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<()> {
         let take = |state: &mut State| match state.budget.pool() {
-            Some(pool) if bytes > 0 && !pool.take(bytes, self.now()) => Err(bytes),
+            Some(pool) if bytes > 0 && !pool.take(bytes, self.env.now()) => Err(bytes),
             Some(_) | None => Ok(bytes),
         };
         self.obtain(inode, until, take).await.map(drop)
@@ -114,10 +114,10 @@ impl<N: Net> Shared<N> {
 
     /// Debits a write, and starts the next renewal early so that a streaming writer does not wait for it.
     fn debit(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, span: Span) -> Option<u64> {
-        let now = self.now();
+        let now = self.env.now();
         let cost = state.debit(span, now)?;
         if let Some(pool) = state.budget.pool().filter(|pool| cost > 0 && pool.take_renewal(now)) {
-            self.spawn(Arc::clone(self).renew_ahead(Arc::clone(inode), Arc::clone(pool)));
+            self.env.spawn(Arc::clone(self).renew_ahead(Arc::clone(inode), Arc::clone(pool)));
         }
         Some(cost)
     }
@@ -126,7 +126,7 @@ impl<N: Net> Shared<N> {
         let Ok(_turn) = pool.turn.try_lock() else { return };
         // Writers use the rest of the old allowance meanwhile, so the new one must cover it.
         let (bytes, spent) = pool.keep_at_most(BRIDGE_MAX);
-        if let Err(error) = self.request_allowance(&inode, &pool, (bytes, spent), self.patience()).await {
+        if let Err(error) = self.request_allowance(&inode, &pool, (bytes, spent), self.env.patience()).await {
             log::debug!("inode {}: cannot renew the allowance: {error}", inode.ino);
         }
     }
@@ -166,7 +166,7 @@ impl<N: Net> Shared<N> {
             drop(turn);
             match answered {
                 Ok(true) => until.check()?,
-                Ok(false) => self.pause(&mut backoff, until).await?,
+                Ok(false) => self.rpc.pause(&mut backoff, until).await?,
                 // The uncommitted bytes are an estimate. For a shared pool, the master has had them flushed.
                 Err(Refused::Final(Error::Quota)) if pool.id.is_none() && !was_settled && !flushed => {
                     self.settle_detached(inode, until).await?;
@@ -186,10 +186,10 @@ impl<N: Net> Shared<N> {
         (bytes, spent): (u64, u64),
         until: Until,
     ) -> Result<bool, Refused> {
-        let (link, _) = self.link(until).await?;
+        let (link, _) = self.rpc.link(until).await?;
         let (pooled, uncommitted) = (self.pool_use(pool), inode.lock().uncommitted());
-        let (request, sent) = (Reserve { ino: inode.ino, bytes, uncommitted, pooled }, self.now());
-        let reply = self.ask_once(&request, Scope::Session(inode.incarnation), until).await;
+        let (request, sent) = (Reserve { ino: inode.ino, bytes, uncommitted, pooled }, self.env.now());
+        let reply = self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await;
         match reply {
             Ok(Some(Reserved { allowance: Some(allowance), pool: id })) if id == pool.id => {
                 pool.set_reserved_on(id.map(|_| link));
@@ -212,12 +212,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Asks the replicas which blocks a write finds allocated. Returns its part from the first other block on.
-    async fn unallocated_rest(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        span: Span,
-        until: Until,
-    ) -> Result<Span> {
+    async fn unallocated_rest(&self, inode: &Arc<Inode>, span: Span, until: Until) -> Result<Span> {
         let (is_beyond_end, writes) = {
             let state = inode.lock();
             (state.may_buffer() && span.offset >= state.size.visible(), state.writeback.writes())

@@ -10,10 +10,10 @@ use crate::chunk::{MapView, Source};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Held, Inode, OpenFile, Slot, State};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 use crate::split::{Piece, pieces};
 
 /// Bytes of one question about the map: far below what one answer can name, for any chunk size.
@@ -30,7 +30,7 @@ struct Start {
     pieces: Vec<(Piece, Option<Arc<Slot>>)>,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Tells the handle's stream of a read, and fetches ahead as it says.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
         let plan = lock(&open.stream).read(offset, len, state.size.visible());
@@ -59,7 +59,7 @@ impl<N: Net> Shared<N> {
     }
 
     async fn finish_read(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         offset: u64,
         start: Start,
@@ -77,7 +77,7 @@ impl<N: Net> Shared<N> {
             };
             let bytes = match ahead {
                 Some(bytes) => bytes,
-                None => self.get(inode, piece, Source::Grant(size_epoch), until).await?,
+                None => self.chunks.get(inode, piece, Source::Grant(size_epoch), until).await?,
             };
             parts.push(bytes);
         }
@@ -88,19 +88,13 @@ impl<N: Net> Shared<N> {
     /// A read met a place of after a truncation whose size has not come here.
     async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         let request = dfs_proto::meta::Getattr { ino: inode.ino };
-        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+        let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
         inode.lock().take_answer(&answer);
         Ok(())
     }
 
     /// Without a grant: the master is asked for size and places, and nothing is remembered.
-    async fn read_through(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        offset: u64,
-        len: u32,
-        until: Until,
-    ) -> Result<Bytes> {
+    async fn read_through(&self, inode: &Arc<Inode>, offset: u64, len: u32, until: Until) -> Result<Bytes> {
         let end = offset.saturating_add(u64::from(len));
         let mut at = offset;
         let mut runs = Vec::new();
@@ -124,7 +118,7 @@ impl<N: Net> Shared<N> {
     }
 
     async fn read_stretch(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         offset: u64,
         len: u64,
@@ -140,14 +134,14 @@ impl<N: Net> Shared<N> {
             (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.cuts())
         };
         let (first, count) = stretch(chunk, offset, len);
-        let map = self.ask_map(inode, first, count, until).await?;
+        let map = self.chunks.ask_map(inode, first, count, until).await?;
         // Not what was cut since.
         let size = if map.size_epoch > under { map.size } else { map.size.max(reach) };
         let len = len.min(size.saturating_sub(offset));
         let view = MapView::new(&map);
         let mut parts = Vec::new();
         for piece in pieces(chunk, offset, len) {
-            parts.push(self.get(inode, piece, Source::Map(view.clone()), until).await?);
+            parts.push(self.chunks.get(inode, piece, Source::Map(view.clone()), until).await?);
         }
         not_cut_since(inode, cuts)?;
         Ok(assemble(parts, &held.below(offset + len), offset, len))
@@ -173,8 +167,8 @@ impl<N: Net> Shared<N> {
             if !inode.lock().may_cache() {
                 return self.read_through(inode, offset, len, until).await;
             }
-            if !renewed && !self.lease_stands() {
-                self.renew(until).await?;
+            if !renewed && !self.session.lease_stands(self.env.now()) {
+                self.rpc.renew(until).await?;
                 renewed = true;
                 continue;
             }
@@ -197,7 +191,7 @@ impl<N: Net> Shared<N> {
         len: u32,
     ) -> Option<Result<Bytes>> {
         let open = handle.open();
-        if !open.access.read || !self.lease_stands() {
+        if !open.access.read || !self.session.lease_stands(self.env.now()) {
             return None;
         }
         let inode = &open.inode;

@@ -10,8 +10,8 @@ use dfs_proto::ids::{Handle, SizeEpoch};
 
 use crate::chunk::Source;
 use crate::inode::{FARTHEST, Gate, Inode, Plan, Slot, State};
+use crate::io::Io;
 use crate::net::Net;
-use crate::shared::Shared;
 use crate::split::{pieces, window};
 
 /// Most windows that one stream holds ahead of its position. This only limits chunk sizes below 1 MiB.
@@ -28,7 +28,7 @@ impl Drop for Fetching {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Fetches what a stream will want after the `len` bytes that are read now, and drops what it has left
     /// behind. A window that the reader wants whole, a small file above all, it fetches itself: a task would
     /// only be one more thread to wake.
@@ -41,13 +41,13 @@ impl<N: Net> Shared<N> {
     ) {
         self.plan_ahead(inode, state, (offset, len), (owner, plan))
             .into_iter()
-            .for_each(|fetch| self.spawn(fetch));
+            .for_each(|fetch| self.env.spawn(fetch));
         if plan.limit >= state.size.visible() {
             self.follow_crowd(inode, state, owner, offset, plan);
         }
     }
 
-    /// The fetches of [`Shared::run_ahead`], not begun. Readers wait for each until it is over or dropped.
+    /// The fetches of [`Io::run_ahead`], not begun. Readers wait for each until it is over or dropped.
     pub(crate) fn plan_ahead(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -62,7 +62,7 @@ impl<N: Net> Shared<N> {
         // Windows out of reach are left over from before a backward seek.
         let reach = behind..=offset.saturating_add(FARTHEST + FARTHEST / 2) / step;
         let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
-        self.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
+        self.env.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
         if state.grant.gate() == Gate::Cutting {
             return fetches;
         }
@@ -75,7 +75,7 @@ impl<N: Net> Shared<N> {
             let wanted =
                 len > 0 && !read_now && !state.ahead.contains(at) && !state.buffer.overlaps(start, len);
             if wanted {
-                if !self.memory.has_spare(len) {
+                if !self.env.memory.has_spare(len) {
                     break;
                 }
                 fetches.push(self.add_slot(inode, state, at, Slot::new(start, len, owner, None)));
@@ -93,21 +93,21 @@ impl<N: Net> Shared<N> {
         at: u64,
         slot: Slot,
     ) -> impl Future<Output = ()> + Send + use<N> {
-        self.memory.add(slot.charged());
+        self.env.memory.add(slot.charged());
         let slot = Arc::new(slot);
         state.ahead.insert(at, Arc::clone(&slot));
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         let (slot, size_epoch) = (Fetching(slot), state.size.epoch());
-        async move { shared.fetch_slot(&inode, slot, size_epoch).await }
+        async move { io.fetch_slot(&inode, slot, size_epoch).await }
     }
 
     async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {
         let slot = &fetching.0;
-        let until = self.patience();
+        let until = self.env.patience();
         let (start, len) = slot.range();
         for piece in pieces(self.session.facts().chunk_size, start, len) {
             // A slot is one window, and that is one piece.
-            match self.get(inode, piece, Source::Grant(size_epoch), until).await {
+            match self.chunks.get(inode, piece, Source::Grant(size_epoch), until).await {
                 Ok(bytes) => slot.complete(Some(bytes)),
                 Err(error) => log::debug!("inode {}: read-ahead failed: {error}", inode.ino),
             }

@@ -10,9 +10,9 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::error::{Error, Result};
 use crate::inode::OpenFile;
+use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 
 /// Less than such a part of a chunk (1 MiB at the default size) is copied: a write to one of the two would cost more later than
 /// sharing saves now. And by this mount, with fewer round trips than the servers would need.
@@ -31,7 +31,7 @@ struct SharedPiece {
     end: u64,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Clones the source chunk at which the copy begins, if possible. Returns the number of bytes cloned, or 0.
     pub(crate) async fn share(
         self: &Arc<Self>,
@@ -39,7 +39,7 @@ impl<N: Net> Shared<N> {
         (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<u64> {
-        let until = self.patience();
+        let until = self.env.patience();
         let inode = &to.inode;
         let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
         self.check_writer(to, to_at, piece.end - piece.start, false)?;
@@ -56,7 +56,7 @@ impl<N: Net> Shared<N> {
             from: from.inode.ino,
             from_index: piece.from_index,
         };
-        let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+        let answer = match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
             Ok(answer) => answer,
             // An ordinary copy may still work, and under a quota a part of it may fit.
             Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported | Error::Quota)) => {
@@ -65,7 +65,7 @@ impl<N: Net> Shared<N> {
             Err(refused) => return Err(refused.into()),
         };
         let mut state = inode.lock();
-        self.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
+        self.env.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
         state.replace_chunks(|index| index == piece.index);
         state.sync.note_change(answer.index);
         state.take_answer(&answer);

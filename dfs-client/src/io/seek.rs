@@ -10,9 +10,9 @@ use crate::chunk::{MapView, Source};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, OpenFile};
+use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::Refused;
-use crate::shared::Shared;
 use crate::split::Piece;
 
 /// What is looked for.
@@ -23,11 +23,12 @@ pub enum Seek {
     Hole,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// The file's size, if what was fetched ahead shows that it has no hole from `offset` on: grep and cp ask that of each
     /// file but the smallest.
     fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
-        let (lease_stands, chunk) = (self.lease_stands(), self.session.facts().chunk_size);
+        let (lease_stands, chunk) =
+            (self.session.lease_stands(self.env.now()), self.session.facts().chunk_size);
         let state = inode.lock();
         if !lease_stands || !state.may_cache() || offset >= state.size.visible() {
             return None;
@@ -42,7 +43,7 @@ impl<N: Net> Shared<N> {
 
     /// Searches the replicas from the start of `range`. If the chunks of the range have no match, returns their end.
     pub(super) async fn seek(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         range: std::ops::Range<u64>,
         what: Seek,
@@ -51,7 +52,7 @@ impl<N: Net> Shared<N> {
         let (chunk, offset) = (self.session.facts().chunk_size, range.start);
         let (mut index, _) = chunk.locate(offset);
         loop {
-            let map = self.ask_map(inode, index, MAP_MAX, until).await?;
+            let map = self.chunks.ask_map(inode, index, MAP_MAX, until).await?;
             if offset >= map.size {
                 return Ok(None);
             }
@@ -69,7 +70,8 @@ impl<N: Net> Shared<N> {
                         // Which blocks, is nothing that the range says.
                         let piece =
                             Piece { index, range: Range { offset: 0, len: BLOCK_SIZE }, offset: start };
-                        let bits = self.data_map(inode, piece, Source::Map(view.clone()), until).await?;
+                        let bits =
+                            self.chunks.data_map(inode, piece, Source::Map(view.clone()), until).await?;
                         first_block(&bits, from - start, chunk.bytes(), what).map(|at| start + at)
                     }
                 };

@@ -18,13 +18,13 @@ use crate::chunk::{Put, Source, Taken, written_at};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FLIGHTS_MAX, Inode, OpenFile, Span};
+use crate::io::Io;
 use crate::io::barrier::Cut;
 use crate::io::quota::Debit;
 use crate::io::reflink::{OpenPlace, PARTS};
 use crate::io::writeback::Extra;
 use crate::net::{Net, NetError};
 use crate::rpc::Refused;
-use crate::shared::Shared;
 use crate::split::{Piece, pieces};
 
 /// Whether servers can copy what comes next.
@@ -72,7 +72,7 @@ struct Landed {
     smoothly: bool,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Waits for all that a copy needs. Nothing is written, and it may be dropped.
     pub(crate) async fn prepare_relay(
         self: &Arc<Self>,
@@ -80,10 +80,10 @@ impl<N: Net> Shared<N> {
         (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<Prepared<N>> {
-        let (until, chunk_size) = (self.patience(), self.session.facts().chunk_size);
+        let (until, chunk_size) = (self.env.patience(), self.session.facts().chunk_size);
         let whole = u64::from(chunk_size.bytes());
         let ((_, from_off), (index, to_off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        if !from.access.read || !self.lease_stands() || !to.inode.lock().may_buffer() {
+        if !from.access.read || !self.session.lease_stands(self.env.now()) || !to.inode.lock().may_buffer() {
             return Ok(Prepared::No);
         }
         let (mut pieces, size_epoch) = {
@@ -103,12 +103,15 @@ impl<N: Net> Shared<N> {
         self.check_writer(to, to_at, len, false)?;
         let writer = Arc::clone(to);
         let (from, to) = (Arc::clone(&from.inode), Arc::clone(&to.inode));
-        let source =
-            match self.place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until).await {
-                Ok(Some(place)) => place,
-                Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
-                Err(refused) => return Err(refused.into()),
-            };
+        let source = match self
+            .chunks
+            .place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until)
+            .await
+        {
+            Ok(Some(place)) => place,
+            Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
+            Err(refused) => return Err(refused.into()),
+        };
         let debit = match self.admit(&to, Span { offset: to_at, len, append: false }, until).await {
             // A shorter write may still fit.
             Err(Error::Quota) => return Ok(Prepared::No),
@@ -121,10 +124,10 @@ impl<N: Net> Shared<N> {
             if !state.may_buffer() || state.buffer.has_any(to_at, len) {
                 return Ok(Prepared::No);
             }
-            self.known_write_place(&state, index, None).filter(|place| !place.new)
+            self.chunks.known_write_place(&state, index, None).filter(|place| !place.new)
         };
         let Some(target) = target else { return Ok(Prepared::AfterAWrite) };
-        if !self.lease_stands() {
+        if !self.session.lease_stands(self.env.now()) {
             return Ok(Prepared::No);
         }
         let ends = Arc::new(Ends { from, size_epoch, source, to, writer, target, until });
@@ -139,18 +142,14 @@ impl<N: Net> Shared<N> {
         let Relay { ends, pieces, to_at, _cut, _debit } = relay;
         let mut tasks = JoinSet::new();
         for &piece in &pieces {
-            let (shared, ends) = (Arc::clone(self), Arc::clone(&ends));
+            let (io, ends) = (Arc::clone(self), Arc::clone(&ends));
             let at = piece.offset - pieces[0].offset;
             let task = async move {
                 let (landed, end) =
-                    (shared.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
-                (
-                    end,
-                    landed
-                        .map(|landed| landed.map(|landed| shared.landed(&ends.writer, &landed, to_at + end))),
-                )
+                    (io.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
+                (end, landed.map(|landed| landed.map(|landed| io.landed(&ends.writer, &landed, to_at + end))))
             };
-            tasks.spawn_on(trace::carry(task), &self.runtime);
+            tasks.spawn_on(trace::carry(task), &self.env.runtime);
         }
         let mut done = Vec::new();
         while let Some(next) = tasks.join_next().await {
@@ -186,7 +185,7 @@ impl<N: Net> Shared<N> {
         if !state.is_dead() {
             state.note_ack(&landed.place, end);
             state.size.extend_to_acked();
-            self.memory.free(state.note_write());
+            self.env.memory.free(state.note_write());
             writer.note_write(&state);
             self.write_back_later(inode, &mut state);
         }
@@ -194,21 +193,16 @@ impl<N: Net> Shared<N> {
     }
 
     /// `None`: nothing was written, nor will be.
-    async fn relay_piece(
-        self: &Arc<Self>,
-        ends: &Ends,
-        piece: Piece,
-        to_at: u64,
-    ) -> Result<Option<Landed>, Refused> {
+    async fn relay_piece(&self, ends: &Ends, piece: Piece, to_at: u64) -> Result<Option<Landed>, Refused> {
         let Ends { to, target, until, .. } = ends;
         let (index, offset) = self.session.facts().chunk_size.locate(to_at);
         let range = Range { offset, len: piece.range.len };
         let Some(primary) = target.members.first().map(|member| member.server) else { return Ok(None) };
-        let mut taken = self.take_op(to, target, *until).await?;
+        let mut taken = self.chunks.take_op(to, target, *until).await?;
         let Some(out) = self.copy_message(ends, &taken, piece, range) else { return Ok(None) };
         taken.sent = true;
-        let call = self.call_server(primary, out, until.cap(self.config.chunk_deadline));
-        match self.unless_moved(to, std::slice::from_ref(target), call, *until).await {
+        let call = self.rpc.call_server(primary, out, until.cap(self.env.config.chunk_deadline));
+        match self.chunks.unless_moved(to, std::slice::from_ref(target), call, *until).await {
             Some(Ok(answer)) if to.acknowledged(target) => {
                 taken.sent = false;
                 let place = written_at(Arc::clone(target), cut_of(&answer.header.words));
@@ -223,8 +217,8 @@ impl<N: Net> Shared<N> {
             }
             Some(Ok(_)) | None => {}
         }
-        let bytes = self.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
-        let place = self.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
+        let bytes = self.chunks.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
+        let place = self.chunks.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
         Ok(Some(Landed { place, smoothly: false }))
     }
 
@@ -233,8 +227,8 @@ impl<N: Net> Shared<N> {
         let primary = target.members.first()?.server;
         // What it has itself needs no network.
         let own = source.members.iter().copied().find(|member| member.server == primary);
-        let server = own.or_else(|| self.choose(&source.members, &[]))?.server;
-        let (capability, lease) = (source.capability_for(server), self.session.fresh_lease(self.now())?);
+        let server = own.or_else(|| self.rpc.choose(&source.members, &[]))?.server;
+        let (capability, lease) = (source.capability_for(server), self.session.fresh_lease(self.env.now())?);
         let from = CopySource { server, capability, offset: piece.range.offset, lease };
         let (capability, op, done) = (target.capability_for(primary), taken.op, taken.done());
         Outgoing::request(&CopyRange { capability, op, done, range, from }).ok()

@@ -10,12 +10,12 @@ use dfs_proto::units::ChunkIndex;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Unsynced};
+use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// F1 to F4 of the specification.
     pub(crate) async fn sync_inode(
         self: &Arc<Self>,
@@ -56,29 +56,24 @@ impl<N: Net> Shared<N> {
             // The master's record says nothing about these bytes, so the three need not wait for each other.
             let durable = Extra { durable: true, synced: Vec::new() };
             let commit = async { if metadata { self.commit(inode, durable, until).await } else { Ok(()) } };
-            let sync = self.sync_chunks(inode, chunks, until);
+            let sync = self.chunks.sync_chunks(inode, chunks, until);
             let (synced, committed, others) = tokio::join!(biased; sync, commit, others);
             return synced.map(drop).and(committed).and(others);
         }
-        let (synced, others) = tokio::join!(biased; self.sync_chunks(inode, chunks, until), others);
+        let (synced, others) = tokio::join!(biased; self.chunks.sync_chunks(inode, chunks, until), others);
         others?;
         let synced = [inode.lock().sync.unrecorded(), synced?].concat();
         self.commit(inode, Extra { durable: true, synced }, until).await
     }
 
     /// F3: syncs what other mounts wrote and have not synced. The chunks in `own` are synced by the caller.
-    async fn sync_others(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        own: BTreeSet<ChunkId>,
-        until: Until,
-    ) -> Result<()> {
+    async fn sync_others(&self, inode: &Arc<Inode>, own: BTreeSet<ChunkId>, until: Until) -> Result<()> {
         let grant = inode.lock().grant.id();
         let mut chunks = Vec::new();
         let mut first = Some(ChunkIndex(0));
         while let Some(from) = first {
             let request = OpenChunks { ino: inode.ino, first: from };
-            let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+            let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
             let OpenChunkList { chunks: found, next } = answer.body;
             chunks.extend(found.into_iter().filter(|(_, chunk)| !own.contains(chunk)));
             first = next;
@@ -93,7 +88,7 @@ impl<N: Net> Shared<N> {
         // What was lost of theirs is not ours to report.
         let owed = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
         let others = chunks.into_iter().map(owed).collect();
-        self.sync_chunks(inode, others, until).await?;
+        self.chunks.sync_chunks(inode, others, until).await?;
         let mut state = inode.lock();
         if state.may_buffer() && state.grant.id() == grant {
             state.sync.note_alone(grant);

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 use crate::deadline::Until;
 use crate::error::Error;
 use crate::inode::{Inode, State, Unsynced};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
 /// Changed inodes looked through for what has become durable.
 const TIDY_AT: usize = 1 << 14;
@@ -178,11 +178,11 @@ impl Owed {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Has the oldest debts paid if there are too many.
     pub(crate) fn pay_debts(self: &Arc<Self>) {
-        if lock(&self.io.owed).begins_to_pay(self.config.owed_files) {
-            self.spawn(Arc::clone(self).pay());
+        if lock(&self.owed).begins_to_pay(self.env.config.owed_files) {
+            self.env.spawn(Arc::clone(self).pay());
         }
     }
 
@@ -190,11 +190,11 @@ impl<N: Net> Shared<N> {
         let mut tasks = JoinSet::new();
         loop {
             let more = tasks.len() < PAY_AT_ONCE && !self.session.view().closed;
-            let due = if more { lock(&self.io.owed).due(self.config.owed_files) } else { None };
+            let due = if more { lock(&self.owed).due(self.env.config.owed_files) } else { None };
             if let Some(due) = due {
-                tasks.spawn_on(trace::carry(Arc::clone(&self).pay_one(due)), &self.runtime);
+                tasks.spawn_on(trace::carry(Arc::clone(&self).pay_one(due)), &self.env.runtime);
             } else if tasks.join_next().await.is_none() {
-                lock(&self.io.owed).paying = false;
+                lock(&self.owed).paying = false;
                 return;
             }
         }
@@ -208,7 +208,7 @@ impl<N: Net> Shared<N> {
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let asked = chunks.to_vec();
         inode.lock().sync.adopt(&chunks);
-        let synced = self.sync_chunks(&inode, asked, Until::within(PAY_PATIENCE)).await;
+        let synced = self.chunks.sync_chunks(&inode, asked, Until::within(PAY_PATIENCE)).await;
         let left = {
             let mut state = inode.lock();
             let left = state.sync.take_unsynced();
@@ -220,7 +220,7 @@ impl<N: Net> Shared<N> {
             // One that is refused at once is not to have its turn again at once.
             tokio::time::sleep_until(late).await;
         }
-        lock(&self.io.owed).paid(ino, payment, left);
+        lock(&self.owed).paid(ino, payment, left);
     }
 }
 

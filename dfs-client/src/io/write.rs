@@ -14,11 +14,11 @@ use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Span};
+use crate::io::Io;
 use crate::io::writeback::SCATTERED_MAX;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 use crate::split::pieces;
 
 /// What became of a write that may not wait.
@@ -81,7 +81,7 @@ impl Placed {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     pub(crate) fn check_writer(&self, open: &OpenFile, offset: u64, len: u64, append: bool) -> Result<()> {
         if !open.access.write {
             return Err(Error::BadHandle);
@@ -107,7 +107,7 @@ impl<N: Net> Shared<N> {
         is_admitted: bool,
     ) -> Result<Buffered> {
         let inode = &open.inode;
-        let lease_stands = self.lease_stands();
+        let lease_stands = self.session.lease_stands(self.env.now());
         let mut state = inode.lock();
         if state.is_dead() {
             return Err(Error::Stale);
@@ -122,14 +122,14 @@ impl<N: Net> Shared<N> {
         if !state.may_buffer() {
             return Ok(if must_admit { Buffered::Admit } else { Buffered::Through });
         }
-        if self.is_paused(inode, &state) {
+        if self.pauses.is_paused(inode, &state) {
             return Ok(Buffered::Wait);
         }
         if !lease_stands {
             return Ok(Buffered::Renew);
         }
         // Prefetched data may keep half of the budget, so a call larger than the other half might never find room.
-        let fits = self.memory.has_room(span.len) || self.memory.has_spare(0);
+        let fits = self.env.memory.has_room(span.len) || self.env.memory.has_spare(0);
         if state.writeback.blocks_writers() || !fits {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
@@ -138,8 +138,8 @@ impl<N: Net> Shared<N> {
             return Ok(Buffered::Admit);
         }
         let at = span.range(state.size.visible()).start;
-        self.memory.add(state.buffer_write(at, data));
-        self.memory.free(state.note_write());
+        self.env.memory.add(state.buffer_write(at, data));
+        self.env.memory.free(state.note_write());
         open.note_write(&state);
         // A flush whose bytes a cut has dropped has no request at whose end these would be sent, and would wait for them for ever.
         let flush_idles = state.writeback.is_flushing() && state.buffer.flights() == 0;
@@ -161,12 +161,12 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<bool> {
         let inode = &open.inode;
-        let turn = if append { Some(self.begin_append(open, until).await?) } else { None };
+        let turn = if append { Some(self.locks.begin_append(open, until).await?) } else { None };
         *done = Placed { at: offset, ..Placed::default() };
         loop {
             let tails_lost = inode.lock().size.tails_lost();
             if append {
-                let map = self.ask_map(inode, ChunkIndex(0), 1, until).await?;
+                let map = self.chunks.ask_map(inode, ChunkIndex(0), 1, until).await?;
                 if done.precedes_truncation(len_of(data.len())?, &map) {
                     break;
                 }
@@ -187,7 +187,7 @@ impl<N: Net> Shared<N> {
                 Ok(()) => {}
                 // Truncated by another mount in between: what lay in chunks that were dropped is written again.
                 Err(Refused::OldEpoch) => {
-                    self.take_epoch(inode, until).await?;
+                    self.chunks.take_epoch(inode, until).await?;
                     inode.lock().locations.clear();
                 }
                 Err(refused) => return Err(refused.into()),
@@ -196,8 +196,8 @@ impl<N: Net> Shared<N> {
         drop(turn);
         if inode.lock().may_cache() {
             // And the kernel may have pages of it. Where it writes from its own, it keeps one locked until we answer.
-            let (shared, ino) = (Arc::clone(self), inode.ino);
-            self.spawn(async move { shared.invalidate(ino).await });
+            let (io, ino) = (Arc::clone(self), inode.ino);
+            self.env.spawn(async move { io.cache.invalidate(ino).await });
         }
         Ok(true)
     }
@@ -208,7 +208,7 @@ impl<N: Net> Shared<N> {
     /// A piece is never stored twice in one chunk. If the chunk survived a truncation, the piece is ordered before that
     /// truncation, and another client may have overwritten it since.
     async fn put_pieces(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         done: &mut Placed,
         data: &Bytes,
@@ -225,7 +225,7 @@ impl<N: Net> Shared<N> {
             let key = if planted!(PiecesByChunk) { piece.index.0 } else { piece.offset };
             let place = match done.pieces.get(&key) {
                 Some(put) => {
-                    let place = self.write_place(inode, piece.index, None, None, until).await?;
+                    let place = self.chunks.write_place(inode, piece.index, None, None, until).await?;
                     let kept = place.chunk() == put.chunk
                         || Box::pin(self.was_cloned(inode, put, &place, until)).await?;
                     if append && !kept {
@@ -241,7 +241,7 @@ impl<N: Net> Shared<N> {
                 Some(place) => place,
                 None => {
                     let put = Put { epoch: done.append_epoch, ..Put::of(piece.index, piece.range, part) };
-                    let place = match self.put(inode, &put, until).await {
+                    let place = match self.chunks.put(inode, &put, until).await {
                         Err(Refused::OldEpoch) if append => return Ok(None),
                         place => place?,
                     };
@@ -255,7 +255,7 @@ impl<N: Net> Shared<N> {
             state.sync.note_write(&place);
             // Under a grant that came meanwhile somebody may have fetched what was there before.
             state.writeback.count_write();
-            self.memory.free(state.drop_ahead());
+            self.env.memory.free(state.drop_ahead());
             let under = place.capability.size_epoch;
             if epoch.is_some_and(|before| before != under) {
                 return Ok(None);
@@ -276,7 +276,7 @@ impl<N: Net> Shared<N> {
         if place.new {
             return Ok(false);
         }
-        match self.place_to_sync(inode, (place.index, put.chunk), put.version, None, until).await {
+        match self.chunks.place_to_sync(inode, (place.index, put.chunk), put.version, None, until).await {
             Err(Refused::Final(Error::Exists)) => Ok(true),
             Ok(_) | Err(Refused::Final(Error::Stale) | Refused::WritesLost) => Ok(false),
             Err(refused) => Err(refused.into()),
@@ -285,7 +285,7 @@ impl<N: Net> Shared<N> {
 
     /// `hole`: up to `end` nothing was written.
     pub(super) async fn commit_through(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         end: Option<u64>,
         hole: bool,
@@ -298,7 +298,7 @@ impl<N: Net> Shared<N> {
             hole,
             ..Commit::nothing(inode.ino, epoch)
         };
-        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+        let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
         let mut state = inode.lock();
         state.sync.note_change(answer.index);
         state.attrs.note_change();
@@ -323,7 +323,7 @@ impl<N: Net> Shared<N> {
         loop {
             let mut changed = std::pin::pin!(inode.changed.notified());
             changed.as_mut().enable();
-            let mut freed = std::pin::pin!(self.memory.freed.notified());
+            let mut freed = std::pin::pin!(self.env.memory.freed.notified());
             freed.as_mut().enable();
             // A write grant can arrive during a write-through append. The cached size is behind until that append commits.
             let turn = if append { Some(until.bound(inode.append_turn.lock()).await?) } else { None };
@@ -331,7 +331,7 @@ impl<N: Net> Shared<N> {
             drop(turn);
             match buffered {
                 Buffered::Done => return Ok(data.len()),
-                Buffered::Renew => self.renew(until).await?,
+                Buffered::Renew => self.rpc.renew(until).await?,
                 Buffered::Admit => {
                     let admitted = debit.insert(Box::pin(self.admit(inode, span, until)).await?);
                     if inode.lock().may_buffer() {

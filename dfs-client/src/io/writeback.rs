@@ -9,10 +9,10 @@ use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Batch, Inode, State, SyncedChunk};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 
 /// How long data may stay buffered, and a size uncommitted, without a flush.
 const WRITE_BACK_AFTER_US: u64 = 1_000_000;
@@ -43,11 +43,11 @@ impl Drop for Flushing<'_> {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Adds the inode to the dirty list, so that it is flushed in time.
     pub(super) fn write_back_later(&self, inode: &Arc<Inode>, state: &mut State) {
-        if state.writeback.start_timer(|| self.now()) {
-            lock(&self.io.dirty).insert(inode.ino, Arc::clone(inode));
+        if state.writeback.start_timer(|| self.env.now()) {
+            lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
         }
     }
 
@@ -56,7 +56,7 @@ impl<N: Net> Shared<N> {
         loop {
             let all = state.writeback.is_flushing()
                 || state.buffer.bytes() > SCATTERED_MAX
-                || !self.memory.has_spare(0);
+                || !self.env.memory.has_spare(0);
             let Some(batch) = state.next_batch(all) else { return };
             self.send(inode, batch);
         }
@@ -70,16 +70,16 @@ impl<N: Net> Shared<N> {
     }
 
     fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        self.spawn(async move { shared.fly(&inode, batch).await });
+        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.env.spawn(async move { io.fly(&inode, batch).await });
     }
 
     /// Sends the dirty data of all files if memory is short.
     pub(super) fn relieve(self: &Arc<Self>) {
-        if self.memory.has_spare(0) {
+        if self.env.memory.has_spare(0) {
             return;
         }
-        for inode in self.io.dirty_inodes() {
+        for inode in self.dirty_inodes() {
             self.pump(&inode, &mut inode.lock());
         }
     }
@@ -92,7 +92,7 @@ impl<N: Net> Shared<N> {
         // Buffered bytes are kept as long as it takes, on a soft mount too as long as its patience.
         let answer = tokio::select! {
             biased;
-            answer = self.put(inode, &put, self.patience()) => answer,
+            answer = self.chunks.put(inode, &put, self.env.patience()) => answer,
             () = inode.until(|state| state.buffer.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
         };
         drop(put);
@@ -117,7 +117,7 @@ impl<N: Net> Shared<N> {
         }
         self.pump(inode, &mut state);
         drop(state);
-        self.memory.free(freed);
+        self.env.memory.free(freed);
         inode.changed.notify_waiters();
     }
 
@@ -157,14 +157,14 @@ impl<N: Net> Shared<N> {
 
     /// Flushes the file in a task of its own, for a caller that may be cancelled.
     pub(crate) async fn settle_detached(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-        let flush = trace::carry(async move { shared.settle(&inode, until).await });
-        self.runtime.spawn(flush).await.map_err(|_| Error::Io)?
+        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
+        let flush = trace::carry(async move { io.settle(&inode, until).await });
+        self.env.runtime.spawn(flush).await.map_err(|_| Error::Io)?
     }
 
     /// Commits a change that bypassed the write buffer, if a pause does not allow it to stay uncommitted.
     pub(super) async fn commit_if_paused(&self, inode: &Arc<Inode>, until: Until) -> Result<()> {
-        let is_paused = self.is_paused(inode, &inode.lock());
+        let is_paused = self.pauses.is_paused(inode, &inode.lock());
         if is_paused { Box::pin(self.commit(inode, Extra::default(), until)).await } else { Ok(()) }
     }
 
@@ -179,14 +179,14 @@ impl<N: Net> Shared<N> {
                 }
                 state.begin_commit(inode.ino, extra.durable, &extra.synced)
             };
-            match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+            match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => break (answer, scope),
-                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
+                Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 // Everything of the session is lost, and latched.
                 Err(Refused::SessionLost) => return Ok(()),
                 Err(Refused::Final(Error::Stale)) => {
                     log::info!(ino:% = inode.ino; "the file was deleted; discarding its uncommitted changes");
-                    self.memory.free(inode.lock().lose_file());
+                    self.env.memory.free(inode.lock().lose_file());
                     inode.changed.notify_waiters();
                     return Err(Error::Stale);
                 }
@@ -197,37 +197,37 @@ impl<N: Net> Shared<N> {
                 }
             }
         };
-        self.note_written(inode.ino);
+        self.cache.note_written(inode.ino);
         let mut state = inode.lock();
         state.end_commit(scope, extra.synced, &answer);
         if state.is_settled() {
             state.writeback.mark_clean();
-            lock(&self.io.dirty).remove(&inode.ino);
+            lock(&self.dirty).remove(&inode.ino);
         }
         Ok(())
     }
 
     /// Starts a flush of each inode that has been dirty for too long.
     pub(crate) fn write_back(self: &Arc<Self>) {
-        let now = self.now();
-        for inode in self.io.dirty_inodes() {
+        let now = self.env.now();
+        for inode in self.dirty_inodes() {
             let mut state = inode.lock();
             if state.is_dead() || state.is_settled() {
                 state.writeback.mark_clean();
-                lock(&self.io.dirty).remove(&inode.ino);
+                lock(&self.dirty).remove(&inode.ino);
                 continue;
             }
             if !state.writeback.take_due(now, WRITE_BACK_AFTER_US) {
                 continue;
             }
             drop(state);
-            let shared = Arc::clone(self);
-            self.spawn(async move {
-                match shared.settle(&inode, shared.patience()).await {
+            let io = Arc::clone(self);
+            self.env.spawn(async move {
+                match io.settle(&inode, io.env.patience()).await {
                     // Of a file that is gone nothing is left to write.
                     Ok(()) | Err(Error::Stale) => {}
                     // The connection task has logged the reason.
-                    Err(Error::Access) if shared.session.view().denied => {}
+                    Err(Error::Access) if io.session.view().denied => {}
                     // What stays unsettled is tried again, and close tells the program.
                     Err(error) => {
                         log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
@@ -243,17 +243,17 @@ impl<N: Net> Shared<N> {
             let state = inode.lock();
             state.attrs.need_commit() && state.may_buffer()
         };
-        if waits { Box::pin(self.commit(inode, Extra::default(), self.patience())).await } else { Ok(()) }
+        if waits { Box::pin(self.commit(inode, Extra::default(), self.env.patience())).await } else { Ok(()) }
     }
 
     /// Reports the buffered size to the master, because another client stats the file.
     pub(crate) fn size_asked(self: &Arc<Self>, question: AskSize) {
-        let (shared, incarnation) = (Arc::clone(self), self.session.incarnation());
-        self.spawn(async move {
+        let (io, incarnation) = (Arc::clone(self), self.session.incarnation());
+        self.env.spawn(async move {
             let AskSize { ino, number } = question;
-            let inode = shared.inode(ino);
+            let inode = io.inodes.get(ino);
             if let Some(inode) = &inode
-                && let Err(error) = shared.settle_times(inode).await
+                && let Err(error) = io.settle_times(inode).await
             {
                 log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
             }
@@ -263,7 +263,8 @@ impl<N: Net> Shared<N> {
                 if state.may_buffer() { state.size.visible() } else { 0 }
             };
             let size = inode.as_ref().map_or(0, buffered);
-            match shared
+            match io
+                .rpc
                 .ask_in(&TellSize { ino, number, size }, Scope::Session(incarnation), Until::NEVER)
                 .await
             {

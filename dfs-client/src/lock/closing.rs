@@ -15,9 +15,9 @@ use crate::deadline::Until;
 use crate::error::Result;
 use crate::inode::{FileHandle, Inode, OpenFile, State};
 use crate::lock::LockAsk;
+use crate::lock::Locks;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 
 /// How long a close waits for the master to acknowledge its announcement.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ impl OpenFile {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Locks<N> {
     /// Sends the unlocks of released handles. The caller holds the inode's `lock_turn`.
     pub(super) async fn send_due_unlocks(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         let owners = inode.lock().locks.unlocks_due().clone();
@@ -54,7 +54,7 @@ impl<N: Net> Shared<N> {
             let parts = inode.lock().locks.parts(owner, Range::ALL);
             for (range, _) in parts.into_iter().filter(|(_, kind)| kind.is_none()) {
                 let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
-                self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             inode.lock().locks.note_unlock_sent(owner);
         }
@@ -81,7 +81,7 @@ impl<N: Net> Shared<N> {
         for owner in owners {
             let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
             let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
-            if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+            if let Err(error) = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
                 break;
             }

@@ -9,13 +9,12 @@ use dfs_proto::meta::{Commit, DirEntry};
 use dfs_proto::units::Micros;
 
 use crate::cache::{FRESH, Page};
-use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::lease::Told;
 use crate::mutex::lock;
+use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 
 /// Between two looks at how far the master's disk has come.
 const DURABLE_PAUSE: Duration = Duration::from_millis(5);
@@ -42,6 +41,10 @@ struct Pages {
 }
 
 impl DirHandle {
+    pub(crate) fn new(ino: Ino) -> DirHandle {
+        DirHandle { inner: Arc::new(Dir { ino, pages: Mutex::default(), fetching: Arc::default() }) }
+    }
+
     /// Returns the directory's inode number.
     #[must_use]
     pub fn ino(&self) -> Ino {
@@ -64,15 +67,9 @@ pub struct DirPage {
     pub age: Duration,
 }
 
-impl<N: Net> Client<N> {
-    /// Starts a listing; no round trip.
-    #[must_use]
-    pub fn opendir(&self, ino: Ino) -> DirHandle {
-        DirHandle { inner: Arc::new(Dir { ino, pages: Mutex::default(), fetching: Arc::default() }) }
-    }
-
-    /// Returns the entries after `cookie`. Pass 0 to start, and the last entry's cookie to continue.
-    pub async fn readdir(&self, dir: &DirHandle, cookie: u64) -> Result<DirPage> {
+impl<N: Net> Namespace<N> {
+    /// Returns the entries after `cookie`.
+    pub(crate) async fn readdir(self: &Arc<Self>, dir: &DirHandle, cookie: u64) -> Result<DirPage> {
         if let Some(page) = self.try_readdir(dir, cookie) {
             return Ok(page);
         }
@@ -85,13 +82,16 @@ impl<N: Net> Client<N> {
                 return Ok(page);
             }
         }
-        let shared = &self.shared;
-        let called = shared.now();
+        let called = self.env.now();
         let (ino, starts) = (dir.inner.ino, cookie == 0);
-        let page = if starts { shared.first_page(ino).await? } else { shared.ask_page(ino, cookie).await? };
-        shared.listed(ino, starts, &page.entries, page.end);
+        let page = if starts {
+            self.first_page(ino).await?
+        } else {
+            self.cache.ask_page(&self.rpc, ino, cookie).await?
+        };
+        self.prefetch.listed(ino, starts, &page.entries, page.end);
         if starts {
-            shared.list_next(ino, &page.entries);
+            self.prefetch.list_next(ino, &page.entries);
         }
         let page = Arc::new(page);
         {
@@ -100,20 +100,19 @@ impl<N: Net> Client<N> {
             pages.next = None;
         }
         let at = page.position(cookie).unwrap_or(0);
-        Ok(shared.serve(&page, at, called))
+        Ok(self.serve(&page, at, called))
     }
 
-    /// Returns the entries after `cookie` if they are already fetched. On `None`, call [`Client::readdir`].
-    #[must_use]
-    pub fn try_readdir(&self, dir: &DirHandle, cookie: u64) -> Option<DirPage> {
+    /// Returns the entries after `cookie` if they are already fetched.
+    pub(crate) fn try_readdir(self: &Arc<Self>, dir: &DirHandle, cookie: u64) -> Option<DirPage> {
         if cookie == 0 {
             // A listing that begins, or begins again, shows what is there now.
             return None;
         }
-        let called = self.shared.now();
+        let called = self.env.now();
         let usable = |page: &Arc<Page>| {
             let at = page.position(cookie).filter(|_| page.age(called) <= FRESH)?;
-            self.shared.is_promised(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
+            self.is_promised(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
         };
         let found = {
             let mut pages = lock(&dir.inner.pages);
@@ -126,71 +125,59 @@ impl<N: Net> Client<N> {
         };
         let (page, at) = found?;
         // Not for a page that just came from the master: who stops after it, or finds it changed, has no use for the next.
-        self.shared.look_ahead(dir, &page);
-        Some(self.shared.serve(&page, at, called))
+        self.look_ahead(dir, &page);
+        Some(self.serve(&page, at, called))
     }
 
     /// Makes the changes to the directory's entries durable.
-    pub async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
+    pub(crate) async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
         if dir.inner.ino.is_in_snapshot() {
             return Ok(());
         }
-        let shared = &self.shared;
         let synced = self.sync_dir(dir.inner.ino).await;
-        if lock(&shared.namespace.dir_changes).report(dir.inner.ino) {
+        if lock(&self.dir_changes).report(dir.inner.ino) {
             return Err(Error::Io);
         }
         synced
     }
 
-    /// Makes this client's changes to an inode's attributes durable. The inode need not be open.
-    ///
-    /// # Errors
-    /// If the master cannot be reached in time or refuses a deferred change.
-    pub async fn sync_attrs(&self, ino: Ino) -> Result<()> {
-        self.shared.settle_pending(ino, self.shared.patience()).await?;
-        self.sync_dir(self.export().root).await
-    }
-
-    async fn sync_dir(&self, dir: Ino) -> Result<()> {
-        let shared = &self.shared;
-        let incarnation = shared.session.incarnation();
-        let (seen, durable) = shared.session.log_seen();
+    /// Waits until the master's log is durable up to the last record that this client has seen.
+    pub(crate) async fn sync_dir(&self, dir: Ino) -> Result<()> {
+        let incarnation = self.session.incarnation();
+        let (seen, durable) = self.session.log_seen();
         // A read-only client has changed nothing, and may not commit.
-        if seen <= durable || self.export().read_only {
+        if seen <= durable || self.env.net.export().read_only {
             return Ok(());
         }
-        let until = shared.patience();
+        let until = self.env.patience();
         let request = Commit { durable: true, ..Commit::nothing(dir, SizeEpoch(0)) };
-        match shared.ask_in(&request, Scope::Any, until).await {
+        match self.rpc.ask_in(&request, Scope::Any, until).await {
             Ok(_) => return Ok(()),
             // Opening the new session made every earlier record durable, or marked it as lost.
-            Err(Refused::Final(Error::Io)) if shared.session.incarnation() != incarnation => return Ok(()),
+            Err(Refused::Final(Error::Io)) if self.session.incarnation() != incarnation => return Ok(()),
             // A master that commits files only: its log reaches the disk by itself soon.
             Err(Refused::OldEpoch | Refused::Final(Error::IsDir | Error::Invalid | Error::NotSupported)) => {}
             // It was removed, which is to be on the disk as well.
             Err(Refused::Final(Error::Stale)) => {}
             Err(refused) => return Err(refused.into()),
         }
-        while shared.session.incarnation() == incarnation && shared.session.log_seen().1 < seen {
+        while self.session.incarnation() == incarnation && self.session.log_seen().1 < seen {
             until.check()?;
             tokio::time::sleep(DURABLE_PAUSE).await;
-            shared.renew(until).await?;
+            self.rpc.renew(until).await?;
         }
         Ok(())
     }
-}
 
-impl<N: Net> Shared<N> {
     async fn first_page(&self, dir: Ino) -> Result<Page> {
-        if let Some(page) = self.kept_listing(dir) {
+        if let Some(page) = self.cache.kept_listing(dir) {
             return Ok(page);
         }
-        let page = match self.listed_early(dir).await {
+        let page = match self.prefetch.listed_early(dir).await {
             Some(page) => page,
-            None => self.ask_page(dir, 0).await?,
+            None => self.cache.ask_page(&self.rpc, dir, 0).await?,
         };
-        self.keep_listing(dir, &page);
+        self.cache.keep_listing(dir, &page);
         Ok(page)
     }
 
@@ -203,11 +190,11 @@ impl<N: Net> Shared<N> {
         if lock(&dir.inner.pages).next.is_some() {
             return;
         }
-        let (shared, dir, page) = (Arc::clone(self), dir.clone(), Arc::clone(page));
-        self.spawn(async move {
-            let next = shared.ask_page(dir.inner.ino, page.last_cookie()).await;
+        let (namespace, dir, page) = (Arc::clone(self), dir.clone(), Arc::clone(page));
+        self.env.spawn(async move {
+            let next = namespace.cache.ask_page(&namespace.rpc, dir.inner.ino, page.last_cookie()).await;
             if let Ok(next) = &next {
-                shared.listed(dir.inner.ino, false, &next.entries, next.end);
+                namespace.prefetch.listed(dir.inner.ino, false, &next.entries, next.end);
             }
             let mut pages = lock(&dir.inner.pages);
             // Not for a listing that has begun again since: it would lack what was made before that.
@@ -234,14 +221,14 @@ impl<N: Net> Shared<N> {
         let age = page.age(called);
         // What came just now may be shown, if not believed.
         if !age.is_zero() {
-            let (leases, now) = (lock(&self.leases), self.now());
+            let (leases, now) = (lock(&self.leases), self.env.now());
             for entry in &mut entries {
                 // Changed since: asked for by name.
                 entry.attr.take_if(|_| leases.trust(entry.ino, page.told, now).is_zero());
             }
         }
         for entry in entries.iter_mut().filter(|entry| entry.attr.is_some()) {
-            if let Some(inode) = self.inode(entry.ino) {
+            if let Some(inode) = self.inodes.get(entry.ino) {
                 let state = inode.lock();
                 // The caller looks up an entry without attributes. An older page was checked against its leases above.
                 let is_outdated =

@@ -11,12 +11,11 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Creds, Name};
 use dfs_proto::protect::{Intent, OPEN_FILES_MAX, RemoveName, Remover};
 
-use crate::client::Client;
 use crate::config::{Caller, Process};
 use crate::inode::{Descriptor, FileHandle, Phase};
 use crate::mutex::lock;
+use crate::namespace::Namespace;
 use crate::net::Net;
-use crate::shared::Shared;
 
 /// The processes, and the pairs of a process and a directory, that are remembered at least.
 const PROCESSES_KEPT: usize = 2048;
@@ -79,15 +78,16 @@ fn still_open(descriptor: &Weak<Descriptor>) -> Option<FileHandle> {
     descriptor.upgrade().map(FileHandle).filter(|file| file.binding().phase != Phase::Released)
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Namespace<N> {
     /// Records that the caller has added a name to `dir`, has opened `file`, or both.
     pub(crate) fn note_writer(&self, caller: Caller, dir: Option<Ino>, file: Option<&FileHandle>) {
         let file = file.filter(|file| file.access().write);
         let is_write = dir.is_some() || file.is_some();
-        let Some(Process { id, .. }) = is_write.then(|| self.upcalls.process(caller.pid)).flatten() else {
+        let Some(Process { id, .. }) = is_write.then(|| self.env.upcalls.process(caller.pid)).flatten()
+        else {
             return;
         };
-        let mut removers = lock(&self.namespace.removers);
+        let mut removers = lock(&self.removers);
         if let Some(dir) = dir {
             *removers.visits.touch((id, dir)) = Visit::Wrote;
         }
@@ -102,11 +102,11 @@ impl<N: Net> Shared<N> {
 
     fn note_visit(&self, pid: u32, dir: Ino, change: impl FnOnce(Visit) -> Visit) {
         // A mount that is only read needs no process information.
-        if lock(&self.namespace.removers).writers.new.is_empty() {
+        if lock(&self.removers).writers.new.is_empty() {
             return;
         }
-        let Some(Process { id, .. }) = self.upcalls.process(pid) else { return };
-        let mut removers = lock(&self.namespace.removers);
+        let Some(Process { id, .. }) = self.env.upcalls.process(pid) else { return };
+        let mut removers = lock(&self.removers);
         if removers.writers.get(&id).is_some() {
             let visit = removers.visits.touch((id, dir));
             *visit = change(*visit);
@@ -114,7 +114,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Returns the request that removes a name, without the caller's credentials.
-    pub(super) fn removal<const IS_DIR: bool>(
+    pub(crate) fn removal<const IS_DIR: bool>(
         &self,
         parent: Ino,
         name: &[u8],
@@ -122,9 +122,9 @@ impl<N: Net> Shared<N> {
     ) -> RemoveName<IS_DIR> {
         let (name, creds) = (Name::from(name), Creds::default());
         let plain = RemoveName { parent, name, creds, remover: None, has_listed: false, open: Vec::new() };
-        let Some(Process { id, family }) = self.upcalls.process(pid) else { return plain };
+        let Some(Process { id, family }) = self.env.upcalls.process(pid) else { return plain };
         let (visit, writes, open) = {
-            let removers = lock(&self.namespace.removers);
+            let removers = lock(&self.removers);
             let writer = removers.writers.get(&id);
             let open = writer.filter(|_| !IS_DIR).map(|writer| writer.open.clone()).unwrap_or_default();
             (removers.visits.get(&(id, parent)).copied(), writer.map_or(0, |writer| writer.writes), open)
@@ -133,7 +133,7 @@ impl<N: Net> Shared<N> {
         #[expect(clippy::cast_possible_truncation, reason = "any 32 bits of the hash will do")]
         let number = |value: u64| {
             let mut hasher = DefaultHasher::new();
-            (self.config.seed, value).hash(&mut hasher);
+            (self.env.config.seed, value).hash(&mut hasher);
             hasher.finish() as u32
         };
         let intent = if visit == Some(Visit::Wrote) { Intent::Routine } else { Intent::Deliberate };
@@ -144,19 +144,14 @@ impl<N: Net> Shared<N> {
             ..plain
         }
     }
-}
 
-impl<N: Net> Client<N> {
-    /// Reports that a process has opened a directory. Only programs that implement [`Upcalls::process`](crate::Upcalls::process)
-    /// need to.
-    pub fn note_dir_opened(&self, dir: Ino, pid: u32) {
-        self.shared.note_visit(pid, dir, |visit| Visit::Opened { after_write: visit == Visit::Wrote });
+    pub(crate) fn note_dir_opened(&self, dir: Ino, pid: u32) {
+        self.note_visit(pid, dir, |visit| Visit::Opened { after_write: visit == Visit::Wrote });
     }
 
-    /// Reports that a process has synced a directory, and so did not open it to list it.
-    pub fn note_dir_synced(&self, dir: Ino, pid: u32) {
+    pub(crate) fn note_dir_synced(&self, dir: Ino, pid: u32) {
         let undo = |visit| if visit == (Visit::Opened { after_write: true }) { Visit::Wrote } else { visit };
-        self.shared.note_visit(pid, dir, undo);
+        self.note_visit(pid, dir, undo);
     }
 }
 

@@ -126,19 +126,19 @@ impl Client<TcpNet> {
     /// Returns whether the client has authenticated itself with a credential.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.shared.net.inner.holder.is_set()
+        self.shared.env.net.inner.holder.is_set()
     }
 
     /// Returns the client's credential, for further connections of this process.
     #[must_use]
     pub fn keyring(&self) -> Keyring {
-        self.shared.net.inner.keyring.clone()
+        self.shared.env.net.inner.keyring.clone()
     }
 
     /// Returns the configured addresses of the masters, followed by those learned from the leader.
     #[must_use]
     pub fn masters(&self) -> Vec<String> {
-        let inner = &self.shared.net.inner;
+        let inner = &self.shared.env.net.inner;
         let mut addresses = inner.config.masters.clone();
         for master in inner.masters.iter().flat_map(|masters| masters.learned().borrow().clone()) {
             if !addresses.contains(&master.address) {

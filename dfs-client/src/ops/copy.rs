@@ -55,7 +55,7 @@ impl<N: Net> Client<N> {
             let (source, target) = (from.0.open(), to.0.open());
             let ends = ((&source, from.1), (&target, to.1));
             // Not cancelled by `stop`: the file's next writer waits for the outcome.
-            let step = match self.shared.share(ends.0, ends.1, len).await {
+            let step = match self.shared.io.share(ends.0, ends.1, len).await {
                 Ok(0) => self.offload(ends.0, ends.1, len, &mut mover, stop).await,
                 shared => shared.map(Step::Copied),
             };
@@ -95,13 +95,13 @@ impl<N: Net> Client<N> {
             let prepared = tokio::select! {
                 biased;
                 _ = &mut *stop => return Ok(Step::Copied(0)),
-                prepared = Box::pin(self.shared.prepare_relay(from, to, len)) => prepared?,
+                prepared = Box::pin(self.shared.io.prepare_relay(from, to, len)) => prepared?,
             };
             *mover = Mover::Servers;
             match prepared {
                 Prepared::Ready(relay) => {
                     // As a chunk that is shared, this goes to its end.
-                    let relayed = Box::pin(self.shared.relay(relay)).await?;
+                    let relayed = Box::pin(self.shared.io.relay(relay)).await?;
                     if !relayed.smoothly {
                         *mover = Mover::Mount;
                     }

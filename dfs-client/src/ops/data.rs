@@ -14,16 +14,17 @@ use crate::net::Net;
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
-        let until = self.shared.patience();
+        let until = self.shared.env.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.shared.read_in_session(open, offset, len, until))
+            .files
+            .across_sessions(handle, until, |open| self.shared.io.read_in_session(open, offset, len, until))
             .await
     }
 
     /// Reads without waiting if the data is cached. On `None`, call [`Client::read`].
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
-        self.shared.try_read(handle, offset, len)
+        self.shared.io.try_read(handle, offset, len)
     }
 
     /// Writes all of `data` at `offset`, or at the end of the file if `append`. Under a write grant the data is
@@ -32,13 +33,13 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
-        let until = self.shared.patience();
+        let until = self.shared.env.patience();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
-            match self.shared.write_in_session(&open, offset, &data, append, &mut done, until).await {
+            match self.shared.io.write_in_session(&open, offset, &data, append, &mut done, until).await {
                 // An append that reached the replicas may have been committed. Repeating it could duplicate it.
                 Err(error) if !append || done.is_empty() => {
-                    Box::pin(self.shared.recover(handle, &open, error, until)).await?;
+                    Box::pin(self.shared.files.recover(handle, &open, error, until)).await?;
                 }
                 result => return result,
             }
@@ -54,7 +55,7 @@ impl<N: Net> Client<N> {
         data: &[u8],
         append: bool,
     ) -> Option<Result<usize>> {
-        self.shared.try_write(handle, offset, data, append)
+        self.shared.io.try_write(handle, offset, data, append)
     }
 
     /// Sends buffered data to all replicas and commits the size and mtime. Call it for each close(2) of a descriptor.
@@ -62,9 +63,9 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// Includes errors of earlier writes that no fsync on this handle has reported. The next fsync reports them again.
     pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
-        let until = self.shared.patience();
+        let until = self.shared.env.patience();
         let open = handle.open();
-        let settled = self.shared.settle(&open.inode, until).await;
+        let settled = self.shared.io.settle(&open.inode, until).await;
         open.inode.lock().attrs.set_newly_created(false);
         open.at_close()?;
         settled
@@ -90,10 +91,11 @@ impl<N: Net> Client<N> {
     /// Flushes the file and makes it durable on all replicas and masters. With `datasync`, a change of only the mtime
     /// may stay uncommitted.
     pub async fn fsync(&self, handle: &FileHandle, datasync: bool) -> Result<()> {
-        let until = self.shared.patience();
-        let sync =
-            |open: Arc<OpenFile>| async move { self.shared.sync_inode(&open.inode, datasync, until).await };
-        let synced = self.shared.across_sessions(handle, until, sync).await;
+        let until = self.shared.env.patience();
+        let sync = |open: Arc<OpenFile>| async move {
+            self.shared.io.sync_inode(&open.inode, datasync, until).await
+        };
+        let synced = self.shared.files.across_sessions(handle, until, sync).await;
         handle.open().report()?;
         synced
     }
@@ -101,17 +103,19 @@ impl<N: Net> Client<N> {
     /// Zeroes `len` bytes at `offset` on all replicas, and frees the space of whole blocks. The file's size does not
     /// change.
     pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let until = self.shared.patience();
+        let until = self.shared.env.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.shared.punch_in_session(open, offset, len, until))
+            .files
+            .across_sessions(handle, until, |open| self.shared.io.punch_in_session(open, offset, len, until))
             .await
     }
 
     /// Extends the file to at least `size` bytes. The new range reads as zeros.
     pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
-        let until = self.shared.patience();
+        let until = self.shared.env.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.shared.extend_in_session(open, size, until))
+            .files
+            .across_sessions(handle, until, |open| self.shared.io.extend_in_session(open, size, until))
             .await
     }
 
@@ -121,17 +125,19 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Quota`] or [`Error::NoSpace`] if they have not.
     pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let (shared, until) = (&self.shared, self.shared.patience());
-        let check = |open: Arc<OpenFile>| std::future::ready(shared.check_writer(&open, offset, len, false));
-        shared.across_sessions(handle, until, check).await?;
+        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let check =
+            |open: Arc<OpenFile>| std::future::ready(shared.io.check_writer(&open, offset, len, false));
+        shared.files.across_sessions(handle, until, check).await?;
         let attr = self.getattr(handle.ino()).await?;
         let beyond = |size: u64| offset.saturating_add(len).saturating_sub(size.max(offset));
         // The positions of holes are unknown, so every allocated block is assumed to lie in the range.
         let buffered = attr.size.saturating_sub(handle.open().inode.lock().size.committed());
         let holes = len.saturating_sub(attr.blocks.saturating_mul(512).saturating_add(buffered));
         let needed = holes.max(beyond(attr.size.next_multiple_of(BLOCK_SIZE.into())));
-        let check = |open: Arc<OpenFile>| async move { shared.check_quota(&open.inode, needed, until).await };
-        shared.across_sessions(handle, until, check).await?;
+        let check =
+            |open: Arc<OpenFile>| async move { shared.io.check_quota(&open.inode, needed, until).await };
+        shared.files.across_sessions(handle, until, check).await?;
         let more = beyond(attr.size);
         if more > 0 && more > self.statfs().await?.free_bytes { Err(Error::NoSpace) } else { Ok(()) }
     }
@@ -139,9 +145,10 @@ impl<N: Net> Client<N> {
     /// Returns the first offset of data or of a hole at or after `offset`. Returns `None` if there is none, or if
     /// `offset` is at or beyond the end of the file.
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
-        let until = self.shared.patience();
+        let until = self.shared.env.patience();
         self.shared
-            .across_sessions(handle, until, |open| self.shared.seek_in_session(open, offset, what, until))
+            .files
+            .across_sessions(handle, until, |open| self.shared.io.seek_in_session(open, offset, what, until))
             .await
     }
 }

@@ -16,7 +16,7 @@ impl<N: Net> Client<N> {
     /// user's half of them fails with [`Error::NoLocks`]. Root has no such limit. Only the first user of a handle counts.
     pub fn charge_locks_to(&self, file: &FileHandle, uid: u32) {
         if uid != 0 {
-            file.0.lock_quota.get_or_init(|| self.shared.lock_quotas.of(uid));
+            file.0.lock_quota.get_or_init(|| self.shared.locks.quotas.of(uid));
         }
     }
 
@@ -42,13 +42,13 @@ impl<N: Net> Client<N> {
         let reserved = if adds_lock { file.reserve_lock()? } else { None };
         loop {
             let open = file.open();
-            let Err(error) = shared.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
+            let Err(error) = shared.locks.lock(&open, ask, interrupted.as_mut().as_pin_mut()).await else {
                 if let Some(reserved) = reserved {
                     open.inode.lock().locks.charge(ask.owner, reserved);
                 }
                 return Ok(());
             };
-            let recovered = Box::pin(shared.recover(file, &open, error, shared.patience()));
+            let recovered = Box::pin(shared.files.recover(file, &open, error, shared.env.patience()));
             match interrupted.as_mut().as_pin_mut() {
                 Some(signal) => tokio::select! {
                     biased;
@@ -88,23 +88,22 @@ impl<N: Net> Client<N> {
 
     /// Unlocks a range (F_UNLCK). Needs no request if the owner holds none of it and no request waits.
     pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
-        let (shared, until) = (&self.shared, self.shared.patience());
+        let (shared, until) = (&self.shared, self.shared.env.patience());
         let splits = file.open().inode.lock().locks.would_split(owner, range);
         let _reserved = if splits { file.reserve_lock()? } else { None };
         shared
-            .across_sessions(
-                file,
-                until,
-                |open| async move { shared.unlock(&open, owner, range, until).await },
-            )
+            .files
+            .across_sessions(file, until, |open| async move {
+                shared.locks.unlock(&open, owner, range, until).await
+            })
             .await
     }
 
     /// Returns a lock that conflicts with `ask`, if there is one (F_GETLK).
     pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
-        let (shared, until) = (&self.shared, self.shared.patience());
-        let test = |open: Arc<OpenFile>| async move { shared.test_lock(&open, ask, until).await };
-        shared.across_sessions(file, until, test).await
+        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let test = |open: Arc<OpenFile>| async move { shared.locks.test_lock(&open, ask, until).await };
+        shared.files.across_sessions(file, until, test).await
     }
 
     /// Returns whether the owner holds a lock on the file through this client.
@@ -122,7 +121,7 @@ impl<N: Net> Client<N> {
     /// Reports [`Client::end_locks`] to the master. Ranges that were locked again under the same owner number stay
     /// locked; the kernel may have given that number to another process.
     pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
-        self.shared.unlock_ended(file, owner).await
+        self.shared.locks.unlock_ended(file, owner).await
     }
 
     /// Returns whether a lock that was taken through this handle is held.
@@ -134,7 +133,7 @@ impl<N: Net> Client<N> {
     /// Announces that [`Client::release`] may follow shortly. Non-blocking requests of any client that conflict with the
     /// handle's locks wait briefly for that release.
     pub async fn announce_close(&self, file: &FileHandle) {
-        self.shared.announce_close(file).await;
+        self.shared.locks.announce_close(file).await;
     }
 }
 

@@ -24,7 +24,7 @@ impl<N: Net> Client<N> {
         access: Access,
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
-        self.shared.require_format_2().await?;
+        self.shared.namespace.require_format_2().await?;
         let mode = mode.into();
         let make = |handle, creds| CreateUnnamed { parent, mode, handle, access, creds };
         self.open_unnamed(parent, access, caller, make).await
@@ -38,16 +38,16 @@ impl<N: Net> Client<N> {
         caller: Caller,
         request: impl Fn(Handle, Creds) -> R + Send + Sync,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let (shared, until) = (&self.shared, self.shared.patience());
-        let _turn = OpenTurn::begin(shared);
+        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let _turn = OpenTurn::begin(&shared.files);
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
-            match shared.ask_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
+            match shared.rpc.ask_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
                 Ok(answer) => {
-                    shared.note_attr(&answer.body.attr, answer.told);
+                    shared.cache.note_attr(&answer.body.attr, answer.told);
                     let opening = Opening { handle, access, truncate: None };
-                    if let Installed::Open(attr, file) = shared.install(opening, answer) {
+                    if let Installed::Open(attr, file) = shared.files.install(opening, answer) {
                         return Ok((attr, file));
                     }
                 }
@@ -74,58 +74,61 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
         let shared = &self.shared;
-        let until = shared.patience();
+        let until = shared.env.patience();
         let handle = shared.session.handle();
-        let _turn = OpenTurn::begin(shared);
-        shared.may_come(parent, name);
+        let _turn = OpenTurn::begin(&shared.files);
+        shared.cache.may_come(parent, name);
         let (name, mode) = (Name::from(name), mode.into());
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
-        let answer = shared.ask_as(caller, Scope::Any, until, make).await?;
-        let (made, dirs_told) = (answer.body.new, shared.note_dirs(&answer));
+        let answer = shared.rpc.ask_as(caller, Scope::Any, until, make).await?;
+        let (made, dirs_told) = (answer.body.new, shared.cache.note_dirs(&answer));
         // Of a file that was there the name is not promised.
         let told = if made {
-            shared.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
+            shared.cache.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
         } else {
             Told::default()
         };
         let Answer { body: Created { opened, .. }, index, link, sent, .. } = answer;
         if made {
-            shared.dir_was_changed(parent, index);
+            shared.namespace.dir_was_changed(parent, index);
         }
         if made && dirs_told.is_none() {
-            shared.changed_attrs(parent);
+            shared.cache.changed_attrs(parent);
         }
         let ino = opened.attr.ino;
-        shared.note_attr(&opened.attr, told);
+        shared.cache.note_attr(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
         let new = Opening { handle, access, truncate };
-        let cut = match shared.install(new, Answer { body: opened, index, link, sent, dirs: None, told }) {
-            Installed::Open(attr, file) => {
-                let open = file.open();
-                let mut state = open.inode.lock();
-                state.attrs.set_newly_created(made && access.write);
-                if made {
-                    let grant = state.grant.id();
-                    state.sync.note_alone(grant);
+        let cut =
+            match shared.files.install(new, Answer { body: opened, index, link, sent, dirs: None, told }) {
+                Installed::Open(attr, file) => {
+                    let open = file.open();
+                    let mut state = open.inode.lock();
+                    state.attrs.set_newly_created(made && access.write);
+                    if made {
+                        let grant = state.grant.id();
+                        state.sync.note_alone(grant);
+                    }
+                    drop(state);
+                    shared.namespace.note_writer(caller, Some(parent), Some(&file));
+                    return Ok((attr, file));
                 }
-                drop(state);
-                shared.note_writer(caller, Some(parent), Some(&file));
-                return Ok((attr, file));
-            }
-            Installed::CutAgain(file) => Some(file),
-            Installed::Again => None,
-        };
+                Installed::CutAgain(file) => Some(file),
+                Installed::Again => None,
+            };
         // Awaited in one place: the future would have room for the answer twice else.
         let again = async {
             match cut {
-                Some(file) => shared.cut_again(file, caller, until).await,
-                None => shared.open_file(ino, access, OpenMode::Plain, caller, until).await,
+                Some(file) => shared.files.cut_again(file, caller, until).await,
+                None => shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await,
             }
         };
-        Box::pin(again).await.inspect(|(_, file)| shared.note_writer(caller, Some(parent), Some(file)))
+        Box::pin(again)
+            .await
+            .inspect(|(_, file)| shared.namespace.note_writer(caller, Some(parent), Some(file)))
     }
 
     /// Opens a regular file. `truncate` is O_TRUNC. The caller must pass the handle to [`Client::release`] when it is
@@ -135,38 +138,41 @@ impl<N: Net> Client<N> {
             check_live(ino)?;
         }
         let shared = &self.shared;
-        let (until, caller) = (shared.patience(), shared.mapped(caller));
-        shared.settle_pending(ino, until).await?;
+        let (until, caller) = (shared.env.patience(), shared.env.mapped(caller));
+        shared.io.settle_pending(ino, until).await?;
         if !access.write
             && !truncate
-            && let Some(file) =
-                shared.opened_early(ino, caller).await.or_else(|| shared.open_kept(ino, access, caller))
+            && let Some(file) = shared
+                .prefetch
+                .opened_early(ino, caller)
+                .await
+                .or_else(|| shared.files.open_kept(ino, access, caller))
         {
             return Ok(file);
         }
-        let cut = if truncate { shared.cut_for_open(ino, until).await? } else { None };
-        let _turn = OpenTurn::begin(shared);
+        let cut = if truncate { shared.files.cut_for_open(ino, until).await? } else { None };
+        let _turn = OpenTurn::begin(&shared.files);
         if access.write && cut.as_ref().is_some_and(Cut::holds_data) {
             // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
             drop(cut);
             let in_two_steps = async {
-                let (_, file) = shared.open_file(ino, access, OpenMode::Plain, caller, until).await?;
-                shared.cut_again(file, caller, until).await
+                let (_, file) = shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await?;
+                shared.files.cut_again(file, caller, until).await
             };
             let (_, file) = Box::pin(in_two_steps).await?;
-            shared.note_writer(caller, None, Some(&file));
+            shared.namespace.note_writer(caller, None, Some(&file));
             return Ok(file);
         }
         let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
         let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
-        let (_, file) = shared.open_file(ino, access, mode, caller, until).await?;
+        let (_, file) = shared.files.open_file(ino, access, mode, caller, until).await?;
         drop(cut);
-        shared.note_writer(caller, None, Some(&file));
+        shared.namespace.note_writer(caller, None, Some(&file));
         Ok(file)
     }
 
     /// Releases a handle after its last use. Does not wait: remaining writes are flushed in the background.
     pub fn release(&self, handle: FileHandle) {
-        self.shared.release(handle);
+        self.shared.files.release(handle);
     }
 }

@@ -37,17 +37,17 @@ impl<N: Net> Client<N> {
         mode: NewMode,
         caller: Caller,
     ) -> Result<FileHandle> {
-        self.shared.require_format_7().await?;
+        self.shared.namespace.require_format_7().await?;
         let make = |handle, creds| CreateStaged { parent, name: name.map(Name::from), mode, handle, creds };
         Ok(self.open_unnamed(parent, Access { read: true, write: true }, caller, make).await?.1)
     }
 
     /// Makes a staged file's data durable on all replicas. [`Client::publish`] tells the master.
     pub async fn sync_staged(&self, handle: &FileHandle) -> Result<()> {
-        let (shared, until, open) = (&self.shared, self.shared.patience(), handle.open());
-        shared.drain(&open.inode, until).await?;
+        let (shared, until, open) = (&self.shared, self.shared.env.patience(), handle.open());
+        shared.io.drain(&open.inode, until).await?;
         let chunks = open.inode.lock().sync.unsynced();
-        let synced = shared.sync_chunks(&open.inode, chunks, until).await?;
+        let synced = shared.chunks.sync_chunks(&open.inode, chunks, until).await?;
         open.inode.lock().sync.note_unrecorded(synced);
         // Does not consume the error: a file that has lost a write must never be published.
         open.at_close()?;
@@ -68,15 +68,15 @@ impl<N: Net> Client<N> {
         publication: &Publication,
         caller: Caller,
     ) -> Result<Attr> {
-        let (shared, until, open) = (&self.shared, self.shared.patience(), handle.open());
+        let (shared, until, open) = (&self.shared, self.shared.env.patience(), handle.open());
         let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
-        shared.require_format_7().await?;
+        shared.namespace.require_format_7().await?;
         self.sync_staged(handle).await?;
         if let Precondition::Unchanged { ino, .. } = condition
-            && let Some(old) = shared.inode(*ino)
+            && let Some(old) = shared.inodes.get(*ino)
         {
             // The master recalls only the buffers of other sessions.
-            shared.settle(&old, until).await?;
+            shared.io.settle(&old, until).await?;
         }
         // Not held during the request: a snapshot can delay that until this client has committed its files.
         let turn = inode.turn.lock().await;
@@ -92,7 +92,7 @@ impl<N: Net> Client<N> {
             (written, synced, state.begin_publish())
         };
         drop(turn);
-        shared.may_come(parent, name);
+        shared.cache.may_come(parent, name);
         let make = |creds| Publish {
             ino: inode.ino,
             parent,
@@ -103,24 +103,24 @@ impl<N: Net> Client<N> {
             xattr: xattr.clone(),
             creds,
         };
-        let answer = shared.ask_as(caller, Scope::Session(inode.incarnation), until, make).await;
-        if answer.as_ref().ok().and_then(|answer| shared.note_dirs(answer)).is_none() {
+        let answer = shared.rpc.ask_as(caller, Scope::Session(inode.incarnation), until, make).await;
+        if answer.as_ref().ok().and_then(|answer| shared.cache.note_dirs(answer)).is_none() {
             // Also after a refusal, which may show that a cached name is about to be revoked.
-            shared.changed_attrs(parent);
+            shared.cache.changed_attrs(parent);
         }
         let Answer { body: Published { attr, replaced }, index, link, sent, told, .. } = match answer {
             Ok(answer) => answer,
             Err(error) => {
                 // After a timeout the file may have its name, and a later commit must not move its mtime.
                 if touched && error != Error::TimedOut {
-                    shared.memory.free(inode.lock().note_write());
+                    shared.env.memory.free(inode.lock().note_write());
                 }
                 return Err(if error == Error::BadHandle { Error::Io } else { error });
             }
         };
-        shared.changed_attrs(inode.ino);
+        shared.cache.changed_attrs(inode.ino);
         if let Some(old) = replaced {
-            shared.changed_attrs(old.ino);
+            shared.cache.changed_attrs(old.ino);
         }
         let mut state = inode.lock();
         state.handles.note_published();
@@ -131,8 +131,8 @@ impl<N: Net> Client<N> {
     /// Releases a staged file that was not published, and drops its buffered writes. The master frees the file.
     pub fn discard(&self, handle: FileHandle) {
         let open = handle.open();
-        self.shared.memory.free(open.inode.lock().discard());
+        self.shared.env.memory.free(open.inode.lock().discard());
         open.inode.changed.notify_waiters();
-        self.shared.release(handle);
+        self.shared.files.release(handle);
     }
 }

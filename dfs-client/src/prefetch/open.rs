@@ -25,8 +25,8 @@ use crate::inode::{FileHandle, Gate, Plan};
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::Net;
+use crate::prefetch::Prefetch;
 use crate::prefetch::open::predict::Reader;
-use crate::shared::Shared;
 
 const READ: Access = Access { read: true, write: false };
 /// How long a file waits for its program.
@@ -72,11 +72,11 @@ async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()
     .await;
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Prefetch<N> {
     /// The file, if it was opened for this program already. Says what it opens, too.
     pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
         let (opening, mut next, is_fast) = {
-            let mut early = lock(&self.prefetch.early_opens);
+            let mut early = lock(&self.early_opens);
             early.caller = caller;
             (early.files.remove(&ino), early.reader.opened(ino), early.reader.is_fast())
         };
@@ -96,14 +96,14 @@ impl<N: Net> Shared<N> {
             *lock(&file.open().seen) = now;
             return Some(file);
         }
-        self.release(file);
+        self.files.release(file);
         None
     }
 
     /// Entries of a directory came, from its start or going on, and perhaps its last ones.
     pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
         let (next, caller) = {
-            let mut early = lock(&self.prefetch.early_opens);
+            let mut early = lock(&self.early_opens);
             (early.reader.listed(dir, starts, entries, ends), early.caller)
         };
         self.open_early(next, caller);
@@ -111,13 +111,13 @@ impl<N: Net> Shared<N> {
 
     /// See [`Reader::in_order`].
     pub(super) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
-        lock(&self.prefetch.early_opens).reader.in_order(entries, kind)
+        lock(&self.early_opens).reader.in_order(entries, kind)
     }
 
     /// The file is gone, and its program reads no directory.
-    pub(crate) fn was_removed(self: &Arc<Self>, ino: Ino) {
+    pub(crate) fn was_removed(&self, ino: Ino) {
         let opening = {
-            let mut early = lock(&self.prefetch.early_opens);
+            let mut early = lock(&self.early_opens);
             let opening = early.files.remove(&ino);
             if opening.is_some() {
                 early.reader.was_wrong();
@@ -129,18 +129,18 @@ impl<N: Net> Shared<N> {
 
     /// Nobody has changed the file or who may read it, and nobody could.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
-        let lease_stands = self.lease_stands();
+        let lease_stands = self.session.lease_stands(self.env.now());
         let open = file.open();
         let state = open.inode.lock();
         let as_opened = file.cached() && state.may_cache() && state.grant.gate() == Gate::Open;
-        lease_stands && as_opened && !self.trust(file.ino(), told).is_zero()
+        lease_stands && as_opened && !self.cache.trust(file.ino(), told).is_zero()
     }
 
     fn open_early(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
         let mut opens = Vec::with_capacity(files.len());
-        let now = self.now();
+        let now = self.env.now();
         for ino in files {
-            if let Some(opening) = lock(&self.prefetch.early_opens).files.get_mut(&ino)
+            if let Some(opening) = lock(&self.early_opens).files.get_mut(&ino)
                 && is_like(opening.caller, caller)
             {
                 // It was named from afar, and its program is near now.
@@ -149,67 +149,67 @@ impl<N: Net> Shared<N> {
                 }
                 continue;
             }
-            if lock(&self.prefetch.early_opens).files.len() >= WAITING_MAX {
+            if lock(&self.early_opens).files.len() >= WAITING_MAX {
                 break;
             }
             // What is open here, its program has.
-            if self.inode(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
+            if self.inodes.get(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
                 continue;
             }
             let (opened, file) = oneshot::channel();
             let opening = Opening { caller, since: now, is_renewed: false, file };
             let (replaced, first) = {
-                let mut early = lock(&self.prefetch.early_opens);
+                let mut early = lock(&self.early_opens);
                 (early.files.insert(ino, opening), !std::mem::replace(&mut early.swept, true))
             };
             self.close_early(replaced);
             if first {
-                self.spawn(Arc::clone(self).close_unasked());
+                self.env.spawn(Arc::clone(self).close_unasked());
             }
-            let shared = Arc::clone(self);
+            let prefetch = Arc::clone(self);
             opens.push(Box::pin(async move {
-                if let Some(found) = shared.open_and_fetch(ino, caller).await
+                if let Some(found) = prefetch.open_and_fetch(ino, caller).await
                     && let Err((file, _)) = opened.send(found)
                 {
-                    shared.release(file);
+                    prefetch.files.release(file);
                 }
             }));
         }
         if !opens.is_empty() {
-            self.spawn(together(self.net.clone(), opens));
+            self.env.spawn(together(self.env.net.clone(), opens));
         }
     }
 
-    async fn open_and_fetch(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
-        let _turn = OpenTurn::begin(self);
+    async fn open_and_fetch(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
+        let _turn = OpenTurn::begin(&self.files);
         let (attr, file) =
-            self.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
+            self.files.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
         let open = file.open();
         let inode = &open.inode;
         let fetches = {
             let mut state = inode.lock();
             let all = Plan { ahead_to: state.size.visible(), behind: 0, limit: u64::MAX };
             let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size.visible());
-            is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
+            is_wanted.then(|| self.io.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };
         for mut fetch in fetches.into_iter().flatten().map(Box::pin) {
             // Its first step here, so that its request leaves with the other files'.
             if fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                self.spawn(fetch);
+                self.env.spawn(fetch);
             }
         }
         Some((file, attr.told))
     }
 
-    fn close_early(self: &Arc<Self>, files: impl IntoIterator<Item = Opening>) {
+    fn close_early(&self, files: impl IntoIterator<Item = Opening>) {
         for mut opening in files {
             // From here on whoever opens it closes it.
             opening.file.close();
             if let Ok((file, _)) = opening.file.try_recv() {
                 let inode = Arc::clone(&file.open().inode);
-                self.release(file);
+                self.files.release(file);
                 // No program has read it, so none will again.
-                self.close_kept(&inode);
+                self.files.close_kept(&inode);
             }
         }
     }
@@ -218,9 +218,9 @@ impl<N: Net> Shared<N> {
     async fn close_unasked(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LIFE / 2).await;
-            let now = self.now();
+            let now = self.env.now();
             let (old, over) = {
-                let mut early = lock(&self.prefetch.early_opens);
+                let mut early = lock(&self.early_opens);
                 let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
                 let old: Vec<_> = early.files.extract_if(.., |_, opening| is_old(opening)).collect();
                 early.swept = !early.files.is_empty();

@@ -17,8 +17,8 @@ use tokio::sync::oneshot;
 use crate::cache::{FRESH, Page};
 use crate::mutex::lock;
 use crate::net::Net;
+use crate::prefetch::Prefetch;
 use crate::prefetch::tree::predict::Walk;
-use crate::shared::Shared;
 
 /// How long a listing waits for its program. It has to be fresh still when that has it.
 const LIFE: Duration = Duration::from_millis(200);
@@ -40,21 +40,21 @@ struct Fetching {
     page: Option<oneshot::Receiver<Page>>,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Prefetch<N> {
     /// The first page of the directory, if it was asked for already and holds.
     pub(crate) async fn listed_early(&self, dir: Ino) -> Option<Page> {
-        let called = self.now();
-        let fetching = lock(&self.prefetch.walks).pages.get_mut(&dir)?.page.take()?;
+        let called = self.env.now();
+        let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
         let page = fetching.await.ok()?;
         let fresh = page.age(called) < LIFE;
-        (fresh && !self.trust(dir, page.told).is_zero()).then_some(page)
+        (fresh && !self.cache.trust(dir, page.told).is_zero()).then_some(page)
     }
 
     /// A program lists the directory, whose first entries these are.
     pub(crate) fn list_next(self: &Arc<Self>, dir: Ino, entries: &[DirEntry]) {
         let dirs = self.in_order(entries, FileKind::Dir);
         {
-            let Walks { walk, pages } = &mut *lock(&self.prefetch.walks);
+            let Walks { walk, pages } = &mut *lock(&self.walks);
             pages.remove(&dir);
             walk.listed(dir, dirs);
         }
@@ -63,19 +63,19 @@ impl<N: Net> Shared<N> {
 
     /// See [`Walk::files`].
     pub(super) fn coming_files(&self) -> Vec<Ino> {
-        lock(&self.prefetch.walks).walk.files()
+        lock(&self.walks).walk.files()
     }
 
     fn list_coming(self: &Arc<Self>) {
-        let now = self.now();
+        let now = self.env.now();
         let coming = {
-            let Walks { walk, pages } = &mut *lock(&self.prefetch.walks);
+            let Walks { walk, pages } = &mut *lock(&self.walks);
             pages.retain(|_, fetching| Duration::from_micros(now.0.saturating_sub(fetching.since.0)) < LIFE);
             let lacking = walk.dirs().into_iter().filter(|dir| !pages.contains_key(dir));
             lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
         };
         for (dir, is_seen) in coming {
-            match self.kept_entries(dir) {
+            match self.cache.kept_entries(dir) {
                 Some(_) if is_seen => {}
                 Some(entries) => self.see(dir, &entries),
                 None => self.list_early(dir, now),
@@ -85,29 +85,29 @@ impl<N: Net> Shared<N> {
 
     fn list_early(self: &Arc<Self>, dir: Ino, since: Micros) {
         let (sender, page) = oneshot::channel();
-        match lock(&self.prefetch.walks).pages.entry(dir) {
+        match lock(&self.walks).pages.entry(dir) {
             Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
             Entry::Occupied(_) => return,
         };
-        let shared = Arc::clone(self);
-        self.spawn(async move {
+        let prefetch = Arc::clone(self);
+        self.env.spawn(async move {
             // A failure shows when its program asks.
-            let Ok(first) = shared.ask_page(dir, 0).await else { return };
+            let Ok(first) = prefetch.cache.ask_page(&prefetch.rpc, dir, 0).await else { return };
             let entries = Arc::clone(&first.entries);
             // Only what is news leads further, so that a walk without its program ends.
             let is_news = {
-                let Walks { walk, pages } = &*lock(&shared.prefetch.walks);
+                let Walks { walk, pages } = &*lock(&prefetch.walks);
                 pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
             };
             if sender.send(first).is_ok() && is_news {
-                shared.see(dir, &entries);
-                shared.list_coming();
+                prefetch.see(dir, &entries);
+                prefetch.list_coming();
             }
         });
     }
 
     fn see(&self, dir: Ino, entries: &[DirEntry]) {
         let (dirs, files) = (self.in_order(entries, FileKind::Dir), self.in_order(entries, FileKind::File));
-        lock(&self.prefetch.walks).walk.seen(dir, dirs, files);
+        lock(&self.walks).walk.seen(dir, dirs, files);
     }
 }

@@ -12,8 +12,8 @@ use dfs_proto::units::Micros;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rng::Rng;
+use crate::rpc::Rpc;
 use crate::rpc::admission::window::Sent;
-use crate::shared::Shared;
 
 /// Smaller reads bypass the windows.
 const LARGE_BYTES: u32 = 128 << 10;
@@ -32,7 +32,7 @@ pub(crate) enum Assignment {
 
 /// One read's position in the queue and its part of a window. Dropping it releases both.
 pub(crate) struct Admission<'a, N: Net> {
-    shared: &'a Shared<N>,
+    rpc: &'a Rpc<N>,
     bytes: u32,
     /// The read's number and arrival time.
     ticket: Option<(u64, Micros)>,
@@ -41,21 +41,21 @@ pub(crate) struct Admission<'a, N: Net> {
 }
 
 impl<'a, N: Net> Admission<'a, N> {
-    pub(crate) fn new(shared: &'a Shared<N>, bytes: u32) -> Admission<'a, N> {
-        Admission { shared, bytes, ticket: None, is_queued: false, sent: None }
+    pub(crate) fn new(rpc: &'a Rpc<N>, bytes: u32) -> Admission<'a, N> {
+        Admission { rpc, bytes, ticket: None, is_queued: false, sent: None }
     }
 
     /// Chooses one of `members` that is not in `tried`, or waits briefly for a window.
     pub(crate) async fn assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Assignment {
-        let shared = self.shared;
+        let rpc = self.rpc;
         if self.bytes < LARGE_BYTES || members.iter().all(|member| tried.contains(&member.server)) {
             self.release(None);
-            return shared.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
+            return rpc.choose(members, tried).map_or(Assignment::Exhausted, Assignment::Member);
         }
-        let changed = pin!(shared.rpc.window_changed.notified());
+        let changed = pin!(rpc.window_changed.notified());
         if let Some(member) = self.try_assign(members, tried) {
             if std::mem::take(&mut self.is_queued) {
-                shared.rpc.window_changed.notify_waiters();
+                rpc.window_changed.notify_waiters();
             }
             return Assignment::Member(member);
         }
@@ -65,10 +65,10 @@ impl<'a, N: Net> Admission<'a, N> {
     }
 
     fn try_assign(&mut self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
-        let (shared, now) = (self.shared, self.shared.now());
-        let (ticket, since) = *self.ticket.get_or_insert_with(|| (shared.number(), now));
-        let mut rng = Rng::new(lock(&shared.rng).next());
-        let directory = &mut *lock(&shared.rpc.servers);
+        let (rpc, now) = (self.rpc, self.rpc.env.now());
+        let (ticket, since) = *self.ticket.get_or_insert_with(|| (rpc.env.number(), now));
+        let mut rng = Rng::new(lock(&rpc.env.rng).next());
+        let directory = &mut *lock(&rpc.servers);
         let good = directory.routes.acceptable(members, tried, now);
         let is_overdue = now.ms_since(since) >= WAIT_MAX_MS;
         let is_full = |server: &ServerNum| !is_overdue && !directory.windows.admits(*server, ticket);
@@ -88,16 +88,16 @@ impl<'a, N: Net> Admission<'a, N> {
     pub(crate) fn release(&mut self, served_by: Option<ServerNum>) {
         let (sent, was_queued) = (self.sent.take(), std::mem::take(&mut self.is_queued));
         let Some((ticket, _)) = self.ticket.filter(|_| sent.is_some() || was_queued) else { return };
-        let replied = served_by.map(|server| (server, self.shared.now()));
+        let replied = served_by.map(|server| (server, self.rpc.env.now()));
         {
-            let windows = &mut lock(&self.shared.rpc.servers).windows;
+            let windows = &mut lock(&self.rpc.servers).windows;
             windows.dequeue(ticket);
             if let Some(sent) = sent {
                 windows
                     .finish(sent, replied.filter(|(server, _)| *server == sent.server).map(|(_, now)| now));
             }
         }
-        self.shared.rpc.window_changed.notify_waiters();
+        self.rpc.window_changed.notify_waiters();
     }
 }
 

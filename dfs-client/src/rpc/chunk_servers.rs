@@ -16,10 +16,10 @@ use crate::error::Result;
 use crate::mutex::lock;
 use crate::net::{Net, NetError, Peer};
 use crate::rng::Rng;
+use crate::rpc::Rpc;
 use crate::rpc::admission::window::ReadWindows;
 use crate::rpc::hedge::budget::Hedges;
 use crate::rpc::route::Routes;
-use crate::shared::Shared;
 
 /// How long a server's silence, once told, is not told again.
 const SILENT_AGAIN_US: u64 = 10_000_000;
@@ -107,7 +107,7 @@ impl Directory {
 
 /// Counts a request as under way until it ended.
 struct Running<'a, N: Net> {
-    shared: &'a Shared<N>,
+    rpc: &'a Rpc<N>,
     server: ServerNum,
     ended: bool,
 }
@@ -115,34 +115,34 @@ struct Running<'a, N: Net> {
 impl<N: Net> Drop for Running<'_, N> {
     fn drop(&mut self) {
         if !self.ended {
-            lock(&self.shared.rpc.servers).routes.dropped(self.server);
+            lock(&self.rpc.servers).routes.dropped(self.server);
         }
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Rpc<N> {
     async fn refresh_servers(&self) {
         match self.ask(&GetServers {}).await {
-            Ok(servers) => self.rpc.replace_servers(servers),
+            Ok(servers) => self.replace_servers(servers),
             Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),
         }
     }
 
     /// The member to read from, none of `tried`.
     pub(crate) fn choose(&self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
-        let now = self.now();
-        let mut rng = Rng::new(lock(&self.rng).next());
-        let directory = lock(&self.rpc.servers);
+        let now = self.env.now();
+        let mut rng = Rng::new(lock(&self.env.rng).next());
+        let directory = lock(&self.servers);
         directory.routes.choose(members, tried, |num| directory.is_local(num), now, &mut rng)
     }
 
     /// Returns a server's addresses. Asks the master if the server is unknown.
     pub(crate) async fn server_addr(&self, num: ServerNum) -> Option<Arc<ServerAddr>> {
-        if let Some(addr) = lock(&self.rpc.servers).get(num) {
+        if let Some(addr) = lock(&self.servers).get(num) {
             return Some(addr);
         }
         Box::pin(self.refresh_servers()).await;
-        lock(&self.rpc.servers).get(num)
+        lock(&self.servers).get(num)
     }
 
     /// One request to a chunk server, whose time is remembered.
@@ -154,18 +154,18 @@ impl<N: Net> Shared<N> {
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
         let sent_bytes = out.payload.len();
-        lock(&self.rpc.servers).routes.started(num);
-        let mut running = Running { shared: self, server: num, ended: false };
-        let sent = self.now();
-        let answer = self.net.call(&Peer::Server(addr), out, deadline).await;
-        let now = self.now();
+        lock(&self.servers).routes.started(num);
+        let mut running = Running { rpc: self, server: num, ended: false };
+        let sent = self.env.now();
+        let answer = self.env.net.call(&Peer::Server(addr), out, deadline).await;
+        let now = self.env.now();
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;
-        if answer.as_ref().is_err_and(|error| lock(&self.rpc.servers).is_doubted(error, now)) {
+        if answer.as_ref().is_err_and(|error| lock(&self.servers).is_doubted(error, now)) {
             // Its answer says whether the list is another by now; a busy session asks by itself for nothing.
             self.session.suspect_link();
         }
-        let routes = &mut lock(&self.rpc.servers).routes;
+        let routes = &mut lock(&self.servers).routes;
         match &answer {
             Ok(frame) => {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
@@ -179,9 +179,9 @@ impl<N: Net> Shared<N> {
         answer
     }
 
-    /// [`Shared::tell`], if it is news.
+    /// [`Rpc::tell`], if it is news.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
-        if lock(&self.rpc.servers).is_news(member, what, self.now()) {
+        if lock(&self.servers).is_news(member, what, self.env.now()) {
             self.tell(member, chunk, what);
         }
     }
@@ -189,9 +189,9 @@ impl<N: Net> Shared<N> {
     /// Tells the master, without waiting for its answer.
     pub(crate) fn tell(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
         let report = SuspectReport { server: member.server, boot: member.boot, chunk: Some(chunk), what };
-        let shared = Arc::clone(self);
-        self.spawn(async move {
-            if let Err(error) = shared.ask(&Suspect { reports: vec![report] }).await {
+        let rpc = Arc::clone(self);
+        self.env.spawn(async move {
+            if let Err(error) = rpc.ask(&Suspect { reports: vec![report] }).await {
                 log::debug!("cannot report the failure of server {}: {error}", report.server);
             }
         });

@@ -25,8 +25,8 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::mutex::lock;
 use crate::net::{Net, NetError};
+use crate::rpc::Rpc;
 use crate::rpc::retry::{ChunkNext, after_chunk};
-use crate::shared::Shared;
 
 /// A read that is older is asked of another member too: long beside what a busy disk takes, and two of it
 /// are less than the second that a read may stall.
@@ -49,7 +49,7 @@ pub(super) struct Timed {
     looked_at: bool,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Rpc<N> {
     /// Asks `first`, and once that is slow or silent another of the members, none of `tried`. `bytes` are what
     /// is read. The answer, and whose it is.
     pub(crate) async fn call_either(
@@ -60,10 +60,10 @@ impl<N: Net> Shared<N> {
         message: impl Fn(ServerNum) -> Outgoing,
         deadline: Duration,
     ) -> (Member, Result<Frame, NetError>) {
-        let (members, sent) = (&place.members[..], self.now());
+        let (members, sent) = (&place.members[..], self.env.now());
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
-            members.iter().any(is_open).then(|| lock(&self.rpc.servers).hedges.asked(bytes)).flatten();
+            members.iter().any(is_open).then(|| lock(&self.servers).hedges.asked(bytes)).flatten();
         // On links that are full every read takes long: asked twice, all of them would take longer still.
         let silent = is_slow_after.map_or(READ_SILENT, |after| (2 * after).clamp(READ_SILENT, SILENT_MOST));
         let patience = is_slow_after.filter(|after| *after < silent);
@@ -76,7 +76,7 @@ impl<N: Net> Shared<N> {
         };
         if let Some(answer) = answer {
             if answer.is_ok() {
-                lock(&self.rpc.servers).hedges.took(bytes, self.now().0.saturating_sub(sent.0));
+                lock(&self.servers).hedges.took(bytes, self.env.now().0.saturating_sub(sent.0));
             }
             return (first, answer);
         }
@@ -90,7 +90,7 @@ impl<N: Net> Shared<N> {
                 answer = &mut slow => return answer,
                 () = unresponsive() => {}
             }
-            lock(&self.rpc.servers).routes.silent(first.server, self.now());
+            lock(&self.servers).routes.silent(first.server, self.env.now());
             slow.await
         };
         let tried = [tried, &[first.server]].concat();
@@ -98,11 +98,11 @@ impl<N: Net> Shared<N> {
             if patience.is_some()
                 && let Some(second) = self.hedge(first.server, members, &tried)
             {
-                self.counts.hedged.one_more();
+                self.env.counts.hedged.one_more();
                 log::debug!("server {} is slow; also reading from server {}", first.server, second.server);
                 match self.call_server(second.server, message(second.server), deadline).await {
                     Ok(frame) => {
-                        self.counts.hedges_won.one_more();
+                        self.env.counts.hedges_won.one_more();
                         return (second, Ok(frame));
                     }
                     // It was only to help: what it refuses is asked of the first still.
@@ -111,7 +111,7 @@ impl<N: Net> Shared<N> {
             }
             unresponsive().await;
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
-            self.counts.silent.one_more();
+            self.env.counts.silent.one_more();
             log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
             (second, self.insist(second, place.chunk(), &message, deadline).await)
         });
@@ -121,9 +121,9 @@ impl<N: Net> Shared<N> {
             answer = other => answer,
         };
         if answer.is_ok() {
-            let now = self.now();
+            let now = self.env.now();
             let took = now.0.saturating_sub(sent.0);
-            let mut servers = lock(&self.rpc.servers);
+            let mut servers = lock(&self.servers);
             servers.hedges.took(bytes, took);
             if from != first {
                 servers.routes.outrun(first.server, took, bytes.into(), now);
@@ -136,12 +136,12 @@ impl<N: Net> Shared<N> {
     async fn becomes_slow(self: &Arc<Self>, after: Duration) {
         let (read, slow) = oneshot::channel();
         let looked_at = {
-            let mut timed = lock(&self.rpc.timed);
+            let mut timed = lock(&self.timed);
             timed.reads.push((Instant::now() + after, read));
             std::mem::replace(&mut timed.looked_at, true)
         };
         if !looked_at {
-            self.spawn(Arc::clone(self).look_at_reads());
+            self.env.spawn(Arc::clone(self).look_at_reads());
         }
         // Nothing can be sent; this is the end of the other end.
         let Err(_) = slow.await;
@@ -153,7 +153,7 @@ impl<N: Net> Shared<N> {
             tokio::time::sleep(SLOW_EVERY).await;
             let now = Instant::now();
             let (over, any) = {
-                let mut timed = lock(&self.rpc.timed);
+                let mut timed = lock(&self.timed);
                 timed.looked_at = !timed.reads.is_empty();
                 let is_over = |(slow_at, read): &mut (Instant, oneshot::Sender<Infallible>)| {
                     *slow_at <= now || read.is_closed()
@@ -170,8 +170,8 @@ impl<N: Net> Shared<N> {
 
     /// Returns the member for a hedged read. Where reads queue, a duplicate would only lengthen the queue.
     fn hedge(&self, slow: ServerNum, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
-        let (second, now) = (self.choose(members, tried)?, self.now());
-        let mut servers = lock(&self.rpc.servers);
+        let (second, now) = (self.choose(members, tried)?, self.env.now());
+        let mut servers = lock(&self.servers);
         let is_queueing = servers.routes.is_saturated(second.server, now)
             || servers.windows.expected_us(slow, std::iter::once(second.server), now) >= QUEUEING_US;
         (!is_queueing && servers.hedges.take()).then_some(second)
@@ -187,9 +187,8 @@ impl<N: Net> Shared<N> {
     ) {
         tokio::time::sleep_until(earliest).await;
         loop {
-            let now = self.now();
-            let expected_us =
-                lock(&self.rpc.servers).windows.expected_us(server, others.iter().copied(), now);
+            let now = self.env.now();
+            let expected_us = lock(&self.servers).windows.expected_us(server, others.iter().copied(), now);
             if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
                 return;
             }

@@ -17,9 +17,8 @@ use crate::error::{Error, Result};
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Peer};
-use crate::rpc::RpcEvents;
+use crate::rpc::Rpc;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
-use crate::shared::Shared;
 
 /// Whether a request makes sense in another session than the one it began in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,20 +74,20 @@ pub(crate) struct Answer<T> {
 }
 
 /// Reports a mutation that is dropped or fails while its outcome is unknown.
-struct Unanswered<'a, N: Net>(Option<&'a Shared<N>>);
+struct Unanswered<'a, N: Net>(Option<&'a Rpc<N>>);
 
 impl<N: Net> Drop for Unanswered<'_, N> {
     fn drop(&mut self) {
-        if let Some(shared) = self.0 {
-            shared.on_outcome_unknown();
+        if let Some(rpc) = self.0 {
+            rpc.events.on_outcome_unknown();
         }
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Rpc<N> {
     /// Asks in whatever session there is.
     pub(crate) async fn ask<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
-        Ok(self.ask_in(request, Scope::Any, self.patience()).await?.body)
+        Ok(self.ask_in(request, Scope::Any, self.env.patience()).await?.body)
     }
 
     /// Sends a request and retries until there is a reply, the deadline passes, or the session of `scope` ends.
@@ -116,13 +115,13 @@ impl<N: Net> Shared<N> {
                 ticket = Some(until.bound(self.session.take_request_id()).await?);
             }
             let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
-            let sent = self.now();
+            let sent = self.env.now();
             let count = lock(&self.leases).count();
-            let deadline = until.cap(self.config.master_deadline);
-            let error = match self.net.call(&Peer::Master(link), out, deadline).await {
+            let deadline = until.cap(self.env.config.master_deadline);
+            let error = match self.env.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
                     unanswered.0 = None;
-                    self.session.heard(&frame.header, sent, self.now());
+                    self.session.heard(&frame.header, sent, self.env.now());
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
                     let promised = frame.header.flags.contains(PROMISED);
@@ -159,11 +158,11 @@ impl<N: Net> Shared<N> {
         let ticket =
             if R::MUTATION { Some(until.bound(self.session.take_request_id()).await?) } else { None };
         let out = out.with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
-        let sent = self.now();
-        let deadline = until.cap(self.config.master_deadline);
-        match self.net.call(&Peer::Master(link), out, deadline).await {
+        let sent = self.env.now();
+        let deadline = until.cap(self.env.config.master_deadline);
+        match self.env.net.call(&Peer::Master(link), out, deadline).await {
             Ok(frame) => {
-                self.session.heard(&frame.header, sent, self.now());
+                self.session.heard(&frame.header, sent, self.env.now());
                 Ok(Some(frame.decode().map_err(|_| Error::Io)?))
             }
             Err(error) => {
@@ -214,7 +213,7 @@ impl<N: Net> Shared<N> {
 
     /// Renews the lease and the clock's bounds by a question that costs nothing.
     pub(crate) async fn renew(&self, until: Until) -> Result<()> {
-        let servers_epoch = self.rpc.servers_epoch();
+        let servers_epoch = self.servers_epoch();
         let request = dfs_proto::meta::KeepAlive { servers_epoch };
         self.ask_in(&request, Scope::Any, until).await?;
         Ok(())
@@ -223,8 +222,8 @@ impl<N: Net> Shared<N> {
     /// Closes a link that has failed.
     pub(crate) fn drop_link(&self, link: LinkId) {
         self.session.link_down(link);
-        self.on_link_lost();
-        self.net.hang_up(link);
+        self.events.on_link_lost();
+        self.env.net.hang_up(link);
     }
 
     /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
@@ -237,7 +236,7 @@ impl<N: Net> Shared<N> {
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<Answer<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
-        let checked = self.upcalls.kernel_checks_permissions() && !self.squashes();
+        let checked = self.env.upcalls.kernel_checks_permissions() && !self.env.squashes();
         {
             // Gone before the second question: the future of every request would have room for both.
             let request = make(creds.clone());
@@ -248,19 +247,19 @@ impl<N: Net> Shared<N> {
                 answer => return Ok(answer?),
             }
         }
-        let mut groups = self.upcalls.groups(caller.pid).unwrap_or_default();
+        let mut groups = self.env.upcalls.groups(caller.pid).unwrap_or_default();
         groups.retain(|group| *group != Creds::KERNEL_CHECKED);
         groups.extend(checked.then_some(Creds::KERNEL_CHECKED));
         let request = make(Creds { groups: Some(groups), ..creds });
         Ok(self.ask_in(&request, scope, until).await?)
     }
 
-    /// [`Shared::ask_as`] in whatever session there is.
+    /// [`Rpc::ask_as`] in whatever session there is.
     pub(crate) async fn ask_for<R: Request>(
         &self,
         caller: Caller,
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<R::Reply> {
-        Ok(self.ask_as(caller, Scope::Any, self.patience(), make).await?.body)
+        Ok(self.ask_as(caller, Scope::Any, self.env.patience(), make).await?.body)
     }
 }

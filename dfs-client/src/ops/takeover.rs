@@ -23,7 +23,7 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// If no master accepts the request. The session then ends with its lease.
     pub async fn end_session_of_dead(&self, session: SessionId) -> Result<(), NetError> {
-        let net = &self.shared.net;
+        let net = &self.shared.env.net;
         // Nothing is said to a session that holds nothing.
         let (notices, _unheard) = mpsc::channel(NOTICES_MAX);
         let link = net.dial_master(notices).await?;
@@ -38,7 +38,7 @@ impl<N: Net> Client<N> {
 
     /// As its own client would: taken up, without anything that it had, and closed.
     async fn end_on(&self, link: LinkId, session: SessionId) -> Result<(), NetError> {
-        let (net, deadline) = (&self.shared.net, self.shared.config.master_deadline);
+        let (net, deadline) = (&self.shared.env.net, self.shared.env.config.master_deadline);
         let (seen_term, seen_index) = (Term(0), LogIndex(0));
         let resume = ResumeSession {
             session,
@@ -49,8 +49,8 @@ impl<N: Net> Client<N> {
             recover: false,
             promises: false,
             cache_lease: false,
-            name: self.shared.config.name.clone(),
-            os_boot: self.shared.config.os_boot,
+            name: self.shared.env.config.name.clone(),
+            os_boot: self.shared.env.config.os_boot,
         };
         let out = Outgoing::request(&resume).map_err(|_| NetError::Malformed)?;
         net.call(&Peer::Master(link), out, deadline).await?;

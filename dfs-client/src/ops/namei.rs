@@ -2,8 +2,8 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{
-    Attr, Creds, FileKind, Getxattr, InodeFlags, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode,
-    Readdir, Readlink, Removed, Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
+    Attr, FileKind, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode, Readdir, Readlink, Removed,
+    Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
 };
 use dfs_proto::protect::RemoveName;
 use dfs_proto::request::Request;
@@ -11,53 +11,11 @@ use dfs_proto::request::Request;
 use crate::client::Client;
 use crate::config::Caller;
 use crate::error::{Error, Result};
-use crate::lease::{Found, Told, ToldAttr};
+use crate::lease::{Found, ToldAttr};
 use crate::mutex::lock;
-use crate::net::{LinkId, Net};
+use crate::namespace::NameChange;
+use crate::net::Net;
 use crate::rpc::{Answer, Scope};
-use crate::shared::Shared;
-
-/// The reply to a name change.
-struct NameChange<T> {
-    body: T,
-    link: LinkId,
-    told: Told,
-    /// The lease of the changed directories, if the reply had their attributes.
-    dirs_told: Option<Told>,
-}
-
-impl<N: Net> Shared<N> {
-    /// Sends a name change. Caches the new attributes of `dirs` if the reply has them, and invalidates the old ones otherwise.
-    async fn change_names<R: Request>(
-        &self,
-        caller: Caller,
-        dirs: &[Ino],
-        make: impl Fn(Creds) -> R + Send,
-    ) -> Result<NameChange<R::Reply>> {
-        let change = self.ask_as(caller, Scope::Any, self.patience(), make).await.map(|answer| {
-            let dirs_told = self.note_dirs(&answer);
-            dirs.iter().for_each(|dir| self.dir_was_changed(*dir, answer.index));
-            NameChange { body: answer.body, link: answer.link, told: answer.told, dirs_told }
-        });
-        if !change.as_ref().is_ok_and(|change| change.dirs_told.is_some()) {
-            dirs.iter().for_each(|dir| self.changed_attrs(*dir));
-        }
-        change
-    }
-
-    /// Fails with `NotSupported` if the master predates unnamed files and whiteouts. Such a master closes the connection
-    /// on an unknown operation, so the client probes for the inode flags, which arrived in the same version.
-    pub(crate) async fn require_format_2(&self) -> Result<()> {
-        match self
-            .ask(&Getxattr { ino: self.net.export().root, name: Name::from(InodeFlags::XATTR) })
-            .await
-            .map_err(Error::from)
-        {
-            Ok(_) | Err(Error::NoData) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-}
 
 impl<N: Net> Client<N> {
     /// Returns the attributes of the entry `name` in `parent`, or [`Error::NotFound`].
@@ -77,7 +35,7 @@ impl<N: Net> Client<N> {
         }
         let count = lock(&shared.leases).count();
         let make = |creds| Lookup { parent, name: Name::from(name), creds };
-        let answer = match shared.ask_as(caller, Scope::Any, shared.patience(), make).await {
+        let answer = match shared.rpc.ask_as(caller, Scope::Any, shared.env.patience(), make).await {
             Ok(answer) => answer,
             Err(Error::NotFound) => {
                 return Ok(Found::Nothing(lock(&shared.leases).nothing_found(parent, count)));
@@ -87,14 +45,14 @@ impl<N: Net> Client<N> {
         let Answer { body: attr, told, index, .. } = answer;
         {
             let mut leases = lock(&shared.leases);
-            let now = shared.now();
+            let now = shared.env.now();
             leases.told_of_dir(parent, told, now);
             if attr.kind == FileKind::Dir {
                 leases.told_of_dir(attr.ino, told, now);
             }
         }
-        let Some(inode) = shared.inode(attr.ino) else {
-            shared.note_attr(&attr, told);
+        let Some(inode) = shared.inodes.get(attr.ino) else {
+            shared.cache.note_attr(&attr, told);
             return Ok(Found::Inode(ToldAttr { attr, told }));
         };
         let is_outdated = inode.lock().outdates(index);
@@ -102,7 +60,7 @@ impl<N: Net> Client<N> {
             // Only the lookup's lease covers the name.
             return Ok(Found::Inode(ToldAttr { attr: self.getattr(attr.ino).await?.attr, told }));
         }
-        shared.note_attr(&attr, told);
+        shared.cache.note_attr(&attr, told);
         let attr = inode.lock().show(attr);
         Ok(Found::Inode(ToldAttr { attr, told }))
     }
@@ -116,18 +74,18 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.may_come(parent, name);
-        shared.note_writer(caller, Some(parent), None);
+        shared.cache.may_come(parent, name);
+        shared.namespace.note_writer(caller, Some(parent), None);
         let (name, mode) = (Name::from(name), mode.into());
         let (mode, umasked) = (mode.masked(), mode.taken());
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
-        let _making = shared.make_dir();
-        let made = shared.change_names(caller, &[parent], make).await?;
+        let _making = shared.cache.make_dir();
+        let made = shared.namespace.change_names(caller, &[parent], make).await?;
         if made.body.watched {
-            shared.made_dir(made.body.attr.ino, made.link);
+            shared.cache.made_dir(made.body.attr.ino, made.link);
         }
-        let new = shared.told_of_new(made.body.attr, made.told, made.dirs_told);
-        shared.note_attr(&new.attr, new.told);
+        let new = shared.cache.told_of_new(made.body.attr, made.told, made.dirs_told);
+        shared.cache.note_attr(&new.attr, new.told);
         Ok(new)
     }
 
@@ -142,10 +100,11 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.may_come(parent, name);
-        shared.note_writer(caller, Some(parent), None);
+        shared.cache.may_come(parent, name);
+        shared.namespace.note_writer(caller, Some(parent), None);
         let (name, mode) = (Name::from(name), mode.into());
         shared
+            .namespace
             .change_names(caller, &[parent], |creds| Mknod {
                 parent,
                 name: name.clone(),
@@ -156,16 +115,17 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(|made| shared.told_of_new(made.body, made.told, made.dirs_told))
+            .map(|made| shared.cache.told_of_new(made.body, made.told, made.dirs_told))
     }
 
     /// Creates a symbolic link to `target`.
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.may_come(parent, name);
-        shared.note_writer(caller, Some(parent), None);
+        shared.cache.may_come(parent, name);
+        shared.namespace.note_writer(caller, Some(parent), None);
         let (name, target) = (Name::from(name), Name::from(target));
         shared
+            .namespace
             .change_names(caller, &[parent], |creds| Symlink {
                 parent,
                 name: name.clone(),
@@ -173,17 +133,17 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(|made| shared.told_of_new(made.body, made.told, made.dirs_told))
+            .map(|made| shared.cache.told_of_new(made.body, made.told, made.dirs_told))
     }
 
     /// Returns the target of a symbolic link.
     pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        Ok(self.shared.ask(&Readlink { ino }).await?.target.into_vec())
+        Ok(self.shared.rpc.ask(&Readlink { ino }).await?.target.into_vec())
     }
 
     /// Returns the directory that contains `dir`. The root is its own parent.
     pub async fn parent(&self, dir: Ino) -> Result<Ino> {
-        Ok(self.shared.ask(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
+        Ok(self.shared.rpc.ask(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
     }
 
     /// Creates a hard link to `ino`.
@@ -193,7 +153,7 @@ impl<N: Net> Client<N> {
 
     /// Gives a name to an open file from [`Client::create_unnamed`].
     pub async fn link_unnamed(&self, ino: Ino, parent: Ino, name: &[u8], caller: Caller) -> Result<ToldAttr> {
-        self.shared.require_format_2().await?;
+        self.shared.namespace.require_format_2().await?;
         self.send_link(ino, (parent, name), caller, LinkUnnamed).await
     }
 
@@ -205,29 +165,31 @@ impl<N: Net> Client<N> {
         request: fn(Link) -> R,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.may_come(parent, name);
-        shared.note_writer(caller, Some(parent), None);
+        shared.cache.may_come(parent, name);
+        shared.namespace.note_writer(caller, Some(parent), None);
         let name = Name::from(name);
         let NameChange { body: attr, told, .. } = shared
+            .namespace
             .change_names(caller, &[parent], |creds| request(Link { ino, parent, name: name.clone(), creds }))
             .await?;
-        shared.changed_attrs(ino);
-        let shown = shared.inode(ino).map(|inode| inode.lock().show(attr));
+        shared.cache.changed_attrs(ino);
+        let shown = shared.inodes.get(ino).map(|inode| inode.lock().show(attr));
         Ok(ToldAttr { attr: shown.unwrap_or(attr), told })
     }
 
     /// Removes a name that is not a directory's. Returns the inode and its remaining link count.
     pub async fn unlink(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
         let shared = &self.shared;
-        let request = shared.removal::<false>(parent, name, caller.pid);
+        let request = shared.namespace.removal::<false>(parent, name, caller.pid);
         let removed = shared
+            .namespace
             .change_names(caller, &[parent], |creds| RemoveName { creds, ..request.clone() })
             .await?
             .body;
-        shared.changed_attrs(removed.ino);
+        shared.cache.changed_attrs(removed.ino);
         if removed.nlink == 0 {
             // Its unsynced state stays, because the file can come back from the trash.
-            shared.was_removed(removed.ino);
+            shared.prefetch.was_removed(removed.ino);
         }
         Ok(removed)
     }
@@ -235,13 +197,14 @@ impl<N: Net> Client<N> {
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
         let shared = &self.shared;
-        let request = shared.removal::<true>(parent, name, caller.pid);
+        let request = shared.namespace.removal::<true>(parent, name, caller.pid);
         let removed = shared
+            .namespace
             .change_names(caller, &[parent], |creds| RemoveName { creds, ..request.clone() })
             .await?
             .body;
-        shared.changed_attrs(removed.ino);
-        shared.dir_gone(removed.ino);
+        shared.cache.changed_attrs(removed.ino);
+        shared.cache.dir_gone(removed.ino);
         Ok(removed)
     }
 
@@ -265,7 +228,7 @@ impl<N: Net> Client<N> {
         mode: RenameMode,
         caller: Caller,
     ) -> Result<Renamed> {
-        self.shared.require_format_2().await?;
+        self.shared.namespace.require_format_2().await?;
         self.send_rename(from, to, mode, caller, RenameWhiteout).await
     }
 
@@ -278,26 +241,26 @@ impl<N: Net> Client<N> {
         request: fn(Rename) -> R,
     ) -> Result<Renamed> {
         let shared = &self.shared;
-        shared.may_come(to.0, to.1);
-        shared.note_writer(caller, Some(to.0), None);
+        shared.cache.may_come(to.0, to.1);
+        shared.namespace.note_writer(caller, Some(to.0), None);
         let (parent, name) = (from.0, Name::from(from.1));
         let (new_parent, new_name) = (to.0, Name::from(to.1));
         let make = |creds| {
             let (name, new_name) = (name.clone(), new_name.clone());
             request(Rename { parent, name, new_parent, new_name, mode, creds })
         };
-        let mut renamed = shared.change_names(caller, &[parent, new_parent], make).await?.body;
-        shared.changed_attrs(renamed.ino);
+        let mut renamed = shared.namespace.change_names(caller, &[parent, new_parent], make).await?.body;
+        shared.cache.changed_attrs(renamed.ino);
         if mode == RenameMode::Exchange {
             // The answer does not name the other one, whose ctime has moved as well. It has our name now.
             let other = self.lookup(from.0, from.1, caller).await.ok();
             renamed.replaced = other.map(|other| Removed { ino: other.attr.ino, nlink: other.attr.nlink });
         }
         if let Some(replaced) = renamed.replaced {
-            shared.changed_attrs(replaced.ino);
+            shared.cache.changed_attrs(replaced.ino);
             if mode != RenameMode::Exchange {
                 // A replaced directory can come back from the trash, and the master then no longer reports its changes.
-                shared.dir_gone(replaced.ino);
+                shared.cache.dir_gone(replaced.ino);
             }
         }
         Ok(renamed)

@@ -13,18 +13,20 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::NotFound`](crate::Error::NotFound) if the inode has no name at or below `root`.
     pub async fn path_of(&self, root: Ino, ino: Ino) -> Result<Vec<Name>> {
-        self.shared.require_format_7().await?;
-        Ok(self.shared.ask(&PathOf { ino, root }).await?.names)
+        self.shared.namespace.require_format_7().await?;
+        Ok(self.shared.rpc.ask(&PathOf { ino, root }).await?.names)
     }
 
     /// Returns the entries after `cookie`, each with the value of the extended attribute `name`. Checks no permission.
     /// Files that are being written come without attributes.
     pub async fn readdir_with_xattr(&self, dir: Ino, cookie: u64, name: &[u8]) -> Result<XattrListing> {
         let shared = &self.shared;
-        shared.require_format_7().await?;
-        let mut listing = shared.ask(&ReaddirXattr { dir, cookie, name: Name::from(name) }).await?;
+        shared.namespace.require_format_7().await?;
+        let mut listing = shared.rpc.ask(&ReaddirXattr { dir, cookie, name: Name::from(name) }).await?;
         for (entry, _) in &mut listing.entries {
-            entry.attr.take_if(|attr| shared.inode(attr.ino).is_some_and(|inode| inode.lock().is_written()));
+            entry
+                .attr
+                .take_if(|attr| shared.inodes.get(attr.ino).is_some_and(|inode| inode.lock().is_written()));
         }
         Ok(listing)
     }

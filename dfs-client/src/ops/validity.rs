@@ -14,7 +14,7 @@ impl<N: Net> Client<N> {
     /// cached entries.
     #[must_use]
     pub fn trust(&self, ino: Ino, told: Told) -> Duration {
-        self.shared.trust(ino, told)
+        self.shared.cache.trust(ino, told)
     }
 
     /// Like [`Client::trust`], but zero if this client has had the file open for writing since. For a cache that, unlike a
@@ -22,10 +22,10 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn trust_unwritten(&self, ino: Ino, told: Told) -> Duration {
         // First, because a writer is noted in the leases before it leaves the inode.
-        if self.shared.inode(ino).is_some_and(|inode| inode.lock().is_written()) {
+        if self.shared.inodes.get(ino).is_some_and(|inode| inode.lock().is_written()) {
             return Duration::ZERO;
         }
-        let now = self.shared.now();
+        let now = self.shared.env.now();
         lock(&self.shared.leases).unwritten(ino, told, now)
     }
 
@@ -34,7 +34,7 @@ impl<N: Net> Client<N> {
     /// them.
     #[must_use]
     pub fn trust_name(&self, dir: Ino, told: Told) -> Duration {
-        let now = self.shared.now();
+        let now = self.shared.env.now();
         lock(&self.shared.leases).trust_name(dir, told, now)
     }
 
@@ -42,7 +42,7 @@ impl<N: Net> Client<N> {
     /// other names in `dir` do not end this, because removing a name also changes its inode.
     #[must_use]
     pub fn trust_listed(&self, dir: Ino, told: Told) -> Duration {
-        let now = self.shared.now();
+        let now = self.shared.env.now();
         lock(&self.shared.leases).trust_listed(dir, told, now)
     }
 
@@ -51,7 +51,7 @@ impl<N: Net> Client<N> {
     /// ones.
     #[must_use]
     pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
-        self.shared.told_absent(parent, name)
+        self.shared.cache.told_absent(parent, name)
     }
 
     /// Returns what a kernel may cache of the inode now.
@@ -59,14 +59,14 @@ impl<N: Net> Client<N> {
     pub fn cache_state(&self, ino: Ino) -> CacheState {
         let is_suspended = self.shared.files.is_suspended(ino);
         let no_handle = if is_suspended { CacheState::Shared } else { CacheState::Unopened };
-        let Some(inode) = self.shared.inode(ino) else { return no_handle };
+        let Some(inode) = self.shared.inodes.get(ino) else { return no_handle };
         let state = inode.lock();
         if state.grant.is_held() {
             if state.attrs.pending().is_some() {
                 // The master will say another time of change.
                 return CacheState::Granted(Duration::ZERO);
             }
-            let (session, now) = (&self.shared.session, self.shared.now());
+            let (session, now) = (&self.shared.session, self.shared.env.now());
             CacheState::Granted(
                 session.lease_left(now).saturating_sub(LEASE_MARGIN).min(session.cache_left(now)),
             )
@@ -79,7 +79,7 @@ impl<N: Net> Client<N> {
 
     /// Invalidates the kernel's pages of the file, after a write that bypassed them.
     pub async fn forget_pages(&self, ino: Ino) {
-        self.shared.invalidate(ino).await;
+        self.shared.cache.invalidate(ino).await;
     }
 }
 

@@ -25,24 +25,24 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         if name == CAPABILITY {
             // Asked for before every write: that there is none of any name answers the next ones too.
-            let answer = shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
-            shared.note_attr(&answer.body, answer.told);
+            let answer = shared.rpc.ask_in(&Getattr { ino }, Scope::Any, shared.env.patience()).await?;
+            shared.cache.note_attr(&answer.body, answer.told);
             if !answer.body.xattrs {
                 return Err(Error::NoData);
             }
         }
         if name == USAGE_XATTR
-            && let Some(inode) = shared.inode(ino)
+            && let Some(inode) = shared.inodes.get(ino)
         {
             // A file's usage includes its buffered writes, as its size does.
-            Box::pin(shared.settle_detached(&inode, shared.patience())).await?;
+            Box::pin(shared.io.settle_detached(&inode, shared.env.patience())).await?;
         }
         if is_acl(name) {
             // A mode that was set while the file is being made has changed its ACL.
-            shared.settle_pending(ino, shared.patience()).await?;
+            shared.io.settle_pending(ino, shared.env.patience()).await?;
         }
         let request = Getxattr { ino, name: Name::from(name) };
-        match shared.ask(&request).await {
+        match shared.rpc.ask(&request).await {
             // A master that knows no ACLs has none.
             Err(Refused::Final(Error::NotSupported)) if is_acl(name) => Err(Error::NoData),
             answer => Ok(answer?.value.into_vec()),
@@ -52,14 +52,14 @@ impl<N: Net> Client<N> {
     /// Returns whether the inode is known to have no extended attributes and, if it is a file, no setuid or setgid bit.
     #[must_use]
     pub fn is_bare(&self, ino: Ino) -> bool {
-        self.shared.told_bare(ino).is_some()
+        self.shared.cache.told_bare(ino).is_some()
     }
 
     /// Defers an ACL that is equivalent to a mode, as [`Client::try_setattr`] does. On `false`, call
     /// [`Client::setxattr`].
     #[must_use]
     pub fn try_setxattr(&self, ino: Ino, name: &[u8], value: &[u8], caller: Caller) -> bool {
-        name == acl::ACCESS && self.shared.set_acl_while_making(ino, value, caller)
+        name == acl::ACCESS && self.shared.io.set_acl_while_making(ino, value, caller)
     }
 
     /// Sets an extended attribute. `mode` says whether it must or must not exist already.
@@ -77,17 +77,17 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         if is_acl(name) || name == InodeFlags::XATTR {
-            shared.settle_pending(ino, shared.patience()).await?;
+            shared.io.settle_pending(ino, shared.env.patience()).await?;
         }
         // A list that says no more than a mode becomes one: `cp -p` sets such a one on each copy.
         let is_mode = name == acl::ACCESS && Acl::read(value).is_ok_and(|acl| acl.is_mode());
-        let told = if is_mode { shared.told_bare(ino) } else { None };
+        let told = if is_mode { shared.cache.told_bare(ino) } else { None };
         let (name, value) = (Name::from(name), Name::from(value));
-        shared.changed_attrs(ino);
-        let bare = shared.stays_bare(ino, told);
+        shared.cache.changed_attrs(ino);
+        let bare = shared.cache.stays_bare(ino, told);
         let make = |creds| Setxattr { ino, name: name.clone(), value: value.clone(), mode, creds };
-        let done = shared.ask_for(caller, make).await;
-        shared.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
+        let done = shared.rpc.ask_for(caller, make).await;
+        shared.cache.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
         done.map(|_| ())
     }
 
@@ -100,7 +100,7 @@ impl<N: Net> Client<N> {
 
     /// Returns the names of an inode's extended attributes.
     pub async fn listxattr(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        let names = self.shared.ask(&Listxattr { ino }).await?.names;
+        let names = self.shared.rpc.ask(&Listxattr { ino }).await?.names;
         Ok(names.into_iter().map(Name::into_vec).collect())
     }
 
@@ -113,8 +113,8 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let make = |creds| Removexattr { ino, name: Name::from(name), creds };
-        let done = shared.ask_for(caller, make).await;
-        shared.changed_attrs(ino);
+        let done = shared.rpc.ask_for(caller, make).await;
+        shared.cache.changed_attrs(ino);
         done.map(|_| ())
     }
 }

@@ -18,16 +18,16 @@ impl<N: Net> Client<N> {
     /// Fetches an inode's attributes from the master. They reflect this client's buffered writes.
     pub async fn getattr(&self, ino: Ino) -> Result<ToldAttr> {
         let shared = &self.shared;
-        let inode = shared.inode(ino);
+        let inode = shared.inodes.get(ino);
         if let Some(inode) = &inode {
-            shared.settle_times(inode).await?;
+            shared.io.settle_times(inode).await?;
         }
         let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
         let Answer { body: attr, index, told, .. } =
-            shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
-        shared.note_attr(&attr, told);
+            shared.rpc.ask_in(&Getattr { ino }, Scope::Any, shared.env.patience()).await?;
+        shared.cache.note_attr(&attr, told);
         if attr.kind == FileKind::Dir {
-            lock(&shared.leases).told_of_dir(ino, told, shared.now());
+            lock(&shared.leases).told_of_dir(ino, told, shared.env.now());
         }
         let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
         let mut state = inode.lock();
@@ -41,13 +41,13 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
         let shared = &self.shared;
-        if !shared.lease_stands() {
+        if !shared.session.lease_stands(shared.env.now()) {
             return None;
         }
-        let inode = shared.inode(ino)?;
+        let inode = shared.inodes.get(ino)?;
         let state = inode.lock();
         let ToldAttr { attr, told } = state.attrs.cached()?;
-        let true_still = !shared.trust(ino, told).is_zero();
+        let true_still = !shared.cache.trust(ino, told).is_zero();
         (true_still && state.may_cache() && !state.attrs.need_commit())
             .then(|| ToldAttr { attr: state.show(attr), told })
     }
@@ -55,7 +55,7 @@ impl<N: Net> Client<N> {
     /// Returns a directory's attributes as of this client's last change, if they are still valid.
     #[must_use]
     pub fn try_dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        self.shared.dir_attr(ino)
+        self.shared.cache.dir_attr(ino)
     }
 
     /// Changes an inode's attributes or size, and returns the new attributes. Pass `handle` if the change is made
@@ -69,28 +69,29 @@ impl<N: Net> Client<N> {
     ) -> Result<Attr> {
         check_live(ino)?;
         let shared = &self.shared;
-        let until = shared.patience();
+        let until = shared.env.patience();
         loop {
             if set.size.is_some() {
                 // A truncation that only waits for a link is never in doubt.
-                shared.link(until).await?;
+                shared.rpc.link(until).await?;
             }
             if let Some(file) = handle
-                && !Box::pin(shared.ensure_open(file, until)).await?
+                && !Box::pin(shared.files.ensure_open(file, until)).await?
             {
                 return Err(Error::Stale);
             }
             let open = handle.filter(|file| file.ino() == ino).map(FileHandle::open);
-            let Some(inode) = open.as_ref().map(|open| Arc::clone(&open.inode)).or_else(|| shared.inode(ino))
+            let Some(inode) =
+                open.as_ref().map(|open| Arc::clone(&open.inode)).or_else(|| shared.inodes.get(ino))
             else {
-                return Ok(shared.setattr_plain(ino, None, set, caller, Scope::Any, until).await?.body);
+                return Ok(shared.files.setattr_plain(ino, None, set, caller, Scope::Any, until).await?.body);
             };
-            let error = match shared.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await
-            {
-                Err(error) if inode.ended_with(error) => error,
-                result => return result,
-            };
-            if set.size.is_some() && Box::pin(shared.may_have_truncated(&inode, until)).await? {
+            let error =
+                match shared.files.setattr_open(&inode, open.map(|open| open.id), set, caller, until).await {
+                    Err(error) if inode.ended_with(error) => error,
+                    result => return result,
+                };
+            if set.size.is_some() && Box::pin(shared.files.may_have_truncated(&inode, until)).await? {
                 return Err(error);
             }
         }
@@ -106,8 +107,8 @@ impl<N: Net> Client<N> {
         set: &SetAttrs,
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
-        let inode = self.shared.inode(ino)?;
-        self.shared.set_while_making(&inode, set, caller)
+        let inode = self.shared.inodes.get(ino)?;
+        self.shared.io.set_while_making(&inode, set, caller)
     }
 
     /// Sets an inode's atime to the current time, and changes no other timestamp. Requires no permission. Does nothing in a
@@ -117,8 +118,8 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
-        let done = self.shared.ask(&request).await;
-        self.shared.changed_attrs(ino);
+        let done = self.shared.rpc.ask(&request).await;
+        self.shared.cache.changed_attrs(ino);
         Ok(done.map(drop)?)
     }
 }

@@ -1,0 +1,66 @@
+//! [`Env`]: the settings and services that every folder may use. It holds no filesystem state.
+
+use std::future::Future;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dfs_proto::units::Micros;
+
+use crate::config::{Config, Patience, SharedUpcalls};
+use crate::deadline::Until;
+use crate::memory::Memory;
+use crate::metrics::Counters;
+use crate::net::Net;
+use crate::rng::Rng;
+
+/// The environment of one client.
+pub(crate) struct Env<N: Net> {
+    pub(crate) config: Config,
+    pub(crate) net: N,
+    pub(crate) upcalls: SharedUpcalls,
+    /// Lets threads outside the runtime start tasks.
+    pub(crate) runtime: tokio::runtime::Handle,
+    pub(crate) memory: Memory,
+    pub(crate) rng: Mutex<Rng>,
+    pub(crate) counts: Counters,
+    counter: AtomicU64,
+}
+
+impl<N: Net> Env<N> {
+    /// Must run within a tokio runtime.
+    pub(crate) fn new(config: Config, net: N, upcalls: SharedUpcalls) -> Env<N> {
+        Env {
+            runtime: tokio::runtime::Handle::current(),
+            memory: Memory::new(config.memory_bytes),
+            rng: Mutex::new(Rng::new(config.seed)),
+            counts: Counters::default(),
+            counter: AtomicU64::new(0),
+            config,
+            net,
+            upcalls,
+        }
+    }
+
+    /// Returns the deadline of an operation that starts now.
+    pub(crate) fn patience(&self) -> Until {
+        match self.config.patience {
+            Patience::Hard => Until::NEVER,
+            Patience::Soft(limit) => Until::within(limit),
+        }
+    }
+
+    pub(crate) fn now(&self) -> Micros {
+        self.net.now()
+    }
+
+    /// Starts a background task that is traced as part of the current request.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // In a box, as it would be held twice else: before its first step, and from then on.
+        drop(self.runtime.spawn(dfs_proto::trace::carry(Box::pin(task))));
+    }
+
+    /// Returns a number that is unique in this client.
+    pub(crate) fn number(&self) -> u64 {
+        self.counter.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
