@@ -1,5 +1,5 @@
-//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops`
-//! folder. Names are bytes, and errors correspond to POSIX errors.
+//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops` folder. Names are
+//! bytes, and errors correspond to POSIX errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,24 +22,24 @@ use crate::net::{NOTICES_MAX, Net, NetError};
 use crate::rpc::Backoff;
 use crate::shared::Shared;
 
-/// A session with a cluster. Clones are the same session. Must be made and used within a tokio runtime;
-/// the `try_` methods and [`Client::release`] may be called from any thread.
+/// A session with a cluster. Clones share the session. Must be created and used within a tokio runtime; the `try_`
+/// methods and [`Client::release`] may be called from any thread.
 pub struct Client<N: Net> {
     pub(crate) shared: Arc<Shared<N>>,
 }
 
-/// What a kernel may remember of an inode.
+/// The extent to which a kernel may cache an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CacheState {
-    /// A grant is held: pages and size are true for this long, unless [`Upcalls::invalidate`] comes first.
+    /// A grant is held. Pages and size are valid for this long, unless [`Upcalls::invalidate`] comes first.
     Granted(Duration),
-    /// It is open, without a grant: nothing may be remembered.
+    /// The file is open without a grant, so nothing may be cached.
     Shared,
-    /// It is not open here and no grant is held: attributes as usual, no pages.
+    /// The file is not open here and no grant is held. Attributes follow their lease, and pages may not be cached.
     Unopened,
 }
 
-/// Why there is no client.
+/// The failure of [`Client::connect`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ConnectError {
     /// No master accepted the client in time. Contains the last failure.
@@ -133,7 +133,7 @@ impl<N: Net> Client<N> {
             }
             outcome
         };
-        // A quarter is left for saying goodbye.
+        // A quarter of the deadline is reserved for closing the session.
         let settled = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
         shared.close_session(settled.is_ok(), deadline / 4).await;
         shared.files.stop();
@@ -166,7 +166,7 @@ mod tests {
         future
     }
 
-    /// Never run: programs spawn these futures on other threads.
+    /// Only has to compile: applications spawn these futures on other threads.
     #[allow(dead_code)]
     async fn futures_can_move_between_threads(client: Client<TcpNet>, file: FileHandle) {
         let who = Caller::default();

@@ -6,56 +6,56 @@ use std::time::Duration;
 use dfs_proto::ids::{Ino, OsBootId};
 use tokio::sync::oneshot;
 
-/// How long operations are repeated while the cluster does not answer.
+/// The retry mode: how long operations are retried while the cluster is unresponsive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Patience {
-    /// For ever: `hard`.
+    /// Forever (`hard`).
     Hard,
-    /// At most so long; then [`crate::Error::TimedOut`]: `soft,timeo=`.
+    /// For at most this long, and then [`crate::Error::TimedOut`] (`soft,timeo=`).
     Soft(Duration),
 }
 
 /// A client's settings. [`Config::new`] gives the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Host name and mount point, for people.
+    /// The host name and mount point, for display.
     pub name: String,
     /// The kernel's boot id: a chunk server with the same one is on this host.
     pub os_boot: OsBootId,
-    /// Seed of the only randomness there is: which two replicas are compared, and jitter of waits.
+    /// Seeds all randomness: the two replicas that a read compares, and the backoff jitter.
     pub seed: u64,
     pub patience: Patience,
     /// Bytes that dirty data and read-ahead may hold together.
     pub memory_bytes: usize,
-    /// Longest wait for the first session in [`crate::Client::connect`].
+    /// The timeout for the first session in [`crate::Client::connect`].
     pub connect_timeout: Duration,
-    /// One try of a request to the master.
+    /// The timeout of one attempt at the master.
     pub master_deadline: Duration,
-    /// One try of a request to a chunk server.
+    /// The timeout of one attempt at a chunk server.
     pub chunk_deadline: Duration,
-    /// How often an otherwise silent session speaks.
+    /// The keepalive interval of an idle session.
     pub keepalive: Duration,
-    /// To read on hold too, when what there is may be old. Nothing can be written then.
+    /// Allows reads while the master is on hold, when the data may be outdated. Writes fail during a hold.
     pub recover: bool,
-    /// Grants of closed files that are kept; the oldest goes back when there are more.
+    /// The most closed files that keep their grant. Beyond that, the oldest grants are returned.
     pub idle_grants: usize,
-    /// Files written and closed here, and never synced, of which that is remembered; the oldest are synced when there are more.
+    /// The most closed files whose unsynced writes are tracked. Beyond that, the client syncs the oldest.
     pub owed_files: usize,
     pub hedging: Hedging,
 }
 
-/// When a slow read is asked of a second replica.
+/// The limits on sending a slow read to a second replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hedging {
-    /// Not before so many reads of its size have shown what is slow.
+    /// The number of reads of a size class that must be measured before any is hedged.
     pub known_after: u32,
-    /// One read in so many, at most.
+    /// At most one in this many reads is hedged.
     pub one_in: u32,
 }
 
 impl Default for Hedging {
-    /// Fewer than 60 say nothing of their slowest twentieth, which is three of them; and a cluster that is slow as a
-    /// whole gets a twentieth more to do, not twice as much.
+    /// With fewer than 60 samples, the slowest 5 % are fewer than three reads and mean nothing. One hedge in 20 adds 5
+    /// % to the load of a uniformly slow cluster, instead of doubling it.
     fn default() -> Hedging {
         Hedging { known_after: 60, one_in: 20 }
     }
@@ -77,27 +77,27 @@ impl Config {
             keepalive: Duration::from_secs(5),
             recover: false,
             idle_grants: 4096,
-            // Some 8 MiB.
+            // About 8 MiB.
             owed_files: 1 << 16,
             hedging: Hedging::default(),
         }
     }
 }
 
-/// What the kernel was told and is not so any more.
+/// The entries that a kernel must invalidate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Changed {
-    /// The attributes of these.
+    /// Inodes whose attributes have changed.
     pub inos: Vec<Ino>,
-    /// Names in directories, and the attributes of those.
+    /// Changed names, with their directories. The attributes of those directories have changed too.
     pub names: Vec<(Ino, Vec<u8>)>,
-    /// All names in these directories.
+    /// Directories in which all names are invalid.
     pub dirs: Vec<Ino>,
-    /// The pages of these open files, and their sizes, which are these now.
+    /// Open files whose pages are invalid, with their new sizes.
     pub files: Vec<(Ino, u64)>,
 }
 
-/// What the library asks of the program around it. Calls come from tasks of the runtime and must not block.
+/// The library's callbacks into the embedding program. They run on the runtime's tasks and must not block.
 pub trait Upcalls: Send + Sync + 'static {
     /// Invalidates the kernel's pages and attributes of an inode whose grant has ended. The grant returns to the master
     /// once `done` is acknowledged or dropped.
@@ -158,7 +158,7 @@ impl Upcalls for NoUpcalls {
     }
 }
 
-/// Says that an invalidation is done. Dropping it says so too.
+/// Acknowledges an invalidation. Dropping it has the same effect.
 #[derive(Debug)]
 pub struct Ack {
     done: oneshot::Sender<()>,
@@ -174,15 +174,15 @@ impl Ack {
 
     /// Reports that the kernel has dropped the cached data.
     pub fn ack(self) {
-        // Nobody waits any more when the session ended meanwhile.
+        // The receiver is gone if the session has ended meanwhile.
         let _ = self.done.send(());
     }
 }
 
-/// The upcalls as the library keeps them.
+/// A shared reference to the [`Upcalls`].
 pub type SharedUpcalls = Arc<dyn Upcalls>;
 
-/// Who asks for an operation.
+/// The user and process that request an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Caller {
     pub uid: u32,

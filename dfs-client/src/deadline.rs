@@ -25,7 +25,7 @@ impl Until {
     /// Limits one attempt's timeout to the time that is left.
     pub(crate) fn cap(self, limit: Duration) -> Duration {
         match self.0 {
-            // A try of no length could never succeed.
+            // An attempt with a zero timeout could never succeed.
             Some(at) => limit.min(at - tokio::time::Instant::now()).max(Duration::from_millis(1)),
             None => limit,
         }

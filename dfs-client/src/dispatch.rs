@@ -41,8 +41,8 @@ impl<N: Net> Shared<N> {
                     self.rpc.drop_link(link);
                 }
                 Notice::Frame(link, frame) => {
-                    // It can come right behind the answer that takes the session up, before that was taken in. A callback is sent
-                    // once, and somebody's change waits for it.
+                    // A message can arrive right after the reply to a resume, before that reply is applied. It must not
+                    // be dropped: a callback is sent once, and another client's change waits for it.
                     let up = |view: &View| (view.closed || view.link.is_some()).then_some(view.link);
                     if self.session.wait_for(up).await == Some(link) {
                         self.notice(link, &frame);

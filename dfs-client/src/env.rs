@@ -55,7 +55,7 @@ impl<N: Net> Env<N> {
 
     /// Starts a background task that is traced as part of the current request.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // In a box, as it would be held twice else: before its first step, and from then on.
+        // Unboxed, the wrapper would store the future twice: once before its first poll, and once after.
         drop(self.runtime.spawn(dfs_proto::trace::carry(Box::pin(task))));
     }
 

@@ -8,14 +8,14 @@ use dfs_proto::status::Status;
 
 macro_rules! errors {
     ($($(#[$doc:meta])* $name:ident;)*) => {
-        /// How an operation failed. The names are those of the wire's statuses that programs see.
+        /// The failure of an operation. The variants are named after the wire statuses that applications can see.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
         pub enum Error {
             $($(#[$doc])* $name,)*
         }
 
         impl Error {
-            /// All errors, for tests that walk every one.
+            /// All errors, for exhaustive tests.
             pub const ALL: &'static [Error] = &[$(Error::$name),*];
 
             /// Returns the status of the same name.
@@ -100,7 +100,7 @@ impl Error {
         match (same_name, status) {
             (Some(error), _) => *error,
             (None, Status::Deadline | Status::Overloaded) => Error::TimedOut,
-            // Between processes: whoever could act on it has given up.
+            // An internal status on which the library has stopped retrying.
             (None, _) => Error::Io,
         }
     }
@@ -119,7 +119,7 @@ pub(crate) fn check_live(ino: Ino) -> Result<()> {
     if ino.is_in_snapshot() { Err(Error::ReadOnly) } else { Ok(()) }
 }
 
-/// What operations return.
+/// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[cfg(test)]

@@ -62,15 +62,16 @@ pub(crate) struct Inode {
     pub(crate) ino: Ino,
     pub(crate) incarnation: u64,
     state: Mutex<State>,
-    /// Something that others wait for has changed: a flight landed, a gate opened, the inode died.
+    /// Signals a change that tasks may wait for: a write completed, the gate opened, or the inode died.
     pub(crate) changed: Notify,
     /// One commit or truncation at a time, so that sizes reach the master in order.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// One question about an index at a time: the others find its answer. Indices share them in turn.
+    /// Serializes location requests per slot, so that later callers find the cached reply. Slots share these locks
+    /// round-robin.
     map_turns: [tokio::sync::Mutex<()>; 8],
     /// One append without a grant at a time.
     pub(crate) append_turn: Arc<tokio::sync::Mutex<()>>,
-    /// One request about locks at a time, so that the master takes them in order.
+    /// One lock request at a time, so that the master applies them in order.
     pub(crate) lock_turn: tokio::sync::Mutex<()>,
 }
 
@@ -92,14 +93,14 @@ impl Inode {
         lock(&self.state)
     }
 
-    /// The right to ask the master about an index.
+    /// Waits for the turn to request a slot's location.
     pub(crate) async fn map_turn(&self, index: ChunkIndex) -> tokio::sync::MutexGuard<'_, ()> {
         let turns = u64::try_from(self.map_turns.len()).unwrap_or(1);
         let nth = usize::try_from(index.0 % turns).unwrap_or(0);
         self.map_turns[nth].lock().await
     }
 
-    /// Waits until `test` gives something. It is asked again after every change.
+    /// Waits until `test` returns a value. Runs it again after every change.
     pub(crate) async fn until<T>(&self, mut test: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -170,7 +171,7 @@ mod tests {
             let attr = Attr { size_epoch: epoch, ..Attr::new(Ino(7), FileKind::File) };
             inode.lock().take_attr(&ToldAttr { attr, told: Told::default() }, LogIndex(n));
             assert_eq!(inode.lock().ops.slots(), [&under_way]);
-            // Of a chunk that the cut has left, too.
+            // Ids also grow for a chunk that survived the truncation.
             let again = inode.take_op(ChunkIndex(n), 10).await.unwrap();
             assert!(again > op && again > last);
             inode.op_is_over(ChunkIndex(n), again, true);

@@ -14,21 +14,21 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Micros;
 
-/// What is asked for so soon after a change of our own is believed for so long at most: the kernel may take in an answer of
-/// before the change after it, when its programs run in that order.
+/// A request sent within this time after a local change gets a lease of at most this length. Depending on how its
+/// processes are scheduled, the kernel may apply a reply from before the change after the change.
 const OWN_CHANGE: Duration = Duration::from_secs(1);
 
-/// A change of our own.
+/// A change by this client.
 #[derive(Clone, Copy, Debug)]
 struct Own {
     count: u64,
     at: Micros,
 }
 
-/// For how long an answer may be believed, unless it is called back.
+/// The lease stamp of a reply: it may be cached until the stamp expires or a callback revokes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Told {
-    /// The count when it was asked for.
+    /// The invalidation count when the request was sent.
     count: u64,
     until: Micros,
 }
@@ -44,7 +44,7 @@ impl Told {
     }
 }
 
-/// An inode's attributes, and what was promised with them.
+/// An inode's attributes with their lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ToldAttr {
     pub attr: Attr,
@@ -59,15 +59,15 @@ impl Deref for ToldAttr {
     }
 }
 
-/// What a name was found to stand for.
+/// The result of a lookup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
     Inode(ToldAttr),
-    /// Nothing, and what was promised of the directory.
+    /// The name does not exist. Contains the directory's lease.
     Nothing(Told),
 }
 
-/// Something of inodes, in two generations: what is forgotten is older than all that is young.
+/// A value per inode, in two generations. Eviction drops the older generation.
 #[derive(Debug)]
 pub(crate) struct Marks<T> {
     young: BTreeMap<Ino, T>,
@@ -85,7 +85,7 @@ impl<T: Copy> Marks<T> {
         self.young.get(&ino).or_else(|| self.old.get(&ino)).copied()
     }
 
-    /// For what is bounded by number: a generation has at most so many.
+    /// Inserts a value, and starts a new generation first if the current one has `most` entries.
     pub(crate) fn insert_within(&mut self, most: usize, ino: Ino, mark: T) {
         if self.young.len() >= most {
             self.turn();
@@ -106,30 +106,30 @@ impl<T: Copy> Marks<T> {
 /// The invalidations that limit the leases handed out so far.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    /// How long one holds from the request on.
+    /// The length of a lease, counted from the request.
     life_us: u64,
-    /// Callbacks, connections that ended, and changes of our own.
+    /// The invalidation count: callbacks, lost links and local changes.
     count: u64,
-    /// What was asked for before this count is void.
+    /// Stamps with a lower count are void.
     floor: u64,
     /// The count at an inode's last callback.
     called: Marks<u64>,
-    /// The count at the callback with which a directory's promise ended last.
+    /// The count at the last callback that ended a directory's whole lease.
     ended: Marks<u64>,
-    /// Our last change of an inode.
+    /// This client's last change of an inode.
     changed: Marks<Own>,
-    /// The count when we were last done with writing a file. No change as the others: while it is open its attributes are
-    /// known better than by any promise.
+    /// The count when this client last finished writing a file. Writes are not in `changed`, because an open file's
+    /// inode has newer attributes than any lease.
     written: Marks<u64>,
-    /// The last promise of each directory.
+    /// The latest lease of each directory.
     dirs: Marks<Told>,
     turned: Micros,
-    /// Something may have been told since all was forgotten last.
+    /// A lease was handed out since the kernel's caches were last invalidated completely.
     believed: bool,
 }
 
 impl Leases {
-    /// A session was opened whose master promises for so long.
+    /// Sets the lease length that the session's master grants.
     pub(crate) fn hold_for(&mut self, life_ms: u64) {
         self.life_us = life_ms * 1000;
     }
@@ -138,12 +138,12 @@ impl Leases {
         Duration::from_micros(self.life_us)
     }
 
-    /// To be taken before a question is sent.
+    /// Returns the invalidation count. Read it before sending a request.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    /// What an answer is worth.
+    /// Returns the stamp of a reply.
     pub(crate) fn told(&mut self, count: u64, sent: Micros, promised: bool) -> Told {
         if !promised {
             return Told::default();
@@ -156,7 +156,7 @@ impl Leases {
         self.is_overtaken(&self.called, ino, told)
     }
 
-    /// Whether one of these callbacks, or the end of all promises, came after it was asked for.
+    /// Returns whether a callback in `by`, or the revocation of all leases, came after the request.
     fn is_overtaken(&self, by: &Marks<u64>, ino: Ino, told: Told) -> bool {
         told.count < self.floor || by.last(ino).is_some_and(|last| last > told.count)
     }
@@ -175,7 +175,7 @@ impl Leases {
         if self.is_overtaken(&self.ended, dir, told) { Duration::ZERO } else { self.left(dir, told, now) }
     }
 
-    /// Of a promise, whatever others have done.
+    /// Returns the remaining time of a lease, limited by local changes but not by callbacks.
     fn left(&self, ino: Ino, told: Told, now: Micros) -> Duration {
         let own = self.changed.last(ino);
         if own.is_some_and(|own| own.count > told.count) {
@@ -188,13 +188,14 @@ impl Leases {
         if lately { left.min(OWN_CHANGE) } else { left }
     }
 
-    /// The same of a file that is not open for writing here, but may have been.
+    /// Works like [`Leases::trust`], but returns zero if this client has written the file since. The file must not be
+    /// open for writing.
     pub(crate) fn unwritten(&self, ino: Ino, told: Told, now: Micros) -> Duration {
         let written = self.written.last(ino).is_some_and(|last| last > told.count);
         if written { Duration::ZERO } else { self.trust(ino, told, now) }
     }
 
-    /// What is forgotten is older than anything that can still be believed.
+    /// Starts a new generation once per lease length. The dropped marks are older than any valid lease.
     fn age(&mut self, now: Micros) {
         if now.0.saturating_sub(self.turned.0) > self.life_us {
             self.called.turn();
@@ -206,38 +207,38 @@ impl Leases {
         }
     }
 
-    /// The next count.
+    /// Increments the invalidation count and returns it.
     fn next(&mut self, now: Micros) -> u64 {
         self.age(now);
         self.count += 1;
         self.count
     }
 
-    /// Nothing was found in the directory, by a question that was asked at `count`: that is promised if the directory is.
+    /// Returns the stamp of a failed lookup that was sent at `count`. It is valid as long as the directory's lease.
     pub(crate) fn nothing_found(&self, dir: Ino, count: u64) -> Told {
-        // One that was called back ended then, whatever was asked since.
+        // A revoked lease stays revoked, even for a later request.
         let lives = |told: &Told| !self.is_called_back(dir, *told);
         self.dirs.last(dir).filter(lives).map_or(Told::default(), |told| Told { count, ..told })
     }
 
-    /// An answer was a promise of the directory, too.
+    /// Records that a reply also leased the directory.
     pub(crate) fn told_of_dir(&mut self, dir: Ino, told: Told, now: Micros) {
-        // A mount that only looks around changes nothing and may not be called for days.
+        // A read-only workload changes nothing and may get no callback for days, so the marks must also age here.
         self.age(now);
         if told != Told::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {
             self.dirs.young.insert(dir, told);
         }
     }
 
-    /// `ended`: directories of which nothing is promised any more.
+    /// Records a callback. `ended` lists the directories whose whole lease it revokes.
     pub(crate) fn call(&mut self, inos: impl Iterator<Item = Ino>, ended: &[Ino], now: Micros) {
         let count = self.next(now);
         self.ended.young.extend(ended.iter().map(|dir| (*dir, count)));
         self.called.young.extend(inos.map(|ino| (ino, count)));
     }
 
-    /// We have changed the inode, and `told` is what was said of it with the answer. What it is worth: answers to our own
-    /// changes are told apart by their log index.
+    /// Records a local change of the inode, and returns the stamp of the attributes in its reply. Replies to local
+    /// changes are ordered by their log index.
     pub(crate) fn change(&mut self, ino: Ino, told: Told, now: Micros) -> Told {
         let count = self.next(now);
         self.changed.young.insert(ino, Own { count, at: now });
@@ -250,12 +251,12 @@ impl Leases {
         self.written.young.insert(ino, count);
     }
 
-    /// The count at our last change of the inode.
+    /// Returns the count at this client's last change of the inode.
     pub(crate) fn last_change(&self, ino: Ino) -> Option<u64> {
         self.changed.last(ino).map(|own| own.count)
     }
 
-    /// Nothing that was asked for so far is believed.
+    /// Revokes the leases of all requests sent so far.
     pub(crate) fn end_all(&mut self) {
         self.count += 1;
         self.floor = self.count;
@@ -288,7 +289,7 @@ mod tests {
         assert_eq!(leases.trust(Ino(8), told, at(3)), Duration::from_secs(6));
         let after = leases.told(leases.count(), at(3), true);
         assert_eq!(leases.trust(INO, after, at(4)), Duration::from_secs(7));
-        // An answer that was under way for as long as a promise holds is worth nothing by itself.
+        // Old marks can be dropped: a reply that was in flight for a whole lease has expired anyway.
         leases.call([Ino(9)].into_iter(), &[], at(12));
         leases.call([Ino(9)].into_iter(), &[], at(21));
         assert_eq!(leases.called.last(INO), None, "it would be kept for ever");

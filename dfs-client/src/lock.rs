@@ -27,15 +27,16 @@ use crate::net::Net;
 use crate::rpc::{Refused, Rpc, Scope};
 use crate::session::Session;
 
-/// The master's call may be lost with a connection; so often it is asked whether the lock has come.
+/// The interval at which a waiting request is repeated, because the master's notification can be lost with a
+/// connection.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// How long a program that had a signal waits for the word that it waits no more: it may hold the lock by then.
+/// How long an interrupted request waits for the reply to its cancellation. The lock may have been granted by then.
 const CANCEL_WAIT: Duration = Duration::from_millis(50);
 
-/// A lock that a program wants.
+/// A lock request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockAsk {
-    /// Whoever the mount's kernel takes for one: a process's table of files, or an open file.
+    /// The kernel's lock owner: a process's file table, or an open file description.
     pub owner: u64,
     /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`crate::Client::flock`].
     pub pid: u32,
@@ -81,7 +82,7 @@ impl<N: Net> Locks<N> {
         file.await_closes(ask, interrupted.is_some()).await;
         let wait = interrupted.is_some().then(|| self.env.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
-        // Before it is asked for: the call may come before the answer is taken in.
+        // Registered before the request, because the notification can overtake the reply.
         let _line = wait.map(|number| Line::stand(inode, number));
         let mut unanswered = Unanswered { locks: self, file, request: Some(request) };
         let result = self.acquire(file, request, interrupted).await;
@@ -127,7 +128,7 @@ impl<N: Net> Locks<N> {
         }
     }
 
-    /// Whether it is held now, or else waited for.
+    /// Sends one lock or unlock request. Returns whether the lock is held; otherwise it conflicts or is queued.
     async fn set_lock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -163,7 +164,8 @@ impl<N: Net> Locks<N> {
             if state.is_dead() {
                 return Err(Error::Stale);
             }
-            // Under the inode's lock, as the session is taken up: the master may have learned since that we don't hold it.
+            // Checked under the inode's lock, which a resume also takes. A resume since the reply did not claim this
+            // lock.
             if self.session.view().link != Some(answer.link) {
                 continue;
             }
@@ -185,7 +187,7 @@ impl<N: Net> Locks<N> {
         let inode = &file.inode;
         {
             let state = inode.lock();
-            // What another thread of the owner is asking for just now is not what it unlocks.
+            // An unlock does not cover a request that another thread of the owner has in flight.
             if !state.locks.has_any(owner, range) && !state.locks.has_waiters() {
                 return Ok(());
             }
@@ -194,7 +196,7 @@ impl<N: Net> Locks<N> {
         self.set_lock(file, &request, until).await.map(|_held| ())
     }
 
-    /// The one who waits had a signal.
+    /// Cancels a waiting request after a signal.
     async fn leave_line(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -212,7 +214,7 @@ impl<N: Net> Locks<N> {
         };
         match asked.await {
             Ok(answer) if !answer.body.held => {}
-            // It came with the signal. To ask once more makes it ours here too.
+            // The lock was granted together with the signal. Repeating the request records it locally.
             Ok(_) => {
                 let confirm = SetLock { wait: None, ..*request };
                 if until.bound(self.set_lock(file, &confirm, until)).await == Ok(Ok(true)) {
@@ -244,8 +246,8 @@ impl<N: Net> Locks<N> {
         });
     }
 
-    /// Tells the master what the owner of the request has of its range here, for as long as it takes. After an unlock that is only
-    /// what it does not have: what it has locked since, the master knows.
+    /// Sends the owner's local lock state in the request's range to the master, without a deadline. After an unlock, it
+    /// sends only the unlocked parts: the master already knows of later locks.
     async fn tell_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
         let _turn = inode.lock_turn.lock().await;
         let parts = inode.lock().locks.parts(request.owner, request.range);
@@ -256,7 +258,7 @@ impl<N: Net> Locks<N> {
         Ok(())
     }
 
-    /// The master gave a lock to one who waits.
+    /// Handles the master's notification that a waiting request was granted.
     pub(crate) fn lock_given(&self, given: &LockGiven) {
         let Some(inode) = self.inodes.get(given.ino) else { return };
         let mut state = inode.lock();
@@ -312,7 +314,7 @@ impl<N: Net> Drop for Unanswered<'_, N> {
     }
 }
 
-/// Waits in the master's line under a number.
+/// Registers a numbered request as waiting in the master's queue, until it is dropped.
 struct Line<'a> {
     inode: &'a Inode,
     number: u64,

@@ -17,12 +17,12 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn new(limit: usize) -> Memory {
-        // Below a few requests' worth nothing could move at all.
+        // A budget smaller than a few requests would allow no progress.
         let limit = u64::try_from(limit).unwrap_or(u64::MAX).max(4 << 20);
         Memory { limit, used: AtomicU64::new(0), far: Arc::default(), freed: Notify::new() }
     }
 
-    /// Whether a writer may buffer so much more.
+    /// Returns whether a writer may buffer `bytes` more.
     pub(crate) fn has_room(&self, bytes: u64) -> bool {
         self.used.load(Ordering::Relaxed).saturating_add(bytes) <= self.limit
     }

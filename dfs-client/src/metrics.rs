@@ -20,16 +20,16 @@ impl Counter {
     }
 }
 
-/// The counters at one moment, since the client was made.
+/// A snapshot of the counters, which start when the client is created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Reads that were slow and asked of a second replica.
+    /// Slow reads that were also sent to a second replica.
     pub hedged_reads: u64,
-    /// Of those, the ones that the second one answered.
+    /// Hedged reads that the second replica served.
     pub hedges_won: u64,
-    /// Reads whose server was silent, so that another was asked whatever that costs.
+    /// Reads that were sent to another replica, regardless of the hedge budget, because their server was unresponsive.
     pub silent_reads: u64,
-    /// Requests that were sent again after a pause.
+    /// Requests that were retried after a backoff.
     pub retries: u64,
 }
 

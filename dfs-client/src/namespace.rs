@@ -73,7 +73,7 @@ impl<N: Net> Namespace<N> {
         lock(&self.dir_changes).tail_lost(durable);
     }
 
-    /// The directory was changed by the record at this index.
+    /// Records that the log record at `index` changed the directory.
     pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
         let durable = self.session.log_seen().1;
         if index > durable {

@@ -17,52 +17,52 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::mpsc;
 
-/// A connection to the master: no two of a [`Net`] have the same number.
+/// Identifies a connection to the master. Unique within one [`Net`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct LinkId(pub u64);
 
-/// Whom a call goes to.
+/// The destination of a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// The master, over this connection and no other.
+    /// The master, over this connection only.
     Master(LinkId),
-    /// A chunk server, over whatever connection there is or can be made.
+    /// A chunk server, over any existing or new connection.
     Server(Arc<ServerAddr>),
 }
 
-/// What a master link brings without being asked.
+/// An unsolicited event on a master link.
 #[derive(Clone, Debug)]
 pub enum Notice {
-    /// A one-way request of the master: a recall, a hint.
+    /// A one-way message from the master, such as a recall or a hint.
     Frame(LinkId, Frame),
-    /// The link is over.
+    /// The link has closed.
     Closed(LinkId),
 }
 
-/// Where notices go. Bounded: what does not fit is dropped, which is safe because the master repeats
-/// recalls and the rest are hints.
+/// The bounded queue of notices. Overflow is dropped, which is safe because the master repeats recalls and the rest are
+/// hints.
 pub type Notices = mpsc::Sender<Notice>;
 
-/// How many notices wait at most: a second's worth of recalls of a busy client.
+/// The capacity of [`Notices`]: one second of recalls for a busy client.
 pub const NOTICES_MAX: usize = 4096;
 
-/// Why a call brought no good reply.
+/// The failure of a call.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NetError {
-    /// The peer answered with this status; the text is for people.
+    /// The peer replied with this status and a human-readable detail.
     #[error("{}", .0.describe(.1))]
     Status(Status, String),
     /// No reply in time. Whether the request took effect is unknown.
     #[error("request timed out")]
     Deadline,
-    /// The connection broke, or this link is over. Whether the request took effect is unknown.
+    /// The connection broke, or the link has closed. Whether the request took effect is unknown.
     #[error("connection lost")]
     Closed,
-    /// No connection could be made; nothing was sent. `dead` when the way it failed proves that the
-    /// peer's process is gone.
+    /// No connection could be made, and nothing was sent. `dead` is set if the failure proves that the peer's process
+    /// has exited.
     #[error("connection failed")]
     Unreachable { dead: bool },
-    /// The request could not be sent as it is, or the reply is not what its operation has.
+    /// The request could not be encoded, or the reply does not match its operation.
     #[error("malformed message")]
     Malformed,
 }

@@ -70,7 +70,7 @@ impl<N: Net> Rpc<N> {
         lock(&self.servers).replace(servers);
     }
 
-    /// Sleeps before another try, unless patience ends first.
+    /// Sleeps before the next attempt. Fails if the deadline has passed before or after the sleep.
     pub(crate) async fn pause(&self, backoff: &mut Backoff, until: Until) -> Result<()> {
         self.env.counts.retries.one_more();
         let wait = backoff.next(&mut lock(&self.env.rng));

@@ -27,9 +27,9 @@ use self::request_ids::RequestIds;
 use crate::mutex::lock;
 use crate::net::LinkId;
 
-/// Of a client that has none.
+/// The id of a client without a session.
 const NO_SESSION: SessionId = SessionId(0);
-/// Mutations that may lie above the lowest unanswered one: the master keeps 65,536 answers a session.
+/// The most request ids above the lowest unanswered one. The master's reply cache holds 65,536 replies per session.
 const REQUESTS_MAX: u64 = 60_000;
 
 /// The state of the current session.
@@ -57,12 +57,12 @@ struct State {
     durable: LogIndex,
     requests: RequestIds,
     next_handle: u64,
-    /// Operation ids of chunks whose counters were forgotten lie at or below this.
+    /// An upper bound on the operation ids of chunks whose counters were evicted.
     op_floor: u64,
     suspected: bool,
 }
 
-/// What the master told when the session was opened.
+/// The parameters that the master sent when the session was opened.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts {
     pub(crate) chunk_size: ChunkSize,
@@ -82,7 +82,7 @@ impl Facts {
 }
 
 impl State {
-    /// The session is the master's of this term, also when a higher one was seen: its log can be an older one.
+    /// Adopts the term of the session's master, even if a higher one was seen: the master may run on an older log.
     fn follow(&mut self, term: Term) {
         self.term = term;
         self.clock.follow(term);
@@ -90,7 +90,7 @@ impl State {
 }
 
 impl Session {
-    /// As the master numbers it.
+    /// Returns the id that the master assigned.
     pub(crate) fn id(&self) -> SessionId {
         lock(&self.state).id
     }
@@ -137,7 +137,7 @@ impl Session {
         Handle(state.next_handle)
     }
 
-    /// What is left of the session's lease; zero when it may be over.
+    /// Returns the remaining time of the session's lease, or zero if it may have expired.
     pub(crate) fn lease_left(&self, now: Micros) -> Duration {
         Duration::from_micros(lock(&self.state).lease_until.0.saturating_sub(now.0))
     }
@@ -174,12 +174,12 @@ impl Session {
         state.last_received.plus_ms(lease_ms.saturating_add(lease_ms / 16))
     }
 
-    /// Whether an answer came to a question asked within this time.
+    /// Returns whether a request that was sent within `limit` got a reply.
     pub(crate) fn heard_within(&self, now: Micros, limit: Duration) -> bool {
         self.silent_for(now) < limit
     }
 
-    /// Upper bound of the master's clock.
+    /// Returns an upper bound on the master's clock.
     pub(crate) fn master_now(&self, now: Micros) -> Option<MasterMs> {
         lock(&self.state).clock.upper(now)
     }
@@ -203,19 +203,19 @@ impl Session {
         state.op_floor = state.op_floor.max(used);
     }
 
-    /// The highest log index that an answer rested on, and the highest known to be on disk.
+    /// Returns the highest log index that a reply reflected, and the highest known to be durable.
     pub(crate) fn log_seen(&self) -> (LogIndex, LogIndex) {
         let state = lock(&self.state);
         (state.seen, state.durable)
     }
 
-    /// [`Session::log_seen`], after the highest term.
+    /// Returns the highest term, followed by [`Session::log_seen`].
     pub(crate) fn last_seen(&self) -> (Term, LogIndex, LogIndex) {
         let state = lock(&self.state);
         (state.term, state.seen, state.durable)
     }
 
-    /// Learns from a reply to a request sent at `sent`.
+    /// Updates the leases, the clock and the log positions from the reply to a request sent at `sent`.
     pub(crate) fn heard(&self, header: &Header, sent: Micros, received: Micros) {
         let words = header.words;
         let mut state = lock(&self.state);
@@ -224,7 +224,8 @@ impl Session {
         state.last_sent = state.last_sent.max(sent);
         state.last_received = state.last_received.max(received);
         if matches!(header.op, Op::OpenSession | Op::ResumeSession) {
-            // Its log may be another than the one that was seen: until that is taken in, nothing more counts as durable.
+            // This master's log may differ from the one seen so far. Nothing more counts as durable until the reply is
+            // applied.
             return;
         }
         state.cache_until = state.cache_until.max(lease_until(sent, state.facts.cache_ms));
@@ -254,7 +255,7 @@ impl Session {
         lock(&self.state).requests.lowest_unanswered()
     }
 
-    /// The link is of no use any more.
+    /// Marks the link as down. Returns whether it was the current link.
     pub(crate) fn link_down(&self, link: LinkId) -> bool {
         let mut was = false;
         self.view.modify(|view| {
@@ -269,7 +270,7 @@ impl Session {
         was
     }
 
-    /// The link did not bring an answer: look whether it is alive.
+    /// Makes the connection task probe the link.
     pub(crate) fn suspect_link(&self) {
         lock(&self.state).suspected = true;
         self.wake.notify_one();
@@ -291,8 +292,8 @@ impl Session {
         self.wake.notify_one();
     }
 
-    /// The session is over for good. Also when its master loses the record that says so, and would take it up again: what
-    /// it had asked for would be asked for under the same numbers, and not be done.
+    /// Ends the session permanently, even if the master loses the record of its end and would resume it. New requests
+    /// would then reuse the ids of old ones, and would not be applied.
     pub(crate) fn ended(&self) {
         lock(&self.state).id = NO_SESSION;
     }
@@ -310,7 +311,7 @@ impl Session {
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
         state.cache_until = lease_until(sent, opened.cache_ms);
-        // Another master may count from another zero, and a new session has seen nothing.
+        // Another master's log may be numbered differently, and a new session has seen no record.
         state.seen = LogIndex(0);
         state.durable = LogIndex(0);
         state.op_floor = 0;

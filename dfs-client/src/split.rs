@@ -3,22 +3,22 @@
 use dfs_proto::chunk::Range;
 use dfs_proto::units::{ChunkIndex, ChunkSize, IO_MAX};
 
-/// A stretch of a file within one chunk and no longer than one request may be.
+/// A range of a file that lies within one chunk and fits in one request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Piece {
     pub(crate) index: ChunkIndex,
-    /// In the chunk.
+    /// The range within the chunk.
     pub(crate) range: Range,
-    /// In the file.
+    /// The offset in the file.
     pub(crate) offset: u64,
 }
 
-/// Bytes of a request that never crosses a border: the longest that fits any chunk evenly.
+/// Returns the request size: the largest that divides a chunk evenly, so that no request crosses a chunk boundary.
 pub(crate) fn window(chunk: ChunkSize) -> u64 {
     u64::from(chunk.bytes().min(IO_MAX))
 }
 
-/// The pieces of `len` bytes from `offset`, in order, cut at multiples of [`window`].
+/// Splits `len` bytes from `offset` at multiples of [`window`], in order.
 pub(crate) fn pieces(chunk: ChunkSize, offset: u64, len: u64) -> Vec<Piece> {
     let window = window(chunk);
     let end = offset.saturating_add(len);
@@ -35,7 +35,7 @@ pub(crate) fn pieces(chunk: ChunkSize, offset: u64, len: u64) -> Vec<Piece> {
     out
 }
 
-/// The part of `from..to` in the chunk at `index`, if there is one. Bytes within a chunk are counted in 32 bits.
+/// Returns the part of `from..to` that lies in the chunk at `index`, if any. Offsets within a chunk have 32 bits.
 pub(crate) fn within(chunk: ChunkSize, index: ChunkIndex, from: u64, to: u64) -> Option<Range> {
     let start = chunk.start_of(index);
     let (first, last) = (from.max(start), to.min(start.saturating_add(u64::from(chunk.bytes()))));

@@ -1,4 +1,4 @@
-//! The real network seam: which address is taken, what a refusal proves, what the master may send.
+//! The real network: address selection, proofs of death, and unsolicited messages from the master.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Answers everything, and sends a recall first.
+/// Replies to every request, after sending a recall.
 struct Echo;
 
 impl Handler for Echo {
@@ -90,7 +90,7 @@ async fn what_is_sent_together_leaves_at_the_end() {
         incoming.recv().await.unwrap();
         peers.push(peer);
     }
-    // The connection's reader sends what waits, too, before it waits itself.
+    // The connection's reader also flushes queued messages before it goes idle.
     tokio::time::sleep(Duration::from_millis(50)).await;
     let mut calls = [0, 1, 0].map(|peer| Box::pin(net.call(&peers[peer], ask(), WAIT)));
     poll_fn(|context| {
@@ -148,12 +148,12 @@ async fn a_missing_socket_is_no_proof_and_tcp_serves() {
 async fn a_refusal_on_the_socket_is_proof_for_the_dial_that_met_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
-    // Bound, and never listened at again: what a killed process leaves.
+    // A socket file without a listener, as a killed process leaves it.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(Vec::new());
     let peer = server(&bound, &path);
     assert_eq!(net.call(&peer, ask(), WAIT).await.unwrap_err(), NetError::Unreachable { dead: true });
-    // Within the rest after a failed dial nothing new is proven.
+    // During the backoff after a failed dial, there is no new proof of death.
     assert!(net.call(&peer, ask(), WAIT).await.is_ok());
 }

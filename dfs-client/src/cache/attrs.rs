@@ -12,26 +12,28 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Answer;
 
-/// Most inodes in each of two generations that are remembered to be bare: a listing of so many files costs no question about any
-/// of them. Some 10 MiB in all.
+/// The most bare inodes in each of two generations, about 10 MiB in all. A listing of this many files needs no request
+/// for any of them.
 const BARE_MAX: usize = 128 << 10;
 
-/// Most directories whose attributes are remembered.
+/// The most directories with cached attributes.
 const DIRS_MAX: usize = 16 << 10;
 
-/// Whether there is nothing that a write takes away: an extended attribute, and of a file its setuid and setgid bits.
+/// Returns whether the inode has nothing that a write could clear: no extended attribute and, for a file, no setuid or
+/// setgid bit.
 pub(crate) fn has_nothing_to_lose(attr: &Attr) -> bool {
     const SETUID_SETGID: u16 = 0o6000;
     !attr.xattrs && (attr.kind != FileKind::File || attr.mode & SETUID_SETGID == 0)
 }
 
-/// Which inodes are bare, of which [`has_nothing_to_lose`] is true: that is looked at before every write.
+/// The cached directory attributes, and the inodes for which [`has_nothing_to_lose`] holds. That is checked before
+/// every write.
 #[derive(Debug, Default)]
 pub(super) struct AttrCache {
     bare: Marks<Told>,
-    /// Directories as they were after a change of our own.
+    /// The attributes of directories after a change by this client.
     dirs: BTreeMap<Ino, Dir>,
-    /// Changes up to here may be newer than an answer that says less.
+    /// Replies up to this index may predate an invalidation, and are not cached.
     floor: LogIndex,
 }
 
@@ -42,7 +44,7 @@ struct Dir {
     index: LogIndex,
 }
 
-/// An inode is bare, and something else of it is being changed here.
+/// The lease of a bare inode, saved during a local change of another attribute.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bare {
     told: Told,
@@ -61,7 +63,7 @@ impl AttrCache {
     fn forget(&mut self, ino: Ino, seen: LogIndex) {
         self.bare.remove(ino);
         self.dirs.remove(&ino);
-        // An answer to an earlier change may be on its way.
+        // The reply to an earlier change may still be in flight.
         self.floor = self.floor.max(seen);
     }
 
@@ -89,7 +91,7 @@ impl<N: Net> Caches<N> {
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
-    /// What was promised with the word that the inode is bare, while that holds.
+    /// Returns the lease under which the inode is known to be bare, while it is valid.
     pub(crate) fn told_bare(&self, ino: Ino) -> Option<Told> {
         let told = {
             let attrs = lock(&self.attrs);
@@ -99,15 +101,15 @@ impl<N: Net> Caches<N> {
         told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero())
     }
 
-    /// Something else of the inode is about to be changed here. `told`: of [`Caches::told_bare`].
+    /// Saves the lease from [`Caches::told_bare`] before a local change that leaves the inode bare.
     pub(crate) fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
         told.map(|told| Bare { told, last_change: lock(&self.leases).last_change(ino) })
     }
 
-    /// [`Caches::changed_attrs`], but that the inode is bare is as true as before: programs that copy files
-    /// change one thing after the other, and ask for these in between.
+    /// Works like [`Caches::changed_attrs`], but keeps the inode cached as bare. Copy tools change one attribute after
+    /// another, and query the extended attributes in between.
     pub(crate) fn changed_but_bare(&self, ino: Ino, bare: Option<Bare>) {
-        // Another change of ours may have given it one.
+        // Another local change may have added an extended attribute or a special bit.
         let bare = bare.filter(|bare| lock(&self.leases).last_change(ino) == bare.last_change);
         self.changed_attrs(ino);
         if let Some(bare) = bare {
@@ -129,7 +131,7 @@ impl<N: Net> Caches<N> {
         Some(lease)
     }
 
-    /// We have changed the inode: what is remembered of its attributes is old, and what was asked for before.
+    /// Records a local change of the inode. Invalidates its cached attributes and the replies to earlier requests.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
         lock(&self.leases).change(ino, Told::default(), self.env.now());
         self.forget_attrs(ino);

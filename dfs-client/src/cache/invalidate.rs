@@ -41,7 +41,7 @@ impl<N: Net> Caches<N> {
         let (cache, rpc) = (Arc::clone(self), Arc::clone(rpc));
         let incarnation = self.session.incarnation();
         self.env.spawn(async move {
-            // However it ended: the kernel is there no more, or holds nothing of it.
+            // A dropped ack counts too: the kernel is gone, or has nothing cached.
             let _ = done.await;
             cache.confirm(&rpc, number, incarnation).await;
         });
@@ -72,20 +72,21 @@ impl<N: Net> Caches<N> {
         }
     }
 
-    /// Nothing new is answered by what was told: as when the connection is gone, and with it the master's way to call.
+    /// Revokes all metadata leases in the client. Needed when the link is lost, because the master can no longer call
+    /// back.
     pub(crate) fn end_promises(&self) {
         lock(&self.leases).end_all();
         *lock(&self.attrs) = AttrCache::default();
     }
 
-    /// The same, and the kernel forgets all as soon as it can.
+    /// Revokes all metadata leases, and invalidates the kernel's caches without waiting.
     pub(crate) fn doubt_all(&self) {
         self.end_promises();
         self.env.upcalls.forget_all(Ack::new().0);
     }
 
-    /// Has the kernel forget all that it was told. Before a master hears of the session again: it takes it for one that
-    /// believes nothing.
+    /// Revokes all metadata leases, and waits until the kernel has invalidated its caches. Must precede an open or
+    /// resume of the session, because the master then assumes that the client caches nothing.
     pub(crate) async fn disbelieve(&self) {
         self.end_promises();
         if !lock(&self.leases).take_believed() {
@@ -96,8 +97,8 @@ impl<N: Net> Caches<N> {
         let _ = done.await;
     }
 
-    /// Has the kernel's pages dropped, and waits for it: no longer than the session's lease, behind which
-    /// the kernel was told to believe nothing.
+    /// Invalidates the kernel's pages of a file. Waits for at most the session's lease, after which the kernel's cache
+    /// has expired anyway.
     pub(crate) async fn invalidate(&self, ino: Ino) {
         let (ack, done) = Ack::new();
         self.env.upcalls.invalidate(ino, ack);

@@ -18,18 +18,18 @@ use crate::cache::page::Page;
 use crate::mutex::lock;
 use crate::net::Net;
 
-/// How much longer a listing must be promised to be shown again: enough for a program to go through the directory.
+/// The lease time that a cached listing must have left to be served: enough for an application to walk the directory.
 pub const LISTING_LEFT: Duration = Duration::from_secs(2);
-/// Entries in all, some 16 MiB; beyond, the oldest listings go.
+/// The most entries in all listings, about 16 MiB. Beyond that, the oldest listings are evicted.
 const ENTRIES_MAX: usize = 64 << 10;
 
 /// The cached listings by directory.
 #[derive(Debug, Default)]
 pub(super) struct Listings {
     pages: BTreeMap<Ino, Page>,
-    /// The oldest first; also those that were replaced since.
+    /// Oldest first. Includes listings that have been replaced.
     order: VecDeque<Added>,
-    /// Of all in `order`.
+    /// The sum of the entries in `order`.
     entries: usize,
 }
 
@@ -42,7 +42,7 @@ struct Added {
 
 impl Listings {
     fn add(&mut self, dir: Ino, page: Page) {
-        // An empty directory takes room too.
+        // An empty directory uses memory too.
         let entries = page.entries.len() + 1;
         self.order.push_back(Added { dir, asked: page.asked, entries });
         self.entries += entries;
@@ -62,7 +62,7 @@ impl Listings {
 }
 
 impl<N: Net> Caches<N> {
-    /// The first page of the directory came from the master.
+    /// Caches a directory's first page if it is the complete listing and its lease is long enough.
     pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
         let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
         if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
@@ -70,18 +70,18 @@ impl<N: Net> Caches<N> {
         }
     }
 
-    /// What [`Caches::kept_listing`] is likely to have; without a look at the entries.
+    /// Returns the entries that [`Caches::kept_listing`] would probably return, without validating each one.
     pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
         let page = lock(&self.listings).pages.get(&dir)?.clone();
         (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
-    /// The directory's listing, if the master would give the same now.
+    /// Returns the cached listing if the master would return the same now.
     pub(crate) fn kept_listing(&self, dir: Ino) -> Option<Page> {
         let page = lock(&self.listings).pages.get(&dir)?.clone();
         let now = self.env.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
-        // First: who stops writing is noted among the promises before he is gone here.
+        // Checked first, because a writer is noted in the leases before it leaves the inode.
         if inos().any(|ino| self.inodes.get(ino).is_some_and(|inode| inode.lock().is_written())) {
             return None;
         }
@@ -90,7 +90,7 @@ impl<N: Net> Caches<N> {
         stands.then_some(Page { asked: now, ..page })
     }
 
-    /// Frees those that are promised no more.
+    /// Evicts the listings whose lease has expired.
     pub(crate) fn sweep_listings(&self) {
         let (now, life) = (self.env.now(), lock(&self.leases).life());
         let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;

@@ -18,22 +18,22 @@ use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 
-/// Names remembered in all, some 16 MiB; beyond, everything is forgotten and learned anew.
+/// The most names in all directories, about 16 MiB. Beyond that, the whole cache is cleared.
 const NAMES_MAX: usize = 1 << 20;
 
 /// The directories whose complete set of possible names is known.
 #[derive(Debug, Default)]
 pub(super) struct Absent {
-    /// Hashes of the names that may be there.
+    /// Hashes of the names that may exist.
     dirs: BTreeMap<Ino, BTreeSet<u64>>,
     names: usize,
-    /// Directories being made, whose answer may come after the news that they changed, or after a program of ours has found
-    /// them and made a name there.
+    /// The number of mkdir requests in flight. A reply can arrive after a callback for the new directory, or after a
+    /// local process has found it and created a name in it.
     making: usize,
     changed: BTreeSet<Ino>,
 }
 
-/// Counts a directory as being made.
+/// Counts a mkdir as in flight until it is dropped.
 pub(crate) struct Making<'a, N: Net>(&'a Caches<N>);
 
 impl<N: Net> Drop for Making<'_, N> {
@@ -46,7 +46,7 @@ impl<N: Net> Drop for Making<'_, N> {
     }
 }
 
-/// FNV-1a: short names, no adversary that could gain by a collision.
+/// Hashes a name with FNV-1a. Names are short, and an attacker gains nothing from a collision.
 fn hash(name: &[u8]) -> u64 {
     name.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -67,22 +67,22 @@ impl Absent {
 }
 
 impl<N: Net> Caches<N> {
-    /// A directory is going to be made.
+    /// Registers a mkdir that is about to be sent.
     pub(crate) fn make_dir(&self) -> Making<'_, N> {
         lock(&self.absent).making += 1;
         Making(self)
     }
 
-    /// It was made, is empty, and the master tells us over this link when that changes.
+    /// Starts caching a new, empty directory, whose changes the master reports over `link`.
     pub(crate) fn made_dir(&self, dir: Ino, link: LinkId) {
         let mut absent = lock(&self.absent);
-        // Under the lock: a link that goes later forgets what is put in now.
+        // Checked under the lock, so that a later loss of the link clears this entry.
         if self.session.view().link == Some(link) && !absent.changed.contains(&dir) {
             absent.dirs.insert(dir, BTreeSet::new());
         }
     }
 
-    /// The name may be there from now on.
+    /// Records that the name may exist from now on.
     pub(crate) fn may_come(&self, parent: Ino, name: &[u8]) {
         let mut absent = lock(&self.absent);
         let Some(names) = absent.dirs.get_mut(&parent) else {
@@ -99,7 +99,7 @@ impl<N: Net> Caches<N> {
         }
     }
 
-    /// Somebody else made a name there.
+    /// Drops a directory in which another client has changed a name.
     pub(super) fn dir_changed(&self, dir: Ino) {
         let mut absent = lock(&self.absent);
         absent.forget(dir);
@@ -108,12 +108,12 @@ impl<N: Net> Caches<N> {
         }
     }
 
-    /// The directory is gone.
+    /// Drops a directory that was removed.
     pub(crate) fn dir_gone(&self, dir: Ino) {
         lock(&self.absent).forget(dir);
     }
 
-    /// The link is gone: nobody tells us of changes any more.
+    /// Clears the cache. Without the link, the master no longer reports changes.
     pub(crate) fn forget_absent(&self) {
         lock(&self.absent).forget_all();
     }

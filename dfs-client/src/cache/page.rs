@@ -14,17 +14,17 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Answer, Rpc, Scope};
 
-/// Entries of one answer to the caller: what a kernel's buffer holds, with attributes.
+/// The most entries returned per call: as many as a kernel's buffer holds with attributes.
 const SERVE_MAX: usize = 256;
 
-/// For so long after it was asked for a page may be shown with its attributes: beyond, they are asked for anew, all in one.
+/// How long after its request a page may be served with its attributes. After that, the whole page is fetched again.
 pub const FRESH: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
-    /// The cookie that it was asked for with.
+    /// The cookie of the request.
     pub(crate) after: u64,
-    /// When that was, or it was last found to be what the master would say.
+    /// The time of the request, or of the last revalidation.
     pub(crate) asked: Micros,
     pub(crate) told: Told,
     /// The log index at which the master read it.
@@ -35,22 +35,22 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Where the entries behind `cookie` begin, if they are here.
+    /// Returns the position of the entries after `cookie`, if this page has them.
     pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
         if cookie == self.after {
             return Some(0);
         }
         let at = self.entries.iter().position(|entry| entry.cookie == cookie)? + 1;
-        // Behind the last entry only the end is here.
+        // After its last entry, the page can only report the end of the directory.
         (at < self.entries.len() || self.end).then_some(at)
     }
 
-    /// The entries of one answer to the caller.
+    /// Returns the entries for one call, from position `at`.
     pub(crate) fn part(&self, at: usize) -> &[DirEntry] {
         &self.entries[at..self.entries.len().min(at + SERVE_MAX)]
     }
 
-    /// How long before the call it was asked for.
+    /// Returns the time from the page's request to `called`.
     pub(crate) fn age(&self, called: Micros) -> Duration {
         Duration::from_micros(called.0.saturating_sub(self.asked.0))
     }
@@ -78,7 +78,7 @@ impl<N: Net> Caches<N> {
             told,
             index,
             parent: listing.parent,
-            // An empty page that is not the end would have the caller ask for ever.
+            // An empty page that is not the end would make the caller loop forever.
             end: listing.end || listing.entries.is_empty(),
             entries: listing.entries.into(),
         })

@@ -17,31 +17,31 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 
-/// A write or a sync that is older asks the master: most are done in a hundredth of it.
+/// After this delay, a write or sync queries the master. Most complete in a hundredth of it.
 const WRITE_SILENT: Duration = Duration::from_secs(1);
 
-/// The same while a server is being left out: its other chunks are about to go on too.
+/// The shorter delay after a recent failover, when the excluded server's other chunks are about to move too.
 const WRITE_SILENT_AGAIN: Duration = Duration::from_millis(100);
 
-/// How long after such a discovery. It is made anew by every chunk that has gone on.
+/// How long the shorter delay applies. Each chunk that is found to have moved restarts this period.
 const LEFT_OUT_US: u64 = 10_000_000;
 
-/// How often it asks again. What is waited for is the end of a lease, some seconds.
+/// The interval between queries. The failover waits for a lease to expire, which takes a few seconds.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Where a chunk is.
+/// The result of a query for a chunk's location.
 enum Whereabouts {
-    /// Where it was.
+    /// The location is unchanged.
     Same,
-    /// Nowhere for the moment, or the master did not answer.
+    /// The chunk has no location at the moment, or the master did not reply.
     Changing,
-    /// At a newer version, or another chunk is in its place.
+    /// The chunk has a newer version, or another chunk has replaced it.
     Moved,
 }
 
 impl<N: Net> ChunkOps<N> {
-    /// Waits for a call under `places`, or until one of their chunks has gone on to a newer version: then
-    /// `None`, the newer places are remembered, and the call's outcome is unknown.
+    /// Waits for a call that uses `places`. Returns `None` if one of their chunks moves to a newer version first. The
+    /// new locations are then cached, and the call's outcome is unknown.
     pub(crate) async fn unless_moved<T>(
         &self,
         inode: &Inode,
@@ -73,7 +73,7 @@ impl<N: Net> ChunkOps<N> {
                     Ok(Whereabouts::Changing) => changing = true,
                     Ok(Whereabouts::Moved) => moved = true,
                     Err(refused) => {
-                        // The call's own end says what follows.
+                        // The call's own result decides the next step.
                         log::debug!("cannot locate chunk {}: {refused}", place.chunk());
                         return std::future::pending().await;
                     }
@@ -84,7 +84,7 @@ impl<N: Net> ChunkOps<N> {
                     *lock(&self.moved) = Some(self.env.now());
                     return;
                 }
-                // One that stays behind would be waited for again.
+                // Wait for all chunks: a retry would stall again on one that has not moved yet.
                 (_, true) => backoff.next(&mut lock(&self.env.rng)),
                 (false, false) => ASK_EVERY,
             };
@@ -92,7 +92,7 @@ impl<N: Net> ChunkOps<N> {
         }
     }
 
-    /// Where the chunk is now. No server is blamed.
+    /// Queries a chunk's current location, without reporting any server as failed.
     async fn whereabouts(
         &self,
         inode: &Inode,

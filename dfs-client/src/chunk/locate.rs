@@ -13,12 +13,12 @@ use crate::inode::{Inode, Mapped, State};
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 
-/// A capability is renewed when it has less than this left: one try at a chunk server may take as long.
+/// A capability is renewed when it has less than this left, because one attempt at a chunk server may take as long.
 const EXPIRY_MARGIN_MS: u64 = 5000;
-/// Chunks asked for at once: 4 GiB of a sequential read at the default size.
+/// Chunks per location request: 4 GiB of a sequential read at the default size.
 const MAP_AHEAD: u32 = 64;
 
-/// A stretch of a file's map, as true as the answer it came with.
+/// A range of a file's chunk map, as of one reply.
 #[derive(Clone, Debug)]
 pub(crate) struct MapView {
     pub(crate) places: Vec<Arc<ChunkPlace>>,
@@ -38,8 +38,8 @@ impl<N: Net> ChunkOps<N> {
         now.is_none_or(|now| now.0.saturating_add(EXPIRY_MARGIN_MS) < place.capability.expires.0)
     }
 
-    /// The place to write an index at, not the one that failed. With `only`, `Stale` unless that chunk is there: to ask
-    /// for a chunk and then not write it would leave one that the next commit says is written.
+    /// Returns a write location for a slot, other than `failed`. With `only`, fails with `Stale` unless the slot holds
+    /// that chunk. Allocating a chunk without writing it would leave one that the next commit declares written.
     pub(crate) async fn write_place(
         &self,
         inode: &Inode,
@@ -72,7 +72,7 @@ impl<N: Net> ChunkOps<N> {
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
         let MapWrite { index, failed, only, .. } = request;
-        // One that is known can be of before a truncation by another mount.
+        // A cached location can predate a truncation by another client.
         let known = |state: &State| {
             let place = self.known_write_place(state, index, failed);
             place.filter(|place| only.is_none_or(|only| only == place.chunk()))
@@ -81,18 +81,18 @@ impl<N: Net> ChunkOps<N> {
             return Ok(place);
         }
         if inode.lock().size.is_rewound() {
-            // Under a lower size epoch than the one that is known, a write would be taken for one that was cut.
+            // With a lower size epoch than the cached one, a write would count as truncated away.
             self.take_epoch(inode, until).await?;
         }
         let (mut backoff, mut waited) = (Backoff::default(), false);
         loop {
-            // Held for one question: another chunk's recovery is no reason to wait.
+            // Held for one request only, so that another chunk's recovery does not block this one.
             let turn = inode.map_turn(index).await;
             if let Some(place) = known(&inode.lock()) {
                 return Ok(place);
             }
             if waited && only.is_none() {
-                // All its servers may have gone before they were sent anything.
+                // All of the chunk's servers may have failed before they received any data.
                 request.acked = Some(inode.lock().locations.disown(index));
             }
             let answer = self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await?;
@@ -100,7 +100,7 @@ impl<N: Net> ChunkOps<N> {
                 let place = Arc::new(place);
                 let mut state = inode.lock();
                 if place.new {
-                    // The record that put the chunk there may be lost, and with it what is written to it.
+                    // The record that allocated the chunk may be lost, and the chunk's data with it.
                     state.sync.note_change(self.session.log_seen().0);
                 }
                 if state.take_place(&place) {
@@ -125,7 +125,8 @@ impl<N: Net> ChunkOps<N> {
         (cap.rights.write && !failed_here && self.is_fresh(place)).then(|| Arc::clone(place))
     }
 
-    /// The place to read an index at, from what a grant lets us remember, and the size epoch of the map that says so.
+    /// Returns a read location for a slot, and the size epoch of the map that it came from. Uses the cache under a
+    /// grant.
     pub(super) async fn read_place(
         &self,
         inode: &Inode,
@@ -152,7 +153,7 @@ impl<N: Net> ChunkOps<N> {
             for at in index.0..index.0.saturating_add(u64::from(count)) {
                 let at = ChunkIndex(at);
                 let known = state.locations.get(at);
-                // A right to write is worth more than the same place without.
+                // Keep a write capability rather than replace it with a read-only one.
                 let better = matches!(known, Some(Mapped::Place(old))
                     if old.capability.rights.write && self.is_fresh(old));
                 if !better {
@@ -169,14 +170,14 @@ impl<N: Net> ChunkOps<N> {
         }
         let mapped = match state.locations.get(index)? {
             Mapped::Hole => Some(Mapped::Hole),
-            // Nobody served it when a map came by. Asked for by itself, it is waited for.
+            // No server was serving the chunk when the map was fetched. A request for this chunk alone waits for one.
             Mapped::Place(place) if place.members.is_empty() => None,
             Mapped::Place(place) => self.is_fresh(place).then(|| Mapped::Place(Arc::clone(place))),
         };
         mapped.map(|mapped| (mapped, state.size.epoch()))
     }
 
-    /// The master's map of now.
+    /// Fetches a range of the file's chunk map from the master.
     pub(crate) async fn ask_map(
         &self,
         inode: &Inode,

@@ -22,11 +22,11 @@ use crate::rpc::{Admission, Assignment, Backoff, ChunkNext, Refused, after_chunk
 use crate::session::Stamp;
 use crate::split::Piece;
 
-/// How often every member may say that it has no good copy before the program is told: the pauses in between come
-/// to some five seconds, and members mend each other's blocks in less than one.
+/// Rounds in which every member may report corruption before the read fails. Their backoff totals about five seconds,
+/// and members repair each other's blocks in less than one.
 const ROTTEN_ROUNDS: u32 = 12;
 
-/// What is asked of a chunk's members.
+/// A query to a chunk's members.
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
     /// `Read` or `DataMap`.
@@ -35,18 +35,18 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// The answer where there is no chunk.
+    /// Returns the result for a slot without a chunk.
     fn nothing(self) -> Bytes {
         if self.op == Op::Read { zeros(self.piece.range.len) } else { Bytes::new() }
     }
 }
 
-/// Where a read learns what an index stands for.
+/// The source of a read's chunk locations.
 #[derive(Clone, Debug)]
 pub(crate) enum Source {
-    /// From what is remembered under a grant. The read took the file's size under this epoch.
+    /// The location cache, under a grant. The read took the file's size in this epoch.
     Grant(SizeEpoch),
-    /// From a map that the master gave for this read.
+    /// A map that was fetched from the master for this read.
     Map(MapView),
 }
 
@@ -60,7 +60,7 @@ impl Source {
 }
 
 impl<N: Net> ChunkOps<N> {
-    /// Where the piece of a read that took the file's size under this epoch is; `None` for a hole.
+    /// Returns the location of a piece, or `None` for a hole. The read took the file's size in `size_epoch`.
     pub(crate) async fn place_of(
         &self,
         inode: &Inode,
@@ -73,7 +73,8 @@ impl<N: Net> ChunkOps<N> {
             Source::Map(view) => (view.at(piece.index), view.size_epoch),
         };
         match mapped {
-            // A hole, too: it may be what is left of a chunk, whose place an answer from before is about to bring.
+            // This includes holes: the truncation may have removed a chunk whose location an earlier reply is about to
+            // deliver.
             _ if mapped_in > size_epoch => Err(Refused::OldEpoch),
             Mapped::Hole => Ok(None),
             Mapped::Place(place) if place.capability.size_epoch > size_epoch => Err(Refused::OldEpoch),
@@ -81,12 +82,11 @@ impl<N: Net> ChunkOps<N> {
         }
     }
 
-    /// The piece's bytes, all of them: what no chunk holds is zeros.
+    /// Reads a whole piece. Ranges that no chunk holds read as zeros.
     ///
     /// # Errors
-    /// `OldEpoch` when the file was truncated since the read took its size: what is written there now may lie
-    /// beyond a size that nobody has committed, and who reads after somebody was shown the cut must be shown it too. The
-    /// read begins again.
+    /// `OldEpoch` if the file was truncated since the read took its size, and the read must restart. Newer data there
+    /// may lie beyond the committed size. Also, once one reader has seen the truncation, all later readers must see it.
     pub(crate) async fn get(
         &self,
         inode: &Inode,
@@ -97,11 +97,11 @@ impl<N: Net> ChunkOps<N> {
         self.ask_members(inode, Wanted { op: Op::Read, piece }, source, until).await
     }
 
-    /// Which blocks of the chunk that the piece lies in are no holes: a bit for each, the lowest first, as far as there
-    /// are any.
+    /// Returns a bitmap of the allocated blocks in the piece's chunk, lowest block first. Trailing holes may be
+    /// omitted.
     ///
     /// # Errors
-    /// As of [`ChunkOps::get`].
+    /// As for [`ChunkOps::get`].
     pub(crate) async fn data_map(
         &self,
         inode: &Inode,
@@ -122,7 +122,7 @@ impl<N: Net> ChunkOps<N> {
         let piece = wanted.piece;
         let mut tried: Vec<ServerNum> = Vec::new();
         let mut primary = false;
-        // Who sent the read to a primary that failed it, or that the place does not name.
+        // The member that redirected the read to a primary which failed it, or which the location does not name.
         let mut pending: Option<Member> = None;
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
@@ -189,7 +189,8 @@ impl<N: Net> ChunkOps<N> {
         }
     }
 
-    /// Asks `first`, and if that is slow one that was not `tried`. The bytes; or who answered without, and what follows.
+    /// Reads from `first`, and hedges to a member outside `tried`. Returns the data, or the member that failed and the
+    /// next step.
     async fn ask_member(
         &self,
         inode: &Inode,
@@ -218,7 +219,7 @@ impl<N: Net> ChunkOps<N> {
                 Err((from, ChunkNext::Again))
             }
             Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
-            // Never written as far as the master knows, and as far as a member knows.
+            // Both the master and this member consider the chunk unwritten.
             Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
             Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
                 Err((from, ChunkNext::Elsewhere))
@@ -227,9 +228,12 @@ impl<N: Net> ChunkOps<N> {
         })
     }
 
-    /// The grant by which every write to the chunk so far was acknowledged, if there is one: others' were before it was given,
-    /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
-    /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
+    /// Returns the grant under which every write to the chunk so far is known to be acknowledged, if there is one.
+    /// Other clients' writes were acknowledged before the grant was issued, or the master would have finalized the
+    /// chunk first.
+    ///
+    /// A secondary's pending writes are then on all members, and may be read even if the primary died before it
+    /// confirmed them. A read may rely on this only if the grant is the same before and after it.
     fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
         let lease_stands = self.session.lease_stands(self.env.now());
         let state = inode.lock();
@@ -247,10 +251,11 @@ impl<N: Net> ChunkOps<N> {
             ChunkNext::Suspect { dead: true } => {
                 self.rpc.report(member, place.chunk(), Suspicion::RefusedUnix)
             }
-            // Not told: to exclude a silent member all are fenced until its lease is over, and a read can go to the others.
+            // Not reported: excluding an unresponsive member fences all members until its lease expires, and a read can
+            // use the others.
             ChunkNext::Suspect { dead: false } => {}
             ChunkNext::Corrupt => {
-                // The server tells the master which block; that it was seen here is worth a word.
+                // The server reports the block to the master. The client only logs it.
                 log::warn!(
                     chunk:% = place.chunk(), server:% = member.server;
                     "corrupt block; reading another replica"
@@ -266,7 +271,7 @@ impl<N: Net> ChunkOps<N> {
         next
     }
 
-    /// The piece's bytes, if the answer is whole and its server's lease had not ended.
+    /// Validates a reply. Returns its data if it is intact and the server's lease had not expired.
     async fn accept(&self, frame: &Frame, wanted: Wanted, until: Until) -> Result<Option<Bytes>, Refused> {
         let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
         let stamp = || self.session.stamp(term, granted, self.env.now());
@@ -299,7 +304,7 @@ fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> R
     Err(Error::Io)
 }
 
-/// Whether the primary is yet to be asked, now that `answered` has.
+/// Returns whether the primary is still untried after the reply from `answered`.
 fn is_left(primary: Option<&Member>, answered: Option<Member>, tried: &[ServerNum]) -> bool {
     primary.is_some_and(|primary| Some(*primary) != answered && !tried.contains(&primary.server))
 }

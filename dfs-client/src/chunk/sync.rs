@@ -18,17 +18,17 @@ use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
 
-/// Chunks of one SYNC: an answer in time also where each costs the disk some ten milliseconds.
+/// Chunks per SYNC. The reply arrives in time even if each costs the disk tens of milliseconds.
 const SYNC_BATCH: usize = 64;
 
 /// A disk may take this many times longer to sync than to read or write.
 const SYNC_PATIENCE: u32 = 3;
 
-/// What became of a chunk's sync; `None` when the chunk went on to a newer version before there was an answer.
+/// The outcome of a chunk's sync. `None` means that the chunk moved to a newer version before the reply.
 type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);
 
 impl<N: Net> ChunkOps<N> {
-    /// Syncs chunks on all their members, each primary asked once for all of its own.
+    /// Syncs chunks on all their members, with the chunks of each primary batched.
     pub(crate) async fn sync_chunks(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -66,7 +66,7 @@ impl<N: Net> ChunkOps<N> {
                             left.push(unsynced);
                             failed.extend(again.map(|place| (unsynced.chunk, place)));
                         }
-                        // What was lost is nowhere, and the master must not look for it.
+                        // The writes were lost, so the chunk must not be reported to the master as synced.
                         None if result.is_err() => {}
                         None => done.push((unsynced.index, (unsynced.chunk, place.capability.version))),
                     }
@@ -79,8 +79,8 @@ impl<N: Net> ChunkOps<N> {
         }
     }
 
-    /// The chunks' places. All are asked for at once: each question makes the master begin what the chunk
-    /// may be waiting for.
+    /// Returns the chunks' locations. The requests run in parallel, because each makes the master start any recovery
+    /// that its chunk needs.
     async fn sync_places(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -192,7 +192,8 @@ impl<N: Net> ChunkOps<N> {
         group.into_iter().enumerate().map(|(nth, (u, place))| (u, place, Some(result_of(nth)))).collect()
     }
 
-    /// Whether a chunk has to be synced again, and with which place named as failed.
+    /// Handles the result of a chunk's sync. Returns `Some` if it must be retried, with the location to report as
+    /// failed, if any.
     fn after_sync(
         &self,
         inode: &Inode,
@@ -213,7 +214,7 @@ impl<N: Net> ChunkOps<N> {
             return Ok(None);
         }
         if *error == NetError::Status(Status::NoChunk, String::new()) && place.new && unsynced.last == 0 {
-            // Another mount was about to write it.
+            // Another client allocated the chunk and has not written it yet.
             return Ok(None);
         }
         let cap = place.capability;

@@ -20,32 +20,32 @@ use crate::inode::Inode;
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
 
-/// How often a primary may say that no member has a good copy of a block before the program is told.
+/// Attempts in which the primary may report an unrecoverable block before the write fails.
 const ROTTEN_TRIES: u32 = 8;
 
-/// How often a write asks for other members because the primary's disk is full: each time one goes, and a chunk has
-/// three as a rule.
+/// How often a write requests other members because the primary's disk is full. Each request excludes one member, and a
+/// chunk usually has three.
 const FULL_TRIES: u32 = 4;
 
 /// How often a write returns to the same full primary. The master sends it back while deletions free space there.
 const RECLAIM_TRIES: u32 = 40;
 
-/// Bytes, or zeros, for one chunk.
+/// A write of data or zeros to one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Put {
     pub(crate) index: ChunkIndex,
     pub(crate) ranges: Vec<Range>,
     pub(crate) crcs: Vec<u32>,
     pub(crate) parts: Vec<Bytes>,
-    /// Zeros, without checksums and parts, for no other chunk than this: one in its place has them but for what was
-    /// written since.
+    /// Set for a write of zeros, which has no checksums or parts and applies only to this chunk. A new chunk in its
+    /// slot already reads as zeros, apart from later writes.
     pub(crate) zeros_in: Option<ChunkId>,
     /// The only size epoch in which the offset is valid. Set for appends, which fail with `OldEpoch` after a truncation.
     pub(crate) epoch: Option<SizeEpoch>,
 }
 
 impl Put {
-    /// One range of bytes.
+    /// Creates a write of one range.
     pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
         let (parts, mut crcs) = (vec![bytes], Vec::new());
         part_crcs(range.offset, &parts, &mut crcs);
@@ -53,7 +53,7 @@ impl Put {
     }
 }
 
-/// What the master was told of primaries without room.
+/// The last full primary that was reported to the master, and the remaining attempts.
 struct Full {
     told: Option<FailedPlace>,
     tries: u32,
@@ -61,7 +61,7 @@ struct Full {
 }
 
 impl Full {
-    /// Zeros take no room.
+    /// Allows no retries for zeros, which need no space.
     fn of(put: &Put) -> Full {
         Full {
             told: None,
@@ -84,15 +84,15 @@ impl Full {
     }
 }
 
-/// An operation id that was taken. Dropped, it will never be sent again, which makes the members drop a
-/// copy that is still under way once they hear from this mount.
+/// A reserved operation id. Once this is dropped, the id is never sent again. The client's next write then makes the
+/// members discard any attempt that is still in flight.
 pub(crate) struct Taken<'a> {
     inode: &'a Inode,
     index: ChunkIndex,
     /// The chunk of the latest attempt.
     chunk: ChunkId,
     pub(crate) op: OpId,
-    /// It was sent, and not acknowledged.
+    /// The operation was sent and is not acknowledged.
     pub(crate) sent: bool,
 }
 
@@ -122,8 +122,8 @@ impl Drop for Taken<'_> {
 }
 
 impl<N: Net> ChunkOps<N> {
-    /// Writes on all members. Returns the place at which it was acknowledged, with the size epoch of the try that was
-    /// applied. Zeros are `Stale` where their chunk is no more.
+    /// Writes to all members. Returns the location that acknowledged the write, with the size epoch of the attempt that
+    /// was applied. A write of zeros fails with `Stale` if its chunk has left the file.
     pub(crate) async fn put(
         &self,
         inode: &Inode,
@@ -183,7 +183,7 @@ impl<N: Net> ChunkOps<N> {
                     return Ok(written_at(place, cut_of(&answer.header.words)));
                 }
                 Some(Err(error)) => error,
-                // The new members know the operation if one of the old ones took it.
+                // The new members recognise the operation if one of the old ones applied it.
                 None => continue,
             };
             // A finalized chunk refuses the capability, and has not applied this attempt.
@@ -195,7 +195,8 @@ impl<N: Net> ChunkOps<N> {
                 // The chunk was truncated after the location was issued.
                 ChunkNext::OldEpoch => inode.forget_place(&place),
                 ChunkNext::Fail(error) => return Err(error.into()),
-                // It is to be merged with bytes that no member has; where one had them, the primary would have waited.
+                // The write must be merged with a block that no member has intact. Otherwise the primary would have
+                // waited for the repair.
                 ChunkNext::Corrupt => {
                     rotten += 1;
                     if rotten >= ROTTEN_TRIES {
@@ -214,7 +215,7 @@ impl<N: Net> ChunkOps<N> {
             }
             until.check()?;
             tries += 1;
-            // The first question to the master waits for nothing: after a change of config that is all it takes.
+            // The first retry has no backoff: after a reconfiguration, a new location is all that it needs.
             if tries > 1 {
                 self.rpc.pause(&mut backoff, until).await?;
             }
@@ -236,7 +237,8 @@ impl<N: Net> ChunkOps<N> {
     }
 }
 
-/// An earlier try can have been applied, and cut by a truncation since: then it was before that truncation.
+/// Returns the location with the size epoch in which the write took effect. If an earlier attempt was applied and then
+/// truncated, the write is ordered before that truncation.
 pub(crate) fn written_at(place: Arc<ChunkPlace>, cut: Option<SizeEpoch>) -> Arc<ChunkPlace> {
     let Some(size_epoch) = cut else { return place };
     let mut place = ChunkPlace::clone(&place);

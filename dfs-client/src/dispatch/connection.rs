@@ -26,16 +26,16 @@ use crate::rpc::Backoff;
 use crate::session::View;
 use crate::shared::Shared;
 
-/// How long a probe may take before the link counts as dead: far above a loaded master's answer, well
-/// below the session's lease.
+/// How long a probe may take before the link counts as dead: far above a loaded master's latency, and well below the
+/// session's lease.
 const PROBE: Duration = Duration::from_secs(3);
 
-/// Before the next probe when one was refused: the refusal can come from this end of the link, at once, and without a pause
-/// no other task of the thread would run.
+/// The delay after a refused probe. This end of the link can refuse at once, and without a delay the thread's other
+/// tasks would starve.
 const PROBE_AGAIN: Duration = Duration::from_millis(100);
 
 impl<N: Net> Shared<N> {
-    /// The first session, on a first link.
+    /// Dials the master and opens the first session.
     pub(crate) async fn first_session(&self, notices: Notices) -> Result<(), NetError> {
         let link = self.env.net.dial_master(notices).await?;
         let opened = self.open_session(link).await;
@@ -73,7 +73,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// After so much silence the master is asked something: a lease lives through two of these that were lost.
+    /// Returns the idle time after which a keepalive is sent. The lease survives the loss of two.
     fn keepalive(&self) -> Duration {
         let lease = Duration::from_millis(self.session.facts().lease_ms);
         self.env.config.keepalive.min(lease / 3)
@@ -88,7 +88,7 @@ impl<N: Net> Shared<N> {
 
     async fn probe(&self, link: LinkId) {
         let servers_epoch = self.rpc.servers_epoch();
-        // On this link only: a question that waited for the next one would wait for this task, which makes it.
+        // Sent on this link only. A request that waited for the next link would deadlock, because this task dials it.
         let patience = PROBE.min(self.keepalive());
         let probed = match self.say(link, &KeepAlive { servers_epoch }, patience).await {
             Ok((alive, _sent)) if alive.servers_changed => {
@@ -154,7 +154,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// One request on a link that is not published, or to see whether it works. No retries.
+    /// Sends one request without retries, as a probe or on a link that is not published yet.
     async fn say<R: Request>(
         &self,
         link: LinkId,
@@ -183,7 +183,7 @@ impl<N: Net> Shared<N> {
             seen_index,
         };
         let (opened, sent) = self.say(link, &request, self.env.config.master_deadline).await?;
-        // The session before may have gone with the master's last records.
+        // The previous session may have been lost with the master's log tail.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
         lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
@@ -252,7 +252,8 @@ impl<N: Net> Shared<N> {
         self.io.tail_lost(kept);
     }
 
-    /// Says goodbye, so that the master need not wait for the lease. `settled`: all that was buffered was written.
+    /// Closes the session, so that the master need not wait for its lease. `settled` says that all buffered data was
+    /// written.
     pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
         let settled =
             settled && self.inodes.all().iter().all(|inode| inode.lock().ops.unreported().is_none());

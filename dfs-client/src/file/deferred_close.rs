@@ -16,14 +16,14 @@ use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
 use crate::mutex::lock;
 use crate::net::Net;
 
-/// Most handles that are kept: the headers of a large build. Each is looked at four times a second, for as long as a promise
-/// holds.
+/// The most deferred closes: enough for the headers of a large build. Each is checked four times a second while its
+/// lease holds.
 const KEPT_MAX: usize = 2048;
 
 /// The inodes with a deferred close, by handle and therefore oldest first. Changed under the inode's lock.
 pub(super) type Kept = BTreeMap<Handle, Arc<Inode>>;
 
-/// Whether the master would let the caller read, whatever its other groups are.
+/// Returns whether the master is certain to let the caller read, regardless of its supplementary groups.
 fn surely_reads(attr: &Attr, caller: Caller) -> bool {
     let needed = match caller.uid {
         0 => 0,
@@ -37,7 +37,7 @@ fn surely_reads(attr: &Attr, caller: Caller) -> bool {
 }
 
 impl<N: Net> Files<N> {
-    /// Keeps a handle that its program has closed. False: it is to be closed.
+    /// Defers the close of a handle that the application has released. Returns false if it must be closed now.
     pub(super) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
         let mut state = inode.lock();
@@ -60,7 +60,7 @@ impl<N: Net> Files<N> {
         true
     }
 
-    /// The file open for reading, if that takes no question.
+    /// Opens the file for reading through a deferred close, if that needs no request.
     pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inodes.get(ino)?;
         let mut state = inode.lock();
@@ -69,7 +69,8 @@ impl<N: Net> Files<N> {
         Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
     }
 
-    /// The attributes of a file that has a name, while nobody can have changed it or them.
+    /// Returns the attributes of a linked file, while a grant and a lease guarantee that its data and attributes are
+    /// unchanged.
     fn unchanged(&self, state: &State) -> Option<Attr> {
         let known = state
             .attrs
@@ -92,7 +93,7 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// Closes those that no open could use any more.
+    /// Closes the handles that no open could reuse any more.
     pub(crate) fn sweep_kept(self: &Arc<Self>) {
         let inodes: Vec<_> = lock(&self.kept).values().cloned().collect();
         for inode in inodes {

@@ -10,15 +10,16 @@ use dfs_proto::ids::{GrantId, Ino};
 /// The returned grants and the opens in flight.
 #[derive(Debug, Default)]
 pub(super) struct Returns {
-    /// Opens under way, numbered as they began.
+    /// The opens in flight, numbered in order of their start.
     opens: BTreeSet<u64>,
     next_open: u64,
     given: BTreeMap<Ino, Given>,
-    /// Grants that the master has, each with the first open that can't bring it any more. In order.
+    /// The returns that the master has received, in order. Each has the number of the first open that cannot carry its
+    /// grant.
     taken: VecDeque<(u64, Ino, GrantId)>,
 }
 
-/// The last grant of an inode that was given up.
+/// The last returned grant of an inode.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Given {
     id: GrantId,
@@ -27,7 +28,7 @@ pub(super) struct Given {
 }
 
 impl Returns {
-    /// An open begins. Its number, for [`Returns::end_open`].
+    /// Registers an open. Returns its number for [`Returns::end_open`].
     pub(super) fn begin_open(&mut self) -> u64 {
         let number = self.next_open;
         self.next_open += 1;
@@ -40,25 +41,25 @@ impl Returns {
         self.tidy();
     }
 
-    /// From now on no open brings this grant, or one before it.
+    /// Voids this grant and all earlier ones in the replies to opens.
     pub(super) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Given {
         let given = self.given.entry(ino).or_insert(Given { id, left: None });
         given.id = given.id.max(id);
         given
     }
 
-    /// Whether this grant, or one that came after it, was given up.
+    /// Returns whether this grant or a later one was returned.
     pub(super) fn is_refused(&self, ino: Ino, id: GrantId) -> bool {
         self.given.get(&ino).is_some_and(|given| id <= given.id)
     }
 
-    /// The master has it.
+    /// Records that the master has received the return.
     pub(super) fn taken(&mut self, ino: Ino, id: GrantId) {
         self.taken.push_back((self.next_open, ino, id));
         self.tidy();
     }
 
-    /// The session is over, and its grants with it.
+    /// Drops all returns at the end of a session.
     pub(super) fn forget_all(&mut self) {
         self.given.clear();
         self.taken.clear();
@@ -90,7 +91,7 @@ mod tests {
         assert!(returns.is_refused(ino, GrantId(5)) && !returns.is_refused(ino, GrantId(6)));
         returns.end_open(second);
         assert!(!returns.is_refused(ino, GrantId(5)), "the third can't bring it");
-        // A later one of the same file is another matter.
+        // The earlier return does not affect a later grant of the same file.
         returns.refuse(ino, GrantId(8));
         returns.taken(ino, GrantId(5));
         returns.end_open(third);

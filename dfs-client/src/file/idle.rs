@@ -15,12 +15,12 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
 
-/// Grants of closed files given back in one message.
+/// The most idle grants that accumulate for one return message.
 const GRANTS_BACK_BATCH: usize = 64;
 
 impl<N: Net> Files<N> {
-    /// Gives back the oldest grants beyond the bound, some at a time: a message for each file that is closed would
-    /// cost as much as its close.
+    /// Returns the oldest grants beyond the limit, in batches. A message per closed file would cost as much as the
+    /// close.
     pub(super) fn trim_idle(self: &Arc<Self>) {
         let most = self.env.config.idle_grants;
         let oldest = {
@@ -49,8 +49,8 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// Forgets idle inodes and gives their grants back. One that has still to be settled may wait for long: the
-    /// others don't wait for it.
+    /// Evicts idle inodes and returns their grants. An inode that needs a flush gets its own task, so that it does not
+    /// delay the others.
     async fn give_up(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
         let incarnation = self.session.incarnation();
         let mut back = Vec::with_capacity(idle.len());
@@ -61,7 +61,7 @@ impl<N: Net> Files<N> {
             }
             let files = Arc::clone(&self);
             self.env.spawn(async move {
-                // Of a file that is gone nothing is left to settle.
+                // A deleted file has nothing left to flush.
                 let settled = files.io.settle(&inode, files.env.patience()).await;
                 if matches!(settled, Ok(()) | Err(Error::Stale))
                     && let Some(grant) = files.forget_idle(&inode, number).await
@@ -85,7 +85,7 @@ impl<N: Net> Files<N> {
             if reopened || state.is_dead() || !state.is_settled() || state.grant.gate() != Gate::Open {
                 return None;
             }
-            // Its handles, if any are still held by their owner, see a file that is not there any more.
+            // Any handle that is still held now sees a dead inode.
             state.grant.evict();
             inodes.remove(inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
@@ -101,7 +101,7 @@ impl<N: Net> Files<N> {
         (grant != GrantId(0)).then_some(Back { ino: inode.ino, grant, left })
     }
 
-    /// Gives back chunks that were allocated for us and never written.
+    /// Releases chunks that were allocated for this client and never written.
     pub(super) async fn drop_unused(&self, inode: &Inode, unused: Vec<(ChunkIndex, ChunkId)>) {
         if unused.is_empty() {
             return;

@@ -28,7 +28,7 @@ pub(crate) struct Opening {
 /// How an open with O_TRUNC is ordered with this client's writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Truncate {
-    /// Writes through this mount wait meanwhile.
+    /// This client's writes wait during the open.
     Gated,
     /// The file was not known to be open here.
     Blind,
@@ -46,11 +46,11 @@ pub(crate) enum OpenMode {
 /// The outcome of [`Files::install`].
 pub(crate) enum Installed {
     Open(ToldAttr, FileHandle),
-    /// Others here have written while the file was cut blindly, before the cut or after it: it is cut again, with the
-    /// gate closed, so that all of that is before.
+    /// This client wrote to the file during an ungated truncation, in unknown order. The truncation is repeated with
+    /// the gate closed, which orders all those writes before it.
     CutAgain(FileHandle),
-    /// The link that it came over is gone: the session may have been taken up without this open, which the master
-    /// forgets then.
+    /// The reply's link is gone. The session may have been resumed without this open, in which case the master has
+    /// dropped it.
     Again,
 }
 
@@ -96,7 +96,7 @@ impl<N: Net> Files<N> {
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
             let answer = match self.rpc.ask_as(caller, Scope::Any, until, make).await {
-                // Nobody knows whether it was done, and what it has opened ended with that session.
+                // The outcome is unknown, but any handle that it opened ended with that session.
                 Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
                 answer => answer?,
             };
@@ -119,7 +119,7 @@ impl<N: Net> Files<N> {
         let open = file.open();
         let set = SetAttrs { size: Some(0), ..SetAttrs::default() };
         match self.setattr_open(&open.inode, Some(open.id), set, caller, until).await {
-            // What a change answers is shown, and not believed.
+            // The reply to a change is returned without a lease.
             Ok(attr) => Ok((ToldAttr { attr, told: Told::default() }, file)),
             Err(error) => {
                 self.release(file);
@@ -137,8 +137,8 @@ impl<N: Net> Files<N> {
             self.cache.note_written(attr.ino);
         }
         let chunk = self.session.facts().chunk_size;
-        // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
-        // is gone, finds it with its handle.
+        // Held until the inode is locked, so that it cannot be evicted in between. If the link is lost, the resume or
+        // end of the session then finds the inode with its handle.
         let mut inodes = self.inodes.lock();
         let View { link, incarnation, .. } = self.session.view();
         if link != Some(answer.link) {
@@ -153,7 +153,7 @@ impl<N: Net> Files<N> {
         state.writeback.set_discarded(false);
         let held = state.grant.note_open();
         let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
-        // An inode that was given up meanwhile took its closed gate with it.
+        // If the inode was evicted meanwhile, its closed gate went with it.
         let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Cutting;
         let cut_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
         if truncate.is_some() && !cut_again {
@@ -161,8 +161,8 @@ impl<N: Net> Files<N> {
             state.cut_at(attr.size, chunk);
             state.attrs.clear_touched();
         }
-        // The write grant ended unnoticed, or is on its way back: what it let us buffer goes out as after a recall. Until
-        // then it is held, and claimed should the master restart.
+        // The write grant ended unnoticed or is being returned, so the buffered data is flushed as after a recall.
+        // Until then the grant stays held, and is claimed if the master restarts.
         let leaves = lost && !state.is_settled();
         if leaves && !state.grant.is_draining_current() {
             self.drain_grant(&inode, &mut state, None);
@@ -208,10 +208,10 @@ impl<N: Net> Files<N> {
     /// Returns the grant that is valid after an open, given the held one and the one in the reply.
     fn grant_after(&self, ino: Ino, held: Grant, given: Grant) -> Grant {
         if self.is_on_its_way_back(ino, given.id) {
-            // The master answered the open before it had heard of that.
+            // The master replied to the open before it learned of the return.
             return Grant { kind: GrantKind::None, ..given };
         }
-        // Given before the one that is held, by an answer that came first.
+        // The reply that brought the held grant overtook this one.
         let older = given.kind != GrantKind::None && given.id < held.id;
         if older { held } else { given }
     }

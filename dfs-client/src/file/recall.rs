@@ -5,7 +5,7 @@
 //! 2. Dirty data is written and committed.
 //! 3. Reads and writes switch to the uncached path.
 //! 4. The kernel drops its pages.
-//! 5. The master is told.
+//! 5. The master is notified.
 
 use std::sync::Arc;
 
@@ -20,12 +20,12 @@ use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
-/// A grant that goes back.
+/// A grant that is being returned.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Back {
     pub(crate) ino: Ino,
     pub(crate) grant: GrantId,
-    /// The count of writes given up, if the master has not heard of them all.
+    /// The number of abandoned writes, if some are not reported to the master yet.
     pub(crate) left: Option<u64>,
 }
 
@@ -47,13 +47,14 @@ impl<N: Net> Files<N> {
         self.drain_grant(&inode, &mut state, Some(id));
     }
 
-    /// A grant of an inode that is not open here: it went back already, or an open under way is about to bring it. Nothing
-    /// waits for that open, which may itself wait for a grant that another mount keeps until this one is back.
+    /// Handles a recall for an inode that is not in the table. Either the grant was already returned, or an open in
+    /// flight is about to deliver it. The return does not wait for that open, which may itself wait for a grant that
+    /// another client keeps until this one is returned.
     fn recalled_unknown(self: &Arc<Self>, ino: Ino, id: GrantId) {
-        // The message that says so, with what it says of writes, may still be under way.
+        // An earlier return, with its report of abandoned writes, may still be in flight.
         let left = lock(&self.returns).refuse(ino, id).left;
         if self.inodes.get(ino).is_some() {
-            // An open has just taken its answer in, maybe without having seen that.
+            // An open has just installed its reply, possibly before the grant was voided.
             self.recalled(ino, id);
             return;
         }
@@ -70,8 +71,8 @@ impl<N: Net> Files<N> {
         self.env.spawn(async move {
             inode
                 .until(|state| {
-                    // A truncation under way may itself wait for this. There is nothing to write, also where another open
-                    // of ours was answered meanwhile that no grant stands any more.
+                    // A truncation in progress may itself wait for this return. There is nothing to write then, even if
+                    // the reply to another local open has meanwhile shown that no grant is held.
                     let clean = state.grant.kind() != GrantKind::Write && state.is_settled();
                     (state.is_dead() || state.grant.gate() != Gate::Cutting || clean).then_some(())
                 })
@@ -88,7 +89,7 @@ impl<N: Net> Files<N> {
             log::error!(ino:% = inode.ino; "flush on grant recall failed: {error}; buffered writes are lost");
             self.env.memory.free(inode.lock().lose_dirty());
             inode.changed.notify_waiters();
-            // Whoever has the file next writes over nothing that comes later.
+            // No late write may overwrite the data of the file's next writer.
             inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())).await;
         }
         let (left, unused) = {
@@ -111,17 +112,17 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// An open may still be answered with this grant. One that was given up later stays noted.
+    /// Voids a returned grant, which the reply to an open may still carry. A later returned grant stays recorded.
     pub(super) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
         lock(&self.returns).refuse(ino, id).left = left;
     }
 
-    /// Whether this grant, or one that came after it, was given up.
+    /// Returns whether this grant or a later one was returned.
     pub(super) fn is_on_its_way_back(&self, ino: Ino, id: GrantId) -> bool {
         lock(&self.returns).is_refused(ino, id)
     }
 
-    /// Tells the master that grants are given up.
+    /// Sends returned grants to the master.
     pub(super) async fn send_back(&self, back: Vec<Back>, incarnation: u64) {
         let left: Vec<_> = back.iter().filter_map(|back| back.left.map(|left| (back.ino, left))).collect();
         let request = GrantBack {

@@ -20,8 +20,8 @@ const RELEASE_GATHER: Duration = Duration::from_millis(10);
 /// Most handles of one message.
 const RELEASE_BATCH: usize = 1024;
 
-/// Handles that were closed and that the master has yet to hear of, with the count of writes given up if it has not
-/// heard of them.
+/// The closed handles that are not reported to the master yet, each with the number of abandoned writes if some are
+/// unreported.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     list: Mutex<Vec<(Ino, Handle, Option<u64>)>>,
@@ -32,7 +32,7 @@ pub(super) struct Releases {
 }
 
 impl Releases {
-    /// Has the sender look whether the client was shut down.
+    /// Wakes the sender, so that it notices the shutdown.
     pub(super) fn stop(&self) {
         self.wake.notify_one();
     }
@@ -61,7 +61,7 @@ impl<N: Net> Files<N> {
                 }
                 if let Err(error) = files.io.settle(&inode, files.env.patience()).await {
                     log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
-                    // Its writes may still be under way.
+                    // Its writes may still be in flight.
                     inode.lock().ops.note_abandoned();
                 }
                 files.closed(&inode, id);
@@ -115,7 +115,7 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// Tells the master of closed handles, some milliseconds' worth in one message.
+    /// Reports closed handles to the master, a few milliseconds' worth per message.
     pub(crate) async fn send_releases(self: Arc<Self>) {
         loop {
             self.releases.wake.notified().await;
@@ -131,7 +131,8 @@ impl<N: Net> Files<N> {
         }
     }
 
-    /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
+    /// Reports an inode's closed handles before its grant is returned. A handle that the master considers open would
+    /// prevent a grant to the waiting client.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
         self.close_kept(inode);
         let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);

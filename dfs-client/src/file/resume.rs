@@ -46,7 +46,7 @@ impl<N: Net> Files<N> {
             if resumed.tail_lost {
                 self.env.memory.free(state.lose_tail(durable));
             }
-            // The master answered before it had heard that a grant is given back.
+            // The master may have replied before it learned that a grant was returned.
             match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
                 Some(grant) if grant.kind >= state.grant.kind() => {
                     if !state.may_cache() {
@@ -58,7 +58,7 @@ impl<N: Net> Files<N> {
                 Some(_) | None if state.grant.kind() == GrantKind::None => {}
                 Some(_) | None => {
                     state.grant.lapse();
-                    // During a truncation what is buffered is cut, or leaves afterwards.
+                    // During a truncation, buffered data is either truncated or sent afterwards.
                     self.drain_grant(&inode, &mut state, None);
                 }
             }

@@ -75,11 +75,12 @@ impl<N: Net> Files<N> {
         let answer = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
         let mut state = inode.lock();
         if (set.mtime.is_some() || set.size.is_some()) && state.writeback.writes() == writes {
-            // This time stands, also when bytes that were buffered before it go out after it.
+            // This mtime wins, even if earlier buffered writes are sent after it.
             state.attrs.clear_touched();
         }
         if let Some(size) = set.size {
-            // Not before: until the master cut the file, readers see what was written, and a refusal loses nothing.
+            // Only after the reply: until the master has truncated the file, readers see the buffered data, and a
+            // refusal loses nothing.
             self.env.memory.free(state.buffer.truncate(size) + state.drop_ahead());
             state.cut_at(size, self.session.facts().chunk_size);
         }

@@ -17,7 +17,7 @@ use super::view::{Kind, View};
 use super::xattr::check_xattr_name;
 use crate::{Error, FileHandle, Publication};
 
-/// What the path must name at the moment of [`File::publish`]. The master decides this atomically, across all clients.
+/// The condition on the path at the moment of [`File::publish`]. The master checks it atomically, across all clients.
 #[derive(Clone, Debug, Default)]
 pub enum Condition {
     /// Nothing, or any regular file.
@@ -64,7 +64,7 @@ impl Filesystem {
     /// Creates a file without a name, open for reading and writing, that [`File::publish`] names `path`. If the file is
     /// dropped or the process dies before that, nothing remains of it.
     ///
-    /// This call and `publish` both follow a final symlink, and check what `open(O_CREAT | O_TRUNC)` would: write permission
+    /// This call and `publish` both follow a final symlink, and check the same as `open(O_CREAT | O_TRUNC)`: write permission
     /// on an existing file, or else on the directory. If parents are missing, the nearest existing one takes the directory's
     /// place here, and they must be created before `publish`. The umask or a default ACL applies to `mode`.
     ///

@@ -56,7 +56,7 @@ pub(super) struct MetadataCache {
 }
 
 impl View {
-    /// Returns what a name stands for, if that is cached.
+    /// Returns the cached result of a lookup, if there is one.
     pub(super) fn cached_name(&self, dir: Ino, name: &[u8]) -> Option<(Ino, FileKind)> {
         let (ino, kind, lease) = self.session.cache.names.get(&(dir, Name::from(name)))?;
         (!self.is_retry && !self.client().trust_name(dir, lease).is_zero()).then_some((ino, kind))

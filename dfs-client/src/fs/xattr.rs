@@ -62,7 +62,7 @@ impl Filesystem {
     }
 }
 
-/// Checks a name as a mount does, so that the result does not depend on what is cached.
+/// Checks a name as a mount does, so that the result does not depend on the cache's contents.
 pub(super) fn check_xattr_name(name: &[u8]) -> crate::Result<()> {
     if name.is_empty() || name.len() > XATTR_NAME_MAX {
         return Err(Error::Range);

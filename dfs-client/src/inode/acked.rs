@@ -12,16 +12,18 @@ pub(crate) struct Acked(BTreeMap<ChunkIndex, At>);
 
 #[derive(Clone, Debug, Default)]
 struct At {
-    /// The last one that acknowledged a write; none was given up before.
+    /// The newest chunk that acknowledged a write before the master could have abandoned it.
     newest: ChunkId,
-    /// What the master named last.
+    /// The chunk in the master's latest reply.
     named: ChunkId,
-    /// It was told that nothing behind `newest` was acknowledged, and has not named a chunk since.
+    /// The client has reported that no chunk after `newest` acknowledged a write, and the master has not named one
+    /// since.
     disowned: bool,
 }
 
 impl Acked {
-    /// A chunk acknowledges a write. False if it may have been given up: then the write is to be made anew.
+    /// Records a chunk's acknowledgement. Returns false if the master may have abandoned the chunk, in which case the
+    /// write must be repeated.
     pub(crate) fn acknowledged(&mut self, index: ChunkIndex, chunk: ChunkId) -> bool {
         let at = self.0.entry(index).or_default();
         let counts = chunk == at.newest || !at.is_behind(chunk);
@@ -31,7 +33,8 @@ impl Acked {
         counts
     }
 
-    /// The last chunk that acknowledged a write. Until the master names one, no later chunk does.
+    /// Returns the newest chunk that acknowledged a write. Acknowledgements from later chunks do not count until the
+    /// master names one.
     pub(crate) fn disown(&mut self, index: ChunkIndex) -> ChunkId {
         let at = self.0.entry(index).or_default();
         at.disowned = true;
@@ -44,7 +47,7 @@ impl Acked {
         (at.named, at.disowned) = (chunk, false);
     }
 
-    /// Whether the chunk may have been given up: an answer that names it can be older than the last question.
+    /// Returns whether the master may have abandoned the chunk. A reply that names it can predate the latest request.
     pub(crate) fn may_be_gone(&self, index: ChunkIndex, chunk: ChunkId) -> bool {
         self.0.get(&index).is_some_and(|at| at.is_behind(chunk))
     }
@@ -69,12 +72,12 @@ mod tests {
         assert_eq!(acked.disown(AT), ChunkId(5));
         assert!(acked.acknowledged(AT, ChunkId(5)));
         assert!(!acked.acknowledged(AT, ChunkId(7)) && acked.may_be_gone(AT, ChunkId(7)));
-        // It has dropped 7.
+        // The master has dropped chunk 7.
         acked.named(AT, ChunkId(9));
         assert!(!acked.acknowledged(AT, ChunkId(7)) && acked.may_be_gone(AT, ChunkId(7)));
         assert!(acked.acknowledged(AT, ChunkId(9)) && !acked.may_be_gone(AT, ChunkId(9)));
         assert!(!acked.acknowledged(AT, ChunkId(7)), "nor once another has its writes");
-        // It has kept 11.
+        // The master has kept chunk 11.
         assert_eq!(acked.disown(AT), ChunkId(9));
         acked.named(AT, ChunkId(11));
         assert!(acked.acknowledged(AT, ChunkId(11)));

@@ -134,7 +134,7 @@ impl Budget {
 }
 
 impl State {
-    /// Adopts what the reply to an open for writing says about quotas.
+    /// Adopts the quota information in the reply to an open for writing.
     pub(crate) fn take_quotas(&mut self, pool: Option<Arc<Pool>>, hints: QuotaHints, attr: &Attr) {
         if hints.is_counted && self.is_settled() && attr.size == self.size.visible() {
             self.budget.is_sparse = has_holes(attr);

@@ -7,7 +7,7 @@
 //! - The next write reports it once, also without consuming it. If that write is a later part of a long write(2) or
 //!   copy, the application sees only a short count.
 //! - A handle that is opened while the last error is unreported reports it too. Otherwise a close and reopen would let
-//!   the next fsync vouch for lost data.
+//!   the next fsync succeed despite lost data.
 
 use dfs_proto::planted;
 
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 pub(crate) struct ErrSeq {
     count: u64,
     last: Option<Error>,
-    /// Some handle has reported the last one, or was released after its close had.
+    /// A handle has reported the last error, or was released after its close had reported it.
     heard: bool,
 }
 
@@ -26,9 +26,10 @@ pub(crate) struct ErrSeq {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Seen {
     reported: u64,
-    /// As of its last close: of one copy of the descriptor, and not necessarily the last.
+    /// The count at the last close. That close was of one duplicate of the descriptor, and not necessarily the final
+    /// one.
     at_close: u64,
-    /// As of its last write.
+    /// The count at the last write.
     at_write: u64,
     /// An unreported error from an earlier session.
     inherited: Option<Error>,
@@ -48,12 +49,12 @@ impl ErrSeq {
         self.heard = false;
     }
 
-    /// Whether an error was set that no handle has reported.
+    /// Returns whether the last error has not been reported through any handle.
     pub(crate) fn is_unheard(&self) -> bool {
         self.last.is_some() && !self.heard
     }
 
-    /// What a handle opened now has to do with: nothing that was reported before.
+    /// Returns the state of a handle that is opened now. It skips the errors that were already reported.
     pub(crate) fn now(&self) -> Seen {
         let before = self.count - u64::from(self.is_unheard());
         Seen { reported: before, at_close: before, at_write: before, inherited: None }
@@ -69,7 +70,7 @@ impl ErrSeq {
         Seen { inherited: self.due(seen).err(), ..Seen::default() }
     }
 
-    /// What the handle has not reported yet.
+    /// Returns the error that the handle has not reported yet.
     fn due(&self, seen: Seen) -> Result<(), Error> {
         self.last.filter(|_| seen.reported < self.count).or(seen.inherited).map_or(Ok(()), Err)
     }
@@ -82,13 +83,13 @@ impl ErrSeq {
         due
     }
 
-    /// What a write says, once: an error that the handle has not reported yet, which it still has to.
+    /// Returns an unreported error to a write, once. The next fsync still reports it.
     pub(crate) fn at_write(&self, seen: &mut Seen) -> Result<(), Error> {
         let said = std::mem::replace(&mut seen.at_write, self.count) == self.count;
         if said { Ok(()) } else { self.due(*seen) }
     }
 
-    /// What a close says: an error that the handle has not reported yet, which it still has to.
+    /// Returns an unreported error to a close. The next fsync still reports it.
     pub(crate) fn at_close(&self, seen: &mut Seen) -> Result<(), Error> {
         let due = self.due(*seen);
         seen.at_close = self.count;
@@ -98,7 +99,7 @@ impl ErrSeq {
         due
     }
 
-    /// There is no copy of the descriptor any more: what its last close said was heard.
+    /// Records the release of a handle. An error that its final close returned now counts as reported.
     pub(crate) fn released(&mut self, seen: Seen) {
         self.heard |= seen.at_close == self.count;
     }

@@ -16,12 +16,12 @@ pub(crate) struct OpIds {
 }
 
 impl OpIds {
-    /// Starts above `floor`: ids that this session may have used on the slot before.
+    /// Starts above `floor`, the highest id that this session may have used on the slot.
     pub(crate) fn above(floor: u64) -> OpIds {
         OpIds { next: floor + 1, unanswered: BTreeSet::new() }
     }
 
-    /// A new id, or none while the window is full.
+    /// Returns a new id, or `None` while the window is full.
     pub(crate) fn take(&mut self) -> Option<OpId> {
         if self.next >= self.done().0 + WINDOW {
             return None;
@@ -32,22 +32,22 @@ impl OpIds {
         Some(OpId(op))
     }
 
-    /// A definite answer came, or the id will never be sent again.
+    /// Retires an id that has a definite reply or will never be sent again.
     pub(crate) fn answered(&mut self, op: OpId) {
         self.unanswered.remove(&op.0);
     }
 
-    /// No id will be sent again.
+    /// Returns whether all ids are retired.
     pub(crate) fn are_answered(&self) -> bool {
         self.unanswered.is_empty()
     }
 
-    /// The lowest id that is unanswered, or that will be used next.
+    /// Returns the lowest unanswered id, or else the next one.
     pub(crate) fn done(&self) -> OpId {
         OpId(self.unanswered.first().copied().unwrap_or(self.next))
     }
 
-    /// All ids used are at or below this.
+    /// Returns an upper bound on the ids used.
     pub(crate) fn used(&self) -> u64 {
         self.next - 1
     }

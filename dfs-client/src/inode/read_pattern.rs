@@ -1,32 +1,33 @@
 //! Detects sequential reads on a handle, and sizes its read-ahead.
 
-/// The first step ahead, and what a sequential run has to be before any: two reads of the kernel's size.
+/// The initial read-ahead distance. It starts after a sequential run of `RUN_MIN` bytes: two reads of the kernel's
+/// size.
 const FIRST: u64 = 1 << 20;
 const RUN_MIN: u64 = 192 << 10;
-/// Farthest ahead: eight requests of the largest size in flight over the replicas.
+/// The maximum read-ahead: eight requests of the largest size, in flight across the replicas.
 pub(crate) const FARTHEST: u64 = 8 << 20;
-/// The kernel's own read-ahead sends a few requests that may pass each other.
+/// The tolerance for reordering. The kernel's own read-ahead sends a few requests that can overtake each other.
 const SLACK: u64 = 512 << 10;
 
-/// One handle's reading.
+/// The access pattern of one handle.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stream {
-    /// Where the next read in order begins.
+    /// The offset of the next sequential read.
     next: u64,
-    /// Bytes read in order so far.
+    /// The length of the current sequential run.
     run: u64,
     /// The application reads nothing from here on.
     limit: Option<u64>,
 }
 
-/// What a read makes of its stream.
+/// The read-ahead that a read triggers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Plan {
-    /// Fetch ahead up to here, if beyond the read's own end.
+    /// Prefetch up to this offset, if it is beyond the read's end.
     pub(crate) ahead_to: u64,
-    /// Nothing before here will be read again in order.
+    /// The stream will not read before this offset again.
     pub(crate) behind: u64,
-    /// Nothing from here on is fetched ahead.
+    /// Nothing at or beyond this offset is prefetched.
     pub(crate) limit: u64,
 }
 
@@ -39,7 +40,7 @@ impl Stream {
         self.limit = limit;
     }
 
-    /// A read; `None` when it is not in order. `size` is the file's.
+    /// Records a read of a file of `size` bytes. Returns `None` if it is not sequential.
     pub(crate) fn read(&mut self, offset: u64, len: u64, size: u64) -> Option<Plan> {
         let end = offset.saturating_add(len).min(size);
         let near = offset <= self.next.saturating_add(SLACK) && self.next <= offset.saturating_add(SLACK);

@@ -144,12 +144,12 @@ mod tests {
         let (chunk, index) = (ChunkId(1), ChunkIndex(0));
         let mut state = SyncState::default();
         let of_others = Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
-        // Our write is acknowledged while that sync is under way, and lost before the chunk's second version.
+        // A local write is acknowledged during that sync, and lost before the chunk's second version.
         state.owe_sync(chunk, index, ChunkVersion(1));
         state.sync_ended(&of_others, ChunkVersion(2));
         let owed = state.unsynced[&chunk];
         assert_eq!(owed.since, ChunkVersion(1));
-        // One of our own says what it found, and the next begins there.
+        // A sync of local writes reports any loss, so the next one starts from its version.
         state.owe_sync(chunk, index, ChunkVersion(2));
         state.sync_ended(&owed, ChunkVersion(2));
         assert_eq!(state.unsynced[&chunk].since, ChunkVersion(2));

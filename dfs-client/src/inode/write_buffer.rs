@@ -16,30 +16,30 @@ use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use crate::split::window;
 
-/// What an extent takes besides its bytes: its place in the tree, its buffer's head, and what the allocator rounds up.
+/// The memory overhead of an extent: its tree node, its buffer header and the allocator's rounding.
 const EXTENT_COST: u64 = 128;
 
-/// Names a batch that is flying.
+/// Identifies a batch in flight.
 pub(crate) type FlightId = u64;
 
-/// A request's worth of dirty bytes, all of one chunk.
+/// The dirty data of one request, within one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Batch {
     pub(crate) flight: FlightId,
     pub(crate) index: ChunkIndex,
     /// Ascending, disjoint, not adjacent.
     pub(crate) ranges: Vec<Range>,
-    /// The ranges' bytes, one behind the other.
+    /// The ranges' data, in order.
     pub(crate) parts: Vec<Bytes>,
-    /// Of each range, which part is its first.
+    /// The index of each range's first part.
     firsts: Vec<usize>,
     pub(crate) bytes: u64,
-    /// Where in the file the last byte ends.
+    /// The file offset after the last byte.
     pub(crate) end: u64,
 }
 
 impl Batch {
-    /// One checksum for every part of a block that a range covers. Takes its time: not under a lock.
+    /// Computes a checksum for each part of a block that a range covers. This is slow, so do not call it under a lock.
     pub(crate) fn crcs(&self) -> Vec<u32> {
         let mut crcs = Vec::new();
         for (nth, range) in self.ranges.iter().enumerate() {
@@ -59,15 +59,15 @@ pub(crate) struct WriteBuffer {
     bytes: u64,
     /// Dirty bytes of each window that has any.
     windows: BTreeMap<u64, u64>,
-    /// How many windows are wholly dirty.
+    /// The number of completely dirty windows.
     full: usize,
     flying: BTreeMap<u64, Bytes>,
     flights: BTreeMap<FlightId, Vec<u64>>,
     flying_bytes: u64,
-    /// Extents, dirty and flying, that were charged for.
+    /// The number of extents, dirty or in flight, that are charged to the memory budget.
     charged: usize,
     next_flight: FlightId,
-    /// Flights before this one are to end.
+    /// Batches with a lower id are abandoned.
     given_up: FlightId,
 }
 
@@ -75,12 +75,12 @@ fn len_of(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-/// What so many extents take besides their bytes.
+/// Returns the memory overhead of `count` extents.
 fn cost_of(count: usize) -> u64 {
     EXTENT_COST.saturating_mul(u64::try_from(count).unwrap_or(u64::MAX))
 }
 
-/// A distance within one buffer.
+/// Converts a distance within one buffer to an index.
 fn index_of(distance: u64) -> usize {
     usize::try_from(distance).unwrap_or(usize::MAX)
 }
@@ -103,52 +103,52 @@ impl WriteBuffer {
         }
     }
 
-    /// Bytes that no request carries yet.
+    /// Returns the dirty bytes that are not in flight.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Dirty and flying.
+    /// Returns the bytes that are dirty or in flight.
     pub(crate) fn bytes_held(&self) -> u64 {
         self.bytes + self.flying_bytes
     }
 
-    /// Nothing dirty, nothing flying.
+    /// Returns whether nothing is dirty or in flight.
     pub(crate) fn is_clean(&self) -> bool {
         self.extents.is_empty() && self.flying.is_empty()
     }
 
-    /// Requests under way.
+    /// Returns the number of batches in flight.
     pub(crate) fn flights(&self) -> usize {
         self.flights.len()
     }
 
-    /// Windows that are wholly dirty: worth sending before anybody asks.
+    /// Returns the number of completely dirty windows, which are sent without waiting for a flush.
     pub(crate) fn full_windows(&self) -> usize {
         self.full
     }
 
-    /// Where the last byte held ends.
+    /// Returns the file offset after the last buffered byte.
     pub(crate) fn end(&self) -> Option<u64> {
         let dirty = self.extents.last_key_value().map(|(at, data)| at + len_of(data));
         let flying = self.flying.last_key_value().map(|(at, data)| at + len_of(data));
         dirty.max(flying)
     }
 
-    /// Whether any byte held lies within.
+    /// Returns whether the range contains a buffered byte.
     pub(crate) fn overlaps(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
         hits(&self.extents, offset, end) || hits(&self.flying, offset, end)
     }
 
-    /// Charges for new extents. Returns what they take.
+    /// Returns the overhead of the extents that were added since the last charge.
     fn charge(&mut self) -> u64 {
         let new = self.count_extents().saturating_sub(self.charged);
         self.charged += new;
         cost_of(new)
     }
 
-    /// Gives back what was charged for extents that are gone. One that a hole has split stays charged as one.
+    /// Returns the overhead of the extents that were removed. An extent that a hole has split stays charged as one.
     fn discharge(&mut self) -> u64 {
         let gone = self.charged.saturating_sub(self.count_extents());
         self.charged -= gone;
@@ -159,7 +159,7 @@ impl WriteBuffer {
         self.extents.len() + self.flying.len()
     }
 
-    /// Takes a copy of `data`. Returns by how much the memory held grew.
+    /// Copies `data` into the buffer. Returns the growth in memory use.
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> u64 {
         let before = self.bytes;
         let mut at = offset;
@@ -174,7 +174,7 @@ impl WriteBuffer {
         self.bytes - before + self.charge()
     }
 
-    /// A write within one window: over what is there in place, into gaps by new bytes.
+    /// Writes within one window: overwrites existing extents in place, and fills the gaps.
     fn write_window(&mut self, offset: u64, data: &[u8]) {
         let end = offset + len_of(data);
         let mut at = offset;
@@ -197,7 +197,7 @@ impl WriteBuffer {
         }
     }
 
-    /// New bytes where there are none: into spare room of the extent before, or as a new one.
+    /// Fills a gap, using the spare capacity of the preceding extent before creating a new one.
     fn fill_gap(&mut self, at: u64, data: &[u8]) {
         self.count(at, len_of(data));
         let window_start = at / self.window * self.window;
@@ -241,7 +241,7 @@ impl WriteBuffer {
         }
     }
 
-    /// What is held of a stretch, as it is now.
+    /// Returns a snapshot of the buffered data in a range.
     pub(crate) fn held(&self, offset: u64, len: u64) -> Held {
         let end = offset.saturating_add(len);
         let mut parts = Vec::new();
@@ -255,13 +255,13 @@ impl WriteBuffer {
         Held { parts }
     }
 
-    /// Whether anything of the stretch is dirty or flying.
+    /// Returns whether any part of the range is dirty or in flight.
     pub(crate) fn has_any(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
         reaches(&self.flying, offset, end) || reaches(&self.extents, offset, end)
     }
 
-    /// Drops dirty bytes from `size` on. Nothing may be flying there. Returns how much memory that frees.
+    /// Drops the dirty data from `size` on, where nothing may be in flight. Returns the bytes freed.
     pub(crate) fn truncate(&mut self, size: u64) -> u64 {
         let before = self.bytes;
         while let Some((&start, extent)) = self.extents.last_key_value() {
@@ -280,7 +280,7 @@ impl WriteBuffer {
         before - self.bytes + self.discharge()
     }
 
-    /// Drops dirty bytes within `from..to`. Nothing may be flying there. Returns how much memory that frees.
+    /// Drops the dirty data in `from..to`, where nothing may be in flight. Returns the bytes freed.
     pub(crate) fn punch(&mut self, from: u64, to: u64) -> u64 {
         let before = self.bytes;
         let candidates = self.extents.range(first_hit(&self.extents, from)..to);
@@ -302,19 +302,19 @@ impl WriteBuffer {
         before - self.bytes + self.discharge()
     }
 
-    /// Drops everything dirty, and gives up what is flying, which fails by itself. Returns how much memory that frees.
+    /// Drops all dirty data and abandons the batches in flight, whose tasks then fail. Returns the bytes freed.
     pub(crate) fn drop_dirty(&mut self) -> u64 {
         self.given_up = self.next_flight;
         self.truncate(0)
     }
 
-    /// Whether a batch is not to be sent again.
+    /// Returns whether a batch must not be sent again.
     pub(crate) fn is_given_up(&self, flight: FlightId) -> bool {
         flight < self.given_up
     }
 
-    /// The next request: of the first window that is wholly dirty, or (`all`) of the first dirty bytes
-    /// with those behind them in the same chunk, as far as one request carries them.
+    /// Takes the next batch: the first completely dirty window. With `all`, takes the first dirty extent instead, and
+    /// as many later ones of the same chunk as fit in one request.
     pub(crate) fn take(&mut self, all: bool) -> Option<Batch> {
         if all { self.take_from(0, u64::MAX) } else { self.take_full() }
     }
@@ -369,7 +369,7 @@ impl WriteBuffer {
         Some(batch)
     }
 
-    /// Which extents one request takes from those that begin in `from..to`.
+    /// Selects the extents for one request from those that begin in `from..to`.
     fn choose(&self, from: u64, to: u64) -> Option<(Vec<u64>, ChunkIndex)> {
         let mut starts: Vec<u64> = Vec::new();
         let mut index = None;
@@ -395,7 +395,7 @@ impl WriteBuffer {
         if starts.is_empty() { None } else { index.map(|index| (starts, index)) }
     }
 
-    /// A request has its final answer, good or bad: its bytes are the servers' or lost. Returns how much memory that frees.
+    /// Removes a batch that has succeeded or failed for good. Returns the bytes freed.
     pub(crate) fn landed(&mut self, flight: FlightId) -> u64 {
         let mut bytes = 0;
         for start in self.flights.remove(&flight).unwrap_or_default() {
@@ -408,23 +408,23 @@ impl WriteBuffer {
     }
 }
 
-/// Whether any extent has a byte in `offset..end`.
+/// Returns whether any extent has a byte in `offset..end`.
 fn hits<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) -> bool {
     let before = extents.range(..end).next_back();
     before.is_some_and(|(start, extent)| offset < end && start + len_of(extent.as_ref()) > offset)
 }
 
-/// Where to begin looking for extents with bytes from `offset` on.
+/// Returns the key from which to search for extents with data at or after `offset`.
 fn first_hit<T>(extents: &BTreeMap<u64, T>, offset: u64) -> u64 {
     extents.range(..=offset).next_back().map_or(offset, |(start, _)| *start)
 }
 
-/// Whether an extent has bytes of `offset..end`.
+/// Returns whether an extent starts before `end` and ends after `offset`.
 fn reaches<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) -> bool {
     extents.range(..end).next_back().is_some_and(|(start, extent)| start + len_of(extent.as_ref()) > offset)
 }
 
-/// The part of an extent within `offset..end`, with its place in the file.
+/// Returns the part of an extent within `offset..end`, with its file offset.
 fn cut<T: AsRef<[u8]>>(
     start: u64,
     extent: &T,
@@ -437,7 +437,7 @@ fn cut<T: AsRef<[u8]>>(
     (from < stop).then(|| (from, take(extent, index_of(from - start), index_of(stop - start))))
 }
 
-/// Bytes that lie over those of the servers; later parts over earlier ones.
+/// Buffered data that overlays the servers' data. Later parts take precedence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Held {
     parts: Vec<(u64, Bytes)>,
@@ -448,7 +448,7 @@ impl Held {
         self.parts.is_empty()
     }
 
-    /// Lays them over `out`, which was read from `offset`.
+    /// Copies the parts over `out`, which was read from `offset`.
     pub(crate) fn lay(&self, offset: u64, out: &mut [u8]) {
         for (start, part) in &self.parts {
             let at = index_of(start.saturating_sub(offset));
@@ -456,7 +456,7 @@ impl Held {
         }
     }
 
-    /// Those of them that lie below `end`.
+    /// Returns the data below `end`.
     pub(crate) fn below(&self, end: u64) -> Held {
         let clip = |(start, part): &(u64, Bytes)| {
             let len = len_of(part).min(end.saturating_sub(*start));
@@ -465,7 +465,7 @@ impl Held {
         Held { parts: self.parts.iter().filter_map(clip).collect() }
     }
 
-    /// Whether they leave nothing of the stretch to be read.
+    /// Returns whether the parts cover the whole range.
     pub(crate) fn covers(&self, offset: u64, len: u64) -> bool {
         let mut spans: Vec<(u64, u64)> =
             self.parts.iter().map(|(start, part)| (*start, start + len_of(part))).collect();

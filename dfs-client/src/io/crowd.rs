@@ -16,7 +16,7 @@ use crate::io::Io;
 use crate::net::Net;
 use crate::split::window;
 
-/// A stream that has not read for this long gives up its prefetched data.
+/// A stream that has not read for this long loses its prefetched data.
 const IDLE: Duration = Duration::from_secs(10);
 /// Most chunks that are considered, including the current one.
 const CHUNKS_MAX: u64 = 12;

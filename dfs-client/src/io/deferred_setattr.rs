@@ -22,18 +22,18 @@ use crate::io::writeback::Extra;
 use crate::mutex::lock;
 use crate::net::Net;
 
-/// Set-user-id, set-group-id and sticky: who may give them depends on more than is known here.
+/// Setuid, setgid and sticky. The client lacks the information to decide whether a caller may set them.
 const SPECIAL: u16 = 0o7000;
 
-/// Whether the master would grant the change to the caller, going by the attributes as they will be then.
+/// Returns whether the master is certain to allow the change. `attr` includes the changes that are already deferred.
 fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
     let root = caller.uid == 0;
     let owns = root || caller.uid == attr.uid;
     let gives_away = set.uid.is_some() || set.gid.is_some();
-    // A change of owner takes these bits away, and a mode may bring them back: their order counts.
+    // A change of owner clears these bits and a mode can restore them, so the order matters.
     let special = (attr.mode | set.mode.unwrap_or(0)) & SPECIAL != 0;
     let bad_id = set.uid == Some(u32::MAX) || set.gid == Some(u32::MAX);
-    // Who is being kept out must be kept out at once.
+    // A revoked permission must take effect at once.
     let narrows = set.mode.is_some_and(|mode| attr.mode & !mode & 0o777 != 0);
     let by_clock = [set.atime, set.mtime].contains(&Some(SetTime::Now));
     let old = |time: Option<SetTime>| matches!(time, Some(SetTime::At(at)) if at.sec < 0);
@@ -46,30 +46,31 @@ fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
 }
 
 impl<N: Net> Io<N> {
-    /// Has the master know what was set: it judges by that who may open the file.
+    /// Commits the deferred changes, on which the master's permission checks depend.
     pub(crate) async fn settle_pending(&self, ino: Ino, until: Until) -> Result<()> {
         let Some(inode) = self.inodes.get(ino) else { return Ok(()) };
         let waits = inode.lock().attrs.pending().is_some();
         if waits { Box::pin(self.commit(&inode, Extra::default(), until)).await } else { Ok(()) }
     }
 
-    /// An access ACL that says no more than a mode is one, if the file has no other: `cp -p` and its like set such a one
-    /// on each file. Whether it waits as such.
+    /// Defers an access ACL as a mode change, if it is equivalent to a mode and the file has no other ACL. `cp -p` and
+    /// similar tools set one on each file. Returns whether it was deferred.
     pub(crate) fn set_acl_while_making(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
         let Some(inode) = self.inodes.get(ino) else { return false };
         let Some(attr) = inode.lock().attrs.cached().filter(|attr| !attr.xattrs) else { return false };
         if self.cache.trust(ino, attr.told).is_zero() {
-            // Another mount may have given it one.
+            // Another client may have added an ACL.
             return false;
         }
-        // Special bits stay, and a mode that has them does not wait. Only a time has bytes leave.
+        // Special bits are preserved, and a mode with them is not deferred. Only an mtime starts a write, so no future
+        // is dropped here.
         let mode = Some(attr.mode & !acl::MODE | acl.mode());
         self.set_while_making(&inode, &SetAttrs { mode, ..SetAttrs::default() }, caller).is_some()
     }
 
-    /// Lets a change of attributes wait for the file's close, if it may. The attributes as they are then; and where its bytes
-    /// leave now, what takes them to the servers, which has to be run to its end.
+    /// Defers an attribute change until the file's close, if possible. Returns the resulting attributes. If the change
+    /// starts a write of buffered data, also returns its future, which must run to completion.
     pub(crate) fn set_while_making(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -99,9 +100,9 @@ impl<N: Net> Io<N> {
         }
         let mut batch = None;
         if set.mtime.is_some() {
-            // This time stands, also when bytes that were buffered before it go out after it.
+            // This mtime wins, even if earlier buffered writes are sent after it.
             state.attrs.clear_touched();
-            // Who sets a time has written all: the close that comes next finds its bytes on their way.
+            // An application sets the mtime after its last write. Sending the data now shortens the close that follows.
             batch = state.next_batch(true);
             self.pump_all(inode, &mut state);
         }

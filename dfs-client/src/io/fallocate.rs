@@ -24,7 +24,8 @@ use crate::rpc::{Backoff, Refused, Scope};
 use crate::split::within;
 
 impl<N: Net> Io<N> {
-    /// Makes what the file has of `offset..end` zeros on all replicas. Returns the chunks that have nothing else of it.
+    /// Zeroes the part of `offset..end` that lies within the file, on all replicas. Returns the chunks that are now
+    /// empty.
     async fn put_zeros(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -37,11 +38,11 @@ impl<N: Net> Io<N> {
         let (mut next, _) = chunk_size.locate(offset);
         let mut backoff = Backoff::default();
         loop {
-            // Also proves that the session stands, and with it a grant.
+            // The reply also proves that the session, and so any grant, is still valid.
             let map = self.chunks.ask_map(inode, next, MAP_MAX, until).await?;
             if map.size_epoch > inode.size_epoch() {
-                // Cut while an open of ours was under way, which brought a grant and the places of before: what is a hole
-                // now is not one there.
+                // The file was truncated during a local open, whose reply brought a grant and outdated locations. A
+                // slot that is now a hole still has a chunk in that cache.
                 self.chunks.take_epoch(inode, until).await?;
                 self.rpc.pause(&mut backoff, until).await?;
                 continue;
@@ -50,7 +51,7 @@ impl<N: Net> Io<N> {
                 let state = inode.lock();
                 if state.may_buffer() {
                     let size = state.size.visible().max(map.size);
-                    // Nobody else has bytes in the rest of the file's last block: all of it becomes a hole.
+                    // No other client has data in the rest of the file's last block, so the whole block becomes a hole.
                     (size, size.next_multiple_of(BLOCK_SIZE.into()))
                 } else {
                     (map.size, map.size)
@@ -75,7 +76,7 @@ impl<N: Net> Io<N> {
                     tasks.spawn_on(trace::carry(task), &self.env.runtime);
                 }
                 while let Some(done) = tasks.join_next().await {
-                    // A task that panicked has done nothing for certain.
+                    // A task that panicked may not have written its zeros.
                     emptied.extend(done.map_err(|_| Error::Io)??.map(|place| HoleChunk {
                         index: place.index,
                         chunk: place.chunk(),
@@ -121,10 +122,11 @@ impl<N: Net> Io<N> {
         Ok(place)
     }
 
-    /// Has chunks that are holes leave the file's map. What comes of it changes no byte, so a refusal is no failure.
+    /// Asks the master to remove empty chunks from the file's map. This changes no data, so a refusal is not an error.
     async fn drop_holes(&self, inode: &Inode, mut emptied: Vec<HoleChunk>, until: Until) {
         {
-            // With a chunk goes the answer to a write that is still being repeated: it would take effect once more.
+            // Removing a chunk also removes its cached replies, so a write that is still being retried would be applied
+            // twice.
             let state = inode.lock();
             emptied.retain(|hole| state.ops.is_idle(hole.index));
         }
@@ -147,7 +149,7 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// Commits a time of change, and how long the file is at least.
+    /// Commits the mtime and an optional minimum size.
     async fn commit_size(&self, inode: &Arc<Inode>, size: Option<u64>, until: Until) -> Result<()> {
         let _turn = inode.turn.lock().await;
         loop {

@@ -98,7 +98,7 @@ impl<N: Net> Pauses<N> {
 }
 
 impl<N: Net> Io<N> {
-    /// Begins or extends a pause, and answers it.
+    /// Begins or extends a pause, and reports its state to the master.
     pub(crate) fn pause_writers(self: &Arc<Self>, link: LinkId, Pause { number, inos }: Pause) {
         let (key, expires) = ((link, number), self.env.now().plus_ms(PAUSE_LEASE_MS));
         let running = Flush::Running(self.env.number());

@@ -108,7 +108,7 @@ impl<N: Net> Io<N> {
             && matches!(self.rpc.ask_once(request, Scope::Any, until).await, Ok(Some(_)))
     }
 
-    /// Returns the expired allowances, so that nobody waits for this client if it dies. Drops unused pools.
+    /// Returns the expired allowances, so that no other client waits for this one if it dies. Drops unused pools.
     pub(crate) fn sweep_pools(self: &Arc<Self>) {
         let (now, link) = (self.env.now(), self.session.view().link);
         let is_reserved = |pool: &Pool| link.is_some() && pool.reserved_on() == link;

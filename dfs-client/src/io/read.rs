@@ -16,10 +16,10 @@ use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::split::{Piece, pieces};
 
-/// Bytes of one question about the map: far below what one answer can name, for any chunk size.
+/// The most bytes per map request. For any chunk size, this is far below the limit of one reply.
 const THROUGH_MAX: u64 = 8 << 20;
 
-/// What a read found out under the inode's lock.
+/// The state that a read captured under the inode's lock.
 struct Start {
     len: u64,
     size_epoch: SizeEpoch,
@@ -31,7 +31,7 @@ struct Start {
 }
 
 impl<N: Net> Io<N> {
-    /// Tells the handle's stream of a read, and fetches ahead as it says.
+    /// Records a read in the handle's access pattern, and starts the read-ahead that it suggests.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
         let plan = lock(&open.stream).read(offset, len, state.size.visible());
         if let Some(plan) = plan {
@@ -39,7 +39,7 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// None when the grant ended meanwhile.
+    /// Captures the state for a cached read. Returns `None` if the grant has ended.
     fn start_read(self: &Arc<Self>, open: &OpenFile, offset: u64, len: u64) -> Option<Start> {
         let chunk = self.session.facts().chunk_size;
         let mut state = open.inode.lock();
@@ -47,7 +47,7 @@ impl<N: Net> Io<N> {
             return None;
         }
         let len = len.min(state.size.visible().saturating_sub(offset));
-        // Now: whatever is acknowledged later than this need not be seen.
+        // Captured now, because the read need not see writes that are acknowledged later.
         let held = state.buffer.held(offset, len);
         self.follow(open, &mut state, offset, len);
         let pieces = pieces(chunk, offset, len).into_iter().map(|piece| {
@@ -85,7 +85,7 @@ impl<N: Net> Io<N> {
         Ok(assemble(parts, &held, offset, len))
     }
 
-    /// A read met a place of after a truncation whose size has not come here.
+    /// Fetches the size after a read has met a location from a truncation that this client has not seen.
     async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         let request = dfs_proto::meta::Getattr { ino: inode.ino };
         let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
@@ -93,7 +93,7 @@ impl<N: Net> Io<N> {
         Ok(())
     }
 
-    /// Without a grant: the master is asked for size and places, and nothing is remembered.
+    /// Reads without a grant: fetches the size and locations from the master, and caches nothing.
     async fn read_through(&self, inode: &Arc<Inode>, offset: u64, len: u32, until: Until) -> Result<Bytes> {
         let end = offset.saturating_add(u64::from(len));
         let mut at = offset;
@@ -125,8 +125,8 @@ impl<N: Net> Io<N> {
         until: Until,
     ) -> Result<Bytes, Refused> {
         let chunk = self.session.facts().chunk_size;
-        // What a grant that is going back has left in the buffer, or on the replicas beyond the size that the
-        // master knows.
+        // A grant that is being returned may have left data in the buffer, or on the replicas beyond the committed
+        // size.
         let (held, reach, under, cuts) = {
             let state = inode.lock();
             let acked = state.size.uncommitted_end().unwrap_or(0);
@@ -135,7 +135,7 @@ impl<N: Net> Io<N> {
         };
         let (first, count) = stretch(chunk, offset, len);
         let map = self.chunks.ask_map(inode, first, count, until).await?;
-        // Not what was cut since.
+        // Ignore that data if the file was truncated since.
         let size = if map.size_epoch > under { map.size } else { map.size.max(reach) };
         let len = len.min(size.saturating_sub(offset));
         let view = MapView::new(&map);
@@ -209,21 +209,21 @@ impl<N: Net> Io<N> {
     }
 }
 
-/// How far a read may reach was looked up before: a cut by this mount of what only it had leaves the size epoch as it is, and
-/// what lies there on the replicas after it can be of another mount's write, beyond a size that nobody has committed.
+/// Fails if this client has truncated the file since the read took its size. Truncating only uncommitted data does not
+/// change the size epoch. The replicas may afterwards hold another client's write there, beyond the committed size.
 fn not_cut_since(inode: &Inode, cuts: u64) -> Result<(), Refused> {
     if inode.lock().size.cuts() == cuts { Ok(()) } else { Err(Refused::OldEpoch) }
 }
 
-/// The chunks of a stretch: the first, and how many.
+/// Returns the first chunk of a byte range, and the number of chunks.
 fn stretch(chunk: ChunkSize, offset: u64, len: u64) -> (dfs_proto::units::ChunkIndex, u32) {
     let (first, _) = chunk.locate(offset);
     let (last, _) = chunk.locate(offset.saturating_add(len.saturating_sub(1)));
-    // A read of at most some megabytes touches a few chunks of the smallest size.
+    // A read of a few megabytes touches few chunks, even at the smallest size.
     (first, u32::try_from(last.0 - first.0 + 1).unwrap_or(u32::MAX))
 }
 
-/// One run of bytes: the parts joined, with what is held laid over them. Copies only where it must.
+/// Joins the parts and overlays the buffered data. Copies only if necessary.
 fn assemble(mut parts: Vec<Bytes>, held: &Held, offset: u64, len: u64) -> Bytes {
     if held.is_empty() && parts.len() == 1 {
         return parts.swap_remove(0);

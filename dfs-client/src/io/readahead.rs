@@ -29,9 +29,9 @@ impl Drop for Fetching {
 }
 
 impl<N: Net> Io<N> {
-    /// Fetches what a stream will want after the `len` bytes that are read now, and drops what it has left
-    /// behind. A window that the reader wants whole, a small file above all, it fetches itself: a task would
-    /// only be one more thread to wake.
+    /// Prefetches the windows after the current read of `len` bytes, and evicts those behind the stream. The reader
+    /// itself fetches a window that it reads completely, typically a small file, because a task would only wake one
+    /// more thread.
     pub(super) fn run_ahead(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -47,7 +47,8 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// The fetches of [`Io::run_ahead`], not begun. Readers wait for each until it is over or dropped.
+    /// Returns the fetches of [`Io::run_ahead`] without starting them. Readers wait for each until it completes or is
+    /// dropped.
     pub(crate) fn plan_ahead(
         self: &Arc<Self>,
         inode: &Arc<Inode>,

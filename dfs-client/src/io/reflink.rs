@@ -14,19 +14,20 @@ use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
-/// Less than such a part of a chunk (1 MiB at the default size) is copied: a write to one of the two would cost more later than
-/// sharing saves now. And by this mount, with fewer round trips than the servers would need.
+/// Less than this fraction of a chunk (1 MiB at the default size) is copied instead of cloned, because a later write to
+/// either file would cost more than the clone saves. The client copies it, with fewer round trips than the servers
+/// would need.
 pub(crate) const PARTS: u32 = 64;
 
 /// A [`Place`](crate::Place) within one session.
 pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
 
-/// What a copy moves of one chunk.
+/// The part of a copy that one cloned chunk covers.
 #[derive(Clone, Copy, Debug)]
 struct SharedPiece {
     from_index: ChunkIndex,
     index: ChunkIndex,
-    /// In the file that is written.
+    /// The offset in the target file.
     start: u64,
     end: u64,
 }
@@ -74,8 +75,10 @@ impl<N: Net> Io<N> {
         Ok(piece.end - piece.start)
     }
 
-    /// The chunk that the copy begins with, if both files have it at a border, all that the first has of it is copied, and
-    /// nothing that the second has behind it is lost.
+    /// Returns the copy's first chunk if it can be cloned:
+    /// - The copy starts at a chunk boundary in both files.
+    /// - It covers all of the source's data in that chunk.
+    /// - The target has no later data in that chunk, which the clone would lose.
     fn shareable(
         &self,
         (from, from_at): OpenPlace<'_>,

@@ -15,17 +15,17 @@ use crate::net::Net;
 use crate::rpc::Refused;
 use crate::split::Piece;
 
-/// What is looked for.
+/// The target of a seek.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seek {
     Data,
-    /// The file's end is one.
+    /// The end of the file counts as a hole.
     Hole,
 }
 
 impl<N: Net> Io<N> {
-    /// The file's size, if what was fetched ahead shows that it has no hole from `offset` on: grep and cp ask that of each
-    /// file but the smallest.
+    /// Returns the file's size if read-ahead shows that it has no hole from `offset` on. grep and cp seek for holes in
+    /// all but the smallest files.
     fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
         let (lease_stands, chunk) =
             (self.session.lease_stands(self.env.now()), self.session.facts().chunk_size);
@@ -67,7 +67,7 @@ impl<N: Net> Io<N> {
                 let found = match view.at(index) {
                     Mapped::Hole => (what == Seek::Hole).then_some(from),
                     Mapped::Place(_) => {
-                        // Which blocks, is nothing that the range says.
+                        // The range is ignored: the bitmap covers the whole chunk.
                         let piece =
                             Piece { index, range: Range { offset: 0, len: BLOCK_SIZE }, offset: start };
                         let bits =
@@ -102,7 +102,7 @@ impl<N: Net> Io<N> {
             if inode.lock().is_dead() {
                 return Err(Error::Stale);
             }
-            // What is buffered is data that no replica has yet, and a size that the master does not know.
+            // The replicas lack the buffered data, and the master lacks its size.
             self.settle(inode, until).await?;
             match self.seek(inode, offset..u64::MAX, what, until).await {
                 Err(Refused::OldEpoch) => until.check()?,
@@ -116,7 +116,7 @@ fn end_of(what: Seek, size: u64) -> Option<u64> {
     (what == Seek::Hole).then_some(size)
 }
 
-/// Where in a chunk, from `from` on, the first data or hole is.
+/// Returns the offset of the first data or hole in a chunk, at or after `from`.
 fn first_block(bits: &[u8], from: u64, chunk: u32, what: Seek) -> Option<u64> {
     let is_data = |block: u64| {
         let byte = usize::try_from(block / 8).ok().and_then(|at| bits.get(at));

@@ -27,20 +27,21 @@ use crate::net::{Net, NetError};
 use crate::rpc::Refused;
 use crate::split::{Piece, pieces};
 
-/// Whether servers can copy what comes next.
+/// Whether the servers can copy the next range.
 pub(crate) enum Prepared<N: Net> {
     Ready(Relay<N>),
-    /// When the chunk was written to from here. One that was made for a copy which then gets no bytes would stay without a file.
+    /// Only after this client has written to the target chunk. A chunk that was allocated for a copy and then got no
+    /// data would have no replica file.
     AfterAWrite,
     No,
 }
 
-/// Some megabytes from one chunk to another; writes to the file wait until it is dropped.
+/// A copy of a few megabytes from one chunk to another. Writes to the target file wait until it is dropped.
 pub(crate) struct Relay<N: Net> {
     ends: Arc<Ends>,
-    /// Of the source, in order.
+    /// The source's pieces, in order.
     pieces: Vec<Piece>,
-    /// Where the first goes, in the file.
+    /// The offset of the first piece in the target file.
     to_at: u64,
     _cut: Cut<N>,
     _debit: Debit,
@@ -48,7 +49,7 @@ pub(crate) struct Relay<N: Net> {
 
 struct Ends {
     from: Arc<Inode>,
-    /// Under which the source's size was taken.
+    /// The epoch in which the source's size was read.
     size_epoch: SizeEpoch,
     source: Arc<ChunkPlace>,
     to: Arc<Inode>,
@@ -57,12 +58,12 @@ struct Ends {
     until: Until,
 }
 
-/// What came of a [`Relay`].
+/// The outcome of a [`Relay`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Relayed {
-    /// From its beginning on. Pieces behind one that was not copied may have been.
+    /// The length of the copied prefix. Pieces after a failed one may have been copied too.
     pub(crate) bytes: u64,
-    /// The servers needed no help.
+    /// The servers copied everything, without a fallback to the client.
     pub(crate) smoothly: bool,
 }
 
@@ -73,7 +74,7 @@ struct Landed {
 }
 
 impl<N: Net> Io<N> {
-    /// Waits for all that a copy needs. Nothing is written, and it may be dropped.
+    /// Acquires everything that a copy needs. Writes nothing, so it can be cancelled.
     pub(crate) async fn prepare_relay(
         self: &Arc<Self>,
         (from, from_at): OpenPlace<'_>,
@@ -134,10 +135,10 @@ impl<N: Net> Io<N> {
         Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut, _debit: debit }))
     }
 
-    /// Brings all pieces to their end. Must not be dropped before.
+    /// Copies all pieces. Must run to completion.
     ///
     /// # Errors
-    /// That of the first piece.
+    /// Only if the first piece fails.
     pub(crate) async fn relay(self: &Arc<Self>, relay: Relay<N>) -> Result<Relayed> {
         let Relay { ends, pieces, to_at, _cut, _debit } = relay;
         let mut tasks = JoinSet::new();
@@ -178,7 +179,7 @@ impl<N: Net> Io<N> {
         Ok(relayed)
     }
 
-    /// The file reaches to `end`, and owes a commit and a sync. Returns [`Landed::smoothly`].
+    /// Records a copied piece that ends at `end`, which still needs a commit and a sync. Returns [`Landed::smoothly`].
     fn landed(&self, writer: &OpenFile, landed: &Landed, end: u64) -> bool {
         let inode = &writer.inode;
         let mut state = inode.lock();
@@ -192,7 +193,7 @@ impl<N: Net> Io<N> {
         landed.smoothly
     }
 
-    /// `None`: nothing was written, nor will be.
+    /// Copies one piece. Returns `None` if nothing was written and nothing can be written later.
     async fn relay_piece(&self, ends: &Ends, piece: Piece, to_at: u64) -> Result<Option<Landed>, Refused> {
         let Ends { to, target, until, .. } = ends;
         let (index, offset) = self.session.facts().chunk_size.locate(to_at);
@@ -225,7 +226,7 @@ impl<N: Net> Io<N> {
     fn copy_message(&self, ends: &Ends, taken: &Taken<'_>, piece: Piece, range: Range) -> Option<Outgoing> {
         let Ends { source, target, .. } = ends;
         let primary = target.members.first()?.server;
-        // What it has itself needs no network.
+        // A source replica on the target's primary needs no network transfer.
         let own = source.members.iter().copied().find(|member| member.server == primary);
         let server = own.or_else(|| self.rpc.choose(&source.members, &[]))?.server;
         let (capability, lease) = (source.capability_for(server), self.session.fresh_lease(self.env.now())?);

@@ -16,7 +16,7 @@ use crate::net::Net;
 use crate::rpc::Scope;
 
 impl<N: Net> Io<N> {
-    /// F1 to F4 of the specification.
+    /// Makes a file durable (F1 to F4).
     pub(crate) async fn sync_inode(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -32,7 +32,7 @@ impl<N: Net> Io<N> {
             .sync_open(inode, datasync, until)
             .await
             .inspect(|()| inode.lock().writeback.note_flushed(writes));
-        // With the session its capabilities ended: whatever was owed was not synced through this handle.
+        // The session's capabilities ended with it, so this handle has not synced the remaining writes.
         if inode.lock().is_dead() { Err(Error::Io) } else { synced }
     }
 
@@ -50,10 +50,10 @@ impl<N: Net> Io<N> {
         };
         let own: BTreeSet<ChunkId> = chunks.iter().map(|owed| owed.chunk).collect();
         let others = async { if shared { self.sync_others(inode, own, until).await } else { Ok(()) } };
-        // What others have committed, we may not have seen the number of.
+        // This client may not have seen the log index of other clients' commits.
         let metadata = grows || shared || !seen_durable || (touched && !datasync);
         if known && !grows {
-            // The master's record says nothing about these bytes, so the three need not wait for each other.
+            // The commit does not depend on this data, so the three steps can run concurrently.
             let durable = Extra { durable: true, synced: Vec::new() };
             let commit = async { if metadata { self.commit(inode, durable, until).await } else { Ok(()) } };
             let sync = self.chunks.sync_chunks(inode, chunks, until);
@@ -66,7 +66,7 @@ impl<N: Net> Io<N> {
         self.commit(inode, Extra { durable: true, synced }, until).await
     }
 
-    /// F3: syncs what other mounts wrote and have not synced. The chunks in `own` are synced by the caller.
+    /// Syncs the unsynced writes of other clients (F3). The caller syncs the chunks in `own`.
     async fn sync_others(&self, inode: &Arc<Inode>, own: BTreeSet<ChunkId>, until: Until) -> Result<()> {
         let grant = inode.lock().grant.id();
         let mut chunks = Vec::new();
@@ -79,13 +79,13 @@ impl<N: Net> Io<N> {
             first = next;
         }
         {
-            // A place of before a truncation by another mount says nothing of the chunk that is there now.
+            // A location from before another client's truncation does not describe the slot's current chunk.
             let locations = &mut inode.lock().locations;
             for (index, chunk) in &chunks {
                 locations.invalidate_unless(*index, *chunk);
             }
         }
-        // What was lost of theirs is not ours to report.
+        // This client does not report the loss of other clients' writes.
         let owed = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
         let others = chunks.into_iter().map(owed).collect();
         self.chunks.sync_chunks(inode, others, until).await?;

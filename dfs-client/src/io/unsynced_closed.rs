@@ -23,21 +23,21 @@ use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::Net;
 
-/// Changed inodes looked through for what has become durable.
+/// The number of changed inodes at which the durable ones are pruned.
 const TIDY_AT: usize = 1 << 14;
-/// Debts being paid at once: enough for some thousands in a second, which is how many files a mount closes.
+/// Background syncs in flight at once. This allows a few thousand per second, the rate at which a client closes files.
 const PAY_AT_ONCE: usize = 32;
-/// For how long one is tried. Where servers are away it stands, and has its turn again.
+/// The timeout of one background sync. If servers are offline, the entry stays and is retried in its turn.
 const PAY_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Chunks written and not synced. Nearly always one, for which a tree would take five times the memory.
+/// An inode's unsynced chunks. There is nearly always one, for which a tree would take five times the memory.
 type Chunks = Box<[Unsynced]>;
 
-/// What is owed for one inode.
+/// The unsynced state of one inode.
 #[derive(Debug, Default)]
 pub(super) struct Debt {
     chunks: Chunks,
-    /// Something of it was lost, and nobody has heard of it.
+    /// A write or change was lost, and the loss is unreported.
     lost: bool,
 }
 
@@ -51,12 +51,12 @@ impl Debt {
     }
 }
 
-/// What this mount changed of an inode.
+/// This client's metadata changes to an inode.
 #[derive(Debug, Default)]
 struct Change {
-    /// The last record.
+    /// The log index of the last change.
     last: LogIndex,
-    /// As of [`Debt`].
+    /// As in [`Debt`].
     lost: bool,
 }
 
@@ -66,7 +66,7 @@ impl Change {
     }
 }
 
-/// A debt to be paid.
+/// An entry that is due for a background sync.
 #[derive(Debug)]
 struct Due {
     ino: Ino,
@@ -79,33 +79,33 @@ struct Due {
 pub(super) struct Owed {
     chunks: BTreeMap<Ino, Chunks>,
     changes: BTreeMap<Ino, Change>,
-    /// No change is looked through below this.
+    /// `changes` is not pruned below this size.
     tidy_at: usize,
-    /// A task pays.
+    /// The background sync task is running.
     paying: bool,
-    /// Whose chunks are being synced, and were not taken since, each under a number of its own: one that takes long can end
-    /// after the next was begun.
+    /// The inodes that are being synced and were not reopened since. Each sync has its own number, because a slow one
+    /// can end after the next has begun.
     under_way: BTreeMap<Ino, u64>,
-    /// The last number.
+    /// The number of the latest sync.
     payments: u64,
-    /// Whose turn it is.
+    /// The round-robin cursor.
     next: Ino,
 }
 
 impl Owed {
-    /// The inode is forgotten. `durable`: the last record that is known to be on the master's disk.
+    /// Takes over the state of an evicted inode. `durable` is the last record known to be on the master's disk.
     pub(super) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
         let new = state.sync.take_unsynced();
         if new.len() > 0 {
             let old = self.chunks.remove(&ino).unwrap_or_default();
             self.chunks.insert(ino, old.into_iter().chain(new).collect());
         }
-        // Handles that are left see that the inode is dead, and say so themselves.
+        // Remaining handles see that the inode is dead, and report the error themselves.
         let lost = state.handles.is_empty() && state.errors.is_unheard();
         self.add(ino, &Change { last: state.sync.last_change(), lost }, durable);
     }
 
-    /// A record of this mount changed an inode that it does not know, or no longer.
+    /// Records that this client changed an inode that is not in the table.
     pub(super) fn note_change(&mut self, ino: Ino, index: LogIndex, durable: LogIndex) {
         self.add(ino, &Change { last: index, lost: false }, durable);
     }
@@ -123,16 +123,16 @@ impl Owed {
         kept.lost |= change.lost;
     }
 
-    /// The master's log lacks what came after `durable`.
+    /// Marks the changes after `durable` as lost.
     pub(super) fn tail_lost(&mut self, durable: LogIndex) {
         for change in self.changes.values_mut() {
             change.lost |= change.last > durable;
-            // Lost or on the disk, whatever becomes of later records.
+            // The change is now either lost or durable, regardless of later records.
             change.last = LogIndex(0);
         }
     }
 
-    /// The inode is known again.
+    /// Removes and returns the state of an inode that is reopened.
     pub(super) fn take(&mut self, ino: Ino) -> Debt {
         self.under_way.remove(&ino);
         let chunks = self.chunks.remove(&ino).unwrap_or_default();
@@ -140,14 +140,15 @@ impl Owed {
         Debt { chunks, lost }
     }
 
-    /// Whether a task has to begin to pay.
+    /// Returns whether the caller must start the background sync task.
     fn begins_to_pay(&mut self, most: usize) -> bool {
         let begins = !self.paying && self.chunks.len() > most;
         self.paying |= begins;
         begins
     }
 
-    /// What is to be paid next while more than `most` inodes owe chunks. It is owed until [`Owed::paid`].
+    /// Returns the next entry to sync while more than `most` inodes have unsynced chunks. It stays in the table until
+    /// [`Owed::paid`].
     fn due(&mut self, most: usize) -> Option<Due> {
         if self.chunks.len() <= most + self.under_way.len() {
             return None;
@@ -160,8 +161,8 @@ impl Owed {
         Some(Due { ino: *ino, payment: self.payments, chunks: chunks.clone() })
     }
 
-    /// What was due has been synced, but for what is left. Does not count where the inode was known again meanwhile: a program
-    /// may have written since.
+    /// Ends a background sync, and keeps `left` as unsynced. Has no effect if the inode was reopened meanwhile, because
+    /// an application may have written since.
     fn paid(&mut self, ino: Ino, payment: u64, left: Debt) {
         if self.under_way.get(&ino) != Some(&payment) {
             return;
@@ -179,7 +180,7 @@ impl Owed {
 }
 
 impl<N: Net> Io<N> {
-    /// Has the oldest debts paid if there are too many.
+    /// Starts syncing the oldest entries if there are too many.
     pub(crate) fn pay_debts(self: &Arc<Self>) {
         if lock(&self.owed).begins_to_pay(self.env.config.owed_files) {
             self.env.spawn(Arc::clone(self).pay());
@@ -200,11 +201,11 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// Syncs what is owed for one inode. The master need not be told: it closes a chunk that nobody has open, and knows then.
+    /// Syncs one inode's chunks. No commit is needed: the master learns of it when it finalizes the idle chunks.
     async fn pay_one(self: Arc<Self>, Due { ino, payment, chunks }: Due) {
         let late = Instant::now() + PAY_PATIENCE;
-        // In no table: a program that opens the file meanwhile finds the debt where it was. Without a handle or a grant its
-        // places are asked for to be read, which opens no chunk that is closed.
+        // This inode is not in the table, so a concurrent open still finds the unsynced state here. Without a handle or
+        // a grant it requests read locations, which do not reopen a finalized chunk.
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let asked = chunks.to_vec();
         inode.lock().sync.adopt(&chunks);
@@ -212,12 +213,12 @@ impl<N: Net> Io<N> {
         let left = {
             let mut state = inode.lock();
             let left = state.sync.take_unsynced();
-            // Of a file that is gone nobody will ask.
+            // A deleted file will not be synced again.
             let chunks = if synced == Err(Error::Stale) { Chunks::default() } else { left.collect() };
             Debt { chunks, lost: state.errors.is_unheard() }
         };
         if !left.chunks.is_empty() {
-            // One that is refused at once is not to have its turn again at once.
+            // An immediate refusal must not cause an immediate retry.
             tokio::time::sleep_until(late).await;
         }
         lock(&self.owed).paid(ino, payment, left);
@@ -238,7 +239,7 @@ mod tests {
         owed.note_change(Ino(3), LogIndex(9), LogIndex(4));
         owed.note_change(Ino(4), LogIndex(3), LogIndex(4));
         owed.tail_lost(LogIndex(7));
-        // Once more, before anything was heard of the new log.
+        // A second loss, before any record of the new log was seen.
         owed.tail_lost(LogIndex(0));
         assert!(!owed.take(Ino(2)).lost && !owed.take(Ino(4)).lost);
         assert!(owed.take(Ino(3)).lost);
@@ -257,7 +258,7 @@ mod tests {
         assert!(owed.take(Ino(most + 2)).lost);
     }
 
-    /// A file that is forgotten after a write that is the `last` of its mount.
+    /// Evicts a file after a write with the sequence number `last`.
     fn write(owed: &mut Owed, ino: Ino, last: u64) {
         let inode = Inode::new(ino, 1, ChunkSize::DEFAULT);
         let (chunk, since) = (ChunkId(ino.0), ChunkVersion(1));
@@ -275,7 +276,7 @@ mod tests {
         let due: Vec<_> = std::iter::from_fn(|| owed.due(7)).collect();
         assert_eq!(due.iter().map(|due| due.ino.0).collect::<Vec<_>>(), [0, 1, 2]);
         owed.paid(Ino(0), due[0].payment, Debt::default());
-        // One that can't be paid now stands, and waits for its turn.
+        // An entry that cannot be synced now stays, and waits for its next turn.
         owed.paid(Ino(1), due[1].payment, Debt { chunks: due[1].chunks.clone(), lost: false });
         owed.paid(Ino(2), due[2].payment, Debt { chunks: Chunks::default(), lost: true });
         let next = owed.due(7).unwrap();
@@ -294,7 +295,7 @@ mod tests {
         owed.take(Ino(5));
         write(&mut owed, Ino(5), 1);
         owed.paid(Ino(5), first.payment, Debt::default());
-        // Nor does it count for the next payment.
+        // The outdated result does not count for the next sync either.
         assert!(owed.due(0).is_some());
         owed.paid(Ino(5), first.payment, Debt::default());
         assert!(!owed.take(Ino(5)).chunks.is_empty());

@@ -21,14 +21,14 @@ use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 use crate::split::pieces;
 
-/// What became of a write that may not wait.
+/// The outcome of an attempt to buffer a write without waiting.
 enum Buffered {
     Done,
     /// Memory is short, the gate is closed, or the file is paused.
     Wait,
     /// The file is under a quota, and the write needs an allowance or a chunk first.
     Admit,
-    /// The session's lease may be over: the grant counts only once it was renewed.
+    /// The session's lease may have expired. The grant is valid again after a renewal.
     Renew,
     /// There is no write grant.
     Through,
@@ -49,7 +49,7 @@ pub(crate) struct Placed {
 struct PutPiece {
     chunk: ChunkId,
     version: ChunkVersion,
-    /// A cut of a later epoch came after it.
+    /// A truncation with a later epoch is ordered after this piece.
     epoch: SizeEpoch,
     end: u64,
 }
@@ -60,8 +60,8 @@ impl Placed {
         self.pieces.is_empty()
     }
 
-    /// How long the file is at least, of what no cut up to `epoch` came after. A higher one is of records that the
-    /// master has lost.
+    /// Returns the end of the pieces that no truncation up to `epoch` has followed. A piece with a higher epoch stems
+    /// from records that the master has lost.
     fn end(&self, epoch: SizeEpoch) -> Option<u64> {
         self.pieces.values().filter(|piece| piece.epoch >= epoch).map(|piece| piece.end).max()
     }
@@ -128,7 +128,7 @@ impl<N: Net> Io<N> {
         if !lease_stands {
             return Ok(Buffered::Renew);
         }
-        // Prefetched data may keep half of the budget, so a call larger than the other half might never find room.
+        // Prefetched data may keep half of the budget, so a call larger than the other half might never fit.
         let fits = self.env.memory.has_room(span.len) || self.env.memory.has_spare(0);
         if state.writeback.blocks_writers() || !fits {
             self.pump(inode, &mut state);
@@ -141,7 +141,8 @@ impl<N: Net> Io<N> {
         self.env.memory.add(state.buffer_write(at, data));
         self.env.memory.free(state.note_write());
         open.note_write(&state);
-        // A flush whose bytes a cut has dropped has no request at whose end these would be sent, and would wait for them for ever.
+        // If a truncation dropped a flush's data, no completion is left to send this write, and the flush would wait
+        // forever.
         let flush_idles = state.writeback.is_flushing() && state.buffer.flights() == 0;
         if flush_idles || state.buffer.full_windows() > 0 || state.buffer.bytes() > SCATTERED_MAX {
             self.pump(inode, &mut state);
@@ -150,7 +151,8 @@ impl<N: Net> Io<N> {
         Ok(Buffered::Done)
     }
 
-    /// Writes on all replicas and commits. False when the grant came back meanwhile: buffer instead.
+    /// Writes to all replicas and commits. Returns false if a write grant has arrived, and the caller must buffer
+    /// instead.
     async fn write_through(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
@@ -183,9 +185,9 @@ impl<N: Net> Io<N> {
             };
             match self.commit_through(inode, done.end(epoch), false, epoch, until).await {
                 Ok(()) if inode.lock().size.tails_lost() == tails_lost => break,
-                // What lies in chunks that the master knows nothing of any more is written again.
+                // The master lost its log tail. Pieces in chunks that it no longer knows are written again.
                 Ok(()) => {}
-                // Truncated by another mount in between: what lay in chunks that were dropped is written again.
+                // Another client truncated the file meanwhile. Pieces in dropped chunks are written again.
                 Err(Refused::OldEpoch) => {
                     self.chunks.take_epoch(inode, until).await?;
                     inode.lock().locations.clear();
@@ -195,7 +197,8 @@ impl<N: Net> Io<N> {
         }
         drop(turn);
         if inode.lock().may_cache() {
-            // And the kernel may have pages of it. Where it writes from its own, it keeps one locked until we answer.
+            // The kernel may have cached the old pages. The invalidation runs in the background, because a write from
+            // the page cache keeps its page locked until this call returns.
             let (io, ino) = (Arc::clone(self), inode.ino);
             self.env.spawn(async move { io.cache.invalidate(ino).await });
         }
@@ -253,7 +256,7 @@ impl<N: Net> Io<N> {
             };
             let mut state = inode.lock();
             state.sync.note_write(&place);
-            // Under a grant that came meanwhile somebody may have fetched what was there before.
+            // Under a grant that arrived meanwhile, read-ahead may have fetched the old data.
             state.writeback.count_write();
             self.env.memory.free(state.drop_ahead());
             let under = place.capability.size_epoch;
@@ -283,7 +286,7 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// `hole`: up to `end` nothing was written.
+    /// Commits a write-through's size and mtime. `hole` means that the file was extended to `end` without data.
     pub(super) async fn commit_through(
         &self,
         inode: &Arc<Inode>,

@@ -89,7 +89,7 @@ impl<N: Net> Io<N> {
         let Batch { flight, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
         let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
-        // Buffered bytes are kept as long as it takes, on a soft mount too as long as its patience.
+        // Buffered data is retried indefinitely, or on a soft mount until its timeout.
         let answer = tokio::select! {
             biased;
             answer = self.chunks.put(inode, &put, self.env.patience()) => answer,
@@ -127,8 +127,8 @@ impl<N: Net> Io<N> {
             return Ok(());
         }
         let _flushing = Flushing::begin(inode);
-        // One batch is ours to send, which for a small file is all there is: a task for it would cost more
-        // than the way to the server.
+        // This task sends one batch itself. A small file has only one, and spawning a task would cost more than the
+        // round trip.
         let own = {
             let mut state = inode.lock();
             let own = state.next_batch(true);
@@ -182,7 +182,7 @@ impl<N: Net> Io<N> {
             match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
                 Ok(answer) => break (answer, scope),
                 Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
-                // Everything of the session is lost, and latched.
+                // The end of the session has dropped the data and latched the error.
                 Err(Refused::SessionLost) => return Ok(()),
                 Err(Refused::Final(Error::Stale)) => {
                     log::info!(ino:% = inode.ino; "the file was deleted; discarding its uncommitted changes");
@@ -224,11 +224,11 @@ impl<N: Net> Io<N> {
             let io = Arc::clone(self);
             self.env.spawn(async move {
                 match io.settle(&inode, io.env.patience()).await {
-                    // Of a file that is gone nothing is left to write.
+                    // A deleted file has nothing left to write.
                     Ok(()) | Err(Error::Stale) => {}
                     // The connection task has logged the reason.
                     Err(Error::Access) if io.session.view().denied => {}
-                    // What stays unsettled is tried again, and close tells the program.
+                    // The flush is retried, and close reports the error to the application.
                     Err(error) => {
                         log::warn!(ino:% = inode.ino; "writeback failed: {error}; retrying");
                     }
@@ -257,7 +257,7 @@ impl<N: Net> Io<N> {
             {
                 log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
             }
-            // Once it was given back, the master knows.
+            // After the grant is returned, the master has the size.
             let buffered = |inode: &Arc<Inode>| {
                 let state = inode.lock();
                 if state.may_buffer() { state.size.visible() } else { 0 }

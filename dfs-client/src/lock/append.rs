@@ -12,12 +12,12 @@ use crate::lock::LockAsk;
 use crate::lock::Locks;
 use crate::net::Net;
 
-/// Nobody else appends to the file until this is dropped.
+/// The exclusive right to append to a file, until it is dropped.
 pub(crate) struct Appending<N: Net> {
     locks: Arc<Locks<N>>,
     file: Arc<OpenFile>,
     owner: u64,
-    /// The next append of this mount begins when the master knows that this one is over.
+    /// Delays this client's next append until the master knows that this one has ended.
     turn: Option<OwnedMutexGuard<()>>,
 }
 
@@ -36,18 +36,19 @@ impl<N: Net> Drop for Appending<N> {
 }
 
 impl<N: Net> Locks<N> {
-    /// Waits until no other program of any mount appends to the file.
+    /// Waits until no other append to the file is in progress on any client.
     pub(crate) async fn begin_append(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         until: Until,
     ) -> Result<Appending<N>> {
         let turn = until.bound(Arc::clone(&file.inode.append_turn).lock_owned()).await?;
-        // Each has an owner of its own: it waits for nobody else, and an unlock that comes late ends no other's.
+        // Each append has its own lock owner, so it waits for no other lock, and a late unlock cannot release another
+        // append's.
         let owner = self.env.number();
         let ask = LockAsk { owner, pid: 0, range: Range::APPEND, kind: LockKind::Write };
         let over = async {
-            // Its error is the answer.
+            // The timeout acts as the interrupt.
             let _ = until.bound(std::future::pending::<()>()).await;
         };
         let append = Appending { locks: Arc::clone(self), file: Arc::clone(file), owner, turn: Some(turn) };

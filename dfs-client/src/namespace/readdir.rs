@@ -16,10 +16,10 @@ use crate::namespace::Namespace;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
-/// Between two looks at how far the master's disk has come.
+/// The interval of polls for the master's durable log index.
 const DURABLE_PAUSE: Duration = Duration::from_millis(5);
 
-/// An open directory: a listing under way, with what was fetched ahead.
+/// An open directory: a listing in progress, with its prefetched page.
 #[derive(Clone, Debug)]
 pub struct DirHandle {
     inner: Arc<Dir>,
@@ -28,7 +28,7 @@ pub struct DirHandle {
 #[derive(Debug)]
 struct Dir {
     ino: Ino,
-    /// Held for look-ups and copies of entries.
+    /// Held only for lookups and for copying entries.
     pages: Mutex<Pages>,
     /// Held while the next page is being fetched.
     fetching: Arc<tokio::sync::Mutex<()>>,
@@ -52,18 +52,18 @@ impl DirHandle {
     }
 }
 
-/// Some entries of a directory, in order. `.` and `..` are not among them.
+/// Consecutive entries of a directory, without `.` and `..`.
 #[derive(Clone, Debug)]
 pub struct DirPage {
-    /// For `..`.
+    /// The inode of `..`.
     pub parent: Ino,
     /// Not empty unless `end`.
     pub entries: Vec<DirEntry>,
-    /// Nothing follows these.
+    /// Whether these are the last entries.
     pub end: bool,
-    /// What was promised of the directory and of the entries that have attributes.
+    /// The lease on the directory and on the entries that have attributes.
     pub told: Told,
-    /// How long before the call the master was asked for it.
+    /// The time from the request to the master until this call.
     pub age: Duration,
 }
 
@@ -76,7 +76,7 @@ impl<N: Net> Namespace<N> {
         let is_next =
             lock(&dir.inner.pages).current.as_ref().is_some_and(|page| page.last_cookie() == cookie);
         if cookie != 0 && is_next {
-            // What is on its way is not asked for twice.
+            // Wait for a prefetch in flight instead of repeating it.
             drop(dir.inner.fetching.lock().await);
             if let Some(page) = self.try_readdir(dir, cookie) {
                 return Ok(page);
@@ -106,7 +106,7 @@ impl<N: Net> Namespace<N> {
     /// Returns the entries after `cookie` if they are already fetched.
     pub(crate) fn try_readdir(self: &Arc<Self>, dir: &DirHandle, cookie: u64) -> Option<DirPage> {
         if cookie == 0 {
-            // A listing that begins, or begins again, shows what is there now.
+            // A listing that starts or rewinds must show the current entries.
             return None;
         }
         let called = self.env.now();
@@ -124,7 +124,8 @@ impl<N: Net> Namespace<N> {
             }
         };
         let (page, at) = found?;
-        // Not for a page that just came from the master: who stops after it, or finds it changed, has no use for the next.
+        // Prefetch only once a page is reused. A caller that stops after a fresh page, or finds it changed, does not
+        // need the next.
         self.look_ahead(dir, &page);
         Some(self.serve(&page, at, called))
     }
@@ -155,9 +156,9 @@ impl<N: Net> Namespace<N> {
             Ok(_) => return Ok(()),
             // Opening the new session made every earlier record durable, or marked it as lost.
             Err(Refused::Final(Error::Io)) if self.session.incarnation() != incarnation => return Ok(()),
-            // A master that commits files only: its log reaches the disk by itself soon.
+            // An older master commits only files. Its log becomes durable soon without a request.
             Err(Refused::OldEpoch | Refused::Final(Error::IsDir | Error::Invalid | Error::NotSupported)) => {}
-            // It was removed, which is to be on the disk as well.
+            // The directory was removed, and the removal must become durable too.
             Err(Refused::Final(Error::Stale)) => {}
             Err(refused) => return Err(refused.into()),
         }
@@ -181,7 +182,7 @@ impl<N: Net> Namespace<N> {
         Ok(page)
     }
 
-    /// Fetches the page behind this one.
+    /// Prefetches the page after this one.
     fn look_ahead(self: &Arc<Self>, dir: &DirHandle, page: &Arc<Page>) {
         if page.end {
             return;
@@ -197,17 +198,17 @@ impl<N: Net> Namespace<N> {
                 namespace.prefetch.listed(dir.inner.ino, false, &next.entries, next.end);
             }
             let mut pages = lock(&dir.inner.pages);
-            // Not for a listing that has begun again since: it would lack what was made before that.
+            // Discarded if the listing was rewound since, because it would lack names created before the rewind.
             if pages.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &page)) {
-                // A failure shows when the page is asked for.
+                // The request for that page will report a failure.
                 pages.next = next.ok().map(Arc::new);
             }
             drop((pages, fetching));
         });
     }
 
-    /// Whether the names of the part at `at` are still so; else they and their attributes would have to be asked for one by one. It
-    /// may lack names that other mounts have made since the listing began, as POSIX allows.
+    /// Returns whether the names in the part at `at` are still valid. Otherwise each name and its attributes would need
+    /// a lookup. The part may lack names that other clients have created since the listing began, as POSIX allows.
     fn is_promised(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
         let leases = lock(&self.leases);
         let is_trusted = |ino| !leases.trust(ino, page.told, now).is_zero();
@@ -219,11 +220,11 @@ impl<N: Net> Namespace<N> {
     fn serve(&self, page: &Page, at: usize, called: Micros) -> DirPage {
         let mut entries = page.part(at).to_vec();
         let age = page.age(called);
-        // What came just now may be shown, if not believed.
+        // A page that was fetched for this call may be served even without a lease.
         if !age.is_zero() {
             let (leases, now) = (lock(&self.leases), self.env.now());
             for entry in &mut entries {
-                // Changed since: asked for by name.
+                // The caller looks up an entry that has changed since.
                 entry.attr.take_if(|_| leases.trust(entry.ino, page.told, now).is_zero());
             }
         }

@@ -1,6 +1,6 @@
-//! Observes what processes do before they remove a name, so that the trash can tell a deletion from routine work.
+//! Observes a process's activity before it removes a name, so that the trash can tell a deletion from routine work.
 //!
-//! `rm -r` and its relatives list a directory and then remove what they found. A program that removes its journal, lock or
+//! `rm -r` and its relatives list a directory and then remove its entries. A program that removes its journal, lock or
 //! temporary file has written in the directory since it last listed it, or still has a file open there.
 
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ struct Writer {
     open: Vec<Weak<Descriptor>>,
 }
 
-/// What a process last did in a directory.
+/// A process's last action in a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Visit {
     #[default]

@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, LogIndex};
 
-/// Directories looked through for what has become durable.
+/// The number of directories at which the durable ones are pruned.
 const TIDY_AT: usize = 1024;
 
 /// The directories with changes that may not be durable, or were lost.
 #[derive(Debug, Default)]
 pub(super) struct DirChanges {
-    /// The last change of each.
+    /// The log index of each directory's last change.
     last: BTreeMap<Ino, LogIndex>,
     lost: BTreeSet<Ino>,
 }
 
 impl DirChanges {
-    /// A change of the directory was answered. What is durable need not be remembered.
+    /// Records a change of the directory. Durable changes need not be kept.
     pub(super) fn note(&mut self, dir: Ino, index: LogIndex, durable: LogIndex) {
         if self.last.len() >= TIDY_AT {
             self.last.retain(|_, last| *last > durable);
@@ -26,13 +26,13 @@ impl DirChanges {
         *last = index.max(*last);
     }
 
-    /// The master's log lacks what came after `durable`.
+    /// Marks the changes after `durable` as lost.
     pub(super) fn tail_lost(&mut self, durable: LogIndex) {
         let last = std::mem::take(&mut self.last);
         self.lost.extend(last.into_iter().filter(|(_, last)| *last > durable).map(|(dir, _)| dir));
     }
 
-    /// Whether a change of the directory was lost, and not reported yet.
+    /// Returns whether a change of the directory was lost, once per loss.
     pub(super) fn report(&mut self, dir: Ino) -> bool {
         self.lost.remove(&dir)
     }

@@ -28,25 +28,25 @@ use crate::client::Client;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Notice, Notices, Peer};
 
-/// How the network is set up.
+/// The settings of a [`TcpNet`].
 #[derive(Clone, Debug)]
 pub struct TcpConfig {
     /// `HOST[:PORT]` or `unix:PATH` of one or more masters. The default port is 9400. The other members of a group are
     /// learned from these.
     pub masters: Vec<String>,
-    /// Host name and mount point, for people.
+    /// The host name and mount point, for display.
     pub name: String,
     pub os_boot: OsBootId,
-    /// Refuse masters of other clusters; `None` takes the first that answers, and from then on no other: its address
-    /// may come to another cluster, whose files this mount's programs must not take for theirs.
+    /// Masters of other clusters are refused. `None` pins the cluster of the first master that replies, because its
+    /// address may later pass to another cluster, whose files applications must not mistake for their own.
     pub cluster: Option<ClusterId>,
     /// Whether servers of this host may be reached over their Unix sockets.
     pub unix: bool,
-    /// Longest wait for a connection.
+    /// The timeout for establishing a connection.
     pub dial_timeout: Duration,
 }
 
-/// Clones share connections.
+/// The real network. Clones share connections.
 #[derive(Clone, Debug)]
 pub struct TcpNet {
     inner: Arc<Inner>,
@@ -55,10 +55,10 @@ pub struct TcpNet {
 #[derive(Debug)]
 struct Inner {
     config: TcpConfig,
-    /// Master links by number, until hung up or closed. Held for look-ups only.
+    /// The open master links by number. Held only for lookups.
     links: Mutex<BTreeMap<LinkId, Conn>>,
     masters: Result<Masters, BadEndpoint>,
-    /// The cluster of the first master that answered.
+    /// The cluster of the first master that replied.
     found: OnceLock<ClusterId>,
     servers: Pool,
     resolver: Resolver,
@@ -152,7 +152,7 @@ impl Client<TcpNet> {
 impl Net for TcpNet {
     fn now(&self) -> Micros {
         let now = clock_gettime(ClockId::Boottime);
-        // Neither is negative: the clock counts from the machine's start.
+        // Neither is negative, because the clock counts from boot.
         let sec = u64::try_from(now.tv_sec).unwrap_or(0);
         let nsec = u64::try_from(now.tv_nsec).unwrap_or(0);
         Micros(sec * 1_000_000 + nsec / 1000)
@@ -268,10 +268,10 @@ impl Inner {
             let path = PeerAddr::Unix(path.into());
             match self.servers.get(&path).await {
                 Ok(conn) => return Ok(conn),
-                // Only this very dial proves anything: a refusal a moment ago may have been of the process
-                // before the one that is meant now.
+                // Only a refusal of this very dial proves death. An earlier one may concern the server's previous
+                // process.
                 Err(error) if error.proves_death() => return Err(NetError::Unreachable { dead: true }),
-                // The path may be of another container, or not ours to open: TCP reaches it all the same.
+                // The path may belong to another container or be inaccessible. TCP still reaches the server.
                 Err(error) => log::debug!("cannot connect to chunk server {}: {error}", addr.num),
             }
         }
@@ -287,7 +287,7 @@ impl Drop for Inner {
     }
 }
 
-/// Hands what the master sends to the library.
+/// Forwards the master's messages to the notice queue.
 struct MasterHandler {
     notices: Notices,
 }
@@ -302,7 +302,7 @@ impl Handler for MasterHandler {
     }
 
     fn closed(&self, conn: &Conn) {
-        // Dropped when full: the next call on the link finds out.
+        // Dropped if the queue is full. The next call on the link detects the closure.
         let _ = self.notices.try_send(Notice::Closed(LinkId(conn.id())));
     }
 }

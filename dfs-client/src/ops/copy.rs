@@ -9,16 +9,16 @@ use crate::inode::FileHandle;
 use crate::io::{OpenPlace, Prepared};
 use crate::net::Net;
 
-/// An open file, and a byte in it.
+/// An open file and an offset in it.
 pub type Place<'a> = (&'a FileHandle, u64);
 
-/// Who moves the next bytes of a copy.
+/// The party that copies the next bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mover {
     Servers,
-    /// This mount has just written a block so that they can.
+    /// The servers, after the client has written one block to create the target chunk.
     ServersAtLast,
-    /// They failed, and are not asked again in this call.
+    /// The client. The servers failed, and are not tried again in this call.
     Mount,
 }
 
@@ -100,7 +100,7 @@ impl<N: Net> Client<N> {
             *mover = Mover::Servers;
             match prepared {
                 Prepared::Ready(relay) => {
-                    // As a chunk that is shared, this goes to its end.
+                    // Like a clone, this is not cancelled by `stop`.
                     let relayed = Box::pin(self.shared.io.relay(relay)).await?;
                     if !relayed.smoothly {
                         *mover = Mover::Mount;

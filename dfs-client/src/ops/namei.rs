@@ -252,7 +252,7 @@ impl<N: Net> Client<N> {
         let mut renamed = shared.namespace.change_names(caller, &[parent, new_parent], make).await?.body;
         shared.cache.changed_attrs(renamed.ino);
         if mode == RenameMode::Exchange {
-            // The answer does not name the other one, whose ctime has moved as well. It has our name now.
+            // The reply does not name the other inode, whose ctime has changed too. It now has the source's name.
             let other = self.lookup(from.0, from.1, caller).await.ok();
             renamed.replaced = other.map(|other| Removed { ino: other.attr.ino, nlink: other.attr.nlink });
         }

@@ -85,7 +85,7 @@ impl<N: Net> Client<N> {
         };
         let answer = shared.rpc.ask_as(caller, Scope::Any, until, make).await?;
         let (made, dirs_told) = (answer.body.new, shared.cache.note_dirs(&answer));
-        // Of a file that was there the name is not promised.
+        // The name of an existing file is not leased.
         let told = if made {
             shared.cache.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
         } else {
@@ -119,7 +119,7 @@ impl<N: Net> Client<N> {
                 Installed::CutAgain(file) => Some(file),
                 Installed::Again => None,
             };
-        // Awaited in one place: the future would have room for the answer twice else.
+        // One await for both cases. Otherwise the future would need space for two results.
         let again = async {
             match cut {
                 Some(file) => shared.files.cut_again(file, caller, until).await,

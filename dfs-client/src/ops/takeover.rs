@@ -24,7 +24,7 @@ impl<N: Net> Client<N> {
     /// If no master accepts the request. The session then ends with its lease.
     pub async fn end_session_of_dead(&self, session: SessionId) -> Result<(), NetError> {
         let net = &self.shared.env.net;
-        // Nothing is said to a session that holds nothing.
+        // A session that holds nothing gets no notices.
         let (notices, _unheard) = mpsc::channel(NOTICES_MAX);
         let link = net.dial_master(notices).await?;
         let ended = self.end_on(link, session).await;
@@ -36,7 +36,7 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// As its own client would: taken up, without anything that it had, and closed.
+    /// Resumes the session without any claims and closes it, as its own client would.
     async fn end_on(&self, link: LinkId, session: SessionId) -> Result<(), NetError> {
         let (net, deadline) = (&self.shared.env.net, self.shared.env.config.master_deadline);
         let (seen_term, seen_index) = (Term(0), LogIndex(0));

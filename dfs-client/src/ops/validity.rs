@@ -54,7 +54,7 @@ impl<N: Net> Client<N> {
         self.shared.cache.told_absent(parent, name)
     }
 
-    /// Returns what a kernel may cache of the inode now.
+    /// Returns the extent to which a kernel may cache the inode now.
     #[must_use]
     pub fn cache_state(&self, ino: Ino) -> CacheState {
         let is_suspended = self.shared.files.is_suspended(ino);
@@ -63,7 +63,7 @@ impl<N: Net> Client<N> {
         let state = inode.lock();
         if state.grant.is_held() {
             if state.attrs.pending().is_some() {
-                // The master will say another time of change.
+                // The commit of the deferred change will set a different ctime.
                 return CacheState::Granted(Duration::ZERO);
             }
             let (session, now) = (&self.shared.session, self.shared.env.now());
@@ -83,5 +83,5 @@ impl<N: Net> Client<N> {
     }
 }
 
-/// The kernel gets this less than what is left of the lease: it may look at its watch late.
+/// Subtracted from the lease time that the kernel gets, because it may check the expiry late.
 const LEASE_MARGIN: Duration = Duration::from_secs(2);

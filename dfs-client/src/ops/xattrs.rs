@@ -11,10 +11,10 @@ use crate::error::{Error, Result, check_live};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
-/// What a file loses with every write, so that it is looked for before each.
+/// The attribute for file capabilities. Every write removes it, so the kernel queries it before each one.
 pub const CAPABILITY: &[u8] = b"security.capability";
 
-/// Whether the attribute is one of the two that say who may use a file.
+/// Returns whether the attribute is the access ACL or the default ACL.
 fn is_acl(name: &[u8]) -> bool {
     matches!(name, acl::ACCESS | acl::DEFAULT)
 }
@@ -24,7 +24,8 @@ impl<N: Net> Client<N> {
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let shared = &self.shared;
         if name == CAPABILITY {
-            // Asked for before every write: that there is none of any name answers the next ones too.
+            // Queried before every write. Learning that the inode has no extended attributes at all serves the next
+            // queries too.
             let answer = shared.rpc.ask_in(&Getattr { ino }, Scope::Any, shared.env.patience()).await?;
             shared.cache.note_attr(&answer.body, answer.told);
             if !answer.body.xattrs {
@@ -38,12 +39,12 @@ impl<N: Net> Client<N> {
             Box::pin(shared.io.settle_detached(&inode, shared.env.patience())).await?;
         }
         if is_acl(name) {
-            // A mode that was set while the file is being made has changed its ACL.
+            // A deferred mode change also changes the ACL.
             shared.io.settle_pending(ino, shared.env.patience()).await?;
         }
         let request = Getxattr { ino, name: Name::from(name) };
         match shared.rpc.ask(&request).await {
-            // A master that knows no ACLs has none.
+            // A master without ACL support has none.
             Err(Refused::Final(Error::NotSupported)) if is_acl(name) => Err(Error::NoData),
             answer => Ok(answer?.value.into_vec()),
         }
@@ -79,7 +80,7 @@ impl<N: Net> Client<N> {
         if is_acl(name) || name == InodeFlags::XATTR {
             shared.io.settle_pending(ino, shared.env.patience()).await?;
         }
-        // A list that says no more than a mode becomes one: `cp -p` sets such a one on each copy.
+        // An ACL that is equivalent to a mode is stored as one. `cp -p` sets such an ACL on each copy.
         let is_mode = name == acl::ACCESS && Acl::read(value).is_ok_and(|acl| acl.is_mode());
         let told = if is_mode { shared.cache.told_bare(ino) } else { None };
         let (name, value) = (Name::from(name), Name::from(value));
@@ -109,7 +110,7 @@ impl<N: Net> Client<N> {
         check_live(ino)?;
         let shared = &self.shared;
         if is_acl(name) && self.is_bare(ino) {
-            // Programs that copy directories take the ACL away that they may have inherited.
+            // Tools that copy directories remove any inherited ACL.
             return Ok(());
         }
         let make = |creds| Removexattr { ino, name: Name::from(name), creds };

@@ -29,41 +29,41 @@ use crate::prefetch::Prefetch;
 use crate::prefetch::open::predict::Reader;
 
 const READ: Access = Access { read: true, write: false };
-/// How long a file waits for its program.
+/// How long a prefetched file waits for the application's open.
 const LIFE_US: u64 = 1_000_000;
 const LIFE: Duration = Duration::from_micros(LIFE_US);
-/// A larger one is opened only: its program may want a part.
+/// Larger files are opened but not read, because the application may want only a part.
 const SMALL: u64 = 1 << 20;
-/// Files that wait for their program: those of a few directories, each in the one before.
+/// The most prefetched files: enough for a few nested directories.
 const WAITING_MAX: usize = 512;
 
 /// The speculative opens and their predictor.
 #[derive(Debug, Default)]
 pub(super) struct Early {
     reader: Reader,
-    /// Who opened a file last.
+    /// The caller of the latest open.
     caller: Caller,
     files: BTreeMap<Ino, Opening>,
-    /// Somebody closes what is not asked for.
+    /// The task that closes unused files is running.
     swept: bool,
 }
 
-/// A file that is being opened, or was.
+/// A speculative open, in flight or complete.
 #[derive(Debug)]
 struct Opening {
     caller: Caller,
     since: Micros,
-    /// It was named a second time, and waits from then on.
+    /// The file was predicted a second time, which restarted its lifetime.
     is_renewed: bool,
     file: oneshot::Receiver<(FileHandle, Told)>,
 }
 
-/// Whether what one may open the other may: a user's groups are those of his process.
+/// Returns whether two callers have the same permissions. Supplementary groups belong to the process.
 fn is_like(a: Caller, b: Caller) -> bool {
     (a.uid, a.gid) == (b.uid, b.gid) && (a.uid == 0 || a.pid == b.pid)
 }
 
-/// Runs all of them as one: what they ask one server for at a time leaves together.
+/// Polls all tasks as one, so that their concurrent requests to a server are sent in one batch.
 async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()>>>>) {
     poll_fn(|context| {
         net.together(|| tasks.retain_mut(|task| task.as_mut().poll(context).is_pending()));
@@ -73,7 +73,7 @@ async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()
 }
 
 impl<N: Net> Prefetch<N> {
-    /// The file, if it was opened for this program already. Says what it opens, too.
+    /// Returns the file if it was prefetched for this caller. Also reports the open to the predictor.
     pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
         let (opening, mut next, is_fast) = {
             let mut early = lock(&self.early_opens);
@@ -91,7 +91,7 @@ impl<N: Net> Prefetch<N> {
         }
         let (file, told) = opening.file.await.ok()?;
         if self.is_as_opened(&file, told) {
-            // Its program opens it now, and has nothing to do with what was reported before.
+            // The application opens the file only now, so earlier errors do not concern it.
             let now = file.open().inode.lock().errors.now();
             *lock(&file.open().seen) = now;
             return Some(file);
@@ -100,7 +100,7 @@ impl<N: Net> Prefetch<N> {
         None
     }
 
-    /// Entries of a directory came, from its start or going on, and perhaps its last ones.
+    /// Reports a page of a listing to the predictor. `starts` and `ends` mark the first and the last page.
     pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
         let (next, caller) = {
             let mut early = lock(&self.early_opens);
@@ -114,7 +114,7 @@ impl<N: Net> Prefetch<N> {
         lock(&self.early_opens).reader.in_order(entries, kind)
     }
 
-    /// The file is gone, and its program reads no directory.
+    /// Closes a prefetched file that was removed. The application is deleting the directory's files, not reading them.
     pub(crate) fn was_removed(&self, ino: Ino) {
         let opening = {
             let mut early = lock(&self.early_opens);
@@ -127,7 +127,8 @@ impl<N: Net> Prefetch<N> {
         self.close_early(opening);
     }
 
-    /// Nobody has changed the file or who may read it, and nobody could.
+    /// Returns whether the grant and the leases guarantee that the file and its permissions are unchanged since the
+    /// open.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
         let lease_stands = self.session.lease_stands(self.env.now());
         let open = file.open();
@@ -143,7 +144,7 @@ impl<N: Net> Prefetch<N> {
             if let Some(opening) = lock(&self.early_opens).files.get_mut(&ino)
                 && is_like(opening.caller, caller)
             {
-                // It was named from afar, and its program is near now.
+                // The file was predicted far ahead, and the application is now close to it.
                 if !std::mem::replace(&mut opening.is_renewed, true) {
                     opening.since = now;
                 }
@@ -152,7 +153,7 @@ impl<N: Net> Prefetch<N> {
             if lock(&self.early_opens).files.len() >= WAITING_MAX {
                 break;
             }
-            // What is open here, its program has.
+            // The application already has this file open.
             if self.inodes.get(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
                 continue;
             }
@@ -193,7 +194,7 @@ impl<N: Net> Prefetch<N> {
             is_wanted.then(|| self.io.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };
         for mut fetch in fetches.into_iter().flatten().map(Box::pin) {
-            // Its first step here, so that its request leaves with the other files'.
+            // Polled once here, so that its request is batched with those of the other files.
             if fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
                 self.env.spawn(fetch);
             }
@@ -203,18 +204,18 @@ impl<N: Net> Prefetch<N> {
 
     fn close_early(&self, files: impl IntoIterator<Item = Opening>) {
         for mut opening in files {
-            // From here on whoever opens it closes it.
+            // From now on, the opening task releases the file itself.
             opening.file.close();
             if let Ok((file, _)) = opening.file.try_recv() {
                 let inode = Arc::clone(&file.open().inode);
                 self.files.release(file);
-                // No program has read it, so none will again.
+                // No application has read the file, so a deferred close is useless.
                 self.files.close_kept(&inode);
             }
         }
     }
 
-    /// Until there is none left.
+    /// Closes the prefetched files that have expired, until none is left.
     async fn close_unasked(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LIFE / 2).await;

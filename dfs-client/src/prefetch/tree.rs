@@ -20,7 +20,7 @@ use crate::net::Net;
 use crate::prefetch::Prefetch;
 use crate::prefetch::tree::predict::Walk;
 
-/// How long a listing waits for its program. It has to be fresh still when that has it.
+/// How long a prefetched listing waits for the application. It must still be fresh when it is served.
 const LIFE: Duration = Duration::from_millis(200);
 const _: () = assert!(LIFE.as_millis() < FRESH.as_millis());
 
@@ -28,20 +28,20 @@ const _: () = assert!(LIFE.as_millis() < FRESH.as_millis());
 #[derive(Debug, Default)]
 pub(super) struct Walks {
     walk: Walk,
-    /// The first pages of some directories: few, and old ones go when the next come.
+    /// The first pages of a few directories. Expired ones are evicted when new ones are requested.
     pages: BTreeMap<Ino, Fetching>,
 }
 
-/// A page that is being fetched, or was.
+/// A speculative listing, in flight or complete.
 #[derive(Debug)]
 struct Fetching {
     since: Micros,
-    /// `None`: its program waits for it.
+    /// `None` once the application has claimed the page.
     page: Option<oneshot::Receiver<Page>>,
 }
 
 impl<N: Net> Prefetch<N> {
-    /// The first page of the directory, if it was asked for already and holds.
+    /// Returns the directory's first page if it was prefetched and is still valid.
     pub(crate) async fn listed_early(&self, dir: Ino) -> Option<Page> {
         let called = self.env.now();
         let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
@@ -50,7 +50,7 @@ impl<N: Net> Prefetch<N> {
         (fresh && !self.cache.trust(dir, page.told).is_zero()).then_some(page)
     }
 
-    /// A program lists the directory, whose first entries these are.
+    /// Reports the first page of an application's listing to the predictor, and prefetches the next directories.
     pub(crate) fn list_next(self: &Arc<Self>, dir: Ino, entries: &[DirEntry]) {
         let dirs = self.in_order(entries, FileKind::Dir);
         {
@@ -91,10 +91,10 @@ impl<N: Net> Prefetch<N> {
         };
         let prefetch = Arc::clone(self);
         self.env.spawn(async move {
-            // A failure shows when its program asks.
+            // The application's own request will report the failure.
             let Ok(first) = prefetch.cache.ask_page(&prefetch.rpc, dir, 0).await else { return };
             let entries = Arc::clone(&first.entries);
-            // Only what is news leads further, so that a walk without its program ends.
+            // Only a new directory triggers more prefetching, so that it stops when the application does.
             let is_news = {
                 let Walks { walk, pages } = &*lock(&prefetch.walks);
                 pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)

@@ -21,10 +21,10 @@ use crate::rpc::admission::window::ReadWindows;
 use crate::rpc::hedge::budget::Hedges;
 use crate::rpc::route::Routes;
 
-/// How long a server's silence, once told, is not told again.
+/// The minimum interval between two equal reports about a server.
 const SILENT_AGAIN_US: u64 = 10_000_000;
 
-/// How often a server that does not answer as it should has the list asked for again.
+/// The minimum interval between checks of the server list that failed requests trigger.
 const LOOK_AGAIN_US: u64 = 1_000_000;
 
 /// The known chunk servers and their statistics.
@@ -36,10 +36,10 @@ pub(super) struct Directory {
     pub(super) hedges: Hedges,
     pub(super) windows: ReadWindows,
     os_boot: OsBootId,
-    /// What was last told to the master of each server, and when.
+    /// The last report to the master about each server, and its time.
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
 
-    /// When the list was last doubted.
+    /// When a failed request last triggered a check of the list.
     doubted: Option<Micros>,
 }
 
@@ -71,8 +71,8 @@ impl Directory {
         self.list.get(&num).cloned()
     }
 
-    /// Whether the master has yet to hear this. A proof is told once; silence now and then, since one
-    /// client's broken path is not to weigh more by being tried often.
+    /// Returns whether a suspicion must be reported, and records it if so. A proof of death is reported once. Other
+    /// suspicions are rate-limited, so that one client's broken path does not gain weight through retries.
     fn is_news(&mut self, member: Member, what: Suspicion, now: Micros) -> bool {
         let told = self.reported.get(&member.server).is_some_and(|(boot, before, at)| {
             let recent = now.0.saturating_sub(at.0) < SILENT_AGAIN_US;
@@ -84,8 +84,8 @@ impl Directory {
         !told
     }
 
-    /// Whether an answer says that the server is not where the list has it, or may be elsewhere: its address can be another's by
-    /// now. Once in a while, since mostly it is only down.
+    /// Returns whether a failure suggests that the server list is outdated: the server may have moved, and another may
+    /// have its address. Rate-limited, because the server is usually just down.
     fn is_doubted(&mut self, error: &NetError, now: Micros) -> bool {
         let strange = match error {
             NetError::Status(status, _) => matches!(status, Status::NotServing | Status::BadCapability),
@@ -99,13 +99,13 @@ impl Directory {
         strange && again
     }
 
-    /// Whether the server runs under our kernel.
+    /// Returns whether the server runs on this host.
     pub(super) fn is_local(&self, num: ServerNum) -> bool {
         self.list.get(&num).is_some_and(|server| server.os_boot == self.os_boot)
     }
 }
 
-/// Counts a request as under way until it ended.
+/// Counts a request as in flight until it ends or is dropped.
 struct Running<'a, N: Net> {
     rpc: &'a Rpc<N>,
     server: ServerNum,
@@ -128,7 +128,7 @@ impl<N: Net> Rpc<N> {
         }
     }
 
-    /// The member to read from, none of `tried`.
+    /// Chooses a member to read from that is not in `tried`.
     pub(crate) fn choose(&self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
         let now = self.env.now();
         let mut rng = Rng::new(lock(&self.env.rng).next());
@@ -145,7 +145,7 @@ impl<N: Net> Rpc<N> {
         lock(&self.servers).get(num)
     }
 
-    /// One request to a chunk server, whose time is remembered.
+    /// Sends one request to a chunk server, and records its latency.
     pub(crate) async fn call_server(
         &self,
         num: ServerNum,
@@ -162,7 +162,7 @@ impl<N: Net> Rpc<N> {
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;
         if answer.as_ref().is_err_and(|error| lock(&self.servers).is_doubted(error, now)) {
-            // Its answer says whether the list is another by now; a busy session asks by itself for nothing.
+            // The probe's reply says whether the list has changed. A busy session would otherwise send no keepalive.
             self.session.suspect_link();
         }
         let routes = &mut lock(&self.servers).routes;
@@ -172,21 +172,22 @@ impl<N: Net> Rpc<N> {
                 routes.answered(num, took, bytes, frame.header.load, now);
             }
             Err(NetError::Status(Status::Overloaded, _)) => routes.overloaded(num, now),
-            // It answered, so it is neither slow nor gone; but whoever serves nothing is not to be asked first.
+            // The server replied, so it is neither slow nor down. One that is not serving counts as failed, so that it
+            // is not chosen first.
             Err(NetError::Status(status, _)) if *status != Status::NotServing => routes.dropped(num),
             Err(_) => routes.failed(num, now),
         }
         answer
     }
 
-    /// [`Rpc::tell`], if it is news.
+    /// Runs [`Rpc::tell`], unless the same suspicion was reported recently.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
         if lock(&self.servers).is_news(member, what, self.env.now()) {
             self.tell(member, chunk, what);
         }
     }
 
-    /// Tells the master, without waiting for its answer.
+    /// Reports a suspicion to the master in the background.
     pub(crate) fn tell(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
         let report = SuspectReport { server: member.server, boot: member.boot, chunk: Some(chunk), what };
         let rpc = Arc::clone(self);

@@ -28,21 +28,21 @@ use crate::net::{Net, NetError};
 use crate::rpc::Rpc;
 use crate::rpc::retry::{ChunkNext, after_chunk};
 
-/// A read that is older is asked of another member too: long beside what a busy disk takes, and two of it
-/// are less than the second that a read may stall.
+/// After this delay, a server counts as unresponsive and the read also goes to another member. It is well above a busy
+/// disk's latency, and two such delays stay below the one second that a read may stall.
 const READ_SILENT: Duration = Duration::from_millis(400);
-/// The same where reads take so long that twice what is slow for them is more.
+/// Where reads are slow, that delay grows to twice the hedge threshold, up to this limit.
 const SILENT_MOST: Duration = Duration::from_secs(2);
 /// Latency from which large reads are queueing for a link.
 const QUEUEING_US: u64 = 100_000;
 /// Where reads queue, a server is unresponsive after this multiple of the expected latency.
 const OVERDUE_FACTOR: u64 = 4;
-/// How often it is looked whether reads have become slow. They are asked of another member so much later at most, which is
-/// little beside the stalls that this is for.
+/// The interval of the check for slow reads. It delays a hedge by at most this much, which is small compared with the
+/// stalls that hedging avoids.
 const SLOW_EVERY: Duration = Duration::from_millis(5);
 
-/// Reads under way, and when each is slow. One task looks at them all: a timer for each would wake a sleeping worker for
-/// nearly every one, and most are answered long before.
+/// The reads in flight, each with the time at which it becomes slow. One task checks them all. A timer per read would
+/// wake a sleeping worker for nearly every read, although most complete long before it fires.
 #[derive(Debug, Default)]
 pub(super) struct Timed {
     reads: Vec<(Instant, oneshot::Sender<Infallible>)>,
@@ -50,8 +50,8 @@ pub(super) struct Timed {
 }
 
 impl<N: Net> Rpc<N> {
-    /// Asks `first`, and once that is slow or silent another of the members, none of `tried`. `bytes` are what
-    /// is read. The answer, and whose it is.
+    /// Sends a read of `bytes` to `first`, and also to a member outside `tried` if `first` is slow or unresponsive.
+    /// Returns the member that replied, and its reply.
     pub(crate) async fn call_either(
         self: &Arc<Self>,
         (place, tried): (&ChunkPlace, &[ServerNum]),
@@ -64,7 +64,7 @@ impl<N: Net> Rpc<N> {
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
             members.iter().any(is_open).then(|| lock(&self.servers).hedges.asked(bytes)).flatten();
-        // On links that are full every read takes long: asked twice, all of them would take longer still.
+        // On saturated links every read is slow, and duplicates would slow them further.
         let silent = is_slow_after.map_or(READ_SILENT, |after| (2 * after).clamp(READ_SILENT, SILENT_MOST));
         let patience = is_slow_after.filter(|after| *after < silent);
         let wait = patience.unwrap_or(silent);
@@ -105,7 +105,7 @@ impl<N: Net> Rpc<N> {
                         self.env.counts.hedges_won.one_more();
                         return (second, Ok(frame));
                     }
-                    // It was only to help: what it refuses is asked of the first still.
+                    // The hedge was optional, and the first request is still in flight.
                     Err(error) => log::debug!("hedged read from server {} failed: {error}", second.server),
                 }
             }
@@ -132,7 +132,7 @@ impl<N: Net> Rpc<N> {
         (from, answer)
     }
 
-    /// Returns after this time, or up to [`SLOW_EVERY`] later.
+    /// Returns once `after` has elapsed, or up to [`SLOW_EVERY`] later.
     async fn becomes_slow(self: &Arc<Self>, after: Duration) {
         let (read, slow) = oneshot::channel();
         let looked_at = {
@@ -143,11 +143,11 @@ impl<N: Net> Rpc<N> {
         if !looked_at {
             self.env.spawn(Arc::clone(self).look_at_reads());
         }
-        // Nothing can be sent; this is the end of the other end.
+        // The channel carries no value: dropping the sender is the signal.
         let Err(_) = slow.await;
     }
 
-    /// Until no more come.
+    /// Signals the reads that have become slow, until none is in flight.
     async fn look_at_reads(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SLOW_EVERY).await;
@@ -160,7 +160,7 @@ impl<N: Net> Rpc<N> {
                 };
                 (timed.reads.extract_if(.., is_over).collect::<Vec<_>>(), timed.looked_at)
             };
-            // Who still waits for one of them is woken by this.
+            // Dropping the senders wakes the reads that still wait.
             drop(over);
             if !any {
                 return;
@@ -196,7 +196,7 @@ impl<N: Net> Rpc<N> {
         }
     }
 
-    /// Asks until there is an answer, or a word that the chunk has gone on.
+    /// Retries a read on one member until it succeeds or the location is outdated.
     async fn insist(
         self: &Arc<Self>,
         member: Member,
@@ -211,7 +211,7 @@ impl<N: Net> Rpc<N> {
                 Err(ChunkNext::Primary) => self.tell(member, chunk, Suspicion::Pending),
                 Err(_) => {}
             }
-            // It may be waiting for the silent one itself; that ends with a new version.
+            // The member may itself be waiting for the unresponsive server. A new chunk version ends that wait.
             tokio::time::sleep(READ_SILENT).await;
         }
     }

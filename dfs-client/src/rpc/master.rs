@@ -20,7 +20,7 @@ use crate::net::{LinkId, Net, NetError, Peer};
 use crate::rpc::Rpc;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
 
-/// Whether a request makes sense in another session than the one it began in.
+/// The sessions in which a request is valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope {
     Any,
@@ -28,7 +28,7 @@ pub(crate) enum Scope {
     Session(u64),
 }
 
-/// Why the master gave no answer.
+/// The failure of a request to the master.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("{0}")]
@@ -69,7 +69,7 @@ pub(crate) struct Answer<T> {
     pub(crate) sent: Micros,
     /// The attributes of the directories that the request changed. The caller passes them to the cache.
     pub(crate) dirs: Option<Vec<Attr>>,
-    /// Whether what it tells may be believed.
+    /// The lease on the reply's metadata.
     pub(crate) told: Told,
 }
 
@@ -85,7 +85,7 @@ impl<N: Net> Drop for Unanswered<'_, N> {
 }
 
 impl<N: Net> Rpc<N> {
-    /// Asks in whatever session there is.
+    /// Sends a request in any session, with the default deadline.
     pub(crate) async fn ask<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
         Ok(self.ask_in(request, Scope::Any, self.env.patience()).await?.body)
     }
@@ -100,7 +100,7 @@ impl<N: Net> Rpc<N> {
         let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
         let mut backoff = Backoff::default();
         let mut ticket = None;
-        // The incarnation in which a try may have taken effect.
+        // The incarnation in which an attempt may have taken effect.
         let mut unknown_in = None;
         let mut unanswered = Unanswered(None);
         loop {
@@ -132,7 +132,7 @@ impl<N: Net> Rpc<N> {
             };
             log::debug!("{:?} request failed: {error}", R::OP);
             match &error {
-                // An earlier try may still be under way.
+                // An earlier attempt may still be in flight.
                 NetError::Status(..) | NetError::Unreachable { .. } if unknown_in.is_some() => {}
                 NetError::Status(..) | NetError::Unreachable { .. } => ticket = None,
                 NetError::Deadline | NetError::Closed | NetError::Malformed => unknown_in = Some(incarnation),
@@ -143,7 +143,8 @@ impl<N: Net> Rpc<N> {
         }
     }
 
-    /// Asks once; `None` when there was no answer this time. For what may take effect twice.
+    /// Sends a request once, and returns `None` after a retryable failure. Each call takes a new request id, so the
+    /// request must be safe to apply twice.
     pub(crate) async fn ask_once<R: Request>(
         &self,
         request: &R,
@@ -181,7 +182,7 @@ impl<N: Net> Rpc<N> {
         }
     }
 
-    /// Whether to go on trying.
+    /// Handles a failed attempt. Returns `Ok` if the request may be retried.
     fn after_failure(&self, error: &NetError, link: LinkId) -> Result<(), Refused> {
         match after_master(error) {
             MasterNext::Again => {
@@ -211,7 +212,7 @@ impl<N: Net> Rpc<N> {
         until.bound(found).await?
     }
 
-    /// Renews the lease and the clock's bounds by a question that costs nothing.
+    /// Renews the lease and the bounds on the master's clock with a keepalive.
     pub(crate) async fn renew(&self, until: Until) -> Result<()> {
         let servers_epoch = self.servers_epoch();
         let request = dfs_proto::meta::KeepAlive { servers_epoch };
@@ -238,7 +239,7 @@ impl<N: Net> Rpc<N> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
         let checked = self.env.upcalls.kernel_checks_permissions() && !self.env.squashes();
         {
-            // Gone before the second question: the future of every request would have room for both.
+            // Dropped before the second request. Otherwise the future of every request would need space for both.
             let request = make(creds.clone());
             let answer = self.ask_in(&request, scope, until).await;
             match answer {
@@ -254,7 +255,7 @@ impl<N: Net> Rpc<N> {
         Ok(self.ask_in(&request, scope, until).await?)
     }
 
-    /// [`Rpc::ask_as`] in whatever session there is.
+    /// Runs [`Rpc::ask_as`] in any session, with the default deadline.
     pub(crate) async fn ask_for<R: Request>(
         &self,
         caller: Caller,

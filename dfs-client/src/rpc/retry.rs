@@ -9,23 +9,24 @@ use crate::error::Error;
 use crate::net::NetError;
 use crate::rng::Rng;
 
-/// Waits before the second, third, ... try, in milliseconds. The first are short: most of what is waited
-/// for (a recall, a recovery after a proof of death) takes some ten milliseconds.
+/// The first delays between attempts, in milliseconds. They are short, because a recall or a recovery after a proof of
+/// death takes tens of milliseconds.
 const WAITS_MS: [u64; 6] = [5, 10, 20, 50, 100, 200];
-/// The waits after those, as long as a lease lasts that may be waited for, about six seconds.
+/// The delay of the next `LEASE_TRIES` attempts. Together they last about six seconds, long enough for a lease to
+/// expire.
 const LEASE_WAIT_MS: u64 = 250;
 const LEASE_TRIES: usize = 24;
-/// Every later wait: a cluster that is down for minutes is asked once a second by each caller.
+/// Every later delay. During a long outage, each caller retries once a second.
 const WAIT_MAX_MS: u64 = 1000;
 
-/// The waits of one operation.
+/// The backoff state of one operation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backoff {
     tries: usize,
 }
 
 impl Backoff {
-    /// The next wait, up to a quarter shorter at random so that callers spread.
+    /// Returns the next delay, shortened by a random jitter of up to a quarter.
     pub(crate) fn next(&mut self, rng: &mut Rng) -> Duration {
         let later = if self.tries < WAITS_MS.len() + LEASE_TRIES { LEASE_WAIT_MS } else { WAIT_MAX_MS };
         let ms = WAITS_MS.get(self.tries).copied().unwrap_or(later);
@@ -36,18 +37,18 @@ impl Backoff {
     }
 }
 
-/// What to do after a try at the master failed.
+/// The next step after a failed request to the master.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MasterNext {
     /// Wait and send again on the same link.
     Again,
-    /// The link is of no use: a new one, then again.
+    /// Retry on a new link.
     NewLink,
-    /// The session is over.
+    /// The session has ended.
     NoSession,
     /// The caller's groups are needed.
     Groups,
-    /// That is the answer.
+    /// The error is final.
     Fail(Error),
     /// The writes were made under an older truncation epoch.
     OldEpoch,
@@ -55,7 +56,7 @@ pub(crate) enum MasterNext {
     WritesLost,
 }
 
-/// After a try at the master.
+/// Classifies a failed request to the master.
 pub(crate) fn after_master(error: &NetError) -> MasterNext {
     let status = match error {
         NetError::Closed | NetError::Unreachable { .. } | NetError::Malformed => return MasterNext::NewLink,
@@ -74,28 +75,28 @@ pub(crate) fn after_master(error: &NetError) -> MasterNext {
     }
 }
 
-/// What to do after a try at a chunk server failed.
+/// The next step after a failed request to a chunk server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChunkNext {
-    /// The same server, after a wait.
+    /// Retry on the same server after a delay.
     Again,
-    /// Another member at once; the master need not know.
+    /// Try another member at once, without a report to the master.
     Elsewhere,
-    /// The primary at once.
+    /// Try the primary at once.
     Primary,
-    /// Another member at once, and the master is told of this one.
+    /// Try another member at once, and report this one to the master.
     Suspect { dead: bool },
-    /// Another member at once, and the master is told of the stored block.
+    /// Try another member at once. The server reports the corrupt block to the master.
     Corrupt,
-    /// The place is out of date: ask the master.
+    /// The location is outdated: request a new one from the master.
     NewPlace,
-    /// The file was truncated: ask the master.
+    /// The file was truncated: request a new location from the master.
     OldEpoch,
-    /// That is the answer.
+    /// The error is final.
     Fail(Error),
 }
 
-/// After a try at a chunk server.
+/// Classifies a failed request to a chunk server.
 pub(crate) fn after_chunk(error: &NetError) -> ChunkNext {
     let status = match error {
         NetError::Closed | NetError::Deadline => return ChunkNext::Suspect { dead: false },

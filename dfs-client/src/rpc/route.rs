@@ -14,13 +14,13 @@ use dfs_proto::units::Micros;
 
 use crate::rng::Rng;
 
-/// The peak halves in this time without worse news.
+/// The half-life of the peak, unless a slower request raises it.
 const HALF_LIFE_US: u64 = 5_000_000;
-/// A unit of work: one request and one for each so many bytes, as the servers count load.
+/// A request counts as one unit of work, plus one per this many bytes. The servers measure load the same way.
 const UNIT_BYTES: u64 = 64 << 10;
-/// A failure counts as a service time of this long: the server is not asked first for a while.
+/// A failure counts as this service time, so that the server is avoided for a while.
 const FAILURE_US: u64 = 1_000_000;
-/// A server of this host wins unless it costs more than this many quarters of the other.
+/// A local server is preferred unless it costs more than this many quarters of the alternative.
 const LOCAL_QUARTERS: u64 = 5;
 
 /// A server that reports overload is avoided for this long.
@@ -30,7 +30,7 @@ const ACCEPTABLE_FACTOR: u64 = 4;
 /// Utilisation at which a server has no capacity for hedged reads.
 const SATURATED_PERMILLE: u16 = 950;
 
-/// What this client saw of each server.
+/// This client's observations of each server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Routes {
     servers: BTreeMap<ServerNum, Seen>,
@@ -38,12 +38,12 @@ pub(crate) struct Routes {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
-    /// Microseconds a unit of work, at `at`.
+    /// Microseconds per unit of work, as of `at`.
     peak_us: u64,
     at: Micros,
     in_flight: u64,
     load: Load,
-    /// It refused a request as overloaded, and is avoided until then.
+    /// The server refused a request as overloaded, and is avoided until this time.
     avoid_until: Micros,
 }
 
@@ -53,7 +53,7 @@ impl Seen {
         u32::try_from(halvings).ok().and_then(|by| self.peak_us.checked_shr(by)).unwrap_or(0)
     }
 
-    /// `guess` is the service time of one that has shown none.
+    /// Returns the server's cost. `guess` is the service time of a server without a measurement.
     fn cost(&self, guess: u64, now: Micros) -> u64 {
         if now < self.avoid_until {
             return FAILURE_US;
@@ -69,7 +69,7 @@ impl Seen {
 
     fn news(&mut self, us: u64, now: Micros) {
         let old = self.peak(now);
-        // Worse news count at once; better ones by an eighth each.
+        // A slower sample counts at once. A faster one closes an eighth of the gap.
         self.peak_us = if us >= old { us } else { old - (old - us) / 8 };
         self.at = now;
     }
@@ -80,12 +80,12 @@ fn units(bytes: u64) -> u64 {
 }
 
 impl Routes {
-    /// A request to `server` begins.
+    /// Records the start of a request.
     pub(crate) fn started(&mut self, server: ServerNum) {
         self.servers.entry(server).or_default().in_flight += 1;
     }
 
-    /// It was answered after `us` with `bytes` moved.
+    /// Records a reply after `us` microseconds that transferred `bytes`.
     pub(crate) fn answered(&mut self, server: ServerNum, us: u64, bytes: u64, load: Load, now: Micros) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
@@ -97,19 +97,20 @@ impl Routes {
         seen.news(us / units(bytes), now);
     }
 
-    /// It failed, or was given up.
+    /// Records a request that failed or timed out.
     pub(crate) fn failed(&mut self, server: ServerNum, now: Micros) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
         seen.news(FAILURE_US, now);
     }
 
-    /// It has not answered for long; the request is still under way.
+    /// Records that the server is unresponsive. The request stays in flight.
     pub(crate) fn silent(&mut self, server: ServerNum, now: Micros) {
         self.servers.entry(server).or_default().news(FAILURE_US, now);
     }
 
-    /// Another member's answer to the same was quicker, after `us`: this one takes longer than that, which is no failure.
+    /// Records that a hedged read from another member won after `us`. This server is at least that slow, but has not
+    /// failed.
     pub(crate) fn outrun(&mut self, server: ServerNum, us: u64, bytes: u64, now: Micros) {
         let seen = self.servers.entry(server).or_default();
         let us = us / units(bytes);
@@ -118,7 +119,7 @@ impl Routes {
         }
     }
 
-    /// It was dropped before it ended; nothing is learned.
+    /// Ends a request without taking a sample.
     pub(crate) fn dropped(&mut self, server: ServerNum) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
@@ -143,7 +144,7 @@ impl Routes {
         open.filter(|member| cost(member) <= best.saturating_mul(ACCEPTABLE_FACTOR)).collect()
     }
 
-    /// The member to ask, not one of `tried`. `local` says whether a server is on this host.
+    /// Chooses a member outside `tried`. `local` says whether a server is on this host.
     pub(crate) fn choose(
         &self,
         members: &[Member],
@@ -268,7 +269,7 @@ mod tests {
             let chosen = routes.choose(&members(2), &[], |_| false, Micros(0), &mut rng).unwrap();
             assert_eq!(chosen.server, ServerNum(0));
         }
-        // What is known already was worse.
+        // The known peak is already higher.
         routes.outrun(ServerNum(1), 10, 0, Micros(0));
         assert_eq!(routes.servers[&ServerNum(1)].cost(1, Micros(0)), 9_000);
     }

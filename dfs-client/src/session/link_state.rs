@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use crate::mutex::lock;
 use crate::net::LinkId;
 
-/// What there is to see.
+/// A snapshot of the link's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct View {
     pub(crate) link: Option<LinkId>,
@@ -39,7 +39,7 @@ impl Watched {
         self.changed.notify_waiters();
     }
 
-    /// Waits until `pick` finds what it looks for, at once if it is there.
+    /// Waits until `pick` returns a value, which may be at once.
     pub(super) async fn wait<T>(&self, pick: impl Fn(&View) -> Option<T>) -> T {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());

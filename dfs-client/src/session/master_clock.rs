@@ -23,52 +23,53 @@ pub(crate) struct MasterClock {
 struct Known {
     /// The low 32 bits of the term.
     term: u32,
-    /// No later than `upper.0` when ours showed `upper.1`.
+    /// The master's clock was at most `upper.0` when the local clock showed `upper.1`.
     upper: (MasterMs, Micros),
 }
 
-/// What a chunk server's stamp is worth.
+/// The validity of the lease stamp in a chunk server's reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stamp {
-    /// The lease it rests on had not ended.
+    /// The server's lease had not expired.
     Live,
-    /// The lease may have ended: the bytes may be old.
+    /// The lease may have expired, so the data may be stale.
     Over,
-    /// Of another term than ours: the master has to be asked first, or the server has yet to hear of it.
+    /// The stamp is from another term. Either the client or the server has yet to learn of the current one.
     OtherTerm,
 }
 
 impl MasterClock {
-    /// A reply with the master's time `master`, to a request sent at `sent`.
+    /// Records the master's time from the reply to a request sent at `sent`.
     pub(crate) fn observe(&mut self, term: u32, master: MasterMs, sent: Micros) {
         let new = Known { term, upper: (master, sent) };
         self.known = Some(match self.known {
             Some(old) if old.term == term && ahead(old.upper, sent) <= master => old,
-            // An answer that was overtaken by another master's.
+            // A late reply from an earlier master.
             Some(old) if old.term > term => old,
             Some(_) | None => new,
         });
     }
 
-    /// The session is the master's of this term from now on. It is lower than one that was seen when an operator has
-    /// accepted that the later records are lost.
+    /// Follows the master of `term` from now on. The term can be lower than an earlier one if an operator has accepted
+    /// the loss of later records.
     pub(crate) fn follow(&mut self, term: Term) {
         self.known.take_if(|known| u64::from(known.term) != term.0 & u64::from(u32::MAX));
     }
 
-    /// The master's clock shows no more than this now.
+    /// Returns an upper bound on the master's clock.
     pub(crate) fn upper(&self, now: Micros) -> Option<MasterMs> {
         self.known.map(|known| ahead(known.upper, now))
     }
 
-    /// The leases that [`MasterClock::stamp`] calls live now, for a server that reads in our place.
+    /// Returns the oldest lease that [`MasterClock::stamp`] accepts now, for a server that reads on the client's
+    /// behalf.
     pub(crate) fn fresh_lease(&self, lease_ms: u64, now: Micros) -> Option<FreshLease> {
         let known = self.known?;
         let granted = MasterMs(ahead(known.upper, now).0.saturating_add(1).saturating_sub(lease_ms));
         Some(FreshLease { term: known.term, granted })
     }
 
-    /// R4: whether a lease of `lease_ms` that the master granted at `granted` still stands for certain.
+    /// Checks whether a lease of `lease_ms` that the master granted at `granted` is certain to be valid (R4).
     pub(crate) fn stamp(&self, term: u32, granted: MasterMs, lease_ms: u64, now: Micros) -> Stamp {
         match self.known {
             Some(known) if known.term == term => {
@@ -80,15 +81,15 @@ impl MasterClock {
     }
 }
 
-/// Where a clock that showed at most `bound.0` at `bound.1` is at most at `now`.
+/// Advances an upper bound on the master's clock to `now`, allowing for drift.
 fn ahead(bound: (MasterMs, Micros), now: Micros) -> MasterMs {
     let elapsed = now.0.saturating_sub(bound.1.0);
     let most = elapsed.saturating_add(elapsed.saturating_mul(EPS_PERMILLE).div_ceil(1000));
     MasterMs(bound.0.0.saturating_add(most.div_ceil(1000)))
 }
 
-/// Until when the session's lease stands for certain, on our clock: the master counts from when it had
-/// the message, which was after we sent it.
+/// Returns the local time until which a lease is certain to be valid. The master counts from its receipt of the
+/// request, which is after `sent`.
 pub(crate) fn lease_until(sent: Micros, lease_ms: u64) -> Micros {
     sent.plus_ms(lease_ms.saturating_sub(lease_ms.saturating_mul(EPS_PERMILLE) / 1000))
 }
@@ -122,7 +123,7 @@ mod tests {
         // A slow round trip: 500 ms more between sending and the master's reading.
         clock.observe(1, MasterMs(1600), Micros(100_000));
         assert_eq!(clock.upper(Micros(100_000)), Some(MasterMs(1101)));
-        // A better one.
+        // A faster round trip tightens the bound.
         clock.observe(1, MasterMs(2000), Micros(1_000_000));
         assert_eq!(clock.upper(Micros(1_000_000)), Some(MasterMs(2000)));
         clock.observe(2, MasterMs(7), Micros(1_000_000));

@@ -26,7 +26,7 @@ impl RequestIds {
         RequestId(self.unanswered.first().copied().unwrap_or(self.last + 1))
     }
 
-    /// What [`RequestIds::take`] will give.
+    /// Returns the id that [`RequestIds::take`] will return next.
     pub(crate) fn next(&self) -> RequestId {
         RequestId(self.last + 1)
     }

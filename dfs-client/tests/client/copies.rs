@@ -1,4 +1,4 @@
-//! Copies that servers make: what goes through the mount, and what becomes of one that they could not make.
+//! Server-side copies: the data that passes through the client, and the fallback when the servers fail.
 
 use std::future::pending;
 
@@ -11,7 +11,7 @@ use crate::{get, make, put};
 
 const LEN: u32 = 3 * CHUNK;
 
-/// Copies so that no chunk can be shared, with these faults. How often reads, writes and copies were asked for.
+/// Copies at an offset that prevents cloning, with these faults. Returns the numbers of read, write and copy requests.
 async fn copy_with(faults: &[Fault]) -> (FakeNet, [usize; 3]) {
     let net = FakeNet::new();
     let client = net.client().await;
@@ -33,7 +33,7 @@ async fn copy_with(faults: &[Fault]) -> (FakeNet, [usize; 3]) {
 #[tokio::test(start_paused = true)]
 async fn only_the_first_block_of_a_chunk_goes_through_the_mount() {
     let (_, counts) = copy_with(&[]).await;
-    // Each chunk of the copy has parts of two, but for the last.
+    // Each target chunk except the last has parts of two source chunks.
     assert_eq!(counts, [3, 3, 5]);
 }
 

@@ -1,4 +1,4 @@
-//! What operations cost in requests.
+//! The number of requests that each operation costs.
 
 use std::time::Duration;
 
@@ -133,7 +133,7 @@ async fn fsync_syncs_then_commits() {
     assert!(last.durable && last.synced.len() == 1 && last.size_at_least == Some(100));
     client.fsync(&file, false).await.unwrap();
     assert_eq!(net.take_log(), []);
-    // Data over data that was synced before: the master need not know.
+    // An overwrite of synced data needs no commit.
     put(&client, &file, 0, &pattern(50, 2)).await;
     client.fsync(&file, true).await.unwrap();
     assert_eq!(net.take_log(), [Op::Write, Op::Sync]);
@@ -216,7 +216,7 @@ async fn fsync_covers_what_other_mounts_wrote() {
     let log = net.take_log();
     assert_eq!(log.iter().filter(|op| **op == Op::OpenChunks).count(), 2, "{log:?}");
     assert!(log.contains(&Op::Sync) && !log.contains(&Op::MapWrite), "{log:?}");
-    // Without the right to keep others from writing it is asked each time.
+    // Without a write grant, each fsync must check for other clients' writes.
     client.fsync(&read, false).await.unwrap();
     assert!(net.take_log().contains(&Op::Sync));
 
@@ -233,7 +233,7 @@ async fn fsync_covers_what_other_mounts_wrote() {
     assert!(!net.take_log().contains(&Op::OpenChunks));
 }
 
-/// Their chunks are closed by then, and a place to write would open them again.
+/// Their chunks are finalized by then, and a write location would reopen them.
 #[tokio::test(start_paused = true)]
 async fn of_many_files_that_nobody_synced_the_oldest_are_without_being_opened() {
     let net = FakeNet::new();
@@ -252,7 +252,7 @@ async fn of_many_files_that_nobody_synced_the_oldest_are_without_being_opened() 
     let count = |op| log.iter().filter(|logged| **logged == op).count();
     assert_eq!((count(Op::MapRead), count(Op::Sync), count(Op::MapWrite)), (14, 14, 0));
     assert_eq!(count(Op::Commit), 20, "those of their closes");
-    // What is not synced yet, a program that opens the file again can have synced.
+    // An application that reopens a file can still sync its unsynced writes.
     for (ino, syncs) in [(inos[0], 0), (inos[17], 1)] {
         let file = client.open(ino, RW, false, WHO).await.unwrap();
         client.fsync(&file, false).await.unwrap();
@@ -282,7 +282,8 @@ async fn a_large_listing_tells_of_all_its_files_that_they_have_no_attributes() {
     assert!((0..FILES).all(|n| client.is_bare(Ino(1_000_000 + n))));
 }
 
-/// `cp -p` gives each copy its source's list, and takes the default list from directories. Almost none says more than a mode.
+/// `cp -p` gives each copy its source's ACL, and removes the default ACL from directories. Almost all are equivalent to
+/// a mode.
 #[tokio::test(start_paused = true)]
 async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     let net = FakeNet::new();
@@ -295,7 +296,7 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
         let client = client.clone();
         async move { client.setxattr(ino, ACCESS, &acl.to_value(), SetxattrMode::Any, WHO).await.unwrap() }
     };
-    // On a file that is being made it waits as a mode does.
+    // On a newly created file, it is deferred like a mode.
     set(mode.clone()).await;
     client.removexattr(ino, DEFAULT, WHO).await.unwrap();
     assert!(client.is_bare(ino));
@@ -306,7 +307,7 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     client.release(file);
     tokio::time::sleep(Duration::from_millis(50)).await;
     net.take_log();
-    // On another it is one request, after which there still is none to ask for.
+    // On a closed file it costs one request, and the inode stays bare.
     let times = SetAttrs { mtime: Some(SetTime::Now), ..SetAttrs::default() };
     client.setattr(ino, None, times, WHO).await.unwrap();
     assert!(client.is_bare(ino));
@@ -314,7 +315,7 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     client.removexattr(ino, DEFAULT, WHO).await.unwrap();
     assert!(client.is_bare(ino));
     assert_eq!(net.take_log(), [Op::Setattr, Op::Setxattr]);
-    // One that says more is known to be there.
+    // After an extended ACL, the inode is no longer bare.
     set(Acl { users: vec![Named { id: 5, rights: 4 }], mask: Some(4), ..mode.clone() }).await;
     assert!(!client.is_bare(ino));
     set(mode).await;
@@ -324,7 +325,7 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     assert_eq!(net.take_log(), [Op::Removexattr]);
 }
 
-/// Something is dirty again whenever an answer comes.
+/// The file is dirty again whenever a reply arrives.
 #[tokio::test(start_paused = true)]
 async fn a_close_ends_although_another_program_goes_on_writing() {
     const ROUND_TRIP: Duration = Duration::from_millis(10);

@@ -1,4 +1,4 @@
-//! What a mount's own programs read while one of them cuts the file, or makes zeros of its end.
+//! Reads that race a truncation or a hole punch on the same client.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ async fn cut(client: &Client<FakeNet>, file: &FileHandle, size: u64) {
     client.setattr(file.ino(), Some(file), set, WHO).await.unwrap();
 }
 
-/// Two reads of zeros that the servers have made, by `op`, and whose maker has no answer yet: one that was under way
-/// since before, and one that begins when that has ended. Before it was done, all of the file was fetched ahead, twice.
+/// Returns two reads of a range that `op` has zeroed on the servers, while its reply is delayed. The first read was
+/// already in flight, and the second starts after it. The whole file is prefetched twice before the change is applied.
 async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHandle)) -> [Bytes; 2] {
     let net = FakeNet::new();
     let client = net.client().await;
@@ -46,7 +46,7 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
         after(1).await;
         get(&client, &ahead, 0, 4096).await;
         after(2).await;
-        // The change was refused, and is about to be tried again.
+        // The change was refused, and is about to be retried.
         get(&client, &ahead, 0, 4096).await;
     };
     let changed = async {
@@ -87,7 +87,7 @@ async fn nobody_reads_a_chunk_that_was_cut_off_once_a_hole_was_read() {
     net.fault(Op::Setattr, Fault::LateReply(Duration::from_millis(500)));
     let chunk = u64::from(CHUNK);
     let whole = async {
-        // Its map, of before the cut, names the chunks behind too, and comes late.
+        // This read's map predates the truncation, also names the later chunks, and arrives late.
         get(&client, &file, chunk, 4096).await;
     };
     let reads = async {
@@ -104,7 +104,7 @@ async fn nobody_reads_a_chunk_that_was_cut_off_once_a_hole_was_read() {
     assert!(reads.iter().flatten().all(|byte| *byte == 0), "{:?}", reads.map(|bytes| bytes.len()));
 }
 
-/// A map that was asked for before this mount wrote a chunk says that there is a hole.
+/// A map that was requested before this client wrote a chunk shows a hole there.
 #[tokio::test(start_paused = true)]
 async fn a_map_of_before_a_write_makes_no_hole_of_it() {
     let net = FakeNet::new();
@@ -117,7 +117,7 @@ async fn a_map_of_before_a_write_makes_no_hole_of_it() {
     let writing = async {
         after(5).await;
         client.flush(&file).await.unwrap();
-        // The place that the write went to is forgotten before the map comes.
+        // The write's location is invalidated before the map arrives.
         let chunk = net.world().master.place(SessionId(99), file.ino(), ChunkIndex(2)).chunk();
         net.notify(&LocationsChanged { chunks: vec![chunk] });
         after(300).await;
@@ -127,7 +127,7 @@ async fn a_map_of_before_a_write_makes_no_hole_of_it() {
     assert!(back == pattern(4096, 1), "{:?}", &back[..8]);
 }
 
-/// The master knows of no bytes, so that the cut leaves the size epoch as it is.
+/// The committed size is 0, so the truncation does not change the size epoch.
 #[tokio::test(start_paused = true)]
 async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
     let net = FakeNet::new();
@@ -139,7 +139,7 @@ async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
     let cutting = async {
         after(5).await;
         cut(&client, &file, 0).await;
-        // Another mount writes there: it has not committed how far that reaches.
+        // Another client writes there and has not committed the size.
         let world = &mut *net.world();
         let place = world.master.place(SessionId(99), file.ino(), ChunkIndex(1));
         world.servers.chunks.insert(place.chunk(), pattern(CHUNK as usize, 2).to_vec());
@@ -148,7 +148,8 @@ async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
     assert!(read.is_empty(), "{:?}", &read[..8]);
 }
 
-/// The close finds bytes that the cut drops, and then a write that has waited for the cut, which nobody else sends.
+/// The truncation drops the data that the close found. A write that waited for the truncation follows, and no other
+/// task sends it.
 #[tokio::test(start_paused = true)]
 async fn a_close_that_began_during_a_cut_ends() {
     let net = FakeNet::new();

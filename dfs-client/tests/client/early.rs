@@ -1,4 +1,4 @@
-//! What is opened, read and listed before its program asks.
+//! Prefetching: speculative opens, reads and listings.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::fake::{FakeNet, Fault, WHO, pattern};
 use crate::{get, make, put};
 
-/// A file of the root, closed.
+/// Writes and closes a file in the root directory.
 async fn written(client: &Client<FakeNet>, name: &str, bytes: &Bytes) -> Ino {
     let file = make(client, name).await;
     put(client, &file, 0, bytes).await;
@@ -23,7 +23,7 @@ async fn written(client: &Client<FakeNet>, name: &str, bytes: &Bytes) -> Ino {
     ino
 }
 
-/// Files of the root with 100 bytes each, listed.
+/// Writes files of 100 bytes in the root directory, and lists it.
 async fn listed(client: &Client<FakeNet>, count: u8) -> Vec<Ino> {
     let mut inos = Vec::new();
     for at in 0..count {
@@ -53,7 +53,7 @@ async fn who_reads_a_directory_finds_its_files_open_and_read() {
         client.release(file);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // What was read stays open for as long as its attributes are promised.
+    // The close of a file that was read is deferred until its metadata lease ends.
     tokio::time::sleep(Duration::from_secs(9)).await;
     let opens = asked(&net, Op::Open);
     assert_eq!((opens, net.world().master.releases), (30, 60), "each once, and none is left open");
@@ -69,17 +69,17 @@ async fn what_is_opened_early_is_closed_if_nobody_comes_and_opened_anew_if_it_ch
     }
     tokio::time::sleep(Duration::from_millis(10)).await;
     net.take_log();
-    // Somebody has changed who may read it.
+    // Another client has changed the file's permissions.
     net.notify(&Callback { number: 1, inos: vec![inos[2]], ..Callback::default() });
     tokio::time::sleep(Duration::from_millis(10)).await;
     client.release(client.open(inos[2], READ, false, WHO).await.unwrap());
     assert_eq!(net.take_log().iter().filter(|op| **op == Op::Open).count(), 1 + 4, "and the next");
-    // Another user's rights are his own.
+    // An open that was prefetched for one user does not serve another.
     let other = Caller { uid: 7, gid: 7, pid: 9 };
     let began = Instant::now();
     client.release(client.open(inos[3], READ, false, other).await.unwrap());
     assert!(began.elapsed() > Duration::ZERO);
-    // What was read stays open for as long as its attributes are promised.
+    // The close of a file that was read is deferred until its metadata lease ends.
     tokio::time::sleep(Duration::from_secs(9)).await;
     let world = net.world();
     let opens: usize = world.master.files.values().map(|file| file.opens).sum();
@@ -89,7 +89,8 @@ async fn what_is_opened_early_is_closed_if_nobody_comes_and_opened_anew_if_it_ch
 
 const TREE: Ino = Ino(1 << 40);
 
-/// Fills [`TREE`] with 50 directories, of which each has two more, and all five files. Those, as a program comes to them.
+/// Fills [`TREE`] with 50 directories of two subdirectories each, and five files in every one. Returns them in walk
+/// order.
 async fn tree(net: &FakeNet, client: &Client<FakeNet>) -> Vec<(Ino, Vec<Ino>)> {
     let entry = |kind| {
         move |ino: Ino| DirEntry { name: Name::from(ino.to_string()), ino, kind, cookie: ino.0, attr: None }
@@ -116,7 +117,8 @@ async fn tree(net: &FakeNet, client: &Client<FakeNet>) -> Vec<(Ino, Vec<Ino>)> {
     tree
 }
 
-/// Lists each directory and reads its files, with a pause behind each. How long that waited for the cluster.
+/// Lists each directory and reads its files, with a pause after each file. Returns the time spent waiting for the
+/// cluster.
 async fn read_all(client: &Client<FakeNet>, dirs: &[(Ino, Vec<Ino>)], pause: Duration) -> Duration {
     let mut waited = Duration::ZERO;
     for (dir, files) in dirs {
@@ -145,7 +147,7 @@ async fn who_reads_a_tree_fast_waits_at_no_directory() {
     let (tree, pause) = (tree(&net, &client).await, Duration::from_millis(1));
     assert!(read_all(&client, &tree[..70], pause).await > Duration::ZERO);
     assert_eq!(read_all(&client, &tree[70..120], pause).await, Duration::ZERO);
-    // It stops there. What was read stays open for as long as its attributes are promised.
+    // The walk stops here. The close of a file that was read is deferred until its metadata lease ends.
     tokio::time::sleep(Duration::from_secs(9)).await;
     let (opens, lists) = (asked(&net, Op::Open), asked(&net, Op::Readdir));
     assert!(
@@ -218,10 +220,10 @@ async fn a_file_that_was_read_early_says_by_itself_that_it_has_no_hole() {
     assert_eq!(net.take_log(), []);
     assert_eq!(client.seek(&whole, 9000, Seek::Hole).await, Ok(None));
     net.take_log();
-    // What the servers say of it is for the tests with real ones.
+    // The tests with real servers cover their replies.
     net.fault(Op::MapRead, Fault::Answer(Status::Io));
     assert_eq!(client.seek(&doubtful, 8191, Seek::Hole).await, Err(Error::Io), "zeros may be a hole");
-    // The master is not heard of for longer than the lease.
+    // The master is unresponsive for longer than the lease.
     (0..100).for_each(|_| net.fault(Op::KeepAlive, Fault::Slow(Duration::from_secs(600))));
     tokio::time::advance(Duration::from_secs(300)).await;
     net.fault(Op::MapRead, Fault::Answer(Status::Io));

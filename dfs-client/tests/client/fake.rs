@@ -1,5 +1,5 @@
-//! A cluster in memory behind the library's network seam: one master, chunk servers that share one store
-//! (replication is not what is tested here), and faults on demand. Time is tokio's paused clock.
+//! An in-memory cluster behind the library's `Net` trait: one master, chunk servers, and injected faults. The servers
+//! share one store, because replication is not under test. Time is tokio's paused clock.
 
 mod master;
 mod protection;
@@ -27,22 +27,22 @@ pub(crate) use servers::Servers;
 pub(crate) const CHUNK: u32 = 64 << 10;
 const TRIP: Duration = Duration::from_micros(100);
 
-/// What happens to the next request of an operation.
+/// A fault for the next request of an operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// It is done, but the link breaks before the answer.
+    /// The request is applied, but the link breaks before the reply.
     LoseReply,
-    /// It never arrives, and the connection breaks.
+    /// The request never arrives, and the connection breaks.
     LoseRequest,
     Answer(Status),
     Unreachable {
         dead: bool,
     },
-    /// It takes so much longer, before it is done.
+    /// The request is delayed before it is applied.
     Slow(Duration),
-    /// The answer takes so much longer.
+    /// The reply is delayed.
     LateReply(Duration),
-    /// The answer is altered.
+    /// The reply is altered.
     Spoil(fn(&mut Outgoing)),
 }
 
@@ -92,7 +92,7 @@ impl FakeNet {
         self.world().faults.entry(op).or_default().push_back(fault);
     }
 
-    /// The operations since the last call, those of the background left out.
+    /// Returns the operations since the last call, without background requests.
     pub(crate) fn take_log(&self) -> Vec<Op> {
         let background = [Op::KeepAlive, Op::OpenSession, Op::Suspect];
         let log = std::mem::take(&mut self.world().log);
@@ -105,7 +105,7 @@ impl FakeNet {
         }
     }
 
-    /// A one-way request of the master to the only client there is.
+    /// Sends a one-way message from the master over the newest link.
     pub(crate) fn notify<R: Request>(&self, request: &R) {
         let mut out = Outgoing::request(request).unwrap();
         out.flags = out.flags.with(Flags::ONE_WAY);
@@ -136,14 +136,14 @@ impl FakeNet {
     }
 }
 
-/// The mount's side.
+/// Records the upcalls that a kernel would receive.
 pub(crate) struct Kernel {
     net: FakeNet,
-    /// What was invalidated, and how many requests had arrived by then.
+    /// The invalidated inodes, each with the number of requests that had arrived by then.
     pub(crate) invalidated: Mutex<Vec<(Ino, usize)>>,
-    /// What others had changed.
+    /// The changes by other clients.
     pub(crate) changed: Mutex<Vec<Changed>>,
-    /// How often everything was.
+    /// The number of complete invalidations.
     pub(crate) forgotten: Mutex<usize>,
 }
 
@@ -169,7 +169,7 @@ impl Upcalls for Kernel {
     }
 }
 
-/// What a frame is on the other side of a wire.
+/// Converts an outgoing message to the frame that its peer receives.
 fn arrive(out: Outgoing) -> Frame {
     let payload = Bytes::from(out.payload.parts().concat());
     let header = Header {

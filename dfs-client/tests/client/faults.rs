@@ -1,4 +1,4 @@
-//! What programs see when something fails.
+//! The results that applications see after faults.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ async fn servers_that_moved_are_found_while_others_answer_in_their_place() {
     net.world().master.moved = true;
     let began = tokio::time::Instant::now();
     put(&client, &file, 0, &pattern(500, 2)).await;
-    // It asks for its place again and again, so that it never has nothing to say to the master.
+    // The client keeps requesting the location, so the session is never idle enough for a keepalive.
     client.flush(&file).await.unwrap();
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
 }
@@ -64,7 +64,7 @@ async fn a_commit_overtaken_by_a_truncating_open_takes_nothing_of_what_came_afte
     let a = make(&client, "a").await;
     put(&client, &a, 0, &pattern(9000, 1)).await;
     client.flush(&a).await.unwrap();
-    // It brings a time and no size, so the open need not wait for it.
+    // This commit carries an mtime and no size, so the open need not wait for it.
     put(&client, &a, 0, &pattern(10, 2)).await;
     net.fault(Op::Commit, Fault::Slow(Duration::from_millis(50)));
     net.fault(Op::Getattr, Fault::Slow(Duration::from_millis(50)));
@@ -116,7 +116,7 @@ async fn what_another_open_writes_under_a_truncating_one_is_before_it_or_after_i
     let cutting = tokio::spawn(async move { theirs.open(ino, RW, true, WHO).await });
     tokio::time::sleep(Duration::from_millis(10)).await;
     let a = client.open(ino, RW, false, WHO).await.unwrap();
-    // A whole window, which leaves at once and is long under way.
+    // A full window, which is sent at once and stays in flight for long.
     net.fault(Op::Write, Fault::Slow(Duration::from_millis(100)));
     put(&client, &a, 0, &pattern(CHUNK as usize, 1)).await;
     assert!(!cutting.is_finished(), "the open was not overtaken");
@@ -209,7 +209,7 @@ async fn an_fsync_waits_for_a_chunk_that_nobody_served_when_its_neighbour_was_as
     }
     let client = net.client().await;
     let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
-    // The map that comes for this goes to the end of the file.
+    // The map for this read extends to the end of the file.
     get(&client, &read, u64::from(CHUNK) + 100, 10).await;
     assert!(net.world().master.recovering.is_some());
     assert_eq!(client.fsync(&read, false).await, Ok(()));
@@ -233,7 +233,7 @@ async fn a_readers_fsync_outlasts_the_right_to_write() {
     assert_eq!(log.iter().filter(|op| **op == Op::Sync).count(), 2, "{log:?}");
 }
 
-/// How many closes the master heard of, and of which files writes may still take effect.
+/// Returns the number of releases that the master received, and the files with writes in doubt.
 fn heard(net: &FakeNet) -> (usize, Vec<Ino>) {
     let world = net.world();
     (world.master.releases, world.master.unsettled.clone())
@@ -258,7 +258,7 @@ async fn the_master_hears_of_writes_that_were_given_up() {
     soft.release(file);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(heard(&net), (2, vec![ino]));
-    // Once is enough, until the next.
+    // An abandoned write is reported only once.
     let again = soft.open(ino, RW, false, WHO).await.unwrap();
     put(&soft, &again, 0, &pattern(10, 1)).await;
     soft.flush(&again).await.unwrap();
@@ -292,7 +292,7 @@ async fn reads_that_may_be_old_or_are_spoiled_are_made_elsewhere() {
     let data = pattern(5000, 4);
     put(&client, &file, 0, &data).await;
     client.flush(&file).await.unwrap();
-    // So that the master's clock shows more than the stale server's stamps lie behind.
+    // Advances the master's clock beyond the age of the stale server's stamps.
     tokio::time::sleep(Duration::from_secs(10)).await;
     net.world().servers.stale.insert(ServerNum(1), 6_500);
     net.world().servers.reads.clear();
@@ -326,7 +326,7 @@ async fn a_read_that_is_sent_to_a_dead_primary_asks_the_master() {
     put(&client, &file, 0, &pattern(5000, 4)).await;
     client.flush(&file).await.unwrap();
     net.world().log.clear();
-    // Whoever is asked first: no member has the bytes for this mount until the master has changed something.
+    // Whichever member is tried first, none serves the read until the master recovers the chunk.
     for _ in 0..50 {
         net.fault(Op::Read, Fault::Answer(Status::Redirect));
         net.fault(Op::Read, Fault::Unreachable { dead: false });
@@ -440,7 +440,7 @@ async fn what_waits_for_a_file_that_is_gone_is_dropped() {
     assert_eq!(client.fsync(&open, false).await, Ok(()));
 }
 
-/// The chunks' versions go on, as after a recovery without the silent server.
+/// Advances the chunks' versions, as a recovery without the unresponsive server does.
 fn recover(net: &FakeNet) {
     let mut world = net.world();
     let world = &mut *world;
@@ -468,7 +468,7 @@ async fn a_silent_server_is_given_up_once_the_chunk_went_on() {
         let synced = async { client.fsync(&file, false).await.unwrap() };
         let recovered = async {
             tokio::time::sleep(Duration::from_secs(3)).await;
-            // Asked all the while, and nobody was blamed.
+            // The client has polled the master throughout, and has reported no server.
             let log = net.take_log();
             assert!(log.iter().filter(|op| **op == Op::MapWrite).count() >= 4, "{log:?}");
             recover(&net);
@@ -506,7 +506,7 @@ async fn a_read_does_not_wait_for_a_silent_server() {
     let start = tokio::time::Instant::now();
     assert_eq!(get(&client, &file, 0, 5000).await, pattern(5000, 1));
     assert!(tokio::time::Instant::now() - start < Duration::from_millis(500));
-    // A second one that may not say what it has leaves it to the first.
+    // If the second member redirects, the read waits for the first.
     net.fault(Op::Read, Fault::Slow(Duration::from_secs(1)));
     net.fault(Op::Read, Fault::Answer(Status::Redirect));
     net.fault(Op::Read, Fault::Answer(Status::Redirect));

@@ -1,4 +1,4 @@
-//! A primary whose disk is full: others may have room.
+//! Writes to a primary whose disk is full, while other servers may have space.
 
 use std::future::pending;
 use std::time::Duration;
@@ -36,7 +36,7 @@ async fn retries_at_the_same_full_primary_are_bounded() {
     }
 }
 
-/// A file whose buffered bytes found no room, of which its program has heard nothing yet.
+/// Returns a file whose buffered write failed for lack of space. The error is not reported yet.
 async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "lost").await;
     net.fault(Op::Write, Fault::Answer(Status::NoSpace));
@@ -46,7 +46,7 @@ async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle 
     file
 }
 
-/// The kernel sends a long write(2) in parts. If one fails that is not the first, its program hears of a short write only.
+/// The kernel splits a long write(2). If a later part fails, the application sees only a short write.
 #[tokio::test(start_paused = true)]
 async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
     let net = FakeNet::new();
@@ -59,7 +59,7 @@ async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
     assert_eq!(client.fsync(&file, false).await, Ok(()));
 }
 
-/// Seed 175301.
+/// Regression test for simulator seed 175301.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_could_share_a_chunk_reports_a_loss() {
     let net = FakeNet::new();

@@ -1,4 +1,4 @@
-//! Recalls, writing without a grant, and the order in which things happen then.
+//! Recalls, writes without a grant, and their ordering.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ async fn a_recall_writes_commits_invalidates_and_only_then_gives_back() {
     assert_eq!(kernel.invalidated.lock().unwrap().clone(), [(file.ino(), 2)]);
     assert_eq!(net.take_log(), [Op::Write, Op::Commit, Op::GrantBack]);
     assert_eq!(client.cache_state(file.ino()), CacheState::Shared);
-    // From here on everything goes through.
+    // From here on, all I/O bypasses the cache.
     assert_eq!(client.try_write(&file, 0, b"x", false), None);
     put(&client, &file, 4999, &pattern(2, 9)).await;
     let log = net.take_log();
@@ -53,11 +53,11 @@ async fn a_recall_is_answered_though_another_open_was_told_that_no_grant_stands(
     let ro = Access { read: true, write: false };
     let file = client.open(ino, ro, false, WHO).await.unwrap();
     let grant = grant_of(&net, &file);
-    // The master answers so while it has the grant recalled.
+    // The master replies without a grant during a recall.
     net.world().master.shared = true;
     let second = client.open(ino, ro, false, WHO).await.unwrap();
     assert!(file.cached() && !second.cached());
-    // A third waits for just that recall.
+    // A third open waits for that recall.
     net.fault(Op::Open, Fault::Slow(Duration::from_secs(5)));
     let (theirs, began) = (client.clone(), tokio::time::Instant::now());
     let third = tokio::spawn(async move { theirs.open(ino, RW, true, WHO).await.map(|_| ()) });
@@ -76,7 +76,7 @@ async fn a_grant_on_its_way_back_is_not_taken_up_again() {
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(5000, 1)).await;
-    // The message is lost with its connection: the master, which goes on, believes the grant held.
+    // The return is lost with its connection, so the master still considers the grant held.
     net.fault(Op::GrantBack, Fault::LoseRequest);
     let grant = grant_of(&net, &file);
     net.notify(&Recall { ino: file.ino(), grant });
@@ -97,8 +97,8 @@ async fn a_recall_of_what_is_not_held_is_answered() {
     assert!(matches!(client.cache_state(file.ino()), CacheState::Granted(_)));
 }
 
-/// The open's answer is late, and somebody else waits for the grant that it brings. Were the recall to wait for the
-/// answer, two mounts could wait for each other.
+/// The open's reply is late, and another client waits for the grant in it. If the recall waited for the reply, two
+/// clients could deadlock.
 #[tokio::test(start_paused = true)]
 async fn a_recall_waits_for_no_open() {
     for by_name in [false, true] {
@@ -125,12 +125,12 @@ async fn a_recall_waits_for_no_open() {
         assert_eq!(net.world().master.given_back, [grant]);
         let file = opening.await.unwrap().unwrap();
         assert!(!file.cached(), "the grant was given back before it came");
-        // The next open may have another.
+        // The next open may get a new grant.
         assert!(client.open(ino, RW, false, WHO).await.unwrap().cached());
     }
 }
 
-/// What is forgotten of an idle file in between is an older grant.
+/// The eviction of the idle inode returns an older grant.
 #[tokio::test(start_paused = true)]
 async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanwhile() {
     let net = FakeNet::new();
@@ -147,7 +147,7 @@ async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanw
     net.notify(&Recall { ino, grant });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(net.world().master.given_back, [grant]);
-    // Too many are idle now: the oldest is forgotten.
+    // Too many inodes are idle now, so the oldest is evicted.
     client.release(make(&client, "b").await);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(client.cache_state(ino), CacheState::Unopened);
@@ -198,8 +198,8 @@ async fn a_place_from_before_a_truncation_is_forgotten_with_the_first_answer_fro
     assert_eq!(get(&client, &file, 0, 100).await, pattern(10, 3));
 }
 
-/// A write that is on all replicas, and whose size is long under way: another mount writes over it and cuts the file
-/// behind both, and then this mount gets the file alone.
+/// A write is on all replicas and its commit is delayed. Another client overwrites it and truncates the file beyond
+/// both writes. Then this client gets the write grant.
 #[tokio::test(start_paused = true)]
 async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
     let net = FakeNet::new();
@@ -232,7 +232,7 @@ async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 40_000);
 }
 
-/// The master loses the record of the chunk, and only then a program begins to write there.
+/// The master loses the chunk's record before an application writes to it.
 #[tokio::test(start_paused = true)]
 async fn a_write_to_a_chunk_that_the_master_forgot_is_repeated() {
     let net = FakeNet::new();
@@ -256,7 +256,7 @@ async fn a_write_to_a_chunk_that_the_master_forgot_is_repeated() {
     assert!(get(&client, &file, 0, 9000).await == pattern(6000, 2), "the bytes are nowhere");
 }
 
-/// Bytes that could not be written before the grant had to go are lost, and are not written afterwards.
+/// Data that could not be flushed before the grant was returned is lost, and is not written later.
 #[tokio::test(start_paused = true)]
 async fn nothing_is_written_under_a_grant_that_was_given_back() {
     let net = FakeNet::new();
@@ -272,7 +272,7 @@ async fn nothing_is_written_under_a_grant_that_was_given_back() {
     let flush = async { client.flush(&file).await };
     let rest = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // Goes out when what is under way there has failed, with patience of its own.
+        // Sent after the write in flight has failed, with its own deadline.
         put(&client, &file, 0, &pattern(5000, 3)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         net.notify(&Recall { ino: file.ino(), grant: grant_of(&net, &file) });
@@ -327,7 +327,7 @@ async fn what_is_set_on_a_file_being_made_goes_with_its_first_commit() {
     assert_eq!(asked(), (0, 1));
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!((attr.mode, attr.mtime, attr.size), (0o755, time, 10));
-    // Made: from now on the master is asked at once.
+    // After the close, changes go to the master at once.
     set(wider).await.unwrap();
     assert_eq!(asked(), (1, 1));
 }
@@ -373,7 +373,7 @@ async fn pages_of_before_stay_only_if_the_kernel_dropped_older_ones_under_this_g
     let client = net.client().await;
     let ino = make(&client, "a").await.ino();
     let read = Access { read: true, write: false };
-    // As one that is opened ahead of a program that does not come, or of one that is killed.
+    // Like a prefetched open that is never used, or the open of a killed process.
     client.release(client.open(ino, read, false, WHO).await.unwrap());
     let file = client.open(ino, read, false, WHO).await.unwrap();
     assert!(!file.keeps_pages());
@@ -420,7 +420,7 @@ async fn what_is_written_behind_a_cut_is_committed_however_long_the_file_was() {
     let chunk = u64::from(crate::fake::CHUNK);
     put(&client, &file, 2 * chunk, &pattern(100, 1)).await;
     client.flush(&file).await.unwrap();
-    // By an open of the same mount that truncates, whose answer is still on its way.
+    // Simulates a truncating open by this client whose reply is still in flight.
     net.world().master.cut(file.ino(), 0);
     put(&client, &file, chunk, &pattern(100, 2)).await;
     client.flush(&file).await.unwrap();

@@ -1,4 +1,4 @@
-//! Where reads go: spread over the members, and to a second one when the first is slow.
+//! Replica selection: reads are spread over the members, and hedged when the first is slow.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::fake::{FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 const FILE: usize = 2 << 20;
-/// An answer of the quick ones takes two trips, and what is slow is known to a quarter.
+/// A fast read takes two trips, and the hedge threshold is precise to a quarter.
 const QUICK: Duration = Duration::from_millis(20);
 const SLOW: Duration = Duration::from_millis(100);
 
@@ -38,7 +38,7 @@ impl Rig {
         Rig { net, client, file, data, reads: 0 }
     }
 
-    /// One of a client that has seen what reads take.
+    /// Creates a rig whose client has measured the read latency.
     async fn warm(members: u16) -> Rig {
         let mut rig = Rig::new(members).await;
         for _ in 0..200 {
@@ -49,7 +49,7 @@ impl Rig {
         rig
     }
 
-    /// Reads out of order, so that nothing is fetched ahead. What it took.
+    /// Reads non-sequentially, so that nothing is prefetched. Returns the latency.
     async fn read(&mut self) -> Duration {
         self.reads += 1;
         let at = (self.reads % 2) * (FILE as u64 / 2) + (self.reads * 7919) % 5000;
@@ -60,7 +60,7 @@ impl Rig {
         Instant::now() - began
     }
 
-    /// Requests that were sent.
+    /// Returns the number of read requests sent.
     fn asked(&self) -> usize {
         self.net.world().servers.asked.values().sum()
     }
@@ -104,7 +104,7 @@ async fn a_cluster_that_stalls_is_not_asked_all_twice() {
     for read in reads {
         read.await.unwrap();
     }
-    // What was saved up: no more is, however many are asked.
+    // Only the saved burst is hedged, however many reads are slow.
     assert_eq!(rig.asked(), 100 + 8);
 }
 
@@ -145,10 +145,10 @@ async fn a_second_member_that_refuses_leaves_it_to_the_first() {
 #[tokio::test(start_paused = true)]
 async fn a_second_answer_that_may_be_old_is_not_used() {
     let mut rig = Rig::warm(2).await;
-    // So that the master's clock shows more than the stale server's stamps lie behind.
+    // Advances the master's clock beyond the age of the stale server's stamps.
     tokio::time::sleep(Duration::from_secs(10)).await;
     for server in 1..=2 {
-        // It answers with bytes that nobody wrote; the other one is slow.
+        // This server replies with data that was never written, and the other is slow.
         rig.net.world().servers.stale = [(ServerNum(server), 6_500)].into();
         rig.net.world().servers.slow = [(ServerNum(3 - server), Duration::from_millis(20))].into();
         for _ in 0..20 {
@@ -196,6 +196,6 @@ async fn windows_of_one_file_go_to_all_members() {
         get(&rig.client, &rig.file, at, 32 << 10).await;
     }
     let asked = rig.net.world().servers.asked.clone();
-    // 32 windows, many of them under way at once.
+    // 32 windows, many of them in flight at once.
     assert!(asked.len() == 4 && asked.values().all(|n| (5..=12).contains(n)), "{asked:?}");
 }

@@ -1,4 +1,4 @@
-//! Files that are opened again without a message, and what ends that.
+//! Deferred close: opens without a request, and the events that end it.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::make;
 
 const READ: Access = Access { read: true, write: false };
 
-/// Opens and closes; what was sent since the last look.
+/// Opens and closes the file. Returns the requests since the log was last taken.
 async fn read(net: &FakeNet, client: &Client<FakeNet>, ino: Ino) -> Vec<Op> {
     client.release(client.open(ino, READ, false, WHO).await.unwrap());
     after(net, 50).await

@@ -1,4 +1,4 @@
-//! Locks: what is asked for, what a mount takes for held, and what it says of it to a master that comes anew.
+//! Locks: the requests, the client's record of held locks, and its claims when the session resumes.
 
 use std::future::pending;
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn lock(client: &Client<FakeNet>, file: &FileHandle, ask: LockAsk) -> Resu
     client.lock(file, ask, None::<std::future::Pending<()>>).await
 }
 
-/// Of the last session that was taken up.
+/// Returns the claims of the last resumed session.
 fn claims(net: &FakeNet) -> Vec<(u64, u64, LockKind)> {
     let world = net.world();
     world.master.lock_claims.iter().map(|claim| (claim.range.start, claim.range.end, claim.kind)).collect()
@@ -82,7 +82,7 @@ async fn what_is_given_up_is_not_claimed_and_what_has_no_answer_is_asked_again()
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 99, LockKind::Write)).await.unwrap();
     net.take_log();
-    // The master unlocks, and its answer is lost with the connection.
+    // The master unlocks, and its reply is lost with the connection.
     net.fault(Op::SetLock, Fault::LoseReply);
     client.unlock(&file, OWNER, Range::new(0, 9).unwrap()).await.unwrap();
     assert_eq!(claims(&net), [(10, 99, LockKind::Write)]);
@@ -148,7 +148,7 @@ async fn a_signal_ends_the_wait() {
     assert_eq!(wait().await, Err(Error::Interrupted));
     assert_eq!(net.world().master.cancels.len(), 1);
     assert!(!client.has_locked(&file, OWNER));
-    // It came with the signal: then it is held.
+    // A lock that was granted together with the signal is held.
     net.world().master.given_meanwhile = true;
     assert_eq!(wait().await, Ok(()));
     assert!(client.has_locked(&file, OWNER));
@@ -169,7 +169,7 @@ async fn a_signal_ends_the_wait_also_where_no_master_answers() {
     let signal = tokio::time::sleep(Duration::from_millis(200));
     assert_eq!(client.lock(&file, ask(0, 9, LockKind::Write), Some(signal)).await, Err(Error::Interrupted));
     assert!(began.elapsed() < Duration::from_millis(260), "{:?}", began.elapsed());
-    // It had come by then. What the program was told that it does not hold goes back, and what it held stays.
+    // The lock was granted by then. The interrupted part is released, and the earlier lock stays.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let last: Vec<_> =
         net.world().master.lock_asks.iter().rev().take(2).map(|ask| (ask.range, ask.kind)).collect();
@@ -188,7 +188,7 @@ async fn a_close_gives_up_what_was_locked_through_it() {
     }
     client.release(file);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // 3 has the file open through another handle.
+    // Owner 3 has the file open through another handle.
     assert_eq!([1, 2, 3].map(|owner| client.has_locked(&other, owner)), [false, true, true]);
     net.take_log();
     client.release(other);
@@ -211,7 +211,7 @@ async fn a_close_leaves_what_its_owner_has_locked_since() {
         client.lock(&file, ask(5, 14, LockKind::Write), Some(pending())).await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert!(client.has_locked(&file, OWNER));
-        // At the master too.
+        // The master holds it too.
         let held = ranges_at_master(&net);
         assert_eq!(held, [(5, 14)], "unlocked before its close: {unlocks}");
     }
@@ -246,7 +246,7 @@ async fn what_was_unlocked_keeps_nothing_of_a_later_owner_of_the_number() {
     let client = net.client().await;
     let (late, file) = (make(&client, "a").await, make(&client, "a").await);
     client.release(late.clone());
-    // Its program was killed while it waited, and what it got is undone.
+    // The process was killed while it waited, and the lock that it got is released.
     lock(&client, &late, ask(0, 9, LockKind::Write)).await.unwrap();
     client.unlock(&late, OWNER, Range::ALL).await.unwrap();
     lock(&client, &file, ask(0, 9, LockKind::Write)).await.unwrap();

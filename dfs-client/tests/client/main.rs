@@ -1,4 +1,4 @@
-//! The library against a cluster in memory: what it sends, in which order, and what programs see of faults.
+//! Tests the library against an in-memory cluster: its requests, their order, and the errors that applications see.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::cast_possible_truncation, reason = "numbers in tests are small")]
@@ -33,7 +33,7 @@ use fake::{FakeNet, WHO};
 
 const RW: Access = Access { read: true, write: true };
 
-/// A new file of the root, open for reading and writing.
+/// Creates a file in the root directory, open for reading and writing.
 async fn make(client: &Client<FakeNet>, name: &str) -> FileHandle {
     client.create(Ino::ROOT, name.as_bytes(), 0o644, RW, false, false, WHO).await.unwrap().1
 }

@@ -187,7 +187,7 @@ async fn run(seed: u64, faults: bool, recalls: bool) {
     assert_eq!(client.memory_used(), 0, "seed {seed}");
 }
 
-/// An hour of the paused clock is far more than any run needs: whoever is not done then waits for ever.
+/// No run needs an hour of the paused clock, so a timeout means a hang.
 async fn bounded(seed: u64, faults: bool, recalls: bool) {
     let done = tokio::time::timeout(Duration::from_secs(3600), run(seed, faults, recalls)).await;
     assert!(done.is_ok(), "seed {seed} hangs");

@@ -1,4 +1,4 @@
-//! What the master calls about: others' changes of names and attributes, and others' looks at what is written here.
+//! Metadata leases: callbacks for other clients' changes, and size queries for files that are written here.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ async fn nothing_is_believed_before_a_session_is_taken_up_again() {
     assert_eq!(net.take_log().first(), Some(&Op::ResumeSession));
 }
 
-/// Nothing repeats it, and another mount's change waits for it.
+/// The callback is not repeated, and another client's change waits for it.
 #[tokio::test(start_paused = true)]
 async fn a_callback_right_behind_the_answer_that_takes_the_session_up_is_confirmed() {
     let net = FakeNet::new();
@@ -65,7 +65,8 @@ async fn a_callback_right_behind_the_answer_that_takes_the_session_up_is_confirm
     assert_eq!(net.world().master.called_back, [5]);
 }
 
-/// The answer to a mkdir waits for other mounts, and its program was let go: the next one finds the directory.
+/// The reply to a mkdir waits for other clients while its caller is interrupted, and the next process finds the
+/// directory.
 #[tokio::test(start_paused = true)]
 async fn a_name_made_in_a_directory_before_the_answer_to_its_making_is_there() {
     let net = FakeNet::new();
@@ -84,7 +85,7 @@ async fn a_name_made_in_a_directory_before_the_answer_to_its_making_is_there() {
     }
 }
 
-/// The answer waits for a third mount, and a second one changes what was made.
+/// The reply waits for a third client while a second one changes the new directory.
 #[tokio::test(start_paused = true)]
 async fn a_callback_before_the_answer_to_a_making_ends_what_that_says() {
     let net = FakeNet::new();
@@ -101,7 +102,7 @@ async fn a_callback_before_the_answer_to_a_making_ends_what_that_says() {
     assert_eq!(client.trust(dir, making.await.unwrap().told), Duration::ZERO);
 }
 
-/// The master promises the attributes of the file that it found, and nothing of its directory.
+/// The master leases the attributes of the existing file, but not its directory.
 #[tokio::test(start_paused = true)]
 async fn a_create_that_finds_the_file_there_is_promised_no_name() {
     let net = FakeNet::new();
@@ -111,7 +112,7 @@ async fn a_create_that_finds_the_file_there_is_promised_no_name() {
     assert_eq!(client.trust_name(Ino::ROOT, found.told), Duration::ZERO);
 }
 
-/// Nobody calls back for a change of one's own, and the kernel takes one that failed for not made.
+/// A client's own change causes no callback, and the kernel assumes that a failed change had no effect.
 #[tokio::test(start_paused = true)]
 async fn the_kernel_forgets_all_after_a_change_that_gave_up() {
     let net = FakeNet::new();
@@ -153,7 +154,7 @@ async fn another_mount_is_told_how_far_the_buffered_bytes_reach() {
     settle().await;
     assert_eq!(net.world().master.sizes, [TellSize { ino, number: 7, size: 5000 }]);
     assert_eq!(net.take_log(), [Op::Commit, Op::TellSize], "its time first, and no bytes");
-    // Of a file that is not known here the master knows all.
+    // For a file that is not in the inode table, the master already has the size.
     net.notify(&AskSize { ino: Ino(999), number: 8 });
     settle().await;
     assert_eq!(net.world().master.sizes[1], TellSize { ino: Ino(999), number: 8, size: 0 });
@@ -167,7 +168,7 @@ async fn a_directory_is_listed_again_without_a_message_until_something_in_it_cha
     let ino = file.ino();
     client.release(file);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    // Whether the master was asked, and the file's size.
+    // Returns whether a request was sent, and the file's size.
     let list = async || {
         net.take_log();
         let page = client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap();
@@ -207,7 +208,7 @@ async fn a_listing_goes_on_without_a_message_while_others_change_other_names() {
     let first = client.readdir(&dir, 0).await.unwrap();
     let cookie = first.entries.last().unwrap().cookie;
     let second = client.try_readdir(&dir, cookie).unwrap();
-    // Whether the second and the third part are at hand, and the names are believed.
+    // Returns whether the second and third parts are cached, and whether the names are valid.
     let after = async |inos: &[Ino], dirs: &[Ino]| {
         let names = vec![(Ino::ROOT, Name::from(&b"other"[..]))];
         net.notify(&Callback { inos: inos.to_vec(), names, dirs: dirs.to_vec(), ..Callback::default() });

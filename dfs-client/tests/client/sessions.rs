@@ -1,4 +1,4 @@
-//! What programs see when their mount's session ends, or the master has lost its last records.
+//! The results that applications see when the session ends or the master loses its log tail.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lo
             inos.push(file.ino());
             client.release(file);
         }
-        // It stays open behind its program's back.
+        // The close of this handle is deferred.
         let read = Access { read: true, write: false };
         client.release(client.open(inos[1], read, false, WHO).await.unwrap());
         {
@@ -59,7 +59,7 @@ async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lo
             master.end_sessions();
             (master.tail_lost, master.not_durable) = (lost, 0);
         }
-        // The first answer does not come either.
+        // The first attempt to open a new session fails too.
         net.fault(Op::OpenSession, Fault::LoseRequest);
         net.cut_links();
         for ino in inos {
@@ -117,7 +117,7 @@ async fn a_session_that_has_ended_is_not_taken_up_again() {
     assert_eq!(count(Op::ResumeSession), 1);
 }
 
-/// An operator has accepted the loss of what came after an old copy of the master's log.
+/// An operator has accepted the loss of the records after an old mirror of the master's log.
 #[tokio::test(start_paused = true)]
 async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
     let net = FakeNet::new();
@@ -136,7 +136,7 @@ async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
     assert_eq!(read, Ok(pattern(5000, 1)));
 }
 
-/// A file of 5,000 bytes that is open, and whose truncation to 4,000 the master is about to have lost.
+/// Returns an open file of 5,000 bytes whose truncation to 4,000 the master has lost.
 async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "a").await;
     put(client, &file, 0, &pattern(5000, 1)).await;
@@ -144,7 +144,7 @@ async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let before = net.world().master.files[&file.ino()].attr;
     let set = SetAttrs { size: Some(4000), ..SetAttrs::default() };
     client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
-    // On the servers, and its time not with the master.
+    // The data reaches the servers, and its mtime stays uncommitted.
     put(client, &file, 0, &pattern(CHUNK as usize, 1)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     let master = &mut net.world().master;
@@ -168,7 +168,7 @@ async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
 async fn a_refused_commit_is_enough_to_learn_of_a_lost_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
-    // The link stands, so nothing else tells of it: as where a late answer has undone what the mount was told.
+    // The link stays up, so nothing else reports the loss. The same happens if a late reply undoes that report.
     let file = cut_in_vain(&net, &client).await;
     assert_eq!(tokio::time::timeout(Duration::from_secs(1), client.flush(&file)).await, Ok(Ok(())));
 }
@@ -180,7 +180,7 @@ async fn what_is_written_after_the_master_lost_a_truncation_counts() {
     let file = cut_in_vain(&net, &client).await;
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // A whole window, which leaves at once.
+    // A full window, which is sent at once.
     put(&client, &file, CHUNK.into(), &pattern(CHUNK as usize, 2)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     client.getattr(file.ino()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Zeros and growth: what is sent of them, and what they do to what is buffered.
+//! Hole punching and extension: their requests, and their effect on buffered data.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ async fn zeros_take_one_write_a_chunk_and_none_where_there_is_no_chunk() {
     let file = make(&client, "a").await;
     let chunk = u64::from(CHUNK);
     put(&client, &file, 0, &pattern(3 * CHUNK as usize, 1)).await;
-    // A chunk's worth of hole behind them, and one chunk more.
+    // Then a hole of one chunk, and one more chunk.
     put(&client, &file, 4 * chunk, &pattern(100, 2)).await;
     client.flush(&file).await.unwrap();
     net.take_log();
     client.punch(&file, 10, 4 * chunk).await.unwrap();
     let log = net.take_log();
     let writes = log.iter().filter(|op| **op == Op::Write).count();
-    // The three in the middle are holes now, whole.
+    // The three slots in the middle are now complete holes.
     assert_eq!((log[0], writes, log.len()), (Op::MapRead, 4, 6), "{log:?}");
     assert_eq!((log[5], net.world().dropped), (Op::DropHoles, 2));
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 4 * chunk + 100);
@@ -65,7 +65,7 @@ async fn a_chunk_that_is_dropped_is_written_again_as_another() {
     let chunk = u64::from(CHUNK);
     put(&client, &file, 0, &pattern(2 * CHUNK as usize, 1)).await;
     client.flush(&file).await.unwrap();
-    // Some of it only in the buffer, and the file's last chunk not full.
+    // Some data is only buffered, and the file's last chunk is partial.
     put(&client, &file, 2 * chunk, &pattern(100, 2)).await;
     client.fsync(&file, false).await.unwrap();
     put(&client, &file, chunk + 5, &pattern(100, 3)).await;
@@ -90,7 +90,7 @@ async fn a_chunk_that_a_write_is_still_repeated_to_is_not_dropped() {
     net.world().master.shared = true;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(9000, 1)).await;
-    // It goes through without a grant, is applied, and its answer is long in coming.
+    // A write-through that stays in flight for long.
     net.fault(Op::Write, Fault::Slow(Duration::from_secs(1)));
     let write = client.write(&file, 0, pattern(4096, 2), false);
     let (written, ()) = tokio::join!(write, async {
@@ -135,7 +135,7 @@ async fn without_a_grant_zeros_and_growth_are_committed_before_they_return() {
     assert_eq!(net.take_log(), [Op::MapRead, Op::Write, Op::Commit], "and no chunk is dropped");
     let attr = net.world().master.files[&file.ino()].attr;
     assert!(attr.mtime > before && attr.size == 9000);
-    // Cut meanwhile: what is to be long is long all the same, and the cut bytes stay cut.
+    // After a concurrent truncation, the extension still applies and the truncated data stays removed.
     net.world().master.cut(file.ino(), 10);
     client.extend(&file, 20_000).await.unwrap();
     client.extend(&file, 5).await.unwrap();
@@ -174,7 +174,7 @@ async fn a_place_from_before_a_truncation_is_not_where_zeros_go() {
     let there = two.open(file.ino(), crate::RW, false, crate::fake::WHO).await.unwrap();
     net.world().master.cut(file.ino(), 0);
     put(&two, &there, 0, &pattern(9000, 2)).await;
-    // It has heard of the truncation, and what it remembers is another chunk than the map names.
+    // This client learns of the truncation. Its cached chunk differs from the one in the map.
     one.getattr(file.ino()).await.unwrap();
     one.punch(&file, 0, 5000).await.unwrap();
     assert!(get(&two, &there, 0, 5000).await.iter().all(|b| *b == 0));
@@ -187,7 +187,7 @@ async fn zeros_for_a_chunk_that_is_truncated_away_make_none() {
     let (one, two) = (net.client().await, net.client().await);
     net.world().master.shared = true;
     let file = make(&one, "a").await;
-    // The second chunk: an open tells the place of the first.
+    // Uses the second chunk, because an open returns the location of the first.
     put(&one, &file, u64::from(CHUNK), &pattern(9000, 1)).await;
     let there = two.open(file.ino(), crate::RW, false, crate::fake::WHO).await.unwrap();
     net.fault(Op::MapWrite, Fault::Slow(Duration::from_millis(50)));

@@ -30,7 +30,7 @@ pub fn errno(status: Status) -> c_int {
         Status::TooManyLinks => libc::EMLINK,
         Status::NoData => libc::ENODATA,
         Status::Range => libc::ERANGE,
-        // Never ENOSYS: the kernel would take it for the whole mount and not ask again.
+        // Never ENOSYS: the kernel would disable the operation for the whole mount.
         Status::NotSupported | Status::UnknownOp => libc::EOPNOTSUPP,
         Status::Io => libc::EIO,
         Status::Stale => libc::ESTALE,
@@ -45,14 +45,14 @@ pub fn errno(status: Status) -> c_int {
         Status::Deadlock => libc::EDEADLK,
         Status::NoLocks => libc::ENOLCK,
         Status::Interrupted => libc::EINTR,
-        // On hold the master serves reads only, which is what a read-only file system is to a program.
+        // A master on hold serves only reads, which an application sees as a read-only filesystem.
         Status::Hold => libc::EROFS,
-        // The client asks for groups and sends again; one that still could not name them has no access.
+        // The client retries with the caller's groups. If it could not supply them, access is denied.
         Status::NeedGroups => libc::EACCES,
-        // With the session went what this mount had open.
+        // The client's open files ended with the session.
         Status::NoSession => libc::ESTALE,
-        // The rest is between the processes of the cluster. The client answers it with another attempt;
-        // what still comes through could not be served, and no errno says it better than EIO.
+        // The other statuses are internal to the cluster, and the client retries after them. One that still arrives
+        // here means that the request could not be served, for which EIO is the closest errno.
         Status::Malformed
         | Status::TooLarge
         | Status::WrongVersion

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_proto::units::Timespec;
 
-/// Converts a time from the master. Saturates at what [`SystemTime`] can hold, which on Linux is everything.
+/// Converts a time from the master. Saturates at the limits of [`SystemTime`], which on Linux holds every value.
 #[must_use]
 pub fn to_system_time(time: Timespec) -> SystemTime {
     let seconds = Duration::from_secs(time.sec.unsigned_abs());

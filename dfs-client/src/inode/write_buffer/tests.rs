@@ -1,4 +1,4 @@
-//! The buffer against an array of bytes.
+//! Checks the write buffer against a byte array as its model.
 
 use super::*;
 use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MIN};
@@ -31,7 +31,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Puts a batch on the "servers", checking its form.
+/// Checks that a batch is well-formed, and applies it to the model of the servers.
 fn land(store: &mut [u8], batch: &Batch) {
     let mut parts = batch.parts.concat().into_iter();
     let base = usize::try_from(batch.index.0).unwrap() * usize::try_from(CHUNK_SIZE_MIN).unwrap();

@@ -8,22 +8,23 @@ use std::collections::VecDeque;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{DirEntry, FileKind, Name};
 
-/// Directories that are remembered: a tree is read depth first, and goes on where it was left.
+/// The most remembered listings. A depth-first walk returns to the directories that it left.
 const LISTINGS_MAX: usize = 16;
-/// Files of one of them.
+/// The most files per listing.
 const FILES_MAX: usize = 8 << 10;
-/// Files that may be left out, and it is still the same order.
+/// The most files that an application may skip without breaking the order.
 const SKIPPED_MAX: usize = 3;
-/// Files that are named ahead of the one that is opened.
+/// The most files that are predicted ahead of the current one.
 const AHEAD_MAX: usize = 16;
-/// The same for a program that is fast: the more share their way, the less each costs.
+/// The limit for a fast application. Larger batches cost less per file.
 const AHEAD_FAST: usize = 64;
-/// Files that a fast program opens between two calls of [`Reader::aged`]: it comes for what is named before that is given up.
+/// An application is fast if it opens this many files between two calls of [`Reader::aged`]. It then reaches the
+/// predicted files before they expire.
 const FAST: usize = 2 * AHEAD_FAST;
-/// So many in a row, and the next directory will be read as well.
+/// After this many opens in order, the next directory is expected to be read too.
 const SURE: usize = 4;
-/// A program that reads a tree may list so many directories, each in the one before, until it comes to a file. One that lists
-/// more has stopped reading.
+/// The most nested directories that an application may list before it opens a file. After more, it is assumed to have
+/// stopped reading.
 const UNPROVEN_MAX: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,11 +42,11 @@ const ORDERS: [Order; 3] = [Order::Listed, Order::Number, Order::Name];
 struct Listing {
     dir: Ino,
     files: Vec<(Ino, Name)>,
-    /// Made when a file is looked for: most directories are listed for nothing else.
+    /// Built on the first open, because most directories are only listed.
     sorted: Option<Sorted>,
-    /// Where the file that was opened last is in each order.
+    /// The position of the last opened file in each order.
     last: Option<[usize; 3]>,
-    /// How far files were named, and in which order.
+    /// The order and the position up to which files were predicted.
     named: (Order, usize),
 }
 
@@ -54,7 +55,7 @@ struct Listing {
 struct Sorted {
     by_number: Vec<usize>,
     by_name: Vec<usize>,
-    /// Where each file is in the order of names.
+    /// Each file's position in name order.
     name_ranks: Vec<usize>,
 }
 
@@ -63,7 +64,7 @@ impl Listing {
         Listing { dir, files: Vec::new(), sorted: None, last: None, named: (Order::default(), 0) }
     }
 
-    /// The files as they were listed, and their other orders.
+    /// Returns the files in listed order, and their other orders.
     fn sorted(&mut self) -> (&[(Ino, Name)], &Sorted) {
         let files = &self.files;
         let sorted = self.sorted.get_or_insert_with(|| {
@@ -78,7 +79,7 @@ impl Listing {
         (files, sorted)
     }
 
-    /// Where the file is in each order.
+    /// Returns the file's position in each order.
     fn places(&mut self, ino: Ino) -> Option<[usize; 3]> {
         let (files, sorted) = self.sorted();
         let number = sorted.by_number.binary_search_by_key(&ino, |at| files[*at].0).ok()?;
@@ -86,17 +87,17 @@ impl Listing {
         Some([listed, number, sorted.name_ranks[listed]])
     }
 
-    /// Whether a program that reads in this order will come back to it.
+    /// Returns whether an application that reads in this order has files left here.
     fn has_more(&self, order: Order) -> bool {
         self.last.map_or(0, |last| last[order as usize] + 1) < self.files.len()
     }
 
-    /// How far files were named in this order.
+    /// Returns the position up to which files were predicted in this order.
     fn named_to(&self, order: Order) -> usize {
         if self.named.0 == order { self.named.1 } else { 0 }
     }
 
-    /// The files of these places that were not named yet.
+    /// Predicts the files at positions `from..to` that were not predicted yet.
     fn name(&mut self, order: Order, from: usize, to: usize) -> Vec<Ino> {
         let (from, to) = (from.max(self.named_to(order)), to.min(self.files.len()));
         if from >= to {
@@ -116,19 +117,19 @@ impl Listing {
 /// The recent listings and the order in which their files are opened.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
-    /// The one that was listed last comes last.
+    /// The most recent listing is last.
     listings: VecDeque<Listing>,
     order: Order,
-    /// Files opened in this order, one after the other.
+    /// The number of consecutive opens in this order.
     run: usize,
-    /// Directories in a row that were listed, of which files were named for nothing else, and no file was opened since.
+    /// Listings since the last open whose files were predicted without any confirmation.
     unproven: usize,
-    /// Files of the run that were opened since the last call of [`Reader::aged`], and between that and the one before.
+    /// The run's opens since the last call of [`Reader::aged`], and in the interval before it.
     pace: [usize; 2],
 }
 
 impl Reader {
-    /// Some entries of a directory were listed, in their order. Files to be opened now.
+    /// Records a page of a listing. Returns the files to open now.
     pub(crate) fn listed(&mut self, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) -> Vec<Ino> {
         let known = self.listings.iter().position(|listing| listing.dir == dir);
         let known = known.and_then(|at| self.listings.remove(at)).filter(|_| !starts);
@@ -151,14 +152,14 @@ impl Reader {
         next
     }
 
-    /// A program opens this file to read it. Files that it will open next, each named once.
+    /// Records an open for reading. Returns the files predicted to follow, each only once.
     pub(crate) fn opened(&mut self, ino: Ino) -> Vec<Ino> {
         let mut listings = self.listings.iter_mut().enumerate().rev();
         let found = listings.find_map(|(at, listing)| Some((at, listing.places(ino)?)));
         let Some((at, places)) = found else { return Vec::new() };
         self.unproven = 0;
         let last = self.listings[at].last.replace(places);
-        // How many files were left out, if it is this order.
+        // The number of skipped files, assuming this order.
         let left_out = |order: Order| match last {
             Some(last) => places[order as usize].checked_sub(last[order as usize] + 1),
             None => (order == self.order && self.run >= SURE).then_some(places[order as usize]),
@@ -178,36 +179,36 @@ impl Reader {
         self.pace[0] += 1;
         let (next, ahead) = (places[order as usize] + 1, self.ahead());
         let listing = &mut self.listings[at];
-        // Some at a time: they share their way.
+        // Predict in batches, so that the requests are sent together.
         let enough = listing.named_to(order) >= next + ahead.div_ceil(2);
         if enough { Vec::new() } else { listing.name(order, next, next + ahead) }
     }
 
-    /// What was named was not opened.
+    /// Resets the run after a misprediction.
     pub(crate) fn was_wrong(&mut self) {
         (self.run, self.unproven, self.pace) = (0, 0, [0; 2]);
     }
 
-    /// Half the time has passed for which a file waits for its program. So many have waited in vain.
+    /// Advances time by half the lifetime of a prefetched file. `given_up` files have expired unused.
     pub(crate) fn aged(&mut self, given_up: usize) {
         self.pace = [0, self.pace[0]];
         if given_up == 0 {
             return;
         }
         if self.is_fast() && given_up <= self.pace[1] / 2 {
-            // It is deep in a tree, and will come back.
+            // The application is deep in a subtree and will return.
             self.listings.iter_mut().for_each(|listing| listing.named.1 = 0);
         } else {
             self.was_wrong();
         }
     }
 
-    /// No file waits, and nobody calls [`Reader::aged`] until one does.
+    /// Resets the pace when no prefetched file is left, because [`Reader::aged`] is not called until there is one.
     pub(crate) fn rests(&mut self) {
         self.pace = [0; 2];
     }
 
-    /// Whether it is worth opening files of directories that the program has not come to.
+    /// Returns whether it pays to open files in directories that the application has not reached.
     pub(crate) fn is_fast(&self) -> bool {
         self.pace.iter().any(|files| *files >= FAST)
     }
@@ -216,12 +217,12 @@ impl Reader {
         if self.is_fast() { AHEAD_FAST } else { (4 * self.run).min(AHEAD_MAX) }
     }
 
-    /// The entries of a kind, as the program will come to them.
+    /// Returns the entries of one kind, in the order in which the application is expected to visit them.
     pub(crate) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
         let mut entries: Vec<&DirEntry> = entries.iter().filter(|entry| entry.kind == kind).collect();
         match self.order {
             Order::Number if self.run >= SURE => entries.sort_by_key(|entry| entry.ino),
-            // Many who sort the files take the directories as they come.
+            // Many tools sort files but visit directories in listed order.
             Order::Name if self.run >= SURE && kind == FileKind::File => {
                 entries.sort_by(|a, b| a.name.cmp(&b.name))
             }
@@ -237,7 +238,7 @@ mod tests {
 
     const DIR: Ino = Ino(1);
 
-    /// Files, listed in this order; the number is the name, backwards.
+    /// Builds a listing in this order. The names sort in reverse order of the inode numbers.
     fn entries(inos: &[u64]) -> Vec<DirEntry> {
         let entry = |ino: &u64| DirEntry {
             name: Name::from(format!("{:04}", 5000 - ino)),
@@ -277,7 +278,7 @@ mod tests {
         }
         assert_eq!(inos(&reader.listed(Ino(2), true, &entries(&[11, 12, 13]), true)), [11, 12, 13]);
         assert_eq!(reader.opened(Ino(11)), []);
-        // Until it only lists.
+        // Prediction stops once the application only lists.
         for dir in 3..6 {
             assert_eq!(reader.listed(Ino(dir), true, &entries(&[31, 32]), true).len(), 2);
         }

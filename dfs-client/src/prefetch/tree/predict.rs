@@ -7,31 +7,31 @@ use std::collections::BTreeMap;
 
 use dfs_proto::ids::Ino;
 
-/// Directories that are named ahead: one would do if each were read for as long as the way to the master takes.
+/// The most directories that are predicted ahead. One would suffice if each took a round trip to the master to process.
 const AHEAD_MAX: usize = 8;
-/// Files of those that are named ahead, some at a time.
+/// The most files that are predicted in those directories, in batches.
 const FILES_AHEAD: usize = 64;
-/// Of deeper trees the upper directories are forgotten.
+/// The most tracked levels. In deeper trees, the upper ones are dropped.
 const DEPTH_MAX: usize = 32;
-/// Directories that were seen into and that the program has not come to; beyond, those that are far off are forgotten.
+/// The most prefetched directories that the application has not reached. Beyond that, the distant ones are dropped.
 const SEEN_MAX: usize = 8 * AHEAD_MAX;
 
-/// A directory that was listed, and has not been left.
+/// A directory that the walk has listed and not left.
 #[derive(Debug)]
 struct Level {
     dir: Ino,
-    /// The directories in it, in their order.
+    /// Its subdirectories, in order.
     dirs: Vec<Ino>,
-    /// Which of them comes next.
+    /// The index of the next subdirectory.
     next: usize,
 }
 
-/// What is in a directory that the program has not come to.
+/// The contents of a prefetched directory that the application has not reached.
 #[derive(Debug)]
 struct Seen {
     dirs: Vec<Ino>,
     files: Vec<Ino>,
-    /// So many of them.
+    /// The number of `files` that were predicted.
     named: usize,
 }
 
@@ -40,14 +40,14 @@ struct Seen {
 pub(crate) struct Walk {
     levels: Vec<Level>,
     seen: BTreeMap<Ino, Seen>,
-    /// Directories listed in their turn, one after the other.
+    /// The number of consecutive directories that were listed in their predicted turn.
     run: usize,
-    /// Nothing has happened since [`Walk::files`] was called.
+    /// Nothing has changed since [`Walk::files`] was called.
     is_named: bool,
 }
 
 impl Walk {
-    /// A program lists the directory, which has these in it.
+    /// Records that the application lists `dir`, which has the subdirectories `dirs`.
     pub(crate) fn listed(&mut self, dir: Ino, dirs: Vec<Ino>) {
         self.levels.pop_if(|level| level.dir == dir);
         self.run = if self.in_levels().next() == Some(dir) { self.run + 1 } else { 0 };
@@ -66,7 +66,7 @@ impl Walk {
         self.is_named = false;
     }
 
-    /// One of [`Walk::dirs`] has these in it.
+    /// Records the contents of a directory from [`Walk::dirs`].
     pub(crate) fn seen(&mut self, dir: Ino, dirs: Vec<Ino>, mut files: Vec<Ino>) {
         if self.seen.len() >= SEEN_MAX {
             let near = self.dirs();
@@ -81,10 +81,10 @@ impl Walk {
         self.seen.contains_key(&dir)
     }
 
-    /// The directories that the program will list next.
+    /// Returns the directories that the application is expected to list next.
     pub(crate) fn dirs(&self) -> Vec<Ino> {
         let (mut coming, mut outer) = (Vec::new(), self.in_levels());
-        // The last comes first.
+        // A stack: the last entry is visited first.
         let mut below = Vec::new();
         while coming.len() < self.run.min(AHEAD_MAX)
             && let Some(dir) = below.pop().or_else(|| outer.next())
@@ -97,7 +97,8 @@ impl Walk {
         coming
     }
 
-    /// Files of those that are to be opened now, for a program that reads all. Each is named once.
+    /// Returns the files of those directories to open now, for an application that reads every file. Each is returned
+    /// once.
     pub(crate) fn files(&mut self) -> Vec<Ino> {
         if std::mem::replace(&mut self.is_named, true) {
             return Vec::new();
@@ -105,7 +106,7 @@ impl Walk {
         let (mut files, mut room) = (Vec::new(), FILES_AHEAD);
         for dir in self.dirs() {
             let Some(seen) = self.seen.get_mut(&dir) else { continue };
-            // Some at a time: they share their way.
+            // Predict in batches, so that the requests are sent together.
             if files.is_empty() && room <= FILES_AHEAD / 2 {
                 break;
             }

@@ -8,31 +8,31 @@ use std::time::Duration;
 
 use crate::config::Hedging;
 
-/// The largest reads of the first classes: what a program reads at random, and what a kernel reads at once.
+/// The upper bounds of the first size classes: an application's random read, and one kernel read.
 const CLASS_BYTES: [u32; 2] = [16 << 10, 128 << 10];
 const CLASSES: usize = CLASS_BYTES.len() + 1;
-/// Shortest time that is told apart, as a power of two of microseconds, and longest: 16 us and a second.
+/// The histogram's range as powers of two of microseconds: 16 us to one second.
 const SHORTEST_LOG: u32 = 4;
 const LONGEST_LOG: u32 = 20;
-/// Parts of a doubling: a time is known to a fifth.
+/// Buckets per doubling, which gives a precision of about a fifth.
 const PARTS: usize = 4;
 const BUCKETS: usize = (LONGEST_LOG - SHORTEST_LOG) as usize * PARTS;
-/// A class halves when it has so many: the slowest twentieth is two dozen reads then.
+/// A histogram is halved at this many samples. Its slowest 5 % are then two dozen reads.
 const FULL: u32 = 512;
-/// The percentile is looked for again after so many.
+/// The percentile is recomputed after this many samples.
 const LOOK_EVERY: u32 = 16;
 const PERCENT: u32 = 95;
-/// No runtime's timer is finer, and a read that quick has nothing to gain.
+/// The lowest hedge threshold. Runtime timers are no finer, and a read this fast gains nothing from a hedge.
 const LEAST_US: u64 = 1_000;
-/// Hedges that may be saved up: a server that stalls has several reads under way at once.
+/// The burst size of the token bucket, because a stalled server has several reads in flight.
 const SAVED: u32 = 8;
 
-/// What this client knows of its reads' times, and the hedges it may still make.
+/// The read latency histograms and the hedge budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Hedges {
     hedging: Hedging,
     classes: [Times; CLASSES],
-    /// In requests: as many as [`Hedging::one_in`] are a hedge.
+    /// The budget in reads. A hedge costs [`Hedging::one_in`] of them.
     credit: u32,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Hedges {
 struct Times {
     counts: [u32; BUCKETS],
     sum: u32,
-    /// Times taken in since the percentile was looked for.
+    /// Samples since the percentile was computed.
     fresh: u32,
     /// The percentile, in microseconds.
     slow_us: Option<u64>,
@@ -51,14 +51,14 @@ impl Hedges {
         Hedges { hedging, classes: Default::default(), credit: 0 }
     }
 
-    /// A read of so many bytes that another member could answer is sent. How long until it is slow; `None` as long as
-    /// that is not known.
+    /// Records the start of a read that another member could serve. Returns its hedge threshold, or `None` until there
+    /// are enough samples.
     pub(crate) fn asked(&mut self, bytes: u32) -> Option<Duration> {
         self.credit = (self.credit + 1).min(self.hedging.one_in.saturating_mul(SAVED));
         self.classes[class(bytes)].slow_us.map(|us| Duration::from_micros(us.max(LEAST_US)))
     }
 
-    /// Whether one that is slow may be sent to another member as well. Only if it is.
+    /// Takes one hedge from the budget, if there is one. Call it only when the hedge will be sent.
     pub(crate) fn take(&mut self) -> bool {
         match self.credit.checked_sub(self.hedging.one_in) {
             Some(left) => {
@@ -69,7 +69,7 @@ impl Hedges {
         }
     }
 
-    /// It was answered after `us`.
+    /// Records a read's latency.
     pub(crate) fn took(&mut self, bytes: u32, us: u64) {
         self.classes[class(bytes)].add(us, self.hedging.known_after);
     }
@@ -100,7 +100,7 @@ impl Times {
         }
     }
 
-    /// The upper edge of its bucket, so that no more than the rest is slower.
+    /// Returns the upper edge of the percentile's bucket, so that at most the remaining share of reads is slower.
     fn percentile(&self) -> u64 {
         let wanted = (self.sum * PERCENT).div_ceil(100);
         let mut seen = 0;
@@ -119,7 +119,7 @@ fn bucket(us: u64) -> usize {
     usize::try_from(log - SHORTEST_LOG).unwrap_or(0) * PARTS + part
 }
 
-/// Where a bucket ends.
+/// Returns a bucket's upper edge in microseconds.
 fn edge(bucket: usize) -> u64 {
     let (log, part) = (bucket / PARTS, bucket % PARTS);
     let parts = u64::try_from(PARTS + part + 1).unwrap_or(0);
@@ -150,14 +150,14 @@ mod tests {
         let mut hedges = Hedges::new(Hedging::default());
         for at in 0..60 {
             assert_eq!(slow_ms(&mut hedges, SMALL), None);
-            // Each tenth is slow by a lot.
+            // Every tenth read is very slow.
             hedges.took(SMALL, if at % 10 == 9 { 80_000 } else { 300 });
         }
         assert_eq!(slow_ms(&mut hedges, SMALL), Some(81));
         assert_eq!(slow_ms(&mut hedges, 16 << 10), Some(81));
         assert_eq!(slow_ms(&mut hedges, (16 << 10) + 1), None);
         assert_eq!(slow_ms(&mut hedges, 1 << 20), None);
-        // Each fortieth is within what is slow.
+        // Outliers in every fortieth read lie above the percentile.
         let mut hedges = Hedges::new(Hedging::default());
         (0..200).for_each(|at| hedges.took(1 << 20, if at % 40 == 39 { 80_000 } else { 5_000 }));
         assert_eq!(slow_ms(&mut hedges, 1 << 20), Some(5));

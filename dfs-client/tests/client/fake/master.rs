@@ -1,5 +1,5 @@
-//! The master: names of one directory, files with chunks, grants, kept answers. One client at a time holds grants;
-//! conflicts are played by the tests.
+//! The fake master: one directory of names, files with chunks, grants and a reply cache. One client at a time holds
+//! grants; the tests simulate conflicts.
 
 use std::collections::BTreeMap;
 
@@ -27,52 +27,52 @@ pub(crate) struct File {
 pub(crate) struct Master {
     pub(crate) files: BTreeMap<Ino, File>,
     pub(crate) names: BTreeMap<Vec<u8>, Ino>,
-    /// Directories that were made. Their names are among the others.
+    /// The created directories. All directories share `names`.
     pub(crate) dirs: Vec<Ino>,
-    /// What these directories list, in place of all names.
+    /// Overrides the listings of these directories, which otherwise show all names.
     pub(crate) listings: BTreeMap<Ino, Vec<DirEntry>>,
     pub(crate) versions: BTreeMap<ChunkId, ChunkVersion>,
     pub(crate) written: std::collections::BTreeSet<ChunkId>,
     pub(crate) sessions: BTreeMap<SessionId, Option<LinkId>>,
     pub(crate) answers: BTreeMap<(SessionId, RequestId), Outgoing>,
-    /// Another mount has everything open: no grants.
+    /// Simulates another client that has every file open, so that no grants are issued.
     pub(crate) shared: bool,
-    /// What other mounts wrote and have not synced.
+    /// The chunks with unsynced writes of other clients.
     pub(crate) owed: Vec<(ChunkIndex, ChunkId)>,
     pub(crate) tail_lost: bool,
     pub(crate) cache_ms: u64,
-    /// So many of the log's last records are not on the disk.
+    /// The number of records at the log's tail that are not durable.
     pub(crate) not_durable: u32,
-    /// Nobody serves the chunk at this index, until it is asked for by itself.
+    /// No server serves the chunk at this index until a request starts at it.
     pub(crate) recovering: Option<ChunkIndex>,
-    /// Servers have it in their stamps, too.
+    /// The servers' stamps carry this term too.
     pub(crate) term: u32,
     pub(crate) commits: Vec<Commit>,
     pub(crate) setattrs: usize,
     pub(crate) given_back: Vec<GrantId>,
     pub(crate) releases: usize,
-    /// Files that closes, and then grants that came back, said writes of may still take effect.
+    /// The files for which releases and grant returns reported writes in doubt.
     pub(crate) unsettled: Vec<Ino>,
     pub(crate) want_groups: bool,
-    /// All chunk servers have other addresses, and others answer at the old ones.
+    /// All chunk servers have new addresses, and other servers reply at the old ones.
     pub(crate) moved: bool,
-    /// Requests about locks, and what the last session that resumed said that it holds.
+    /// The lock requests, and the claims of the last resumed session.
     pub(crate) lock_asks: Vec<SetLock>,
     pub(crate) lock_claims: Vec<LockClaim>,
-    /// Others hold every lock: who waits is told so.
+    /// Other clients hold every lock, so that blocking requests are queued.
     pub(crate) locked: bool,
     pub(crate) cancels: Vec<CancelLock>,
-    /// What is said of a wait that is given up: it came.
+    /// A cancelled request is reported as already granted.
     pub(crate) given_meanwhile: bool,
-    /// Callbacks that were confirmed, and what was said of sizes.
+    /// The acknowledged callbacks, and the reported sizes.
     pub(crate) called_back: Vec<u64>,
     pub(crate) sizes: Vec<TellSize>,
     pub(crate) index: u64,
-    /// What truncations leave for the chunk servers to zero.
+    /// The ranges that the chunk servers must zero after truncations.
     pub(crate) zeros: Vec<(ChunkId, u32, SizeEpoch)>,
-    /// Chunks that left their file's map: the chunk servers take no write to them any more.
+    /// Chunks that left their file's map. The chunk servers refuse further writes to them.
     pub(crate) dropped: Vec<ChunkId>,
-    /// How many servers there are, and members of each chunk.
+    /// The number of servers, which are all members of each chunk.
     pub(crate) members: u16,
     pub(crate) protection: Protection,
     chunk_size: u32,
@@ -84,7 +84,7 @@ fn addr(num: u16) -> ServerAddr {
     ServerAddr { num: ServerNum(num), id: ServerId(num.into()), tcp, unix: None, os_boot: OsBootId(9) }
 }
 
-/// What a frame says.
+/// Decodes a request.
 fn body<R: Request>(frame: &Frame) -> Result<R, Status> {
     frame.decode().map_err(|_| Status::Malformed)
 }
@@ -148,7 +148,7 @@ impl Master {
         }
     }
 
-    /// The record of the session's end is lost.
+    /// Simulates the loss of the record that ended the session.
     pub(crate) fn revive(&mut self, session: SessionId) {
         self.sessions.insert(session, None);
     }
@@ -178,7 +178,7 @@ impl Master {
     }
 
     pub(super) fn stamped(&self, reply: Outgoing, now: Micros) -> Outgoing {
-        // Who shares it with nobody is called back for nothing.
+        // Every reply carries a lease. No other client exists to cause a callback.
         let flags = reply.flags.with(PROMISED);
         let words =
             Words { word0: self.index, word1: now.as_ms(), word2: self.term, word3: self.not_durable };
@@ -254,7 +254,7 @@ impl Master {
         })
     }
 
-    /// What is said and needs no answer.
+    /// Handles the requests whose reply is empty.
     fn hear(&mut self, frame: &Frame) -> Result<(), Status> {
         match frame.header.op {
             Op::GrantBack => {
@@ -436,7 +436,7 @@ impl Master {
         Ok(ReadMap { size, size_epoch, places })
     }
 
-    /// What they hold is not known here: the test's client has to name none that it may not.
+    /// Does not check that the chunks are empty: the client under test must name only empty ones.
     fn drop_holes(&mut self, request: &DropHoles) -> Result<Attr, Status> {
         let file = self.files.get_mut(&request.ino).ok_or(Status::Stale)?;
         for hole in &request.chunks {
@@ -476,7 +476,7 @@ impl Master {
         Ok(*attr)
     }
 
-    /// Truncates, or grows.
+    /// Truncates or extends a file.
     pub(crate) fn cut(&mut self, ino: Ino, size: u64) {
         let file = self.files.get_mut(&ino).unwrap();
         if size < file.attr.size {
@@ -503,7 +503,7 @@ impl Master {
         Ok(self.files[&set.ino].attr)
     }
 
-    /// Access control lists alone are set here.
+    /// Supports only ACLs.
     fn setxattr(&mut self, set: &Setxattr) -> Result<Done, Status> {
         let acl = Acl::read(&set.value)?;
         let attr = &mut self.files.get_mut(&set.ino).ok_or(Status::Stale)?.attr;

@@ -1,4 +1,4 @@
-//! Chunk servers: one store for all of them, an op table, stamps and versions checked.
+//! The fake chunk servers: one shared store and operation table, with lease stamps and version checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) struct Servers {
     pub(crate) chunk_size: u32,
     pub(crate) chunks: BTreeMap<ChunkId, Vec<u8>>,
     pub(crate) versions: BTreeMap<ChunkId, ChunkVersion>,
-    /// Cut under this epoch: writes under an older one are refused.
+    /// The epoch of each chunk's last truncation. Writes in an older one are refused.
     pub(crate) epochs: BTreeMap<ChunkId, SizeEpoch>,
     pub(crate) ops: BTreeMap<(SessionId, ChunkId), (OpId, BTreeSet<OpId>)>,
     /// These refuse all writes.
@@ -29,12 +29,12 @@ pub(crate) struct Servers {
     pub(crate) applied: usize,
     pub(crate) repeated: usize,
     pub(crate) ranges: Vec<usize>,
-    /// Milliseconds that this server's stamps lie in the past. It answers with bytes that nobody wrote.
+    /// The age of this server's stamps in milliseconds. It replies with data that was never written.
     pub(crate) stale: BTreeMap<ServerNum, u64>,
     pub(crate) reads: BTreeMap<ServerNum, usize>,
-    /// Reads sent here, answered or given up.
+    /// The reads sent to each server, including cancelled ones.
     pub(crate) asked: BTreeMap<ServerNum, usize>,
-    /// How much longer reads take here.
+    /// The extra read latency of each server.
     pub(crate) slow: BTreeMap<ServerNum, Duration>,
 }
 
