@@ -160,7 +160,7 @@ mod tests {
     use crate::lease::{Told, ToldAttr};
 
     #[tokio::test]
-    async fn a_file_that_is_cut_and_written_for_months_stays_small_and_gives_no_id_twice() {
+    async fn repeated_truncation_keeps_op_counters_bounded_and_ids_unique() {
         let inode = Inode::new(Ino(7), 1, ChunkSize::DEFAULT);
         let (under_way, mut last) = (ChunkIndex(1), inode.take_op(ChunkIndex(1), 10).await.unwrap());
         assert_eq!(last, OpId(OpId::PER_SLOT.0 + 1));

@@ -275,7 +275,7 @@ mod tests {
     const INO: Ino = Ino(7);
 
     #[test]
-    fn a_callback_ends_what_was_asked_for_before_it() {
+    fn callback_revokes_leases_of_earlier_requests() {
         let mut leases = Leases::default();
         leases.hold_for(8_000);
         let at = |s: u64| Micros(s * 1_000_000);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_that_only_looks_at_directories_forgets_them() {
+    fn directory_leases_are_evicted_without_callbacks() {
         let mut leases = Leases::default();
         leases.hold_for(8_000);
         for n in 1..1000 {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_change_ends_what_was_asked_for_before_it_but_what_came_with_it() {
+    fn local_change_revokes_earlier_leases_except_its_own() {
         let mut leases = Leases::default();
         leases.hold_for(8_000);
         let now = Micros(1_000_000);

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stretch_has_a_part_in_each_of_its_chunks() {
+    fn range_is_clipped_to_each_chunk() {
         let chunk = ChunkSize::try_from(64 << 10).unwrap();
         let part = |index, from, to| within(chunk, ChunkIndex(index), from, to).map(|r| (r.offset, r.len));
         assert_eq!(part(0, 65_000, 135_000), Some((65_000, 536)));

@@ -65,7 +65,7 @@ fn ask() -> Outgoing {
 }
 
 #[tokio::test]
-async fn the_master_may_send_unasked_and_its_link_ends_once() {
+async fn master_link_delivers_notices_and_its_closure() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
     let (notices, mut incoming) = mpsc::channel(8);
@@ -79,7 +79,7 @@ async fn the_master_may_send_unasked_and_its_link_ends_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_sent_together_leaves_at_the_end() {
+async fn batched_messages_are_sent_when_the_batch_ends() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
     let (notices, mut incoming) = mpsc::channel(8);
@@ -110,7 +110,7 @@ async fn what_is_sent_together_leaves_at_the_end() {
 }
 
 #[tokio::test]
-async fn a_dead_master_address_is_passed_over() {
+async fn dead_master_address_is_skipped() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec!["127.0.0.1:1".into(), bound.to_string()]);
     let (notices, _incoming) = mpsc::channel(8);
@@ -118,7 +118,7 @@ async fn a_dead_master_address_is_passed_over() {
 }
 
 #[tokio::test]
-async fn another_clusters_master_is_refused_however_it_comes_by_the_address() {
+async fn master_of_another_cluster_is_refused_after_the_first_dial() {
     let any = "127.0.0.1:0".parse().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("master");
@@ -136,7 +136,7 @@ async fn another_clusters_master_is_refused_however_it_comes_by_the_address() {
 }
 
 #[tokio::test]
-async fn a_missing_socket_is_no_proof_and_tcp_serves() {
+async fn missing_unix_socket_falls_back_to_tcp() {
     let dir = tempfile::tempdir().unwrap();
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(Vec::new());
@@ -145,7 +145,7 @@ async fn a_missing_socket_is_no_proof_and_tcp_serves() {
 }
 
 #[tokio::test]
-async fn a_refusal_on_the_socket_is_proof_for_the_dial_that_met_it() {
+async fn refused_unix_socket_proves_death_only_for_that_dial() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
     // A socket file without a listener, as a killed process leaves it.

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_depend_on_groups_or_a_list_is_the_masters_to_say() {
+    fn access_that_depends_on_groups_or_an_acl_is_left_to_the_master() {
         let reads = |mode, xattrs, uid, gid| {
             let attr = Attr { mode, uid: 5, gid: 6, xattrs, ..Attr::new(Ino(2), FileKind::File) };
             surely_reads(&attr, Caller { uid, gid, pid: 1 })

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_is_refused_until_the_opens_of_before_have_ended() {
+    fn returned_grant_is_void_until_earlier_opens_end() {
         let (mut returns, ino) = (Returns::default(), Ino(7));
         let first = returns.begin_open();
         returns.refuse(ino, GrantId(5));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_does_not_grow_while_there_is_always_an_open_under_way() {
+    fn state_stays_bounded_with_an_open_always_in_flight() {
         let mut returns = Returns::default();
         let mut before = returns.begin_open();
         for n in 0..1000 {

@@ -66,7 +66,7 @@ mod tests {
     const AT: ChunkIndex = ChunkIndex(3);
 
     #[test]
-    fn what_the_master_was_told_is_made_true() {
+    fn acks_from_a_disowned_chunk_do_not_count() {
         let mut acked = Acked::default();
         assert!(acked.acknowledged(AT, ChunkId(5)));
         assert_eq!(acked.disown(AT), ChunkId(5));

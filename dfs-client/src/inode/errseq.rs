@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_per_handle() {
+    fn error_is_reported_once_per_handle() {
         let mut latch = ErrSeq::default();
         let (mut a, mut b) = (latch.now(), latch.now());
         latch.set(Error::NoSpace);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_close_takes_it_from_nobody() {
+    fn close_reports_an_error_without_consuming_it() {
         let mut latch = ErrSeq::default();
         let (mut first, mut second) = (latch.now(), latch.now());
         latch.set(Error::Io);

@@ -70,7 +70,7 @@ mod tests {
     use crate::inode::locks::LockState;
 
     #[test]
-    fn the_limit_applies_to_each_user() {
+    fn limit_applies_to_each_user() {
         let quotas = LockQuotas::default();
         let mut held = quotas.of(1).reserve().unwrap();
         held.resize(USER_LOCKS_MAX - 1);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_charge_follows_the_locked_ranges() {
+    fn charge_follows_the_locked_ranges() {
         let quota = LockQuotas::default().of(1);
         let used = || quota.0.load(Ordering::Relaxed);
         let byte = |at| Range { start: at, end: at };

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grows_in_order_and_forgets_out_of_order() {
+    fn read_ahead_grows_when_sequential_and_resets_on_a_seek() {
         let mut stream = Stream::default();
         let size = 1 << 30;
         assert_eq!(stream.read(0, 128 << 10, size), None);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_file_is_fetched_at_its_first_read() {
+    fn small_file_is_fetched_at_its_first_read() {
         let mut stream = Stream::default();
         assert_eq!(stream.read(0, 4096, 300_000).unwrap().ahead_to, 300_000);
     }

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sync_for_another_mounts_sake_leaves_what_is_owed_as_it_was() {
+    fn sync_for_another_client_keeps_local_writes_unsynced() {
         let (chunk, index) = (ChunkId(1), ChunkIndex(0));
         let mut state = SyncState::default();
         let of_others = Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };

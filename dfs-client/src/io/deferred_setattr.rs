@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_surely_granted_waits() {
+    fn only_changes_certain_to_be_allowed_are_deferred() {
         let (root, owner, other) = (
             Caller { uid: 0, gid: 0, pid: 1 },
             Caller { uid: 5, gid: 5, pid: 1 },

@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_that_was_lost_is_owed_until_the_inode_is_known_again() {
+    fn lost_change_is_kept_until_the_inode_is_reopened() {
         let mut owed = Owed::default();
         owed.note_change(Ino(2), LogIndex(5), LogIndex(4));
         owed.note_change(Ino(3), LogIndex(9), LogIndex(4));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_became_durable_takes_no_room() {
+    fn durable_changes_are_pruned() {
         let mut owed = Owed::default();
         let most = 4 * TIDY_AT as u64;
         for n in 0..=most {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn debts_beyond_the_bound_are_paid_in_turn() {
+    fn entries_beyond_the_limit_are_synced_round_robin() {
         let mut owed = Owed::default();
         (0..10).for_each(|n| write(&mut owed, Ino(n), 1));
         assert!(!owed.begins_to_pay(10));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_while_a_debt_is_paid_is_owed() {
+    fn write_during_a_background_sync_stays_unsynced() {
         let mut owed = Owed::default();
         write(&mut owed, Ino(5), 1);
         let first = owed.due(0).unwrap();

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_change_is_reported_once() {
+    fn lost_change_is_reported_once() {
         let mut changes = DirChanges::default();
         changes.note(Ino(2), LogIndex(5), LogIndex(4));
         changes.note(Ino(3), LogIndex(9), LogIndex(4));

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_to_a_second() {
+    fn backoff_grows_to_one_second() {
         let (mut backoff, mut rng) = (Backoff::default(), Rng::new(1));
         let first = backoff.next(&mut rng);
         assert!(first <= Duration::from_millis(5) && first > Duration::from_millis(3));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_for_programs_are_final() {
+    fn posix_errors_are_not_retried() {
         for status in Status::ALL {
             let error = NetError::Status(*status, String::new());
             let code = u16::from(*status);

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_does_not_get_all_before_it_has_answered_once() {
+    fn new_server_gets_only_its_share_before_its_first_reply() {
         let mut routes = Routes::default();
         for num in [0, 1] {
             routes.started(ServerNum(num));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_at_once_spread_over_servers_that_nobody_knows() {
+    fn concurrent_reads_spread_over_unmeasured_servers() {
         let mut routes = Routes::default();
         let mut rng = Rng::new(3);
         let mut hits = [0; 4];
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_outrun_is_known_to_be_slow_and_did_not_fail() {
+    fn hedge_loser_counts_as_slow_but_not_failed() {
         let mut routes = Routes::default();
         for num in [0, 1] {
             routes.started(ServerNum(num));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_wins_ties_and_tried_ones_are_left_out() {
+    fn local_server_wins_ties_and_tried_servers_are_excluded() {
         let routes = Routes::default();
         let mut rng = Rng::new(3);
         for _ in 0..20 {

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_told_the_bound_that_we_would_judge_by() {
+    fn fresh_lease_is_the_oldest_that_stamp_accepts() {
         let (mut clock, now) = (MasterClock::default(), Micros(9_000_000));
         clock.observe(3, MasterMs(50_000), Micros(5_000_000));
         let FreshLease { term, granted } = clock.fresh_lease(6_000, now).unwrap();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tighter_bound_stays_within_a_term() {
+    fn tighter_bound_wins_within_a_term() {
         let mut clock = MasterClock::default();
         clock.observe(1, MasterMs(1000), Micros(0));
         // A slow round trip: 500 ms more between sending and the master's reading.
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_of_a_lower_term_is_followed_once_the_session_is_its() {
+    fn lower_term_is_adopted_only_with_the_session() {
         let mut clock = MasterClock::default();
         clock.observe(9, MasterMs(50_000), Micros(0));
         clock.observe(3, MasterMs(1_000), Micros(0));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps() {
+    fn stamp_is_live_only_within_its_lease_and_term() {
         let mut clock = MasterClock::default();
         assert_eq!(clock.stamp(1, MasterMs(0), 6000, Micros(0)), Stamp::OtherTerm);
         clock.observe(1, MasterMs(10_000), Micros(0));

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lowest() {
+    fn lowest_unanswered_id_waits_for_the_oldest_reply() {
         let mut ids = RequestIds::default();
         assert_eq!(ids.lowest_unanswered(), RequestId(1));
         let (a, b) = (ids.take(), ids.take());

@@ -31,20 +31,20 @@ async fn copy_with(faults: &[Fault]) -> (FakeNet, [usize; 3]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_first_block_of_a_chunk_goes_through_the_mount() {
+async fn only_the_first_block_of_a_chunk_passes_through_the_client() {
     let (_, counts) = copy_with(&[]).await;
     // Each target chunk except the last has parts of two source chunks.
     assert_eq!(counts, [3, 3, 5]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_server_could_not_read_goes_through_the_mount() {
+async fn unreadable_source_falls_back_to_a_client_copy() {
     let (_, [.., copies]) = copy_with(&[Fault::Answer(Status::NoSource)]).await;
     assert_eq!(copies, 1, "and the rest of the call");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_without_an_answer_takes_effect_once() {
+async fn copy_without_a_reply_takes_effect_once() {
     let (net, _) = copy_with(&[Fault::LoseReply]).await;
     assert_eq!(net.world().servers.repeated, 1);
     let (net, _) = copy_with(&[Fault::LoseRequest]).await;
@@ -52,7 +52,7 @@ async fn a_copy_without_an_answer_takes_effect_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_onto_full_disks_says_so_itself() {
+async fn copy_to_full_disks_fails_with_enospc() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (from, to) = (make(&client, "from").await, make(&client, "to").await);

@@ -14,7 +14,7 @@ use crate::fake::{CHUNK, FakeNet, Fault, File, WHO, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn a_small_file_costs_three_round_trips() {
+async fn small_file_costs_three_round_trips() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.take_log();
@@ -31,7 +31,7 @@ async fn a_small_file_costs_three_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copied_file_is_on_its_way_before_its_close() {
+async fn setting_the_mtime_sends_data_before_the_close() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -47,7 +47,7 @@ async fn a_copied_file_is_on_its_way_before_its_close() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_a_close_is_set_at_once() {
+async fn deferred_setattr_returns_without_a_request() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -70,7 +70,7 @@ async fn what_waits_for_a_close_is_set_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn big_writes_go_out_early_and_small_ones_together() {
+async fn large_writes_are_sent_at_once_and_small_ones_batched() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -91,7 +91,7 @@ async fn big_writes_go_out_early_and_small_ones_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sequential_read_is_fetched_ahead() {
+async fn sequential_read_is_prefetched() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -140,7 +140,7 @@ async fn fsync_syncs_then_commits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attributes_are_those_of_this_mount() {
+async fn attributes_reflect_buffered_writes() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -196,7 +196,7 @@ async fn listings_come_in_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fsync_covers_what_other_mounts_wrote() {
+async fn fsync_covers_writes_of_other_clients() {
     let net = FakeNet::new();
     let writer = net.client().await;
     let file = make(&writer, "a").await;
@@ -235,7 +235,7 @@ async fn fsync_covers_what_other_mounts_wrote() {
 
 /// Their chunks are finalized by then, and a write location would reopen them.
 #[tokio::test(start_paused = true)]
-async fn of_many_files_that_nobody_synced_the_oldest_are_without_being_opened() {
+async fn oldest_unsynced_files_are_synced_without_write_locations() {
     let net = FakeNet::new();
     let few = |config: &mut dfs_client::Config| (config.idle_grants, config.owed_files) = (1, 5);
     let client = net.client_with(few).await.0;
@@ -261,7 +261,7 @@ async fn of_many_files_that_nobody_synced_the_oldest_are_without_being_opened() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_listing_tells_of_all_its_files_that_they_have_no_attributes() {
+async fn large_listing_caches_the_absence_of_xattrs_for_all_files() {
     const FILES: u64 = 40_000;
     let net = FakeNet::new();
     let client = net.client().await;
@@ -285,7 +285,7 @@ async fn a_large_listing_tells_of_all_its_files_that_they_have_no_attributes() {
 /// `cp -p` gives each copy its source's ACL, and removes the default ACL from directories. Almost all are equivalent to
 /// a mode.
 #[tokio::test(start_paused = true)]
-async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
+async fn acl_equivalent_to_a_mode_costs_no_more_than_a_mode() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -327,7 +327,7 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
 
 /// The file is dirty again whenever a reply arrives.
 #[tokio::test(start_paused = true)]
-async fn a_close_ends_although_another_program_goes_on_writing() {
+async fn close_completes_despite_a_steady_writer() {
     const ROUND_TRIP: Duration = Duration::from_millis(10);
     for append in [false, true] {
         let net = FakeNet::new();

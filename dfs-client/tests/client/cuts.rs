@@ -61,7 +61,7 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_reads_bytes_that_were_fetched_ahead_once_zeros_were_read() {
+async fn prefetched_data_is_not_served_after_zeros_were_read() {
     let chunk = u64::from(CHUNK);
     let cut = read_under(Op::Setattr, async |client, file| cut(client, file, chunk + 100).await).await;
     let punched = read_under(Op::Write, async |client, file| {
@@ -74,7 +74,7 @@ async fn nobody_reads_bytes_that_were_fetched_ahead_once_zeros_were_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_reads_a_chunk_that_was_cut_off_once_a_hole_was_read() {
+async fn truncated_chunk_is_not_served_after_a_hole_was_read() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let ino = make(&maker, "a").await.ino();
@@ -106,7 +106,7 @@ async fn nobody_reads_a_chunk_that_was_cut_off_once_a_hole_was_read() {
 
 /// A map that was requested before this client wrote a chunk shows a hole there.
 #[tokio::test(start_paused = true)]
-async fn a_map_of_before_a_write_makes_no_hole_of_it() {
+async fn map_from_before_a_write_is_not_cached_as_a_hole() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -129,7 +129,7 @@ async fn a_map_of_before_a_write_makes_no_hole_of_it() {
 
 /// The committed size is 0, so the truncation does not change the size epoch.
 #[tokio::test(start_paused = true)]
-async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
+async fn read_returns_nothing_beyond_a_truncation_of_buffered_data() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -151,7 +151,7 @@ async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
 /// The truncation drops the data that the close found. A write that waited for the truncation follows, and no other
 /// task sends it.
 #[tokio::test(start_paused = true)]
-async fn a_close_that_began_during_a_cut_ends() {
+async fn close_during_a_truncation_completes() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;

@@ -37,7 +37,7 @@ async fn listed(client: &Client<FakeNet>, count: u8) -> Vec<Ino> {
 const READ: Access = Access { read: true, write: false };
 
 #[tokio::test(start_paused = true)]
-async fn who_reads_a_directory_finds_its_files_open_and_read() {
+async fn files_of_a_listing_are_opened_and_read_ahead() {
     let net = FakeNet::new();
     let client = net.client().await;
     let inos = listed(&client, 30).await;
@@ -60,7 +60,7 @@ async fn who_reads_a_directory_finds_its_files_open_and_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_opened_early_is_closed_if_nobody_comes_and_opened_anew_if_it_changed() {
+async fn prefetched_open_is_closed_if_unused_and_repeated_if_changed() {
     let net = FakeNet::new();
     let client = net.client().await;
     let inos = listed(&client, 10).await;
@@ -141,7 +141,7 @@ fn asked(net: &FakeNet, op: Op) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_reads_a_tree_fast_waits_at_no_directory() {
+async fn fast_tree_walk_never_waits_at_a_directory() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (tree, pause) = (tree(&net, &client).await, Duration::from_millis(1));
@@ -160,7 +160,7 @@ async fn who_reads_a_tree_fast_waits_at_no_directory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_of_a_directory_ahead_is_opened_anew_if_it_changed() {
+async fn prefetched_file_of_a_later_directory_is_reopened_if_changed() {
     let net = FakeNet::new();
     let client = net.client().await;
     let tree = tree(&net, &client).await;
@@ -174,7 +174,7 @@ async fn a_file_of_a_directory_ahead_is_opened_anew_if_it_changed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_lists_again_and_again_keeps_nothing_open() {
+async fn repeated_listings_keep_no_prefetched_file_open() {
     let net = FakeNet::new();
     let client = net.client().await;
     let inos = listed(&client, 12).await;
@@ -192,7 +192,7 @@ async fn who_lists_again_and_again_keeps_nothing_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn for_who_reads_a_tree_slowly_nothing_is_opened_in_vain() {
+async fn slow_tree_walk_wastes_no_opens() {
     let net = FakeNet::new();
     let client = net.client().await;
     let tree = tree(&net, &client).await;
@@ -201,7 +201,7 @@ async fn for_who_reads_a_tree_slowly_nothing_is_opened_in_vain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_that_was_read_early_says_by_itself_that_it_has_no_hole() {
+async fn seek_in_a_prefetched_dense_file_needs_no_request() {
     let net = FakeNet::new();
     let client = net.client().await;
     let with_zeros: Bytes = [pattern(4096, 1), vec![0; 4096].into(), pattern(9, 1)].concat().into();

@@ -15,7 +15,7 @@ use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn a_write_whose_answer_was_lost_takes_effect_once() {
+async fn write_with_a_lost_reply_takes_effect_once() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -29,7 +29,7 @@ async fn a_write_whose_answer_was_lost_takes_effect_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_moved_are_found_while_others_answer_in_their_place() {
+async fn moved_servers_are_found_while_others_reply_at_their_addresses() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -44,7 +44,7 @@ async fn servers_that_moved_are_found_while_others_answer_in_their_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_create_whose_answer_was_lost_takes_effect_once() {
+async fn create_with_a_lost_reply_takes_effect_once() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.take_log();
@@ -58,7 +58,7 @@ async fn a_create_whose_answer_was_lost_takes_effect_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_commit_overtaken_by_a_truncating_open_takes_nothing_of_what_came_after() {
+async fn commit_overtaken_by_a_truncating_open_keeps_later_writes() {
     let net = FakeNet::new();
     let client = net.client().await;
     let a = make(&client, "a").await;
@@ -86,7 +86,7 @@ async fn a_commit_overtaken_by_a_truncating_open_takes_nothing_of_what_came_afte
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_that_a_truncation_overtook_is_not_written_at() {
+async fn location_overtaken_by_a_truncation_is_not_used() {
     let net = FakeNet::new();
     let client = net.client().await;
     let a = make(&client, "a").await;
@@ -106,7 +106,7 @@ async fn a_place_that_a_truncation_overtook_is_not_written_at() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_another_open_writes_under_a_truncating_one_is_before_it_or_after_it() {
+async fn write_during_a_truncating_open_is_ordered_with_it() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let ino = make(&maker, "a").await.ino();
@@ -129,7 +129,7 @@ async fn what_another_open_writes_under_a_truncating_one_is_before_it_or_after_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_that_pass_are_waited_for() {
+async fn transient_refusals_are_retried() {
     let net = FakeNet::new();
     let client = net.client().await;
     for status in [Status::Recalling, Status::Recovering, Status::NoServers, Status::Overloaded] {
@@ -147,7 +147,7 @@ async fn refusals_that_pass_are_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_write_is_reported_once_by_every_handle() {
+async fn lost_write_is_reported_once_by_every_handle() {
     let net = FakeNet::new();
     let client = net.client().await;
     let a = make(&client, "a").await;
@@ -166,7 +166,7 @@ async fn a_lost_write_is_reported_once_by_every_handle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_last_close_said_is_not_said_to_who_opens_next() {
+async fn error_reported_by_the_last_close_is_not_passed_to_the_next_open() {
     let net = FakeNet::new();
     let client = net.client().await;
     let a = make(&client, "a").await;
@@ -195,7 +195,7 @@ async fn what_the_last_close_said_is_not_said_to_who_opens_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_fsync_waits_for_a_chunk_that_nobody_served_when_its_neighbour_was_asked_for() {
+async fn fsync_waits_for_a_chunk_that_was_recovering_when_mapped() {
     let net = FakeNet::new();
     let writer = net.client().await;
     let file = make(&writer, "a").await;
@@ -217,7 +217,7 @@ async fn an_fsync_waits_for_a_chunk_that_nobody_served_when_its_neighbour_was_as
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_readers_fsync_outlasts_the_right_to_write() {
+async fn fsync_by_a_reader_succeeds_after_the_writer_closes() {
     let net = FakeNet::new();
     net.world().master.shared = true;
     let client = net.client().await;
@@ -240,7 +240,7 @@ fn heard(net: &FakeNet) -> (usize, Vec<Ino>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_master_hears_of_writes_that_were_given_up() {
+async fn abandoned_writes_are_reported_to_the_master() {
     let net = FakeNet::new();
     let soft = net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(7))).await.0;
     let fine = make(&soft, "fine").await;
@@ -268,7 +268,7 @@ async fn the_master_hears_of_writes_that_were_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn soft_mounts_give_up_and_hard_ones_wait() {
+async fn soft_mounts_time_out_and_hard_mounts_wait() {
     let net = FakeNet::new();
     let soft = net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(7))).await.0;
     let hard = net.client().await;
@@ -285,7 +285,7 @@ async fn soft_mounts_give_up_and_hard_ones_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_that_may_be_old_or_are_spoiled_are_made_elsewhere() {
+async fn stale_or_corrupt_reads_are_retried_on_another_replica() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -319,7 +319,7 @@ async fn reads_that_may_be_old_or_are_spoiled_are_made_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_is_sent_to_a_dead_primary_asks_the_master() {
+async fn read_redirected_to_a_dead_primary_reports_to_the_master() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -340,7 +340,7 @@ async fn a_read_that_is_sent_to_a_dead_primary_asks_the_master() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_another_member_serves_has_nobody_excluded() {
+async fn read_served_by_another_member_reports_no_suspect() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -353,7 +353,7 @@ async fn a_read_that_another_member_serves_has_nobody_excluded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_waits_for_a_silent_primary_tells_the_master_meanwhile() {
+async fn read_waiting_for_an_unresponsive_primary_reports_to_the_master() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -366,7 +366,7 @@ async fn a_read_that_waits_for_a_silent_primary_tells_the_master_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_version_is_asked_for() {
+async fn outdated_chunk_version_refreshes_the_location() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -387,7 +387,7 @@ async fn a_new_version_is_asked_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_are_told_when_they_matter() {
+async fn groups_are_sent_when_the_master_needs_them() {
     let net = FakeNet::new();
     let client = net.client().await;
     make(&client, "a").await;
@@ -398,7 +398,7 @@ async fn groups_are_told_when_they_matter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_writes_back_and_says_goodbye() {
+async fn shutdown_flushes_and_closes_the_session() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -410,7 +410,7 @@ async fn shutdown_writes_back_and_says_goodbye() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_that_is_refused_is_not_repeated_without_a_pause() {
+async fn refused_probe_is_retried_after_a_delay() {
     let net = FakeNet::new();
     let client = net.client().await;
     for _ in 0..100_000 {
@@ -423,7 +423,7 @@ async fn a_probe_that_is_refused_is_not_repeated_without_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_a_file_that_is_gone_is_dropped() {
+async fn buffered_writes_to_a_deleted_file_are_dropped() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (open, closed) = (make(&client, "open").await, make(&client, "closed").await);
@@ -451,7 +451,7 @@ fn recover(net: &FakeNet) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_server_is_given_up_once_the_chunk_went_on() {
+async fn unresponsive_server_is_abandoned_once_the_chunk_moves() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -484,7 +484,7 @@ async fn a_silent_server_is_given_up_once_the_chunk_went_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_server_that_still_serves_may_answer_late() {
+async fn late_reply_from_a_slow_server_is_accepted() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -496,7 +496,7 @@ async fn a_slow_server_that_still_serves_may_answer_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_does_not_wait_for_a_silent_server() {
+async fn read_does_not_wait_for_an_unresponsive_server() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -515,7 +515,7 @@ async fn a_read_does_not_wait_for_a_silent_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_that_waits_for_a_dead_mount_holds_up_no_others() {
+async fn change_waiting_for_a_dead_client_delays_no_other_request() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;

@@ -11,7 +11,7 @@ use crate::fake::{CHUNK, FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn the_master_is_asked_for_others_before_the_program_is_told() {
+async fn full_primary_is_referred_to_the_master_before_the_write_fails() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -48,7 +48,7 @@ async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle 
 
 /// The kernel splits a long write(2). If a later part fails, the application sees only a short write.
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
+async fn loss_reported_by_write_is_also_reported_by_close_and_fsync() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = with_lost_write(&net, &client).await;
@@ -61,7 +61,7 @@ async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
 
 /// Regression test for simulator seed 175301.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_could_share_a_chunk_reports_a_loss() {
+async fn clone_reports_an_earlier_lost_write() {
     let net = FakeNet::new();
     let client = net.client().await;
     let from = make(&client, "from").await;

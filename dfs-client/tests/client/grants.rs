@@ -18,7 +18,7 @@ fn grant_of(net: &FakeNet, file: &dfs_client::FileHandle) -> GrantId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_writes_commits_invalidates_and_only_then_gives_back() {
+async fn recall_writes_commits_and_invalidates_before_the_return() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
@@ -43,7 +43,7 @@ async fn a_recall_writes_commits_invalidates_and_only_then_gives_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_is_answered_though_another_open_was_told_that_no_grant_stands() {
+async fn recall_completes_after_another_open_got_no_grant() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let made = make(&maker, "a").await;
@@ -71,7 +71,7 @@ async fn a_recall_is_answered_though_another_open_was_told_that_no_grant_stands(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_on_its_way_back_is_not_taken_up_again() {
+async fn resume_does_not_restore_a_grant_being_returned() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -87,7 +87,7 @@ async fn a_grant_on_its_way_back_is_not_taken_up_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_of_what_is_not_held_is_answered() {
+async fn recall_of_an_unheld_grant_is_acknowledged() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -100,7 +100,7 @@ async fn a_recall_of_what_is_not_held_is_answered() {
 /// The open's reply is late, and another client waits for the grant in it. If the recall waited for the reply, two
 /// clients could deadlock.
 #[tokio::test(start_paused = true)]
-async fn a_recall_waits_for_no_open() {
+async fn recall_does_not_wait_for_an_open() {
     for by_name in [false, true] {
         let net = FakeNet::new();
         let maker = net.client().await;
@@ -132,7 +132,7 @@ async fn a_recall_waits_for_no_open() {
 
 /// The eviction of the idle inode returns an older grant.
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanwhile() {
+async fn returned_grant_stays_void_after_the_inode_is_evicted() {
     let net = FakeNet::new();
     let client = net.client_with(|config| config.idle_grants = 1).await.0;
     let first = make(&client, "a").await;
@@ -155,7 +155,7 @@ async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanw
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_without_a_grant_go_to_the_end_that_the_master_knows() {
+async fn appends_without_a_grant_use_the_committed_size() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -171,7 +171,7 @@ async fn appends_without_a_grant_go_to_the_end_that_the_master_knows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_meets_a_truncation_by_another() {
+async fn write_succeeds_after_a_truncation_by_another_client() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -184,7 +184,7 @@ async fn a_write_meets_a_truncation_by_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_from_before_a_truncation_is_forgotten_with_the_first_answer_from_after_it() {
+async fn first_reply_after_a_truncation_invalidates_older_locations() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -201,7 +201,7 @@ async fn a_place_from_before_a_truncation_is_forgotten_with_the_first_answer_fro
 /// A write is on all replicas and its commit is delayed. Another client overwrites it and truncates the file beyond
 /// both writes. Then this client gets the write grant.
 #[tokio::test(start_paused = true)]
-async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
+async fn stored_write_through_is_not_buffered_again_under_a_new_grant() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -234,7 +234,7 @@ async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
 
 /// The master loses the chunk's record before an application writes to it.
 #[tokio::test(start_paused = true)]
-async fn a_write_to_a_chunk_that_the_master_forgot_is_repeated() {
+async fn write_to_a_chunk_that_the_master_lost_is_repeated() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -258,7 +258,7 @@ async fn a_write_to_a_chunk_that_the_master_forgot_is_repeated() {
 
 /// Data that could not be flushed before the grant was returned is lost, and is not written later.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_written_under_a_grant_that_was_given_back() {
+async fn nothing_is_written_after_the_grant_is_returned() {
     let net = FakeNet::new();
     let soft = |config: &mut dfs_client::Config| config.patience = Patience::Soft(Duration::from_secs(7));
     let client = net.client_with(soft).await.0;
@@ -293,7 +293,7 @@ async fn nothing_is_written_under_a_grant_that_was_given_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn times_that_a_program_sets_stay() {
+async fn explicit_mtime_survives_the_flush() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -307,7 +307,7 @@ async fn times_that_a_program_sets_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_set_on_a_file_being_made_goes_with_its_first_commit() {
+async fn setattr_on_a_new_file_is_sent_with_its_first_commit() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -333,7 +333,7 @@ async fn what_is_set_on_a_file_being_made_goes_with_its_first_commit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mode_that_keeps_somebody_out_does_not_wait() {
+async fn narrower_mode_is_not_deferred() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -368,7 +368,7 @@ async fn grants_of_closed_files_are_kept_up_to_a_bound() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pages_of_before_stay_only_if_the_kernel_dropped_older_ones_under_this_grant() {
+async fn pages_are_kept_only_after_the_kernel_saw_an_open_under_this_grant() {
     let net = FakeNet::new();
     let client = net.client().await;
     let ino = make(&client, "a").await.ino();
@@ -382,7 +382,7 @@ async fn pages_of_before_stay_only_if_the_kernel_dropped_older_ones_under_this_g
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_master_that_forgot_the_grant_gets_the_bytes_all_the_same() {
+async fn buffered_data_is_flushed_when_the_master_loses_the_grant() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
@@ -400,7 +400,7 @@ async fn a_master_that_forgot_the_grant_gets_the_bytes_all_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_session_is_kept_alive_and_a_long_writer_commits() {
+async fn idle_session_is_kept_alive_and_an_open_writer_commits() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -413,7 +413,7 @@ async fn a_silent_session_is_kept_alive_and_a_long_writer_commits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_behind_a_cut_is_committed_however_long_the_file_was() {
+async fn write_after_a_truncation_is_committed_even_below_the_old_size() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -428,7 +428,7 @@ async fn what_is_written_behind_a_cut_is_committed_however_long_the_file_was() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pending_bytes_are_not_taken_once_the_grant_is_gone() {
+async fn pending_data_is_rejected_once_the_grant_is_gone() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;

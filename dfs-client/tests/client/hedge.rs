@@ -67,7 +67,7 @@ impl Rig {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_read_is_asked_of_a_second_member() {
+async fn slow_read_is_hedged_to_a_second_member() {
     let mut rig = Rig::warm(2).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     let took = rig.read().await;
@@ -81,7 +81,7 @@ async fn a_slow_read_is_asked_of_a_second_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_knows_nothing_yet_waits() {
+async fn client_without_samples_does_not_hedge() {
     let mut rig = Rig::new(2).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     assert!(rig.read().await >= SLOW);
@@ -89,7 +89,7 @@ async fn a_client_that_knows_nothing_yet_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_stalls_is_not_asked_all_twice() {
+async fn stalled_cluster_gets_only_a_burst_of_hedges() {
     let rig = Rig::warm(3).await;
     for server in 1..=3 {
         rig.net.world().servers.slow.insert(ServerNum(server), SLOW);
@@ -109,7 +109,7 @@ async fn a_cluster_that_stalls_is_not_asked_all_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_got_slow_is_left_alone_after_a_hedge() {
+async fn slow_server_is_avoided_after_a_hedge() {
     let mut rig = Rig::warm(3).await;
     rig.net.world().servers.slow.insert(ServerNum(2), SLOW);
     for _ in 0..200 {
@@ -121,7 +121,7 @@ async fn a_server_that_got_slow_is_left_alone_after_a_hedge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_member_is_waited_for() {
+async fn single_replica_is_not_hedged() {
     let mut rig = Rig::warm(1).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     assert!(rig.read().await >= SLOW);
@@ -129,7 +129,7 @@ async fn a_single_member_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_member_that_refuses_leaves_it_to_the_first() {
+async fn refused_hedge_waits_for_the_first_member() {
     let mut rig = Rig::warm(2).await;
     for status in [Status::WrongChunkVersion, Status::NotServing, Status::Corrupt] {
         rig.net.fault(Op::Read, Fault::Slow(SLOW));
@@ -143,7 +143,7 @@ async fn a_second_member_that_refuses_leaves_it_to_the_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_answer_that_may_be_old_is_not_used() {
+async fn stale_hedge_reply_is_not_used() {
     let mut rig = Rig::warm(2).await;
     // Advances the master's clock beyond the age of the stale server's stamps.
     tokio::time::sleep(Duration::from_secs(10)).await;
@@ -159,7 +159,7 @@ async fn a_second_answer_that_may_be_old_is_not_used() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_has_effects_is_sent_once() {
+async fn mutations_are_not_hedged() {
     let rig = Rig::warm(2).await;
     for op in [Op::Write, Op::Sync, Op::Commit] {
         rig.net.fault(op, Fault::Slow(Duration::from_millis(300)));
@@ -170,7 +170,7 @@ async fn what_has_effects_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_the_master_tells_of_is_read_at_once() {
+async fn announced_replica_is_used_at_once() {
     let mut rig = Rig::warm(2).await;
     rig.net.world().master.members = 3;
     for _ in 0..20 {

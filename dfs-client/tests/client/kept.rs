@@ -35,7 +35,7 @@ async fn was_read() -> (FakeNet, Client<FakeNet>, Ino) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_is_opened_again_for_nothing_while_its_attributes_are_promised() {
+async fn reopen_needs_no_request_during_the_metadata_lease() {
     let (net, client, ino) = was_read().await;
     for _ in 0..3 {
         assert_eq!(read(&net, &client, ino).await, []);
@@ -45,7 +45,7 @@ async fn a_file_is_opened_again_for_nothing_while_its_attributes_are_promised() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_another_mounts_change_the_master_is_asked() {
+async fn reopen_after_a_callback_goes_to_the_master() {
     let (net, client, ino) = was_read().await;
     net.notify(&Callback { number: 1, inos: vec![ino], ..Callback::default() });
     assert_eq!(after(&net, 20).await, [Op::CalledBack]);
@@ -53,7 +53,7 @@ async fn after_another_mounts_change_the_master_is_asked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_master_hears_of_the_close_before_it_has_the_grant_back() {
+async fn deferred_close_is_released_before_the_grant_returns() {
     let (net, _client, ino) = was_read().await;
     let grant = net.world().master.files[&ino].grant.unwrap().1.id;
     net.notify(&Recall { ino, grant });

@@ -45,7 +45,7 @@ fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_without_locks_asks_nobody() {
+async fn close_without_locks_sends_no_request() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -62,7 +62,7 @@ async fn a_close_without_locks_asks_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_is_taken_up_says_what_it_holds() {
+async fn resumed_session_claims_its_locks() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -76,7 +76,7 @@ async fn a_session_that_is_taken_up_says_what_it_holds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_given_up_is_not_claimed_and_what_has_no_answer_is_asked_again() {
+async fn unlocked_range_is_not_claimed_and_a_lost_reply_is_retried() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -96,7 +96,7 @@ async fn what_is_given_up_is_not_claimed_and_what_has_no_answer_is_asked_again()
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_is_called() {
+async fn waiter_is_notified_of_its_lock() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -120,7 +120,7 @@ async fn who_waits_is_called() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_was_lost_is_made_up_for() {
+async fn lost_lock_notification_is_recovered_by_polling() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -138,7 +138,7 @@ async fn a_call_that_was_lost_is_made_up_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_ends_the_wait() {
+async fn signal_ends_a_lock_wait() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -155,7 +155,7 @@ async fn a_signal_ends_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_ends_the_wait_also_where_no_master_answers() {
+async fn signal_ends_a_lock_wait_while_the_master_is_unresponsive() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -178,7 +178,7 @@ async fn a_signal_ends_the_wait_also_where_no_master_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_gives_up_what_was_locked_through_it() {
+async fn close_releases_the_locks_of_its_handle() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (file, other) = (make(&client, "a").await, make(&client, "a").await);
@@ -198,7 +198,7 @@ async fn a_close_gives_up_what_was_locked_through_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_leaves_what_its_owner_has_locked_since() {
+async fn close_keeps_later_locks_of_the_same_owner() {
     for unlocks in [true, false] {
         let net = FakeNet::new();
         let client = net.client().await;
@@ -218,7 +218,7 @@ async fn a_close_leaves_what_its_owner_has_locked_since() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_is_told_also_where_the_master_is_away_for_longer_than_a_soft_mount_waits() {
+async fn unlock_on_close_outlasts_the_soft_timeout() {
     for by_process in [true, false] {
         let net = FakeNet::new();
         let soft = |config: &mut dfs_client::Config| config.patience = Patience::Soft(Duration::from_secs(2));
@@ -241,7 +241,7 @@ async fn a_close_is_told_also_where_the_master_is_away_for_longer_than_a_soft_mo
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_unlocked_keeps_nothing_of_a_later_owner_of_the_number() {
+async fn unlocked_handle_does_not_keep_locks_of_a_reused_owner_number() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (late, file) = (make(&client, "a").await, make(&client, "a").await);
@@ -257,7 +257,7 @@ async fn what_was_unlocked_keeps_nothing_of_a_later_owner_of_the_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_go_with_the_session_and_the_file_with_them() {
+async fn handle_with_a_lock_fails_with_its_session() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -270,7 +270,7 @@ async fn locks_go_with_the_session_and_the_file_with_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_interrupts_a_blocking_request_during_an_outage() {
+async fn signal_interrupts_a_blocking_request_during_an_outage() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -282,7 +282,7 @@ async fn a_signal_interrupts_a_blocking_request_during_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_request_is_withdrawn_and_spares_other_locks_of_its_owner() {
+async fn dropped_request_is_withdrawn_and_spares_other_locks_of_its_owner() {
     for (restarted, end) in [(false, 3), (true, 9)] {
         let net = FakeNet::new();
         let client = net.client().await;

@@ -194,21 +194,21 @@ async fn bounded(seed: u64, faults: bool, recalls: bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn like_an_array() {
+async fn matches_a_byte_array() {
     for seed in 1..30 {
         bounded(seed, false, false).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn like_an_array_under_faults() {
+async fn matches_a_byte_array_under_faults() {
     for seed in 30..70 {
         bounded(seed, true, false).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn like_an_array_under_faults_and_recalls() {
+async fn matches_a_byte_array_under_faults_and_recalls() {
     for seed in 70..110 {
         bounded(seed, true, true).await;
     }

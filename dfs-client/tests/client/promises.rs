@@ -15,7 +15,7 @@ async fn settle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_callback_is_confirmed_when_nothing_is_believed_any_more() {
+async fn callback_is_acknowledged_after_invalidation() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
@@ -36,7 +36,7 @@ async fn a_callback_is_confirmed_when_nothing_is_believed_any_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_believed_before_a_session_is_taken_up_again() {
+async fn caches_are_invalidated_before_a_resume() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
@@ -52,7 +52,7 @@ async fn nothing_is_believed_before_a_session_is_taken_up_again() {
 
 /// The callback is not repeated, and another client's change waits for it.
 #[tokio::test(start_paused = true)]
-async fn a_callback_right_behind_the_answer_that_takes_the_session_up_is_confirmed() {
+async fn callback_right_after_a_resume_reply_is_acknowledged() {
     let net = FakeNet::new();
     let client = net.client().await;
     let ino = make(&client, "a").await.ino();
@@ -68,7 +68,7 @@ async fn a_callback_right_behind_the_answer_that_takes_the_session_up_is_confirm
 /// The reply to a mkdir waits for other clients while its caller is interrupted, and the next process finds the
 /// directory.
 #[tokio::test(start_paused = true)]
-async fn a_name_made_in_a_directory_before_the_answer_to_its_making_is_there() {
+async fn name_created_before_the_mkdir_reply_is_not_cached_as_absent() {
     let net = FakeNet::new();
     let client = net.client().await;
     for (name, wait) in [("first", 0), ("second", 50)] {
@@ -87,7 +87,7 @@ async fn a_name_made_in_a_directory_before_the_answer_to_its_making_is_there() {
 
 /// The reply waits for a third client while a second one changes the new directory.
 #[tokio::test(start_paused = true)]
-async fn a_callback_before_the_answer_to_a_making_ends_what_that_says() {
+async fn callback_before_the_mkdir_reply_revokes_its_lease() {
     let net = FakeNet::new();
     let client = net.client().await;
     let quiet = client.mkdir(Ino::ROOT, b"c", 0o755, WHO).await.unwrap();
@@ -104,7 +104,7 @@ async fn a_callback_before_the_answer_to_a_making_ends_what_that_says() {
 
 /// The master leases the attributes of the existing file, but not its directory.
 #[tokio::test(start_paused = true)]
-async fn a_create_that_finds_the_file_there_is_promised_no_name() {
+async fn create_of_an_existing_file_does_not_lease_its_name() {
     let net = FakeNet::new();
     let client = net.client().await;
     make(&client, "a").await;
@@ -114,7 +114,7 @@ async fn a_create_that_finds_the_file_there_is_promised_no_name() {
 
 /// A client's own change causes no callback, and the kernel assumes that a failed change had no effect.
 #[tokio::test(start_paused = true)]
-async fn the_kernel_forgets_all_after_a_change_that_gave_up() {
+async fn timed_out_change_invalidates_all_kernel_caches() {
     let net = FakeNet::new();
     let (client, kernel) =
         net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(1))).await;
@@ -125,7 +125,7 @@ async fn the_kernel_forgets_all_after_a_change_that_gave_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_name_that_is_known_not_to_be_there_is_promised_as_its_directory_is() {
+async fn negative_entry_has_the_lease_of_its_directory() {
     let net = FakeNet::new();
     let client = net.client().await;
     let dir = client.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.unwrap().ino;
@@ -143,7 +143,7 @@ async fn a_name_that_is_known_not_to_be_there_is_promised_as_its_directory_is() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_mount_is_told_how_far_the_buffered_bytes_reach() {
+async fn buffered_size_is_reported_to_another_client() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -161,7 +161,7 @@ async fn another_mount_is_told_how_far_the_buffered_bytes_reach() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_directory_is_listed_again_without_a_message_until_something_in_it_changes() {
+async fn listing_is_cached_until_the_directory_or_an_entry_changes() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -197,7 +197,7 @@ async fn a_directory_is_listed_again_without_a_message_until_something_in_it_cha
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_goes_on_without_a_message_while_others_change_other_names() {
+async fn listing_continues_from_the_cache_while_other_names_change() {
     let net = FakeNet::new();
     let client = net.client().await;
     for n in 0..600 {
@@ -224,7 +224,7 @@ async fn a_listing_goes_on_without_a_message_while_others_change_other_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_that_begins_again_takes_no_page_that_was_asked_for_before() {
+async fn rewound_listing_discards_an_earlier_prefetched_page() {
     let net = FakeNet::new();
     let client = net.client().await;
     for n in 0..=READDIR_MAX {
@@ -242,7 +242,7 @@ async fn a_listing_that_begins_again_takes_no_page_that_was_asked_for_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_shows_what_was_made_by_a_call_that_gave_up() {
+async fn listing_shows_a_file_from_a_timed_out_create() {
     let net = FakeNet::new();
     let client = net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(1))).await.0;
     let count = async || client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap().entries.len();

@@ -166,7 +166,7 @@ async fn statfs_falls_back_on_an_older_master() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_master_is_sent_no_operation_that_it_does_not_know() {
+async fn older_master_is_sent_no_unknown_operation() {
     let (net, client, _file) = limited(false).await;
     net.world().master.protection.is_old = true;
     net.cut_links();
@@ -211,7 +211,7 @@ async fn open_files_share_one_allowance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_ends_the_allowance_and_flushes_its_files() {
+async fn recall_ends_the_allowance_and_flushes_its_files() {
     let (net, client, files) = pooled(2).await;
     for file in &files {
         write(&client, file, 0, BLOCK).await.unwrap();
@@ -223,7 +223,7 @@ async fn a_recall_ends_the_allowance_and_flushes_its_files() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expired_allowance_is_returned_once() {
+async fn expired_allowance_is_returned_once() {
     let (net, client, files) = pooled(1).await;
     write(&client, &files[0], 0, 1).await.unwrap();
     sleep(Duration::from_millis(ALLOWANCE.valid_ms - 100)).await;
@@ -233,7 +233,7 @@ async fn an_expired_allowance_is_returned_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pool_falls_back_to_files_on_an_older_master() {
+async fn pool_falls_back_to_files_on_an_older_master() {
     let (net, client, files) = pooled(1).await;
     write(&client, &files[0], 0, BLOCK).await.unwrap();
     net.world().master.protection.pool = None;
@@ -246,7 +246,7 @@ async fn a_pool_falls_back_to_files_on_an_older_master() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_notice_flushes_an_open_file_and_brings_it_under_a_quota() {
+async fn notice_flushes_an_open_file_and_brings_it_under_a_quota() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -263,7 +263,7 @@ async fn a_notice_flushes_an_open_file_and_brings_it_under_a_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_owner_follows_the_flush_where_owners_have_quotas() {
+async fn chown_follows_the_flush_where_owners_have_quotas() {
     let (net, client, files) = pooled(1).await;
     write(&client, &files[0], 0, BLOCK).await.unwrap();
     net.take_log();
@@ -273,7 +273,7 @@ async fn a_change_of_owner_follows_the_flush_where_owners_have_quotas() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_pays_only_for_its_part_after_the_allocated_blocks() {
+async fn write_is_charged_only_after_the_allocated_blocks() {
     let (_net, client, file) = limited(false).await;
     let extend = SetAttrs { size: Some(2 * LIMIT), ..SetAttrs::default() };
     client.setattr(file.ino(), Some(&file), extend, WHO).await.unwrap();

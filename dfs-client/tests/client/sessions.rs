@@ -38,7 +38,7 @@ async fn only_the_handle_with_buffered_writes_fails_with_its_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lost_them() {
+async fn changes_of_an_ended_session_fail_fsync_only_if_the_master_lost_them() {
     for (lost, told) in [(false, Ok(())), (true, Err(Error::Io))] {
         let net = FakeNet::new();
         net.world().master.not_durable = 100;
@@ -71,7 +71,7 @@ async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lo
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_open_that_the_end_of_its_session_overtakes_is_made_in_the_next() {
+async fn open_overtaken_by_the_session_end_is_repeated_in_the_next() {
     for fault in [Fault::Slow(Duration::from_secs(60)), Fault::LateReply(Duration::from_millis(500))] {
         let net = FakeNet::new();
         let ino = make(&net.client().await, "a").await.ino();
@@ -89,7 +89,7 @@ async fn an_open_that_the_end_of_its_session_overtakes_is_made_in_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_file_that_is_made_after_a_session_ended_unnoticed_is_made() {
+async fn create_succeeds_after_an_unnoticed_session_end() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.end_sessions();
@@ -99,7 +99,7 @@ async fn the_first_file_that_is_made_after_a_session_ended_unnoticed_is_made() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_has_ended_is_not_taken_up_again() {
+async fn ended_session_is_never_resumed() {
     let net = FakeNet::new();
     let client = net.client().await;
     let before = client.session();
@@ -119,7 +119,7 @@ async fn a_session_that_has_ended_is_not_taken_up_again() {
 
 /// An operator has accepted the loss of the records after an old mirror of the master's log.
 #[tokio::test(start_paused = true)]
-async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
+async fn reads_work_after_the_master_returns_to_a_lower_term() {
     let net = FakeNet::new();
     net.world().master.term = 9;
     let client = net.client().await;
@@ -154,7 +154,7 @@ async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
+async fn fsync_succeeds_after_the_master_loses_a_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = cut_in_vain(&net, &client).await;
@@ -165,7 +165,7 @@ async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_commit_is_enough_to_learn_of_a_lost_truncation() {
+async fn refused_commit_reveals_a_lost_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
     // The link stays up, so nothing else reports the loss. The same happens if a late reply undoes that report.
@@ -174,7 +174,7 @@ async fn a_refused_commit_is_enough_to_learn_of_a_lost_truncation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_after_the_master_lost_a_truncation_counts() {
+async fn write_after_a_lost_truncation_is_committed() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = cut_in_vain(&net, &client).await;
@@ -220,7 +220,7 @@ async fn fsync_after_reopening_covers_writes_of_earlier_sessions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_survives_after_fdatasync() {
+async fn handle_survives_the_session_after_fdatasync() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -245,7 +245,7 @@ async fn another_file_with_the_same_inode_number_is_not_reopened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_released_during_its_reopen_is_closed_at_the_master() {
+async fn handle_released_during_its_reopen_is_closed_at_the_master() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -258,7 +258,7 @@ async fn a_handle_released_during_its_reopen_is_closed_at_the_master() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
+async fn unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
     let long = Duration::from_secs(60);
     for (fault, expected) in [(Fault::Slow(long), Ok(4)), (Fault::LateReply(long), Err(Error::Io))] {
         let net = FakeNet::new();

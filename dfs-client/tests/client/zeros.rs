@@ -11,7 +11,7 @@ use crate::fake::{CHUNK, FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn zeros_take_one_write_a_chunk_and_none_where_there_is_no_chunk() {
+async fn punch_costs_one_write_per_existing_chunk() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -35,7 +35,7 @@ async fn zeros_take_one_write_a_chunk_and_none_where_there_is_no_chunk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn zeros_over_buffered_bytes_leave_nothing_to_write_and_the_size() {
+async fn punch_drops_buffered_data_and_keeps_the_size() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -58,7 +58,7 @@ async fn zeros_over_buffered_bytes_leave_nothing_to_write_and_the_size() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chunk_that_is_dropped_is_written_again_as_another() {
+async fn write_to_a_dropped_chunk_allocates_a_new_one() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -84,7 +84,7 @@ async fn a_chunk_that_is_dropped_is_written_again_as_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chunk_that_a_write_is_still_repeated_to_is_not_dropped() {
+async fn chunk_with_a_write_in_flight_is_not_dropped() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -107,7 +107,7 @@ async fn a_chunk_that_a_write_is_still_repeated_to_is_not_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_zeros_lose_nothing() {
+async fn refused_punch_loses_nothing() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -122,7 +122,7 @@ async fn refused_zeros_lose_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_grant_zeros_and_growth_are_committed_before_they_return() {
+async fn punch_and_extend_without_a_grant_commit_before_returning() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -143,7 +143,7 @@ async fn without_a_grant_zeros_and_growth_are_committed_before_they_return() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_waits_for_zeros_under_way() {
+async fn recall_waits_for_a_punch_in_flight() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -165,7 +165,7 @@ async fn a_recall_waits_for_zeros_under_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_from_before_a_truncation_is_not_where_zeros_go() {
+async fn punch_does_not_use_a_location_from_before_a_truncation() {
     let net = FakeNet::new();
     let (one, two) = (net.client().await, net.client().await);
     net.world().master.shared = true;
@@ -182,7 +182,7 @@ async fn a_place_from_before_a_truncation_is_not_where_zeros_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn zeros_for_a_chunk_that_is_truncated_away_make_none() {
+async fn punch_of_a_truncated_chunk_allocates_none() {
     let net = FakeNet::new();
     let (one, two) = (net.client().await, net.client().await);
     net.world().master.shared = true;

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_write_takes() {
+    fn write_clears_privilege_bits() {
         assert_eq!(without_privileges(0o6755, || true), 0o755);
         assert_eq!(without_privileges(0o2745, || true), 0o2745);
         assert_eq!(without_privileges(0o2745, || false), 0o745);

@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_set_comes_back_whole() {
+    fn kernel_times_round_trip() {
         for time in [
             at(0, 0),
             at(0, 1),
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_is_the_time_itself() {
+    fn conversion_preserves_the_instant() {
         assert_eq!(to_system_time(at(7, 5)), UNIX_EPOCH + Duration::new(7, 5));
         assert_eq!(to_system_time(at(-5, 300_000_000)), UNIX_EPOCH - Duration::from_millis(4700));
         assert_eq!(to_system_time(at(-1, 999_999_999)), UNIX_EPOCH - Duration::from_nanos(1));

@@ -114,13 +114,13 @@ fn run(steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn like_an_array(steps in proptest::collection::vec(step(), 1..60)) {
+    fn matches_a_byte_array(steps in proptest::collection::vec(step(), 1..60)) {
         run(steps);
     }
 }
 
 #[test]
-fn a_sequential_stream_goes_out_by_windows() {
+fn sequential_writes_are_sent_in_full_windows() {
     let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     let block = vec![1u8; 128 << 10];
     for i in 0..9u64 {
@@ -148,7 +148,7 @@ fn scattered_writes_share_a_request() {
 }
 
 #[test]
-fn scattered_writes_are_charged_for_what_they_take() {
+fn scattered_writes_are_charged_their_overhead() {
     let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     let small: u64 = (0..100).map(|i| dirty.write(i * 4096, &[1; 16])).sum();
     assert_eq!(small, 100 * (16 + EXTENT_COST));
@@ -157,7 +157,7 @@ fn scattered_writes_are_charged_for_what_they_take() {
 }
 
 #[test]
-fn a_byte_under_way_is_not_sent_twice() {
+fn overwrite_waits_for_the_batch_in_flight() {
     let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     dirty.write(0, &[1; 100]);
     let first = dirty.take(true).unwrap();

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn two_files_in_a_row_say_in_which_order() {
+    fn two_consecutive_opens_reveal_the_order() {
         let listed = [7, 20, 3, 9, 1, 8, 5, 2, 6, 4];
         let orders: [&[u64]; 3] =
             [&[7, 3, 9, 1, 8, 5, 2, 6, 4], &[1, 2, 3, 4, 5, 6, 7, 8, 9], &[9, 8, 7, 6, 5, 4, 3, 2, 1]];
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_one_directory_reads_the_next() {
+    fn order_carries_over_to_the_next_directory() {
         let mut reader = Reader::default();
         reader.listed(DIR, true, &entries(&[1, 2, 3, 4, 5, 6]), true);
         for ino in 1..7 {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_here_and_there_gets_nothing() {
+    fn random_opens_predict_nothing() {
         let mut reader = Reader::default();
         let all: Vec<u64> = (1..2000).collect();
         reader.listed(DIR, true, &entries(&all[..1000]), false);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_program_gets_more_and_again_what_was_given_up_while_it_was_elsewhere() {
+    fn fast_reader_gets_more_and_expired_files_are_predicted_again() {
         let mut reader = Reader::default();
         let all: Vec<u64> = (1..1000).filter(|ino| ino % 10 != 0).collect();
         reader.listed(DIR, true, &entries(&all), true);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_with_files_left_outlives_those_that_were_read() {
+    fn unfinished_listing_outlives_finished_ones() {
         let mut reader = Reader::default();
         reader.listed(DIR, true, &entries(&[1, 2, 3]), true);
         reader.opened(Ino(1));
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn few_directories_are_remembered() {
+    fn listing_count_is_bounded() {
         let mut reader = Reader::default();
         for dir in 1..100 {
             reader.listed(Ino(dir), true, &entries(&[dir * 10 + 1]), true);

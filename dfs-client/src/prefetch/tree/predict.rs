@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_seen_below_comes_first_and_its_files_are_named_once() {
+    fn prefetched_subdirectories_come_first_and_files_are_predicted_once() {
         let walk = &mut Walk::default();
         listed(walk, 1, &[2, 3, 4, 5, 6, 7, 8]);
         (2..6).for_each(|dir| drop(listed(walk, dir, &[])));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_walked_depth_first() {
+    fn prediction_is_depth_first() {
         let walk = &mut Walk::default();
         assert!(listed(walk, 1, &[2, 3, 4, 5, 6]).is_empty());
         assert_eq!(listed(walk, 2, &[20, 21]), [20]);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_listed_again_is_where_it_was() {
+    fn relisting_a_directory_keeps_the_position() {
         let walk = &mut Walk::default();
         listed(walk, 1, &[2, 3]);
         assert_eq!(listed(walk, 2, &[]), [3]);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deep_tree_is_bounded() {
+    fn state_of_a_deep_tree_is_bounded() {
         let walk = &mut Walk::default();
         for dir in 1..1000 {
             assert_eq!(listed(walk, dir, &[dir + 1]), if dir == 1 { vec![] } else { vec![dir + 1] });

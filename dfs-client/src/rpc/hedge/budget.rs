@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_touch_and_are_a_quarter_wide_at_most() {
+    fn buckets_are_contiguous_and_at_most_a_quarter_wide() {
         for at in 0..BUCKETS - 1 {
             assert_eq!((bucket(edge(at) - 1), bucket(edge(at))), (at, at + 1));
             assert!(edge(at + 1) * 4 <= edge(at) * 5);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_slow_is_learned_by_size_and_not_from_a_few() {
+    fn threshold_is_per_size_class_and_needs_enough_samples() {
         let mut hedges = Hedges::new(Hedging::default());
         for at in 0..60 {
             assert_eq!(slow_ms(&mut hedges, SMALL), None);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn it_follows_what_reads_take_now() {
+    fn threshold_follows_recent_latency() {
         let mut hedges = Hedges::new(Hedging::default());
         (0..5000).for_each(|_| hedges.took(SMALL, 300));
         assert_eq!(hedges.asked(SMALL), Some(Duration::from_micros(LEAST_US)));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_twenty_and_a_few_saved_up() {
+    fn budget_allows_one_hedge_in_twenty_and_a_burst() {
         let mut hedges = Hedges::new(Hedging::default());
         let mut made = 0;
         for _ in 0..1000 {
