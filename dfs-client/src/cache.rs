@@ -23,7 +23,7 @@ pub(crate) use self::page::Page;
 use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;
 use self::listings::Listings;
-use self::negative::Absent;
+use self::negative::NegativeCache;
 use crate::env::Env;
 use crate::inode::InodeTable;
 use crate::lease::{Leases, Told};
@@ -40,7 +40,7 @@ pub(crate) struct Caches<N: Net> {
 
     attrs: Mutex<AttrCache>,
     /// May be held while the link state or the leases are read.
-    absent: Mutex<Absent>,
+    negative: Mutex<NegativeCache>,
     listings: Mutex<Listings>,
     acks: Mutex<CallbackAcks>,
 }
@@ -58,7 +58,7 @@ impl<N: Net> Caches<N> {
             leases: Arc::clone(leases),
             inodes: Arc::clone(inodes),
             attrs: Mutex::default(),
-            absent: Mutex::default(),
+            negative: Mutex::default(),
             listings: Mutex::default(),
             acks: Mutex::default(),
         })

@@ -124,20 +124,20 @@ impl<N: Net> Client<N> {
         let mut tasks = JoinSet::new();
         for inode in shared.io.dirty_inodes() {
             let shared = Arc::clone(shared);
-            tasks.spawn(async move { shared.io.settle(&inode, shared.env.patience()).await });
+            tasks.spawn(async move { shared.io.flush(&inode, shared.env.default_deadline()).await });
         }
         let all = async {
             let mut outcome = Ok(());
-            while let Some(settled) = tasks.join_next().await {
-                outcome = outcome.and(settled.unwrap_or(Err(Error::Io)));
+            while let Some(flushed) = tasks.join_next().await {
+                outcome = outcome.and(flushed.unwrap_or(Err(Error::Io)));
             }
             outcome
         };
         // A quarter of the deadline is reserved for closing the session.
-        let settled = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
-        shared.close_session(settled.is_ok(), deadline / 4).await;
+        let flushed = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
+        shared.close_session(flushed.is_ok(), deadline / 4).await;
         shared.files.stop();
-        settled
+        flushed
     }
 
     /// Returns the limits of the client's credential. Paths start at its `root`, and the master refuses inodes outside it
@@ -169,16 +169,16 @@ mod tests {
     /// Only has to compile: applications spawn these futures on other threads.
     #[allow(dead_code)]
     async fn futures_can_move_between_threads(client: Client<TcpNet>, file: FileHandle) {
-        let who = Caller::default();
+        let caller = Caller::default();
         let access = Access { read: true, write: true };
-        let _ = send(client.lookup(Ino(1), b"x", who)).await;
-        let _ = send(client.create(Ino(1), b"x", 0, access, true, true, who)).await;
-        let _ = send(client.open(Ino(1), access, true, who)).await;
+        let _ = send(client.lookup(Ino(1), b"x", caller)).await;
+        let _ = send(client.create(Ino(1), b"x", 0, access, true, true, caller)).await;
+        let _ = send(client.open(Ino(1), access, true, caller)).await;
         let _ = send(client.write(&file, 0, bytes::Bytes::new(), false)).await;
         let _ = send(client.read(&file, 0, 1)).await;
         let _ = send(client.fsync(&file, false)).await;
-        let _ = send(client.setattr(Ino(1), Some(&file), SetAttrs::default(), who)).await;
-        let _ = send(client.setxattr(Ino(1), b"x", b"y", SetxattrMode::Any, who)).await;
+        let _ = send(client.setattr(Ino(1), Some(&file), SetAttrs::default(), caller)).await;
+        let _ = send(client.setxattr(Ino(1), b"x", b"y", SetxattrMode::Any, caller)).await;
         let _ = send(client.readdir(&client.opendir(Ino(1)), 0)).await;
         let _ = send(client.shutdown(Duration::ZERO)).await;
     }

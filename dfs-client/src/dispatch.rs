@@ -25,7 +25,7 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn run_timers(self: Arc<Self>) {
         while !self.session.view().closed {
             tokio::time::sleep(TICK).await;
-            self.files.sweep_kept();
+            self.files.sweep_deferred();
             self.cache.sweep_listings();
             self.io.write_back();
             self.pauses.expire_pauses();
@@ -62,7 +62,7 @@ impl<N: Net> Shared<N> {
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::LockGiven => match frame.decode::<LockGiven>() {
-                Ok(given) => self.locks.lock_given(&given),
+                Ok(granted) => self.locks.lock_granted(&granted),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::Callback => match frame.decode::<Callback>() {
@@ -70,7 +70,7 @@ impl<N: Net> Shared<N> {
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::AskSize => match frame.decode::<AskSize>() {
-                Ok(question) => self.io.size_asked(question),
+                Ok(query) => self.io.report_size(query),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::LocationsChanged => match frame.decode::<QuotaNotice>() {

@@ -42,7 +42,7 @@ impl<N: Net> Env<N> {
     }
 
     /// Returns the deadline of an operation that starts now.
-    pub(crate) fn patience(&self) -> Until {
+    pub(crate) fn default_deadline(&self) -> Until {
         match self.config.patience {
             Patience::Hard => Until::NEVER,
             Patience::Soft(limit) => Until::within(limit),

@@ -20,7 +20,7 @@ use dfs_proto::ids::Ino;
 
 pub(crate) use self::open::{Installed, OpenMode, OpenTurn, Opening, Truncate};
 
-use self::deferred_close::Kept;
+use self::deferred_close::DeferredCloses;
 use self::grant_returns::Returns;
 use self::release::Releases;
 use self::reopen::Suspended;
@@ -48,7 +48,7 @@ pub(crate) struct Files<N: Net> {
     returns: Mutex<Returns>,
     /// The idle list: inodes that keep their grant without an open handle, oldest first.
     idle: Mutex<BTreeMap<u64, Arc<Inode>>>,
-    kept: Mutex<Kept>,
+    deferred: Mutex<DeferredCloses>,
     suspended: Mutex<Suspended>,
 }
 
@@ -73,7 +73,7 @@ impl<N: Net> Files<N> {
             releases: Releases::default(),
             returns: Mutex::default(),
             idle: Mutex::default(),
-            kept: Mutex::default(),
+            deferred: Mutex::default(),
             suspended: Mutex::default(),
         })
     }

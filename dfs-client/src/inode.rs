@@ -48,7 +48,7 @@ pub(crate) use self::lock_quota::LockQuotas;
 pub(crate) use self::pool::Pool;
 pub(crate) use self::read_pattern::{FARTHEST, Plan};
 pub(crate) use self::readahead::Slot;
-pub(crate) use self::state::{FLIGHTS_MAX, State};
+pub(crate) use self::state::{IN_FLIGHT_MAX, State};
 pub(crate) use self::sync::{SyncedChunk, Unsynced};
 pub(crate) use self::table::InodeTable;
 pub(crate) use self::write_buffer::{Batch, Held};
@@ -130,7 +130,7 @@ impl Inode {
     }
 
     /// Drops an outdated location, so that the next use of its slot asks the master.
-    pub(crate) fn forget_place(&self, place: &ChunkPlace) {
+    pub(crate) fn invalidate_place(&self, place: &ChunkPlace) {
         self.lock().locations.invalidate(place);
     }
 
@@ -162,7 +162,7 @@ mod tests {
     #[tokio::test]
     async fn repeated_truncation_keeps_op_counters_bounded_and_ids_unique() {
         let inode = Inode::new(Ino(7), 1, ChunkSize::DEFAULT);
-        let (under_way, mut last) = (ChunkIndex(1), inode.take_op(ChunkIndex(1), 10).await.unwrap());
+        let (in_flight, mut last) = (ChunkIndex(1), inode.take_op(ChunkIndex(1), 10).await.unwrap());
         assert_eq!(last, OpId(OpId::PER_SLOT.0 + 1));
         for n in 2..100u32 {
             let (epoch, n) = (SizeEpoch(n), u64::from(n));
@@ -170,13 +170,13 @@ mod tests {
             inode.op_is_over(ChunkIndex(n), op, true);
             let attr = Attr { size_epoch: epoch, ..Attr::new(Ino(7), FileKind::File) };
             inode.lock().take_attr(&ToldAttr { attr, told: Told::default() }, LogIndex(n));
-            assert_eq!(inode.lock().ops.slots(), [&under_way]);
+            assert_eq!(inode.lock().ops.slots(), [&in_flight]);
             // Ids also grow for a chunk that survived the truncation.
             let again = inode.take_op(ChunkIndex(n), 10).await.unwrap();
             assert!(again > op && again > last);
             inode.op_is_over(ChunkIndex(n), again, true);
             last = again;
         }
-        assert!(inode.lock().ops.forget_all() >= last.0);
+        assert!(inode.lock().ops.clear() >= last.0);
     }
 }

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex};
 
 use dfs_proto::ids::{Ino, LogIndex};
 
-pub(crate) use self::barrier::Cut;
+pub(crate) use self::barrier::Barrier;
 pub(crate) use self::pause::Pauses;
 pub(crate) use self::reflink::OpenPlace;
 pub use self::seek::Seek;
@@ -33,7 +33,7 @@ pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::write::Placed;
 
 use self::pools::Pools;
-use self::unsynced_closed::Owed;
+use self::unsynced_closed::UnsyncedFiles;
 use crate::cache::Caches;
 use crate::chunk::ChunkOps;
 use crate::env::Env;
@@ -57,7 +57,7 @@ pub(crate) struct Io<N: Net> {
 
     /// The dirty list: inodes with data to write or attributes to commit.
     dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
-    owed: Mutex<Owed>,
+    unsynced: Mutex<UnsyncedFiles>,
     pools: Mutex<Pools>,
 }
 
@@ -83,7 +83,7 @@ impl<N: Net> Io<N> {
             chunks: Arc::clone(chunks),
             locks: Arc::clone(locks),
             dirty: Mutex::default(),
-            owed: Mutex::default(),
+            unsynced: Mutex::default(),
             pools: Mutex::default(),
         })
     }
@@ -100,21 +100,21 @@ impl<N: Net> Io<N> {
 
     /// Takes over the unsynced state of an inode that leaves the table. `durable` is the last record known to be on the master's disk.
     pub(crate) fn keep_unsynced(&self, ino: Ino, state: &mut State, durable: LogIndex) {
-        lock(&self.owed).keep(ino, state, durable);
+        lock(&self.unsynced).keep(ino, state, durable);
     }
 
     /// Returns that state to the inode when the file is opened again.
     pub(crate) fn restore_unsynced(&self, ino: Ino, state: &mut State) {
-        lock(&self.owed).take(ino).pass_to(state);
+        lock(&self.unsynced).take(ino).pass_to(state);
     }
 
     /// Records that the log record at `index` changed an inode that is not in the table.
     pub(crate) fn note_change(&self, ino: Ino, index: LogIndex, durable: LogIndex) {
-        lock(&self.owed).note_change(ino, index, durable);
+        lock(&self.unsynced).note_change(ino, index, durable);
     }
 
     /// Marks the changes after `durable` to inodes that are not in the table as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
-        lock(&self.owed).tail_lost(durable);
+        lock(&self.unsynced).tail_lost(durable);
     }
 }

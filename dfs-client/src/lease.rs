@@ -125,7 +125,7 @@ pub(crate) struct Leases {
     dirs: Marks<Told>,
     turned: Micros,
     /// A lease was handed out since the kernel's caches were last invalidated completely.
-    believed: bool,
+    has_leased: bool,
 }
 
 impl Leases {
@@ -144,11 +144,11 @@ impl Leases {
     }
 
     /// Returns the stamp of a reply.
-    pub(crate) fn told(&mut self, count: u64, sent: Micros, promised: bool) -> Told {
-        if !promised {
+    pub(crate) fn stamp(&mut self, count: u64, sent: Micros, is_leased: bool) -> Told {
+        if !is_leased {
             return Told::default();
         }
-        self.believed = true;
+        self.has_leased = true;
         Told { count, until: Micros(sent.0 + self.life_us) }
     }
 
@@ -182,9 +182,9 @@ impl Leases {
             return Duration::ZERO;
         }
         let left = told.left(now);
-        let asked = Micros(told.until.0.saturating_sub(self.life_us));
+        let requested = Micros(told.until.0.saturating_sub(self.life_us));
         let lately =
-            own.is_some_and(|own| Duration::from_micros(asked.0.saturating_sub(own.at.0)) < OWN_CHANGE);
+            own.is_some_and(|own| Duration::from_micros(requested.0.saturating_sub(own.at.0)) < OWN_CHANGE);
         if lately { left.min(OWN_CHANGE) } else { left }
     }
 
@@ -222,7 +222,7 @@ impl Leases {
     }
 
     /// Records that a reply also leased the directory.
-    pub(crate) fn told_of_dir(&mut self, dir: Ino, told: Told, now: Micros) {
+    pub(crate) fn note_dir_lease(&mut self, dir: Ino, told: Told, now: Micros) {
         // A read-only workload changes nothing and may get no callback for days, so the marks must also age here.
         self.age(now);
         if told != Told::default() && self.dirs.last(dir).is_none_or(|last| last.until < told.until) {
@@ -263,8 +263,8 @@ impl Leases {
     }
 
     /// Returns whether a lease was handed out since the last call.
-    pub(crate) fn take_believed(&mut self) -> bool {
-        std::mem::take(&mut self.believed)
+    pub(crate) fn take_has_leased(&mut self) -> bool {
+        std::mem::take(&mut self.has_leased)
     }
 }
 
@@ -280,19 +280,19 @@ mod tests {
         leases.hold_for(8_000);
         let at = |s: u64| Micros(s * 1_000_000);
         let before = leases.count();
-        assert_eq!(leases.told(before, at(1), false), Told::default());
-        let told = leases.told(before, at(1), true);
+        assert_eq!(leases.stamp(before, at(1), false), Told::default());
+        let told = leases.stamp(before, at(1), true);
         assert_eq!(leases.trust(INO, told, at(3)), Duration::from_secs(6));
         assert_eq!(leases.trust(INO, told, at(9)), Duration::ZERO);
         leases.call([INO].into_iter(), &[], at(3));
         assert_eq!(leases.trust(INO, told, at(3)), Duration::ZERO);
         assert_eq!(leases.trust(Ino(8), told, at(3)), Duration::from_secs(6));
-        let after = leases.told(leases.count(), at(3), true);
+        let after = leases.stamp(leases.count(), at(3), true);
         assert_eq!(leases.trust(INO, after, at(4)), Duration::from_secs(7));
         // Old marks can be dropped: a reply that was in flight for a whole lease has expired anyway.
         leases.call([Ino(9)].into_iter(), &[], at(12));
         leases.call([Ino(9)].into_iter(), &[], at(21));
-        assert_eq!(leases.called.last(INO), None, "it would be kept for ever");
+        assert_eq!(leases.called.last(INO), None, "old marks must be dropped");
         leases.end_all();
         assert_eq!(leases.trust(INO, after, at(4)), Duration::ZERO);
     }
@@ -303,9 +303,9 @@ mod tests {
         leases.hold_for(8_000);
         for n in 1..1000 {
             let now = Micros(n * 1_000_000);
-            let told = leases.told(leases.count(), now, true);
-            leases.told_of_dir(Ino(n), told, now);
-            assert!(leases.dirs.last(Ino(n.saturating_sub(7).max(1))).is_some(), "while it is promised");
+            let told = leases.stamp(leases.count(), now, true);
+            leases.note_dir_lease(Ino(n), told, now);
+            assert!(leases.dirs.last(Ino(n.saturating_sub(7).max(1))).is_some(), "kept during its lease");
         }
         assert!(leases.dirs.young.len() + leases.dirs.old.len() < 20);
     }
@@ -315,23 +315,23 @@ mod tests {
         let mut leases = Leases::default();
         leases.hold_for(8_000);
         let now = Micros(1_000_000);
-        let before = leases.told(leases.count(), now, true);
+        let before = leases.stamp(leases.count(), now, true);
         let with = leases.change(INO, before, now);
         assert_eq!(leases.trust(INO, before, now), Duration::ZERO);
         assert_eq!(leases.trust(INO, with, now), OWN_CHANGE);
         assert_eq!(leases.trust_name(INO, before, now), Duration::ZERO);
         assert_eq!(leases.trust_name(INO, with, now), Duration::from_secs(8));
-        let mut asked = |at: Micros| {
-            let told = leases.told(leases.count(), at, true);
+        let mut requested = |at: Micros| {
+            let told = leases.stamp(leases.count(), at, true);
             leases.trust(INO, told, at)
         };
         assert_eq!(
-            asked(Micros(1_999_999)),
+            requested(Micros(1_999_999)),
             OWN_CHANGE,
-            "an answer of before the change may still be on its way"
+            "a reply from before the change may still be in flight"
         );
-        assert_eq!(asked(Micros(2_000_000)), Duration::from_secs(8));
+        assert_eq!(requested(Micros(2_000_000)), Duration::from_secs(8));
         leases.call([INO].into_iter(), &[], now);
-        assert_eq!(leases.change(INO, with, now), Told::default(), "somebody else has changed it since");
+        assert_eq!(leases.change(INO, with, now), Told::default(), "another client has changed it since");
     }
 }

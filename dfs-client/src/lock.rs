@@ -3,7 +3,7 @@
 //!
 //! Ordering:
 //! - An unlock takes effect locally first, and a lock takes effect locally last. The claims of a resumed session
-//!   therefore never exceed what the master granted. A request whose reply was lost takes effect when it is repeated.
+//!   therefore never exceed the granted locks. A request whose reply was lost takes effect when it is repeated.
 //! - One lock request per inode is in flight at a time. A queued request is not in flight: the master notifies it.
 //!
 //! Owns the users' lock quotas and each inode's `LockState`. May use `inode` and the folders below it.
@@ -29,7 +29,7 @@ use crate::session::Session;
 
 /// The interval at which a waiting request is repeated, because the master's notification can be lost with a
 /// connection.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an interrupted request waits for the reply to its cancellation. The lock may have been granted by then.
 const CANCEL_WAIT: Duration = Duration::from_millis(50);
 
@@ -74,16 +74,16 @@ impl<N: Net> Locks<N> {
     pub(crate) async fn lock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
-        ask: LockAsk,
+        wanted: LockAsk,
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<()> {
         let inode = &file.inode;
-        let LockAsk { owner, pid, range, kind } = ask;
-        file.await_closes(ask, interrupted.is_some()).await;
+        let LockAsk { owner, pid, range, kind } = wanted;
+        file.await_closes(wanted, interrupted.is_some()).await;
         let wait = interrupted.is_some().then(|| self.env.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
         // Registered before the request, because the notification can overtake the reply.
-        let _line = wait.map(|number| Line::stand(inode, number));
+        let _waiter = wait.map(|number| Waiter::begin(inode, number));
         let mut unanswered = Unanswered { locks: self, file, request: Some(request) };
         let result = self.acquire(file, request, interrupted).await;
         if result != Err(Error::TimedOut) {
@@ -102,29 +102,29 @@ impl<N: Net> Locks<N> {
         let SetLock { owner, range, kind, wait, .. } = request;
         let (Some(number), Some(interrupted)) = (wait, interrupted) else {
             return self
-                .set_lock(file, &request, self.env.patience())
+                .set_lock(file, &request, self.env.default_deadline())
                 .await?
                 .then_some(())
                 .ok_or(Error::Locked);
         };
         // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
         let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
-        if downgrades && self.set_lock(file, &request, self.env.patience()).await? {
+        if downgrades && self.set_lock(file, &request, self.env.default_deadline()).await? {
             return Ok(());
         }
         let acquire = async {
             // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
-            while !self.set_lock(file, &request, self.env.patience()).await? {
+            while !self.set_lock(file, &request, self.env.default_deadline()).await? {
                 let granted =
                     inode.until(|state| (state.is_dead() || state.locks.take_granted(number)).then_some(()));
-                let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, granted).await;
             }
             Ok(())
         };
         tokio::select! {
             biased;
             result = acquire => result,
-            () = interrupted => self.leave_line(file, &request, number).await,
+            () = interrupted => self.cancel_wait(file, &request, number).await,
         }
     }
 
@@ -150,8 +150,8 @@ impl<N: Net> Locks<N> {
             Box::pin(self.send_due_unlocks(inode, until)).await?;
         }
         loop {
-            let answer = match self.rpc.ask_in(request, Scope::Session(inode.incarnation), until).await {
-                Ok(answer) => answer,
+            let reply = match self.rpc.call_in(request, Scope::Session(inode.incarnation), until).await {
+                Ok(reply) => reply,
                 Err(refused) => {
                     if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
                         // The unlock has taken effect locally and must still reach the master.
@@ -166,10 +166,10 @@ impl<N: Net> Locks<N> {
             }
             // Checked under the inode's lock, which a resume also takes. A resume since the reply did not claim this
             // lock.
-            if self.session.view().link != Some(answer.link) {
+            if self.session.view().link != Some(reply.link) {
                 continue;
             }
-            let LockSet { held } = answer.body;
+            let LockSet { held } = reply.body;
             if held && let Some(kind) = kind {
                 state.locks.lock(file.id, Locked { owner, pid, range, kind });
             }
@@ -197,7 +197,7 @@ impl<N: Net> Locks<N> {
     }
 
     /// Cancels a waiting request after a signal.
-    async fn leave_line(
+    async fn cancel_wait(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         request: &SetLock,
@@ -208,12 +208,12 @@ impl<N: Net> Locks<N> {
         let cancel = CancelLock { ino, owner, range, kind, wait: number };
         let inode = &file.inode;
         let until = Until::within(CANCEL_WAIT);
-        let asked = async {
+        let cancelled = async {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
-            self.rpc.ask_in(&cancel, Scope::Session(inode.incarnation), until).await
+            self.rpc.call_in(&cancel, Scope::Session(inode.incarnation), until).await
         };
-        match asked.await {
-            Ok(answer) if !answer.body.held => {}
+        match cancelled.await {
+            Ok(reply) if !reply.body.held => {}
             // The lock was granted together with the signal. Repeating the request records it locally.
             Ok(_) => {
                 let confirm = SetLock { wait: None, ..*request };
@@ -235,9 +235,9 @@ impl<N: Net> Locks<N> {
         let withdraw = async move {
             if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
                 let cancel = CancelLock { ino, owner, range, kind, wait };
-                locks.rpc.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+                locks.rpc.call_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
             }
-            locks.tell_parts(&inode, request).await
+            locks.send_parts(&inode, request).await
         };
         self.env.spawn(async move {
             if let Err(error) = withdraw.await {
@@ -248,21 +248,21 @@ impl<N: Net> Locks<N> {
 
     /// Sends the owner's local lock state in the request's range to the master, without a deadline. After an unlock, it
     /// sends only the unlocked parts: the master already knows of later locks.
-    async fn tell_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
+    async fn send_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
         let _turn = inode.lock_turn.lock().await;
         let parts = inode.lock().locks.parts(request.owner, request.range);
         for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
             let part = SetLock { range, kind, wait: None, ..request };
-            self.rpc.ask_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            self.rpc.call_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
         }
         Ok(())
     }
 
     /// Handles the master's notification that a waiting request was granted.
-    pub(crate) fn lock_given(&self, given: &LockGiven) {
-        let Some(inode) = self.inodes.get(given.ino) else { return };
+    pub(crate) fn lock_granted(&self, granted: &LockGiven) {
+        let Some(inode) = self.inodes.get(granted.ino) else { return };
         let mut state = inode.lock();
-        if state.locks.note_granted(given.wait) {
+        if state.locks.note_granted(granted.wait) {
             drop(state);
             inode.changed.notify_waiters();
         }
@@ -272,29 +272,29 @@ impl<N: Net> Locks<N> {
     pub(crate) async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
         let file = &file.open();
         let request = all_unlocked(file, owner);
-        let told = self.env.patience().bound(self.tell_parts(&file.inode, request)).await;
-        if told == Err(Error::TimedOut) {
+        let sent = self.env.default_deadline().bound(self.send_parts(&file.inode, request)).await;
+        if sent == Err(Error::TimedOut) {
             self.withdraw(file, request);
         }
         // The end of the session has released the locks too.
-        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
+        sent?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
     }
 
-    /// Asks the master for a lock that conflicts with `ask`.
+    /// Asks the master for a lock that conflicts with `wanted`.
     pub(crate) async fn test_lock(
         &self,
         open: &OpenFile,
-        ask: LockAsk,
+        wanted: LockAsk,
         until: Until,
     ) -> Result<Option<LockHeld>> {
-        let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, ask);
-        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
+        let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, wanted);
+        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..wanted }, false).await;
         if !inode.lock().locks.unlocks_due().is_empty() {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
             self.send_due_unlocks(inode, until).await?;
         }
         let request = TestLock { ino: inode.ino, owner, range, kind };
-        let held = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+        let held = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
         Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
     }
 }
@@ -315,19 +315,19 @@ impl<N: Net> Drop for Unanswered<'_, N> {
 }
 
 /// Registers a numbered request as waiting in the master's queue, until it is dropped.
-struct Line<'a> {
+struct Waiter<'a> {
     inode: &'a Inode,
     number: u64,
 }
 
-impl<'a> Line<'a> {
-    fn stand(inode: &'a Inode, number: u64) -> Line<'a> {
+impl<'a> Waiter<'a> {
+    fn begin(inode: &'a Inode, number: u64) -> Waiter<'a> {
         inode.lock().locks.begin_wait(number);
-        Line { inode, number }
+        Waiter { inode, number }
     }
 }
 
-impl Drop for Line<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.inode.lock().locks.end_wait(self.number);
     }

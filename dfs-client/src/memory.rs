@@ -23,7 +23,7 @@ impl Memory {
     }
 
     /// Returns whether a writer may buffer `bytes` more.
-    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: u64) -> bool {
         self.used.load(Ordering::Relaxed).saturating_add(bytes) <= self.limit
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) struct Counters {
     pub(crate) hedged: Counter,
     pub(crate) hedges_won: Counter,
-    pub(crate) silent: Counter,
+    pub(crate) unresponsive: Counter,
     pub(crate) retries: Counter,
 }
 
@@ -39,7 +39,7 @@ impl Counters {
         Counts {
             hedged_reads: of(&self.hedged),
             hedges_won: of(&self.hedges_won),
-            silent_reads: of(&self.silent),
+            silent_reads: of(&self.unresponsive),
             retries: of(&self.retries),
         }
     }

@@ -7,7 +7,7 @@ mod tree;
 
 use std::sync::{Arc, Mutex};
 
-use self::open::Early;
+use self::open::OpenPrefetch;
 use self::tree::Walks;
 use crate::cache::Caches;
 use crate::env::Env;
@@ -28,7 +28,7 @@ pub(crate) struct Prefetch<N: Net> {
     io: Arc<Io<N>>,
     files: Arc<Files<N>>,
 
-    early_opens: Mutex<Early>,
+    opens: Mutex<OpenPrefetch>,
     walks: Mutex<Walks>,
 }
 
@@ -50,7 +50,7 @@ impl<N: Net> Prefetch<N> {
             rpc: Arc::clone(rpc),
             io: Arc::clone(io),
             files: Arc::clone(files),
-            early_opens: Mutex::default(),
+            opens: Mutex::default(),
             walks: Mutex::default(),
         })
     }

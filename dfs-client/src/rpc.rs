@@ -17,7 +17,7 @@ use dfs_proto::meta::Servers;
 use tokio::sync::Notify;
 
 pub(crate) use self::admission::{Admission, Assignment};
-pub(crate) use self::master::{Answer, Refused, Scope};
+pub(crate) use self::master::{Refused, Reply, Scope};
 pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
 
 use self::chunk_servers::Directory;

@@ -39,7 +39,7 @@ pub(crate) struct Session {
     view: Watched,
     /// The link went down, or is suspected.
     wake: Notify,
-    answered: Notify,
+    id_retired: Notify,
 }
 
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl Session {
             suspected: false,
         };
         let view = Watched::new(View { link: None, incarnation: 0, closed: false, denied: false });
-        Session { state: Mutex::new(state), view, wake: Notify::new(), answered: Notify::new() }
+        Session { state: Mutex::new(state), view, wake: Notify::new(), id_retired: Notify::new() }
     }
 
     pub(crate) fn facts(&self) -> Facts {
@@ -155,7 +155,7 @@ impl Session {
     }
 
     /// Returns whether the session's lease and its cache lease are certain to hold. Grants are valid only then.
-    pub(crate) fn lease_stands(&self, now: Micros) -> bool {
+    pub(crate) fn lease_is_valid(&self, now: Micros) -> bool {
         !self.cache_left(now).is_zero()
     }
 
@@ -175,8 +175,8 @@ impl Session {
     }
 
     /// Returns whether a request that was sent within `limit` got a reply.
-    pub(crate) fn heard_within(&self, now: Micros, limit: Duration) -> bool {
-        self.silent_for(now) < limit
+    pub(crate) fn replied_within(&self, now: Micros, limit: Duration) -> bool {
+        self.idle_for(now) < limit
     }
 
     /// Returns an upper bound on the master's clock.
@@ -216,7 +216,7 @@ impl Session {
     }
 
     /// Updates the leases, the clock and the log positions from the reply to a request sent at `sent`.
-    pub(crate) fn heard(&self, header: &Header, sent: Micros, received: Micros) {
+    pub(crate) fn note_reply(&self, header: &Header, sent: Micros, received: Micros) {
         let words = header.words;
         let mut state = lock(&self.state);
         state.clock.observe(words.word2, MasterMs(words.word1), sent);
@@ -238,7 +238,7 @@ impl Session {
 
     pub(crate) async fn take_request_id(&self) -> Ticket<'_> {
         loop {
-            let mut freed = std::pin::pin!(self.answered.notified());
+            let mut freed = std::pin::pin!(self.id_retired.notified());
             freed.as_mut().enable();
             {
                 let mut state = lock(&self.state);
@@ -338,7 +338,7 @@ impl Session {
     }
 
     /// Returns the time since the last request that got a reply was sent.
-    pub(crate) fn silent_for(&self, now: Micros) -> Duration {
+    pub(crate) fn idle_for(&self, now: Micros) -> Duration {
         Duration::from_micros(now.0.saturating_sub(lock(&self.state).last_sent.0))
     }
 
@@ -386,7 +386,7 @@ pub(crate) struct Ticket<'a> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        lock(&self.session.state).requests.answered(self.id);
-        self.session.answered.notify_waiters();
+        lock(&self.session.state).requests.retire(self.id);
+        self.session.id_retired.notify_waiters();
     }
 }

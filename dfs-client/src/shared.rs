@@ -88,12 +88,12 @@ struct Invalidator<N: Net> {
 
 impl<N: Net> RpcEvents for Invalidator<N> {
     fn on_link_lost(&self) {
-        self.cache.forget_absent();
-        self.cache.end_promises();
+        self.cache.clear_negative();
+        self.cache.revoke_leases();
         self.pauses.expire_pauses();
     }
 
     fn on_outcome_unknown(&self) {
-        self.cache.doubt_all();
+        self.cache.invalidate_all();
     }
 }

@@ -51,9 +51,9 @@ mod tests {
     #[test]
     fn pieces_stop_at_windows_and_chunks() {
         let chunk = ChunkSize::try_from(64 << 10).unwrap();
-        let cut = pieces(chunk, 65_000, 70_000);
+        let parts = pieces(chunk, 65_000, 70_000);
         let lens: Vec<(u64, u32, u32)> =
-            cut.iter().map(|p| (p.index.0, p.range.offset, p.range.len)).collect();
+            parts.iter().map(|p| (p.index.0, p.range.offset, p.range.len)).collect();
         assert_eq!(lens, [(0, 65_000, 536), (1, 0, 65_536), (2, 0, 3_928)]);
         assert!(pieces(chunk, 5, 0).is_empty());
         let big = pieces(ChunkSize::DEFAULT, (64 << 20) - 10, 3 << 20);

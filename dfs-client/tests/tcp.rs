@@ -60,7 +60,7 @@ fn server(tcp: &PeerAddr, unix: &Path) -> Peer {
     Peer::Server(Arc::new(ServerAddr { num, id, tcp: tcp.to_string(), unix, os_boot: OsBootId(1) }))
 }
 
-fn ask() -> Outgoing {
+fn request() -> Outgoing {
     Outgoing::request(&KeepAlive { servers_epoch: 0 }).unwrap()
 }
 
@@ -70,12 +70,12 @@ async fn master_link_delivers_notices_and_its_closure() {
     let net = net(vec![bound.to_string()]);
     let (notices, mut incoming) = mpsc::channel(8);
     let link = net.dial_master(notices).await.unwrap();
-    net.call(&Peer::Master(link), ask(), WAIT).await.unwrap();
+    net.call(&Peer::Master(link), request(), WAIT).await.unwrap();
     let Some(Notice::Frame(from, frame)) = incoming.recv().await else { panic!("no recall") };
     assert_eq!((from, frame.header.op), (link, Op::Recall));
     net.hang_up(link);
     assert!(matches!(incoming.recv().await, Some(Notice::Closed(over)) if over == link));
-    assert_eq!(net.call(&Peer::Master(link), ask(), WAIT).await.unwrap_err(), NetError::Closed);
+    assert_eq!(net.call(&Peer::Master(link), request(), WAIT).await.unwrap_err(), NetError::Closed);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,20 +86,20 @@ async fn batched_messages_are_sent_when_the_batch_ends() {
     let mut peers = Vec::new();
     for _ in 0..2 {
         let peer = Peer::Master(net.dial_master(notices.clone()).await.unwrap());
-        net.call(&peer, ask(), WAIT).await.unwrap();
+        net.call(&peer, request(), WAIT).await.unwrap();
         incoming.recv().await.unwrap();
         peers.push(peer);
     }
     // The connection's reader also flushes queued messages before it goes idle.
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let mut calls = [0, 1, 0].map(|peer| Box::pin(net.call(&peers[peer], ask(), WAIT)));
+    let mut calls = [0, 1, 0].map(|peer| Box::pin(net.call(&peers[peer], request(), WAIT)));
     poll_fn(|context| {
         net.together(|| {
             for call in &mut calls {
                 assert!(call.as_mut().poll(context).is_pending());
             }
             std::thread::sleep(Duration::from_millis(50));
-            assert!(incoming.try_recv().is_err(), "a peer has heard of one already");
+            assert!(incoming.try_recv().is_err(), "a message was sent before the batch ended");
         });
         Poll::Ready(())
     })
@@ -141,7 +141,7 @@ async fn missing_unix_socket_falls_back_to_tcp() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(Vec::new());
     let peer = server(&bound, &dir.path().join("none"));
-    assert!(net.call(&peer, ask(), WAIT).await.is_ok());
+    assert!(net.call(&peer, request(), WAIT).await.is_ok());
 }
 
 #[tokio::test]
@@ -153,7 +153,7 @@ async fn refused_unix_socket_proves_death_only_for_that_dial() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(Vec::new());
     let peer = server(&bound, &path);
-    assert_eq!(net.call(&peer, ask(), WAIT).await.unwrap_err(), NetError::Unreachable { dead: true });
+    assert_eq!(net.call(&peer, request(), WAIT).await.unwrap_err(), NetError::Unreachable { dead: true });
     // During the backoff after a failed dial, there is no new proof of death.
-    assert!(net.call(&peer, ask(), WAIT).await.is_ok());
+    assert!(net.call(&peer, request(), WAIT).await.is_ok());
 }

@@ -10,7 +10,7 @@ use crate::cache::Caches;
 use crate::lease::{Marks, Told, ToldAttr};
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::Answer;
+use crate::rpc::Reply;
 
 /// The most bare inodes in each of two generations, about 10 MiB in all. A listing of this many files needs no request
 /// for any of them.
@@ -60,7 +60,7 @@ impl AttrCache {
         self.bare.insert_within(BARE_MAX, attr.ino, told);
     }
 
-    fn forget(&mut self, ino: Ino, seen: LogIndex) {
+    fn invalidate(&mut self, ino: Ino, seen: LogIndex) {
         self.bare.remove(ino);
         self.dirs.remove(&ino);
         // The reply to an earlier change may still be in flight.
@@ -92,7 +92,7 @@ impl<N: Net> Caches<N> {
     }
 
     /// Returns the lease under which the inode is known to be bare, while it is valid.
-    pub(crate) fn told_bare(&self, ino: Ino) -> Option<Told> {
+    pub(crate) fn bare_lease(&self, ino: Ino) -> Option<Told> {
         let told = {
             let attrs = lock(&self.attrs);
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
@@ -101,7 +101,7 @@ impl<N: Net> Caches<N> {
         told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero())
     }
 
-    /// Saves the lease from [`Caches::told_bare`] before a local change that leaves the inode bare.
+    /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.
     pub(crate) fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
         told.map(|told| Bare { told, last_change: lock(&self.leases).last_change(ino) })
     }
@@ -120,13 +120,13 @@ impl<N: Net> Caches<N> {
 
     /// Caches the directory attributes in the reply to a name change. Returns their lease, if there are any. The change ends the
     /// leases from before it.
-    pub(crate) fn note_dirs<T>(&self, answer: &Answer<T>) -> Option<Told> {
-        let dirs = answer.dirs.as_ref()?;
+    pub(crate) fn note_dirs<T>(&self, reply: &Reply<T>) -> Option<Told> {
+        let dirs = reply.dirs.as_ref()?;
         let now = self.env.now();
-        let mut lease = answer.told;
+        let mut lease = reply.told;
         for attr in dirs {
-            lease = lock(&self.leases).change(attr.ino, answer.told, now);
-            lock(&self.attrs).note_dir(*attr, lease, answer.index);
+            lease = lock(&self.leases).change(attr.ino, reply.told, now);
+            lock(&self.attrs).note_dir(*attr, lease, reply.index);
         }
         Some(lease)
     }
@@ -134,12 +134,12 @@ impl<N: Net> Caches<N> {
     /// Records a local change of the inode. Invalidates its cached attributes and the replies to earlier requests.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
         lock(&self.leases).change(ino, Told::default(), self.env.now());
-        self.forget_attrs(ino);
+        self.invalidate_attrs(ino);
     }
 
     /// Drops the cached attributes of an inode.
-    pub(super) fn forget_attrs(&self, ino: Ino) {
-        lock(&self.attrs).forget(ino, self.session.log_seen().0);
+    pub(super) fn invalidate_attrs(&self, ino: Ino) {
+        lock(&self.attrs).invalidate(ino, self.session.log_seen().0);
         if let Some(inode) = self.inodes.get(ino) {
             inode.lock().attrs.invalidate();
         }
@@ -147,8 +147,8 @@ impl<N: Net> Caches<N> {
 
     /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Caches::note_dirs`]. The reply may have
     /// waited for one client while another found the inode and changed it.
-    pub(crate) fn told_of_new(&self, attr: Attr, told: Told, dirs_told: Option<Told>) -> ToldAttr {
+    pub(crate) fn lease_of_new(&self, attr: Attr, told: Told, dirs_lease: Option<Told>) -> ToldAttr {
         let is_changed = lock(&self.leases).is_called_back(attr.ino, told);
-        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_told.unwrap_or(told) } }
+        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_lease.unwrap_or(told) } }
     }
 }

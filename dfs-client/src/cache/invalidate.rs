@@ -32,7 +32,7 @@ impl<N: Net> Caches<N> {
         let parents = names.iter().map(|(dir, _)| *dir);
         lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
-        inos.iter().copied().chain(parents).for_each(|ino| self.forget_attrs(ino));
+        inos.iter().copied().chain(parents).for_each(|ino| self.invalidate_attrs(ino));
         let (ack, done) = Ack::new();
         if !planted!(KernelNotCalled) {
             let names = names.into_iter().map(|(dir, name)| (dir, name.into_vec())).collect();
@@ -65,7 +65,7 @@ impl<N: Net> Caches<N> {
             if numbers.is_empty() {
                 return;
             }
-            match rpc.ask_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
+            match rpc.call_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
                 Ok(_) | Err(Refused::SessionLost) => {}
                 Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
             }
@@ -74,22 +74,22 @@ impl<N: Net> Caches<N> {
 
     /// Revokes all metadata leases in the client. Needed when the link is lost, because the master can no longer call
     /// back.
-    pub(crate) fn end_promises(&self) {
+    pub(crate) fn revoke_leases(&self) {
         lock(&self.leases).end_all();
         *lock(&self.attrs) = AttrCache::default();
     }
 
     /// Revokes all metadata leases, and invalidates the kernel's caches without waiting.
-    pub(crate) fn doubt_all(&self) {
-        self.end_promises();
+    pub(crate) fn invalidate_all(&self) {
+        self.revoke_leases();
         self.env.upcalls.forget_all(Ack::new().0);
     }
 
     /// Revokes all metadata leases, and waits until the kernel has invalidated its caches. Must precede an open or
     /// resume of the session, because the master then assumes that the client caches nothing.
-    pub(crate) async fn disbelieve(&self) {
-        self.end_promises();
-        if !lock(&self.leases).take_believed() {
+    pub(crate) async fn invalidate_all_and_wait(&self) {
+        self.revoke_leases();
+        if !lock(&self.leases).take_has_leased() {
             return;
         }
         let (ack, done) = Ack::new();

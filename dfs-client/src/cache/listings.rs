@@ -36,7 +36,7 @@ pub(super) struct Listings {
 #[derive(Debug)]
 struct Added {
     dir: Ino,
-    asked: Micros,
+    requested: Micros,
     entries: usize,
 }
 
@@ -44,7 +44,7 @@ impl Listings {
     fn add(&mut self, dir: Ino, page: Page) {
         // An empty directory uses memory too.
         let entries = page.entries.len() + 1;
-        self.order.push_back(Added { dir, asked: page.asked, entries });
+        self.order.push_back(Added { dir, requested: page.requested, entries });
         self.entries += entries;
         self.pages.insert(dir, page);
         while self.entries > ENTRIES_MAX {
@@ -53,9 +53,9 @@ impl Listings {
     }
 
     fn drop_oldest(&mut self) {
-        let Some(Added { dir, asked, entries }) = self.order.pop_front() else { return };
+        let Some(Added { dir, requested, entries }) = self.order.pop_front() else { return };
         self.entries -= entries;
-        if self.pages.get(&dir).is_some_and(|page| page.asked == asked) {
+        if self.pages.get(&dir).is_some_and(|page| page.requested == requested) {
             self.pages.remove(&dir);
         }
     }
@@ -63,21 +63,21 @@ impl Listings {
 
 impl<N: Net> Caches<N> {
     /// Caches a directory's first page if it is the complete listing and its lease is long enough.
-    pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
-        let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
-        if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
+    pub(crate) fn cache_listing(&self, dir: Ino, page: &Page) {
+        let is_complete = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
+        if is_complete && self.trust(dir, page.told) >= LISTING_LEFT {
             lock(&self.listings).add(dir, page.clone());
         }
     }
 
-    /// Returns the entries that [`Caches::kept_listing`] would probably return, without validating each one.
-    pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
+    /// Returns the entries that [`Caches::cached_listing`] would probably return, without validating each one.
+    pub(crate) fn cached_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
         let page = lock(&self.listings).pages.get(&dir)?.clone();
         (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
     /// Returns the cached listing if the master would return the same now.
-    pub(crate) fn kept_listing(&self, dir: Ino) -> Option<Page> {
+    pub(crate) fn cached_listing(&self, dir: Ino) -> Option<Page> {
         let page = lock(&self.listings).pages.get(&dir)?.clone();
         let now = self.env.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
@@ -86,14 +86,14 @@ impl<N: Net> Caches<N> {
             return None;
         }
         let leases = lock(&self.leases);
-        let stands = inos().chain([dir]).all(|ino| leases.unwritten(ino, page.told, now) >= LISTING_LEFT);
-        stands.then_some(Page { asked: now, ..page })
+        let is_valid = inos().chain([dir]).all(|ino| leases.unwritten(ino, page.told, now) >= LISTING_LEFT);
+        is_valid.then_some(Page { requested: now, ..page })
     }
 
     /// Evicts the listings whose lease has expired.
     pub(crate) fn sweep_listings(&self) {
         let (now, life) = (self.env.now(), lock(&self.leases).life());
-        let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;
+        let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.requested.0)) > life;
         let mut listings = lock(&self.listings);
         while listings.order.front().is_some_and(is_over) {
             listings.drop_oldest();

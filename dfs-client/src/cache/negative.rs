@@ -23,25 +23,25 @@ const NAMES_MAX: usize = 1 << 20;
 
 /// The directories whose complete set of possible names is known.
 #[derive(Debug, Default)]
-pub(super) struct Absent {
+pub(super) struct NegativeCache {
     /// Hashes of the names that may exist.
     dirs: BTreeMap<Ino, BTreeSet<u64>>,
     names: usize,
     /// The number of mkdir requests in flight. A reply can arrive after a callback for the new directory, or after a
     /// local process has found it and created a name in it.
-    making: usize,
+    mkdirs: usize,
     changed: BTreeSet<Ino>,
 }
 
 /// Counts a mkdir as in flight until it is dropped.
-pub(crate) struct Making<'a, N: Net>(&'a Caches<N>);
+pub(crate) struct PendingMkdir<'a, N: Net>(&'a Caches<N>);
 
-impl<N: Net> Drop for Making<'_, N> {
+impl<N: Net> Drop for PendingMkdir<'_, N> {
     fn drop(&mut self) {
-        let mut absent = lock(&self.0.absent);
-        absent.making -= 1;
-        if absent.making == 0 {
-            absent.changed.clear();
+        let mut negative = lock(&self.0.negative);
+        negative.mkdirs -= 1;
+        if negative.mkdirs == 0 {
+            negative.changed.clear();
         }
     }
 }
@@ -53,13 +53,13 @@ fn hash(name: &[u8]) -> u64 {
     })
 }
 
-impl Absent {
-    fn forget_all(&mut self) {
+impl NegativeCache {
+    fn clear(&mut self) {
         self.dirs.clear();
         self.names = 0;
     }
 
-    fn forget(&mut self, dir: Ino) {
+    fn invalidate(&mut self, dir: Ino) {
         if let Some(names) = self.dirs.remove(&dir) {
             self.names -= names.len();
         }
@@ -68,54 +68,54 @@ impl Absent {
 
 impl<N: Net> Caches<N> {
     /// Registers a mkdir that is about to be sent.
-    pub(crate) fn make_dir(&self) -> Making<'_, N> {
-        lock(&self.absent).making += 1;
-        Making(self)
+    pub(crate) fn begin_mkdir(&self) -> PendingMkdir<'_, N> {
+        lock(&self.negative).mkdirs += 1;
+        PendingMkdir(self)
     }
 
     /// Starts caching a new, empty directory, whose changes the master reports over `link`.
-    pub(crate) fn made_dir(&self, dir: Ino, link: LinkId) {
-        let mut absent = lock(&self.absent);
+    pub(crate) fn mark_complete(&self, dir: Ino, link: LinkId) {
+        let mut negative = lock(&self.negative);
         // Checked under the lock, so that a later loss of the link clears this entry.
-        if self.session.view().link == Some(link) && !absent.changed.contains(&dir) {
-            absent.dirs.insert(dir, BTreeSet::new());
+        if self.session.view().link == Some(link) && !negative.changed.contains(&dir) {
+            negative.dirs.insert(dir, BTreeSet::new());
         }
     }
 
     /// Records that the name may exist from now on.
-    pub(crate) fn may_come(&self, parent: Ino, name: &[u8]) {
-        let mut absent = lock(&self.absent);
-        let Some(names) = absent.dirs.get_mut(&parent) else {
-            if absent.making > 0 {
-                absent.changed.insert(parent);
+    pub(crate) fn note_may_exist(&self, parent: Ino, name: &[u8]) {
+        let mut negative = lock(&self.negative);
+        let Some(names) = negative.dirs.get_mut(&parent) else {
+            if negative.mkdirs > 0 {
+                negative.changed.insert(parent);
             }
             return;
         };
         if names.insert(hash(name)) {
-            absent.names += 1;
-            if absent.names > NAMES_MAX {
-                absent.forget_all();
+            negative.names += 1;
+            if negative.names > NAMES_MAX {
+                negative.clear();
             }
         }
     }
 
     /// Drops a directory in which another client has changed a name.
     pub(super) fn dir_changed(&self, dir: Ino) {
-        let mut absent = lock(&self.absent);
-        absent.forget(dir);
-        if absent.making > 0 {
-            absent.changed.insert(dir);
+        let mut negative = lock(&self.negative);
+        negative.invalidate(dir);
+        if negative.mkdirs > 0 {
+            negative.changed.insert(dir);
         }
     }
 
     /// Drops a directory that was removed.
-    pub(crate) fn dir_gone(&self, dir: Ino) {
-        lock(&self.absent).forget(dir);
+    pub(crate) fn dir_removed(&self, dir: Ino) {
+        lock(&self.negative).invalidate(dir);
     }
 
     /// Clears the cache. Without the link, the master no longer reports changes.
-    pub(crate) fn forget_absent(&self) {
-        lock(&self.absent).forget_all();
+    pub(crate) fn clear_negative(&self) {
+        lock(&self.negative).clear();
     }
 
     /// Returns the directory's lease if the name is known not to exist.
@@ -124,12 +124,12 @@ impl<N: Net> Caches<N> {
         if name.len() > NAME_MAX || name == SNAPSHOTS_DIR {
             return None;
         }
-        let absent = lock(&self.absent);
-        absent.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
+        let negative = lock(&self.negative);
+        negative.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
         let (life, told) = {
             let leases = lock(&self.leases);
             (leases.life(), leases.nothing_found(parent, leases.count()))
         };
-        self.session.heard_within(self.env.now(), life).then_some(told)
+        self.session.replied_within(self.env.now(), life).then_some(told)
     }
 }

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Answer, Rpc, Scope};
+use crate::rpc::{Reply, Rpc, Scope};
 
 /// The most entries returned per call: as many as a kernel's buffer holds with attributes.
 const SERVE_MAX: usize = 256;
@@ -25,7 +25,7 @@ pub(crate) struct Page {
     /// The cookie of the request.
     pub(crate) after: u64,
     /// The time of the request, or of the last revalidation.
-    pub(crate) asked: Micros,
+    pub(crate) requested: Micros,
     pub(crate) told: Told,
     /// The log index at which the master read it.
     pub(crate) index: LogIndex,
@@ -52,7 +52,7 @@ impl Page {
 
     /// Returns the time from the page's request to `called`.
     pub(crate) fn age(&self, called: Micros) -> Duration {
-        Duration::from_micros(called.0.saturating_sub(self.asked.0))
+        Duration::from_micros(called.0.saturating_sub(self.requested.0))
     }
 
     pub(crate) fn last_cookie(&self) -> u64 {
@@ -61,11 +61,11 @@ impl Page {
 }
 
 impl<N: Net> Caches<N> {
-    pub(crate) async fn ask_page(&self, rpc: &Rpc<N>, dir: Ino, cookie: u64) -> Result<Page> {
+    pub(crate) async fn fetch_page(&self, rpc: &Rpc<N>, dir: Ino, cookie: u64) -> Result<Page> {
         let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
-        let asked = self.env.now();
-        let Answer { body: listing, told, index, .. } =
-            rpc.ask_in(&request, Scope::Any, self.env.patience()).await?;
+        let requested = self.env.now();
+        let Reply { body: listing, told, index, .. } =
+            rpc.call_in(&request, Scope::Any, self.env.default_deadline()).await?;
         {
             let mut attrs = lock(&self.attrs);
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
@@ -74,7 +74,7 @@ impl<N: Net> Caches<N> {
         }
         Ok(Page {
             after: cookie,
-            asked,
+            requested,
             told,
             index,
             parent: listing.parent,

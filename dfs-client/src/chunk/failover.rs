@@ -18,19 +18,19 @@ use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
 
 /// After this delay, a write or sync queries the master. Most complete in a hundredth of it.
-const WRITE_SILENT: Duration = Duration::from_secs(1);
+const QUERY_AFTER: Duration = Duration::from_secs(1);
 
 /// The shorter delay after a recent failover, when the excluded server's other chunks are about to move too.
-const WRITE_SILENT_AGAIN: Duration = Duration::from_millis(100);
+const QUERY_AFTER_FAILOVER: Duration = Duration::from_millis(100);
 
 /// How long the shorter delay applies. Each chunk that is found to have moved restarts this period.
-const LEFT_OUT_US: u64 = 10_000_000;
+const RECENT_FAILOVER_US: u64 = 10_000_000;
 
 /// The interval between queries. The failover waits for a lease to expire, which takes a few seconds.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of a query for a chunk's location.
-enum Whereabouts {
+enum LocationChange {
     /// The location is unchanged.
     Same,
     /// The chunk has no location at the moment, or the master did not reply.
@@ -51,14 +51,14 @@ impl<N: Net> ChunkOps<N> {
     ) -> Option<T> {
         let mut call = pin!(call);
         let moved = *lock(&self.moved);
-        let again = moved.is_some_and(|at| self.env.now().0.saturating_sub(at.0) < LEFT_OUT_US);
-        let wait = if again { WRITE_SILENT_AGAIN } else { WRITE_SILENT };
-        if let Ok(answer) = tokio::time::timeout(wait, &mut call).await {
-            return Some(answer);
+        let again = moved.is_some_and(|at| self.env.now().0.saturating_sub(at.0) < RECENT_FAILOVER_US);
+        let wait = if again { QUERY_AFTER_FAILOVER } else { QUERY_AFTER };
+        if let Ok(reply) = tokio::time::timeout(wait, &mut call).await {
+            return Some(reply);
         }
         tokio::select! {
             biased;
-            answer = &mut call => Some(answer),
+            reply = &mut call => Some(reply),
             () = Box::pin(self.until_moved(inode, places, until)) => None,
         }
     }
@@ -68,10 +68,10 @@ impl<N: Net> ChunkOps<N> {
         loop {
             let (mut moved, mut changing) = (false, false);
             for place in places {
-                match self.whereabouts(inode, place, until).await {
-                    Ok(Whereabouts::Same) => {}
-                    Ok(Whereabouts::Changing) => changing = true,
-                    Ok(Whereabouts::Moved) => moved = true,
+                match self.query_location(inode, place, until).await {
+                    Ok(LocationChange::Same) => {}
+                    Ok(LocationChange::Changing) => changing = true,
+                    Ok(LocationChange::Moved) => moved = true,
                     Err(refused) => {
                         // The call's own result decides the next step.
                         log::debug!("cannot locate chunk {}: {refused}", place.chunk());
@@ -86,19 +86,19 @@ impl<N: Net> ChunkOps<N> {
                 }
                 // Wait for all chunks: a retry would stall again on one that has not moved yet.
                 (_, true) => backoff.next(&mut lock(&self.env.rng)),
-                (false, false) => ASK_EVERY,
+                (false, false) => POLL_INTERVAL,
             };
             tokio::time::sleep(wait).await;
         }
     }
 
     /// Queries a chunk's current location, without reporting any server as failed.
-    async fn whereabouts(
+    async fn query_location(
         &self,
         inode: &Inode,
         old: &ChunkPlace,
         until: Until,
-    ) -> Result<Whereabouts, Refused> {
+    ) -> Result<LocationChange, Refused> {
         let differs = |new: &ChunkPlace| {
             (new.capability.chunk, new.capability.version) != (old.capability.chunk, old.capability.version)
         };
@@ -107,21 +107,21 @@ impl<N: Net> ChunkOps<N> {
             && known.capability.rights.write
             && differs(known)
         {
-            return Ok(Whereabouts::Moved);
+            return Ok(LocationChange::Moved);
         }
         let request = map_write(inode, old.index, None, Some(old.chunk()));
-        let answer = match self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await {
+        let reply = match self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await {
             Err(Refused::Final(Error::Stale)) => {
-                inode.forget_place(old);
-                return Ok(Whereabouts::Moved);
+                inode.invalidate_place(old);
+                return Ok(LocationChange::Moved);
             }
-            answer => answer?,
+            reply => reply?,
         };
-        let Some(place) = answer else { return Ok(Whereabouts::Changing) };
+        let Some(place) = reply else { return Ok(LocationChange::Changing) };
         if !differs(&place) {
-            return Ok(Whereabouts::Same);
+            return Ok(LocationChange::Same);
         }
         inode.lock().take_place(&Arc::new(place));
-        Ok(Whereabouts::Moved)
+        Ok(LocationChange::Moved)
     }
 }

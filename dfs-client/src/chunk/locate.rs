@@ -95,8 +95,8 @@ impl<N: Net> ChunkOps<N> {
                 // All of the chunk's servers may have failed before they received any data.
                 request.acked = Some(inode.lock().locations.disown(index));
             }
-            let answer = self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await?;
-            if let Some(place) = answer {
+            let reply = self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await?;
+            if let Some(place) = reply {
                 let place = Arc::new(place);
                 let mut state = inode.lock();
                 if place.new {
@@ -146,7 +146,7 @@ impl<N: Net> ChunkOps<N> {
             let count = u32::try_from(chunks.saturating_sub(index.0)).unwrap_or(MAP_AHEAD);
             (count.clamp(1, MAP_AHEAD), state.locations.assigned())
         };
-        let map = self.ask_map(inode, index, count, until).await?;
+        let map = self.fetch_map(inode, index, count, until).await?;
         let view = MapView::new(&map);
         let mut state = inode.lock();
         if state.may_cache() && map.size_epoch == state.size.epoch() && state.locations.assigned() == placed {
@@ -178,7 +178,7 @@ impl<N: Net> ChunkOps<N> {
     }
 
     /// Fetches a range of the file's chunk map from the master.
-    pub(crate) async fn ask_map(
+    pub(crate) async fn fetch_map(
         &self,
         inode: &Inode,
         first: ChunkIndex,
@@ -186,8 +186,8 @@ impl<N: Net> ChunkOps<N> {
         until: Until,
     ) -> Result<ReadMap, Refused> {
         let request = MapRead { ino: inode.ino, first, count: count.min(MAP_MAX) };
-        let map = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body;
-        inode.lock().see_cut(&map);
+        let map = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body;
+        inode.lock().detect_truncation(&map);
         Ok(map)
     }
 
@@ -202,9 +202,9 @@ impl<N: Net> ChunkOps<N> {
     /// Fetches the master's size epoch and adopts it. See [`State::take_epoch`].
     pub(crate) async fn take_epoch(&self, inode: &Inode, until: Until) -> Result<()> {
         let known = inode.size_epoch();
-        let answer =
-            self.rpc.ask_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
-        inode.lock().take_epoch(&answer, known);
+        let reply =
+            self.rpc.call_in(&Getattr { ino: inode.ino }, Scope::Session(inode.incarnation), until).await?;
+        inode.lock().take_epoch(&reply, known);
         Ok(())
     }
 }

@@ -24,7 +24,7 @@ use crate::split::Piece;
 
 /// Rounds in which every member may report corruption before the read fails. Their backoff totals about five seconds,
 /// and members repair each other's blocks in less than one.
-const ROTTEN_ROUNDS: u32 = 12;
+const CORRUPT_ROUNDS: u32 = 12;
 
 /// A query to a chunk's members.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +94,7 @@ impl<N: Net> ChunkOps<N> {
         source: Source,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        self.ask_members(inode, Wanted { op: Op::Read, piece }, source, until).await
+        self.query_members(inode, Wanted { op: Op::Read, piece }, source, until).await
     }
 
     /// Returns a bitmap of the allocated blocks in the piece's chunk, lowest block first. Trailing holes may be
@@ -109,10 +109,10 @@ impl<N: Net> ChunkOps<N> {
         source: Source,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        self.ask_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
+        self.query_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
     }
 
-    async fn ask_members(
+    async fn query_members(
         &self,
         inode: &Inode,
         wanted: Wanted,
@@ -126,7 +126,7 @@ impl<N: Net> ChunkOps<N> {
         let mut pending: Option<Member> = None;
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
-        let (mut rotten, mut rotten_rounds) = (0, 0);
+        let (mut corrupt, mut corrupt_rounds) = (0, 0);
         let mut admission =
             Admission::new(&self.rpc, if wanted.op == Op::Read { piece.range.len } else { 0 });
         loop {
@@ -147,7 +147,7 @@ impl<N: Net> ChunkOps<N> {
             };
             let (member, next) = match first {
                 Some(first) => match self
-                    .ask_member(inode, &place, (first, &tried, &mut admission), wanted, until)
+                    .query_member(inode, &place, (first, &tried, &mut admission), wanted, until)
                     .await?
                 {
                     Ok(bytes) => return Ok(bytes),
@@ -163,22 +163,22 @@ impl<N: Net> ChunkOps<N> {
                 | ChunkNext::Suspect { .. }
                 | ChunkNext::Corrupt => {
                     pending = member.filter(|_| next == ChunkNext::Primary).or(pending);
-                    rotten += usize::from(next == ChunkNext::Corrupt);
+                    corrupt += usize::from(next == ChunkNext::Corrupt);
                     tried.extend(member.map(|member| member.server));
                 }
                 ChunkNext::Again => self.rpc.pause(&mut backoff, until).await?,
                 ChunkNext::NewPlace | ChunkNext::OldEpoch => {
-                    rotten_rounds += u32::from(rotten >= place.members.len());
-                    check_recoverable(rotten_rounds, &place, piece)?;
+                    corrupt_rounds += u32::from(corrupt >= place.members.len());
+                    check_recoverable(corrupt_rounds, &place, piece)?;
                     if let Some(member) = pending.take() {
-                        self.rpc.tell(member, place.chunk(), Suspicion::Pending);
+                        self.rpc.send_report(member, place.chunk(), Suspicion::Pending);
                     }
-                    rotten = 0;
+                    corrupt = 0;
                     tried.clear();
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                     self.rpc.pause(&mut backoff, until).await?;
                     if let Source::Map(view) = &mut source {
-                        *view = MapView::new(&self.ask_map(inode, piece.index, 1, until).await?);
+                        *view = MapView::new(&self.fetch_map(inode, piece.index, 1, until).await?);
                     }
                 }
             }
@@ -191,7 +191,7 @@ impl<N: Net> ChunkOps<N> {
 
     /// Reads from `first`, and hedges to a member outside `tried`. Returns the data, or the member that failed and the
     /// next step.
-    async fn ask_member(
+    async fn query_member(
         &self,
         inode: &Inode,
         place: &ChunkPlace,
@@ -200,21 +200,21 @@ impl<N: Net> ChunkOps<N> {
         until: Until,
     ) -> Result<Result<Bytes, (Member, ChunkNext)>, Refused> {
         let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.index));
-        let ask = |server| {
+        let message = |server| {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
             ReadRequest { capability, range, at_rest }.to_message(wanted.op)
         };
         let deadline = until.cap(self.env.config.chunk_deadline);
-        let (from, answer) = self.rpc.call_either((place, tried), first, range.len, ask, deadline).await;
-        admission.release(answer.is_ok().then_some(from.server));
-        if let Ok(frame) = &answer
+        let (from, reply) = self.rpc.call_either((place, tried), first, range.len, message, deadline).await;
+        admission.release(reply.is_ok().then_some(from.server));
+        if let Ok(frame) = &reply
             && usize::from(frame.header.load.queue) > place.members.len()
         {
             let now = self.env.now();
             inode.lock().crowd.note_readers(frame.header.load.queue, now);
         }
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
-        Ok(match answer {
+        Ok(match reply {
             Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.index) != grant => {
                 Err((from, ChunkNext::Again))
             }
@@ -235,10 +235,10 @@ impl<N: Net> ChunkOps<N> {
     /// A secondary's pending writes are then on all members, and may be read even if the primary died before it
     /// confirmed them. A read may rely on this only if the grant is the same before and after it.
     fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
-        let lease_stands = self.session.lease_stands(self.env.now());
+        let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let state = inode.lock();
-        let answered = !state.ops.has_abandoned() && state.ops.is_idle(index);
-        (lease_stands && state.may_cache() && answered).then_some(state.grant.id())
+        let all_acked = !state.ops.has_abandoned() && state.ops.is_idle(index);
+        (lease_is_valid && state.may_cache() && all_acked).then_some(state.grant.id())
     }
 
     fn after_read(&self, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
@@ -297,14 +297,14 @@ impl<N: Net> ChunkOps<N> {
 
 /// Fails a read once every replica has reported corruption in too many rounds.
 fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> Result<(), Error> {
-    if corrupt_rounds < ROTTEN_ROUNDS {
+    if corrupt_rounds < CORRUPT_ROUNDS {
         return Ok(());
     }
     log::error!(chunk:% = place.chunk(), offset = piece.range.offset, len = piece.range.len; "read failed: no replica has an intact block; see `dfs damaged`");
     Err(Error::Io)
 }
 
-/// Returns whether the primary is still untried after the reply from `answered`.
-fn is_left(primary: Option<&Member>, answered: Option<Member>, tried: &[ServerNum]) -> bool {
-    primary.is_some_and(|primary| Some(*primary) != answered && !tried.contains(&primary.server))
+/// Returns whether the primary is still untried after the reply from `replied`.
+fn is_left(primary: Option<&Member>, replied: Option<Member>, tried: &[ServerNum]) -> bool {
+    primary.is_some_and(|primary| Some(*primary) != replied && !tried.contains(&primary.server))
 }

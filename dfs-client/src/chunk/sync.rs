@@ -22,7 +22,7 @@ use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
 const SYNC_BATCH: usize = 64;
 
 /// A disk may take this many times longer to sync than to read or write.
-const SYNC_PATIENCE: u32 = 3;
+const SYNC_TIMEOUT_FACTOR: u32 = 3;
 
 /// The outcome of a chunk's sync. `None` means that the chunk moved to a newer version before the reply.
 type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);
@@ -41,8 +41,8 @@ impl<N: Net> ChunkOps<N> {
         let mut backoff = Backoff::default();
         loop {
             let mut groups: BTreeMap<ServerNum, Vec<(Unsynced, Arc<ChunkPlace>)>> = BTreeMap::new();
-            let asked = std::mem::take(&mut left);
-            for (unsynced, place) in self.sync_places(inode, asked, &mut failed, until).await? {
+            let requested = std::mem::take(&mut left);
+            for (unsynced, place) in self.sync_places(inode, requested, &mut failed, until).await? {
                 let primary = place.members.first().ok_or(Error::Io)?.server;
                 groups.entry(primary).or_default().push((unsynced, place));
             }
@@ -98,11 +98,11 @@ impl<N: Net> ChunkOps<N> {
                 continue;
             }
             let (this, inode) = (Arc::clone(self), Arc::clone(inode));
-            let ask = async move {
+            let locate = async move {
                 let place = this.sync_place(&inode, &unsynced, was, until).await?;
                 Ok::<_, Error>(place.map(|place| (unsynced, place)))
             };
-            tasks.spawn_on(trace::carry(ask), &self.env.runtime);
+            tasks.spawn_on(trace::carry(locate), &self.env.runtime);
         }
         while let Some(place) = tasks.join_next().await {
             found.extend(place.map_err(|_| Error::Io)??);
@@ -134,7 +134,7 @@ impl<N: Net> ChunkOps<N> {
             if was.is_some() {
                 // The request makes the master check the chunk's members.
                 let request = OpenChunks { ino: inode.ino, first: index };
-                self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             match self.read_place(inode, index, until).await?.0 {
                 Mapped::Place(place) if place.chunk() == chunk => return Ok(Some(place)),
@@ -151,7 +151,7 @@ impl<N: Net> ChunkOps<N> {
             Err(Refused::WritesLost) => state.errors.set(Error::Io),
             place => return Ok(Some(place?)),
         }
-        state.sync.forget_chunk(chunk);
+        state.sync.remove_chunk(chunk);
         Ok(None)
     }
 
@@ -170,17 +170,18 @@ impl<N: Net> ChunkOps<N> {
             })
             .collect();
         let places: Vec<_> = group.iter().map(|(_, place)| Arc::clone(place)).collect();
-        let answer = match Outgoing::request(&Sync { chunks }) {
+        let reply = match Outgoing::request(&Sync { chunks }) {
             Ok(out) => {
-                let call = self.rpc.call_server(server, out, self.env.config.chunk_deadline * SYNC_PATIENCE);
+                let call =
+                    self.rpc.call_server(server, out, self.env.config.chunk_deadline * SYNC_TIMEOUT_FACTOR);
                 match self.unless_moved(inode, &places, call, until).await {
-                    Some(answer) => answer,
+                    Some(reply) => reply,
                     None => return group.into_iter().map(|(u, place)| (u, place, None)).collect(),
                 }
             }
             Err(_) => Err(NetError::Malformed),
         };
-        let synced = answer.and_then(|frame| frame.decode::<Synced>().map_err(|_| NetError::Malformed));
+        let synced = reply.and_then(|frame| frame.decode::<Synced>().map_err(|_| NetError::Malformed));
         let result_of = |nth: usize| match &synced {
             Err(error) => Err(error.clone()),
             Ok(synced) => match synced.results.get(nth) {
@@ -225,17 +226,17 @@ impl<N: Net> ChunkOps<N> {
             ChunkNext::Again => Ok(Some(None)),
             ChunkNext::Fail(error) => Err(error),
             ChunkNext::OldEpoch => {
-                inode.forget_place(place);
+                inode.invalidate_place(place);
                 Ok(Some(None))
             }
             ChunkNext::Suspect { dead } => {
-                let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-                self.rpc.report(*server, cap.chunk, what);
-                inode.forget_place(place);
+                let suspicion = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
+                self.rpc.report(*server, cap.chunk, suspicion);
+                inode.invalidate_place(place);
                 Ok(Some(Some(failed)))
             }
             ChunkNext::Elsewhere | ChunkNext::Primary | ChunkNext::Corrupt | ChunkNext::NewPlace => {
-                inode.forget_place(place);
+                inode.invalidate_place(place);
                 Ok(Some(Some(failed)))
             }
         }

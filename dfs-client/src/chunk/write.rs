@@ -21,7 +21,7 @@ use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
 
 /// Attempts in which the primary may report an unrecoverable block before the write fails.
-const ROTTEN_TRIES: u32 = 8;
+const CORRUPT_TRIES: u32 = 8;
 
 /// How often a write requests other members because the primary's disk is full. Each request excludes one member, and a
 /// chunk usually has three.
@@ -55,7 +55,7 @@ impl Put {
 
 /// The last full primary that was reported to the master, and the remaining attempts.
 struct Full {
-    told: Option<FailedPlace>,
+    reported: Option<FailedPlace>,
     tries: u32,
     reclaim_tries: u32,
 }
@@ -64,22 +64,27 @@ impl Full {
     /// Allows no retries for zeros, which need no space.
     fn of(put: &Put) -> Full {
         Full {
-            told: None,
+            reported: None,
             tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES },
             reclaim_tries: RECLAIM_TRIES,
         }
     }
 
     /// Refers a refusal for lack of space to the master, which can expedite deletions or choose other servers.
-    fn look(&mut self, next: ChunkNext, place: &ChunkPlace, server: ServerNum) -> (ChunkNext, FailedPlace) {
+    fn after_refusal(
+        &mut self,
+        next: ChunkNext,
+        place: &ChunkPlace,
+        server: ServerNum,
+    ) -> (ChunkNext, FailedPlace) {
         let (chunk, version) = (place.chunk(), place.capability.version);
         let this = FailedPlace { chunk, version, server, full: false };
-        let tries = if self.told == Some(this) { &mut self.reclaim_tries } else { &mut self.tries };
+        let tries = if self.reported == Some(this) { &mut self.reclaim_tries } else { &mut self.tries };
         if next != ChunkNext::Fail(Error::NoSpace) || *tries == 0 {
             return (next, this);
         }
         *tries -= 1;
-        self.told = Some(this);
+        self.reported = Some(this);
         (ChunkNext::NewPlace, FailedPlace { full: true, ..this })
     }
 }
@@ -155,7 +160,7 @@ impl<N: Net> ChunkOps<N> {
     ) -> Result<Arc<ChunkPlace>, Refused> {
         let mut failed = None;
         let mut backoff = Backoff::default();
-        let (mut tries, mut rotten) = (0u32, 0u32);
+        let (mut tries, mut corrupt) = (0u32, 0u32);
         let mut full = Full::of(put);
         loop {
             let place = self.write_place(inode, put.index, failed.take(), put.zeros_in, until).await?;
@@ -175,12 +180,12 @@ impl<N: Net> ChunkOps<N> {
                 self.rpc.call_server(primary.server, message(&place, primary.server, put, op), deadline);
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                     continue;
                 }
-                Some(Ok(answer)) => {
+                Some(Ok(reply)) => {
                     op.sent = false;
-                    return Ok(written_at(place, cut_of(&answer.header.words)));
+                    return Ok(written_at(place, cut_of(&reply.header.words)));
                 }
                 Some(Err(error)) => error,
                 // The new members recognise the operation if one of the old ones applied it.
@@ -189,27 +194,28 @@ impl<N: Net> ChunkOps<N> {
             // A finalized chunk refuses the capability, and has not applied this attempt.
             op.sent = in_doubt || !matches!(error, NetError::Status(Status::BadCapability, _));
             log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
-            let (next, this) = full.look(self.after_write(inode, &place, &error), &place, primary.server);
+            let (next, this) =
+                full.after_refusal(self.after_write(inode, &place, &error), &place, primary.server);
             match next {
                 ChunkNext::Again => {}
                 // The chunk was truncated after the location was issued.
-                ChunkNext::OldEpoch => inode.forget_place(&place),
+                ChunkNext::OldEpoch => inode.invalidate_place(&place),
                 ChunkNext::Fail(error) => return Err(error.into()),
                 // The write must be merged with a block that no member has intact. Otherwise the primary would have
                 // waited for the repair.
                 ChunkNext::Corrupt => {
-                    rotten += 1;
-                    if rotten >= ROTTEN_TRIES {
+                    corrupt += 1;
+                    if corrupt >= CORRUPT_TRIES {
                         log::error!(chunk:%; "write failed: it overlaps an unrecoverable block; see `dfs damaged`");
                         return Err(Error::Io.into());
                     }
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                 }
                 ChunkNext::Elsewhere
                 | ChunkNext::Primary
                 | ChunkNext::Suspect { .. }
                 | ChunkNext::NewPlace => {
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                     failed = Some(this);
                 }
             }
@@ -230,8 +236,8 @@ impl<N: Net> ChunkOps<N> {
         if let ChunkNext::Suspect { dead } = next
             && let Some(primary) = place.members.first()
         {
-            let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-            self.rpc.report(*primary, place.chunk(), what);
+            let suspicion = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
+            self.rpc.report(*primary, place.chunk(), suspicion);
         }
         next
     }
@@ -239,8 +245,8 @@ impl<N: Net> ChunkOps<N> {
 
 /// Returns the location with the size epoch in which the write took effect. If an earlier attempt was applied and then
 /// truncated, the write is ordered before that truncation.
-pub(crate) fn written_at(place: Arc<ChunkPlace>, cut: Option<SizeEpoch>) -> Arc<ChunkPlace> {
-    let Some(size_epoch) = cut else { return place };
+pub(crate) fn written_at(place: Arc<ChunkPlace>, truncated_in: Option<SizeEpoch>) -> Arc<ChunkPlace> {
+    let Some(size_epoch) = truncated_in else { return place };
     let mut place = ChunkPlace::clone(&place);
     place.capability.size_epoch = size_epoch;
     Arc::new(place)

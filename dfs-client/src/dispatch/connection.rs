@@ -60,11 +60,11 @@ impl<N: Net> Shared<N> {
             // Open files keep their cache lease, so that long operations on them need not pause to renew it.
             let renewal = self.cache_renewal().min(self.keepalive());
             let keepalive = if self.inodes.is_empty() { self.keepalive() } else { renewal };
-            if suspected || self.session.silent_for(self.env.now()) >= keepalive {
+            if suspected || self.session.idle_for(self.env.now()) >= keepalive {
                 self.probe(link).await;
                 continue;
             }
-            let idle = keepalive.saturating_sub(self.session.silent_for(self.env.now())).min(renewal);
+            let idle = keepalive.saturating_sub(self.session.idle_for(self.env.now())).min(renewal);
             tokio::select! {
                 biased;
                 () = self.session.woken() => {}
@@ -89,10 +89,10 @@ impl<N: Net> Shared<N> {
     async fn probe(&self, link: LinkId) {
         let servers_epoch = self.rpc.servers_epoch();
         // Sent on this link only. A request that waited for the next link would deadlock, because this task dials it.
-        let patience = PROBE.min(self.keepalive());
-        let probed = match self.say(link, &KeepAlive { servers_epoch }, patience).await {
+        let timeout = PROBE.min(self.keepalive());
+        let probed = match self.call_on(link, &KeepAlive { servers_epoch }, timeout).await {
             Ok((alive, _sent)) if alive.servers_changed => {
-                let servers = self.say(link, &GetServers {}, patience).await;
+                let servers = self.call_on(link, &GetServers {}, timeout).await;
                 servers.map(|(servers, _sent)| self.rpc.replace_servers(servers))
             }
             other => other.map(|_alive| ()),
@@ -150,12 +150,12 @@ impl<N: Net> Shared<N> {
     fn deny(&self) {
         if !self.session.view().denied {
             self.session.deny();
-            self.cache.doubt_all();
+            self.cache.invalidate_all();
         }
     }
 
     /// Sends one request without retries, as a probe or on a link that is not published yet.
-    async fn say<R: Request>(
+    async fn call_on<R: Request>(
         &self,
         link: LinkId,
         request: &R,
@@ -165,12 +165,12 @@ impl<N: Net> Shared<N> {
         let sent = self.env.now();
         let frame = self.env.net.call(&Peer::Master(link), out, deadline).await?;
         let reply = frame.decode().map_err(|_| NetError::Malformed)?;
-        self.session.heard(&frame.header, sent, self.env.now());
+        self.session.note_reply(&frame.header, sent, self.env.now());
         Ok((reply, sent))
     }
 
     async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
-        self.cache.disbelieve().await;
+        self.cache.invalidate_all_and_wait().await;
         let crate::Config { name, os_boot, recover, .. } = &self.env.config;
         let (seen_term, seen_index, durable) = self.session.last_seen();
         let request = OpenSession {
@@ -182,7 +182,7 @@ impl<N: Net> Shared<N> {
             seen_term,
             seen_index,
         };
-        let (opened, sent) = self.say(link, &request, self.env.config.master_deadline).await?;
+        let (opened, sent) = self.call_on(link, &request, self.env.config.master_deadline).await?;
         // The previous session may have been lost with the master's log tail.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
@@ -193,7 +193,7 @@ impl<N: Net> Shared<N> {
     }
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
-        self.cache.disbelieve().await;
+        self.cache.invalidate_all_and_wait().await;
         let Some(session) = self.session.resumable() else { return self.open_session(link).await };
         if self.session.view().denied {
             // Releases, unlocks and grant returns have failed meanwhile, and nothing repeats them.
@@ -214,14 +214,14 @@ impl<N: Net> Shared<N> {
             name: name.clone(),
             os_boot: *os_boot,
         };
-        match self.say(link, &request, self.env.config.master_deadline).await {
+        match self.call_on(link, &request, self.env.config.master_deadline).await {
             Ok((resumed, sent)) => {
                 if resumed.tail_lost {
                     log::error!("the master lost the tail of its log; unsynced changes may be lost");
                     self.lose_changes_after(durable);
                 }
                 self.session.resumed(&resumed, sent);
-                self.files.take_up(&resumed, durable, resumed.term != seen_term);
+                self.files.apply_resume(&resumed, durable, resumed.term != seen_term);
                 self.session.confirm_caches(resumed.cache_ms, sent);
                 lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
                 self.rpc.replace_servers(resumed.servers);
@@ -239,7 +239,7 @@ impl<N: Net> Shared<N> {
             "the master ended the session: unflushed writes and locks are lost, open files are reopened"
         );
         self.session.ended();
-        self.files.lose_everything();
+        self.files.drop_session();
         // The reopens must wait for the new session.
         self.session.admit();
         self.env.spawn(Arc::clone(&self.files).reopen_suspended());
@@ -260,7 +260,7 @@ impl<N: Net> Shared<N> {
         let link = self.session.view().link;
         self.session.close();
         if let Some(link) = link {
-            if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {
+            if let Err(error) = self.call_on(link, &CloseSession { settled }, deadline).await {
                 log::info!("cannot close the session: {error}");
             }
             self.env.net.hang_up(link);

@@ -18,10 +18,10 @@ use crate::net::Net;
 
 /// The most deferred closes: enough for the headers of a large build. Each is checked four times a second while its
 /// lease holds.
-const KEPT_MAX: usize = 2048;
+const DEFERRED_MAX: usize = 2048;
 
 /// The inodes with a deferred close, by handle and therefore oldest first. Changed under the inode's lock.
-pub(super) type Kept = BTreeMap<Handle, Arc<Inode>>;
+pub(super) type DeferredCloses = BTreeMap<Handle, Arc<Inode>>;
 
 /// Returns whether the master is certain to let the caller read, regardless of its supplementary groups.
 fn surely_reads(attr: &Attr, caller: Caller) -> bool {
@@ -38,34 +38,34 @@ fn surely_reads(attr: &Attr, caller: Caller) -> bool {
 
 impl<N: Net> Files<N> {
     /// Defers the close of a handle that the application has released. Returns false if it must be closed now.
-    pub(super) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
+    pub(super) fn defer_close(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
         let mut state = inode.lock();
-        if open.access.write || state.handles.has_kept() || self.unchanged(&state).is_none() {
+        if open.access.write || state.handles.has_deferred() || self.unchanged(&state).is_none() {
             return false;
         }
-        state.handles.keep(open.id);
+        state.handles.defer_close(open.id);
         if state.handles.len() == 1 {
             self.env.memory.free(state.drop_ahead());
         }
         let oldest = {
-            let mut kept = lock(&self.kept);
-            kept.insert(open.id, Arc::clone(inode));
-            kept.values().next().filter(|_| kept.len() > KEPT_MAX).cloned()
+            let mut deferred = lock(&self.deferred);
+            deferred.insert(open.id, Arc::clone(inode));
+            deferred.values().next().filter(|_| deferred.len() > DEFERRED_MAX).cloned()
         };
         drop(state);
         if let Some(oldest) = oldest {
-            self.close_kept(&oldest);
+            self.close_deferred(&oldest);
         }
         true
     }
 
     /// Opens the file for reading through a deferred close, if that needs no request.
-    pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
+    pub(crate) fn reuse_deferred(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inodes.get(ino)?;
         let mut state = inode.lock();
         let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
-        let id = self.take_kept(&mut state)?;
+        let id = self.take_deferred(&mut state)?;
         Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
     }
 
@@ -80,26 +80,26 @@ impl<N: Net> Files<N> {
         (!left.is_zero()).then_some(known.attr)
     }
 
-    fn take_kept(&self, state: &mut State) -> Option<Handle> {
-        let id = state.handles.take_kept()?;
-        lock(&self.kept).remove(&id);
+    fn take_deferred(&self, state: &mut State) -> Option<Handle> {
+        let id = state.handles.take_deferred()?;
+        lock(&self.deferred).remove(&id);
         Some(id)
     }
 
-    pub(crate) fn close_kept(self: &Arc<Self>, inode: &Arc<Inode>) {
-        let id = self.take_kept(&mut inode.lock());
+    pub(crate) fn close_deferred(self: &Arc<Self>, inode: &Arc<Inode>) {
+        let id = self.take_deferred(&mut inode.lock());
         if let Some(id) = id {
             self.closed(inode, id);
         }
     }
 
     /// Closes the handles that no open could reuse any more.
-    pub(crate) fn sweep_kept(self: &Arc<Self>) {
-        let inodes: Vec<_> = lock(&self.kept).values().cloned().collect();
+    pub(crate) fn sweep_deferred(self: &Arc<Self>) {
+        let inodes: Vec<_> = lock(&self.deferred).values().cloned().collect();
         for inode in inodes {
             let is_over = self.unchanged(&inode.lock()).is_none();
             if is_over {
-                self.close_kept(&inode);
+                self.close_deferred(&inode);
             }
         }
     }

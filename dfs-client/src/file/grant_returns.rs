@@ -13,7 +13,7 @@ pub(super) struct Returns {
     /// The opens in flight, numbered in order of their start.
     opens: BTreeSet<u64>,
     next_open: u64,
-    given: BTreeMap<Ino, Given>,
+    returned: BTreeMap<Ino, Returned>,
     /// The returns that the master has received, in order. Each has the number of the first open that cannot carry its
     /// grant.
     taken: VecDeque<(u64, Ino, GrantId)>,
@@ -21,9 +21,9 @@ pub(super) struct Returns {
 
 /// The last returned grant of an inode.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Given {
+pub(super) struct Returned {
     id: GrantId,
-    /// See [`Back::left`](super::recall::Back::left).
+    /// See [`GrantReturn::left`](super::recall::GrantReturn::left).
     pub(super) left: Option<u64>,
 }
 
@@ -38,38 +38,38 @@ impl Returns {
 
     pub(super) fn end_open(&mut self, number: u64) {
         self.opens.remove(&number);
-        self.tidy();
+        self.prune();
     }
 
     /// Voids this grant and all earlier ones in the replies to opens.
-    pub(super) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Given {
-        let given = self.given.entry(ino).or_insert(Given { id, left: None });
-        given.id = given.id.max(id);
-        given
+    pub(super) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Returned {
+        let returned = self.returned.entry(ino).or_insert(Returned { id, left: None });
+        returned.id = returned.id.max(id);
+        returned
     }
 
     /// Returns whether this grant or a later one was returned.
     pub(super) fn is_refused(&self, ino: Ino, id: GrantId) -> bool {
-        self.given.get(&ino).is_some_and(|given| id <= given.id)
+        self.returned.get(&ino).is_some_and(|returned| id <= returned.id)
     }
 
     /// Records that the master has received the return.
     pub(super) fn taken(&mut self, ino: Ino, id: GrantId) {
         self.taken.push_back((self.next_open, ino, id));
-        self.tidy();
+        self.prune();
     }
 
     /// Drops all returns at the end of a session.
-    pub(super) fn forget_all(&mut self) {
-        self.given.clear();
+    pub(super) fn clear(&mut self) {
+        self.returned.clear();
         self.taken.clear();
     }
 
-    fn tidy(&mut self) {
+    fn prune(&mut self) {
         let oldest = self.opens.first().copied().unwrap_or(self.next_open);
         while let Some((_, ino, id)) = self.taken.pop_front_if(|(behind, _, _)| *behind <= oldest) {
-            if self.given.get(&ino).is_some_and(|given| given.id == id) {
-                self.given.remove(&ino);
+            if self.returned.get(&ino).is_some_and(|returned| returned.id == id) {
+                self.returned.remove(&ino);
             }
         }
     }
@@ -90,14 +90,14 @@ mod tests {
         returns.end_open(first);
         assert!(returns.is_refused(ino, GrantId(5)) && !returns.is_refused(ino, GrantId(6)));
         returns.end_open(second);
-        assert!(!returns.is_refused(ino, GrantId(5)), "the third can't bring it");
+        assert!(!returns.is_refused(ino, GrantId(5)), "the third open cannot carry the grant");
         // The earlier return does not affect a later grant of the same file.
         returns.refuse(ino, GrantId(8));
         returns.taken(ino, GrantId(5));
         returns.end_open(third);
         assert!(returns.is_refused(ino, GrantId(8)));
         returns.taken(ino, GrantId(8));
-        assert!(returns.given.is_empty() && returns.taken.is_empty());
+        assert!(returns.returned.is_empty() && returns.taken.is_empty());
     }
 
     #[test]
@@ -109,7 +109,7 @@ mod tests {
             returns.refuse(Ino(n), GrantId(n));
             returns.taken(Ino(n), GrantId(n));
             returns.end_open(std::mem::replace(&mut before, next));
-            assert!(returns.given.len() <= 2, "{}", returns.given.len());
+            assert!(returns.returned.len() <= 2, "{}", returns.returned.len());
         }
     }
 }

@@ -9,7 +9,7 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::error::Error;
 use crate::file::Files;
-use crate::file::recall::Back;
+use crate::file::recall::GrantReturn;
 use crate::inode::{Gate, Inode};
 use crate::mutex::lock;
 use crate::net::Net;
@@ -35,7 +35,7 @@ impl<N: Net> Files<N> {
             oldest
         };
         let files = Arc::clone(self);
-        self.env.spawn(async move { files.give_up(oldest).await });
+        self.env.spawn(async move { files.evict_all(oldest).await });
     }
 
     /// Evicts the inodes that are still idle under these numbers.
@@ -45,44 +45,44 @@ impl<N: Net> Files<N> {
             numbers.iter().filter_map(|number| idle.remove_entry(number)).collect()
         };
         if !inodes.is_empty() {
-            self.env.spawn(Arc::clone(self).give_up(inodes));
+            self.env.spawn(Arc::clone(self).evict_all(inodes));
         }
     }
 
     /// Evicts idle inodes and returns their grants. An inode that needs a flush gets its own task, so that it does not
     /// delay the others.
-    async fn give_up(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
+    async fn evict_all(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
         let incarnation = self.session.incarnation();
         let mut back = Vec::with_capacity(idle.len());
         for (number, inode) in idle {
-            if inode.incarnation == incarnation && inode.lock().is_settled() {
-                back.extend(self.forget_idle(&inode, number).await);
+            if inode.incarnation == incarnation && inode.lock().is_flushed() {
+                back.extend(self.evict_if_idle(&inode, number).await);
                 continue;
             }
             let files = Arc::clone(&self);
             self.env.spawn(async move {
                 // A deleted file has nothing left to flush.
-                let settled = files.io.settle(&inode, files.env.patience()).await;
-                if matches!(settled, Ok(()) | Err(Error::Stale))
-                    && let Some(grant) = files.forget_idle(&inode, number).await
+                let flushed = files.io.flush(&inode, files.env.default_deadline()).await;
+                if matches!(flushed, Ok(()) | Err(Error::Stale))
+                    && let Some(grant) = files.evict_if_idle(&inode, number).await
                 {
-                    files.send_back(vec![grant], inode.incarnation).await;
+                    files.send_returns(vec![grant], inode.incarnation).await;
                 }
             });
         }
-        self.io.pay_debts();
+        self.io.trim_unsynced();
         if !back.is_empty() {
-            self.send_back(back, incarnation).await;
+            self.send_returns(back, incarnation).await;
         }
     }
 
     /// Evicts an inode if it is still idle and flushed. Returns the grant to give back.
-    async fn forget_idle(&self, inode: &Inode, number: u64) -> Option<Back> {
+    async fn evict_if_idle(&self, inode: &Inode, number: u64) -> Option<GrantReturn> {
         let (grant, left, unused) = {
             let mut inodes = self.inodes.lock();
             let mut state = inode.lock();
             let reopened = !state.handles.is_idle_as(number);
-            if reopened || state.is_dead() || !state.is_settled() || state.grant.gate() != Gate::Open {
+            if reopened || state.is_dead() || !state.is_flushed() || state.grant.gate() != Gate::Open {
                 return None;
             }
             // Any handle that is still held now sees a dead inode.
@@ -90,15 +90,15 @@ impl<N: Net> Files<N> {
             inodes.remove(inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
             self.io.keep_unsynced(inode.ino, &mut state, self.session.log_seen().1);
-            self.session.raise_op_floor(state.ops.forget_all());
+            self.session.raise_op_floor(state.ops.clear());
             let grant = state.grant.last_id();
             if grant != GrantId(0) {
-                self.note_given(inode.ino, grant, state.ops.unreported());
+                self.note_returned(inode.ino, grant, state.ops.unreported());
             }
             (grant, state.ops.unreported(), state.locations.take_unused())
         };
         self.drop_unused(inode, unused).await;
-        (grant != GrantId(0)).then_some(Back { ino: inode.ino, grant, left })
+        (grant != GrantId(0)).then_some(GrantReturn { ino: inode.ino, grant, left })
     }
 
     /// Releases chunks that were allocated for this client and never written.
@@ -108,7 +108,7 @@ impl<N: Net> Files<N> {
         }
         let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
         if let Err(error) =
-            self.rpc.ask_in(&request, Scope::Session(inode.incarnation), self.env.patience()).await
+            self.rpc.call_in(&request, Scope::Session(inode.incarnation), self.env.default_deadline()).await
         {
             // The file may be gone, and its chunks with it.
             log::debug!("cannot release unused chunks of inode {}: {error}", inode.ino);

@@ -10,11 +10,11 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Pages, SetAttrs};
-use crate::io::Cut;
+use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 use crate::session::View;
 
 /// The parameters of an open that the master has accepted.
@@ -48,7 +48,7 @@ pub(crate) enum Installed {
     Open(ToldAttr, FileHandle),
     /// This client wrote to the file during an ungated truncation, in unknown order. The truncation is repeated with
     /// the gate closed, which orders all those writes before it.
-    CutAgain(FileHandle),
+    TruncateAgain(FileHandle),
     /// The reply's link is gone. The session may have been resumed without this open, in which case the master has
     /// dropped it.
     Again,
@@ -73,9 +73,9 @@ impl<N: Net> Drop for OpenTurn<'_, N> {
 }
 
 impl<N: Net> Files<N> {
-    pub(crate) async fn cut_for_open(&self, ino: Ino, until: Until) -> Result<Option<Cut<N>>> {
+    pub(crate) async fn barrier_for_open(&self, ino: Ino, until: Until) -> Result<Option<Barrier<N>>> {
         match self.inodes.get(ino) {
-            Some(inode) => Ok(Some(self.io.begin_cut(&inode, until).await?)),
+            Some(inode) => Ok(Some(self.io.begin_truncate(&inode, until).await?)),
             None => Ok(None),
         }
     }
@@ -95,22 +95,24 @@ impl<N: Net> Files<N> {
             let handle = if mode == OpenMode::Reopen { handle.for_reopen() } else { handle };
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
-            let answer = match self.rpc.ask_as(caller, Scope::Any, until, make).await {
+            let reply = match self.rpc.call_as(caller, Scope::Any, until, make).await {
                 // The outcome is unknown, but any handle that it opened ended with that session.
                 Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
-                answer => answer?,
+                reply => reply?,
             };
-            self.cache.note_attr(&answer.body.attr, answer.told);
+            self.cache.note_attr(&reply.body.attr, reply.told);
             let new = Opening { handle, access, truncate };
-            match self.install(new, answer) {
+            match self.install(new, reply) {
                 Installed::Open(attr, file) => return Ok((attr, file)),
-                Installed::CutAgain(file) => return Box::pin(self.cut_again(file, caller, until)).await,
+                Installed::TruncateAgain(file) => {
+                    return Box::pin(self.truncate_again(file, caller, until)).await;
+                }
                 Installed::Again => {}
             }
         }
     }
 
-    pub(crate) async fn cut_again(
+    pub(crate) async fn truncate_again(
         self: &Arc<Self>,
         file: FileHandle,
         caller: Caller,
@@ -129,10 +131,10 @@ impl<N: Net> Files<N> {
     }
 
     /// Applies the reply to an open to the inode, and creates the handle.
-    pub(crate) fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
+    pub(crate) fn install(self: &Arc<Self>, new: Opening, reply: Reply<Opened>) -> Installed {
         let Opening { handle, access, truncate } = new;
-        let Opened { attr, grant, first, allowance, quotas } = answer.body;
-        let told = answer.told;
+        let Opened { attr, grant, first, allowance, quotas } = reply.body;
+        let told = reply.told;
         if truncate.is_some() {
             self.cache.note_written(attr.ino);
         }
@@ -141,7 +143,7 @@ impl<N: Net> Files<N> {
         // end of the session then finds the inode with its handle.
         let mut inodes = self.inodes.lock();
         let View { link, incarnation, .. } = self.session.view();
-        if link != Some(answer.link) {
+        if link != Some(reply.link) {
             return Installed::Again;
         }
         let inode = inodes.get_or_create(attr.ino, incarnation, chunk);
@@ -154,16 +156,16 @@ impl<N: Net> Files<N> {
         let held = state.grant.note_open();
         let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
         // If the inode was evicted meanwhile, its closed gate went with it.
-        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Cutting;
-        let cut_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
-        if truncate.is_some() && !cut_again {
+        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Truncating;
+        let truncate_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
+        if truncate.is_some() && !truncate_again {
             self.env.memory.free(state.buffer.truncate(0) + state.drop_ahead());
-            state.cut_at(attr.size, chunk);
+            state.truncate_to(attr.size, chunk);
             state.attrs.clear_touched();
         }
         // The write grant ended unnoticed or is being returned, so the buffered data is flushed as after a recall.
         // Until then the grant stays held, and is claimed if the master restarts.
-        let leaves = lost && !state.is_settled();
+        let leaves = lost && !state.is_flushed();
         if leaves && !state.grant.is_draining_current() {
             self.drain_grant(&inode, &mut state, None);
         }
@@ -178,14 +180,14 @@ impl<N: Net> Files<N> {
             self.env.memory.free(state.drop_ahead());
             state.locations.clear();
         }
-        state.sync.note_change(answer.index);
+        state.sync.note_change(reply.index);
         state.attrs.note_change();
-        state.take_attr(&ToldAttr { attr, told }, answer.index);
+        state.take_attr(&ToldAttr { attr, told }, reply.index);
         if access.write {
             let hints = quotas.unwrap_or_default();
             let pool = allowance.map(|_| self.io.pool(hints.pool));
             if let (Some(own), Some(allowance), None) = (&pool, allowance, hints.pool) {
-                own.start(allowance, answer.sent);
+                own.start(allowance, reply.sent);
             }
             state.take_quotas(pool, hints, &attr);
         }
@@ -202,17 +204,17 @@ impl<N: Net> Files<N> {
         let file = FileHandle::new(&inode, &mut state, &attr, handle, access, pages);
         let shown = ToldAttr { attr: state.show(attr), told };
         drop(state);
-        if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) }
+        if truncate_again { Installed::TruncateAgain(file) } else { Installed::Open(shown, file) }
     }
 
     /// Returns the grant that is valid after an open, given the held one and the one in the reply.
-    fn grant_after(&self, ino: Ino, held: Grant, given: Grant) -> Grant {
-        if self.is_on_its_way_back(ino, given.id) {
+    fn grant_after(&self, ino: Ino, held: Grant, granted: Grant) -> Grant {
+        if self.is_returned(ino, granted.id) {
             // The master replied to the open before it learned of the return.
-            return Grant { kind: GrantKind::None, ..given };
+            return Grant { kind: GrantKind::None, ..granted };
         }
         // The reply that brought the held grant overtook this one.
-        let older = given.kind != GrantKind::None && given.id < held.id;
-        if older { held } else { given }
+        let older = granted.kind != GrantKind::None && granted.id < held.id;
+        if older { held } else { granted }
     }
 }

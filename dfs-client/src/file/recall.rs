@@ -22,7 +22,7 @@ use crate::rpc::{Refused, Scope};
 
 /// A grant that is being returned.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Back {
+pub(crate) struct GrantReturn {
     pub(crate) ino: Ino,
     pub(crate) grant: GrantId,
     /// The number of abandoned writes, if some are not reported to the master yet.
@@ -60,8 +60,9 @@ impl<N: Net> Files<N> {
         }
         let files = Arc::clone(self);
         let incarnation = self.session.incarnation();
-        self.env
-            .spawn(async move { files.send_back(vec![Back { ino, grant: id, left }], incarnation).await });
+        self.env.spawn(async move {
+            files.send_returns(vec![GrantReturn { ino, grant: id, left }], incarnation).await
+        });
     }
 
     /// Starts returning a grant that was recalled (`id`) or has lapsed. A truncation in progress finishes first.
@@ -73,30 +74,32 @@ impl<N: Net> Files<N> {
                 .until(|state| {
                     // A truncation in progress may itself wait for this return. There is nothing to write then, even if
                     // the reply to another local open has meanwhile shown that no grant is held.
-                    let clean = state.grant.kind() != GrantKind::Write && state.is_settled();
-                    (state.is_dead() || state.grant.gate() != Gate::Cutting || clean).then_some(())
+                    let clean = state.grant.kind() != GrantKind::Write && state.is_flushed();
+                    (state.is_dead() || state.grant.gate() != Gate::Truncating || clean).then_some(())
                 })
                 .await;
-            files.hand_back(&inode, id).await;
+            files.return_grant(&inode, id).await;
         });
     }
 
     /// Returns a grant in the order that the module describes. The gate is closed, or there is nothing to write.
-    async fn hand_back(self: &Arc<Self>, inode: &Arc<Inode>, id: Option<GrantId>) {
-        let clean = inode.lock().is_settled() || planted!(GrantBackUnflushed);
-        let settled = if clean { Ok(()) } else { self.io.settle(inode, self.env.patience()).await };
-        if let Err(error) = settled {
+    async fn return_grant(self: &Arc<Self>, inode: &Arc<Inode>, id: Option<GrantId>) {
+        let clean = inode.lock().is_flushed() || planted!(GrantBackUnflushed);
+        let flushed = if clean { Ok(()) } else { self.io.flush(inode, self.env.default_deadline()).await };
+        if let Err(error) = flushed {
             log::error!(ino:% = inode.ino; "flush on grant recall failed: {error}; buffered writes are lost");
             self.env.memory.free(inode.lock().lose_dirty());
             inode.changed.notify_waiters();
             // No late write may overwrite the data of the file's next writer.
-            inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())).await;
+            inode
+                .until(|state| (state.is_dead() || state.buffer.batches_in_flight() == 0).then_some(()))
+                .await;
         }
         let (left, unused) = {
             let mut state = inode.lock();
             let left = state.ops.unreported();
             if let Some(id) = id {
-                self.note_given(inode.ino, id, left);
+                self.note_returned(inode.ino, id, left);
             }
             let unused = state.locations.take_unused();
             self.env.memory.free(state.end_drain(id));
@@ -107,30 +110,30 @@ impl<N: Net> Files<N> {
         self.release_closed(inode).await;
         self.drop_unused(inode, unused).await;
         if let Some(id) = id {
-            self.send_back(vec![Back { ino: inode.ino, grant: id, left }], inode.incarnation).await;
+            self.send_returns(vec![GrantReturn { ino: inode.ino, grant: id, left }], inode.incarnation).await;
             inode.lock().grant.end_return(id);
         }
     }
 
     /// Voids a returned grant, which the reply to an open may still carry. A later returned grant stays recorded.
-    pub(super) fn note_given(&self, ino: Ino, id: GrantId, left: Option<u64>) {
+    pub(super) fn note_returned(&self, ino: Ino, id: GrantId, left: Option<u64>) {
         lock(&self.returns).refuse(ino, id).left = left;
     }
 
     /// Returns whether this grant or a later one was returned.
-    pub(super) fn is_on_its_way_back(&self, ino: Ino, id: GrantId) -> bool {
+    pub(super) fn is_returned(&self, ino: Ino, id: GrantId) -> bool {
         lock(&self.returns).is_refused(ino, id)
     }
 
     /// Sends returned grants to the master.
-    pub(super) async fn send_back(&self, back: Vec<Back>, incarnation: u64) {
+    pub(super) async fn send_returns(&self, back: Vec<GrantReturn>, incarnation: u64) {
         let left: Vec<_> = back.iter().filter_map(|back| back.left.map(|left| (back.ino, left))).collect();
         let request = GrantBack {
             grants: back.iter().map(|back| (back.ino, back.grant)).collect(),
             unsettled: left.iter().map(|(ino, _)| *ino).collect(),
         };
-        match self.rpc.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
-            Ok(_) => self.master_knows_of(left),
+        match self.rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+            Ok(_) => self.note_reported(left),
             Err(Refused::SessionLost) => {}
             Err(error) => log::warn!("cannot release {} grants: {error}", request.grants.len()),
         }

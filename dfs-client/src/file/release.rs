@@ -43,14 +43,14 @@ impl<N: Net> Files<N> {
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
         let open = self.unbind(&handle);
         let inode = &open.inode;
-        let (settled, lockers) = {
+        let (flushed, lockers) = {
             let mut state = inode.lock();
             state.handles.unbind(open.id);
             state.errors.released(*lock(&open.seen));
-            (state.is_settled(), state.locks.close_handle(open.id))
+            (state.is_flushed(), state.locks.close_handle(open.id))
         };
-        if settled && lockers.is_empty() {
-            if !self.keep(&open) {
+        if flushed && lockers.is_empty() {
+            if !self.defer_close(&open) {
                 self.closed(inode, open.id);
             }
         } else {
@@ -59,7 +59,7 @@ impl<N: Net> Files<N> {
                 if !lockers.is_empty() {
                     files.locks.unlock_released(&inode).await;
                 }
-                if let Err(error) = files.io.settle(&inode, files.env.patience()).await {
+                if let Err(error) = files.io.flush(&inode, files.env.default_deadline()).await {
                     log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
                     // Its writes may still be in flight.
                     inode.lock().ops.note_abandoned();
@@ -107,7 +107,7 @@ impl<N: Net> Files<N> {
     }
 
     /// Records how many abandoned writes of each inode were reported to the master.
-    pub(super) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
+    pub(super) fn note_reported(&self, left: Vec<(Ino, u64)>) {
         for (ino, count) in left {
             if let Some(inode) = self.inodes.get(ino) {
                 inode.lock().ops.note_reported(count);
@@ -134,9 +134,9 @@ impl<N: Net> Files<N> {
     /// Reports an inode's closed handles before its grant is returned. A handle that the master considers open would
     /// prevent a grant to the waiting client.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
-        self.close_kept(inode);
-        let untold = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
-        if untold {
+        self.close_deferred(inode);
+        let is_unreported = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        if is_unreported {
             self.release_now().await;
         }
     }
@@ -152,8 +152,8 @@ impl<N: Net> Files<N> {
             handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
             unsettled: left.iter().map(|(ino, _)| *ino).collect(),
         };
-        match self.rpc.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
-            Ok(_) => self.master_knows_of(left),
+        match self.rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+            Ok(_) => self.note_reported(left),
             Err(error) => log::debug!("cannot report closed handles: {error}"),
         }
     }

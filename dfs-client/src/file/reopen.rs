@@ -215,7 +215,7 @@ impl<N: Net> Files<N> {
     /// changes should not affect an open file.
     async fn open_again(self: &Arc<Self>, ino: Ino, old: &OpenFile) -> Result<(ToldAttr, FileHandle)> {
         let caller = if self.env.squashes() {
-            self.env.privileged(&self.rpc.ask_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
+            self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
         } else {
             Caller::default()
         };

@@ -36,7 +36,12 @@ impl<N: Net> Files<N> {
 
     /// Applies the reply to a resume to every inode. `durable` is the last record that was known to be on the master's
     /// disk.
-    pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
+    pub(crate) fn apply_resume(
+        self: &Arc<Self>,
+        resumed: &SessionResumed,
+        durable: LogIndex,
+        new_term: bool,
+    ) {
         let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
         for inode in self.inodes.all() {
             let mut state = inode.lock();
@@ -47,7 +52,7 @@ impl<N: Net> Files<N> {
                 self.env.memory.free(state.lose_tail(durable));
             }
             // The master may have replied before it learned that a grant was returned.
-            match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
+            match grants.get(&inode.ino).filter(|grant| !self.is_returned(inode.ino, grant.id)) {
                 Some(grant) if grant.kind >= state.grant.kind() => {
                     if !state.may_cache() {
                         // Without a grant, other clients' writes may have replaced the chunks.
@@ -66,12 +71,12 @@ impl<N: Net> Files<N> {
     }
 
     /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
-    pub(crate) fn lose_everything(&self) {
+    pub(crate) fn drop_session(&self) {
         let inodes = self.inodes.take_all();
         self.io.clear_dirty();
         lock(&self.idle).clear();
         let durable = self.session.log_seen().1;
-        lock(&self.returns).forget_all();
+        lock(&self.returns).clear();
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();

@@ -12,13 +12,13 @@ use crate::error::Result;
 use crate::file::Files;
 use crate::inode::{Inode, SetAttrs};
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Files<N> {
     /// Returns whether an unanswered truncation of an ended session may have been applied. Repeating it could then delete data
     /// that other clients have written since.
     pub(crate) async fn may_have_truncated(&self, inode: &Inode, until: Until) -> Result<bool> {
-        let attr = self.rpc.ask_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
+        let attr = self.rpc.call_in(&Getattr { ino: inode.ino }, Scope::Any, until).await?.body;
         let state = inode.lock();
         Ok((attr.size_epoch, attr.size) != (state.size.epoch(), state.size.committed()))
     }
@@ -31,19 +31,19 @@ impl<N: Net> Files<N> {
         caller: Caller,
         scope: Scope,
         until: Until,
-    ) -> Result<Answer<Attr>> {
+    ) -> Result<Reply<Attr>> {
         let SetAttrs { mode, uid, gid, size, atime, mtime } = set;
         let make = |creds| Setattr { ino, handle, mode, uid, gid, size, atime, mtime, creds };
-        let bare = self.cache.stays_bare(ino, self.cache.told_bare(ino));
-        let answer = self.rpc.ask_as(caller, scope, until, make).await?;
+        let bare = self.cache.stays_bare(ino, self.cache.bare_lease(ino));
+        let reply = self.rpc.call_as(caller, scope, until, make).await?;
         match self.inodes.get(ino) {
             Some(inode) => {
-                inode.lock().sync.note_change(answer.index);
+                inode.lock().sync.note_change(reply.index);
             }
-            None => self.io.note_change(ino, answer.index, self.session.log_seen().1),
+            None => self.io.note_change(ino, reply.index, self.session.log_seen().1),
         }
-        self.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&answer.body)));
-        Ok(answer)
+        self.cache.changed_but_bare(ino, bare.filter(|_| has_nothing_to_lose(&reply.body)));
+        Ok(reply)
     }
 
     pub(crate) async fn setattr_open(
@@ -54,25 +54,25 @@ impl<N: Net> Files<N> {
         caller: Caller,
         until: Until,
     ) -> Result<Attr> {
-        if let Some((shown, flight)) = self.io.set_while_making(inode, &set, caller) {
-            if let Some(flight) = flight {
-                self.env.spawn(flight);
+        if let Some((shown, write)) = self.io.defer_setattr(inode, &set, caller) {
+            if let Some(write) = write {
+                self.env.spawn(write);
             }
             return Ok(shown);
         }
-        self.io.settle_pending(inode.ino, until).await?;
+        self.io.commit_deferred(inode.ino, until).await?;
         if (set.uid.is_some() || set.gid.is_some()) && inode.lock().budget.has_owner_quotas() {
             // The new owner's quota is checked against the committed size.
-            Box::pin(self.io.settle_detached(inode, until)).await?;
+            Box::pin(self.io.flush_detached(inode, until)).await?;
         }
-        let cut = match set.size {
-            Some(_) => Some(self.io.begin_cut(inode, until).await?),
+        let barrier = match set.size {
+            Some(_) => Some(self.io.begin_truncate(inode, until).await?),
             None => None,
         };
         let _turn = inode.turn.lock().await;
         let scope = Scope::Session(inode.incarnation);
         let writes = inode.lock().writeback.writes();
-        let answer = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
+        let reply = self.setattr_plain(inode.ino, handle, set, caller, scope, until).await?;
         let mut state = inode.lock();
         if (set.mtime.is_some() || set.size.is_some()) && state.writeback.writes() == writes {
             // This mtime wins, even if earlier buffered writes are sent after it.
@@ -82,14 +82,14 @@ impl<N: Net> Files<N> {
             // Only after the reply: until the master has truncated the file, readers see the buffered data, and a
             // refusal loses nothing.
             self.env.memory.free(state.buffer.truncate(size) + state.drop_ahead());
-            state.cut_at(size, self.session.facts().chunk_size);
+            state.truncate_to(size, self.session.facts().chunk_size);
         }
         if !state.is_dead() {
-            state.take_answer(&answer);
+            state.take_reply(&reply);
         }
-        let shown = state.show(answer.body);
+        let shown = state.show(reply.body);
         drop(state);
-        drop(cut);
+        drop(barrier);
         Ok(shown)
     }
 }

@@ -76,7 +76,7 @@ mod tests {
         acked.named(AT, ChunkId(9));
         assert!(!acked.acknowledged(AT, ChunkId(7)) && acked.may_be_gone(AT, ChunkId(7)));
         assert!(acked.acknowledged(AT, ChunkId(9)) && !acked.may_be_gone(AT, ChunkId(9)));
-        assert!(!acked.acknowledged(AT, ChunkId(7)), "nor once another has its writes");
+        assert!(!acked.acknowledged(AT, ChunkId(7)), "also after its successor acknowledged a write");
         // The master has kept chunk 11.
         assert_eq!(acked.disown(AT), ChunkId(9));
         acked.named(AT, ChunkId(11));

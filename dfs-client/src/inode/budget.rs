@@ -108,7 +108,7 @@ impl Budget {
     /// Records that the file may have new holes.
     pub(crate) fn note_holes(&mut self) {
         self.is_sparse = true;
-        self.forget_dense();
+        self.clear_dense();
     }
 
     /// Records that the blocks which `range` touches are allocated.
@@ -116,7 +116,7 @@ impl Budget {
         self.dense = range.start / BLOCK * BLOCK..round_up(range.end);
     }
 
-    pub(super) fn forget_dense(&mut self) {
+    pub(super) fn clear_dense(&mut self) {
         self.dense = 0..0;
     }
 
@@ -129,14 +129,14 @@ impl Budget {
     /// Records this client's truncation or extension of the file.
     pub(super) fn resize(&mut self, from: u64, to: u64) {
         self.is_sparse = to > 0 && (self.is_sparse || to > round_up(from));
-        self.forget_dense();
+        self.clear_dense();
     }
 }
 
 impl State {
     /// Adopts the quota information in the reply to an open for writing.
     pub(crate) fn take_quotas(&mut self, pool: Option<Arc<Pool>>, hints: QuotaHints, attr: &Attr) {
-        if hints.is_counted && self.is_settled() && attr.size == self.size.visible() {
+        if hints.is_counted && self.is_flushed() && attr.size == self.size.visible() {
             self.budget.is_sparse = has_holes(attr);
         }
         (self.budget.pool, self.budget.owner_quotas) = (pool, hints.owner_quotas);
@@ -166,7 +166,7 @@ impl State {
         if cost > 0 && !self.budget.pool()?.take(cost, now) {
             return None;
         }
-        if self.is_settled() {
+        if self.is_flushed() {
             self.budget.committed = self.budget.accepted();
         }
         self.note_gap(span.range(self.size.visible()).start);
@@ -179,7 +179,7 @@ impl State {
     /// Returns the bytes that writes have added or are adding, and that the master does not count yet.
     pub(crate) fn uncommitted(&self) -> u64 {
         let budget = &self.budget;
-        if self.is_settled() {
+        if self.is_flushed() {
             budget.in_flight
         } else if budget.is_sparse {
             budget.spent - budget.committed

@@ -19,7 +19,7 @@ pub(crate) struct ErrSeq {
     count: u64,
     last: Option<Error>,
     /// A handle has reported the last error, or was released after its close had reported it.
-    heard: bool,
+    is_reported: bool,
 }
 
 /// How many of the file's errors a handle has reported.
@@ -46,17 +46,17 @@ impl ErrSeq {
     pub(crate) fn set(&mut self, error: Error) {
         self.count += 1;
         self.last = Some(error);
-        self.heard = false;
+        self.is_reported = false;
     }
 
     /// Returns whether the last error has not been reported through any handle.
-    pub(crate) fn is_unheard(&self) -> bool {
-        self.last.is_some() && !self.heard
+    pub(crate) fn is_unreported(&self) -> bool {
+        self.last.is_some() && !self.is_reported
     }
 
     /// Returns the state of a handle that is opened now. It skips the errors that were already reported.
     pub(crate) fn now(&self) -> Seen {
-        let before = self.count - u64::from(self.is_unheard());
+        let before = self.count - u64::from(self.is_unreported());
         Seen { reported: before, at_close: before, at_write: before, inherited: None }
     }
 
@@ -78,15 +78,15 @@ impl ErrSeq {
     /// Reports an error that the handle has not reported yet.
     pub(crate) fn check(&mut self, seen: &mut Seen) -> Result<(), Error> {
         let due = self.due(*seen);
-        self.heard |= due.is_err();
+        self.is_reported |= due.is_err();
         (seen.reported, seen.inherited) = (self.count, None);
         due
     }
 
     /// Returns an unreported error to a write, once. The next fsync still reports it.
     pub(crate) fn at_write(&self, seen: &mut Seen) -> Result<(), Error> {
-        let said = std::mem::replace(&mut seen.at_write, self.count) == self.count;
-        if said { Ok(()) } else { self.due(*seen) }
+        let was_reported = std::mem::replace(&mut seen.at_write, self.count) == self.count;
+        if was_reported { Ok(()) } else { self.due(*seen) }
     }
 
     /// Returns an unreported error to a close. The next fsync still reports it.
@@ -101,7 +101,7 @@ impl ErrSeq {
 
     /// Records the release of a handle. An error that its final close returned now counts as reported.
     pub(crate) fn released(&mut self, seen: Seen) {
-        self.heard |= seen.at_close == self.count;
+        self.is_reported |= seen.at_close == self.count;
     }
 }
 
@@ -115,14 +115,14 @@ mod tests {
         let (mut a, mut b) = (latch.now(), latch.now());
         latch.set(Error::NoSpace);
         latch.set(Error::Io);
-        let mut unheard = latch.now();
+        let mut unreported = latch.now();
         assert_eq!(latch.check(&mut a), Err(Error::Io));
         assert_eq!(latch.check(&mut a), Ok(()));
         let mut late = latch.now();
         assert_eq!(latch.check(&mut b), Err(Error::Io));
         assert_eq!(latch.check(&mut late), Ok(()));
-        assert_eq!(latch.check(&mut unheard), Err(Error::Io));
-        assert_eq!(latch.check(&mut unheard), Ok(()));
+        assert_eq!(latch.check(&mut unreported), Err(Error::Io));
+        assert_eq!(latch.check(&mut unreported), Ok(()));
     }
 
     #[test]
@@ -131,16 +131,16 @@ mod tests {
         let (mut first, mut second) = (latch.now(), latch.now());
         latch.set(Error::Io);
         assert_eq!(latch.at_close(&mut first), Err(Error::Io));
-        assert_eq!(latch.at_close(&mut first), Err(Error::Io), "another copy's");
+        assert_eq!(latch.at_close(&mut first), Err(Error::Io), "the close of a duplicate descriptor");
         assert_eq!(latch.check(&mut latch.now()), Err(Error::Io), "it may not have been the last");
         assert_eq!(latch.check(&mut first), Err(Error::Io));
         assert_eq!(latch.at_close(&mut first), Ok(()));
         latch.set(Error::NoSpace);
         latch.released(first);
-        assert!(latch.is_unheard(), "it came after the close");
+        assert!(latch.is_unreported(), "it came after the close");
         assert_eq!(latch.at_close(&mut second), Err(Error::NoSpace));
         latch.released(second);
-        assert!(!latch.is_unheard());
+        assert!(!latch.is_unreported());
         assert_eq!(latch.check(&mut latch.now()), Ok(()));
     }
 }

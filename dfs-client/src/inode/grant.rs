@@ -15,7 +15,7 @@ pub(crate) enum Gate {
     /// The grant is being returned: dirty data leaves, and new writes wait.
     Draining,
     /// The file is being truncated: dirty data stays, and new writes wait.
-    Cutting,
+    Truncating,
 }
 
 #[derive(Debug)]
@@ -157,17 +157,17 @@ impl GrantState {
     }
 
     /// Closes the gate for a truncation. Returns false if the caller must wait for the gate to open.
-    pub(crate) fn try_begin_cut(&mut self) -> bool {
+    pub(crate) fn try_begin_truncate(&mut self) -> bool {
         let is_free = self.dead || self.gate == Gate::Open;
         if is_free {
-            self.gate = Gate::Cutting;
+            self.gate = Gate::Truncating;
         }
         is_free
     }
 
     /// Ends a truncation. A drain that began meanwhile keeps the gate closed.
-    pub(crate) fn end_cut(&mut self) {
-        if self.gate == Gate::Cutting {
+    pub(crate) fn end_truncate(&mut self) {
+        if self.gate == Gate::Truncating {
             self.gate = if self.drains == 0 { Gate::Open } else { Gate::Draining };
         }
         self.check();
@@ -190,7 +190,7 @@ impl GrantState {
         let holds = match self.gate {
             Gate::Open => self.dead || self.drains == 0,
             Gate::Draining => self.drains > 0,
-            Gate::Cutting => true,
+            Gate::Truncating => true,
         };
         assert!(holds, "the gate contradicts the number of drains: {self:?}");
     }
@@ -209,11 +209,11 @@ mod tests {
     #[test]
     fn gate_opens_after_the_truncation_and_the_last_drain() {
         let mut grant = holding(1);
-        assert!(grant.try_begin_cut() && !grant.try_begin_cut());
+        assert!(grant.try_begin_truncate() && !grant.try_begin_truncate());
         grant.begin_drain();
         grant.begin_drain();
-        assert_eq!(grant.gate(), Gate::Cutting);
-        grant.end_cut();
+        assert_eq!(grant.gate(), Gate::Truncating);
+        grant.end_truncate();
         grant.end_drain(None);
         assert_eq!(grant.gate(), Gate::Draining);
         grant.end_drain(None);
@@ -238,8 +238,8 @@ mod tests {
         grant.begin_drain();
         grant.end_session(Micros(5));
         grant.end_drain(None);
-        assert!(grant.try_begin_cut());
-        grant.end_cut();
+        assert!(grant.try_begin_truncate());
+        grant.end_truncate();
         grant.end_drain(None);
         assert!(grant.is_dead() && grant.gate() == Gate::Open);
     }

@@ -80,7 +80,7 @@ impl OpenFile {
 
     /// Returns whether a write through this handle is still buffered or uncommitted.
     pub(crate) fn has_unflushed_writes(&self, state: &State) -> bool {
-        !state.is_settled() && !state.writeback.has_flushed(self.last_write.load(Ordering::Relaxed))
+        !state.is_flushed() && !state.writeback.has_flushed(self.last_write.load(Ordering::Relaxed))
     }
 
     /// Returns an error of an earlier write that this handle has not reported, once.
@@ -192,7 +192,7 @@ impl FileHandle {
     /// Returns whether all of this client's writes and attribute changes to the file are committed.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.open().inode.lock().is_settled()
+        self.open().inode.lock().is_flushed()
     }
 
     /// Returns whether the file was opened under a grant, so that the kernel may cache pages.

@@ -33,12 +33,12 @@ impl OpIds {
     }
 
     /// Retires an id that has a definite reply or will never be sent again.
-    pub(crate) fn answered(&mut self, op: OpId) {
+    pub(crate) fn retire(&mut self, op: OpId) {
         self.unanswered.remove(&op.0);
     }
 
     /// Returns whether all ids are retired.
-    pub(crate) fn are_answered(&self) -> bool {
+    pub(crate) fn all_retired(&self) -> bool {
         self.unanswered.is_empty()
     }
 
@@ -64,11 +64,11 @@ mod tests {
         let first = ids.take().unwrap();
         for _ in 1..WINDOW {
             let op = ids.take().unwrap();
-            ids.answered(op);
+            ids.retire(op);
         }
         assert_eq!(ids.take(), None);
         assert_eq!(ids.done(), first);
-        ids.answered(first);
+        ids.retire(first);
         assert_eq!(ids.done(), OpId(11 + WINDOW));
         assert!(ids.take().is_some());
         assert_eq!(ids.used(), 11 + WINDOW);

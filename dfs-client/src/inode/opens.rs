@@ -17,7 +17,7 @@ pub(crate) struct Handles {
     /// The handles that the master considers open.
     open: BTreeMap<Handle, Access>,
     /// The handle whose close is deferred. No application holds it.
-    kept: Option<Handle>,
+    deferred: Option<Handle>,
     /// The handles that an application holds. Empty once the session has ended.
     descriptors: BTreeMap<Handle, Weak<Descriptor>>,
     /// The inode's key in the idle list.
@@ -82,17 +82,17 @@ impl Handles {
         self.idle == Some(key)
     }
 
-    pub(crate) fn has_kept(&self) -> bool {
-        self.kept.is_some()
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.deferred.is_some()
     }
 
     /// Defers the close of `handle`.
-    pub(crate) fn keep(&mut self, handle: Handle) {
-        assert!(self.kept.replace(handle).is_none(), "a second close was deferred");
+    pub(crate) fn defer_close(&mut self, handle: Handle) {
+        assert!(self.deferred.replace(handle).is_none(), "a second close was deferred");
     }
 
-    pub(crate) fn take_kept(&mut self) -> Option<Handle> {
-        self.kept.take()
+    pub(crate) fn take_deferred(&mut self) -> Option<Handle> {
+        self.deferred.take()
     }
 
     /// Counts an open by an application and returns its serial number.

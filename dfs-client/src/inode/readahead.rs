@@ -51,7 +51,7 @@ impl Slot {
     /// Returns at most `len` bytes from `offset`, if the window has arrived.
     pub(crate) fn ready(&self, offset: u64, len: u64) -> Option<Bytes> {
         match &*lock(&self.state) {
-            Fetched::Ready(bytes) => Some(self.cut(bytes, offset, len)),
+            Fetched::Ready(bytes) => Some(self.clip(bytes, offset, len)),
             Fetched::Pending | Fetched::Failed => None,
         }
     }
@@ -62,7 +62,7 @@ impl Slot {
             let mut done = std::pin::pin!(self.done.notified());
             done.as_mut().enable();
             match &*lock(&self.state) {
-                Fetched::Ready(bytes) => return Some(self.cut(bytes, offset, len)),
+                Fetched::Ready(bytes) => return Some(self.clip(bytes, offset, len)),
                 Fetched::Failed => return None,
                 Fetched::Pending => {}
             }
@@ -70,7 +70,7 @@ impl Slot {
         }
     }
 
-    fn cut(&self, bytes: &Bytes, offset: u64, len: u64) -> Bytes {
+    fn clip(&self, bytes: &Bytes, offset: u64, len: u64) -> Bytes {
         let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX).min(bytes.len());
         let to = usize::try_from(len).unwrap_or(usize::MAX).saturating_add(from).min(bytes.len());
         bytes.slice(from..to)

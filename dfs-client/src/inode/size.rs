@@ -22,7 +22,7 @@ pub(crate) struct SizeState {
     /// Counts lost log tails. Each invalidates all earlier chunk locations.
     tails_lost: u64,
     /// Counts truncations by this client.
-    cuts: u64,
+    truncations: u64,
 }
 
 impl SizeState {
@@ -48,8 +48,8 @@ impl SizeState {
     }
 
     /// Returns the number of truncations by this client.
-    pub(crate) fn cuts(&self) -> u64 {
-        self.cuts
+    pub(crate) fn truncations(&self) -> u64 {
+        self.truncations
     }
 
     /// Returns the end of the acknowledged writes if it is beyond the committed size.
@@ -82,7 +82,7 @@ impl SizeState {
         }
     }
 
-    pub(super) fn forget_acked(&mut self) {
+    pub(super) fn clear_acked(&mut self) {
         self.acked_end = 0;
     }
 
@@ -102,13 +102,13 @@ impl SizeState {
     }
 
     /// Records that the master has set the size at this client's request.
-    pub(super) fn cut_at(&mut self, size: u64) {
+    pub(super) fn truncate_to(&mut self, size: u64) {
         self.acked_end = self.acked_end.min(size);
         self.committed = size;
     }
 
-    pub(super) fn count_cut(&mut self) {
-        self.cuts += 1;
+    pub(super) fn count_truncation(&mut self) {
+        self.truncations += 1;
     }
 
     /// Accepts a lower epoch in the next attributes.

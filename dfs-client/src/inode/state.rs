@@ -22,14 +22,14 @@ use crate::inode::opens::Handles;
 use crate::inode::readahead::ReadAhead;
 use crate::inode::size::SizeState;
 use crate::inode::sync::{SyncState, SyncedChunk};
-use crate::inode::write_buffer::{Batch, FlightId, WriteBuffer};
+use crate::inode::write_buffer::{Batch, BatchId, WriteBuffer};
 use crate::inode::write_ops::WriteOps;
 use crate::inode::writeback::WriteBack;
 use crate::lease::ToldAttr;
-use crate::rpc::Answer;
+use crate::rpc::Reply;
 
 /// Write requests in flight per file. At the largest request size, 8 MiB cover 1 GB/s at a latency of 8 ms.
-pub(crate) const FLIGHTS_MAX: usize = 8;
+pub(crate) const IN_FLIGHT_MAX: usize = 8;
 
 /// The mutable state of an inode. One mutex protects all parts.
 #[derive(Debug)]
@@ -98,13 +98,13 @@ impl State {
     }
 
     /// Returns whether nothing is left to write or commit.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_flushed(&self) -> bool {
         self.buffer.is_clean() && !self.must_commit()
     }
 
     /// Returns whether this client's writes may change the attributes.
     pub(crate) fn is_written(&self) -> bool {
-        self.handles.has_writer() || !self.is_settled()
+        self.handles.has_writer() || !self.is_flushed()
     }
 
     pub(crate) fn must_commit(&self) -> bool {
@@ -129,8 +129,8 @@ impl State {
     }
 
     /// Adopts the attributes in a reply. See [`State::take_attr`].
-    pub(crate) fn take_answer(&mut self, answer: &Answer<Attr>) {
-        self.take_attr(&ToldAttr { attr: answer.body, told: answer.told }, answer.index);
+    pub(crate) fn take_reply(&mut self, reply: &Reply<Attr>) {
+        self.take_attr(&ToldAttr { attr: reply.body, told: reply.told }, reply.index);
     }
 
     /// Adopts the master's attributes, unless newer ones are known. This client's writes may extend the size.
@@ -143,7 +143,7 @@ impl State {
         self.attrs.store(*attr, as_of);
         if attr.size_epoch > self.size.epoch() {
             self.locations.invalidate_before(attr.size_epoch);
-            self.ops.forget_idle();
+            self.ops.remove_idle();
         }
         let buffered_end = self.may_buffer().then(|| self.buffer.end().unwrap_or(0));
         self.budget.take_attr(attr, self.size.visible());
@@ -155,20 +155,20 @@ impl State {
     /// - A higher epoch: the file was truncated, by another client after the grant ended or by an open of this client. That
     ///   cancels the uncommitted changes from before it. Writes in the new epoch must still be committed.
     /// - A lower epoch: the master lost the truncation with its log tail, and its view of the file is valid.
-    pub(crate) fn take_epoch(&mut self, answer: &Answer<Attr>, known: SizeEpoch) {
-        if answer.body.size_epoch > self.size.epoch() {
+    pub(crate) fn take_epoch(&mut self, reply: &Reply<Attr>, known: SizeEpoch) {
+        if reply.body.size_epoch > self.size.epoch() {
             self.locations.clear();
             self.attrs.clear_touched();
-        } else if answer.body.size_epoch < known {
+        } else if reply.body.size_epoch < known {
             self.locations.clear();
             // A late reply from before the loss may have been mistaken for the first one after it.
             self.size.rewind();
         }
-        self.take_answer(answer);
+        self.take_reply(reply);
     }
 
     /// Detects another client's truncation in a chunk map, so that no later write uses a location from before it.
-    pub(crate) fn see_cut(&mut self, map: &ReadMap) {
+    pub(crate) fn detect_truncation(&mut self, map: &ReadMap) {
         if map.size_epoch > self.size.epoch() && !self.may_cache() {
             self.locations.clear();
             self.size.take_map(map);
@@ -191,9 +191,9 @@ impl State {
     }
 
     /// Applies a truncation or extension that the master has carried out for this client.
-    pub(crate) fn cut_at(&mut self, size: u64, chunk: ChunkSize) {
+    pub(crate) fn truncate_to(&mut self, size: u64, chunk: ChunkSize) {
         self.budget.resize(self.size.visible(), size);
-        self.size.cut_at(size);
+        self.size.truncate_to(size);
         let chunks = chunk.chunks_for(size);
         self.replace_chunks(|index| index.0 >= chunks);
     }
@@ -201,9 +201,9 @@ impl State {
     /// Records that the selected chunk slots now hold other chunks, or none.
     pub(crate) fn replace_chunks(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
         self.locations.clear();
-        self.budget.forget_dense();
-        self.sync.forget_slots(replaced);
-        self.size.count_cut();
+        self.budget.clear_dense();
+        self.sync.remove_slots(replaced);
+        self.size.count_truncation();
         self.writeback.count_write();
         self.attrs.note_change();
     }
@@ -257,15 +257,15 @@ impl State {
 
     /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.
     pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
-        let may = self.grant.gate() != Gate::Cutting && self.buffer.flights() < FLIGHTS_MAX;
+        let may = self.grant.gate() != Gate::Truncating && self.buffer.batches_in_flight() < IN_FLIGHT_MAX;
         if may { self.buffer.take(all) } else { None }
     }
 
     /// Removes a batch of `bytes` bytes that has succeeded or failed. Returns the bytes freed.
     #[must_use]
-    pub(crate) fn complete_batch(&mut self, flight: FlightId, bytes: u64) -> u64 {
+    pub(crate) fn complete_batch(&mut self, id: BatchId, bytes: u64) -> u64 {
         self.writeback.note_completed(bytes);
-        self.buffer.landed(flight)
+        self.buffer.complete(id)
     }
 
     /// Records that all members of `place` have acknowledged a write that ends at file offset `end`.
@@ -296,8 +296,8 @@ impl State {
     }
 
     /// Applies the reply to a commit. Changes that were made while it was in flight stay uncommitted.
-    pub(crate) fn end_commit(&mut self, scope: CommitScope, synced: Vec<SyncedChunk>, answer: &Answer<Attr>) {
-        self.sync.note_change(answer.index);
+    pub(crate) fn end_commit(&mut self, scope: CommitScope, synced: Vec<SyncedChunk>, reply: &Reply<Attr>) {
+        self.sync.note_change(reply.index);
         self.attrs.note_change();
         if self.writeback.writes() == scope.writes {
             self.attrs.clear_touched();
@@ -305,7 +305,7 @@ impl State {
         self.attrs.resolve_pending(scope.pending);
         self.attrs.set_newly_created(false);
         self.sync.note_recorded(synced);
-        self.take_answer(answer);
+        self.take_reply(reply);
     }
 
     /// Handles a refused commit. Its deferred change is dropped and reported, so that later writes do not fail with it.
@@ -319,7 +319,7 @@ impl State {
     #[must_use]
     pub(crate) fn end_drain(&mut self, recalled: Option<GrantId>) -> u64 {
         self.grant.end_drain(recalled);
-        self.budget.forget_dense();
+        self.budget.clear_dense();
         self.locations.clear();
         self.attrs.invalidate();
         self.drop_ahead()
@@ -335,7 +335,7 @@ impl State {
     /// Handles the loss of the master's log after `durable`. Returns the bytes freed.
     #[must_use]
     pub(crate) fn lose_tail(&mut self, durable: LogIndex) -> u64 {
-        self.sync.forget_recorded();
+        self.sync.clear_recorded();
         self.size.lose_tail();
         if self.sync.last_change() > durable {
             self.errors.set(Error::Io);
@@ -346,10 +346,10 @@ impl State {
     /// Discards buffered and uncommitted changes, which every handle then reports. Returns the bytes freed.
     #[must_use]
     pub(crate) fn lose_dirty(&mut self) -> u64 {
-        if !self.is_settled() {
+        if !self.is_flushed() {
             self.errors.set(Error::Io);
         }
-        self.size.forget_acked();
+        self.size.clear_acked();
         self.attrs.discard_uncommitted();
         self.buffer.drop_dirty()
     }
@@ -357,7 +357,7 @@ impl State {
     /// Discards the changes to a file that was deleted. Returns the bytes freed.
     #[must_use]
     pub(crate) fn lose_file(&mut self) -> u64 {
-        self.sync.forget_unsynced();
+        self.sync.clear_unsynced();
         // The loss of a deleted file's mtime is not an error.
         self.attrs.clear_touched();
         let before = self.errors;
@@ -374,8 +374,8 @@ impl State {
     #[must_use]
     pub(crate) fn discard(&mut self) -> u64 {
         self.writeback.set_discarded(true);
-        self.sync.forget_unsynced();
-        self.size.forget_acked();
+        self.sync.clear_unsynced();
+        self.size.clear_acked();
         self.attrs.discard_uncommitted();
         self.buffer.truncate(0)
     }

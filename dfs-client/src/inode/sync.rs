@@ -67,10 +67,10 @@ impl SyncState {
 
     /// Records an acknowledged write at `place`.
     pub(crate) fn note_write(&mut self, place: &ChunkPlace) {
-        self.owe_sync(place.chunk(), place.index, place.capability.version);
+        self.mark_unsynced(place.chunk(), place.index, place.capability.version);
     }
 
-    fn owe_sync(&mut self, chunk: ChunkId, index: ChunkIndex, version: ChunkVersion) {
+    fn mark_unsynced(&mut self, chunk: ChunkId, index: ChunkIndex, version: ChunkVersion) {
         self.acks += 1;
         let entry = self.unsynced.entry(chunk).or_insert(Unsynced { chunk, index, since: version, last: 0 });
         assert!(entry.last < self.acks, "a sync in flight could miss a write to chunk {chunk}");
@@ -90,30 +90,30 @@ impl SyncState {
         std::mem::take(&mut self.unsynced).into_values()
     }
 
-    /// Records the end of a sync under `version`: the writes in `asked` are on disk, or known to be lost. Writes that were
+    /// Records the end of a sync under `version`: the writes in `requested` are on disk, or known to be lost. Writes that were
     /// acknowledged meanwhile stay unsynced.
-    pub(crate) fn sync_ended(&mut self, asked: &Unsynced, version: ChunkVersion) {
-        let Some(entry) = self.unsynced.get_mut(&asked.chunk) else { return };
-        if entry.last == asked.last {
-            self.unsynced.remove(&asked.chunk);
-        } else if asked.since <= entry.since {
+    pub(crate) fn sync_ended(&mut self, requested: &Unsynced, version: ChunkVersion) {
+        let Some(entry) = self.unsynced.get_mut(&requested.chunk) else { return };
+        if entry.last == requested.last {
+            self.unsynced.remove(&requested.chunk);
+        } else if requested.since <= entry.since {
             entry.since = entry.since.max(version);
         }
         // Otherwise the sync was for another client's writes, and did not check whether ours were lost.
     }
 
     /// Drops a chunk that has left the file.
-    pub(crate) fn forget_chunk(&mut self, chunk: ChunkId) {
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.unsynced.remove(&chunk);
     }
 
-    pub(super) fn forget_slots(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
+    pub(super) fn remove_slots(&mut self, replaced: impl Fn(ChunkIndex) -> bool) {
         self.unsynced.retain(|_, entry| !replaced(entry.index));
         self.synced.retain(|index, _| !replaced(*index));
         self.unrecorded.retain(|index, _| !replaced(*index));
     }
 
-    pub(super) fn forget_unsynced(&mut self) {
+    pub(super) fn clear_unsynced(&mut self) {
         self.unsynced.clear();
     }
 
@@ -130,7 +130,7 @@ impl SyncState {
         self.synced.extend(chunks);
     }
 
-    pub(super) fn forget_recorded(&mut self) {
+    pub(super) fn clear_recorded(&mut self) {
         self.synced.clear();
     }
 }
@@ -145,16 +145,16 @@ mod tests {
         let mut state = SyncState::default();
         let of_others = Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
         // A local write is acknowledged during that sync, and lost before the chunk's second version.
-        state.owe_sync(chunk, index, ChunkVersion(1));
+        state.mark_unsynced(chunk, index, ChunkVersion(1));
         state.sync_ended(&of_others, ChunkVersion(2));
-        let owed = state.unsynced[&chunk];
-        assert_eq!(owed.since, ChunkVersion(1));
+        let unsynced = state.unsynced[&chunk];
+        assert_eq!(unsynced.since, ChunkVersion(1));
         // A sync of local writes reports any loss, so the next one starts from its version.
-        state.owe_sync(chunk, index, ChunkVersion(2));
-        state.sync_ended(&owed, ChunkVersion(2));
+        state.mark_unsynced(chunk, index, ChunkVersion(2));
+        state.sync_ended(&unsynced, ChunkVersion(2));
         assert_eq!(state.unsynced[&chunk].since, ChunkVersion(2));
-        let owed = state.unsynced[&chunk];
-        state.sync_ended(&owed, ChunkVersion(2));
+        let unsynced = state.unsynced[&chunk];
+        state.sync_ended(&unsynced, ChunkVersion(2));
         assert!(state.unsynced.is_empty());
     }
 }

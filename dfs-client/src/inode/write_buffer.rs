@@ -20,12 +20,12 @@ use crate::split::window;
 const EXTENT_COST: u64 = 128;
 
 /// Identifies a batch in flight.
-pub(crate) type FlightId = u64;
+pub(crate) type BatchId = u64;
 
 /// The dirty data of one request, within one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Batch {
-    pub(crate) flight: FlightId,
+    pub(crate) id: BatchId,
     pub(crate) index: ChunkIndex,
     /// Ascending, disjoint, not adjacent.
     pub(crate) ranges: Vec<Range>,
@@ -61,14 +61,14 @@ pub(crate) struct WriteBuffer {
     windows: BTreeMap<u64, u64>,
     /// The number of completely dirty windows.
     full: usize,
-    flying: BTreeMap<u64, Bytes>,
-    flights: BTreeMap<FlightId, Vec<u64>>,
-    flying_bytes: u64,
+    in_flight: BTreeMap<u64, Bytes>,
+    batches_in_flight: BTreeMap<BatchId, Vec<u64>>,
+    in_flight_bytes: u64,
     /// The number of extents, dirty or in flight, that are charged to the memory budget.
     charged: usize,
-    next_flight: FlightId,
+    next_id: BatchId,
     /// Batches with a lower id are abandoned.
-    given_up: FlightId,
+    abandoned_below: BatchId,
 }
 
 fn len_of(bytes: &[u8]) -> u64 {
@@ -94,12 +94,12 @@ impl WriteBuffer {
             bytes: 0,
             windows: BTreeMap::new(),
             full: 0,
-            flying: BTreeMap::new(),
-            flights: BTreeMap::new(),
-            flying_bytes: 0,
+            in_flight: BTreeMap::new(),
+            batches_in_flight: BTreeMap::new(),
+            in_flight_bytes: 0,
             charged: 0,
-            next_flight: 1,
-            given_up: 0,
+            next_id: 1,
+            abandoned_below: 0,
         }
     }
 
@@ -110,17 +110,17 @@ impl WriteBuffer {
 
     /// Returns the bytes that are dirty or in flight.
     pub(crate) fn bytes_held(&self) -> u64 {
-        self.bytes + self.flying_bytes
+        self.bytes + self.in_flight_bytes
     }
 
     /// Returns whether nothing is dirty or in flight.
     pub(crate) fn is_clean(&self) -> bool {
-        self.extents.is_empty() && self.flying.is_empty()
+        self.extents.is_empty() && self.in_flight.is_empty()
     }
 
     /// Returns the number of batches in flight.
-    pub(crate) fn flights(&self) -> usize {
-        self.flights.len()
+    pub(crate) fn batches_in_flight(&self) -> usize {
+        self.batches_in_flight.len()
     }
 
     /// Returns the number of completely dirty windows, which are sent without waiting for a flush.
@@ -131,14 +131,14 @@ impl WriteBuffer {
     /// Returns the file offset after the last buffered byte.
     pub(crate) fn end(&self) -> Option<u64> {
         let dirty = self.extents.last_key_value().map(|(at, data)| at + len_of(data));
-        let flying = self.flying.last_key_value().map(|(at, data)| at + len_of(data));
-        dirty.max(flying)
+        let in_flight = self.in_flight.last_key_value().map(|(at, data)| at + len_of(data));
+        dirty.max(in_flight)
     }
 
     /// Returns whether the range contains a buffered byte.
     pub(crate) fn overlaps(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
-        hits(&self.extents, offset, end) || hits(&self.flying, offset, end)
+        hits(&self.extents, offset, end) || hits(&self.in_flight, offset, end)
     }
 
     /// Returns the overhead of the extents that were added since the last charge.
@@ -156,7 +156,7 @@ impl WriteBuffer {
     }
 
     fn count_extents(&self) -> usize {
-        self.extents.len() + self.flying.len()
+        self.extents.len() + self.in_flight.len()
     }
 
     /// Copies `data` into the buffer. Returns the growth in memory use.
@@ -165,8 +165,8 @@ impl WriteBuffer {
         let mut at = offset;
         let mut rest = data;
         while !rest.is_empty() {
-            let room = index_of(self.window - at % self.window);
-            let (head, tail) = rest.split_at(rest.len().min(room));
+            let window_left = index_of(self.window - at % self.window);
+            let (head, tail) = rest.split_at(rest.len().min(window_left));
             self.write_window(at, head);
             at += len_of(head);
             rest = tail;
@@ -245,12 +245,12 @@ impl WriteBuffer {
     pub(crate) fn held(&self, offset: u64, len: u64) -> Held {
         let end = offset.saturating_add(len);
         let mut parts = Vec::new();
-        for (start, extent) in self.flying.range(first_hit(&self.flying, offset)..end) {
-            parts.extend(cut(*start, extent, offset, end, |bytes, from, to| bytes.slice(from..to)));
+        for (start, extent) in self.in_flight.range(first_hit(&self.in_flight, offset)..end) {
+            parts.extend(clip(*start, extent, offset, end, |bytes, from, to| bytes.slice(from..to)));
         }
         for (start, extent) in self.extents.range(first_hit(&self.extents, offset)..end) {
             let copy = |bytes: &BytesMut, from, to| Bytes::copy_from_slice(&bytes[from..to]);
-            parts.extend(cut(*start, extent, offset, end, copy));
+            parts.extend(clip(*start, extent, offset, end, copy));
         }
         Held { parts }
     }
@@ -258,7 +258,7 @@ impl WriteBuffer {
     /// Returns whether any part of the range is dirty or in flight.
     pub(crate) fn has_any(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
-        reaches(&self.flying, offset, end) || reaches(&self.extents, offset, end)
+        reaches(&self.in_flight, offset, end) || reaches(&self.extents, offset, end)
     }
 
     /// Drops the dirty data from `size` on, where nothing may be in flight. Returns the bytes freed.
@@ -304,13 +304,13 @@ impl WriteBuffer {
 
     /// Drops all dirty data and abandons the batches in flight, whose tasks then fail. Returns the bytes freed.
     pub(crate) fn drop_dirty(&mut self) -> u64 {
-        self.given_up = self.next_flight;
+        self.abandoned_below = self.next_id;
         self.truncate(0)
     }
 
     /// Returns whether a batch must not be sent again.
-    pub(crate) fn is_given_up(&self, flight: FlightId) -> bool {
-        flight < self.given_up
+    pub(crate) fn is_abandoned(&self, id: BatchId) -> bool {
+        id < self.abandoned_below
     }
 
     /// Takes the next batch: the first completely dirty window. With `all`, takes the first dirty extent instead, and
@@ -328,16 +328,16 @@ impl WriteBuffer {
         full.into_iter().find_map(|key| {
             let start = key * self.window;
             let stop = start.saturating_add(self.window);
-            if hits(&self.flying, start, stop) { None } else { self.take_from(start, stop) }
+            if hits(&self.in_flight, start, stop) { None } else { self.take_from(start, stop) }
         })
     }
 
     fn take_from(&mut self, from: u64, to: u64) -> Option<Batch> {
         let (starts, index) = self.choose(from, to)?;
-        let flight = self.next_flight;
-        self.next_flight += 1;
+        let id = self.next_id;
+        self.next_id += 1;
         let mut batch = Batch {
-            flight,
+            id,
             index,
             ranges: Vec::new(),
             parts: Vec::with_capacity(starts.len()),
@@ -350,7 +350,7 @@ impl WriteBuffer {
             let bytes = extent.freeze();
             let len = len_of(&bytes);
             self.uncount(*start, len);
-            self.flying_bytes += len;
+            self.in_flight_bytes += len;
             let (_, offset) = self.chunk.locate(*start);
             let len32 = u32::try_from(len).unwrap_or(u32::MAX);
             match batch.ranges.last_mut() {
@@ -363,9 +363,9 @@ impl WriteBuffer {
             batch.bytes += len;
             batch.end = start + len;
             batch.parts.push(bytes.clone());
-            self.flying.insert(*start, bytes);
+            self.in_flight.insert(*start, bytes);
         }
-        self.flights.insert(flight, starts);
+        self.batches_in_flight.insert(id, starts);
         Some(batch)
     }
 
@@ -376,7 +376,7 @@ impl WriteBuffer {
         let (mut bytes, mut ranges, mut last_end) = (0, 0, None);
         for (&start, extent) in self.extents.range(from..to) {
             let end = start + len_of(extent);
-            if hits(&self.flying, start, end) {
+            if hits(&self.in_flight, start, end) {
                 continue;
             }
             let (chunk, _) = self.chunk.locate(start);
@@ -396,14 +396,14 @@ impl WriteBuffer {
     }
 
     /// Removes a batch that has succeeded or failed for good. Returns the bytes freed.
-    pub(crate) fn landed(&mut self, flight: FlightId) -> u64 {
+    pub(crate) fn complete(&mut self, id: BatchId) -> u64 {
         let mut bytes = 0;
-        for start in self.flights.remove(&flight).unwrap_or_default() {
-            if let Some(extent) = self.flying.remove(&start) {
+        for start in self.batches_in_flight.remove(&id).unwrap_or_default() {
+            if let Some(extent) = self.in_flight.remove(&start) {
                 bytes += len_of(&extent);
             }
         }
-        self.flying_bytes -= bytes;
+        self.in_flight_bytes -= bytes;
         bytes + self.discharge()
     }
 }
@@ -425,7 +425,7 @@ fn reaches<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) ->
 }
 
 /// Returns the part of an extent within `offset..end`, with its file offset.
-fn cut<T: AsRef<[u8]>>(
+fn clip<T: AsRef<[u8]>>(
     start: u64,
     extent: &T,
     offset: u64,

@@ -32,7 +32,7 @@ impl WriteOps {
     /// Retires an id. An operation whose outcome is not `known` counts as abandoned.
     pub(super) fn finish(&mut self, index: ChunkIndex, op: OpId, known: bool) {
         if let Some(ops) = self.by_slot.get_mut(&index) {
-            ops.answered(op);
+            ops.retire(op);
         }
         self.abandoned += u64::from(!known);
     }
@@ -44,7 +44,7 @@ impl WriteOps {
 
     /// Returns whether no operation on the slot is in flight.
     pub(crate) fn is_idle(&self, index: ChunkIndex) -> bool {
-        self.by_slot.get(&index).is_none_or(OpIds::are_answered)
+        self.by_slot.get(&index).is_none_or(OpIds::all_retired)
     }
 
     pub(crate) fn has_abandoned(&self) -> bool {
@@ -53,7 +53,7 @@ impl WriteOps {
 
     /// Returns whether any write is in flight or was abandoned.
     pub(crate) fn any_in_doubt(&self) -> bool {
-        self.has_abandoned() || !self.by_slot.values().all(OpIds::are_answered)
+        self.has_abandoned() || !self.by_slot.values().all(OpIds::all_retired)
     }
 
     pub(crate) fn note_abandoned(&mut self) {
@@ -70,13 +70,13 @@ impl WriteOps {
     }
 
     /// Drops all counters. Returns an upper bound of the ids that were used.
-    pub(crate) fn forget_all(&mut self) -> u64 {
+    pub(crate) fn clear(&mut self) -> u64 {
         std::mem::take(&mut self.by_slot).values().map(OpIds::used).fold(self.floor, u64::max)
     }
 
     /// Drops the counters of idle slots, which a truncation or a hole may have emptied.
-    pub(crate) fn forget_idle(&mut self) {
-        let idle = self.by_slot.extract_if(.., |_, ops| ops.are_answered());
+    pub(crate) fn remove_idle(&mut self) {
+        let idle = self.by_slot.extract_if(.., |_, ops| ops.all_retired());
         self.floor = idle.map(|(_, ops)| ops.used()).fold(self.floor, u64::max);
     }
 

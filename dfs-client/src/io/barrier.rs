@@ -10,22 +10,22 @@ use crate::io::writeback::Extra;
 use crate::net::Net;
 
 /// A closed gate. Dropping it resumes the file's writes.
-pub(crate) struct Cut<N: Net> {
+pub(crate) struct Barrier<N: Net> {
     io: Arc<Io<N>>,
     inode: Arc<Inode>,
 }
 
-impl<N: Net> Cut<N> {
+impl<N: Net> Barrier<N> {
     /// Returns whether dirty data waits behind the gate.
     pub(crate) fn holds_data(&self) -> bool {
         !self.inode.lock().buffer.is_clean()
     }
 }
 
-impl<N: Net> Drop for Cut<N> {
+impl<N: Net> Drop for Barrier<N> {
     fn drop(&mut self) {
         let mut state = self.inode.lock();
-        state.grant.end_cut();
+        state.grant.end_truncate();
         self.io.pump(&self.inode, &mut state);
         drop(state);
         self.inode.changed.notify_waiters();
@@ -34,8 +34,12 @@ impl<N: Net> Drop for Cut<N> {
 
 impl<N: Net> Io<N> {
     /// Prepares a truncation: closes the gate, and commits the size so that the master knows how much to truncate.
-    pub(crate) async fn begin_cut(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
-        let cut = self.close_gate(inode, until).await?;
+    pub(crate) async fn begin_truncate(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        until: Until,
+    ) -> Result<Barrier<N>> {
+        let barrier = self.close_gate(inode, until).await?;
         let behind = {
             let state = inode.lock();
             state.may_buffer() && state.size.needs_commit()
@@ -43,18 +47,20 @@ impl<N: Net> Io<N> {
         if behind {
             Box::pin(self.commit(inode, Extra::default(), until)).await?;
         }
-        Ok(cut)
+        Ok(barrier)
     }
 
     /// Waits for the writes in flight and drops read-ahead. Until the result is dropped, dirty data stays buffered, new
     /// writes wait, and nothing is prefetched.
-    pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Cut<N>> {
-        until.bound(inode.until(|state| state.grant.try_begin_cut().then_some(()))).await?;
-        let cut = Cut { io: Arc::clone(self), inode: Arc::clone(inode) };
+    pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Barrier<N>> {
+        until.bound(inode.until(|state| state.grant.try_begin_truncate().then_some(()))).await?;
+        let barrier = Barrier { io: Arc::clone(self), inode: Arc::clone(inode) };
         until
-            .bound(inode.until(|state| (state.is_dead() || state.buffer.flights() == 0).then_some(())))
+            .bound(
+                inode.until(|state| (state.is_dead() || state.buffer.batches_in_flight() == 0).then_some(())),
+            )
             .await?;
         self.env.memory.free(inode.lock().drop_ahead());
-        Ok(cut)
+        Ok(barrier)
     }
 }

@@ -29,7 +29,7 @@ const SPECIAL: u16 = 0o7000;
 fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
     let root = caller.uid == 0;
     let owns = root || caller.uid == attr.uid;
-    let gives_away = set.uid.is_some() || set.gid.is_some();
+    let changes_owner_or_group = set.uid.is_some() || set.gid.is_some();
     // A change of owner clears these bits and a mode can restore them, so the order matters.
     let special = (attr.mode | set.mode.unwrap_or(0)) & SPECIAL != 0;
     let bad_id = set.uid == Some(u32::MAX) || set.gid == Some(u32::MAX);
@@ -39,7 +39,7 @@ fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
     let old = |time: Option<SetTime>| matches!(time, Some(SetTime::At(at)) if at.sec < 0);
     // An inode with extended attributes may have flags that forbid the change.
     owns && !attr.xattrs
-        && (root || !gives_away)
+        && (root || !changes_owner_or_group)
         && !(special || bad_id || narrows || by_clock)
         && !old(set.atime)
         && !old(set.mtime)
@@ -47,7 +47,7 @@ fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
 
 impl<N: Net> Io<N> {
     /// Commits the deferred changes, on which the master's permission checks depend.
-    pub(crate) async fn settle_pending(&self, ino: Ino, until: Until) -> Result<()> {
+    pub(crate) async fn commit_deferred(&self, ino: Ino, until: Until) -> Result<()> {
         let Some(inode) = self.inodes.get(ino) else { return Ok(()) };
         let waits = inode.lock().attrs.pending().is_some();
         if waits { Box::pin(self.commit(&inode, Extra::default(), until)).await } else { Ok(()) }
@@ -55,7 +55,7 @@ impl<N: Net> Io<N> {
 
     /// Defers an access ACL as a mode change, if it is equivalent to a mode and the file has no other ACL. `cp -p` and
     /// similar tools set one on each file. Returns whether it was deferred.
-    pub(crate) fn set_acl_while_making(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
+    pub(crate) fn defer_acl(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
         let Some(inode) = self.inodes.get(ino) else { return false };
         let Some(attr) = inode.lock().attrs.cached().filter(|attr| !attr.xattrs) else { return false };
@@ -66,19 +66,19 @@ impl<N: Net> Io<N> {
         // Special bits are preserved, and a mode with them is not deferred. Only an mtime starts a write, so no future
         // is dropped here.
         let mode = Some(attr.mode & !acl::MODE | acl.mode());
-        self.set_while_making(&inode, &SetAttrs { mode, ..SetAttrs::default() }, caller).is_some()
+        self.defer_setattr(&inode, &SetAttrs { mode, ..SetAttrs::default() }, caller).is_some()
     }
 
     /// Defers an attribute change until the file's close, if possible. Returns the resulting attributes. If the change
     /// starts a write of buffered data, also returns its future, which must run to completion.
-    pub(crate) fn set_while_making(
+    pub(crate) fn defer_setattr(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         set: &SetAttrs,
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
         let now = self.env.now();
-        if set.size.is_some() || !self.session.lease_stands(self.env.now()) {
+        if set.size.is_some() || !self.session.lease_is_valid(self.env.now()) {
             return None;
         }
         let caller = self.env.mapped(caller);
@@ -114,7 +114,7 @@ impl<N: Net> Io<N> {
             lock(&self.dirty).insert(inode.ino, Arc::clone(inode));
         }
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        Some((shown, batch.map(|batch| async move { io.fly(&inode, batch).await })))
+        Some((shown, batch.map(|batch| async move { io.write_batch(&inode, batch).await })))
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
+use crate::inode::{IN_FLIGHT_MAX, Inode, OpenFile};
 use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
@@ -39,7 +39,7 @@ impl<N: Net> Io<N> {
         let mut backoff = Backoff::default();
         loop {
             // The reply also proves that the session, and so any grant, is still valid.
-            let map = self.chunks.ask_map(inode, next, MAP_MAX, until).await?;
+            let map = self.chunks.fetch_map(inode, next, MAP_MAX, until).await?;
             if map.size_epoch > inode.size_epoch() {
                 // The file was truncated during a local open, whose reply brought a grant and outdated locations. A
                 // slot that is now a hole still has a chunk in that cache.
@@ -60,7 +60,7 @@ impl<N: Net> Io<N> {
             let end = if offset < size && end >= size { reach } else { end.min(size) };
             let places: Vec<ChunkPlace> =
                 map.places.into_iter().filter(|place| chunk_size.start_of(place.index) < end).collect();
-            for group in places.chunks(FLIGHTS_MAX) {
+            for group in places.chunks(IN_FLIGHT_MAX) {
                 let mut tasks = JoinSet::new();
                 for place in group {
                     let Some(range) = within(chunk_size, place.index, offset, end) else { continue };
@@ -106,7 +106,7 @@ impl<N: Net> Io<N> {
                 place => break Some(place?),
             }
             // The chunk has left the file. If a copy or a snapshot shared it, a private clone now holds the same data.
-            let map = self.chunks.ask_map(inode, put.index, 1, until).await?;
+            let map = self.chunks.fetch_map(inode, put.index, 1, until).await?;
             let Some(successor) = map.places.iter().find(|place| place.index == put.index) else {
                 break None;
             };
@@ -132,8 +132,8 @@ impl<N: Net> Io<N> {
         }
         for part in emptied.chunks(DROP_MAX) {
             let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
-            let answer = match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-                Ok(answer) => answer,
+            let reply = match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
+                Ok(reply) => reply,
                 Err(refused) => {
                     log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
                     return;
@@ -143,9 +143,9 @@ impl<N: Net> Io<N> {
             for hole in part {
                 state.locations.remove(hole.index);
             }
-            state.ops.forget_idle();
+            state.ops.remove_idle();
             state.attrs.note_change();
-            state.take_answer(&answer);
+            state.take_reply(&reply);
         }
     }
 
@@ -174,7 +174,7 @@ impl<N: Net> Io<N> {
         let inode = &open.inode;
         self.check_writer(&open, offset, len, false)?;
         let end = offset.saturating_add(len);
-        let cut = self.close_gate(inode, until).await?;
+        let barrier = self.close_gate(inode, until).await?;
         let emptied = self.put_zeros(inode, offset, end, until).await?;
         let buffers = {
             let mut state = inode.lock();
@@ -193,7 +193,7 @@ impl<N: Net> Io<N> {
         } else {
             self.commit_size(inode, None, until).await?;
         }
-        drop(cut);
+        drop(barrier);
         Ok(())
     }
 
@@ -206,7 +206,7 @@ impl<N: Net> Io<N> {
     ) -> Result<()> {
         let inode = &open.inode;
         self.check_writer(&open, 0, size, false)?;
-        let cut = self.close_gate(inode, until).await?;
+        let barrier = self.close_gate(inode, until).await?;
         {
             let mut state = inode.lock();
             state.attrs.drop_pending_mtime();
@@ -215,7 +215,7 @@ impl<N: Net> Io<N> {
             }
         }
         self.commit_size(inode, Some(size), until).await?;
-        drop(cut);
+        drop(barrier);
         Ok(())
     }
 }

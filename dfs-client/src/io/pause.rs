@@ -123,23 +123,26 @@ impl<N: Net> Io<N> {
                     entry.flush = flush;
                 }
             }
-            io.answer_pause(key).await;
+            io.report_pause(key).await;
         });
     }
 
     async fn flush_paused(self: &Arc<Self>, inos: &[Ino]) -> Flush {
         let mut tasks = JoinSet::new();
         for inode in
-            inos.iter().filter_map(|ino| self.inodes.get(*ino)).filter(|inode| !inode.lock().is_settled())
+            inos.iter().filter_map(|ino| self.inodes.get(*ino)).filter(|inode| !inode.lock().is_flushed())
         {
             let io = Arc::clone(self);
-            tasks.spawn_on(async move { io.settle(&inode, io.env.patience()).await }, &self.env.runtime);
+            tasks.spawn_on(
+                async move { io.flush(&inode, io.env.default_deadline()).await },
+                &self.env.runtime,
+            );
         }
         let mut flush = Flush::Done;
-        while let Some(settled) = tasks.join_next().await {
+        while let Some(flushed) = tasks.join_next().await {
             // A deleted file has nothing left to flush.
             if let Some(error) =
-                settled.unwrap_or(Err(Error::Io)).err().filter(|error| *error != Error::Stale)
+                flushed.unwrap_or(Err(Error::Io)).err().filter(|error| *error != Error::Stale)
             {
                 log::warn!("cannot flush a file for a snapshot: {error}; retrying");
                 flush = Flush::Due;
@@ -149,12 +152,12 @@ impl<N: Net> Io<N> {
     }
 
     /// Reports the state of a pause once. If the report is lost, the master repeats the pause.
-    async fn answer_pause(&self, key: Key) {
+    async fn report_pause(&self, key: Key) {
         let flush = lock(&self.pauses.all).get(&key).map(|entry| entry.flush);
         let Some(flush) = flush.filter(|_| self.session.view().link == Some(key.0)) else { return };
         let paused = Paused { number: key.1, flushed: flush == Flush::Done };
         if let Err(error) =
-            self.rpc.ask_once(&paused, Scope::Any, Until::within(self.env.config.master_deadline)).await
+            self.rpc.call_once(&paused, Scope::Any, Until::within(self.env.config.master_deadline)).await
         {
             log::debug!("cannot answer a pause: {error}");
         }

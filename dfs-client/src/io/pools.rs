@@ -51,19 +51,19 @@ impl<N: Net> Io<N> {
 
     async fn recall_pool(self: Arc<Self>, link: LinkId, pool: Arc<Pool>) {
         // Other clients can use the spare bytes before the flush ends.
-        if self.give_back(link, &pool).await == Some(0) {
+        if self.return_allowance(link, &pool).await == Some(0) {
             return;
         }
         let Ok(_turn) = pool.flush_turn.try_lock() else { return };
         let mut inodes = self.inodes.all();
         inodes.retain(|inode| inode.lock().budget.is_in(&pool));
         self.flush_all(inodes).await;
-        self.give_back(link, &pool).await;
+        self.return_allowance(link, &pool).await;
     }
 
     async fn flush_for_master(self: Arc<Self>, link: LinkId, flushed: Vec<Ino>) {
         let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inodes.get(*ino)).collect();
-        inodes.retain(|inode| !inode.lock().is_settled());
+        inodes.retain(|inode| !inode.lock().is_flushed());
         if !inodes.is_empty() {
             // The master waits longer for a client that has answered.
             self.send_return(link, &ReturnAllowances::default()).await;
@@ -75,9 +75,12 @@ impl<N: Net> Io<N> {
     /// Flushes files in parallel. Their handles report any failure.
     async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
         let mut tasks = JoinSet::new();
-        for inode in inodes.into_iter().filter(|inode| !inode.lock().is_settled()) {
+        for inode in inodes.into_iter().filter(|inode| !inode.lock().is_flushed()) {
             let io = Arc::clone(self);
-            tasks.spawn_on(async move { io.settle(&inode, io.env.patience()).await }, &self.env.runtime);
+            tasks.spawn_on(
+                async move { io.flush(&inode, io.env.default_deadline()).await },
+                &self.env.runtime,
+            );
         }
         while let Some(flushed) = tasks.join_next().await {
             if let Ok(Err(error)) = flushed {
@@ -87,7 +90,7 @@ impl<N: Net> Io<N> {
     }
 
     /// Ends a pool's allowance, and reports its uncommitted bytes. Returns them if the master has answered.
-    async fn give_back(&self, link: LinkId, pool: &Arc<Pool>) -> Option<u64> {
+    async fn return_allowance(&self, link: LinkId, pool: &Arc<Pool>) -> Option<u64> {
         let _turn = pool.turn.lock().await;
         pool.revoke();
         self.report_use(link, pool, self.pool_use(pool)?).await
@@ -95,17 +98,17 @@ impl<N: Net> Io<N> {
 
     /// The caller holds the pool's turn.
     async fn report_use(&self, link: LinkId, pool: &Pool, used: PoolUse) -> Option<u64> {
-        let is_answered =
+        let has_reply =
             self.send_return(link, &ReturnAllowances { pools: vec![used], flushed: Vec::new() }).await;
-        pool.set_reserved_on((!is_answered || used.uncommitted > 0).then_some(link));
-        is_answered.then_some(used.uncommitted)
+        pool.set_reserved_on((!has_reply || used.uncommitted > 0).then_some(link));
+        has_reply.then_some(used.uncommitted)
     }
 
     /// Sends the message once, unless the link has changed: the next master may not know it. A master repeats its recalls.
     async fn send_return(&self, link: LinkId, request: &ReturnAllowances) -> bool {
         let until = Until::within(self.env.config.master_deadline);
         self.session.view().link == Some(link)
-            && matches!(self.rpc.ask_once(request, Scope::Any, until).await, Ok(Some(_)))
+            && matches!(self.rpc.call_once(request, Scope::Any, until).await, Ok(Some(_)))
     }
 
     /// Returns the expired allowances, so that no other client waits for this one if it dies. Drops unused pools.

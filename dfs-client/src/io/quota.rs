@@ -126,7 +126,9 @@ impl<N: Net> Io<N> {
         let Ok(_turn) = pool.turn.try_lock() else { return };
         // Writers use the rest of the old allowance meanwhile, so the new one must cover it.
         let (bytes, spent) = pool.keep_at_most(BRIDGE_MAX);
-        if let Err(error) = self.request_allowance(&inode, &pool, (bytes, spent), self.env.patience()).await {
+        if let Err(error) =
+            self.request_allowance(&inode, &pool, (bytes, spent), self.env.default_deadline()).await
+        {
             log::debug!("inode {}: cannot renew the allowance: {error}", inode.ino);
         }
     }
@@ -149,27 +151,27 @@ impl<N: Net> Io<N> {
             };
             // The turn is not held during a wait: a recall needs it.
             let turn = until.bound(pool.turn.lock()).await?;
-            let (bytes, was_settled) = {
+            let (bytes, was_flushed) = {
                 let mut state = inode.lock();
                 match take(&mut state) {
                     Ok(bytes) => return Ok(bytes),
-                    Err(bytes) => (bytes, state.is_settled()),
+                    Err(bytes) => (bytes, state.is_flushed()),
                 }
             };
             let (_, spent) = pool.keep_at_most(0);
-            let answered = self.request_allowance(inode, &pool, (bytes, spent), until).await;
-            if let Ok(true) = answered
+            let replied = self.request_allowance(inode, &pool, (bytes, spent), until).await;
+            if let Ok(true) = replied
                 && let Ok(bytes) = take(&mut inode.lock())
             {
                 return Ok(bytes);
             }
             drop(turn);
-            match answered {
+            match replied {
                 Ok(true) => until.check()?,
                 Ok(false) => self.rpc.pause(&mut backoff, until).await?,
                 // The uncommitted bytes are an estimate. For a shared pool, the master has had them flushed.
-                Err(Refused::Final(Error::Quota)) if pool.id.is_none() && !was_settled && !flushed => {
-                    self.settle_detached(inode, until).await?;
+                Err(Refused::Final(Error::Quota)) if pool.id.is_none() && !was_flushed && !flushed => {
+                    self.flush_detached(inode, until).await?;
                     flushed = true;
                 }
                 Err(refused) => return Err(refused.into()),
@@ -189,7 +191,7 @@ impl<N: Net> Io<N> {
         let (link, _) = self.rpc.link(until).await?;
         let (pooled, uncommitted) = (self.pool_use(pool), inode.lock().uncommitted());
         let (request, sent) = (Reserve { ino: inode.ino, bytes, uncommitted, pooled }, self.env.now());
-        let reply = self.rpc.ask_once(&request, Scope::Session(inode.incarnation), until).await;
+        let reply = self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await;
         match reply {
             Ok(Some(Reserved { allowance: Some(allowance), pool: id })) if id == pool.id => {
                 pool.set_reserved_on(id.map(|_| link));

@@ -24,7 +24,7 @@ struct Start {
     len: u64,
     size_epoch: SizeEpoch,
     /// The number of this client's truncations at the time.
-    cuts: u64,
+    truncations: u64,
     held: Held,
     /// For each piece, the window that covers it, if one was fetched ahead.
     pieces: Vec<(Piece, Option<Arc<Slot>>)>,
@@ -55,7 +55,13 @@ impl<N: Net> Io<N> {
             (piece, slot.map(Arc::clone))
         });
         let pieces = pieces.collect();
-        Some(Start { len, size_epoch: state.size.epoch(), cuts: state.size.cuts(), held, pieces })
+        Some(Start {
+            len,
+            size_epoch: state.size.epoch(),
+            truncations: state.size.truncations(),
+            held,
+            pieces,
+        })
     }
 
     async fn finish_read(
@@ -65,7 +71,7 @@ impl<N: Net> Io<N> {
         start: Start,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        let Start { len, size_epoch, cuts, held, pieces } = start;
+        let Start { len, size_epoch, truncations, held, pieces } = start;
         if held.covers(offset, len) {
             return Ok(assemble(Vec::new(), &held, offset, len));
         }
@@ -81,15 +87,15 @@ impl<N: Net> Io<N> {
             };
             parts.push(bytes);
         }
-        not_cut_since(inode, cuts)?;
+        check_not_truncated(inode, truncations)?;
         Ok(assemble(parts, &held, offset, len))
     }
 
     /// Fetches the size after a read has met a location from a truncation that this client has not seen.
     async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         let request = dfs_proto::meta::Getattr { ino: inode.ino };
-        let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-        inode.lock().take_answer(&answer);
+        let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
+        inode.lock().take_reply(&reply);
         Ok(())
     }
 
@@ -127,14 +133,14 @@ impl<N: Net> Io<N> {
         let chunk = self.session.facts().chunk_size;
         // A grant that is being returned may have left data in the buffer, or on the replicas beyond the committed
         // size.
-        let (held, reach, under, cuts) = {
+        let (held, reach, under, truncations) = {
             let state = inode.lock();
             let acked = state.size.uncommitted_end().unwrap_or(0);
             let reach = state.buffer.end().unwrap_or(0).max(acked);
-            (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.cuts())
+            (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.truncations())
         };
         let (first, count) = stretch(chunk, offset, len);
-        let map = self.chunks.ask_map(inode, first, count, until).await?;
+        let map = self.chunks.fetch_map(inode, first, count, until).await?;
         // Ignore that data if the file was truncated since.
         let size = if map.size_epoch > under { map.size } else { map.size.max(reach) };
         let len = len.min(size.saturating_sub(offset));
@@ -143,7 +149,7 @@ impl<N: Net> Io<N> {
         for piece in pieces(chunk, offset, len) {
             parts.push(self.chunks.get(inode, piece, Source::Map(view.clone()), until).await?);
         }
-        not_cut_since(inode, cuts)?;
+        check_not_truncated(inode, truncations)?;
         Ok(assemble(parts, &held.below(offset + len), offset, len))
     }
 
@@ -167,7 +173,7 @@ impl<N: Net> Io<N> {
             if !inode.lock().may_cache() {
                 return self.read_through(inode, offset, len, until).await;
             }
-            if !renewed && !self.session.lease_stands(self.env.now()) {
+            if !renewed && !self.session.lease_is_valid(self.env.now()) {
                 self.rpc.renew(until).await?;
                 renewed = true;
                 continue;
@@ -191,7 +197,7 @@ impl<N: Net> Io<N> {
         len: u32,
     ) -> Option<Result<Bytes>> {
         let open = handle.open();
-        if !open.access.read || !self.session.lease_stands(self.env.now()) {
+        if !open.access.read || !self.session.lease_is_valid(self.env.now()) {
             return None;
         }
         let inode = &open.inode;
@@ -211,8 +217,8 @@ impl<N: Net> Io<N> {
 
 /// Fails if this client has truncated the file since the read took its size. Truncating only uncommitted data does not
 /// change the size epoch. The replicas may afterwards hold another client's write there, beyond the committed size.
-fn not_cut_since(inode: &Inode, cuts: u64) -> Result<(), Refused> {
-    if inode.lock().size.cuts() == cuts { Ok(()) } else { Err(Refused::OldEpoch) }
+fn check_not_truncated(inode: &Inode, truncations: u64) -> Result<(), Refused> {
+    if inode.lock().size.truncations() == truncations { Ok(()) } else { Err(Refused::OldEpoch) }
 }
 
 /// Returns the first chunk of a byte range, and the number of chunks.

@@ -64,7 +64,7 @@ impl<N: Net> Io<N> {
         let reach = behind..=offset.saturating_add(FARTHEST + FARTHEST / 2) / step;
         let is_left = |at, slot: &Slot| at < behind || (!slot.is_far() && !reach.contains(&at));
         self.env.memory.free(state.ahead.evict(|at, slot| slot.owner() == owner && is_left(at, slot)));
-        if state.grant.gate() == Gate::Cutting {
+        if state.grant.gate() == Gate::Truncating {
             return fetches;
         }
         let mut at = offset / step;
@@ -104,7 +104,7 @@ impl<N: Net> Io<N> {
 
     async fn fetch_slot(self: Arc<Self>, inode: &Inode, fetching: Fetching, size_epoch: SizeEpoch) {
         let slot = &fetching.0;
-        let until = self.env.patience();
+        let until = self.env.default_deadline();
         let (start, len) = slot.range();
         for piece in pieces(self.session.facts().chunk_size, start, len) {
             // A slot is one window, and that is one piece.

@@ -40,12 +40,12 @@ impl<N: Net> Io<N> {
         (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<u64> {
-        let until = self.env.patience();
+        let until = self.env.default_deadline();
         let inode = &to.inode;
         let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
         self.check_writer(to, to_at, piece.end - piece.start, false)?;
-        self.settle_pending(to.inode.ino, until).await?;
-        let cut = self.begin_cut(inode, until).await?;
+        self.commit_deferred(to.inode.ino, until).await?;
+        let barrier = self.begin_truncate(inode, until).await?;
         let _turn = inode.turn.lock().await;
         // Both may have been written to before the gate was closed.
         let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
@@ -57,8 +57,8 @@ impl<N: Net> Io<N> {
             from: from.inode.ino,
             from_index: piece.from_index,
         };
-        let answer = match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-            Ok(answer) => answer,
+        let reply = match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
+            Ok(reply) => reply,
             // An ordinary copy may still work, and under a quota a part of it may fit.
             Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported | Error::Quota)) => {
                 return Ok(0);
@@ -68,10 +68,10 @@ impl<N: Net> Io<N> {
         let mut state = inode.lock();
         self.env.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
         state.replace_chunks(|index| index == piece.index);
-        state.sync.note_change(answer.index);
-        state.take_answer(&answer);
+        state.sync.note_change(reply.index);
+        state.take_reply(&reply);
         drop(state);
-        drop(cut);
+        drop(barrier);
         Ok(piece.end - piece.start)
     }
 
@@ -93,7 +93,7 @@ impl<N: Net> Io<N> {
         let whole = u64::from(chunk_size.bytes());
         let bytes = {
             let state = from.inode.lock();
-            let known = state.may_cache() && state.is_settled();
+            let known = state.may_cache() && state.is_flushed();
             if known { state.size.visible().saturating_sub(from_at).min(whole) } else { 0 }
         };
         let end = to_at.checked_add(bytes)?;

@@ -27,10 +27,10 @@ impl<N: Net> Io<N> {
     /// Returns the file's size if read-ahead shows that it has no hole from `offset` on. grep and cp seek for holes in
     /// all but the smallest files.
     fn size_if_all_data(&self, inode: &Inode, offset: u64) -> Option<u64> {
-        let (lease_stands, chunk) =
-            (self.session.lease_stands(self.env.now()), self.session.facts().chunk_size);
+        let (lease_is_valid, chunk) =
+            (self.session.lease_is_valid(self.env.now()), self.session.facts().chunk_size);
         let state = inode.lock();
-        if !lease_stands || !state.may_cache() || offset >= state.size.visible() {
+        if !lease_is_valid || !state.may_cache() || offset >= state.size.visible() {
             return None;
         }
         let from = offset - offset % u64::from(BLOCK_SIZE);
@@ -46,13 +46,13 @@ impl<N: Net> Io<N> {
         &self,
         inode: &Arc<Inode>,
         range: std::ops::Range<u64>,
-        what: Seek,
+        target: Seek,
         until: Until,
     ) -> Result<Option<u64>, Refused> {
         let (chunk, offset) = (self.session.facts().chunk_size, range.start);
         let (mut index, _) = chunk.locate(offset);
         loop {
-            let map = self.chunks.ask_map(inode, index, MAP_MAX, until).await?;
+            let map = self.chunks.fetch_map(inode, index, MAP_MAX, until).await?;
             if offset >= map.size {
                 return Ok(None);
             }
@@ -65,23 +65,23 @@ impl<N: Net> Io<N> {
                 }
                 let from = offset.max(start);
                 let found = match view.at(index) {
-                    Mapped::Hole => (what == Seek::Hole).then_some(from),
+                    Mapped::Hole => (target == Seek::Hole).then_some(from),
                     Mapped::Place(_) => {
                         // The range is ignored: the bitmap covers the whole chunk.
                         let piece =
                             Piece { index, range: Range { offset: 0, len: BLOCK_SIZE }, offset: start };
                         let bits =
                             self.chunks.data_map(inode, piece, Source::Map(view.clone()), until).await?;
-                        first_block(&bits, from - start, chunk.bytes(), what).map(|at| start + at)
+                        first_block(&bits, from - start, chunk.bytes(), target).map(|at| start + at)
                     }
                 };
                 if let Some(at) = found {
-                    return Ok(if at < map.size { Some(at) } else { end_of(what, map.size) });
+                    return Ok(if at < map.size { Some(at) } else { end_of(target, map.size) });
                 }
                 index = ChunkIndex(index.0 + 1);
             }
             if index.0 >= chunk.chunks_for(map.size) {
-                return Ok(end_of(what, map.size));
+                return Ok(end_of(target, map.size));
             }
         }
     }
@@ -91,20 +91,20 @@ impl<N: Net> Io<N> {
         self: &Arc<Self>,
         open: Arc<OpenFile>,
         offset: u64,
-        what: Seek,
+        target: Seek,
         until: Until,
     ) -> Result<Option<u64>> {
         let inode = &open.inode;
         if let Some(size) = self.size_if_all_data(inode, offset) {
-            return Ok(Some(if what == Seek::Data { offset } else { size }));
+            return Ok(Some(if target == Seek::Data { offset } else { size }));
         }
         loop {
             if inode.lock().is_dead() {
                 return Err(Error::Stale);
             }
             // The replicas lack the buffered data, and the master lacks its size.
-            self.settle(inode, until).await?;
-            match self.seek(inode, offset..u64::MAX, what, until).await {
+            self.flush(inode, until).await?;
+            match self.seek(inode, offset..u64::MAX, target, until).await {
                 Err(Refused::OldEpoch) => until.check()?,
                 found => return Ok(found?),
             }
@@ -112,19 +112,19 @@ impl<N: Net> Io<N> {
     }
 }
 
-fn end_of(what: Seek, size: u64) -> Option<u64> {
-    (what == Seek::Hole).then_some(size)
+fn end_of(target: Seek, size: u64) -> Option<u64> {
+    (target == Seek::Hole).then_some(size)
 }
 
 /// Returns the offset of the first data or hole in a chunk, at or after `from`.
-fn first_block(bits: &[u8], from: u64, chunk: u32, what: Seek) -> Option<u64> {
+fn first_block(bits: &[u8], from: u64, chunk: u32, target: Seek) -> Option<u64> {
     let is_data = |block: u64| {
         let byte = usize::try_from(block / 8).ok().and_then(|at| bits.get(at));
         byte.is_some_and(|byte| byte >> (block % 8) & 1 == 1)
     };
     let step = u64::from(BLOCK_SIZE);
     let mut blocks = from / step..u64::from(chunk) / step;
-    let block = blocks.find(|block| is_data(*block) == (what == Seek::Data))?;
+    let block = blocks.find(|block| is_data(*block) == (target == Seek::Data))?;
     Some(from.max(block * step))
 }
 
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn blocks_are_data_or_holes() {
         let bits = [0b0000_0110, 1];
-        let at = |from, what| first_block(&bits, from, 16 * 4096, what);
+        let at = |from, target| first_block(&bits, from, 16 * 4096, target);
         assert_eq!((at(0, Seek::Data), at(5000, Seek::Data)), (Some(4096), Some(5000)));
         assert_eq!((at(100, Seek::Hole), at(4096, Seek::Hole)), (Some(100), Some(3 * 4096)));
         assert_eq!((at(3 * 4096, Seek::Data), at(9 * 4096, Seek::Data)), (Some(8 * 4096), None));

@@ -17,9 +17,9 @@ use tokio::task::JoinSet;
 use crate::chunk::{Put, Source, Taken, written_at};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FLIGHTS_MAX, Inode, OpenFile, Span};
+use crate::inode::{IN_FLIGHT_MAX, Inode, OpenFile, Span};
 use crate::io::Io;
-use crate::io::barrier::Cut;
+use crate::io::barrier::Barrier;
 use crate::io::quota::Debit;
 use crate::io::reflink::{OpenPlace, PARTS};
 use crate::io::writeback::Extra;
@@ -43,7 +43,7 @@ pub(crate) struct Relay<N: Net> {
     pieces: Vec<Piece>,
     /// The offset of the first piece in the target file.
     to_at: u64,
-    _cut: Cut<N>,
+    _barrier: Barrier<N>,
     _debit: Debit,
 }
 
@@ -64,13 +64,13 @@ pub(crate) struct Relayed {
     /// The length of the copied prefix. Pieces after a failed one may have been copied too.
     pub(crate) bytes: u64,
     /// The servers copied everything, without a fallback to the client.
-    pub(crate) smoothly: bool,
+    pub(crate) without_fallback: bool,
 }
 
 /// A piece that all members have.
-struct Landed {
+struct CopiedPiece {
     place: Arc<ChunkPlace>,
-    smoothly: bool,
+    without_fallback: bool,
 }
 
 impl<N: Net> Io<N> {
@@ -81,10 +81,11 @@ impl<N: Net> Io<N> {
         (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<Prepared<N>> {
-        let (until, chunk_size) = (self.env.patience(), self.session.facts().chunk_size);
+        let (until, chunk_size) = (self.env.default_deadline(), self.session.facts().chunk_size);
         let whole = u64::from(chunk_size.bytes());
         let ((_, from_off), (index, to_off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        if !from.access.read || !self.session.lease_stands(self.env.now()) || !to.inode.lock().may_buffer() {
+        if !from.access.read || !self.session.lease_is_valid(self.env.now()) || !to.inode.lock().may_buffer()
+        {
             return Ok(Prepared::No);
         }
         let (mut pieces, size_epoch) = {
@@ -99,7 +100,7 @@ impl<N: Net> Io<N> {
             }
             (pieces(chunk_size, from_at, len), state.size.epoch())
         };
-        pieces.truncate(FLIGHTS_MAX);
+        pieces.truncate(IN_FLIGHT_MAX);
         let len = pieces.iter().map(|piece| u64::from(piece.range.len)).sum();
         self.check_writer(to, to_at, len, false)?;
         let writer = Arc::clone(to);
@@ -119,7 +120,7 @@ impl<N: Net> Io<N> {
             debit => debit?,
         };
         self.pump_all(&to, &mut to.lock());
-        let cut = self.close_gate(&to, until).await?;
+        let barrier = self.close_gate(&to, until).await?;
         let target = {
             let state = to.lock();
             if !state.may_buffer() || state.buffer.has_any(to_at, len) {
@@ -128,11 +129,11 @@ impl<N: Net> Io<N> {
             self.chunks.known_write_place(&state, index, None).filter(|place| !place.new)
         };
         let Some(target) = target else { return Ok(Prepared::AfterAWrite) };
-        if !self.session.lease_stands(self.env.now()) {
+        if !self.session.lease_is_valid(self.env.now()) {
             return Ok(Prepared::No);
         }
         let ends = Arc::new(Ends { from, size_epoch, source, to, writer, target, until });
-        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut, _debit: debit }))
+        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _barrier: barrier, _debit: debit }))
     }
 
     /// Copies all pieces. Must run to completion.
@@ -140,15 +141,20 @@ impl<N: Net> Io<N> {
     /// # Errors
     /// Only if the first piece fails.
     pub(crate) async fn relay(self: &Arc<Self>, relay: Relay<N>) -> Result<Relayed> {
-        let Relay { ends, pieces, to_at, _cut, _debit } = relay;
+        let Relay { ends, pieces, to_at, _barrier, _debit } = relay;
         let mut tasks = JoinSet::new();
         for &piece in &pieces {
             let (io, ends) = (Arc::clone(self), Arc::clone(&ends));
             let at = piece.offset - pieces[0].offset;
             let task = async move {
-                let (landed, end) =
+                let (copied, end) =
                     (io.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
-                (end, landed.map(|landed| landed.map(|landed| io.landed(&ends.writer, &landed, to_at + end))))
+                (
+                    end,
+                    copied.map(|copied| {
+                        copied.map(|copied| io.note_copied(&ends.writer, &copied, to_at + end))
+                    }),
+                )
             };
             tasks.spawn_on(trace::carry(task), &self.env.runtime);
         }
@@ -166,35 +172,41 @@ impl<N: Net> Io<N> {
             self.commit(&ends.to, Extra::default(), ends.until).await?;
         }
         done.sort_by_key(|(end, _)| *end);
-        let mut relayed = Relayed { bytes: 0, smoothly: true };
+        let mut relayed = Relayed { bytes: 0, without_fallback: true };
         for (end, outcome) in done {
             match outcome {
-                Ok(Some(smoothly)) => {
-                    relayed = Relayed { bytes: end, smoothly: relayed.smoothly && smoothly }
+                Ok(Some(without_fallback)) => {
+                    relayed =
+                        Relayed { bytes: end, without_fallback: relayed.without_fallback && without_fallback }
                 }
                 Err(refused) if relayed.bytes == 0 => return Err(refused.into()),
-                Ok(None) | Err(_) => return Ok(Relayed { smoothly: false, ..relayed }),
+                Ok(None) | Err(_) => return Ok(Relayed { without_fallback: false, ..relayed }),
             }
         }
         Ok(relayed)
     }
 
-    /// Records a copied piece that ends at `end`, which still needs a commit and a sync. Returns [`Landed::smoothly`].
-    fn landed(&self, writer: &OpenFile, landed: &Landed, end: u64) -> bool {
+    /// Records a copied piece that ends at `end`, which still needs a commit and a sync. Returns [`CopiedPiece::without_fallback`].
+    fn note_copied(&self, writer: &OpenFile, copied: &CopiedPiece, end: u64) -> bool {
         let inode = &writer.inode;
         let mut state = inode.lock();
         if !state.is_dead() {
-            state.note_ack(&landed.place, end);
+            state.note_ack(&copied.place, end);
             state.size.extend_to_acked();
             self.env.memory.free(state.note_write());
             writer.note_write(&state);
             self.write_back_later(inode, &mut state);
         }
-        landed.smoothly
+        copied.without_fallback
     }
 
     /// Copies one piece. Returns `None` if nothing was written and nothing can be written later.
-    async fn relay_piece(&self, ends: &Ends, piece: Piece, to_at: u64) -> Result<Option<Landed>, Refused> {
+    async fn relay_piece(
+        &self,
+        ends: &Ends,
+        piece: Piece,
+        to_at: u64,
+    ) -> Result<Option<CopiedPiece>, Refused> {
         let Ends { to, target, until, .. } = ends;
         let (index, offset) = self.session.facts().chunk_size.locate(to_at);
         let range = Range { offset, len: piece.range.len };
@@ -204,10 +216,10 @@ impl<N: Net> Io<N> {
         taken.sent = true;
         let call = self.rpc.call_server(primary, out, until.cap(self.env.config.chunk_deadline));
         match self.chunks.unless_moved(to, std::slice::from_ref(target), call, *until).await {
-            Some(Ok(answer)) if to.acknowledged(target) => {
+            Some(Ok(reply)) if to.acknowledged(target) => {
                 taken.sent = false;
-                let place = written_at(Arc::clone(target), cut_of(&answer.header.words));
-                return Ok(Some(Landed { place, smoothly: true }));
+                let place = written_at(Arc::clone(target), cut_of(&reply.header.words));
+                return Ok(Some(CopiedPiece { place, without_fallback: true }));
             }
             Some(Err(NetError::Status(Status::NoSource, _))) => {
                 taken.sent = false;
@@ -220,7 +232,7 @@ impl<N: Net> Io<N> {
         }
         let bytes = self.chunks.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
         let place = self.chunks.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
-        Ok(Some(Landed { place, smoothly: false }))
+        Ok(Some(CopiedPiece { place, without_fallback: false }))
     }
 
     fn copy_message(&self, ends: &Ends, taken: &Taken<'_>, piece: Piece, range: Range) -> Option<Outgoing> {

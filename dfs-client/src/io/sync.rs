@@ -48,7 +48,7 @@ impl<N: Net> Io<N> {
             let shared = state.is_shared();
             (state.sync.last_change() <= durable, chunks, known, grows, state.attrs.need_commit(), shared)
         };
-        let own: BTreeSet<ChunkId> = chunks.iter().map(|owed| owed.chunk).collect();
+        let own: BTreeSet<ChunkId> = chunks.iter().map(|unsynced| unsynced.chunk).collect();
         let others = async { if shared { self.sync_others(inode, own, until).await } else { Ok(()) } };
         // This client may not have seen the log index of other clients' commits.
         let metadata = grows || shared || !seen_durable || (touched && !datasync);
@@ -73,8 +73,8 @@ impl<N: Net> Io<N> {
         let mut first = Some(ChunkIndex(0));
         while let Some(from) = first {
             let request = OpenChunks { ino: inode.ino, first: from };
-            let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-            let OpenChunkList { chunks: found, next } = answer.body;
+            let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
+            let OpenChunkList { chunks: found, next } = reply.body;
             chunks.extend(found.into_iter().filter(|(_, chunk)| !own.contains(chunk)));
             first = next;
         }
@@ -86,8 +86,8 @@ impl<N: Net> Io<N> {
             }
         }
         // This client does not report the loss of other clients' writes.
-        let owed = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
-        let others = chunks.into_iter().map(owed).collect();
+        let unsynced = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
+        let others = chunks.into_iter().map(unsynced).collect();
         self.chunks.sync_chunks(inode, others, until).await?;
         let mut state = inode.lock();
         if state.may_buffer() && state.grant.id() == grant {

@@ -24,24 +24,24 @@ use crate::mutex::lock;
 use crate::net::Net;
 
 /// The number of changed inodes at which the durable ones are pruned.
-const TIDY_AT: usize = 1 << 14;
+const PRUNE_AT: usize = 1 << 14;
 /// Background syncs in flight at once. This allows a few thousand per second, the rate at which a client closes files.
-const PAY_AT_ONCE: usize = 32;
+const SYNCS_MAX: usize = 32;
 /// The timeout of one background sync. If servers are offline, the entry stays and is retried in its turn.
-const PAY_PATIENCE: Duration = Duration::from_secs(2);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An inode's unsynced chunks. There is nearly always one, for which a tree would take five times the memory.
 type Chunks = Box<[Unsynced]>;
 
 /// The unsynced state of one inode.
 #[derive(Debug, Default)]
-pub(super) struct Debt {
+pub(super) struct UnsyncedFile {
     chunks: Chunks,
     /// A write or change was lost, and the loss is unreported.
     lost: bool,
 }
 
-impl Debt {
+impl UnsyncedFile {
     /// Hands the unsynced chunks and the unreported loss to the inode that has replaced the evicted one.
     pub(super) fn pass_to(self, state: &mut State) {
         if self.lost {
@@ -56,7 +56,7 @@ impl Debt {
 struct Change {
     /// The log index of the last change.
     last: LogIndex,
-    /// As in [`Debt`].
+    /// As in [`UnsyncedFile`].
     lost: bool,
 }
 
@@ -70,29 +70,29 @@ impl Change {
 #[derive(Debug)]
 struct Due {
     ino: Ino,
-    payment: u64,
+    number: u64,
     chunks: Chunks,
 }
 
 /// The unsynced state of all evicted inodes.
 #[derive(Debug, Default)]
-pub(super) struct Owed {
+pub(super) struct UnsyncedFiles {
     chunks: BTreeMap<Ino, Chunks>,
     changes: BTreeMap<Ino, Change>,
     /// `changes` is not pruned below this size.
-    tidy_at: usize,
+    prune_at: usize,
     /// The background sync task is running.
-    paying: bool,
+    is_syncing: bool,
     /// The inodes that are being synced and were not reopened since. Each sync has its own number, because a slow one
     /// can end after the next has begun.
-    under_way: BTreeMap<Ino, u64>,
+    in_flight: BTreeMap<Ino, u64>,
     /// The number of the latest sync.
-    payments: u64,
+    last_number: u64,
     /// The round-robin cursor.
     next: Ino,
 }
 
-impl Owed {
+impl UnsyncedFiles {
     /// Takes over the state of an evicted inode. `durable` is the last record known to be on the master's disk.
     pub(super) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
         let new = state.sync.take_unsynced();
@@ -101,7 +101,7 @@ impl Owed {
             self.chunks.insert(ino, old.into_iter().chain(new).collect());
         }
         // Remaining handles see that the inode is dead, and report the error themselves.
-        let lost = state.handles.is_empty() && state.errors.is_unheard();
+        let lost = state.handles.is_empty() && state.errors.is_unreported();
         self.add(ino, &Change { last: state.sync.last_change(), lost }, durable);
     }
 
@@ -114,9 +114,9 @@ impl Owed {
         if !change.counts(durable) {
             return;
         }
-        if self.changes.len() >= self.tidy_at.max(TIDY_AT) {
+        if self.changes.len() >= self.prune_at.max(PRUNE_AT) {
             self.changes.retain(|_, change| change.counts(durable));
-            self.tidy_at = 2 * self.changes.len();
+            self.prune_at = 2 * self.changes.len();
         }
         let kept = self.changes.entry(ino).or_default();
         kept.last = kept.last.max(change.last);
@@ -133,41 +133,41 @@ impl Owed {
     }
 
     /// Removes and returns the state of an inode that is reopened.
-    pub(super) fn take(&mut self, ino: Ino) -> Debt {
-        self.under_way.remove(&ino);
+    pub(super) fn take(&mut self, ino: Ino) -> UnsyncedFile {
+        self.in_flight.remove(&ino);
         let chunks = self.chunks.remove(&ino).unwrap_or_default();
         let lost = self.changes.remove(&ino).is_some_and(|change| change.lost);
-        Debt { chunks, lost }
+        UnsyncedFile { chunks, lost }
     }
 
     /// Returns whether the caller must start the background sync task.
-    fn begins_to_pay(&mut self, most: usize) -> bool {
-        let begins = !self.paying && self.chunks.len() > most;
-        self.paying |= begins;
+    fn begin_syncing(&mut self, most: usize) -> bool {
+        let begins = !self.is_syncing && self.chunks.len() > most;
+        self.is_syncing |= begins;
         begins
     }
 
     /// Returns the next entry to sync while more than `most` inodes have unsynced chunks. It stays in the table until
-    /// [`Owed::paid`].
+    /// [`UnsyncedFiles::end_sync`].
     fn due(&mut self, most: usize) -> Option<Due> {
-        if self.chunks.len() <= most + self.under_way.len() {
+        if self.chunks.len() <= most + self.in_flight.len() {
             return None;
         }
         let mut in_turn = self.chunks.range(self.next..).chain(self.chunks.range(..self.next));
-        let (ino, chunks) = in_turn.find(|(ino, _)| !self.under_way.contains_key(ino))?;
-        self.payments += 1;
-        self.under_way.insert(*ino, self.payments);
+        let (ino, chunks) = in_turn.find(|(ino, _)| !self.in_flight.contains_key(ino))?;
+        self.last_number += 1;
+        self.in_flight.insert(*ino, self.last_number);
         self.next = Ino(ino.0.saturating_add(1));
-        Some(Due { ino: *ino, payment: self.payments, chunks: chunks.clone() })
+        Some(Due { ino: *ino, number: self.last_number, chunks: chunks.clone() })
     }
 
     /// Ends a background sync, and keeps `left` as unsynced. Has no effect if the inode was reopened meanwhile, because
     /// an application may have written since.
-    fn paid(&mut self, ino: Ino, payment: u64, left: Debt) {
-        if self.under_way.get(&ino) != Some(&payment) {
+    fn end_sync(&mut self, ino: Ino, number: u64, left: UnsyncedFile) {
+        if self.in_flight.get(&ino) != Some(&number) {
             return;
         }
-        self.under_way.remove(&ino);
+        self.in_flight.remove(&ino);
         if left.chunks.is_empty() {
             self.chunks.remove(&ino);
         } else {
@@ -181,47 +181,47 @@ impl Owed {
 
 impl<N: Net> Io<N> {
     /// Starts syncing the oldest entries if there are too many.
-    pub(crate) fn pay_debts(self: &Arc<Self>) {
-        if lock(&self.owed).begins_to_pay(self.env.config.owed_files) {
-            self.env.spawn(Arc::clone(self).pay());
+    pub(crate) fn trim_unsynced(self: &Arc<Self>) {
+        if lock(&self.unsynced).begin_syncing(self.env.config.owed_files) {
+            self.env.spawn(Arc::clone(self).sync_excess());
         }
     }
 
-    async fn pay(self: Arc<Self>) {
+    async fn sync_excess(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
         loop {
-            let more = tasks.len() < PAY_AT_ONCE && !self.session.view().closed;
-            let due = if more { lock(&self.owed).due(self.env.config.owed_files) } else { None };
+            let more = tasks.len() < SYNCS_MAX && !self.session.view().closed;
+            let due = if more { lock(&self.unsynced).due(self.env.config.owed_files) } else { None };
             if let Some(due) = due {
-                tasks.spawn_on(trace::carry(Arc::clone(&self).pay_one(due)), &self.env.runtime);
+                tasks.spawn_on(trace::carry(Arc::clone(&self).sync_evicted(due)), &self.env.runtime);
             } else if tasks.join_next().await.is_none() {
-                lock(&self.owed).paying = false;
+                lock(&self.unsynced).is_syncing = false;
                 return;
             }
         }
     }
 
     /// Syncs one inode's chunks. No commit is needed: the master learns of it when it finalizes the idle chunks.
-    async fn pay_one(self: Arc<Self>, Due { ino, payment, chunks }: Due) {
-        let late = Instant::now() + PAY_PATIENCE;
+    async fn sync_evicted(self: Arc<Self>, Due { ino, number, chunks }: Due) {
+        let late = Instant::now() + SYNC_TIMEOUT;
         // This inode is not in the table, so a concurrent open still finds the unsynced state here. Without a handle or
         // a grant it requests read locations, which do not reopen a finalized chunk.
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
-        let asked = chunks.to_vec();
+        let requested = chunks.to_vec();
         inode.lock().sync.adopt(&chunks);
-        let synced = self.chunks.sync_chunks(&inode, asked, Until::within(PAY_PATIENCE)).await;
+        let synced = self.chunks.sync_chunks(&inode, requested, Until::within(SYNC_TIMEOUT)).await;
         let left = {
             let mut state = inode.lock();
             let left = state.sync.take_unsynced();
             // A deleted file will not be synced again.
             let chunks = if synced == Err(Error::Stale) { Chunks::default() } else { left.collect() };
-            Debt { chunks, lost: state.errors.is_unheard() }
+            UnsyncedFile { chunks, lost: state.errors.is_unreported() }
         };
         if !left.chunks.is_empty() {
             // An immediate refusal must not cause an immediate retry.
             tokio::time::sleep_until(late).await;
         }
-        lock(&self.owed).paid(ino, payment, left);
+        lock(&self.unsynced).end_sync(ino, number, left);
     }
 }
 
@@ -234,70 +234,70 @@ mod tests {
 
     #[test]
     fn lost_change_is_kept_until_the_inode_is_reopened() {
-        let mut owed = Owed::default();
-        owed.note_change(Ino(2), LogIndex(5), LogIndex(4));
-        owed.note_change(Ino(3), LogIndex(9), LogIndex(4));
-        owed.note_change(Ino(4), LogIndex(3), LogIndex(4));
-        owed.tail_lost(LogIndex(7));
+        let mut table = UnsyncedFiles::default();
+        table.note_change(Ino(2), LogIndex(5), LogIndex(4));
+        table.note_change(Ino(3), LogIndex(9), LogIndex(4));
+        table.note_change(Ino(4), LogIndex(3), LogIndex(4));
+        table.tail_lost(LogIndex(7));
         // A second loss, before any record of the new log was seen.
-        owed.tail_lost(LogIndex(0));
-        assert!(!owed.take(Ino(2)).lost && !owed.take(Ino(4)).lost);
-        assert!(owed.take(Ino(3)).lost);
-        assert!(!owed.take(Ino(3)).lost, "it reports it from then on");
+        table.tail_lost(LogIndex(0));
+        assert!(!table.take(Ino(2)).lost && !table.take(Ino(4)).lost);
+        assert!(table.take(Ino(3)).lost);
+        assert!(!table.take(Ino(3)).lost, "the inode has taken over the error");
     }
 
     #[test]
     fn durable_changes_are_pruned() {
-        let mut owed = Owed::default();
-        let most = 4 * TIDY_AT as u64;
+        let mut table = UnsyncedFiles::default();
+        let most = 4 * PRUNE_AT as u64;
         for n in 0..=most {
-            owed.note_change(Ino(n + 2), LogIndex(n + 1), LogIndex(n));
+            table.note_change(Ino(n + 2), LogIndex(n + 1), LogIndex(n));
         }
-        assert!(owed.changes.len() <= TIDY_AT);
-        owed.tail_lost(LogIndex(most));
-        assert!(owed.take(Ino(most + 2)).lost);
+        assert!(table.changes.len() <= PRUNE_AT);
+        table.tail_lost(LogIndex(most));
+        assert!(table.take(Ino(most + 2)).lost);
     }
 
     /// Evicts a file after a write with the sequence number `last`.
-    fn write(owed: &mut Owed, ino: Ino, last: u64) {
+    fn write(table: &mut UnsyncedFiles, ino: Ino, last: u64) {
         let inode = Inode::new(ino, 1, ChunkSize::DEFAULT);
         let (chunk, since) = (ChunkId(ino.0), ChunkVersion(1));
         let unsynced = Unsynced { chunk, index: ChunkIndex(0), since, last };
         inode.lock().sync.adopt(&[unsynced]);
-        owed.keep(ino, &mut inode.lock(), LogIndex(0));
+        table.keep(ino, &mut inode.lock(), LogIndex(0));
     }
 
     #[test]
     fn entries_beyond_the_limit_are_synced_round_robin() {
-        let mut owed = Owed::default();
-        (0..10).for_each(|n| write(&mut owed, Ino(n), 1));
-        assert!(!owed.begins_to_pay(10));
-        assert!(owed.begins_to_pay(7) && !owed.begins_to_pay(7), "once");
-        let due: Vec<_> = std::iter::from_fn(|| owed.due(7)).collect();
+        let mut table = UnsyncedFiles::default();
+        (0..10).for_each(|n| write(&mut table, Ino(n), 1));
+        assert!(!table.begin_syncing(10));
+        assert!(table.begin_syncing(7) && !table.begin_syncing(7), "once");
+        let due: Vec<_> = std::iter::from_fn(|| table.due(7)).collect();
         assert_eq!(due.iter().map(|due| due.ino.0).collect::<Vec<_>>(), [0, 1, 2]);
-        owed.paid(Ino(0), due[0].payment, Debt::default());
+        table.end_sync(Ino(0), due[0].number, UnsyncedFile::default());
         // An entry that cannot be synced now stays, and waits for its next turn.
-        owed.paid(Ino(1), due[1].payment, Debt { chunks: due[1].chunks.clone(), lost: false });
-        owed.paid(Ino(2), due[2].payment, Debt { chunks: Chunks::default(), lost: true });
-        let next = owed.due(7).unwrap();
+        table.end_sync(Ino(1), due[1].number, UnsyncedFile { chunks: due[1].chunks.clone(), lost: false });
+        table.end_sync(Ino(2), due[2].number, UnsyncedFile { chunks: Chunks::default(), lost: true });
+        let next = table.due(7).unwrap();
         assert_eq!(next.ino, Ino(3));
-        owed.paid(Ino(3), next.payment, Debt::default());
-        assert!(owed.due(7).is_none());
-        assert!(owed.take(Ino(0)).chunks.is_empty() && !owed.take(Ino(1)).chunks.is_empty());
-        assert!(owed.take(Ino(2)).lost);
+        table.end_sync(Ino(3), next.number, UnsyncedFile::default());
+        assert!(table.due(7).is_none());
+        assert!(table.take(Ino(0)).chunks.is_empty() && !table.take(Ino(1)).chunks.is_empty());
+        assert!(table.take(Ino(2)).lost);
     }
 
     #[test]
     fn write_during_a_background_sync_stays_unsynced() {
-        let mut owed = Owed::default();
-        write(&mut owed, Ino(5), 1);
-        let first = owed.due(0).unwrap();
-        owed.take(Ino(5));
-        write(&mut owed, Ino(5), 1);
-        owed.paid(Ino(5), first.payment, Debt::default());
+        let mut table = UnsyncedFiles::default();
+        write(&mut table, Ino(5), 1);
+        let first = table.due(0).unwrap();
+        table.take(Ino(5));
+        write(&mut table, Ino(5), 1);
+        table.end_sync(Ino(5), first.number, UnsyncedFile::default());
         // The outdated result does not count for the next sync either.
-        assert!(owed.due(0).is_some());
-        owed.paid(Ino(5), first.payment, Debt::default());
-        assert!(!owed.take(Ino(5)).chunks.is_empty());
+        assert!(table.due(0).is_some());
+        table.end_sync(Ino(5), first.number, UnsyncedFile::default());
+        assert!(!table.take(Ino(5)).chunks.is_empty());
     }
 }

@@ -107,7 +107,7 @@ impl<N: Net> Io<N> {
         is_admitted: bool,
     ) -> Result<Buffered> {
         let inode = &open.inode;
-        let lease_stands = self.session.lease_stands(self.env.now());
+        let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let mut state = inode.lock();
         if state.is_dead() {
             return Err(Error::Stale);
@@ -125,11 +125,11 @@ impl<N: Net> Io<N> {
         if self.pauses.is_paused(inode, &state) {
             return Ok(Buffered::Wait);
         }
-        if !lease_stands {
+        if !lease_is_valid {
             return Ok(Buffered::Renew);
         }
         // Prefetched data may keep half of the budget, so a call larger than the other half might never fit.
-        let fits = self.env.memory.has_room(span.len) || self.env.memory.has_spare(0);
+        let fits = self.env.memory.has_capacity(span.len) || self.env.memory.has_spare(0);
         if state.writeback.blocks_writers() || !fits {
             self.pump(inode, &mut state);
             return Ok(Buffered::Wait);
@@ -143,7 +143,7 @@ impl<N: Net> Io<N> {
         open.note_write(&state);
         // If a truncation dropped a flush's data, no completion is left to send this write, and the flush would wait
         // forever.
-        let flush_idles = state.writeback.is_flushing() && state.buffer.flights() == 0;
+        let flush_idles = state.writeback.is_flushing() && state.buffer.batches_in_flight() == 0;
         if flush_idles || state.buffer.full_windows() > 0 || state.buffer.bytes() > SCATTERED_MAX {
             self.pump(inode, &mut state);
         }
@@ -168,7 +168,7 @@ impl<N: Net> Io<N> {
         loop {
             let tails_lost = inode.lock().size.tails_lost();
             if append {
-                let map = self.chunks.ask_map(inode, ChunkIndex(0), 1, until).await?;
+                let map = self.chunks.fetch_map(inode, ChunkIndex(0), 1, until).await?;
                 if done.precedes_truncation(len_of(data.len())?, &map) {
                     break;
                 }
@@ -301,11 +301,11 @@ impl<N: Net> Io<N> {
             hole,
             ..Commit::nothing(inode.ino, epoch)
         };
-        let answer = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+        let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
         let mut state = inode.lock();
-        state.sync.note_change(answer.index);
+        state.sync.note_change(reply.index);
         state.attrs.note_change();
-        state.take_answer(&answer);
+        state.take_reply(&reply);
         Ok(())
     }
 

@@ -71,7 +71,7 @@ impl<N: Net> Io<N> {
 
     fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        self.env.spawn(async move { io.fly(&inode, batch).await });
+        self.env.spawn(async move { io.write_batch(&inode, batch).await });
     }
 
     /// Sends the dirty data of all files if memory is short.
@@ -85,20 +85,20 @@ impl<N: Net> Io<N> {
     }
 
     /// Writes one batch and records the outcome. Must run to completion, because no other task retries the batch.
-    pub(super) async fn fly(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
-        let Batch { flight, index, bytes, end, .. } = batch;
+    pub(super) async fn write_batch(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+        let Batch { id, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
         let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
         // Buffered data is retried indefinitely, or on a soft mount until its timeout.
-        let answer = tokio::select! {
+        let reply = tokio::select! {
             biased;
-            answer = self.chunks.put(inode, &put, self.env.patience()) => answer,
-            () = inode.until(|state| state.buffer.is_given_up(flight).then_some(())) => Err(Error::Io.into()),
+            reply = self.chunks.put(inode, &put, self.env.default_deadline()) => reply,
+            () = inode.until(|state| state.buffer.is_abandoned(id).then_some(())) => Err(Error::Io.into()),
         };
         drop(put);
         let mut state = inode.lock();
-        let freed = state.complete_batch(flight, bytes);
-        match answer {
+        let freed = state.complete_batch(id, bytes);
+        match reply {
             Ok(place) => state.note_ack(&place, end),
             Err(_) if state.writeback.is_discarded() => {}
             Err(refused) => {
@@ -136,13 +136,13 @@ impl<N: Net> Io<N> {
             own
         };
         if let Some(batch) = own {
-            Arc::clone(self).fly(inode, batch).await;
+            Arc::clone(self).write_batch(inode, batch).await;
         }
         until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
     }
 
     /// Flushes the file: drains the write buffer, then commits.
-    pub(crate) async fn settle(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+    pub(crate) async fn flush(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let (writes, accepted) = {
             let state = inode.lock();
             (state.writeback.writes(), state.budget.accepted())
@@ -156,9 +156,9 @@ impl<N: Net> Io<N> {
     }
 
     /// Flushes the file in a task of its own, for a caller that may be cancelled.
-    pub(crate) async fn settle_detached(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+    pub(crate) async fn flush_detached(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        let flush = trace::carry(async move { io.settle(&inode, until).await });
+        let flush = trace::carry(async move { io.flush(&inode, until).await });
         self.env.runtime.spawn(flush).await.map_err(|_| Error::Io)?
     }
 
@@ -171,7 +171,7 @@ impl<N: Net> Io<N> {
     /// Commits the acknowledged size, the mtime and any deferred attribute change.
     pub(super) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
         let _turn = inode.turn.lock().await;
-        let (answer, scope) = loop {
+        let (reply, scope) = loop {
             let (request, scope) = {
                 let state = inode.lock();
                 if state.is_dead() || !(state.must_commit() || extra.durable) {
@@ -179,8 +179,8 @@ impl<N: Net> Io<N> {
                 }
                 state.begin_commit(inode.ino, extra.durable, &extra.synced)
             };
-            match self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-                Ok(answer) => break (answer, scope),
+            match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
+                Ok(reply) => break (reply, scope),
                 Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 // The end of the session has dropped the data and latched the error.
                 Err(Refused::SessionLost) => return Ok(()),
@@ -199,8 +199,8 @@ impl<N: Net> Io<N> {
         };
         self.cache.note_written(inode.ino);
         let mut state = inode.lock();
-        state.end_commit(scope, extra.synced, &answer);
-        if state.is_settled() {
+        state.end_commit(scope, extra.synced, &reply);
+        if state.is_flushed() {
             state.writeback.mark_clean();
             lock(&self.dirty).remove(&inode.ino);
         }
@@ -212,7 +212,7 @@ impl<N: Net> Io<N> {
         let now = self.env.now();
         for inode in self.dirty_inodes() {
             let mut state = inode.lock();
-            if state.is_dead() || state.is_settled() {
+            if state.is_dead() || state.is_flushed() {
                 state.writeback.mark_clean();
                 lock(&self.dirty).remove(&inode.ino);
                 continue;
@@ -223,7 +223,7 @@ impl<N: Net> Io<N> {
             drop(state);
             let io = Arc::clone(self);
             self.env.spawn(async move {
-                match io.settle(&inode, io.env.patience()).await {
+                match io.flush(&inode, io.env.default_deadline()).await {
                     // A deleted file has nothing left to write.
                     Ok(()) | Err(Error::Stale) => {}
                     // The connection task has logged the reason.
@@ -238,22 +238,26 @@ impl<N: Net> Io<N> {
     }
 
     /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree.
-    pub(crate) async fn settle_times(&self, inode: &Arc<Inode>) -> Result<()> {
+    pub(crate) async fn commit_times(&self, inode: &Arc<Inode>) -> Result<()> {
         let waits = {
             let state = inode.lock();
             state.attrs.need_commit() && state.may_buffer()
         };
-        if waits { Box::pin(self.commit(inode, Extra::default(), self.env.patience())).await } else { Ok(()) }
+        if waits {
+            Box::pin(self.commit(inode, Extra::default(), self.env.default_deadline())).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Reports the buffered size to the master, because another client stats the file.
-    pub(crate) fn size_asked(self: &Arc<Self>, question: AskSize) {
+    pub(crate) fn report_size(self: &Arc<Self>, query: AskSize) {
         let (io, incarnation) = (Arc::clone(self), self.session.incarnation());
         self.env.spawn(async move {
-            let AskSize { ino, number } = question;
+            let AskSize { ino, number } = query;
             let inode = io.inodes.get(ino);
             if let Some(inode) = &inode
-                && let Err(error) = io.settle_times(inode).await
+                && let Err(error) = io.commit_times(inode).await
             {
                 log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
             }
@@ -265,7 +269,7 @@ impl<N: Net> Io<N> {
             let size = inode.as_ref().map_or(0, buffered);
             match io
                 .rpc
-                .ask_in(&TellSize { ino, number, size }, Scope::Session(incarnation), Until::NEVER)
+                .call_in(&TellSize { ino, number, size }, Scope::Session(incarnation), Until::NEVER)
                 .await
             {
                 Ok(_) | Err(Refused::SessionLost) => {}

@@ -46,13 +46,13 @@ impl<N: Net> Locks<N> {
         // Each append has its own lock owner, so it waits for no other lock, and a late unlock cannot release another
         // append's.
         let owner = self.env.number();
-        let ask = LockAsk { owner, pid: 0, range: Range::APPEND, kind: LockKind::Write };
+        let wanted = LockAsk { owner, pid: 0, range: Range::APPEND, kind: LockKind::Write };
         let over = async {
             // The timeout acts as the interrupt.
             let _ = until.bound(std::future::pending::<()>()).await;
         };
         let append = Appending { locks: Arc::clone(self), file: Arc::clone(file), owner, turn: Some(turn) };
-        match self.lock(file, ask, Some(over)).await {
+        match self.lock(file, wanted, Some(over)).await {
             Ok(()) => Ok(append),
             Err(Error::Interrupted) => Err(Error::TimedOut),
             Err(error) => Err(error),

@@ -23,9 +23,9 @@ use crate::rpc::{Refused, Scope};
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl OpenFile {
-    /// Waits for announced closes whose release would change the outcome of `ask`.
-    pub(super) async fn await_closes(&self, ask: LockAsk, blocking: bool) {
-        let LockAsk { owner, pid, range, kind } = ask;
+    /// Waits for announced closes whose release would change the outcome of `wanted`.
+    pub(super) async fn await_closes(&self, wanted: LockAsk, blocking: bool) {
+        let LockAsk { owner, pid, range, kind } = wanted;
         let awaited = |state: &State| {
             state.locks.awaited_close(
                 Locked { owner, pid, range, kind },
@@ -54,7 +54,7 @@ impl<N: Net> Locks<N> {
             let parts = inode.lock().locks.parts(owner, Range::ALL);
             for (range, _) in parts.into_iter().filter(|(_, kind)| kind.is_none()) {
                 let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
-                self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             inode.lock().locks.note_unlock_sent(owner);
         }
@@ -81,7 +81,7 @@ impl<N: Net> Locks<N> {
         for owner in owners {
             let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
             let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
-            if let Err(error) = self.rpc.ask_in(&request, Scope::Session(inode.incarnation), until).await {
+            if let Err(error) = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
                 log::debug!(ino:% = inode.ino; "cannot announce a close to the master: {error}");
                 break;
             }

@@ -17,7 +17,7 @@ pub(crate) struct NameChange<T> {
     pub(crate) link: LinkId,
     pub(crate) told: Told,
     /// The lease of the changed directories, if the reply had their attributes.
-    pub(crate) dirs_told: Option<Told>,
+    pub(crate) dirs_lease: Option<Told>,
 }
 
 impl<N: Net> Namespace<N> {
@@ -28,12 +28,13 @@ impl<N: Net> Namespace<N> {
         dirs: &[Ino],
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<NameChange<R::Reply>> {
-        let change = self.rpc.ask_as(caller, Scope::Any, self.env.patience(), make).await.map(|answer| {
-            let dirs_told = self.cache.note_dirs(&answer);
-            dirs.iter().for_each(|dir| self.dir_was_changed(*dir, answer.index));
-            NameChange { body: answer.body, link: answer.link, told: answer.told, dirs_told }
-        });
-        if !change.as_ref().is_ok_and(|change| change.dirs_told.is_some()) {
+        let change =
+            self.rpc.call_as(caller, Scope::Any, self.env.default_deadline(), make).await.map(|reply| {
+                let dirs_lease = self.cache.note_dirs(&reply);
+                dirs.iter().for_each(|dir| self.dir_was_changed(*dir, reply.index));
+                NameChange { body: reply.body, link: reply.link, told: reply.told, dirs_lease }
+            });
+        if !change.as_ref().is_ok_and(|change| change.dirs_lease.is_some()) {
             dirs.iter().for_each(|dir| self.cache.changed_attrs(*dir));
         }
         change

@@ -16,7 +16,7 @@ impl<N: Net> Namespace<N> {
     pub(crate) async fn require_format_2(&self) -> Result<()> {
         match self
             .rpc
-            .ask(&Getxattr { ino: self.env.net.export().root, name: Name::from(InodeFlags::XATTR) })
+            .call(&Getxattr { ino: self.env.net.export().root, name: Name::from(InodeFlags::XATTR) })
             .await
             .map_err(Error::from)
         {
@@ -27,7 +27,11 @@ impl<N: Net> Namespace<N> {
 
     /// Fails with `NotSupported` if the master predates staged files, which arrived together with quotas.
     pub(crate) async fn require_format_7(&self) -> Result<()> {
-        if self.master_has_quotas(self.env.patience()).await? { Ok(()) } else { Err(Error::NotSupported) }
+        if self.master_has_quotas(self.env.default_deadline()).await? {
+            Ok(())
+        } else {
+            Err(Error::NotSupported)
+        }
     }
 
     /// Returns whether the master knows `StatfsAt`. An older master can close the connection on an unknown operation, so
@@ -39,7 +43,7 @@ impl<N: Net> Namespace<N> {
                 return Ok(known);
             }
             let probe = Getxattr { ino: self.env.net.export().root, name: Name::from(USAGE_XATTR) };
-            let known = match self.rpc.ask_in(&probe, Scope::Any, until).await {
+            let known = match self.rpc.call_in(&probe, Scope::Any, until).await {
                 Ok(_) => true,
                 Err(Refused::Final(Error::NoData | Error::NotSupported | Error::Stale)) => false,
                 Err(refused) => return Err(refused.into()),

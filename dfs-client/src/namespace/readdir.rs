@@ -87,7 +87,7 @@ impl<N: Net> Namespace<N> {
         let page = if starts {
             self.first_page(ino).await?
         } else {
-            self.cache.ask_page(&self.rpc, ino, cookie).await?
+            self.cache.fetch_page(&self.rpc, ino, cookie).await?
         };
         self.prefetch.listed(ino, starts, &page.entries, page.end);
         if starts {
@@ -112,7 +112,7 @@ impl<N: Net> Namespace<N> {
         let called = self.env.now();
         let usable = |page: &Arc<Page>| {
             let at = page.position(cookie).filter(|_| page.age(called) <= FRESH)?;
-            self.is_promised(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
+            self.is_leased(dir.inner.ino, page, at, called).then(|| (Arc::clone(page), at))
         };
         let found = {
             let mut pages = lock(&dir.inner.pages);
@@ -126,7 +126,7 @@ impl<N: Net> Namespace<N> {
         let (page, at) = found?;
         // Prefetch only once a page is reused. A caller that stops after a fresh page, or finds it changed, does not
         // need the next.
-        self.look_ahead(dir, &page);
+        self.prefetch_next(dir, &page);
         Some(self.serve(&page, at, called))
     }
 
@@ -150,9 +150,9 @@ impl<N: Net> Namespace<N> {
         if seen <= durable || self.env.net.export().read_only {
             return Ok(());
         }
-        let until = self.env.patience();
+        let until = self.env.default_deadline();
         let request = Commit { durable: true, ..Commit::nothing(dir, SizeEpoch(0)) };
-        match self.rpc.ask_in(&request, Scope::Any, until).await {
+        match self.rpc.call_in(&request, Scope::Any, until).await {
             Ok(_) => return Ok(()),
             // Opening the new session made every earlier record durable, or marked it as lost.
             Err(Refused::Final(Error::Io)) if self.session.incarnation() != incarnation => return Ok(()),
@@ -171,19 +171,19 @@ impl<N: Net> Namespace<N> {
     }
 
     async fn first_page(&self, dir: Ino) -> Result<Page> {
-        if let Some(page) = self.cache.kept_listing(dir) {
+        if let Some(page) = self.cache.cached_listing(dir) {
             return Ok(page);
         }
-        let page = match self.prefetch.listed_early(dir).await {
+        let page = match self.prefetch.take_listing(dir).await {
             Some(page) => page,
-            None => self.cache.ask_page(&self.rpc, dir, 0).await?,
+            None => self.cache.fetch_page(&self.rpc, dir, 0).await?,
         };
-        self.cache.keep_listing(dir, &page);
+        self.cache.cache_listing(dir, &page);
         Ok(page)
     }
 
     /// Prefetches the page after this one.
-    fn look_ahead(self: &Arc<Self>, dir: &DirHandle, page: &Arc<Page>) {
+    fn prefetch_next(self: &Arc<Self>, dir: &DirHandle, page: &Arc<Page>) {
         if page.end {
             return;
         }
@@ -193,7 +193,7 @@ impl<N: Net> Namespace<N> {
         }
         let (namespace, dir, page) = (Arc::clone(self), dir.clone(), Arc::clone(page));
         self.env.spawn(async move {
-            let next = namespace.cache.ask_page(&namespace.rpc, dir.inner.ino, page.last_cookie()).await;
+            let next = namespace.cache.fetch_page(&namespace.rpc, dir.inner.ino, page.last_cookie()).await;
             if let Ok(next) = &next {
                 namespace.prefetch.listed(dir.inner.ino, false, &next.entries, next.end);
             }
@@ -209,12 +209,12 @@ impl<N: Net> Namespace<N> {
 
     /// Returns whether the names in the part at `at` are still valid. Otherwise each name and its attributes would need
     /// a lookup. The part may lack names that other clients have created since the listing began, as POSIX allows.
-    fn is_promised(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
+    fn is_leased(&self, dir: Ino, page: &Page, at: usize, now: Micros) -> bool {
         let leases = lock(&self.leases);
         let is_trusted = |ino| !leases.trust(ino, page.told, now).is_zero();
-        let stands = |entry: &DirEntry| entry.attr.is_some() && is_trusted(entry.ino);
+        let is_valid = |entry: &DirEntry| entry.attr.is_some() && is_trusted(entry.ino);
         is_trusted(dir)
-            || !leases.trust_listed(dir, page.told, now).is_zero() && page.part(at).iter().all(stands)
+            || !leases.trust_listed(dir, page.told, now).is_zero() && page.part(at).iter().all(is_valid)
     }
 
     fn serve(&self, page: &Page, at: usize, called: Micros) -> DirPage {

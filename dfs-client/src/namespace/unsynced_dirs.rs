@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::ids::{Ino, LogIndex};
 
 /// The number of directories at which the durable ones are pruned.
-const TIDY_AT: usize = 1024;
+const PRUNE_AT: usize = 1024;
 
 /// The directories with changes that may not be durable, or were lost.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct DirChanges {
 impl DirChanges {
     /// Records a change of the directory. Durable changes need not be kept.
     pub(super) fn note(&mut self, dir: Ino, index: LogIndex, durable: LogIndex) {
-        if self.last.len() >= TIDY_AT {
+        if self.last.len() >= PRUNE_AT {
             self.last.retain(|_, last| *last > durable);
         }
         let last = self.last.entry(dir).or_default();

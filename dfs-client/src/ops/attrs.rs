@@ -12,7 +12,7 @@ use crate::inode::{FileHandle, Gate, SetAttrs};
 use crate::lease::ToldAttr;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Client<N> {
     /// Fetches an inode's attributes from the master. They reflect this client's buffered writes.
@@ -20,18 +20,18 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let inode = shared.inodes.get(ino);
         if let Some(inode) = &inode {
-            shared.io.settle_times(inode).await?;
+            shared.io.commit_times(inode).await?;
         }
         let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
-        let Answer { body: attr, index, told, .. } =
-            shared.rpc.ask_in(&Getattr { ino }, Scope::Any, shared.env.patience()).await?;
+        let Reply { body: attr, index, told, .. } =
+            shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
         shared.cache.note_attr(&attr, told);
         if attr.kind == FileKind::Dir {
-            lock(&shared.leases).told_of_dir(ino, told, shared.env.now());
+            lock(&shared.leases).note_dir_lease(ino, told, shared.env.now());
         }
         let Some(inode) = inode else { return Ok(ToldAttr { attr, told }) };
         let mut state = inode.lock();
-        if state.attrs.changes() == before && !state.is_dead() && state.grant.gate() != Gate::Cutting {
+        if state.attrs.changes() == before && !state.is_dead() && state.grant.gate() != Gate::Truncating {
             state.take_attr(&ToldAttr { attr, told }, index);
         }
         Ok(ToldAttr { attr: state.show(attr), told })
@@ -41,7 +41,7 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
         let shared = &self.shared;
-        if !shared.session.lease_stands(shared.env.now()) {
+        if !shared.session.lease_is_valid(shared.env.now()) {
             return None;
         }
         let inode = shared.inodes.get(ino)?;
@@ -69,7 +69,7 @@ impl<N: Net> Client<N> {
     ) -> Result<Attr> {
         check_live(ino)?;
         let shared = &self.shared;
-        let until = shared.env.patience();
+        let until = shared.env.default_deadline();
         loop {
             if set.size.is_some() {
                 // A truncation that only waits for a link is never in doubt.
@@ -108,7 +108,7 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
         let inode = self.shared.inodes.get(ino)?;
-        self.shared.io.set_while_making(&inode, set, caller)
+        self.shared.io.defer_setattr(&inode, set, caller)
     }
 
     /// Sets an inode's atime to the current time, and changes no other timestamp. Requires no permission. Does nothing in a
@@ -118,7 +118,7 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let request = Commit { atime: Some(SetTime::Now), ..Commit::nothing(ino, SizeEpoch(0)) };
-        let done = self.shared.rpc.ask(&request).await;
+        let done = self.shared.rpc.call(&request).await;
         self.shared.cache.changed_attrs(ino);
         Ok(done.map(drop)?)
     }

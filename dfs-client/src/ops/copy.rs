@@ -102,7 +102,7 @@ impl<N: Net> Client<N> {
                 Prepared::Ready(relay) => {
                     // Like a clone, this is not cancelled by `stop`.
                     let relayed = Box::pin(self.shared.io.relay(relay)).await?;
-                    if !relayed.smoothly {
+                    if !relayed.without_fallback {
                         *mover = Mover::Mount;
                     }
                     if relayed.bytes > 0 {

@@ -14,7 +14,7 @@ use crate::net::Net;
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         self.shared
             .files
             .across_sessions(handle, until, |open| self.shared.io.read_in_session(open, offset, len, until))
@@ -33,7 +33,7 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Quota`] if the data does not fit under a quota. Earlier writes are not affected.
     pub async fn write(&self, handle: &FileHandle, offset: u64, data: Bytes, append: bool) -> Result<usize> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         loop {
             let (open, mut done) = (handle.open(), Placed::default());
             match self.shared.io.write_in_session(&open, offset, &data, append, &mut done, until).await {
@@ -63,35 +63,35 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// Includes errors of earlier writes that no fsync on this handle has reported. The next fsync reports them again.
     pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         let open = handle.open();
-        let settled = self.shared.io.settle(&open.inode, until).await;
+        let flushed = self.shared.io.flush(&open.inode, until).await;
         open.inode.lock().attrs.set_newly_created(false);
         open.at_close()?;
-        settled
+        flushed
     }
 
     /// Flushes without waiting if nothing is left to write. On `None`, call [`Client::flush`].
     #[must_use]
     pub fn try_flush(&self, handle: &FileHandle) -> Option<Result<()>> {
         let open = handle.open();
-        let settled = {
+        let flushed = {
             let mut state = open.inode.lock();
-            let settled = state.is_settled();
-            if settled {
+            let flushed = state.is_flushed();
+            if flushed {
                 // After this close, attribute changes are no longer deferred.
                 state.attrs.set_newly_created(false);
                 state.writeback.note_all_flushed();
             }
-            settled
+            flushed
         };
-        settled.then(|| open.at_close())
+        flushed.then(|| open.at_close())
     }
 
     /// Flushes the file and makes it durable on all replicas and masters. With `datasync`, a change of only the mtime
     /// may stay uncommitted.
     pub async fn fsync(&self, handle: &FileHandle, datasync: bool) -> Result<()> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         let sync = |open: Arc<OpenFile>| async move {
             self.shared.io.sync_inode(&open.inode, datasync, until).await
         };
@@ -103,7 +103,7 @@ impl<N: Net> Client<N> {
     /// Zeroes `len` bytes at `offset` on all replicas, and frees the space of whole blocks. The file's size does not
     /// change.
     pub async fn punch(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         self.shared
             .files
             .across_sessions(handle, until, |open| self.shared.io.punch_in_session(open, offset, len, until))
@@ -112,7 +112,7 @@ impl<N: Net> Client<N> {
 
     /// Extends the file to at least `size` bytes. The new range reads as zeros.
     pub async fn extend(&self, handle: &FileHandle, size: u64) -> Result<()> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         self.shared
             .files
             .across_sessions(handle, until, |open| self.shared.io.extend_in_session(open, size, until))
@@ -125,7 +125,7 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// [`Error::Quota`] or [`Error::NoSpace`] if they have not.
     pub async fn check_room(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<()> {
-        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         let check =
             |open: Arc<OpenFile>| std::future::ready(shared.io.check_writer(&open, offset, len, false));
         shared.files.across_sessions(handle, until, check).await?;
@@ -145,7 +145,7 @@ impl<N: Net> Client<N> {
     /// Returns the first offset of data or of a hole at or after `offset`. Returns `None` if there is none, or if
     /// `offset` is at or beyond the end of the file.
     pub async fn seek(&self, handle: &FileHandle, offset: u64, what: Seek) -> Result<Option<u64>> {
-        let until = self.shared.env.patience();
+        let until = self.shared.env.default_deadline();
         self.shared
             .files
             .across_sessions(handle, until, |open| self.shared.io.seek_in_session(open, offset, what, until))

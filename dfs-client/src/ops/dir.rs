@@ -35,7 +35,7 @@ impl<N: Net> Client<N> {
     /// # Errors
     /// If the master cannot be reached in time or refuses a deferred change.
     pub async fn sync_attrs(&self, ino: Ino) -> Result<()> {
-        self.shared.io.settle_pending(ino, self.shared.env.patience()).await?;
+        self.shared.io.commit_deferred(ino, self.shared.env.default_deadline()).await?;
         self.shared.namespace.sync_dir(self.export().root).await
     }
 

@@ -14,7 +14,7 @@ impl<N: Net> Client<N> {
     /// [`Error::NotFound`](crate::Error::NotFound) if the inode has no name at or below `root`.
     pub async fn path_of(&self, root: Ino, ino: Ino) -> Result<Vec<Name>> {
         self.shared.namespace.require_format_7().await?;
-        Ok(self.shared.rpc.ask(&PathOf { ino, root }).await?.names)
+        Ok(self.shared.rpc.call(&PathOf { ino, root }).await?.names)
     }
 
     /// Returns the entries after `cookie`, each with the value of the extended attribute `name`. Checks no permission.
@@ -22,7 +22,7 @@ impl<N: Net> Client<N> {
     pub async fn readdir_with_xattr(&self, dir: Ino, cookie: u64, name: &[u8]) -> Result<XattrListing> {
         let shared = &self.shared;
         shared.namespace.require_format_7().await?;
-        let mut listing = shared.rpc.ask(&ReaddirXattr { dir, cookie, name: Name::from(name) }).await?;
+        let mut listing = shared.rpc.call(&ReaddirXattr { dir, cookie, name: Name::from(name) }).await?;
         for (entry, _) in &mut listing.entries {
             entry
                 .attr

@@ -34,7 +34,7 @@ impl<N: Net> Client<N> {
     /// Returns the chunks that overlap `len` bytes at `offset`, up to the end of the file and at most 65,536.
     pub async fn locations(&self, handle: &FileHandle, offset: u64, len: u64) -> Result<Vec<ChunkLocation>> {
         let locate = |open| self.locations_in_session(open, offset, offset.saturating_add(len));
-        self.shared.files.across_sessions(handle, self.shared.env.patience(), locate).await
+        self.shared.files.across_sessions(handle, self.shared.env.default_deadline(), locate).await
     }
 
     async fn locations_in_session(
@@ -43,13 +43,13 @@ impl<N: Net> Client<N> {
         start: u64,
         end: u64,
     ) -> Result<Vec<ChunkLocation>> {
-        let (shared, until, chunk) = (&self.shared, self.shared.env.patience(), self.chunk_size());
-        shared.io.settle(&open.inode, until).await?;
+        let (shared, until, chunk) = (&self.shared, self.shared.env.default_deadline(), self.chunk_size());
+        shared.io.flush(&open.inode, until).await?;
         let stop = end.div_ceil(chunk).min(start / chunk + LOCATIONS_MAX);
         let mut found = Vec::new();
         for first in (start / chunk..stop).step_by(MAP_MAX as usize).take_while(|_| start < end) {
             let count = u32::try_from(stop - first).map_or(MAP_MAX, |count| count.min(MAP_MAX));
-            let map = shared.chunks.ask_map(&open.inode, ChunkIndex(first), count, until).await?;
+            let map = shared.chunks.fetch_map(&open.inode, ChunkIndex(first), count, until).await?;
             for index in first..first + u64::from(count) {
                 let offset = index * chunk;
                 if offset.max(start) >= map.size {

@@ -48,7 +48,7 @@ impl<N: Net> Client<N> {
                 }
                 return Ok(());
             };
-            let recovered = Box::pin(shared.files.recover(file, &open, error, shared.env.patience()));
+            let recovered = Box::pin(shared.files.recover(file, &open, error, shared.env.default_deadline()));
             match interrupted.as_mut().as_pin_mut() {
                 Some(signal) => tokio::select! {
                     biased;
@@ -88,7 +88,7 @@ impl<N: Net> Client<N> {
 
     /// Unlocks a range (F_UNLCK). Needs no request if the owner holds none of it and no request waits.
     pub async fn unlock(&self, file: &FileHandle, owner: u64, range: Range) -> Result<()> {
-        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         let splits = file.open().inode.lock().locks.would_split(owner, range);
         let _reserved = if splits { file.reserve_lock()? } else { None };
         shared
@@ -101,7 +101,7 @@ impl<N: Net> Client<N> {
 
     /// Returns a lock that conflicts with `ask`, if there is one (F_GETLK).
     pub async fn test_lock(&self, file: &FileHandle, ask: LockAsk) -> Result<Option<LockHeld>> {
-        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         let test = |open: Arc<OpenFile>| async move { shared.locks.test_lock(&open, ask, until).await };
         shared.files.across_sessions(file, until, test).await
     }

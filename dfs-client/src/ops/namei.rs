@@ -15,7 +15,7 @@ use crate::lease::{Found, ToldAttr};
 use crate::mutex::lock;
 use crate::namespace::NameChange;
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Client<N> {
     /// Returns the attributes of the entry `name` in `parent`, or [`Error::NotFound`].
@@ -35,20 +35,20 @@ impl<N: Net> Client<N> {
         }
         let count = lock(&shared.leases).count();
         let make = |creds| Lookup { parent, name: Name::from(name), creds };
-        let answer = match shared.rpc.ask_as(caller, Scope::Any, shared.env.patience(), make).await {
-            Ok(answer) => answer,
+        let reply = match shared.rpc.call_as(caller, Scope::Any, shared.env.default_deadline(), make).await {
+            Ok(reply) => reply,
             Err(Error::NotFound) => {
                 return Ok(Found::Nothing(lock(&shared.leases).nothing_found(parent, count)));
             }
             Err(error) => return Err(error),
         };
-        let Answer { body: attr, told, index, .. } = answer;
+        let Reply { body: attr, told, index, .. } = reply;
         {
             let mut leases = lock(&shared.leases);
             let now = shared.env.now();
-            leases.told_of_dir(parent, told, now);
+            leases.note_dir_lease(parent, told, now);
             if attr.kind == FileKind::Dir {
-                leases.told_of_dir(attr.ino, told, now);
+                leases.note_dir_lease(attr.ino, told, now);
             }
         }
         let Some(inode) = shared.inodes.get(attr.ino) else {
@@ -74,17 +74,17 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.may_come(parent, name);
+        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let (name, mode) = (Name::from(name), mode.into());
         let (mode, umasked) = (mode.masked(), mode.taken());
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
-        let _making = shared.cache.make_dir();
+        let _pending = shared.cache.begin_mkdir();
         let made = shared.namespace.change_names(caller, &[parent], make).await?;
         if made.body.watched {
-            shared.cache.made_dir(made.body.attr.ino, made.link);
+            shared.cache.mark_complete(made.body.attr.ino, made.link);
         }
-        let new = shared.cache.told_of_new(made.body.attr, made.told, made.dirs_told);
+        let new = shared.cache.lease_of_new(made.body.attr, made.told, made.dirs_lease);
         shared.cache.note_attr(&new.attr, new.told);
         Ok(new)
     }
@@ -100,7 +100,7 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.may_come(parent, name);
+        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let (name, mode) = (Name::from(name), mode.into());
         shared
@@ -115,13 +115,13 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(|made| shared.cache.told_of_new(made.body, made.told, made.dirs_told))
+            .map(|made| shared.cache.lease_of_new(made.body, made.told, made.dirs_lease))
     }
 
     /// Creates a symbolic link to `target`.
     pub async fn symlink(&self, parent: Ino, name: &[u8], target: &[u8], caller: Caller) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.may_come(parent, name);
+        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let (name, target) = (Name::from(name), Name::from(target));
         shared
@@ -133,17 +133,17 @@ impl<N: Net> Client<N> {
                 creds,
             })
             .await
-            .map(|made| shared.cache.told_of_new(made.body, made.told, made.dirs_told))
+            .map(|made| shared.cache.lease_of_new(made.body, made.told, made.dirs_lease))
     }
 
     /// Returns the target of a symbolic link.
     pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        Ok(self.shared.rpc.ask(&Readlink { ino }).await?.target.into_vec())
+        Ok(self.shared.rpc.call(&Readlink { ino }).await?.target.into_vec())
     }
 
     /// Returns the directory that contains `dir`. The root is its own parent.
     pub async fn parent(&self, dir: Ino) -> Result<Ino> {
-        Ok(self.shared.rpc.ask(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
+        Ok(self.shared.rpc.call(&Readdir { dir, cookie: u64::MAX, max: 1, plus: false }).await?.parent)
     }
 
     /// Creates a hard link to `ino`.
@@ -165,7 +165,7 @@ impl<N: Net> Client<N> {
         request: fn(Link) -> R,
     ) -> Result<ToldAttr> {
         let shared = &self.shared;
-        shared.cache.may_come(parent, name);
+        shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
         let name = Name::from(name);
         let NameChange { body: attr, told, .. } = shared
@@ -204,11 +204,11 @@ impl<N: Net> Client<N> {
             .await?
             .body;
         shared.cache.changed_attrs(removed.ino);
-        shared.cache.dir_gone(removed.ino);
+        shared.cache.dir_removed(removed.ino);
         Ok(removed)
     }
 
-    /// Renames an entry atomically. `from` and `to` are a directory and a name. `mode` decides what happens to an
+    /// Renames an entry atomically. `from` and `to` are a directory and a name. `mode` decides the handling of an
     /// existing target.
     pub async fn rename(
         &self,
@@ -241,7 +241,7 @@ impl<N: Net> Client<N> {
         request: fn(Rename) -> R,
     ) -> Result<Renamed> {
         let shared = &self.shared;
-        shared.cache.may_come(to.0, to.1);
+        shared.cache.note_may_exist(to.0, to.1);
         shared.namespace.note_writer(caller, Some(to.0), None);
         let (parent, name) = (from.0, Name::from(from.1));
         let (new_parent, new_name) = (to.0, Name::from(to.1));
@@ -260,7 +260,7 @@ impl<N: Net> Client<N> {
             shared.cache.changed_attrs(replaced.ino);
             if mode != RenameMode::Exchange {
                 // A replaced directory can come back from the trash, and the master then no longer reports its changes.
-                shared.cache.dir_gone(replaced.ino);
+                shared.cache.dir_removed(replaced.ino);
             }
         }
         Ok(renamed)

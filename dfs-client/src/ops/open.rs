@@ -9,10 +9,10 @@ use crate::config::Caller;
 use crate::error::{Error, Result, check_live};
 use crate::file::{Installed, OpenMode, OpenTurn, Opening, Truncate};
 use crate::inode::FileHandle;
-use crate::io::Cut;
+use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Client<N> {
     /// Creates and opens a file that has no name and inherits from the directory `parent`. The file is freed at its
@@ -38,16 +38,16 @@ impl<N: Net> Client<N> {
         caller: Caller,
         request: impl Fn(Handle, Creds) -> R + Send + Sync,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let (shared, until) = (&self.shared, self.shared.env.patience());
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
         let _turn = OpenTurn::begin(&shared.files);
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
-            match shared.rpc.ask_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
-                Ok(answer) => {
-                    shared.cache.note_attr(&answer.body.attr, answer.told);
+            match shared.rpc.call_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
+                Ok(reply) => {
+                    shared.cache.note_attr(&reply.body.attr, reply.told);
                     let opening = Opening { handle, access, truncate: None };
-                    if let Installed::Open(attr, file) = shared.files.install(opening, answer) {
+                    if let Installed::Open(attr, file) = shared.files.install(opening, reply) {
                         return Ok((attr, file));
                     }
                 }
@@ -74,36 +74,36 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
         let shared = &self.shared;
-        let until = shared.env.patience();
+        let until = shared.env.default_deadline();
         let handle = shared.session.handle();
         let _turn = OpenTurn::begin(&shared.files);
-        shared.cache.may_come(parent, name);
+        shared.cache.note_may_exist(parent, name);
         let (name, mode) = (Name::from(name), mode.into());
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
-        let answer = shared.rpc.ask_as(caller, Scope::Any, until, make).await?;
-        let (made, dirs_told) = (answer.body.new, shared.cache.note_dirs(&answer));
+        let reply = shared.rpc.call_as(caller, Scope::Any, until, make).await?;
+        let (made, dirs_lease) = (reply.body.new, shared.cache.note_dirs(&reply));
         // The name of an existing file is not leased.
         let told = if made {
-            shared.cache.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
+            shared.cache.lease_of_new(reply.body.opened.attr, reply.told, dirs_lease).told
         } else {
             Told::default()
         };
-        let Answer { body: Created { opened, .. }, index, link, sent, .. } = answer;
+        let Reply { body: Created { opened, .. }, index, link, sent, .. } = reply;
         if made {
             shared.namespace.dir_was_changed(parent, index);
         }
-        if made && dirs_told.is_none() {
+        if made && dirs_lease.is_none() {
             shared.cache.changed_attrs(parent);
         }
         let ino = opened.attr.ino;
         shared.cache.note_attr(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
         let new = Opening { handle, access, truncate };
-        let cut =
-            match shared.files.install(new, Answer { body: opened, index, link, sent, dirs: None, told }) {
+        let to_truncate =
+            match shared.files.install(new, Reply { body: opened, index, link, sent, dirs: None, told }) {
                 Installed::Open(attr, file) => {
                     let open = file.open();
                     let mut state = open.inode.lock();
@@ -116,13 +116,13 @@ impl<N: Net> Client<N> {
                     shared.namespace.note_writer(caller, Some(parent), Some(&file));
                     return Ok((attr, file));
                 }
-                Installed::CutAgain(file) => Some(file),
+                Installed::TruncateAgain(file) => Some(file),
                 Installed::Again => None,
             };
         // One await for both cases. Otherwise the future would need space for two results.
         let again = async {
-            match cut {
-                Some(file) => shared.files.cut_again(file, caller, until).await,
+            match to_truncate {
+                Some(file) => shared.files.truncate_again(file, caller, until).await,
                 None => shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await,
             }
         };
@@ -138,35 +138,35 @@ impl<N: Net> Client<N> {
             check_live(ino)?;
         }
         let shared = &self.shared;
-        let (until, caller) = (shared.env.patience(), shared.env.mapped(caller));
-        shared.io.settle_pending(ino, until).await?;
+        let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
+        shared.io.commit_deferred(ino, until).await?;
         if !access.write
             && !truncate
             && let Some(file) = shared
                 .prefetch
-                .opened_early(ino, caller)
+                .take_open(ino, caller)
                 .await
-                .or_else(|| shared.files.open_kept(ino, access, caller))
+                .or_else(|| shared.files.reuse_deferred(ino, access, caller))
         {
             return Ok(file);
         }
-        let cut = if truncate { shared.files.cut_for_open(ino, until).await? } else { None };
+        let barrier = if truncate { shared.files.barrier_for_open(ino, until).await? } else { None };
         let _turn = OpenTurn::begin(&shared.files);
-        if access.write && cut.as_ref().is_some_and(Cut::holds_data) {
+        if access.write && barrier.as_ref().is_some_and(Barrier::holds_data) {
             // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
-            drop(cut);
+            drop(barrier);
             let in_two_steps = async {
                 let (_, file) = shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await?;
-                shared.files.cut_again(file, caller, until).await
+                shared.files.truncate_again(file, caller, until).await
             };
             let (_, file) = Box::pin(in_two_steps).await?;
             shared.namespace.note_writer(caller, None, Some(&file));
             return Ok(file);
         }
-        let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
+        let how = if barrier.is_some() { Truncate::Gated } else { Truncate::Blind };
         let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
         let (_, file) = shared.files.open_file(ino, access, mode, caller, until).await?;
-        drop(cut);
+        drop(barrier);
         shared.namespace.note_writer(caller, None, Some(&file));
         Ok(file)
     }

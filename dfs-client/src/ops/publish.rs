@@ -12,7 +12,7 @@ use crate::config::Caller;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 
 /// The condition and the attributes with which [`Client::publish`] names a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,7 +44,7 @@ impl<N: Net> Client<N> {
 
     /// Makes a staged file's data durable on all replicas. [`Client::publish`] tells the master.
     pub async fn sync_staged(&self, handle: &FileHandle) -> Result<()> {
-        let (shared, until, open) = (&self.shared, self.shared.env.patience(), handle.open());
+        let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
         shared.io.drain(&open.inode, until).await?;
         let chunks = open.inode.lock().sync.unsynced();
         let synced = shared.chunks.sync_chunks(&open.inode, chunks, until).await?;
@@ -68,7 +68,7 @@ impl<N: Net> Client<N> {
         publication: &Publication,
         caller: Caller,
     ) -> Result<Attr> {
-        let (shared, until, open) = (&self.shared, self.shared.env.patience(), handle.open());
+        let (shared, until, open) = (&self.shared, self.shared.env.default_deadline(), handle.open());
         let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
         shared.namespace.require_format_7().await?;
         self.sync_staged(handle).await?;
@@ -76,7 +76,7 @@ impl<N: Net> Client<N> {
             && let Some(old) = shared.inodes.get(*ino)
         {
             // The master recalls only the buffers of other sessions.
-            shared.io.settle(&old, until).await?;
+            shared.io.flush(&old, until).await?;
         }
         // Not held during the request: a snapshot can delay that until this client has committed its files.
         let turn = inode.turn.lock().await;
@@ -92,7 +92,7 @@ impl<N: Net> Client<N> {
             (written, synced, state.begin_publish())
         };
         drop(turn);
-        shared.cache.may_come(parent, name);
+        shared.cache.note_may_exist(parent, name);
         let make = |creds| Publish {
             ino: inode.ino,
             parent,
@@ -103,13 +103,13 @@ impl<N: Net> Client<N> {
             xattr: xattr.clone(),
             creds,
         };
-        let answer = shared.rpc.ask_as(caller, Scope::Session(inode.incarnation), until, make).await;
-        if answer.as_ref().ok().and_then(|answer| shared.cache.note_dirs(answer)).is_none() {
+        let reply = shared.rpc.call_as(caller, Scope::Session(inode.incarnation), until, make).await;
+        if reply.as_ref().ok().and_then(|reply| shared.cache.note_dirs(reply)).is_none() {
             // Also after a refusal, which may show that a cached name is about to be revoked.
             shared.cache.changed_attrs(parent);
         }
-        let Answer { body: Published { attr, replaced }, index, link, sent, told, .. } = match answer {
-            Ok(answer) => answer,
+        let Reply { body: Published { attr, replaced }, index, link, sent, told, .. } = match reply {
+            Ok(reply) => reply,
             Err(error) => {
                 // After a timeout the file may have its name, and a later commit must not move its mtime.
                 if touched && error != Error::TimedOut {
@@ -124,7 +124,7 @@ impl<N: Net> Client<N> {
         }
         let mut state = inode.lock();
         state.handles.note_published();
-        state.end_commit(scope, synced, &Answer { body: attr, index, link, sent, dirs: None, told });
+        state.end_commit(scope, synced, &Reply { body: attr, index, link, sent, dirs: None, told });
         Ok(attr)
     }
 

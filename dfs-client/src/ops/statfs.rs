@@ -12,7 +12,7 @@ use crate::rpc::{Backoff, Refused, Scope};
 impl<N: Net> Client<N> {
     /// Returns the filesystem's capacity and usage, regardless of quotas.
     pub async fn statfs(&self) -> Result<FsStats> {
-        Ok(self.shared.rpc.ask(&Statfs {}).await?)
+        Ok(self.shared.rpc.call(&Statfs {}).await?)
     }
 
     /// Returns the capacity and usage as limited by the directory quotas on and above `ino`.
@@ -23,10 +23,10 @@ impl<N: Net> Client<N> {
     /// Like [`Client::statfs_at`], and also tells the usage where less is free than the quota has left.
     pub async fn space_at(&self, ino: Ino) -> Result<SpaceReport> {
         let shared = &self.shared;
-        let (until, mut backoff) = (shared.env.patience(), Backoff::default());
+        let (until, mut backoff) = (shared.env.default_deadline(), Backoff::default());
         // Each attempt checks the master, because the next link can lead to an older one.
         while shared.namespace.master_has_quotas(until).await? {
-            match shared.rpc.ask_once(&StatfsAt { ino }, Scope::Any, until).await {
+            match shared.rpc.call_once(&StatfsAt { ino }, Scope::Any, until).await {
                 Ok(Some(stats)) => return Ok(stats),
                 Ok(None) => shared.rpc.pause(&mut backoff, until).await?,
                 // A process can be in a directory that was removed.

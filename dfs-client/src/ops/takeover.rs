@@ -25,7 +25,7 @@ impl<N: Net> Client<N> {
     pub async fn end_session_of_dead(&self, session: SessionId) -> Result<(), NetError> {
         let net = &self.shared.env.net;
         // A session that holds nothing gets no notices.
-        let (notices, _unheard) = mpsc::channel(NOTICES_MAX);
+        let (notices, _unused) = mpsc::channel(NOTICES_MAX);
         let link = net.dial_master(notices).await?;
         let ended = self.end_on(link, session).await;
         net.hang_up(link);

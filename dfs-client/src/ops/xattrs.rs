@@ -26,9 +26,10 @@ impl<N: Net> Client<N> {
         if name == CAPABILITY {
             // Queried before every write. Learning that the inode has no extended attributes at all serves the next
             // queries too.
-            let answer = shared.rpc.ask_in(&Getattr { ino }, Scope::Any, shared.env.patience()).await?;
-            shared.cache.note_attr(&answer.body, answer.told);
-            if !answer.body.xattrs {
+            let reply =
+                shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
+            shared.cache.note_attr(&reply.body, reply.told);
+            if !reply.body.xattrs {
                 return Err(Error::NoData);
             }
         }
@@ -36,31 +37,31 @@ impl<N: Net> Client<N> {
             && let Some(inode) = shared.inodes.get(ino)
         {
             // A file's usage includes its buffered writes, as its size does.
-            Box::pin(shared.io.settle_detached(&inode, shared.env.patience())).await?;
+            Box::pin(shared.io.flush_detached(&inode, shared.env.default_deadline())).await?;
         }
         if is_acl(name) {
             // A deferred mode change also changes the ACL.
-            shared.io.settle_pending(ino, shared.env.patience()).await?;
+            shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
         let request = Getxattr { ino, name: Name::from(name) };
-        match shared.rpc.ask(&request).await {
+        match shared.rpc.call(&request).await {
             // A master without ACL support has none.
             Err(Refused::Final(Error::NotSupported)) if is_acl(name) => Err(Error::NoData),
-            answer => Ok(answer?.value.into_vec()),
+            reply => Ok(reply?.value.into_vec()),
         }
     }
 
     /// Returns whether the inode is known to have no extended attributes and, if it is a file, no setuid or setgid bit.
     #[must_use]
     pub fn is_bare(&self, ino: Ino) -> bool {
-        self.shared.cache.told_bare(ino).is_some()
+        self.shared.cache.bare_lease(ino).is_some()
     }
 
     /// Defers an ACL that is equivalent to a mode, as [`Client::try_setattr`] does. On `false`, call
     /// [`Client::setxattr`].
     #[must_use]
     pub fn try_setxattr(&self, ino: Ino, name: &[u8], value: &[u8], caller: Caller) -> bool {
-        name == acl::ACCESS && self.shared.io.set_acl_while_making(ino, value, caller)
+        name == acl::ACCESS && self.shared.io.defer_acl(ino, value, caller)
     }
 
     /// Sets an extended attribute. `mode` says whether it must or must not exist already.
@@ -78,16 +79,16 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         if is_acl(name) || name == InodeFlags::XATTR {
-            shared.io.settle_pending(ino, shared.env.patience()).await?;
+            shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
         // An ACL that is equivalent to a mode is stored as one. `cp -p` sets such an ACL on each copy.
         let is_mode = name == acl::ACCESS && Acl::read(value).is_ok_and(|acl| acl.is_mode());
-        let told = if is_mode { shared.cache.told_bare(ino) } else { None };
+        let told = if is_mode { shared.cache.bare_lease(ino) } else { None };
         let (name, value) = (Name::from(name), Name::from(value));
         shared.cache.changed_attrs(ino);
         let bare = shared.cache.stays_bare(ino, told);
         let make = |creds| Setxattr { ino, name: name.clone(), value: value.clone(), mode, creds };
-        let done = shared.rpc.ask_for(caller, make).await;
+        let done = shared.rpc.call_for(caller, make).await;
         shared.cache.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
         done.map(|_| ())
     }
@@ -101,7 +102,7 @@ impl<N: Net> Client<N> {
 
     /// Returns the names of an inode's extended attributes.
     pub async fn listxattr(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        let names = self.shared.rpc.ask(&Listxattr { ino }).await?.names;
+        let names = self.shared.rpc.call(&Listxattr { ino }).await?.names;
         Ok(names.into_iter().map(Name::into_vec).collect())
     }
 
@@ -114,7 +115,7 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         let make = |creds| Removexattr { ino, name: Name::from(name), creds };
-        let done = shared.rpc.ask_for(caller, make).await;
+        let done = shared.rpc.call_for(caller, make).await;
         shared.cache.changed_attrs(ino);
         done.map(|_| ())
     }

@@ -39,7 +39,7 @@ const WAITING_MAX: usize = 512;
 
 /// The speculative opens and their predictor.
 #[derive(Debug, Default)]
-pub(super) struct Early {
+pub(super) struct OpenPrefetch {
     reader: Reader,
     /// The caller of the latest open.
     caller: Caller,
@@ -59,7 +59,7 @@ struct Opening {
 }
 
 /// Returns whether two callers have the same permissions. Supplementary groups belong to the process.
-fn is_like(a: Caller, b: Caller) -> bool {
+fn has_same_rights(a: Caller, b: Caller) -> bool {
     (a.uid, a.gid) == (b.uid, b.gid) && (a.uid == 0 || a.pid == b.pid)
 }
 
@@ -74,19 +74,19 @@ async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()
 
 impl<N: Net> Prefetch<N> {
     /// Returns the file if it was prefetched for this caller. Also reports the open to the predictor.
-    pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
+    pub(crate) async fn take_open(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
         let (opening, mut next, is_fast) = {
-            let mut early = lock(&self.early_opens);
-            early.caller = caller;
-            (early.files.remove(&ino), early.reader.opened(ino), early.reader.is_fast())
+            let mut opens = lock(&self.opens);
+            opens.caller = caller;
+            (opens.files.remove(&ino), opens.reader.opened(ino), opens.reader.is_fast())
         };
-        if is_fast && opening.as_ref().is_some_and(|opening| is_like(opening.caller, caller)) {
+        if is_fast && opening.as_ref().is_some_and(|opening| has_same_rights(opening.caller, caller)) {
             next.extend(self.coming_files());
         }
-        self.open_early(next, caller);
+        self.prefetch_files(next, caller);
         let opening = opening?;
-        if !is_like(opening.caller, caller) {
-            self.close_early([opening]);
+        if !has_same_rights(opening.caller, caller) {
+            self.close_prefetched([opening]);
             return None;
         }
         let (file, told) = opening.file.await.ok()?;
@@ -103,46 +103,46 @@ impl<N: Net> Prefetch<N> {
     /// Reports a page of a listing to the predictor. `starts` and `ends` mark the first and the last page.
     pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
         let (next, caller) = {
-            let mut early = lock(&self.early_opens);
-            (early.reader.listed(dir, starts, entries, ends), early.caller)
+            let mut opens = lock(&self.opens);
+            (opens.reader.listed(dir, starts, entries, ends), opens.caller)
         };
-        self.open_early(next, caller);
+        self.prefetch_files(next, caller);
     }
 
     /// See [`Reader::in_order`].
     pub(super) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
-        lock(&self.early_opens).reader.in_order(entries, kind)
+        lock(&self.opens).reader.in_order(entries, kind)
     }
 
     /// Closes a prefetched file that was removed. The application is deleting the directory's files, not reading them.
     pub(crate) fn was_removed(&self, ino: Ino) {
         let opening = {
-            let mut early = lock(&self.early_opens);
-            let opening = early.files.remove(&ino);
+            let mut opens = lock(&self.opens);
+            let opening = opens.files.remove(&ino);
             if opening.is_some() {
-                early.reader.was_wrong();
+                opens.reader.note_misprediction();
             }
             opening
         };
-        self.close_early(opening);
+        self.close_prefetched(opening);
     }
 
     /// Returns whether the grant and the leases guarantee that the file and its permissions are unchanged since the
     /// open.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
-        let lease_stands = self.session.lease_stands(self.env.now());
+        let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let open = file.open();
         let state = open.inode.lock();
         let as_opened = file.cached() && state.may_cache() && state.grant.gate() == Gate::Open;
-        lease_stands && as_opened && !self.cache.trust(file.ino(), told).is_zero()
+        lease_is_valid && as_opened && !self.cache.trust(file.ino(), told).is_zero()
     }
 
-    fn open_early(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
-        let mut opens = Vec::with_capacity(files.len());
+    fn prefetch_files(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
+        let mut tasks = Vec::with_capacity(files.len());
         let now = self.env.now();
         for ino in files {
-            if let Some(opening) = lock(&self.early_opens).files.get_mut(&ino)
-                && is_like(opening.caller, caller)
+            if let Some(opening) = lock(&self.opens).files.get_mut(&ino)
+                && has_same_rights(opening.caller, caller)
             {
                 // The file was predicted far ahead, and the application is now close to it.
                 if !std::mem::replace(&mut opening.is_renewed, true) {
@@ -150,7 +150,7 @@ impl<N: Net> Prefetch<N> {
                 }
                 continue;
             }
-            if lock(&self.early_opens).files.len() >= WAITING_MAX {
+            if lock(&self.opens).files.len() >= WAITING_MAX {
                 break;
             }
             // The application already has this file open.
@@ -160,15 +160,15 @@ impl<N: Net> Prefetch<N> {
             let (opened, file) = oneshot::channel();
             let opening = Opening { caller, since: now, is_renewed: false, file };
             let (replaced, first) = {
-                let mut early = lock(&self.early_opens);
-                (early.files.insert(ino, opening), !std::mem::replace(&mut early.swept, true))
+                let mut opens = lock(&self.opens);
+                (opens.files.insert(ino, opening), !std::mem::replace(&mut opens.swept, true))
             };
-            self.close_early(replaced);
+            self.close_prefetched(replaced);
             if first {
-                self.env.spawn(Arc::clone(self).close_unasked());
+                self.env.spawn(Arc::clone(self).close_expired());
             }
             let prefetch = Arc::clone(self);
-            opens.push(Box::pin(async move {
+            tasks.push(Box::pin(async move {
                 if let Some(found) = prefetch.open_and_fetch(ino, caller).await
                     && let Err((file, _)) = opened.send(found)
                 {
@@ -176,8 +176,8 @@ impl<N: Net> Prefetch<N> {
                 }
             }));
         }
-        if !opens.is_empty() {
-            self.env.spawn(together(self.env.net.clone(), opens));
+        if !tasks.is_empty() {
+            self.env.spawn(together(self.env.net.clone(), tasks));
         }
     }
 
@@ -202,7 +202,7 @@ impl<N: Net> Prefetch<N> {
         Some((file, attr.told))
     }
 
-    fn close_early(&self, files: impl IntoIterator<Item = Opening>) {
+    fn close_prefetched(&self, files: impl IntoIterator<Item = Opening>) {
         for mut opening in files {
             // From now on, the opening task releases the file itself.
             opening.file.close();
@@ -210,28 +210,28 @@ impl<N: Net> Prefetch<N> {
                 let inode = Arc::clone(&file.open().inode);
                 self.files.release(file);
                 // No application has read the file, so a deferred close is useless.
-                self.files.close_kept(&inode);
+                self.files.close_deferred(&inode);
             }
         }
     }
 
     /// Closes the prefetched files that have expired, until none is left.
-    async fn close_unasked(self: Arc<Self>) {
+    async fn close_expired(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LIFE / 2).await;
             let now = self.env.now();
             let (old, over) = {
-                let mut early = lock(&self.early_opens);
+                let mut opens = lock(&self.opens);
                 let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
-                let old: Vec<_> = early.files.extract_if(.., |_, opening| is_old(opening)).collect();
-                early.swept = !early.files.is_empty();
-                early.reader.aged(old.len());
-                if !early.swept {
-                    early.reader.rests();
+                let old: Vec<_> = opens.files.extract_if(.., |_, opening| is_old(opening)).collect();
+                opens.swept = !opens.files.is_empty();
+                opens.reader.aged(old.len());
+                if !opens.swept {
+                    opens.reader.note_idle();
                 }
-                (old, !early.swept)
+                (old, !opens.swept)
             };
-            self.close_early(old.into_iter().map(|(_, opening)| opening));
+            self.close_prefetched(old.into_iter().map(|(_, opening)| opening));
             if over || self.session.view().closed {
                 return;
             }

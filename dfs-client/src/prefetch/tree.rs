@@ -42,7 +42,7 @@ struct Fetching {
 
 impl<N: Net> Prefetch<N> {
     /// Returns the directory's first page if it was prefetched and is still valid.
-    pub(crate) async fn listed_early(&self, dir: Ino) -> Option<Page> {
+    pub(crate) async fn take_listing(&self, dir: Ino) -> Option<Page> {
         let called = self.env.now();
         let fetching = lock(&self.walks).pages.get_mut(&dir)?.page.take()?;
         let page = fetching.await.ok()?;
@@ -75,15 +75,15 @@ impl<N: Net> Prefetch<N> {
             lacking.map(|dir| (dir, walk.is_seen(dir))).collect::<Vec<_>>()
         };
         for (dir, is_seen) in coming {
-            match self.cache.kept_entries(dir) {
+            match self.cache.cached_entries(dir) {
                 Some(_) if is_seen => {}
                 Some(entries) => self.see(dir, &entries),
-                None => self.list_early(dir, now),
+                None => self.prefetch_listing(dir, now),
             }
         }
     }
 
-    fn list_early(self: &Arc<Self>, dir: Ino, since: Micros) {
+    fn prefetch_listing(self: &Arc<Self>, dir: Ino, since: Micros) {
         let (sender, page) = oneshot::channel();
         match lock(&self.walks).pages.entry(dir) {
             Entry::Vacant(place) => place.insert(Fetching { since, page: Some(page) }),
@@ -92,14 +92,14 @@ impl<N: Net> Prefetch<N> {
         let prefetch = Arc::clone(self);
         self.env.spawn(async move {
             // The application's own request will report the failure.
-            let Ok(first) = prefetch.cache.ask_page(&prefetch.rpc, dir, 0).await else { return };
+            let Ok(first) = prefetch.cache.fetch_page(&prefetch.rpc, dir, 0).await else { return };
             let entries = Arc::clone(&first.entries);
             // Only a new directory triggers more prefetching, so that it stops when the application does.
-            let is_news = {
+            let is_new = {
                 let Walks { walk, pages } = &*lock(&prefetch.walks);
                 pages.get(&dir).is_some_and(|fetching| fetching.page.is_some()) && !walk.is_seen(dir)
             };
-            if sender.send(first).is_ok() && is_news {
+            if sender.send(first).is_ok() && is_new {
                 prefetch.see(dir, &entries);
                 prefetch.list_coming();
             }

@@ -22,10 +22,10 @@ use crate::rpc::hedge::budget::Hedges;
 use crate::rpc::route::Routes;
 
 /// The minimum interval between two equal reports about a server.
-const SILENT_AGAIN_US: u64 = 10_000_000;
+const REPORT_AGAIN_US: u64 = 10_000_000;
 
 /// The minimum interval between checks of the server list that failed requests trigger.
-const LOOK_AGAIN_US: u64 = 1_000_000;
+const RECHECK_US: u64 = 1_000_000;
 
 /// The known chunk servers and their statistics.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(super) struct Directory {
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
 
     /// When a failed request last triggered a check of the list.
-    doubted: Option<Micros>,
+    rechecked: Option<Micros>,
 }
 
 impl Directory {
@@ -54,7 +54,7 @@ impl Directory {
             os_boot,
             reported: BTreeMap::new(),
 
-            doubted: None,
+            rechecked: None,
         }
     }
 
@@ -73,28 +73,28 @@ impl Directory {
 
     /// Returns whether a suspicion must be reported, and records it if so. A proof of death is reported once. Other
     /// suspicions are rate-limited, so that one client's broken path does not gain weight through retries.
-    fn is_news(&mut self, member: Member, what: Suspicion, now: Micros) -> bool {
-        let told = self.reported.get(&member.server).is_some_and(|(boot, before, at)| {
-            let recent = now.0.saturating_sub(at.0) < SILENT_AGAIN_US;
+    fn should_report(&mut self, member: Member, what: Suspicion, now: Micros) -> bool {
+        let is_reported = self.reported.get(&member.server).is_some_and(|(boot, before, at)| {
+            let recent = now.0.saturating_sub(at.0) < REPORT_AGAIN_US;
             *boot == member.boot && *before == what && (recent || what == Suspicion::RefusedUnix)
         });
-        if !told {
+        if !is_reported {
             self.reported.insert(member.server, (member.boot, what, now));
         }
-        !told
+        !is_reported
     }
 
     /// Returns whether a failure suggests that the server list is outdated: the server may have moved, and another may
     /// have its address. Rate-limited, because the server is usually just down.
-    fn is_doubted(&mut self, error: &NetError, now: Micros) -> bool {
+    fn should_recheck(&mut self, error: &NetError, now: Micros) -> bool {
         let strange = match error {
             NetError::Status(status, _) => matches!(status, Status::NotServing | Status::BadCapability),
             NetError::Unreachable { .. } | NetError::Closed | NetError::Deadline => true,
             NetError::Malformed => false,
         };
-        let again = self.doubted.is_none_or(|at| now.0.saturating_sub(at.0) >= LOOK_AGAIN_US);
+        let again = self.rechecked.is_none_or(|at| now.0.saturating_sub(at.0) >= RECHECK_US);
         if strange && again {
-            self.doubted = Some(now);
+            self.rechecked = Some(now);
         }
         strange && again
     }
@@ -122,7 +122,7 @@ impl<N: Net> Drop for Running<'_, N> {
 
 impl<N: Net> Rpc<N> {
     async fn refresh_servers(&self) {
-        match self.ask(&GetServers {}).await {
+        match self.call(&GetServers {}).await {
             Ok(servers) => self.replace_servers(servers),
             Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),
         }
@@ -157,19 +157,19 @@ impl<N: Net> Rpc<N> {
         lock(&self.servers).routes.started(num);
         let mut running = Running { rpc: self, server: num, ended: false };
         let sent = self.env.now();
-        let answer = self.env.net.call(&Peer::Server(addr), out, deadline).await;
+        let reply = self.env.net.call(&Peer::Server(addr), out, deadline).await;
         let now = self.env.now();
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;
-        if answer.as_ref().is_err_and(|error| lock(&self.servers).is_doubted(error, now)) {
+        if reply.as_ref().is_err_and(|error| lock(&self.servers).should_recheck(error, now)) {
             // The probe's reply says whether the list has changed. A busy session would otherwise send no keepalive.
             self.session.suspect_link();
         }
         let routes = &mut lock(&self.servers).routes;
-        match &answer {
+        match &reply {
             Ok(frame) => {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
-                routes.answered(num, took, bytes, frame.header.load, now);
+                routes.note_reply(num, took, bytes, frame.header.load, now);
             }
             Err(NetError::Status(Status::Overloaded, _)) => routes.overloaded(num, now),
             // The server replied, so it is neither slow nor down. One that is not serving counts as failed, so that it
@@ -177,22 +177,22 @@ impl<N: Net> Rpc<N> {
             Err(NetError::Status(status, _)) if *status != Status::NotServing => routes.dropped(num),
             Err(_) => routes.failed(num, now),
         }
-        answer
+        reply
     }
 
-    /// Runs [`Rpc::tell`], unless the same suspicion was reported recently.
+    /// Runs [`Rpc::send_report`], unless the same suspicion was reported recently.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
-        if lock(&self.servers).is_news(member, what, self.env.now()) {
-            self.tell(member, chunk, what);
+        if lock(&self.servers).should_report(member, what, self.env.now()) {
+            self.send_report(member, chunk, what);
         }
     }
 
     /// Reports a suspicion to the master in the background.
-    pub(crate) fn tell(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
+    pub(crate) fn send_report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
         let report = SuspectReport { server: member.server, boot: member.boot, chunk: Some(chunk), what };
         let rpc = Arc::clone(self);
         self.env.spawn(async move {
-            if let Err(error) = rpc.ask(&Suspect { reports: vec![report] }).await {
+            if let Err(error) = rpc.call(&Suspect { reports: vec![report] }).await {
                 log::debug!("cannot report the failure of server {}: {error}", report.server);
             }
         });

@@ -30,9 +30,9 @@ use crate::rpc::retry::{ChunkNext, after_chunk};
 
 /// After this delay, a server counts as unresponsive and the read also goes to another member. It is well above a busy
 /// disk's latency, and two such delays stay below the one second that a read may stall.
-const READ_SILENT: Duration = Duration::from_millis(400);
+const OVERDUE_MIN: Duration = Duration::from_millis(400);
 /// Where reads are slow, that delay grows to twice the hedge threshold, up to this limit.
-const SILENT_MOST: Duration = Duration::from_secs(2);
+const OVERDUE_MAX: Duration = Duration::from_secs(2);
 /// Latency from which large reads are queueing for a link.
 const QUEUEING_US: u64 = 100_000;
 /// Where reads queue, a server is unresponsive after this multiple of the expected latency.
@@ -46,7 +46,7 @@ const SLOW_EVERY: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(super) struct Timed {
     reads: Vec<(Instant, oneshot::Sender<Infallible>)>,
-    looked_at: bool,
+    is_watched: bool,
 }
 
 impl<N: Net> Rpc<N> {
@@ -63,39 +63,39 @@ impl<N: Net> Rpc<N> {
         let (members, sent) = (&place.members[..], self.env.now());
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
-            members.iter().any(is_open).then(|| lock(&self.servers).hedges.asked(bytes)).flatten();
+            members.iter().any(is_open).then(|| lock(&self.servers).hedges.begin_read(bytes)).flatten();
         // On saturated links every read is slow, and duplicates would slow them further.
-        let silent = is_slow_after.map_or(READ_SILENT, |after| (2 * after).clamp(READ_SILENT, SILENT_MOST));
-        let patience = is_slow_after.filter(|after| *after < silent);
-        let wait = patience.unwrap_or(silent);
+        let overdue = is_slow_after.map_or(OVERDUE_MIN, |after| (2 * after).clamp(OVERDUE_MIN, OVERDUE_MAX));
+        let hedge_after = is_slow_after.filter(|after| *after < overdue);
+        let wait = hedge_after.unwrap_or(overdue);
         let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
-        let answer = tokio::select! {
+        let reply = tokio::select! {
             biased;
-            answer = &mut slow => Some(answer),
+            reply = &mut slow => Some(reply),
             () = self.becomes_slow(wait) => None,
         };
-        if let Some(answer) = answer {
-            if answer.is_ok() {
+        if let Some(reply) = reply {
+            if reply.is_ok() {
                 lock(&self.servers).hedges.took(bytes, self.env.now().0.saturating_sub(sent.0));
             }
-            return (first, answer);
+            return (first, reply);
         }
-        let silent_at = Instant::now() + (silent - wait);
+        let unresponsive_at = Instant::now() + (overdue - wait);
         let others = members.iter().filter(|member| is_open(member)).map(|member| member.server);
         let others: Vec<ServerNum> = others.collect();
-        let unresponsive = || Box::pin(self.until_unresponsive(first.server, &others, sent, silent_at));
+        let unresponsive = || Box::pin(self.until_unresponsive(first.server, &others, sent, unresponsive_at));
         let slow = async {
             tokio::select! {
                 biased;
-                answer = &mut slow => return answer,
+                reply = &mut slow => return reply,
                 () = unresponsive() => {}
             }
-            lock(&self.servers).routes.silent(first.server, self.env.now());
+            lock(&self.servers).routes.unresponsive(first.server, self.env.now());
             slow.await
         };
         let tried = [tried, &[first.server]].concat();
         let other = Box::pin(async {
-            if patience.is_some()
+            if hedge_after.is_some()
                 && let Some(second) = self.hedge(first.server, members, &tried)
             {
                 self.env.counts.hedged.one_more();
@@ -111,16 +111,16 @@ impl<N: Net> Rpc<N> {
             }
             unresponsive().await;
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
-            self.env.counts.silent.one_more();
+            self.env.counts.unresponsive.one_more();
             log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
-            (second, self.insist(second, place.chunk(), &message, deadline).await)
+            (second, self.retry_until_served(second, place.chunk(), &message, deadline).await)
         });
-        let (from, answer) = tokio::select! {
+        let (from, reply) = tokio::select! {
             biased;
-            answer = slow => (first, answer),
-            answer = other => answer,
+            reply = slow => (first, reply),
+            reply = other => reply,
         };
-        if answer.is_ok() {
+        if reply.is_ok() {
             let now = self.env.now();
             let took = now.0.saturating_sub(sent.0);
             let mut servers = lock(&self.servers);
@@ -129,36 +129,36 @@ impl<N: Net> Rpc<N> {
                 servers.routes.outrun(first.server, took, bytes.into(), now);
             }
         }
-        (from, answer)
+        (from, reply)
     }
 
     /// Returns once `after` has elapsed, or up to [`SLOW_EVERY`] later.
     async fn becomes_slow(self: &Arc<Self>, after: Duration) {
         let (read, slow) = oneshot::channel();
-        let looked_at = {
+        let is_watched = {
             let mut timed = lock(&self.timed);
             timed.reads.push((Instant::now() + after, read));
-            std::mem::replace(&mut timed.looked_at, true)
+            std::mem::replace(&mut timed.is_watched, true)
         };
-        if !looked_at {
-            self.env.spawn(Arc::clone(self).look_at_reads());
+        if !is_watched {
+            self.env.spawn(Arc::clone(self).watch_reads());
         }
         // The channel carries no value: dropping the sender is the signal.
         let Err(_) = slow.await;
     }
 
     /// Signals the reads that have become slow, until none is in flight.
-    async fn look_at_reads(self: Arc<Self>) {
+    async fn watch_reads(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SLOW_EVERY).await;
             let now = Instant::now();
             let (over, any) = {
                 let mut timed = lock(&self.timed);
-                timed.looked_at = !timed.reads.is_empty();
+                timed.is_watched = !timed.reads.is_empty();
                 let is_over = |(slow_at, read): &mut (Instant, oneshot::Sender<Infallible>)| {
                     *slow_at <= now || read.is_closed()
                 };
-                (timed.reads.extract_if(.., is_over).collect::<Vec<_>>(), timed.looked_at)
+                (timed.reads.extract_if(.., is_over).collect::<Vec<_>>(), timed.is_watched)
             };
             // Dropping the senders wakes the reads that still wait.
             drop(over);
@@ -197,7 +197,7 @@ impl<N: Net> Rpc<N> {
     }
 
     /// Retries a read on one member until it succeeds or the location is outdated.
-    async fn insist(
+    async fn retry_until_served(
         self: &Arc<Self>,
         member: Member,
         chunk: ChunkId,
@@ -205,14 +205,14 @@ impl<N: Net> Rpc<N> {
         deadline: Duration,
     ) -> Result<Frame, NetError> {
         loop {
-            let answer = self.call_server(member.server, message(member.server), deadline).await;
-            match answer.as_ref().map_err(after_chunk) {
-                Ok(_) | Err(ChunkNext::NewPlace) => return answer,
-                Err(ChunkNext::Primary) => self.tell(member, chunk, Suspicion::Pending),
+            let reply = self.call_server(member.server, message(member.server), deadline).await;
+            match reply.as_ref().map_err(after_chunk) {
+                Ok(_) | Err(ChunkNext::NewPlace) => return reply,
+                Err(ChunkNext::Primary) => self.send_report(member, chunk, Suspicion::Pending),
                 Err(_) => {}
             }
             // The member may itself be waiting for the unresponsive server. A new chunk version ends that wait.
-            tokio::time::sleep(READ_SILENT).await;
+            tokio::time::sleep(OVERDUE_MIN).await;
         }
     }
 }

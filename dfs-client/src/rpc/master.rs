@@ -61,7 +61,7 @@ impl From<Error> for Refused {
 
 /// A reply, with the log index that it reflects and the link that delivered it.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer<T> {
+pub(crate) struct Reply<T> {
     pub(crate) body: T,
     pub(crate) index: LogIndex,
     pub(crate) link: LinkId,
@@ -86,17 +86,17 @@ impl<N: Net> Drop for Unanswered<'_, N> {
 
 impl<N: Net> Rpc<N> {
     /// Sends a request in any session, with the default deadline.
-    pub(crate) async fn ask<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
-        Ok(self.ask_in(request, Scope::Any, self.env.patience()).await?.body)
+    pub(crate) async fn call<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
+        Ok(self.call_in(request, Scope::Any, self.env.default_deadline()).await?.body)
     }
 
     /// Sends a request and retries until there is a reply, the deadline passes, or the session of `scope` ends.
-    pub(crate) async fn ask_in<R: Request>(
+    pub(crate) async fn call_in<R: Request>(
         &self,
         request: &R,
         scope: Scope,
         until: Until,
-    ) -> Result<Answer<R::Reply>, Refused> {
+    ) -> Result<Reply<R::Reply>, Refused> {
         let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
         let mut backoff = Backoff::default();
         let mut ticket = None;
@@ -121,12 +121,12 @@ impl<N: Net> Rpc<N> {
             let error = match self.env.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
                     unanswered.0 = None;
-                    self.session.heard(&frame.header, sent, self.env.now());
+                    self.session.note_reply(&frame.header, sent, self.env.now());
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
-                    let promised = frame.header.flags.contains(PROMISED);
-                    let told = lock(&self.leases).told(count, sent, promised);
-                    return Ok(Answer { body, index, link, sent, dirs: changed_dirs(&frame.payload), told });
+                    let is_leased = frame.header.flags.contains(PROMISED);
+                    let told = lock(&self.leases).stamp(count, sent, is_leased);
+                    return Ok(Reply { body, index, link, sent, dirs: changed_dirs(&frame.payload), told });
                 }
                 Err(error) => error,
             };
@@ -145,7 +145,7 @@ impl<N: Net> Rpc<N> {
 
     /// Sends a request once, and returns `None` after a retryable failure. Each call takes a new request id, so the
     /// request must be safe to apply twice.
-    pub(crate) async fn ask_once<R: Request>(
+    pub(crate) async fn call_once<R: Request>(
         &self,
         request: &R,
         scope: Scope,
@@ -163,7 +163,7 @@ impl<N: Net> Rpc<N> {
         let deadline = until.cap(self.env.config.master_deadline);
         match self.env.net.call(&Peer::Master(link), out, deadline).await {
             Ok(frame) => {
-                self.session.heard(&frame.header, sent, self.env.now());
+                self.session.note_reply(&frame.header, sent, self.env.now());
                 Ok(Some(frame.decode().map_err(|_| Error::Io)?))
             }
             Err(error) => {
@@ -216,7 +216,7 @@ impl<N: Net> Rpc<N> {
     pub(crate) async fn renew(&self, until: Until) -> Result<()> {
         let servers_epoch = self.servers_epoch();
         let request = dfs_proto::meta::KeepAlive { servers_epoch };
-        self.ask_in(&request, Scope::Any, until).await?;
+        self.call_in(&request, Scope::Any, until).await?;
         Ok(())
     }
 
@@ -229,38 +229,38 @@ impl<N: Net> Rpc<N> {
 
     /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
     /// a call that a kernel has authorized. The master ignores a kernel's authorization if it maps users.
-    pub(crate) async fn ask_as<R: Request>(
+    pub(crate) async fn call_as<R: Request>(
         &self,
         caller: Caller,
         scope: Scope,
         until: Until,
         make: impl Fn(Creds) -> R + Send,
-    ) -> Result<Answer<R::Reply>> {
+    ) -> Result<Reply<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
         let checked = self.env.upcalls.kernel_checks_permissions() && !self.env.squashes();
         {
             // Dropped before the second request. Otherwise the future of every request would need space for both.
             let request = make(creds.clone());
-            let answer = self.ask_in(&request, scope, until).await;
-            match answer {
+            let reply = self.call_in(&request, scope, until).await;
+            match reply {
                 Err(Refused::Groups) => {}
                 Err(Refused::Final(Error::Access | Error::NotPermitted)) if checked => {}
-                answer => return Ok(answer?),
+                reply => return Ok(reply?),
             }
         }
         let mut groups = self.env.upcalls.groups(caller.pid).unwrap_or_default();
         groups.retain(|group| *group != Creds::KERNEL_CHECKED);
         groups.extend(checked.then_some(Creds::KERNEL_CHECKED));
         let request = make(Creds { groups: Some(groups), ..creds });
-        Ok(self.ask_in(&request, scope, until).await?)
+        Ok(self.call_in(&request, scope, until).await?)
     }
 
-    /// Runs [`Rpc::ask_as`] in any session, with the default deadline.
-    pub(crate) async fn ask_for<R: Request>(
+    /// Runs [`Rpc::call_as`] in any session, with the default deadline.
+    pub(crate) async fn call_for<R: Request>(
         &self,
         caller: Caller,
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<R::Reply> {
-        Ok(self.ask_as(caller, Scope::Any, self.env.patience(), make).await?.body)
+        Ok(self.call_as(caller, Scope::Any, self.env.default_deadline(), make).await?.body)
     }
 }

@@ -67,7 +67,7 @@ impl Seen {
         us.saturating_mul(self.in_flight + 1).saturating_mul(busy) / 1000
     }
 
-    fn news(&mut self, us: u64, now: Micros) {
+    fn add_sample(&mut self, us: u64, now: Micros) {
         let old = self.peak(now);
         // A slower sample counts at once. A faster one closes an eighth of the gap.
         self.peak_us = if us >= old { us } else { old - (old - us) / 8 };
@@ -86,7 +86,7 @@ impl Routes {
     }
 
     /// Records a reply after `us` microseconds that transferred `bytes`.
-    pub(crate) fn answered(&mut self, server: ServerNum, us: u64, bytes: u64, load: Load, now: Micros) {
+    pub(crate) fn note_reply(&mut self, server: ServerNum, us: u64, bytes: u64, load: Load, now: Micros) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
         seen.load = load;
@@ -94,19 +94,19 @@ impl Routes {
             // It has served a request that was sent after its refusal.
             seen.avoid_until = Micros(0);
         }
-        seen.news(us / units(bytes), now);
+        seen.add_sample(us / units(bytes), now);
     }
 
     /// Records a request that failed or timed out.
     pub(crate) fn failed(&mut self, server: ServerNum, now: Micros) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
-        seen.news(FAILURE_US, now);
+        seen.add_sample(FAILURE_US, now);
     }
 
     /// Records that the server is unresponsive. The request stays in flight.
-    pub(crate) fn silent(&mut self, server: ServerNum, now: Micros) {
-        self.servers.entry(server).or_default().news(FAILURE_US, now);
+    pub(crate) fn unresponsive(&mut self, server: ServerNum, now: Micros) {
+        self.servers.entry(server).or_default().add_sample(FAILURE_US, now);
     }
 
     /// Records that a hedged read from another member won after `us`. This server is at least that slow, but has not
@@ -115,7 +115,7 @@ impl Routes {
         let seen = self.servers.entry(server).or_default();
         let us = us / units(bytes);
         if us > seen.peak(now) {
-            seen.news(us, now);
+            seen.add_sample(us, now);
         }
     }
 
@@ -191,7 +191,7 @@ mod tests {
         let now = Micros(1_000_000);
         for (num, us) in [(0, 10_000), (1, 100), (2, 10_000)] {
             routes.started(ServerNum(num));
-            routes.answered(ServerNum(num), us, 0, Load::default(), now);
+            routes.note_reply(ServerNum(num), us, 0, Load::default(), now);
         }
         let mut rng = Rng::new(7);
         let mut hits = [0; 3];
@@ -216,7 +216,7 @@ mod tests {
     fn new_servers_and_long_idle_ones_are_tried() {
         let mut routes = Routes::default();
         routes.started(ServerNum(0));
-        routes.answered(ServerNum(0), 500, 0, Load::default(), Micros(0));
+        routes.note_reply(ServerNum(0), 500, 0, Load::default(), Micros(0));
         let mut rng = Rng::new(3);
         let chosen = routes.choose(&members(2), &[], |_| false, Micros(0), &mut rng).unwrap();
         assert_eq!(chosen.server, ServerNum(1));
@@ -228,7 +228,7 @@ mod tests {
         let mut routes = Routes::default();
         for num in [0, 1] {
             routes.started(ServerNum(num));
-            routes.answered(ServerNum(num), 500, 0, Load::default(), Micros(0));
+            routes.note_reply(ServerNum(num), 500, 0, Load::default(), Micros(0));
         }
         let mut rng = Rng::new(3);
         let mut hits = [0; 3];
@@ -258,7 +258,7 @@ mod tests {
         let mut routes = Routes::default();
         for num in [0, 1] {
             routes.started(ServerNum(num));
-            routes.answered(ServerNum(num), 500, 0, Load::default(), Micros(0));
+            routes.note_reply(ServerNum(num), 500, 0, Load::default(), Micros(0));
         }
         routes.started(ServerNum(1));
         routes.outrun(ServerNum(1), 9_000, 0, Micros(0));

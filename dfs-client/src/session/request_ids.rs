@@ -18,7 +18,7 @@ impl RequestIds {
         RequestId(self.last)
     }
 
-    pub(crate) fn answered(&mut self, id: RequestId) {
+    pub(crate) fn retire(&mut self, id: RequestId) {
         self.unanswered.remove(&id.0);
     }
 
@@ -41,9 +41,9 @@ mod tests {
         let mut ids = RequestIds::default();
         assert_eq!(ids.lowest_unanswered(), RequestId(1));
         let (a, b) = (ids.take(), ids.take());
-        ids.answered(b);
+        ids.retire(b);
         assert_eq!((ids.lowest_unanswered(), ids.next()), (a, RequestId(3)));
-        ids.answered(a);
+        ids.retire(a);
         assert_eq!(ids.lowest_unanswered(), RequestId(3));
     }
 }

@@ -7,7 +7,7 @@ use dfs_client::SetAttrs;
 use dfs_proto::request::Op;
 use dfs_proto::units::IO_MAX;
 
-use crate::fake::{FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 const MIB: usize = IO_MAX as usize;
@@ -29,7 +29,7 @@ async fn append_during_truncation(size: usize, stalled: (Op, usize), new_sizes: 
         tokio::time::sleep(STALL / 2).await;
         for size in new_sizes {
             let set = SetAttrs { size: Some(*size as u64), ..SetAttrs::default() };
-            other.setattr(file.ino(), None, set, WHO).await.unwrap();
+            other.setattr(file.ino(), None, set, CALLER).await.unwrap();
         }
     };
     let (written, ()) = tokio::join!(appender.write(&file, 0, pattern(100, 2), true), truncate);
@@ -67,7 +67,7 @@ async fn buffered_append_waits_for_a_write_through_append() {
     let second = async {
         tokio::time::sleep(STALL / 2).await;
         net.world().master.shared = false;
-        let granted = client.open(file.ino(), RW, false, WHO).await.unwrap();
+        let granted = client.open(file.ino(), RW, false, CALLER).await.unwrap();
         assert!(granted.cached());
         assert_eq!(client.try_write(&granted, 0, b"second", true), None);
         client.write(&granted, 0, Bytes::from_static(b"second"), true).await

@@ -39,8 +39,8 @@ async fn only_the_first_block_of_a_chunk_passes_through_the_client() {
 
 #[tokio::test(start_paused = true)]
 async fn unreadable_source_falls_back_to_a_client_copy() {
-    let (_, [.., copies]) = copy_with(&[Fault::Answer(Status::NoSource)]).await;
-    assert_eq!(copies, 1, "and the rest of the call");
+    let (_, [.., copies]) = copy_with(&[Fault::Refuse(Status::NoSource)]).await;
+    assert_eq!(copies, 1, "the client copies the rest of the call");
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,8 +60,8 @@ async fn copy_to_full_disks_fails_with_enospc() {
         put(&client, file, 0, &pattern(20_000, 1)).await;
         client.flush(file).await.unwrap();
     }
-    net.fault(Op::CopyRange, Fault::Answer(Status::NoSpace));
-    (0..100).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+    net.fault(Op::CopyRange, Fault::Refuse(Status::NoSpace));
+    (0..100).for_each(|_| net.fault(Op::Write, Fault::Refuse(Status::NoSpace)));
     let copied = client.copy((&from, 0), (&to, 20_000), 20_000, &mut pending::<()>()).await;
     assert_eq!(copied, Err(Error::NoSpace));
     assert_eq!(client.getattr(to.ino()).await.unwrap().size, 20_000);

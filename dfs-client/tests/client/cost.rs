@@ -10,7 +10,7 @@ use dfs_proto::meta::{Access, Attr, FileKind, SetTime, SetxattrMode};
 use dfs_proto::request::Op;
 use dfs_proto::units::Timespec;
 
-use crate::fake::{CHUNK, FakeNet, Fault, File, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, File, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
@@ -39,7 +39,7 @@ async fn setting_the_mtime_sends_data_before_the_close() {
     put(&client, &file, 0, &pattern(10, 3)).await;
     let time = SetTime::At(Timespec { sec: 5, nsec: 6 });
     let set = SetAttrs { mtime: Some(time), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(net.take_log(), [Op::Write]);
     client.flush(&file).await.unwrap();
@@ -56,17 +56,17 @@ async fn deferred_setattr_returns_without_a_request() {
     net.take_log();
     let time = Timespec { sec: 5, nsec: 6 };
     let set = SetAttrs { mtime: Some(SetTime::At(time)), ..SetAttrs::default() };
-    let (attr, flight) = client.try_setattr(ino, &set, WHO).unwrap();
+    let (attr, write) = client.try_setattr(ino, &set, CALLER).unwrap();
     assert_eq!(attr.mtime, time);
     let mode = Acl { owner: 7, users: Vec::new(), group: 5, groups: Vec::new(), mask: None, other: 5 };
-    assert!(client.try_setxattr(ino, ACCESS, &mode.to_value(), WHO));
+    assert!(client.try_setxattr(ino, ACCESS, &mode.to_value(), CALLER));
     assert_eq!(net.take_log(), []);
-    flight.unwrap().await;
+    write.unwrap().await;
     assert_eq!(net.take_log(), [Op::Write]);
     client.flush(&file).await.unwrap();
     assert_eq!(net.take_log(), [Op::Commit]);
     client.release(file);
-    assert!(client.try_setattr(ino, &set, WHO).is_none(), "it is closed");
+    assert!(client.try_setattr(ino, &set, CALLER).is_none(), "it is closed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,7 +147,7 @@ async fn attributes_reflect_buffered_writes() {
     let before = client.getattr(file.ino()).await.unwrap();
     assert!(client.try_getattr(file.ino()).is_some());
     put(&client, &file, 0, &pattern(1000, 1)).await;
-    assert_eq!(client.try_getattr(file.ino()), None, "its mtime is the master's to give");
+    assert_eq!(client.try_getattr(file.ino()), None, "the master must set the mtime");
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!(attr.size, 1000);
     assert!(attr.mtime > before.mtime);
@@ -165,7 +165,7 @@ async fn listings_come_in_pages() {
     for i in 0..2000 {
         let name = format!("{i:05}");
         let (_, file) = client
-            .create(Ino::ROOT, name.as_bytes(), 0, Access { read: true, write: false }, true, false, WHO)
+            .create(Ino::ROOT, name.as_bytes(), 0, Access { read: true, write: false }, true, false, CALLER)
             .await
             .unwrap();
         client.release(file);
@@ -191,8 +191,8 @@ async fn listings_come_in_pages() {
     assert!(names.is_sorted());
     assert_eq!(inline, 6);
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let asked = net.take_log().iter().filter(|op| **op == Op::Readdir).count();
-    assert_eq!(asked, 2, "who is faster than the next page waits for it");
+    let requests = net.take_log().iter().filter(|op| **op == Op::Readdir).count();
+    assert_eq!(requests, 2, "a reader waits for the prefetch in flight");
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,11 +206,11 @@ async fn fsync_covers_writes_of_other_clients() {
         let mut world = net.world();
         let chunks = world.master.files[&file.ino()].chunks.clone();
         assert_eq!(chunks.len(), 2);
-        world.master.owed = chunks.into_iter().collect();
+        world.master.unsynced = chunks.into_iter().collect();
         world.master.shared = true;
     }
     let client = net.client().await;
-    let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
+    let read = client.open(file.ino(), Access { read: true, write: false }, false, CALLER).await.unwrap();
     net.take_log();
     client.fsync(&read, false).await.unwrap();
     let log = net.take_log();
@@ -221,13 +221,13 @@ async fn fsync_covers_writes_of_other_clients() {
     assert!(net.take_log().contains(&Op::Sync));
 
     net.world().master.shared = false;
-    let write = client.open(file.ino(), RW, false, WHO).await.unwrap();
+    let write = client.open(file.ino(), RW, false, CALLER).await.unwrap();
     net.take_log();
     client.fsync(&write, false).await.unwrap();
     assert!(net.take_log().contains(&Op::Sync));
     client.fsync(&write, false).await.unwrap();
     assert_eq!(net.take_log(), []);
-    net.world().master.owed = Vec::new();
+    net.world().master.unsynced = Vec::new();
     put(&client, &write, 10, &pattern(1, 2)).await;
     client.fsync(&write, false).await.unwrap();
     assert!(!net.take_log().contains(&Op::OpenChunks));
@@ -251,10 +251,10 @@ async fn oldest_unsynced_files_are_synced_without_write_locations() {
     let log = net.take_log();
     let count = |op| log.iter().filter(|logged| **logged == op).count();
     assert_eq!((count(Op::MapRead), count(Op::Sync), count(Op::MapWrite)), (14, 14, 0));
-    assert_eq!(count(Op::Commit), 20, "those of their closes");
+    assert_eq!(count(Op::Commit), 20, "one per close");
     // An application that reopens a file can still sync its unsynced writes.
     for (ino, syncs) in [(inos[0], 0), (inos[17], 1)] {
-        let file = client.open(ino, RW, false, WHO).await.unwrap();
+        let file = client.open(ino, RW, false, CALLER).await.unwrap();
         client.fsync(&file, false).await.unwrap();
         assert_eq!(net.take_log().iter().filter(|op| **op == Op::Sync).count(), syncs);
     }
@@ -294,11 +294,11 @@ async fn acl_equivalent_to_a_mode_costs_no_more_than_a_mode() {
     net.take_log();
     let set = |acl: Acl| {
         let client = client.clone();
-        async move { client.setxattr(ino, ACCESS, &acl.to_value(), SetxattrMode::Any, WHO).await.unwrap() }
+        async move { client.setxattr(ino, ACCESS, &acl.to_value(), SetxattrMode::Any, CALLER).await.unwrap() }
     };
     // On a newly created file, it is deferred like a mode.
     set(mode.clone()).await;
-    client.removexattr(ino, DEFAULT, WHO).await.unwrap();
+    client.removexattr(ino, DEFAULT, CALLER).await.unwrap();
     assert!(client.is_bare(ino));
     assert_eq!(net.take_log(), []);
     client.flush(&file).await.unwrap();
@@ -309,10 +309,10 @@ async fn acl_equivalent_to_a_mode_costs_no_more_than_a_mode() {
     net.take_log();
     // On a closed file it costs one request, and the inode stays bare.
     let times = SetAttrs { mtime: Some(SetTime::Now), ..SetAttrs::default() };
-    client.setattr(ino, None, times, WHO).await.unwrap();
+    client.setattr(ino, None, times, CALLER).await.unwrap();
     assert!(client.is_bare(ino));
     set(Acl { other: 0, ..mode.clone() }).await;
-    client.removexattr(ino, DEFAULT, WHO).await.unwrap();
+    client.removexattr(ino, DEFAULT, CALLER).await.unwrap();
     assert!(client.is_bare(ino));
     assert_eq!(net.take_log(), [Op::Setattr, Op::Setxattr]);
     // After an extended ACL, the inode is no longer bare.
@@ -321,7 +321,7 @@ async fn acl_equivalent_to_a_mode_costs_no_more_than_a_mode() {
     set(mode).await;
     assert!(!client.is_bare(ino));
     assert_eq!(net.take_log(), [Op::Setxattr, Op::Setxattr]);
-    client.removexattr(ino, ACCESS, WHO).await.unwrap();
+    client.removexattr(ino, ACCESS, CALLER).await.unwrap();
     assert_eq!(net.take_log(), [Op::Removexattr]);
 }
 

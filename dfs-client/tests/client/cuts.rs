@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 const AT: u64 = CHUNK as u64 + 8192;
@@ -19,9 +19,9 @@ async fn after(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-async fn cut(client: &Client<FakeNet>, file: &FileHandle, size: u64) {
+async fn truncate_file(client: &Client<FakeNet>, file: &FileHandle, size: u64) {
     let set = SetAttrs { size: Some(size), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(file), set, CALLER).await.unwrap();
 }
 
 /// Returns two reads of a range that `op` has zeroed on the servers, while its reply is delayed. The first read was
@@ -32,11 +32,11 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(2 * CHUNK as usize, 1)).await;
     client.flush(&file).await.unwrap();
-    let [slow, next, ahead] = std::array::from_fn(|_| client.open(file.ino(), RW, false, WHO));
+    let [slow, next, ahead] = std::array::from_fn(|_| client.open(file.ino(), RW, false, CALLER));
     let (slow, next, ahead) = (slow.await.unwrap(), next.await.unwrap(), ahead.await.unwrap());
     net.fault(Op::Read, Fault::Slow(Duration::from_millis(200)));
-    net.fault(op, Fault::Answer(Status::Recovering));
-    net.fault(op, Fault::Answer(Status::Recovering));
+    net.fault(op, Fault::Refuse(Status::Recovering));
+    net.fault(op, Fault::Refuse(Status::Recovering));
     net.fault(op, Fault::LateReply(Duration::from_millis(500)));
     let reads = async {
         let first = get(&client, &slow, AT, 4096).await;
@@ -63,12 +63,13 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
 #[tokio::test(start_paused = true)]
 async fn prefetched_data_is_not_served_after_zeros_were_read() {
     let chunk = u64::from(CHUNK);
-    let cut = read_under(Op::Setattr, async |client, file| cut(client, file, chunk + 100).await).await;
+    let truncated =
+        read_under(Op::Setattr, async |client, file| truncate_file(client, file, chunk + 100).await).await;
     let punched = read_under(Op::Write, async |client, file| {
         client.punch(file, chunk, chunk).await.unwrap();
     })
     .await;
-    for bytes in [cut, punched].as_flattened() {
+    for bytes in [truncated, punched].as_flattened() {
         assert!(bytes.len() == 4096 && bytes.iter().all(|byte| *byte == 0), "{:?}", &bytes[..8]);
     }
 }
@@ -78,11 +79,11 @@ async fn truncated_chunk_is_not_served_after_a_hole_was_read() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let ino = make(&maker, "a").await.ino();
-    let theirs = maker.open(ino, RW, false, WHO).await.unwrap();
+    let theirs = maker.open(ino, RW, false, CALLER).await.unwrap();
     put(&maker, &theirs, 0, &pattern(4 * CHUNK as usize, 1)).await;
     maker.flush(&theirs).await.unwrap();
     let client = net.client().await;
-    let file = client.open(ino, RW, false, WHO).await.unwrap();
+    let file = client.open(ino, RW, false, CALLER).await.unwrap();
     net.fault(Op::MapRead, Fault::LateReply(Duration::from_millis(20)));
     net.fault(Op::Setattr, Fault::LateReply(Duration::from_millis(500)));
     let chunk = u64::from(CHUNK);
@@ -96,11 +97,11 @@ async fn truncated_chunk_is_not_served_after_a_hole_was_read() {
         after(30).await;
         [first, get(&client, &file, 2 * chunk, 4096).await]
     };
-    let cutting = async {
+    let truncating = async {
         after(1).await;
-        cut(&client, &file, 100).await;
+        truncate_file(&client, &file, 100).await;
     };
-    let ((), reads, ()) = tokio::join!(whole, reads, cutting);
+    let ((), reads, ()) = tokio::join!(whole, reads, truncating);
     assert!(reads.iter().flatten().all(|byte| *byte == 0), "{:?}", reads.map(|bytes| bytes.len()));
 }
 
@@ -136,15 +137,15 @@ async fn read_returns_nothing_beyond_a_truncation_of_buffered_data() {
     put(&client, &file, AT + 16384, &pattern(4096, 1)).await;
     net.fault(Op::MapRead, Fault::Slow(Duration::from_millis(200)));
     let read = get(&client, &file, AT, 4096);
-    let cutting = async {
+    let truncating = async {
         after(5).await;
-        cut(&client, &file, 0).await;
+        truncate_file(&client, &file, 0).await;
         // Another client writes there and has not committed the size.
         let world = &mut *net.world();
         let place = world.master.place(SessionId(99), file.ino(), ChunkIndex(1));
         world.servers.chunks.insert(place.chunk(), pattern(CHUNK as usize, 2).to_vec());
     };
-    let (read, ()) = tokio::join!(read, cutting);
+    let (read, ()) = tokio::join!(read, truncating);
     assert!(read.is_empty(), "{:?}", &read[..8]);
 }
 
@@ -165,5 +166,5 @@ async fn close_during_a_truncation_completes() {
         after(20).await;
         tokio::time::timeout(Duration::from_secs(60), client.flush(&file)).await.unwrap().unwrap();
     };
-    tokio::join!(biased; cut(&client, &file, 0), write, close);
+    tokio::join!(biased; truncate_file(&client, &file, 0), write, close);
 }

@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use tokio::time::Instant;
 
-use crate::fake::{FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 /// Writes and closes a file in the root directory.
@@ -43,7 +43,7 @@ async fn files_of_a_listing_are_opened_and_read_ahead() {
     let inos = listed(&client, 30).await;
     for (at, ino) in (0..).zip(&inos) {
         let began = Instant::now();
-        let file = client.open(*ino, READ, false, WHO).await.unwrap();
+        let file = client.open(*ino, READ, false, CALLER).await.unwrap();
         if at >= 2 {
             assert_eq!(began.elapsed(), Duration::ZERO, "file {at}");
             assert_eq!(client.try_read(&file, 0, 4096), Some(Ok(pattern(100, at))), "file {at}");
@@ -55,7 +55,7 @@ async fn files_of_a_listing_are_opened_and_read_ahead() {
     }
     // The close of a file that was read is deferred until its metadata lease ends.
     tokio::time::sleep(Duration::from_secs(9)).await;
-    let opens = asked(&net, Op::Open);
+    let opens = requests(&net, Op::Open);
     assert_eq!((opens, net.world().master.releases), (30, 60), "each once, and none is left open");
 }
 
@@ -65,14 +65,14 @@ async fn prefetched_open_is_closed_if_unused_and_repeated_if_changed() {
     let client = net.client().await;
     let inos = listed(&client, 10).await;
     for ino in &inos[..2] {
-        client.release(client.open(*ino, READ, false, WHO).await.unwrap());
+        client.release(client.open(*ino, READ, false, CALLER).await.unwrap());
     }
     tokio::time::sleep(Duration::from_millis(10)).await;
     net.take_log();
     // Another client has changed the file's permissions.
     net.notify(&Callback { number: 1, inos: vec![inos[2]], ..Callback::default() });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    client.release(client.open(inos[2], READ, false, WHO).await.unwrap());
+    client.release(client.open(inos[2], READ, false, CALLER).await.unwrap());
     assert_eq!(net.take_log().iter().filter(|op| **op == Op::Open).count(), 1 + 4, "and the next");
     // An open that was prefetched for one user does not serve another.
     let other = Caller { uid: 7, gid: 7, pid: 9 };
@@ -125,7 +125,7 @@ async fn read_all(client: &Client<FakeNet>, dirs: &[(Ino, Vec<Ino>)], pause: Dur
         let mut began = Instant::now();
         client.readdir(&client.opendir(*dir), 0).await.unwrap();
         for (at, ino) in (0..).zip(files) {
-            let file = client.open(*ino, READ, false, WHO).await.unwrap();
+            let file = client.open(*ino, READ, false, CALLER).await.unwrap();
             assert_eq!(get(client, &file, 0, 4096).await, pattern(100, at));
             client.release(file);
             waited += began.elapsed();
@@ -136,7 +136,7 @@ async fn read_all(client: &Client<FakeNet>, dirs: &[(Ino, Vec<Ino>)], pause: Dur
     waited
 }
 
-fn asked(net: &FakeNet, op: Op) -> usize {
+fn requests(net: &FakeNet, op: Op) -> usize {
     net.world().log.iter().filter(|logged| **logged == op).count()
 }
 
@@ -149,7 +149,7 @@ async fn fast_tree_walk_never_waits_at_a_directory() {
     assert_eq!(read_all(&client, &tree[70..120], pause).await, Duration::ZERO);
     // The walk stops here. The close of a file that was read is deferred until its metadata lease ends.
     tokio::time::sleep(Duration::from_secs(9)).await;
-    let (opens, lists) = (asked(&net, Op::Open), asked(&net, Op::Readdir));
+    let (opens, lists) = (requests(&net, Op::Open), requests(&net, Op::Readdir));
     assert!(
         (5 * 120..=5 * 132).contains(&opens) && lists <= 140,
         "each once, and some ahead: {opens}, {lists}"
@@ -167,7 +167,7 @@ async fn prefetched_file_of_a_later_directory_is_reopened_if_changed() {
     read_all(&client, &tree[..70], Duration::from_millis(1)).await;
     let ino = tree[71].1[0];
     let opens = || net.world().master.files[&ino].opens;
-    assert_eq!(opens(), 2, "to be made, and ahead");
+    assert_eq!(opens(), 2, "one create and one prefetch");
     net.notify(&Callback { number: 1, inos: vec![ino], ..Callback::default() });
     read_all(&client, &tree[70..72], Duration::from_millis(1)).await;
     assert_eq!(opens(), 3);
@@ -179,16 +179,16 @@ async fn repeated_listings_keep_no_prefetched_file_open() {
     let client = net.client().await;
     let inos = listed(&client, 12).await;
     for ino in &inos[..6] {
-        client.release(client.open(*ino, READ, false, WHO).await.unwrap());
+        client.release(client.open(*ino, READ, false, CALLER).await.unwrap());
     }
     for _ in 0..60 {
         client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap();
-        client.release(client.open(inos[0], READ, false, WHO).await.unwrap());
+        client.release(client.open(inos[0], READ, false, CALLER).await.unwrap());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let world = net.world();
     let opened: usize = world.master.files.values().map(|file| file.opens).sum();
-    assert!(opened - world.master.releases <= 1, "but the one that it reads");
+    assert!(opened - world.master.releases <= 1, "only the file being read stays open");
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,7 +197,7 @@ async fn slow_tree_walk_wastes_no_opens() {
     let client = net.client().await;
     let tree = tree(&net, &client).await;
     read_all(&client, &tree[..120], Duration::from_millis(100)).await;
-    assert_eq!(asked(&net, Op::Open), 5 * 120);
+    assert_eq!(requests(&net, Op::Open), 5 * 120);
 }
 
 #[tokio::test(start_paused = true)]
@@ -208,11 +208,11 @@ async fn seek_in_a_prefetched_dense_file_needs_no_request() {
     let (whole, doubtful) =
         (written(&client, "g", &pattern(9000, 1)).await, written(&client, "h", &with_zeros).await);
     for ino in listed(&client, 2).await {
-        client.release(client.open(ino, READ, false, WHO).await.unwrap());
+        client.release(client.open(ino, READ, false, CALLER).await.unwrap());
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let whole = client.open(whole, READ, false, WHO).await.unwrap();
-    let doubtful = client.open(doubtful, READ, false, WHO).await.unwrap();
+    let whole = client.open(whole, READ, false, CALLER).await.unwrap();
+    let doubtful = client.open(doubtful, READ, false, CALLER).await.unwrap();
     net.take_log();
     assert_eq!(client.seek(&whole, 5000, Seek::Hole).await, Ok(Some(9000)));
     assert_eq!(client.seek(&whole, 5000, Seek::Data).await, Ok(Some(5000)));
@@ -221,11 +221,11 @@ async fn seek_in_a_prefetched_dense_file_needs_no_request() {
     assert_eq!(client.seek(&whole, 9000, Seek::Hole).await, Ok(None));
     net.take_log();
     // The tests with real servers cover their replies.
-    net.fault(Op::MapRead, Fault::Answer(Status::Io));
+    net.fault(Op::MapRead, Fault::Refuse(Status::Io));
     assert_eq!(client.seek(&doubtful, 8191, Seek::Hole).await, Err(Error::Io), "zeros may be a hole");
     // The master is unresponsive for longer than the lease.
     (0..100).for_each(|_| net.fault(Op::KeepAlive, Fault::Slow(Duration::from_secs(600))));
     tokio::time::advance(Duration::from_secs(300)).await;
-    net.fault(Op::MapRead, Fault::Answer(Status::Io));
-    assert!(client.seek(&whole, 5000, Seek::Hole).await.is_err(), "another mount may have made one");
+    net.fault(Op::MapRead, Fault::Refuse(Status::Io));
+    assert!(client.seek(&whole, 5000, Seek::Hole).await.is_err(), "another client may have punched a hole");
 }

@@ -34,7 +34,7 @@ pub(crate) enum Fault {
     LoseReply,
     /// The request never arrives, and the connection breaks.
     LoseRequest,
-    Answer(Status),
+    Refuse(Status),
     Unreachable {
         dead: bool,
     },
@@ -129,7 +129,7 @@ impl FakeNet {
             net: self.clone(),
             invalidated: Mutex::default(),
             changed: Mutex::default(),
-            forgotten: Mutex::default(),
+            full_invalidations: Mutex::default(),
         });
         let upcalls: Arc<dyn Upcalls> = Arc::clone(&kernel) as Arc<dyn Upcalls>;
         (Client::connect(config, self.clone(), upcalls).await.unwrap(), kernel)
@@ -144,7 +144,7 @@ pub(crate) struct Kernel {
     /// The changes by other clients.
     pub(crate) changed: Mutex<Vec<Changed>>,
     /// The number of complete invalidations.
-    pub(crate) forgotten: Mutex<usize>,
+    pub(crate) full_invalidations: Mutex<usize>,
 }
 
 impl Upcalls for Kernel {
@@ -160,7 +160,7 @@ impl Upcalls for Kernel {
     }
 
     fn forget_all(&self, done: Ack) {
-        *self.forgotten.lock().unwrap() += 1;
+        *self.full_invalidations.lock().unwrap() += 1;
         done.ack();
     }
 
@@ -215,7 +215,7 @@ impl Net for FakeNet {
             if let (Op::Read, Peer::Server(addr)) = (op, to) {
                 let slow = {
                     let servers = &mut self.world().servers;
-                    *servers.asked.entry(addr.num).or_default() += 1;
+                    *servers.requests.entry(addr.num).or_default() += 1;
                     servers.slow.get(&addr.num).copied().unwrap_or_default()
                 };
                 tokio::time::sleep(slow).await;
@@ -224,7 +224,7 @@ impl Net for FakeNet {
             match &fault {
                 Some(Fault::LoseRequest) => return Err(self.broken(to)),
                 Some(Fault::Unreachable { dead }) => return Err(NetError::Unreachable { dead: *dead }),
-                Some(Fault::Answer(status)) => {
+                Some(Fault::Refuse(status)) => {
                     self.world().log.push(op);
                     return Err(NetError::Status(*status, "as planned".into()));
                 }
@@ -247,7 +247,7 @@ impl Net for FakeNet {
             }
         };
         match tokio::time::timeout(deadline, work).await {
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(_) => Err(NetError::Deadline),
         }
     }
@@ -301,7 +301,7 @@ impl FakeNet {
     }
 }
 
-pub(crate) const WHO: Caller = Caller { uid: 0, gid: 0, pid: 1 };
+pub(crate) const CALLER: Caller = Caller { uid: 0, gid: 0, pid: 1 };
 
 pub(crate) fn pattern(len: usize, seed: u8) -> Bytes {
     let period: Vec<u8> = (0..251).map(|byte| byte ^ seed).collect();

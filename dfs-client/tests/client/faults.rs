@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use tokio::task::JoinSet;
 
-use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
@@ -50,7 +50,7 @@ async fn create_with_a_lost_reply_takes_effect_once() {
     net.take_log();
     net.fault(Op::Create, Fault::LoseReply);
     net.fault(Op::Create, Fault::LoseRequest);
-    let made = client.create(Ino::ROOT, b"a", 0o600, RW, true, false, WHO).await;
+    let made = client.create(Ino::ROOT, b"a", 0o600, RW, true, false, CALLER).await;
     assert!(made.is_ok(), "{made:?}");
     assert_eq!(net.world().master.files.len(), 1);
     let log = net.take_log();
@@ -71,7 +71,7 @@ async fn commit_overtaken_by_a_truncating_open_keeps_later_writes() {
     let (theirs, flushed) = (client.clone(), a.clone());
     let flush = tokio::spawn(async move { theirs.flush(&flushed).await });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    let b = client.open(a.ino(), RW, true, WHO).await.unwrap();
+    let b = client.open(a.ino(), RW, true, CALLER).await.unwrap();
     put(&client, &b, 0, &pattern(5000, 3)).await;
     client.flush(&b).await.unwrap();
     flush.await.unwrap().unwrap();
@@ -94,9 +94,9 @@ async fn location_overtaken_by_a_truncation_is_not_used() {
     client.flush(&a).await.unwrap();
     net.fault(Op::Open, Fault::LateReply(Duration::from_millis(50)));
     let (theirs, ino) = (client.clone(), a.ino());
-    let late = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await.map(|_| ()) });
+    let late = tokio::spawn(async move { theirs.open(ino, RW, false, CALLER).await.map(|_| ()) });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    let b = client.open(ino, RW, true, WHO).await.unwrap();
+    let b = client.open(ino, RW, true, CALLER).await.unwrap();
     assert!(!late.is_finished(), "the open was not overtaken");
     late.await.unwrap().unwrap();
     put(&client, &b, 0, &pattern(5000, 3)).await;
@@ -113,14 +113,14 @@ async fn write_during_a_truncating_open_is_ordered_with_it() {
     let client = net.client().await;
     net.fault(Op::Open, Fault::LateReply(Duration::from_millis(50)));
     let theirs = client.clone();
-    let cutting = tokio::spawn(async move { theirs.open(ino, RW, true, WHO).await });
+    let truncating = tokio::spawn(async move { theirs.open(ino, RW, true, CALLER).await });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    let a = client.open(ino, RW, false, WHO).await.unwrap();
+    let a = client.open(ino, RW, false, CALLER).await.unwrap();
     // A full window, which is sent at once and stays in flight for long.
     net.fault(Op::Write, Fault::Slow(Duration::from_millis(100)));
     put(&client, &a, 0, &pattern(CHUNK as usize, 1)).await;
-    assert!(!cutting.is_finished(), "the open was not overtaken");
-    let b = cutting.await.unwrap().unwrap();
+    assert!(!truncating.is_finished(), "the open was not overtaken");
+    let b = truncating.await.unwrap().unwrap();
     put(&client, &b, 0, &pattern(5000, 3)).await;
     client.flush(&b).await.unwrap();
     client.flush(&a).await.unwrap();
@@ -133,16 +133,16 @@ async fn transient_refusals_are_retried() {
     let net = FakeNet::new();
     let client = net.client().await;
     for status in [Status::Recalling, Status::Recovering, Status::NoServers, Status::Overloaded] {
-        net.fault(Op::Create, Fault::Answer(status));
+        net.fault(Op::Create, Fault::Refuse(status));
     }
     let file = make(&client, "a").await;
     for status in [Status::Recovering, Status::NotServing, Status::Overloaded, Status::WrongChunkVersion] {
-        net.fault(Op::Write, Fault::Answer(status));
+        net.fault(Op::Write, Fault::Refuse(status));
     }
     put(&client, &file, 0, &pattern(10, 1)).await;
     client.flush(&file).await.unwrap();
-    net.fault(Op::Create, Fault::Answer(Status::Exists));
-    let refused = client.create(Ino::ROOT, b"b", 0, RW, true, false, WHO).await;
+    net.fault(Op::Create, Fault::Refuse(Status::Exists));
+    let refused = client.create(Ino::ROOT, b"b", 0, RW, true, false, CALLER).await;
     assert_eq!(refused.map(|_| ()), Err(Error::Exists));
 }
 
@@ -151,9 +151,9 @@ async fn lost_write_is_reported_once_by_every_handle() {
     let net = FakeNet::new();
     let client = net.client().await;
     let a = make(&client, "a").await;
-    let b = client.open(a.ino(), RW, false, WHO).await.unwrap();
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::NoSpace));
+    let b = client.open(a.ino(), RW, false, CALLER).await.unwrap();
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::NoSpace));
     put(&client, &a, 0, &pattern(10, 1)).await;
     assert_eq!(client.flush(&a).await, Err(Error::NoSpace), "the close of a copy of the descriptor");
     assert_eq!(client.fsync(&a, false).await, Err(Error::NoSpace));
@@ -161,7 +161,7 @@ async fn lost_write_is_reported_once_by_every_handle() {
     assert_eq!(client.flush(&a).await, Ok(()));
     assert_eq!(client.try_write(&b, 0, b"x", false), Some(Err(Error::NoSpace)));
     assert_eq!(client.try_write(&b, 0, b"x", false), Some(Ok(1)));
-    let late = client.open(a.ino(), RW, false, WHO).await.unwrap();
+    let late = client.open(a.ino(), RW, false, CALLER).await.unwrap();
     assert_eq!(client.flush(&late).await, Ok(()));
 }
 
@@ -171,26 +171,26 @@ async fn error_reported_by_the_last_close_is_not_passed_to_the_next_open() {
     let client = net.client().await;
     let a = make(&client, "a").await;
     let ino = a.ino();
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::NoSpace));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::NoSpace));
     put(&client, &a, 0, &pattern(10, 1)).await;
     assert_eq!(client.flush(&a).await, Err(Error::NoSpace));
-    let between = client.open(ino, RW, false, WHO).await.unwrap();
+    let between = client.open(ino, RW, false, CALLER).await.unwrap();
     assert_eq!(
         client.fsync(&between, false).await,
         Err(Error::NoSpace),
-        "that close may be of one copy of two"
+        "that close may not have been the last"
     );
     client.release(between);
     client.release(a);
-    let next = client.open(ino, RW, false, WHO).await.unwrap();
+    let next = client.open(ino, RW, false, CALLER).await.unwrap();
     assert_eq!(client.fsync(&next, false).await, Ok(()));
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::NoSpace));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::NoSpace));
     put(&client, &next, 0, &pattern(10, 1)).await;
     assert_eq!(client.flush(&next).await, Err(Error::NoSpace));
     client.release(next);
-    let last = client.open(ino, RW, false, WHO).await.unwrap();
+    let last = client.open(ino, RW, false, CALLER).await.unwrap();
     assert_eq!(client.fsync(&last, false).await, Ok(()));
 }
 
@@ -203,12 +203,12 @@ async fn fsync_waits_for_a_chunk_that_was_recovering_when_mapped() {
     writer.shutdown(Duration::from_secs(5)).await.unwrap();
     {
         let master = &mut net.world().master;
-        master.owed = master.files[&file.ino()].chunks.clone().into_iter().collect();
+        master.unsynced = master.files[&file.ino()].chunks.clone().into_iter().collect();
         master.files.get_mut(&file.ino()).unwrap().grant = None;
         master.recovering = Some(ChunkIndex(4));
     }
     let client = net.client().await;
-    let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
+    let read = client.open(file.ino(), Access { read: true, write: false }, false, CALLER).await.unwrap();
     // The map for this read extends to the end of the file.
     get(&client, &read, u64::from(CHUNK) + 100, 10).await;
     assert!(net.world().master.recovering.is_some());
@@ -223,10 +223,10 @@ async fn fsync_by_a_reader_succeeds_after_the_writer_closes() {
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(10, 1)).await;
-    let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
-    net.fault(Op::Sync, Fault::Answer(Status::WrongChunkVersion));
+    let read = client.open(file.ino(), Access { read: true, write: false }, false, CALLER).await.unwrap();
+    net.fault(Op::Sync, Fault::Refuse(Status::WrongChunkVersion));
     // As when the writer's close reaches the master first.
-    net.fault(Op::MapWrite, Fault::Answer(Status::BadHandle));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::BadHandle));
     net.take_log();
     assert_eq!(client.fsync(&read, false).await, Ok(()));
     let log = net.take_log();
@@ -234,7 +234,7 @@ async fn fsync_by_a_reader_succeeds_after_the_writer_closes() {
 }
 
 /// Returns the number of releases that the master received, and the files with writes in doubt.
-fn heard(net: &FakeNet) -> (usize, Vec<Ino>) {
+fn reported(net: &FakeNet) -> (usize, Vec<Ino>) {
     let world = net.world();
     (world.master.releases, world.master.unsettled.clone())
 }
@@ -257,14 +257,14 @@ async fn abandoned_writes_are_reported_to_the_master() {
     soft.release(fine);
     soft.release(file);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(heard(&net), (2, vec![ino]));
+    assert_eq!(reported(&net), (2, vec![ino]));
     // An abandoned write is reported only once.
-    let again = soft.open(ino, RW, false, WHO).await.unwrap();
+    let again = soft.open(ino, RW, false, CALLER).await.unwrap();
     put(&soft, &again, 0, &pattern(10, 1)).await;
     soft.flush(&again).await.unwrap();
     soft.release(again);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(heard(&net), (3, vec![ino]));
+    assert_eq!(reported(&net), (3, vec![ino]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,9 +275,9 @@ async fn soft_mounts_time_out_and_hard_mounts_wait() {
     net.world().master_down = true;
     net.cut_links();
     let start = tokio::time::Instant::now();
-    assert_eq!(soft.lookup(Ino::ROOT, b"x", WHO).await.map(|_| ()), Err(Error::TimedOut));
+    assert_eq!(soft.lookup(Ino::ROOT, b"x", CALLER).await.map(|_| ()), Err(Error::TimedOut));
     assert_eq!((tokio::time::Instant::now() - start).as_secs(), 7);
-    let waiting = tokio::spawn(async move { hard.lookup(Ino::ROOT, b"x", WHO).await.map(|_| ()) });
+    let waiting = tokio::spawn(async move { hard.lookup(Ino::ROOT, b"x", CALLER).await.map(|_| ()) });
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert!(!waiting.is_finished());
     net.world().master_down = false;
@@ -298,7 +298,7 @@ async fn stale_or_corrupt_reads_are_retried_on_another_replica() {
     net.world().servers.reads.clear();
     for _ in 0..8 {
         assert_eq!(get(&client, &file, 100, 300).await, data.slice(100..400));
-        let again = client.open(file.ino(), RW, false, WHO).await.unwrap();
+        let again = client.open(file.ino(), RW, false, CALLER).await.unwrap();
         assert_eq!(get(&client, &again, 4000, 9000).await, data.slice(4000..));
     }
     assert!(net.world().servers.reads.contains_key(&ServerNum(1)), "the stale server was never asked");
@@ -312,7 +312,7 @@ async fn stale_or_corrupt_reads_are_retried_on_another_replica() {
         }),
     );
     for status in [Status::NotServing, Status::Redirect, Status::Corrupt, Status::Recovering] {
-        net.fault(Op::Read, Fault::Answer(status));
+        net.fault(Op::Read, Fault::Refuse(status));
     }
     net.fault(Op::Read, Fault::Unreachable { dead: true });
     assert_eq!(get(&client, &file, 0, 5000).await, data);
@@ -328,14 +328,14 @@ async fn read_redirected_to_a_dead_primary_reports_to_the_master() {
     net.world().log.clear();
     // Whichever member is tried first, none serves the read until the master recovers the chunk.
     for _ in 0..50 {
-        net.fault(Op::Read, Fault::Answer(Status::Redirect));
+        net.fault(Op::Read, Fault::Refuse(Status::Redirect));
         net.fault(Op::Read, Fault::Unreachable { dead: false });
     }
     assert_eq!(get(&client, &file, 0, 5000).await, pattern(5000, 4));
     let log = net.world().log.clone();
     let count = |ops: &[Op], of: Op| ops.iter().filter(|op| **op == of).count();
     let most = log.split(|op| *op == Op::MapRead).map(|round| count(round, Op::Read)).max();
-    assert!(most <= Some(5), "{most:?} reads without a question to the master");
+    assert!(most <= Some(5), "{most:?} reads without a request to the master");
     assert!(count(&log, Op::Suspect) >= 10, "only a report makes the master recover the chunk");
 }
 
@@ -360,7 +360,7 @@ async fn read_waiting_for_an_unresponsive_primary_reports_to_the_master() {
     put(&client, &file, 0, &pattern(5000, 4)).await;
     client.flush(&file).await.unwrap();
     net.fault(Op::Read, Fault::Slow(Duration::from_secs(60)));
-    (0..4).for_each(|_| net.fault(Op::Read, Fault::Answer(Status::Redirect)));
+    (0..4).for_each(|_| net.fault(Op::Read, Fault::Refuse(Status::Redirect)));
     assert_eq!(get(&client, &file, 100, 10).await, pattern(5000, 4).slice(100..110));
     assert!(net.world().log.contains(&Op::Suspect));
 }
@@ -393,7 +393,7 @@ async fn groups_are_sent_when_the_master_needs_them() {
     make(&client, "a").await;
     net.world().master.want_groups = true;
     net.take_log();
-    assert!(client.lookup(Ino::ROOT, b"a", WHO).await.is_ok());
+    assert!(client.lookup(Ino::ROOT, b"a", CALLER).await.is_ok());
     assert_eq!(net.take_log(), [Op::Lookup, Op::Lookup]);
 }
 
@@ -414,12 +414,12 @@ async fn refused_probe_is_retried_after_a_delay() {
     let net = FakeNet::new();
     let client = net.client().await;
     for _ in 0..100_000 {
-        net.fault(Op::KeepAlive, Fault::Answer(Status::Overloaded));
+        net.fault(Op::KeepAlive, Fault::Refuse(Status::Overloaded));
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     let probes = net.world().log.iter().filter(|op| **op == Op::KeepAlive).count();
     assert!((10..100).contains(&probes), "{probes}");
-    assert!(client.session_left().is_some(), "a master that has much to do is one");
+    assert!(client.session_left().is_some(), "an overloaded master keeps its link");
 }
 
 #[tokio::test(start_paused = true)]
@@ -436,7 +436,7 @@ async fn buffered_writes_to_a_deleted_file_are_dropped() {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let commits = net.take_log().iter().filter(|op| **op == Op::Commit).count();
     assert_eq!((commits, client.memory_used()), (2, 0));
-    assert_eq!(client.fsync(&open, false).await, Err(Error::Io), "its bytes are nowhere");
+    assert_eq!(client.fsync(&open, false).await, Err(Error::Io), "its data is lost");
     assert_eq!(client.fsync(&open, false).await, Ok(()));
 }
 
@@ -508,9 +508,9 @@ async fn read_does_not_wait_for_an_unresponsive_server() {
     assert!(tokio::time::Instant::now() - start < Duration::from_millis(500));
     // If the second member redirects, the read waits for the first.
     net.fault(Op::Read, Fault::Slow(Duration::from_secs(1)));
-    net.fault(Op::Read, Fault::Answer(Status::Redirect));
-    net.fault(Op::Read, Fault::Answer(Status::Redirect));
-    let again = client.open(file.ino(), RW, false, WHO).await.unwrap();
+    net.fault(Op::Read, Fault::Refuse(Status::Redirect));
+    net.fault(Op::Read, Fault::Refuse(Status::Redirect));
+    let again = client.open(file.ino(), RW, false, CALLER).await.unwrap();
     assert_eq!(get(&client, &again, 100, 300).await, pattern(5000, 1).slice(100..400));
 }
 
@@ -524,14 +524,14 @@ async fn change_waiting_for_a_dead_client_delays_no_other_request() {
     let waits = {
         let (client, ino) = (client.clone(), file.ino());
         let set = SetAttrs { mode: Some(0o600), ..SetAttrs::default() };
-        tokio::spawn(async move { client.setattr(ino, None, set, WHO).await })
+        tokio::spawn(async move { client.setattr(ino, None, set, CALLER).await })
     };
     tokio::time::sleep(Duration::from_millis(1)).await;
     let began = tokio::time::Instant::now();
     let mut opens = JoinSet::new();
     for _ in 0..2000 {
         let (client, ino) = (client.clone(), file.ino());
-        opens.spawn(async move { client.release(client.open(ino, RW, false, WHO).await.unwrap()) });
+        opens.spawn(async move { client.release(client.open(ino, RW, false, CALLER).await.unwrap()) });
     }
     opens.join_all().await;
     assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());

@@ -15,8 +15,8 @@ async fn full_primary_is_referred_to_the_master_before_the_write_fails() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::Recovering));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::Recovering));
     net.take_log();
     put(&client, &file, 0, &pattern(500, 1)).await;
     assert_eq!(client.flush(&file).await, Ok(()));
@@ -30,7 +30,7 @@ async fn retries_at_the_same_full_primary_are_bounded() {
         let net = FakeNet::new();
         let client = net.client().await;
         let file = make(&client, "a").await;
-        (0..refusals).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+        (0..refusals).for_each(|_| net.fault(Op::Write, Fault::Refuse(Status::NoSpace)));
         put(&client, &file, 0, &pattern(500, 1)).await;
         assert_eq!(client.flush(&file).await, result);
     }
@@ -39,8 +39,8 @@ async fn retries_at_the_same_full_primary_are_bounded() {
 /// Returns a file whose buffered write failed for lack of space. The error is not reported yet.
 async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "lost").await;
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::NoSpace));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::NoSpace));
     put(client, &file, 0, &pattern(10, 1)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     file

@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
-use crate::fake::{FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 fn grant_of(net: &FakeNet, file: &dfs_client::FileHandle) -> GrantId {
@@ -51,21 +51,21 @@ async fn recall_completes_after_another_open_got_no_grant() {
     net.world().master.files.get_mut(&ino).unwrap().grant = None;
     let (client, kernel) = net.client_with(|_| ()).await;
     let ro = Access { read: true, write: false };
-    let file = client.open(ino, ro, false, WHO).await.unwrap();
+    let file = client.open(ino, ro, false, CALLER).await.unwrap();
     let grant = grant_of(&net, &file);
     // The master replies without a grant during a recall.
     net.world().master.shared = true;
-    let second = client.open(ino, ro, false, WHO).await.unwrap();
+    let second = client.open(ino, ro, false, CALLER).await.unwrap();
     assert!(file.cached() && !second.cached());
     // A third open waits for that recall.
     net.fault(Op::Open, Fault::Slow(Duration::from_secs(5)));
     let (theirs, began) = (client.clone(), tokio::time::Instant::now());
-    let third = tokio::spawn(async move { theirs.open(ino, RW, true, WHO).await.map(|_| ()) });
+    let third = tokio::spawn(async move { theirs.open(ino, RW, true, CALLER).await.map(|_| ()) });
     tokio::time::sleep(Duration::from_millis(100)).await;
     net.notify(&Recall { ino, grant });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!third.is_finished() && began.elapsed() < Duration::from_secs(1));
-    assert_eq!(net.world().master.given_back, [grant]);
+    assert_eq!(net.world().master.returned_grants, [grant]);
     assert_eq!(kernel.invalidated.lock().unwrap().first().map(|(ino, _)| *ino), Some(ino));
     third.await.unwrap().unwrap();
 }
@@ -82,7 +82,7 @@ async fn resume_does_not_restore_a_grant_being_returned() {
     net.notify(&Recall { ino: file.ino(), grant });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(net.take_log().contains(&Op::ResumeSession));
-    assert_eq!(net.world().master.given_back, [grant]);
+    assert_eq!(net.world().master.returned_grants, [grant]);
     assert_eq!(client.cache_state(file.ino()), CacheState::Shared);
 }
 
@@ -93,7 +93,7 @@ async fn recall_of_an_unheld_grant_is_acknowledged() {
     let file = make(&client, "a").await;
     net.notify(&Recall { ino: file.ino(), grant: GrantId(7) });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert_eq!(net.world().master.given_back, [GrantId(7)]);
+    assert_eq!(net.world().master.returned_grants, [GrantId(7)]);
     assert!(matches!(client.cache_state(file.ino()), CacheState::Granted(_)));
 }
 
@@ -112,9 +112,9 @@ async fn recall_does_not_wait_for_an_open() {
         let theirs = client.clone();
         let opening = tokio::spawn(async move {
             if by_name {
-                theirs.create(Ino::ROOT, b"a", 0o644, RW, false, false, WHO).await.map(|(_, file)| file)
+                theirs.create(Ino::ROOT, b"a", 0o644, RW, false, false, CALLER).await.map(|(_, file)| file)
             } else {
-                theirs.open(ino, RW, false, WHO).await
+                theirs.open(ino, RW, false, CALLER).await
             }
         });
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -122,11 +122,11 @@ async fn recall_does_not_wait_for_an_open() {
         net.notify(&Recall { ino, grant });
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert!(!opening.is_finished());
-        assert_eq!(net.world().master.given_back, [grant]);
+        assert_eq!(net.world().master.returned_grants, [grant]);
         let file = opening.await.unwrap().unwrap();
-        assert!(!file.cached(), "the grant was given back before it came");
+        assert!(!file.cached(), "the grant was returned before it arrived");
         // The next open may get a new grant.
-        assert!(client.open(ino, RW, false, WHO).await.unwrap().cached());
+        assert!(client.open(ino, RW, false, CALLER).await.unwrap().cached());
     }
 }
 
@@ -141,12 +141,12 @@ async fn returned_grant_stays_void_after_the_inode_is_evicted() {
     net.world().master.files.get_mut(&ino).unwrap().grant = None;
     net.fault(Op::Open, Fault::LateReply(Duration::from_secs(5)));
     let theirs = client.clone();
-    let opening = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await });
+    let opening = tokio::spawn(async move { theirs.open(ino, RW, false, CALLER).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     let grant = net.world().master.files[&ino].grant.unwrap().1.id;
     net.notify(&Recall { ino, grant });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(net.world().master.given_back, [grant]);
+    assert_eq!(net.world().master.returned_grants, [grant]);
     // Too many inodes are idle now, so the oldest is evicted.
     client.release(make(&client, "b").await);
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -177,7 +177,7 @@ async fn write_succeeds_after_a_truncation_by_another_client() {
     net.world().master.shared = true;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(70_000, 2)).await;
-    net.world().master.cut(file.ino(), 0);
+    net.world().master.truncate_file(file.ino(), 0);
     put(&client, &file, 10, &pattern(10, 3)).await;
     let bytes = get(&client, &file, 0, 100).await;
     assert_eq!(bytes, Bytes::from([vec![0; 10], pattern(10, 3).to_vec()].concat()));
@@ -190,7 +190,7 @@ async fn first_reply_after_a_truncation_invalidates_older_locations() {
     net.world().master.shared = true;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(5000, 2)).await;
-    net.world().master.cut(file.ino(), 0);
+    net.world().master.truncate_file(file.ino(), 0);
     client.fsync(&file, false).await.unwrap();
     net.take_log();
     put(&client, &file, 0, &pattern(10, 3)).await;
@@ -217,10 +217,10 @@ async fn stored_write_through_is_not_buffered_again_under_a_new_grant() {
             let bytes = world.servers.chunks.get_mut(&chunk).unwrap();
             assert_eq!(bytes[8192..12288], pattern(4096, 2), "the write is not on the replicas yet");
             bytes[8192..12288].copy_from_slice(&theirs);
-            world.master.cut(file.ino(), 40_000);
+            world.master.truncate_file(file.ino(), 40_000);
             world.master.shared = false;
         }
-        client.open(file.ino(), RW, false, WHO).await.unwrap()
+        client.open(file.ino(), RW, false, CALLER).await.unwrap()
     };
     let write = async {
         put(&client, &file, 8192, &pattern(4096, 2)).await;
@@ -251,9 +251,9 @@ async fn write_to_a_chunk_that_the_master_lost_is_repeated() {
     net.fault(Op::Commit, Fault::LoseRequest);
     put(&client, &file, 0, &pattern(6000, 2)).await;
     let log = net.take_log();
-    assert_eq!(log.first(), Some(&Op::Write), "the place was not remembered");
+    assert_eq!(log.first(), Some(&Op::Write), "the location was not cached");
     assert!(log.contains(&Op::ResumeSession), "{log:?}");
-    assert!(get(&client, &file, 0, 9000).await == pattern(6000, 2), "the bytes are nowhere");
+    assert!(get(&client, &file, 0, 9000).await == pattern(6000, 2), "the data was lost");
 }
 
 /// Data that could not be flushed before the grant was returned is lost, and is not written later.
@@ -266,7 +266,7 @@ async fn nothing_is_written_after_the_grant_is_returned() {
     put(&client, &file, 0, &pattern(5000, 1)).await;
     client.flush(&file).await.unwrap();
     for _ in 0..10_000 {
-        net.fault(Op::Write, Fault::Answer(Status::Recovering));
+        net.fault(Op::Write, Fault::Refuse(Status::Recovering));
     }
     put(&client, &file, 0, &pattern(5000, 2)).await;
     let flush = async { client.flush(&file).await };
@@ -276,7 +276,7 @@ async fn nothing_is_written_after_the_grant_is_returned() {
         put(&client, &file, 0, &pattern(5000, 3)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         net.notify(&Recall { ino: file.ino(), grant: grant_of(&net, &file) });
-        let returned = || net.world().master.given_back.len();
+        let returned = || net.world().master.returned_grants.len();
         while returned() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -300,7 +300,7 @@ async fn explicit_mtime_survives_the_flush() {
     put(&client, &file, 0, &pattern(10, 3)).await;
     let time = Timespec { sec: 5, nsec: 6 };
     let set = SetAttrs { mtime: Some(SetTime::At(time)), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
     client.flush(&file).await.unwrap();
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!((attr.mtime, attr.size), (time, 10));
@@ -313,8 +313,8 @@ async fn setattr_on_a_new_file_is_sent_with_its_first_commit() {
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(10, 3)).await;
     let time = Timespec { sec: 5, nsec: 6 };
-    let set = |set| client.setattr(file.ino(), None, set, WHO);
-    let asked = || {
+    let set = |set| client.setattr(file.ino(), None, set, CALLER);
+    let requests = || {
         let world = net.world();
         (world.master.setattrs, world.master.commits.len())
     };
@@ -322,14 +322,14 @@ async fn setattr_on_a_new_file_is_sent_with_its_first_commit() {
     let wider = SetAttrs { mode: Some(0o755), ..SetAttrs::default() };
     let shown = set(wider).await.unwrap();
     assert_eq!((shown.mode, shown.mtime, shown.size), (0o755, time, 10));
-    assert_eq!(asked(), (0, 0));
+    assert_eq!(requests(), (0, 0));
     client.flush(&file).await.unwrap();
-    assert_eq!(asked(), (0, 1));
+    assert_eq!(requests(), (0, 1));
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!((attr.mode, attr.mtime, attr.size), (0o755, time, 10));
     // After the close, changes go to the master at once.
     set(wider).await.unwrap();
-    assert_eq!(asked(), (1, 1));
+    assert_eq!(requests(), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -338,7 +338,7 @@ async fn narrower_mode_is_not_deferred() {
     let client = net.client().await;
     let file = make(&client, "a").await;
     let narrower = SetAttrs { mode: Some(0o600), ..SetAttrs::default() };
-    client.setattr(file.ino(), None, narrower, WHO).await.unwrap();
+    client.setattr(file.ino(), None, narrower, CALLER).await.unwrap();
     assert_eq!(net.world().master.setattrs, 1);
 }
 
@@ -359,10 +359,10 @@ async fn grants_of_closed_files_are_kept_up_to_a_bound() {
         client.release(file);
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(net.world().master.given_back.len(), 1);
+    assert_eq!(net.world().master.returned_grants.len(), 1);
     let read = Access { read: true, write: false };
-    let first = client.open(inos[0], read, false, WHO).await.unwrap();
-    let third = client.open(inos[2], read, false, WHO).await.unwrap();
+    let first = client.open(inos[0], read, false, CALLER).await.unwrap();
+    let third = client.open(inos[2], read, false, CALLER).await.unwrap();
     assert!(!first.keeps_pages() && third.keeps_pages());
     assert_eq!(get(&client, &first, 0, 100).await, pattern(10, 3));
 }
@@ -374,11 +374,11 @@ async fn pages_are_kept_only_after_the_kernel_saw_an_open_under_this_grant() {
     let ino = make(&client, "a").await.ino();
     let read = Access { read: true, write: false };
     // Like a prefetched open that is never used, or the open of a killed process.
-    client.release(client.open(ino, read, false, WHO).await.unwrap());
-    let file = client.open(ino, read, false, WHO).await.unwrap();
+    client.release(client.open(ino, read, false, CALLER).await.unwrap());
+    let file = client.open(ino, read, false, CALLER).await.unwrap();
     assert!(!file.keeps_pages());
     file.reaches_kernel();
-    assert!(client.open(ino, read, false, WHO).await.unwrap().keeps_pages());
+    assert!(client.open(ino, read, false, CALLER).await.unwrap().keeps_pages());
 }
 
 #[tokio::test(start_paused = true)]
@@ -394,7 +394,7 @@ async fn buffered_data_is_flushed_when_the_master_loses_the_grant() {
     assert_eq!(kernel.invalidated.lock().unwrap().len(), 1);
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 10);
     assert_eq!(client.flush(&file).await, Ok(()));
-    let again = client.open(file.ino(), RW, false, WHO).await.unwrap();
+    let again = client.open(file.ino(), RW, false, CALLER).await.unwrap();
     assert!(again.cached());
     assert_eq!(net.world().master.files[&file.ino()].grant.unwrap().1.kind, GrantKind::Write);
 }
@@ -421,7 +421,7 @@ async fn write_after_a_truncation_is_committed_even_below_the_old_size() {
     put(&client, &file, 2 * chunk, &pattern(100, 1)).await;
     client.flush(&file).await.unwrap();
     // Simulates a truncating open by this client whose reply is still in flight.
-    net.world().master.cut(file.ino(), 0);
+    net.world().master.truncate_file(file.ino(), 0);
     put(&client, &file, chunk, &pattern(100, 2)).await;
     client.flush(&file).await.unwrap();
     assert_eq!(net.world().master.files[&file.ino()].attr.size, chunk + 100);
@@ -439,7 +439,7 @@ async fn pending_data_is_rejected_once_the_grant_is_gone() {
         (reply.meta, reply.payload) = (Default::default(), Default::default());
     });
     net.fault(Op::Read, pending.clone());
-    assert_eq!(get(&client, &file, 100, 10).await, [0; 10][..], "under the grant they count");
+    assert_eq!(get(&client, &file, 100, 10).await, [0; 10][..], "pending data is valid under the grant");
     net.fault(Op::Read, pending);
     let grant = grant_of(&net, &file);
     let recall = async { net.notify(&Recall { ino: file.ino(), grant }) };

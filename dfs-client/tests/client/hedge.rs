@@ -44,7 +44,7 @@ impl Rig {
         for _ in 0..200 {
             assert!(rig.read().await < QUICK);
         }
-        rig.net.world().servers.asked.clear();
+        rig.net.world().servers.requests.clear();
         rig.net.take_log();
         rig
     }
@@ -61,8 +61,8 @@ impl Rig {
     }
 
     /// Returns the number of read requests sent.
-    fn asked(&self) -> usize {
-        self.net.world().servers.asked.values().sum()
+    fn requests(&self) -> usize {
+        self.net.world().servers.requests.values().sum()
     }
 }
 
@@ -72,12 +72,12 @@ async fn slow_read_is_hedged_to_a_second_member() {
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     let took = rig.read().await;
     assert!((1..8).contains(&took.as_millis()), "slow after 1 ms, and found out within 5: {took:?}");
-    assert_eq!(rig.asked(), 2);
-    let asked = rig.net.world().servers.asked.clone();
-    assert_eq!(asked.len(), 2, "{asked:?}");
-    assert!(!rig.net.world().log.contains(&Op::Suspect), "nobody failed");
+    assert_eq!(rig.requests(), 2);
+    let requests = rig.net.world().servers.requests.clone();
+    assert_eq!(requests.len(), 2, "{requests:?}");
+    assert!(!rig.net.world().log.contains(&Op::Suspect), "no server failed");
     assert!(rig.read().await < QUICK);
-    assert_eq!(rig.asked(), 3);
+    assert_eq!(rig.requests(), 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,7 +85,7 @@ async fn client_without_samples_does_not_hedge() {
     let mut rig = Rig::new(2).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     assert!(rig.read().await >= SLOW);
-    assert_eq!(rig.asked(), 1);
+    assert_eq!(rig.requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +105,7 @@ async fn stalled_cluster_gets_only_a_burst_of_hedges() {
         read.await.unwrap();
     }
     // Only the saved burst is hedged, however many reads are slow.
-    assert_eq!(rig.asked(), 100 + 8);
+    assert_eq!(rig.requests(), 100 + 8);
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,9 +115,9 @@ async fn slow_server_is_avoided_after_a_hedge() {
     for _ in 0..200 {
         assert!(rig.read().await < QUICK);
     }
-    let asked = rig.net.world().servers.asked.clone();
-    assert!((1..=8).contains(&asked[&ServerNum(2)]), "{asked:?}");
-    assert!(!rig.net.world().log.contains(&Op::Suspect), "nobody failed");
+    let requests = rig.net.world().servers.requests.clone();
+    assert!((1..=8).contains(&requests[&ServerNum(2)]), "{requests:?}");
+    assert!(!rig.net.world().log.contains(&Op::Suspect), "no server failed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,7 +125,7 @@ async fn single_replica_is_not_hedged() {
     let mut rig = Rig::warm(1).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     assert!(rig.read().await >= SLOW);
-    assert_eq!(rig.asked(), 1);
+    assert_eq!(rig.requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,13 +133,13 @@ async fn refused_hedge_waits_for_the_first_member() {
     let mut rig = Rig::warm(2).await;
     for status in [Status::WrongChunkVersion, Status::NotServing, Status::Corrupt] {
         rig.net.fault(Op::Read, Fault::Slow(SLOW));
-        rig.net.fault(Op::Read, Fault::Answer(status));
+        rig.net.fault(Op::Read, Fault::Refuse(status));
         let took = rig.read().await;
         assert!((SLOW..SLOW + QUICK).contains(&took), "{status:?}: {took:?}");
     }
-    assert_eq!(rig.asked(), 6);
+    assert_eq!(rig.requests(), 6);
     let log = rig.net.take_log();
-    assert!(!log.contains(&Op::MapRead), "the place was not given up: {log:?}");
+    assert!(!log.contains(&Op::MapRead), "the location must stay cached: {log:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,7 +155,7 @@ async fn stale_hedge_reply_is_not_used() {
             rig.read().await;
         }
     }
-    assert!(rig.net.world().servers.asked.len() == 2);
+    assert!(rig.net.world().servers.requests.len() == 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,8 +176,8 @@ async fn announced_replica_is_used_at_once() {
     for _ in 0..20 {
         rig.read().await;
     }
-    let new = |rig: &Rig| rig.net.world().servers.asked.get(&ServerNum(3)).copied().unwrap_or(0);
-    assert_eq!(new(&rig), 0, "nobody told of it");
+    let new = |rig: &Rig| rig.net.world().servers.requests.get(&ServerNum(3)).copied().unwrap_or(0);
+    assert_eq!(new(&rig), 0, "the new replica was not announced");
     let chunks = rig.net.world().servers.chunks.keys().copied().collect();
     rig.net.notify(&LocationsChanged { chunks });
     for _ in 0..6 {
@@ -195,7 +195,7 @@ async fn windows_of_one_file_go_to_all_members() {
     for at in (0..FILE as u64).step_by(32 << 10) {
         get(&rig.client, &rig.file, at, 32 << 10).await;
     }
-    let asked = rig.net.world().servers.asked.clone();
+    let requests = rig.net.world().servers.requests.clone();
     // 32 windows, many of them in flight at once.
-    assert!(asked.len() == 4 && asked.values().all(|n| (5..=12).contains(n)), "{asked:?}");
+    assert!(requests.len() == 4 && requests.values().all(|n| (5..=12).contains(n)), "{requests:?}");
 }

@@ -7,14 +7,14 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Access, Callback, Recall};
 use dfs_proto::request::Op;
 
-use crate::fake::{FakeNet, WHO};
+use crate::fake::{CALLER, FakeNet};
 use crate::make;
 
 const READ: Access = Access { read: true, write: false };
 
 /// Opens and closes the file. Returns the requests since the log was last taken.
 async fn read(net: &FakeNet, client: &Client<FakeNet>, ino: Ino) -> Vec<Op> {
-    client.release(client.open(ino, READ, false, WHO).await.unwrap());
+    client.release(client.open(ino, READ, false, CALLER).await.unwrap());
     after(net, 50).await
 }
 

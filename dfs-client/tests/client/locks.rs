@@ -35,7 +35,7 @@ async fn reconnect(net: &FakeNet) {
 /// Replays the requests that the master received.
 fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
     let mut locks = RecordLocks::default();
-    for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_asks {
+    for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_requests {
         match kind {
             Some(kind) => locks.lock(*owner, *pid, *range, *kind),
             None => drop(locks.unlock(*owner, *range)),
@@ -108,7 +108,7 @@ async fn waiter_is_notified_of_its_lock() {
         let wait = {
             let mut world = net.world();
             world.master.locked = false;
-            world.master.lock_asks.last().and_then(|ask: &SetLock| ask.wait).unwrap()
+            world.master.lock_requests.last().and_then(|ask: &SetLock| ask.wait).unwrap()
         };
         net.notify(&LockGiven { ino: file.ino(), wait });
     };
@@ -149,7 +149,7 @@ async fn signal_ends_a_lock_wait() {
     assert_eq!(net.world().master.cancels.len(), 1);
     assert!(!client.has_locked(&file, OWNER));
     // A lock that was granted together with the signal is held.
-    net.world().master.given_meanwhile = true;
+    net.world().master.granted_meanwhile = true;
     assert_eq!(wait().await, Ok(()));
     assert!(client.has_locked(&file, OWNER));
 }
@@ -162,7 +162,7 @@ async fn signal_ends_a_lock_wait_while_the_master_is_unresponsive() {
     lock(&client, &file, ask(0, 3, LockKind::Read)).await.unwrap();
     {
         let mut world = net.world();
-        (world.master.locked, world.master.given_meanwhile) = (true, true);
+        (world.master.locked, world.master.granted_meanwhile) = (true, true);
     }
     net.fault(Op::CancelLock, Fault::Slow(Duration::from_millis(700)));
     let began = tokio::time::Instant::now();
@@ -172,7 +172,7 @@ async fn signal_ends_a_lock_wait_while_the_master_is_unresponsive() {
     // The lock was granted by then. The interrupted part is released, and the earlier lock stays.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let last: Vec<_> =
-        net.world().master.lock_asks.iter().rev().take(2).map(|ask| (ask.range, ask.kind)).collect();
+        net.world().master.lock_requests.iter().rev().take(2).map(|ask| (ask.range, ask.kind)).collect();
     let range = |start, end| Range::new(start, end).unwrap();
     assert_eq!(last, [(range(4, 9), None), (range(0, 3), Some(LockKind::Read))]);
 }
@@ -236,7 +236,7 @@ async fn unlock_on_close_outlasts_the_soft_timeout() {
         }
         net.world().master_down = false;
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(net.world().master.lock_asks.last().unwrap().kind, None, "{by_process}");
+        assert_eq!(net.world().master.lock_requests.last().unwrap().kind, None, "{by_process}");
     }
 }
 

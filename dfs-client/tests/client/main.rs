@@ -29,13 +29,13 @@ use dfs_client::{Client, FileHandle};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Access;
 
-use fake::{FakeNet, WHO};
+use fake::{CALLER, FakeNet};
 
 const RW: Access = Access { read: true, write: true };
 
 /// Creates a file in the root directory, open for reading and writing.
 async fn make(client: &Client<FakeNet>, name: &str) -> FileHandle {
-    client.create(Ino::ROOT, name.as_bytes(), 0o644, RW, false, false, WHO).await.unwrap().1
+    client.create(Ino::ROOT, name.as_bytes(), 0o644, RW, false, false, CALLER).await.unwrap().1
 }
 
 async fn put(client: &Client<FakeNet>, file: &FileHandle, offset: u64, data: &Bytes) {

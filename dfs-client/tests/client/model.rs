@@ -9,7 +9,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX, CHUNK_SIZE_MIN, IO_MAX};
 
-use crate::fake::{FakeNet, Fault, WHO, pattern, resize};
+use crate::fake::{CALLER, FakeNet, Fault, pattern, resize};
 use crate::{RW, get, make};
 
 struct Dice(u64);
@@ -85,7 +85,7 @@ fn plan_fault(net: &FakeNet, dice: &mut Dice) {
     let fault = match dice.below(5) {
         0 => Fault::LoseReply,
         1 => Fault::LoseRequest,
-        2 => Fault::Answer(Status::Recovering),
+        2 => Fault::Refuse(Status::Recovering),
         3 => Fault::Slow(Duration::from_millis(30)),
         _ => Fault::Unreachable { dead: false },
     };
@@ -153,7 +153,7 @@ async fn run(seed: u64, faults: bool, recalls: bool) {
             10 => punch(&client, &file, &mut model, (at, len), &mut dice).await,
             7 => {
                 let set = SetAttrs { size: Some(at), ..SetAttrs::default() };
-                let attr = client.setattr(ino, None, set, WHO).await.unwrap();
+                let attr = client.setattr(ino, None, set, CALLER).await.unwrap();
                 assert_eq!(attr.size, at);
                 resize(&mut model, at as usize);
             }
@@ -164,7 +164,7 @@ async fn run(seed: u64, faults: bool, recalls: bool) {
                     client.flush(&file).await.unwrap();
                     client.release(file);
                     tokio::time::sleep(Duration::from_millis(dice.below(30))).await;
-                    file = client.open(ino, RW, false, WHO).await.unwrap();
+                    file = client.open(ino, RW, false, CALLER).await.unwrap();
                 }
                 assert_eq!(client.getattr(ino).await.unwrap().size, model.len() as u64);
             }

@@ -7,10 +7,10 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{AskSize, Attr, Callback, FileKind, Name, READDIR_MAX, TellSize};
 use dfs_proto::request::Op;
 
-use crate::fake::{FakeNet, Fault, File, WHO, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, File, pattern};
 use crate::{RW, make, put};
 
-async fn settle() {
+async fn let_tasks_run() {
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
 
@@ -26,7 +26,7 @@ async fn callback_is_acknowledged_after_invalidation() {
     net.take_log();
     let names = vec![(Ino::ROOT, Name::from(&b"b"[..]))];
     net.notify(&Callback { number: 3, inos: vec![ino], names, ..Callback::default() });
-    settle().await;
+    let_tasks_run().await;
     assert_eq!((client.trust(ino, told.told), client.try_getattr(ino)), (Duration::ZERO, None));
     let changed = kernel.changed.lock().unwrap().clone();
     assert_eq!((changed.len(), &changed[0].inos[..]), (1, &[ino][..]));
@@ -41,11 +41,11 @@ async fn caches_are_invalidated_before_a_resume() {
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
     let told = client.getattr(file.ino()).await.unwrap();
-    let before = *kernel.forgotten.lock().unwrap();
+    let before = *kernel.full_invalidations.lock().unwrap();
     net.take_log();
     net.cut_links();
-    settle().await;
-    assert_eq!(*kernel.forgotten.lock().unwrap(), before + 1);
+    let_tasks_run().await;
+    assert_eq!(*kernel.full_invalidations.lock().unwrap(), before + 1);
     assert_eq!(client.trust(file.ino(), told.told), Duration::ZERO);
     assert_eq!(net.take_log().first(), Some(&Op::ResumeSession));
 }
@@ -74,14 +74,14 @@ async fn name_created_before_the_mkdir_reply_is_not_cached_as_absent() {
     for (name, wait) in [("first", 0), ("second", 50)] {
         net.fault(Op::Mkdir, Fault::LateReply(Duration::from_millis(wait)));
         let theirs = client.clone();
-        let making = tokio::spawn(async move { theirs.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.unwrap() });
+        let mkdir = tokio::spawn(async move { theirs.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.unwrap() });
         tokio::time::sleep(Duration::from_millis(10)).await;
         let dir = *net.world().master.dirs.last().unwrap();
-        client.create(dir, name.as_bytes(), 0o644, RW, true, false, WHO).await.unwrap();
-        assert_eq!(making.await.unwrap().ino, dir);
+        client.create(dir, name.as_bytes(), 0o644, RW, true, false, CALLER).await.unwrap();
+        assert_eq!(mkdir.await.unwrap().ino, dir);
         assert_eq!(client.told_absent(dir, name.as_bytes()), None, "{name}");
         let known = client.told_absent(dir, b"x").is_some();
-        assert_eq!(known, wait == 0, "known only where nothing was made before");
+        assert_eq!(known, wait == 0, "cached only if no name was created before the reply");
     }
 }
 
@@ -90,16 +90,16 @@ async fn name_created_before_the_mkdir_reply_is_not_cached_as_absent() {
 async fn callback_before_the_mkdir_reply_revokes_its_lease() {
     let net = FakeNet::new();
     let client = net.client().await;
-    let quiet = client.mkdir(Ino::ROOT, b"c", 0o755, WHO).await.unwrap();
+    let quiet = client.mkdir(Ino::ROOT, b"c", 0o755, CALLER).await.unwrap();
     assert!(client.trust(quiet.ino, quiet.told) > Duration::from_secs(5));
     assert!(client.trust_name(Ino::ROOT, quiet.told) > Duration::from_secs(5));
     net.fault(Op::Mkdir, Fault::LateReply(Duration::from_millis(100)));
     let theirs = client.clone();
-    let making = tokio::spawn(async move { theirs.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.unwrap() });
-    settle().await;
+    let mkdir = tokio::spawn(async move { theirs.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.unwrap() });
+    let_tasks_run().await;
     let dir = *net.world().master.dirs.last().unwrap();
     net.notify(&Callback { number: 1, inos: vec![dir], ..Callback::default() });
-    assert_eq!(client.trust(dir, making.await.unwrap().told), Duration::ZERO);
+    assert_eq!(client.trust(dir, mkdir.await.unwrap().told), Duration::ZERO);
 }
 
 /// The master leases the attributes of the existing file, but not its directory.
@@ -108,7 +108,7 @@ async fn create_of_an_existing_file_does_not_lease_its_name() {
     let net = FakeNet::new();
     let client = net.client().await;
     make(&client, "a").await;
-    let (found, _file) = client.create(Ino::ROOT, b"a", 0o644, RW, false, false, WHO).await.unwrap();
+    let (found, _file) = client.create(Ino::ROOT, b"a", 0o644, RW, false, false, CALLER).await.unwrap();
     assert_eq!(client.trust_name(Ino::ROOT, found.told), Duration::ZERO);
 }
 
@@ -118,19 +118,19 @@ async fn timed_out_change_invalidates_all_kernel_caches() {
     let net = FakeNet::new();
     let (client, kernel) =
         net.client_with(|config| config.patience = Patience::Soft(Duration::from_secs(1))).await;
-    let before = *kernel.forgotten.lock().unwrap();
+    let before = *kernel.full_invalidations.lock().unwrap();
     net.fault(Op::Mkdir, Fault::LateReply(Duration::from_secs(60)));
-    assert_eq!(client.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.err(), Some(Error::TimedOut));
-    assert_eq!(*kernel.forgotten.lock().unwrap(), before + 1);
+    assert_eq!(client.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.err(), Some(Error::TimedOut));
+    assert_eq!(*kernel.full_invalidations.lock().unwrap(), before + 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn negative_entry_has_the_lease_of_its_directory() {
     let net = FakeNet::new();
     let client = net.client().await;
-    let dir = client.mkdir(Ino::ROOT, b"d", 0o755, WHO).await.unwrap().ino;
+    let dir = client.mkdir(Ino::ROOT, b"d", 0o755, CALLER).await.unwrap().ino;
     let left = || client.told_absent(dir, b"x").map(|told| client.trust(dir, told));
-    assert_eq!(left(), Some(Duration::ZERO), "nobody has asked for the directory yet");
+    assert_eq!(left(), Some(Duration::ZERO), "the directory has no lease yet");
     let file =
         File { attr: Attr::new(dir, FileKind::Dir), chunks: Default::default(), grant: None, opens: 0 };
     net.world().master.files.insert(dir, file);
@@ -138,7 +138,7 @@ async fn negative_entry_has_the_lease_of_its_directory() {
     assert!(left() > Some(Duration::from_secs(5)));
     let names = vec![(dir, Name::from(&b"y"[..]))];
     net.notify(&Callback { number: 1, names, ..Callback::default() });
-    settle().await;
+    let_tasks_run().await;
     assert_eq!(left(), None);
 }
 
@@ -151,12 +151,12 @@ async fn buffered_size_is_reported_to_another_client() {
     net.take_log();
     let ino = file.ino();
     net.notify(&AskSize { ino, number: 7 });
-    settle().await;
+    let_tasks_run().await;
     assert_eq!(net.world().master.sizes, [TellSize { ino, number: 7, size: 5000 }]);
-    assert_eq!(net.take_log(), [Op::Commit, Op::TellSize], "its time first, and no bytes");
+    assert_eq!(net.take_log(), [Op::Commit, Op::TellSize], "the mtime is committed first, without data");
     // For a file that is not in the inode table, the master already has the size.
     net.notify(&AskSize { ino: Ino(999), number: 8 });
-    settle().await;
+    let_tasks_run().await;
     assert_eq!(net.world().master.sizes[1], TellSize { ino: Ino(999), number: 8, size: 0 });
 }
 
@@ -176,7 +176,7 @@ async fn listing_is_cached_until_the_directory_or_an_entry_changes() {
     };
     assert_eq!([list().await, list().await], [(true, 0), (false, 0)]);
 
-    let file = client.open(ino, RW, false, WHO).await.unwrap();
+    let file = client.open(ino, RW, false, CALLER).await.unwrap();
     put(&client, &file, 0, &pattern(10, 1)).await;
     client.flush(&file).await.unwrap();
     assert_eq!([list().await, list().await], [(true, 10), (true, 10)], "it is open for writing");
@@ -187,13 +187,13 @@ async fn listing_is_cached_until_the_directory_or_an_entry_changes() {
 
     for changed in [ino, Ino::ROOT] {
         net.notify(&Callback { number: changed.0, inos: vec![changed], ..Callback::default() });
-        settle().await;
+        let_tasks_run().await;
         assert_eq!([list().await, list().await], [(true, 20), (false, 20)]);
     }
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(list().await, (false, 20));
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(list().await, (true, 20), "the promise is about to end");
+    assert_eq!(list().await, (true, 20), "the lease is about to expire");
 }
 
 #[tokio::test(start_paused = true)]
@@ -212,13 +212,13 @@ async fn listing_continues_from_the_cache_while_other_names_change() {
     let after = async |inos: &[Ino], dirs: &[Ino]| {
         let names = vec![(Ino::ROOT, Name::from(&b"other"[..]))];
         net.notify(&Callback { inos: inos.to_vec(), names, dirs: dirs.to_vec(), ..Callback::default() });
-        settle().await;
+        let_tasks_run().await;
         let cookies = [cookie, second.entries.last().unwrap().cookie];
-        let is_believed = !client.trust_listed(Ino::ROOT, first.told).is_zero();
-        (cookies.map(|cookie| client.try_readdir(&dir, cookie).is_some()), is_believed)
+        let is_valid = !client.trust_listed(Ino::ROOT, first.told).is_zero();
+        (cookies.map(|cookie| client.try_readdir(&dir, cookie).is_some()), is_valid)
     };
     assert_eq!(after(&[], &[]).await, ([true, true], true));
-    assert_eq!(client.trust(Ino::ROOT, first.told), Duration::ZERO, "the listing is whole no more");
+    assert_eq!(client.trust(Ino::ROOT, first.told), Duration::ZERO, "the listing is no longer complete");
     assert_eq!(after(&[second.entries[9].ino], &[]).await, ([false, true], true));
     assert_eq!(after(&[], &[Ino::ROOT]).await, ([false, false], false));
 }
@@ -235,9 +235,9 @@ async fn rewound_listing_discards_an_earlier_prefetched_page() {
     let cookie = client.readdir(&dir, 0).await.unwrap().entries.last().unwrap().cookie;
     net.fault(Op::Readdir, Fault::LateReply(Duration::from_millis(80)));
     client.try_readdir(&dir, cookie).unwrap();
-    settle().await;
+    let_tasks_run().await;
     client.readdir(&dir, 0).await.unwrap();
-    settle().await;
+    let_tasks_run().await;
     assert!(client.try_readdir(&dir, READDIR_MAX.into()).is_none());
 }
 
@@ -249,7 +249,7 @@ async fn listing_shows_a_file_from_a_timed_out_create() {
     assert_eq!(count().await, 0);
     net.fault(Op::Create, Fault::LateReply(Duration::from_secs(60)));
     assert_eq!(
-        client.create(Ino::ROOT, b"a", 0o644, RW, true, false, WHO).await.err(),
+        client.create(Ino::ROOT, b"a", 0o644, RW, true, false, CALLER).await.err(),
         Some(Error::TimedOut)
     );
     assert_eq!(count().await, 1);

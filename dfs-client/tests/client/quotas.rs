@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use tokio::time::sleep;
 
-use crate::fake::{ALLOWANCE, CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{ALLOWANCE, CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 const BLOCK: u64 = 4096;
@@ -80,7 +80,7 @@ async fn allowances_are_renewed_ahead_and_expire() {
     assert_eq!(uncommitted, [0, 5, 10]);
     sleep(Duration::from_millis(ALLOWANCE.valid_ms)).await;
     assert_eq!(client.try_write(&file, 14 * BLOCK, b"x", false), None);
-    net.fault(Op::Reserve, Fault::Answer(Status::Recovering));
+    net.fault(Op::Reserve, Fault::Refuse(Status::Recovering));
     net.fault(Op::Reserve, Fault::LoseReply);
     assert_eq!(write(&client, &file, 14 * BLOCK, 1).await, Ok(()));
 }
@@ -90,7 +90,7 @@ async fn holes_are_charged_and_allocated_blocks_are_not() {
     for shared in [false, true] {
         let (_net, client, file) = limited(shared).await;
         let extend = SetAttrs { size: Some(1 << 30), ..SetAttrs::default() };
-        client.setattr(file.ino(), Some(&file), extend, WHO).await.unwrap();
+        client.setattr(file.ino(), Some(&file), extend, CALLER).await.unwrap();
         for block in 0..LIMIT / BLOCK {
             assert_eq!(write(&client, &file, 3 * block * BLOCK, BLOCK).await, Ok(()));
         }
@@ -113,7 +113,7 @@ async fn holes_are_charged_and_allocated_blocks_are_not() {
 #[tokio::test(start_paused = true)]
 async fn refused_chunk_fails_the_write_and_not_the_close() {
     let (net, client, file) = limited(false).await;
-    net.fault(Op::MapWrite, Fault::Answer(Status::Quota));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::Quota));
     assert_eq!(write(&client, &file, u64::from(CHUNK), 1).await, Err(Error::Quota));
     assert_eq!(client.flush(&file).await, Ok(()));
 }
@@ -172,7 +172,7 @@ async fn older_master_is_sent_no_unknown_operation() {
     net.cut_links();
     sleep(Duration::from_millis(100)).await;
     net.take_log();
-    let staged = client.create_staged(Ino::ROOT, None, 0o644.into(), WHO).await.map(drop);
+    let staged = client.create_staged(Ino::ROOT, None, 0o644.into(), CALLER).await.map(drop);
     let path = client.path_of(Ino::ROOT, Ino::ROOT).await.map(drop);
     let listing = client.readdir_with_xattr(Ino::ROOT, 0, b"user.a").await.map(drop);
     assert_eq!([staged, path, listing], [Err(Error::NotSupported); 3]);
@@ -276,7 +276,7 @@ async fn chown_follows_the_flush_where_owners_have_quotas() {
 async fn write_is_charged_only_after_the_allocated_blocks() {
     let (_net, client, file) = limited(false).await;
     let extend = SetAttrs { size: Some(2 * LIMIT), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), extend, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(&file), extend, CALLER).await.unwrap();
     write(&client, &file, 0, LIMIT - BLOCK).await.unwrap();
     assert_eq!(write(&client, &file, 0, LIMIT + 1).await, Err(Error::Quota));
     assert_eq!(write(&client, &file, 0, LIMIT).await, Ok(()));

@@ -12,7 +12,7 @@ use dfs_proto::units::{FILE_SIZE_MAX, Timespec};
 use tokio::task::JoinSet;
 use tokio::time::{advance, sleep, timeout};
 
-use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 const STALL: Duration = Duration::from_millis(200);
@@ -32,8 +32,8 @@ async fn setup(shared: bool) -> (FakeNet, Client<FakeNet>, FileHandle) {
 #[tokio::test(start_paused = true)]
 async fn invalid_calls_fail_and_change_nothing() {
     let (_, client, file) = setup(false).await;
-    let reader = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
-    let writer = client.open(file.ino(), Access { read: false, write: true }, false, WHO).await.unwrap();
+    let reader = client.open(file.ino(), Access { read: true, write: false }, false, CALLER).await.unwrap();
+    let writer = client.open(file.ino(), Access { read: false, write: true }, false, CALLER).await.unwrap();
     assert_eq!(client.write(&reader, 0, "x".into(), false).await, Err(Error::BadHandle));
     assert_eq!(client.try_read(&writer, 0, 1), None);
     assert_eq!(client.read(&writer, 0, 1).await, Err(Error::BadHandle));
@@ -57,7 +57,7 @@ async fn last_possible_byte_is_stored() {
 async fn block_corrupt_on_all_replicas_fails_after_bounded_retries() {
     let (net, client, file) = setup(true).await;
     for op in [Op::Read, Op::Write].repeat(100) {
-        net.fault(op, Fault::Answer(Status::Corrupt));
+        net.fault(op, Fault::Refuse(Status::Corrupt));
     }
     assert_eq!(client.read(&file, 0, 100).await, Err(Error::Io));
     assert_eq!(client.write(&file, 0, "x".into(), false).await, Err(Error::Io));
@@ -66,27 +66,27 @@ async fn block_corrupt_on_all_replicas_fails_after_bounded_retries() {
 #[tokio::test(start_paused = true)]
 async fn read_skips_a_missing_replica_and_reports_a_final_refusal() {
     let (net, client, file) = setup(true).await;
-    net.fault(Op::Read, Fault::Answer(Status::NoChunk));
+    net.fault(Op::Read, Fault::Refuse(Status::NoChunk));
     assert_eq!(get(&client, &file, 0, 100).await, OLD);
-    net.fault(Op::Read, Fault::Answer(Status::Invalid));
+    net.fault(Op::Read, Fault::Refuse(Status::Invalid));
     assert_eq!(client.read(&file, 0, 100).await, Err(Error::Invalid));
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_prefetch_is_read_again() {
     let (net, client, file) = setup(false).await;
-    net.fault(Op::Read, Fault::Answer(Status::Invalid));
+    net.fault(Op::Read, Fault::Refuse(Status::Invalid));
     assert_eq!(get(&client, &file, 0, 3).await, "old");
 }
 
 #[tokio::test(start_paused = true)]
 async fn fsync_succeeds_only_after_a_valid_reply() {
     let (net, client, file) = setup(false).await;
-    net.fault(Op::Sync, Fault::Answer(Status::NoSpace));
+    net.fault(Op::Sync, Fault::Refuse(Status::NoSpace));
     assert_eq!(client.fsync(&file, false).await, Err(Error::NoSpace));
     net.take_log();
-    net.fault(Op::Sync, Fault::Answer(Status::Overloaded));
-    net.fault(Op::Sync, Fault::Answer(Status::OldEpoch));
+    net.fault(Op::Sync, Fault::Refuse(Status::Overloaded));
+    net.fault(Op::Sync, Fault::Refuse(Status::OldEpoch));
     net.fault(Op::Sync, Fault::Spoil(|reply| reply.meta = Bytes::new()));
     assert_eq!(client.fsync(&file, false).await, Ok(()));
     assert_eq!(net.take_log().iter().filter(|op| **op == Op::Sync).count(), 4);
@@ -142,7 +142,7 @@ async fn append_is_buffered_if_a_grant_arrives_before_its_turn() {
     let extend = async {
         sleep(STALL / 2).await;
         net.world().master.shared = false;
-        let granted = client.open(file.ino(), RW, false, WHO).await.unwrap();
+        let granted = client.open(file.ino(), RW, false, CALLER).await.unwrap();
         put(&client, &granted, 8, &", more".into()).await;
     };
     assert_eq!(tokio::join!(client.write(&file, 0, ", end".into(), true), extend).0, Ok(5));
@@ -166,7 +166,7 @@ async fn writes_beyond_the_operation_window_wait_for_the_oldest() {
 #[tokio::test(start_paused = true)]
 async fn punch_succeeds_when_the_master_keeps_the_empty_chunk() {
     let (net, client, file) = setup(false).await;
-    net.fault(Op::DropHoles, Fault::Answer(Status::Busy));
+    net.fault(Op::DropHoles, Fault::Refuse(Status::Busy));
     assert_eq!(client.punch(&file, 0, CHUNK.into()).await, Ok(()));
     assert_eq!(net.world().dropped, 0);
     assert_eq!(get(&client, &file, 0, 100).await, vec![0; OLD.len()]);
@@ -181,7 +181,7 @@ async fn reply_overtaken_by_a_commit_never_shows_the_new_size_with_the_old_mtime
         net.fault(op, Fault::LateReply(STALL));
         let stat = async {
             match op {
-                Op::Lookup => Some(client.lookup(Ino::ROOT, b"a", WHO).await.unwrap().attr),
+                Op::Lookup => Some(client.lookup(Ino::ROOT, b"a", CALLER).await.unwrap().attr),
                 _ => client.readdir(&client.opendir(Ino::ROOT), 0).await.unwrap().entries[0].attr,
             }
         };
@@ -204,7 +204,7 @@ async fn write_and_extend_replace_a_deferred_mtime() {
         let file = make(&client, name).await;
         put(&client, &file, 0, &OLD.into()).await;
         let set = SetAttrs { mtime: Some(SetTime::At(past)), ..SetAttrs::default() };
-        client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+        client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
         match name {
             "write" => put(&client, &file, 0, &"new".into()).await,
             _ => client.extend(&file, 100).await.unwrap(),

@@ -9,7 +9,7 @@ use dfs_proto::meta::Access;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
-use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
@@ -18,7 +18,7 @@ async fn only_the_handle_with_buffered_writes_fails_with_its_session() {
     let (client, kernel) = net.client_with(|_| ()).await;
     let clean = make(&client, "clean").await;
     let dirty = make(&client, "dirty").await;
-    let other = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
+    let other = client.open(dirty.ino(), RW, false, CALLER).await.unwrap();
     assert_eq!(client.try_write(&dirty, 0, b"buffered", false), Some(Ok(8)));
     net.world().master.end_sessions();
     net.cut_links();
@@ -31,7 +31,7 @@ async fn only_the_handle_with_buffered_writes_fails_with_its_session() {
     assert_eq!(client.read(&clean, 0, 1).await, Ok(Bytes::new()));
     assert_eq!([&dirty, &other, &clean].map(FileHandle::is_stale), [true, false, false]);
     assert_eq!(kernel.invalidated.lock().unwrap().len(), 2);
-    let again = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
+    let again = client.open(dirty.ino(), RW, false, CALLER).await.unwrap();
     put(&client, &again, 0, &pattern(10, 1)).await;
     client.flush(&again).await.unwrap();
     assert_eq!(get(&client, &again, 0, 10).await, pattern(10, 1));
@@ -53,7 +53,7 @@ async fn changes_of_an_ended_session_fail_fsync_only_if_the_master_lost_them() {
         }
         // The close of this handle is deferred.
         let read = Access { read: true, write: false };
-        client.release(client.open(inos[1], read, false, WHO).await.unwrap());
+        client.release(client.open(inos[1], read, false, CALLER).await.unwrap());
         {
             let master = &mut net.world().master;
             master.end_sessions();
@@ -63,7 +63,7 @@ async fn changes_of_an_ended_session_fail_fsync_only_if_the_master_lost_them() {
         net.fault(Op::OpenSession, Fault::LoseRequest);
         net.cut_links();
         for ino in inos {
-            let file = client.open(ino, RW, false, WHO).await.unwrap();
+            let file = client.open(ino, RW, false, CALLER).await.unwrap();
             assert_eq!(client.fsync(&file, false).await, told);
         }
         assert_eq!(client.fsyncdir(&client.opendir(Ino::ROOT)).await, told);
@@ -78,7 +78,7 @@ async fn open_overtaken_by_the_session_end_is_repeated_in_the_next() {
         let client = net.client().await;
         net.fault(Op::Open, fault);
         let theirs = client.clone();
-        let open = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await });
+        let open = tokio::spawn(async move { theirs.open(ino, RW, false, CALLER).await });
         tokio::time::sleep(Duration::from_millis(10)).await;
         net.world().master.end_sessions();
         net.cut_links();
@@ -137,13 +137,13 @@ async fn reads_work_after_the_master_returns_to_a_lower_term() {
 }
 
 /// Returns an open file of 5,000 bytes whose truncation to 4,000 the master has lost.
-async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
+async fn lost_truncation(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "a").await;
     put(client, &file, 0, &pattern(5000, 1)).await;
     client.fsync(&file, false).await.unwrap();
     let before = net.world().master.files[&file.ino()].attr;
     let set = SetAttrs { size: Some(4000), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
     // The data reaches the servers, and its mtime stays uncommitted.
     put(client, &file, 0, &pattern(CHUNK as usize, 1)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -157,7 +157,7 @@ async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
 async fn fsync_succeeds_after_the_master_loses_a_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
-    let file = cut_in_vain(&net, &client).await;
+    let file = lost_truncation(&net, &client).await;
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(client.flush(&file).await, Ok(()));
@@ -169,7 +169,7 @@ async fn refused_commit_reveals_a_lost_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
     // The link stays up, so nothing else reports the loss. The same happens if a late reply undoes that report.
-    let file = cut_in_vain(&net, &client).await;
+    let file = lost_truncation(&net, &client).await;
     assert_eq!(tokio::time::timeout(Duration::from_secs(1), client.flush(&file)).await, Ok(Ok(())));
 }
 
@@ -177,7 +177,7 @@ async fn refused_commit_reveals_a_lost_truncation() {
 async fn write_after_a_lost_truncation_is_committed() {
     let net = FakeNet::new();
     let client = net.client().await;
-    let file = cut_in_vain(&net, &client).await;
+    let file = lost_truncation(&net, &client).await;
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(100)).await;
     // A full window, which is sent at once.
@@ -206,7 +206,7 @@ async fn fsync_after_reopening_covers_writes_of_earlier_sessions() {
         net.world().master.tail_lost = lost;
         net.world().master.not_durable = 0;
         // The first handle stays suspended for the whole second session.
-        net.fault(Op::Open, Fault::Answer(Status::ReadOnly));
+        net.fault(Op::Open, Fault::Refuse(Status::ReadOnly));
         expire(&net).await;
         net.world().master.tail_lost = false;
         expire(&net).await;
@@ -272,7 +272,7 @@ async fn unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             expire(&net).await;
         };
-        let (result, ()) = tokio::join!(client.setattr(file.ino(), Some(&file), set, WHO), outage);
+        let (result, ()) = tokio::join!(client.setattr(file.ino(), Some(&file), set, CALLER), outage);
         assert_eq!(result.map(|attr| attr.size), expected);
         assert_eq!(get(&client, &file, 0, 10).await.len(), 4);
     }

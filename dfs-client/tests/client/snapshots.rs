@@ -12,7 +12,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 use tokio::time::{Instant, sleep};
 
-use crate::fake::{FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 const MOMENT: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ async fn pause_flushes_and_blocks_only_its_files() {
     let (net, client, file) = written(false).await;
     let other = make(&client, "b").await;
     let chmod = SetAttrs { mode: Some(0o666), ..SetAttrs::default() };
-    assert!(client.try_setattr(file.ino(), &chmod, WHO).is_some());
+    assert!(client.try_setattr(file.ino(), &chmod, CALLER).is_some());
     net.take_log();
     net.fault(Op::Write, Fault::Slow(3 * MOMENT / 2));
     pause(&net, file.ino()).await;
@@ -101,13 +101,13 @@ async fn pause_covers_a_file_whose_create_is_in_flight() {
     });
     assert_eq!(client.try_write(&file, 0, b"x", false), None);
     let chmod = SetAttrs { mode: Some(0o666), ..SetAttrs::default() };
-    assert!(client.try_setattr(file.ino(), &chmod, WHO).is_none());
+    assert!(client.try_setattr(file.ino(), &chmod, CALLER).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_flush_is_not_reported_as_done() {
     let (net, _client, file) = written(false).await;
-    net.fault(Op::Commit, Fault::Answer(Status::Io));
+    net.fault(Op::Commit, Fault::Refuse(Status::Io));
     pause(&net, file.ino()).await;
     pause(&net, file.ino()).await;
     assert_eq!(net.world().master.protection.paused, [Paused { flushed: false, ..FLUSHED }, FLUSHED]);
@@ -126,7 +126,7 @@ async fn server_side_copy_commits_during_a_pause() {
 async fn delayed_truncating_open_does_not_block_the_flush() {
     let (net, client, file) = written(false).await;
     net.fault(Op::Open, Fault::Slow(10 * MOMENT));
-    let (opened, ()) = tokio::join!(client.open(file.ino(), RW, true, WHO), async {
+    let (opened, ()) = tokio::join!(client.open(file.ino(), RW, true, CALLER), async {
         sleep(MOMENT).await;
         pause(&net, file.ino()).await;
         assert_eq!(net.world().master.protection.paused, [FLUSHED]);
@@ -163,7 +163,7 @@ async fn late_open_reply_does_not_bring_back_a_replaced_chunk() {
     net.world().snapshot();
     net.fault(Op::Open, Fault::LateReply(MOMENT));
     let (opened, ()) =
-        tokio::join!(client.open(file.ino(), Access { read: true, write: false }, false, WHO), async {
+        tokio::join!(client.open(file.ino(), Access { read: true, write: false }, false, CALLER), async {
             sleep(MOMENT / 2).await;
             put(&client, &file, 0, &pattern(5000, 2)).await;
             client.flush(&file).await.unwrap();
@@ -197,11 +197,11 @@ async fn fsync_of_a_held_chunk_copies_nothing_and_reports_a_loss() {
 async fn snapshot_inodes_refuse_changes_without_a_request() {
     let (net, client, _file) = written(true).await;
     let ino = Ino(1 << Ino::LIVE_BITS | 101);
-    assert_eq!(client.open(ino, RW, false, WHO).await.err(), Some(Error::ReadOnly));
-    assert_eq!(client.setattr(ino, None, SetAttrs::default(), WHO).await, Err(Error::ReadOnly));
-    assert_eq!(client.removexattr(ino, b"user.a", WHO).await, Err(Error::ReadOnly));
+    assert_eq!(client.open(ino, RW, false, CALLER).await.err(), Some(Error::ReadOnly));
+    assert_eq!(client.setattr(ino, None, SetAttrs::default(), CALLER).await, Err(Error::ReadOnly));
+    assert_eq!(client.removexattr(ino, b"user.a", CALLER).await, Err(Error::ReadOnly));
     assert_eq!(client.accessed(ino).await, Ok(()));
     assert_eq!(net.take_log(), []);
-    let dir = client.mkdir(Ino::ROOT, b"dir", 0o755, WHO).await.unwrap().ino;
+    let dir = client.mkdir(Ino::ROOT, b"dir", 0o755, CALLER).await.unwrap().ino;
     assert!(client.told_absent(dir, b"other").is_some() && client.told_absent(dir, b".snapshots").is_none());
 }

@@ -52,7 +52,7 @@ async fn punch_drops_buffered_data_and_keeps_the_size() {
         let stored = world.servers.chunks.values().map(Vec::len).sum::<usize>();
         assert_eq!((stored, world.master.files[&file.ino()].attr.size), (4096, 5000), "the first 1000 bytes");
     }
-    let again = client.open(file.ino(), crate::RW, false, crate::fake::WHO).await.unwrap();
+    let again = client.open(file.ino(), crate::RW, false, crate::fake::CALLER).await.unwrap();
     let bytes = get(&client, &again, 0, 1 << 20).await;
     assert!(bytes[..1000] == pattern(1000, 1)[..] && bytes[1000..].iter().all(|b| *b == 0));
 }
@@ -77,7 +77,11 @@ async fn write_to_a_dropped_chunk_allocates_a_new_one() {
     put(&client, &file, chunk + 50, &pattern(100, 4)).await;
     client.fsync(&file, false).await.unwrap();
     let log = net.take_log();
-    assert_eq!(log.iter().filter(|op| **op == Op::Write).count(), 1, "the old place is not tried: {log:?}");
+    assert_eq!(
+        log.iter().filter(|op| **op == Op::Write).count(),
+        1,
+        "the old location is not tried: {log:?}"
+    );
     let bytes = get(&client, &file, chunk, 1 << 20).await;
     assert!(bytes.len() as u64 == chunk + 100 && bytes[50..150] == pattern(100, 4)[..]);
     assert!(bytes[..50].iter().chain(&bytes[150..]).all(|byte| *byte == 0));
@@ -97,7 +101,7 @@ async fn chunk_with_a_write_in_flight_is_not_dropped() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         net.world().master.shared = false;
         // An open that brings the write grant.
-        let again = client.open(file.ino(), crate::RW, false, crate::fake::WHO).await.unwrap();
+        let again = client.open(file.ino(), crate::RW, false, crate::fake::CALLER).await.unwrap();
         client.punch(&again, 0, u64::from(CHUNK)).await.unwrap();
         assert_eq!(net.world().dropped, 0);
     });
@@ -114,7 +118,7 @@ async fn refused_punch_loses_nothing() {
     put(&client, &file, 0, &pattern(CHUNK as usize, 1)).await;
     client.flush(&file).await.unwrap();
     put(&client, &file, 100, &pattern(100, 7)).await;
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
     assert_eq!(client.punch(&file, 50, 1000).await, Err(Error::NoSpace));
     assert_eq!(get(&client, &file, 100, 100).await, pattern(100, 7));
     client.flush(&file).await.unwrap();
@@ -136,7 +140,7 @@ async fn punch_and_extend_without_a_grant_commit_before_returning() {
     let attr = net.world().master.files[&file.ino()].attr;
     assert!(attr.mtime > before && attr.size == 9000);
     // After a concurrent truncation, the extension still applies and the truncated data stays removed.
-    net.world().master.cut(file.ino(), 10);
+    net.world().master.truncate_file(file.ino(), 10);
     client.extend(&file, 20_000).await.unwrap();
     client.extend(&file, 5).await.unwrap();
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 20_000);
@@ -171,8 +175,8 @@ async fn punch_does_not_use_a_location_from_before_a_truncation() {
     net.world().master.shared = true;
     let file = make(&one, "a").await;
     put(&one, &file, 0, &pattern(9000, 1)).await;
-    let there = two.open(file.ino(), crate::RW, false, crate::fake::WHO).await.unwrap();
-    net.world().master.cut(file.ino(), 0);
+    let there = two.open(file.ino(), crate::RW, false, crate::fake::CALLER).await.unwrap();
+    net.world().master.truncate_file(file.ino(), 0);
     put(&two, &there, 0, &pattern(9000, 2)).await;
     // This client learns of the truncation. Its cached chunk differs from the one in the map.
     one.getattr(file.ino()).await.unwrap();
@@ -189,13 +193,13 @@ async fn punch_of_a_truncated_chunk_allocates_none() {
     let file = make(&one, "a").await;
     // Uses the second chunk, because an open returns the location of the first.
     put(&one, &file, u64::from(CHUNK), &pattern(9000, 1)).await;
-    let there = two.open(file.ino(), crate::RW, false, crate::fake::WHO).await.unwrap();
+    let there = two.open(file.ino(), crate::RW, false, crate::fake::CALLER).await.unwrap();
     net.fault(Op::MapWrite, Fault::Slow(Duration::from_millis(50)));
     let (punched, ()) = tokio::join!(two.punch(&there, u64::from(CHUNK), 5000), async {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        net.world().master.cut(file.ino(), 0);
+        net.world().master.truncate_file(file.ino(), 0);
     });
     punched.unwrap();
     assert_eq!(net.world().faults.values().map(|faults| faults.len()).sum::<usize>(), 0);
-    assert!(net.world().master.files[&file.ino()].chunks.is_empty(), "a chunk that nobody writes");
+    assert!(net.world().master.files[&file.ino()].chunks.is_empty(), "an unwritten chunk was allocated");
 }

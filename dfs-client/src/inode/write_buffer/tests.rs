@@ -14,7 +14,7 @@ fn small() -> ChunkSize {
 enum Step {
     Write { offset: usize, len: usize, byte: u8 },
     Take { all: bool },
-    Land { which: usize },
+    Complete { which: usize },
     Truncate { size: usize },
     Punch { from: usize, len: usize },
 }
@@ -24,7 +24,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (0..FILE - 70_000, prop_oneof![1usize..200, 3000usize..9000, 60_000usize..70_000], any::<u8>())
             .prop_map(|(offset, len, byte)| Step::Write { offset, len, byte }),
         3 => any::<bool>().prop_map(|all| Step::Take { all }),
-        2 => (0usize..8).prop_map(|which| Step::Land { which }),
+        2 => (0usize..8).prop_map(|which| Step::Complete { which }),
         1 => (0..FILE).prop_map(|size| Step::Truncate { size }),
         2 => (0..FILE - 70_000, prop_oneof![1usize..200, 1usize..70_000])
             .prop_map(|(from, len)| Step::Punch { from, len }),
@@ -32,7 +32,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Checks that a batch is well-formed, and applies it to the model of the servers.
-fn land(store: &mut [u8], batch: &Batch) {
+fn apply(store: &mut [u8], batch: &Batch) {
     let mut parts = batch.parts.concat().into_iter();
     let base = usize::try_from(batch.index.0).unwrap() * usize::try_from(CHUNK_SIZE_MIN).unwrap();
     let mut last_end = None;
@@ -53,7 +53,7 @@ fn land(store: &mut [u8], batch: &Batch) {
 fn run(steps: Vec<Step>) {
     let mut dirty = WriteBuffer::new(small());
     let (mut model, mut store) = (vec![0u8; FILE], vec![0u8; FILE]);
-    let mut air: Vec<Batch> = Vec::new();
+    let mut in_flight: Vec<Batch> = Vec::new();
     let mut memory = 0;
     for step in steps {
         match step {
@@ -62,18 +62,18 @@ fn run(steps: Vec<Step>) {
                 memory += dirty.write(u64::try_from(offset).unwrap(), &data);
                 model[offset..offset + len].copy_from_slice(&data);
             }
-            Step::Take { all } => air.extend(dirty.take(all)),
-            Step::Land { which } => {
-                if !air.is_empty() {
-                    let batch = air.swap_remove(which % air.len());
-                    land(&mut store, &batch);
-                    memory -= dirty.landed(batch.flight);
+            Step::Take { all } => in_flight.extend(dirty.take(all)),
+            Step::Complete { which } => {
+                if !in_flight.is_empty() {
+                    let batch = in_flight.swap_remove(which % in_flight.len());
+                    apply(&mut store, &batch);
+                    memory -= dirty.complete(batch.id);
                 }
             }
             Step::Punch { from, len } => {
-                for batch in air.drain(..) {
-                    land(&mut store, &batch);
-                    memory -= dirty.landed(batch.flight);
+                for batch in in_flight.drain(..) {
+                    apply(&mut store, &batch);
+                    memory -= dirty.complete(batch.id);
                 }
                 let to = from + len;
                 memory -= dirty.punch(u64::try_from(from).unwrap(), u64::try_from(to).unwrap());
@@ -82,9 +82,9 @@ fn run(steps: Vec<Step>) {
                 store[from..to].fill(0);
             }
             Step::Truncate { size } => {
-                for batch in air.drain(..) {
-                    land(&mut store, &batch);
-                    memory -= dirty.landed(batch.flight);
+                for batch in in_flight.drain(..) {
+                    apply(&mut store, &batch);
+                    memory -= dirty.complete(batch.id);
                 }
                 memory -= dirty.truncate(u64::try_from(size).unwrap());
                 model[size..].fill(0);
@@ -95,19 +95,19 @@ fn run(steps: Vec<Step>) {
         dirty.held(0, u64::try_from(FILE).unwrap()).lay(0, &mut seen);
         assert!(seen == model, "overlay differs");
         assert_eq!(dirty.bytes, dirty.extents.values().map(|e| len_of(e)).sum::<u64>());
-        assert_eq!(memory, dirty.bytes + dirty.flying_bytes + cost_of(dirty.charged));
+        assert_eq!(memory, dirty.bytes + dirty.in_flight_bytes + cost_of(dirty.charged));
         assert_eq!(dirty.full, dirty.windows.values().filter(|len| **len == dirty.window).count());
     }
-    for batch in air.drain(..) {
-        land(&mut store, &batch);
-        memory -= dirty.landed(batch.flight);
+    for batch in in_flight.drain(..) {
+        apply(&mut store, &batch);
+        memory -= dirty.complete(batch.id);
     }
     while let Some(batch) = dirty.take(true) {
-        land(&mut store, &batch);
-        memory -= dirty.landed(batch.flight);
+        apply(&mut store, &batch);
+        memory -= dirty.complete(batch.id);
     }
     assert!(dirty.is_clean());
-    assert_eq!((dirty.bytes, dirty.flying_bytes, memory), (0, 0, 0));
+    assert_eq!((dirty.bytes, dirty.in_flight_bytes, memory), (0, 0, 0));
     assert!(store == model, "stored bytes differ");
 }
 
@@ -152,7 +152,7 @@ fn scattered_writes_are_charged_their_overhead() {
     let mut dirty = WriteBuffer::new(ChunkSize::DEFAULT);
     let small: u64 = (0..100).map(|i| dirty.write(i * 4096, &[1; 16])).sum();
     assert_eq!(small, 100 * (16 + EXTENT_COST));
-    assert_eq!(dirty.write(0, &[2; 16]), 0, "over what is there");
+    assert_eq!(dirty.write(0, &[2; 16]), 0, "an overwrite in place");
     assert_eq!(dirty.truncate(0), small);
 }
 
@@ -169,7 +169,7 @@ fn overwrite_waits_for_the_batch_in_flight() {
     assert!(held.covers(0, 150) && !dirty.held(0, 151).covers(0, 151));
     assert!(dirty.held(10, 20).covers(10, 20));
     assert_eq!((out[49], out[50], out[149]), (1, 2, 2));
-    dirty.landed(first.flight);
+    dirty.complete(first.id);
     assert_eq!(dirty.take(true).unwrap().bytes, 100);
     assert!(dirty.overlaps(149, 10) && !dirty.overlaps(150, 10));
 }

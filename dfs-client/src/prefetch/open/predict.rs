@@ -47,7 +47,7 @@ struct Listing {
     /// The position of the last opened file in each order.
     last: Option<[usize; 3]>,
     /// The order and the position up to which files were predicted.
-    named: (Order, usize),
+    predicted: (Order, usize),
 }
 
 /// Indices into [`Listing::files`].
@@ -61,7 +61,7 @@ struct Sorted {
 
 impl Listing {
     fn new(dir: Ino) -> Listing {
-        Listing { dir, files: Vec::new(), sorted: None, last: None, named: (Order::default(), 0) }
+        Listing { dir, files: Vec::new(), sorted: None, last: None, predicted: (Order::default(), 0) }
     }
 
     /// Returns the files in listed order, and their other orders.
@@ -93,17 +93,17 @@ impl Listing {
     }
 
     /// Returns the position up to which files were predicted in this order.
-    fn named_to(&self, order: Order) -> usize {
-        if self.named.0 == order { self.named.1 } else { 0 }
+    fn predicted_to(&self, order: Order) -> usize {
+        if self.predicted.0 == order { self.predicted.1 } else { 0 }
     }
 
     /// Predicts the files at positions `from..to` that were not predicted yet.
-    fn name(&mut self, order: Order, from: usize, to: usize) -> Vec<Ino> {
-        let (from, to) = (from.max(self.named_to(order)), to.min(self.files.len()));
+    fn predict(&mut self, order: Order, from: usize, to: usize) -> Vec<Ino> {
+        let (from, to) = (from.max(self.predicted_to(order)), to.min(self.files.len()));
         if from >= to {
             return Vec::new();
         }
-        self.named = (order, to);
+        self.predicted = (order, to);
         let (files, sorted) = self.sorted();
         let listed = |place: usize| match order {
             Order::Listed => place,
@@ -134,15 +134,15 @@ impl Reader {
         let known = self.listings.iter().position(|listing| listing.dir == dir);
         let known = known.and_then(|at| self.listings.remove(at)).filter(|_| !starts);
         let mut listing = known.unwrap_or_else(|| Listing::new(dir));
-        let room = FILES_MAX - listing.files.len();
-        let files = entries.iter().filter(|entry| entry.kind == FileKind::File).take(room);
+        let capacity = FILES_MAX - listing.files.len();
+        let files = entries.iter().filter(|entry| entry.kind == FileKind::File).take(capacity);
         listing.files.extend(files.map(|entry| (entry.ino, entry.name.clone())));
         listing.sorted = None;
         if self.unproven >= UNPROVEN_MAX {
-            self.was_wrong();
+            self.note_misprediction();
         }
         let sure = ends && self.run >= SURE;
-        let next = if sure { listing.name(self.order, 0, self.ahead() / 2) } else { Vec::new() };
+        let next = if sure { listing.predict(self.order, 0, self.ahead() / 2) } else { Vec::new() };
         self.unproven += usize::from(!next.is_empty());
         if self.listings.len() >= LISTINGS_MAX {
             let done = self.listings.iter().position(|listing| !listing.has_more(self.order));
@@ -168,11 +168,11 @@ impl Reader {
         let possible =
             orders.filter_map(|order| Some((left_out(order).filter(|left| *left <= SKIPPED_MAX)?, order)));
         let Some((_, order)) = possible.min_by_key(|(left, _)| *left) else {
-            self.was_wrong();
+            self.note_misprediction();
             return Vec::new();
         };
         if order != self.order {
-            self.was_wrong();
+            self.note_misprediction();
         }
         self.order = order;
         self.run += 1;
@@ -180,31 +180,31 @@ impl Reader {
         let (next, ahead) = (places[order as usize] + 1, self.ahead());
         let listing = &mut self.listings[at];
         // Predict in batches, so that the requests are sent together.
-        let enough = listing.named_to(order) >= next + ahead.div_ceil(2);
-        if enough { Vec::new() } else { listing.name(order, next, next + ahead) }
+        let enough = listing.predicted_to(order) >= next + ahead.div_ceil(2);
+        if enough { Vec::new() } else { listing.predict(order, next, next + ahead) }
     }
 
     /// Resets the run after a misprediction.
-    pub(crate) fn was_wrong(&mut self) {
+    pub(crate) fn note_misprediction(&mut self) {
         (self.run, self.unproven, self.pace) = (0, 0, [0; 2]);
     }
 
-    /// Advances time by half the lifetime of a prefetched file. `given_up` files have expired unused.
-    pub(crate) fn aged(&mut self, given_up: usize) {
+    /// Advances time by half the lifetime of a prefetched file. `expired` files have expired unused.
+    pub(crate) fn aged(&mut self, expired: usize) {
         self.pace = [0, self.pace[0]];
-        if given_up == 0 {
+        if expired == 0 {
             return;
         }
-        if self.is_fast() && given_up <= self.pace[1] / 2 {
+        if self.is_fast() && expired <= self.pace[1] / 2 {
             // The application is deep in a subtree and will return.
-            self.listings.iter_mut().for_each(|listing| listing.named.1 = 0);
+            self.listings.iter_mut().for_each(|listing| listing.predicted.1 = 0);
         } else {
-            self.was_wrong();
+            self.note_misprediction();
         }
     }
 
     /// Resets the pace when no prefetched file is left, because [`Reader::aged`] is not called until there is one.
-    pub(crate) fn rests(&mut self) {
+    pub(crate) fn note_idle(&mut self) {
         self.pace = [0; 2];
     }
 
@@ -297,7 +297,7 @@ mod tests {
             assert_eq!(reader.opened(Ino(ino)), [], "{ino}");
         }
         assert_eq!(reader.opened(Ino(4711)), [], "never listed");
-        assert_eq!(inos(&reader.opened(Ino(1001))), [1002, 1003, 1004, 1005], "over the pages' border");
+        assert_eq!(inos(&reader.opened(Ino(1001))), [1002, 1003, 1004, 1005], "across the page boundary");
     }
 
     #[test]
@@ -305,13 +305,13 @@ mod tests {
         let mut reader = Reader::default();
         let all: Vec<u64> = (1..1000).filter(|ino| ino % 10 != 0).collect();
         reader.listed(DIR, true, &entries(&all), true);
-        let named: usize = all[..200].iter().map(|ino| reader.opened(Ino(*ino)).len()).sum();
-        assert!(named >= 198 + AHEAD_FAST / 2, "{named}");
+        let predicted: usize = all[..200].iter().map(|ino| reader.opened(Ino(*ino)).len()).sum();
+        assert!(predicted >= 198 + AHEAD_FAST / 2, "{predicted}");
         reader.aged(AHEAD_FAST);
         assert_eq!(inos(&reader.opened(Ino(all[200]))), all[201..201 + AHEAD_FAST]);
         all[201..400].iter().for_each(|ino| drop(reader.opened(Ino(*ino))));
         reader.aged(2 * AHEAD_FAST);
-        assert!(!reader.is_fast(), "it leaves out much of what is named");
+        assert!(!reader.is_fast(), "most predicted files expired unused");
     }
 
     #[test]

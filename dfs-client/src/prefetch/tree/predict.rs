@@ -32,7 +32,7 @@ struct Seen {
     dirs: Vec<Ino>,
     files: Vec<Ino>,
     /// The number of `files` that were predicted.
-    named: usize,
+    predicted: usize,
 }
 
 /// The position of a tree walk.
@@ -43,7 +43,7 @@ pub(crate) struct Walk {
     /// The number of consecutive directories that were listed in their predicted turn.
     run: usize,
     /// Nothing has changed since [`Walk::files`] was called.
-    is_named: bool,
+    is_predicted: bool,
 }
 
 impl Walk {
@@ -63,7 +63,7 @@ impl Walk {
         }
         self.levels.push(Level { dir, dirs, next: 0 });
         self.seen.retain(|seen, _| self.run > 0 && *seen != dir);
-        self.is_named = false;
+        self.is_predicted = false;
     }
 
     /// Records the contents of a directory from [`Walk::dirs`].
@@ -73,8 +73,8 @@ impl Walk {
             self.seen.retain(|seen, _| near.contains(seen));
         }
         files.truncate(FILES_AHEAD);
-        self.seen.insert(dir, Seen { dirs, files, named: 0 });
-        self.is_named = false;
+        self.seen.insert(dir, Seen { dirs, files, predicted: 0 });
+        self.is_predicted = false;
     }
 
     pub(crate) fn is_seen(&self, dir: Ino) -> bool {
@@ -100,20 +100,20 @@ impl Walk {
     /// Returns the files of those directories to open now, for an application that reads every file. Each is returned
     /// once.
     pub(crate) fn files(&mut self) -> Vec<Ino> {
-        if std::mem::replace(&mut self.is_named, true) {
+        if std::mem::replace(&mut self.is_predicted, true) {
             return Vec::new();
         }
-        let (mut files, mut room) = (Vec::new(), FILES_AHEAD);
+        let (mut files, mut capacity) = (Vec::new(), FILES_AHEAD);
         for dir in self.dirs() {
             let Some(seen) = self.seen.get_mut(&dir) else { continue };
             // Predict in batches, so that the requests are sent together.
-            if files.is_empty() && room <= FILES_AHEAD / 2 {
+            if files.is_empty() && capacity <= FILES_AHEAD / 2 {
                 break;
             }
-            let to = seen.files.len().min(room);
-            files.extend(seen.files.get(seen.named..to).unwrap_or_default());
-            seen.named = seen.named.max(to);
-            room -= to;
+            let to = seen.files.len().min(capacity);
+            files.extend(seen.files.get(seen.predicted..to).unwrap_or_default());
+            seen.predicted = seen.predicted.max(to);
+            capacity -= to;
         }
         files
     }
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(walk.files(), []);
         assert_eq!(listed(walk, 6, &[60, 61]), [60, 61, 7, 8]);
         listed(walk, 60, &[]);
-        assert_eq!(walk.files(), inos(224..264), "the others when it is there");
+        assert_eq!(walk.files(), inos(224..264), "the rest once the walk is closer");
         listed(walk, 99, &[]);
         assert!(walk.seen.is_empty() && walk.files().is_empty(), "another walk");
     }

@@ -20,7 +20,7 @@ const BUCKETS: usize = (LONGEST_LOG - SHORTEST_LOG) as usize * PARTS;
 /// A histogram is halved at this many samples. Its slowest 5 % are then two dozen reads.
 const FULL: u32 = 512;
 /// The percentile is recomputed after this many samples.
-const LOOK_EVERY: u32 = 16;
+const RECOMPUTE_EVERY: u32 = 16;
 const PERCENT: u32 = 95;
 /// The lowest hedge threshold. Runtime timers are no finer, and a read this fast gains nothing from a hedge.
 const LEAST_US: u64 = 1_000;
@@ -53,7 +53,7 @@ impl Hedges {
 
     /// Records the start of a read that another member could serve. Returns its hedge threshold, or `None` until there
     /// are enough samples.
-    pub(crate) fn asked(&mut self, bytes: u32) -> Option<Duration> {
+    pub(crate) fn begin_read(&mut self, bytes: u32) -> Option<Duration> {
         self.credit = (self.credit + 1).min(self.hedging.one_in.saturating_mul(SAVED));
         self.classes[class(bytes)].slow_us.map(|us| Duration::from_micros(us.max(LEAST_US)))
     }
@@ -94,7 +94,7 @@ impl Times {
             self.counts.iter_mut().for_each(|count| *count /= 2);
             self.sum = self.counts.iter().sum();
         }
-        if self.sum >= known_after && (self.fresh >= LOOK_EVERY || self.slow_us.is_none()) {
+        if self.sum >= known_after && (self.fresh >= RECOMPUTE_EVERY || self.slow_us.is_none()) {
             self.fresh = 0;
             self.slow_us = Some(self.percentile());
         }
@@ -133,7 +133,7 @@ mod tests {
     const SMALL: u32 = 4096;
 
     fn slow_ms(hedges: &mut Hedges, bytes: u32) -> Option<u128> {
-        hedges.asked(bytes).map(|after| after.as_millis())
+        hedges.begin_read(bytes).map(|after| after.as_millis())
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
     fn threshold_follows_recent_latency() {
         let mut hedges = Hedges::new(Hedging::default());
         (0..5000).for_each(|_| hedges.took(SMALL, 300));
-        assert_eq!(hedges.asked(SMALL), Some(Duration::from_micros(LEAST_US)));
+        assert_eq!(hedges.begin_read(SMALL), Some(Duration::from_micros(LEAST_US)));
         (0..600).for_each(|_| hedges.took(SMALL, 20_000));
         assert_eq!(slow_ms(&mut hedges, SMALL), Some(20));
         (0..6000).for_each(|_| hedges.took(SMALL, 2_000));
@@ -179,12 +179,12 @@ mod tests {
         let mut hedges = Hedges::new(Hedging::default());
         let mut made = 0;
         for _ in 0..1000 {
-            hedges.asked(SMALL);
+            hedges.begin_read(SMALL);
             made += u32::from(hedges.take());
         }
         assert_eq!(made, 50);
         for _ in 0..10_000 {
-            hedges.asked(SMALL);
+            hedges.begin_read(SMALL);
         }
         assert_eq!((0..100).filter(|_| hedges.take()).count(), 8);
     }

@@ -34,11 +34,11 @@ pub(crate) struct Master {
     pub(crate) versions: BTreeMap<ChunkId, ChunkVersion>,
     pub(crate) written: std::collections::BTreeSet<ChunkId>,
     pub(crate) sessions: BTreeMap<SessionId, Option<LinkId>>,
-    pub(crate) answers: BTreeMap<(SessionId, RequestId), Outgoing>,
+    pub(crate) reply_cache: BTreeMap<(SessionId, RequestId), Outgoing>,
     /// Simulates another client that has every file open, so that no grants are issued.
     pub(crate) shared: bool,
     /// The chunks with unsynced writes of other clients.
-    pub(crate) owed: Vec<(ChunkIndex, ChunkId)>,
+    pub(crate) unsynced: Vec<(ChunkIndex, ChunkId)>,
     pub(crate) tail_lost: bool,
     pub(crate) cache_ms: u64,
     /// The number of records at the log's tail that are not durable.
@@ -49,7 +49,7 @@ pub(crate) struct Master {
     pub(crate) term: u32,
     pub(crate) commits: Vec<Commit>,
     pub(crate) setattrs: usize,
-    pub(crate) given_back: Vec<GrantId>,
+    pub(crate) returned_grants: Vec<GrantId>,
     pub(crate) releases: usize,
     /// The files for which releases and grant returns reported writes in doubt.
     pub(crate) unsettled: Vec<Ino>,
@@ -57,13 +57,13 @@ pub(crate) struct Master {
     /// All chunk servers have new addresses, and other servers reply at the old ones.
     pub(crate) moved: bool,
     /// The lock requests, and the claims of the last resumed session.
-    pub(crate) lock_asks: Vec<SetLock>,
+    pub(crate) lock_requests: Vec<SetLock>,
     pub(crate) lock_claims: Vec<LockClaim>,
     /// Other clients hold every lock, so that blocking requests are queued.
     pub(crate) locked: bool,
     pub(crate) cancels: Vec<CancelLock>,
     /// A cancelled request is reported as already granted.
-    pub(crate) given_meanwhile: bool,
+    pub(crate) granted_meanwhile: bool,
     /// The acknowledged callbacks, and the reported sizes.
     pub(crate) called_back: Vec<u64>,
     pub(crate) sizes: Vec<TellSize>,
@@ -99,9 +99,9 @@ impl Master {
             versions: BTreeMap::new(),
             written: Default::default(),
             sessions: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            reply_cache: BTreeMap::new(),
             shared: false,
-            owed: Vec::new(),
+            unsynced: Vec::new(),
             tail_lost: false,
             cache_ms: 0,
             not_durable: 0,
@@ -109,16 +109,16 @@ impl Master {
             term: 1,
             commits: Vec::new(),
             setattrs: 0,
-            given_back: Vec::new(),
+            returned_grants: Vec::new(),
             releases: 0,
             unsettled: Vec::new(),
             want_groups: false,
             moved: false,
-            lock_asks: Vec::new(),
+            lock_requests: Vec::new(),
             lock_claims: Vec::new(),
             locked: false,
             cancels: Vec::new(),
-            given_meanwhile: false,
+            granted_meanwhile: false,
             called_back: Vec::new(),
             sizes: Vec::new(),
             index: 0,
@@ -164,15 +164,15 @@ impl Master {
         let mutation = request.0 > 0;
         if mutation {
             assert!(request >= lowest);
-            self.answers.retain(|(owner, id), _| *owner != session || *id >= lowest);
-            if let Some(kept) = self.answers.get(&(session, request)) {
-                return Ok(self.stamped(kept.clone(), now));
+            self.reply_cache.retain(|(owner, id), _| *owner != session || *id >= lowest);
+            if let Some(cached) = self.reply_cache.get(&(session, request)) {
+                return Ok(self.stamped(cached.clone(), now));
             }
         }
-        let reply = self.answer(link, session, frame)?;
+        let reply = self.handle_request(link, session, frame)?;
         if mutation {
             self.index += 1;
-            self.answers.insert((session, request), reply.clone());
+            self.reply_cache.insert((session, request), reply.clone());
         }
         Ok(self.stamped(reply, now))
     }
@@ -185,7 +185,12 @@ impl Master {
         Outgoing { flags, ..reply.with_words(words) }
     }
 
-    fn answer(&mut self, link: LinkId, session: SessionId, frame: &Frame) -> Result<Outgoing, Status> {
+    fn handle_request(
+        &mut self,
+        link: LinkId,
+        session: SessionId,
+        frame: &Frame,
+    ) -> Result<Outgoing, Status> {
         let head = &frame.header;
         Ok(match head.op {
             Op::OpenSession => Outgoing::reply(head, &self.open_session(link)),
@@ -239,7 +244,7 @@ impl Master {
             Op::Commit => Outgoing::reply(head, &self.commit(body(frame)?)?),
             Op::OpenChunks => {
                 let OpenChunks { first, .. } = body(frame)?;
-                let mut left = self.owed.iter().filter(|(index, _)| *index >= first).copied();
+                let mut left = self.unsynced.iter().filter(|(index, _)| *index >= first).copied();
                 let chunks: Vec<_> = left.by_ref().take(1).collect();
                 Outgoing::reply(head, &OpenChunkList { chunks, next: left.next().map(|(index, _)| index) })
             }
@@ -248,20 +253,20 @@ impl Master {
             Op::CancelLock => Outgoing::reply(head, &self.cancel_lock(body(frame)?)),
             Op::Readdir => Outgoing::reply(head, &self.readdir(body(frame)?)),
             _ => {
-                self.hear(frame)?;
+                self.handle_report(frame)?;
                 Outgoing::reply(head, &Done {})
             }
         })
     }
 
     /// Handles the requests whose reply is empty.
-    fn hear(&mut self, frame: &Frame) -> Result<(), Status> {
+    fn handle_report(&mut self, frame: &Frame) -> Result<(), Status> {
         match frame.header.op {
             Op::GrantBack => {
                 let back: GrantBack = body(frame)?;
                 self.unsettled.extend(&back.unsettled);
                 for (ino, given) in back.grants {
-                    self.given_back.push(given);
+                    self.returned_grants.push(given);
                     if let Some(file) = self.files.get_mut(&ino) {
                         file.grant = file.grant.take().filter(|(_, grant)| grant.id != given);
                     }
@@ -285,16 +290,16 @@ impl Master {
         Ok(())
     }
 
-    fn set_lock(&mut self, ask: SetLock) -> Result<LockSet, Status> {
-        self.lock_asks.push(ask);
-        let held = ask.kind.is_none() || !self.locked;
-        if held || ask.wait.is_some() { Ok(LockSet { held }) } else { Err(Status::Locked) }
+    fn set_lock(&mut self, request: SetLock) -> Result<LockSet, Status> {
+        self.lock_requests.push(request);
+        let held = request.kind.is_none() || !self.locked;
+        if held || request.wait.is_some() { Ok(LockSet { held }) } else { Err(Status::Locked) }
     }
 
     fn cancel_lock(&mut self, cancel: CancelLock) -> LockSet {
         self.cancels.push(cancel);
-        self.locked &= !self.given_meanwhile;
-        LockSet { held: self.given_meanwhile }
+        self.locked &= !self.granted_meanwhile;
+        LockSet { held: self.granted_meanwhile }
     }
 
     fn servers(&self) -> Servers {
@@ -368,7 +373,7 @@ impl Master {
 
     fn opened(&mut self, session: SessionId, ino: Ino, access: Access, truncate: bool) -> Opened {
         if truncate {
-            self.cut(ino, 0);
+            self.truncate_file(ino, 0);
         }
         let wanted = if access.write { GrantKind::Write } else { GrantKind::Read };
         let id = GrantId(self.number());
@@ -477,7 +482,7 @@ impl Master {
     }
 
     /// Truncates or extends a file.
-    pub(crate) fn cut(&mut self, ino: Ino, size: u64) {
+    pub(crate) fn truncate_file(&mut self, ino: Ino, size: u64) {
         let file = self.files.get_mut(&ino).unwrap();
         if size < file.attr.size {
             file.attr.size_epoch.0 += 1;
@@ -494,7 +499,7 @@ impl Master {
 
     fn setattr(&mut self, set: Setattr) -> Result<Attr, Status> {
         if let Some(size) = set.size {
-            self.cut(set.ino, size);
+            self.truncate_file(set.ino, size);
             self.touch(set.ino);
         }
         let attr = &mut self.files.get_mut(&set.ino).ok_or(Status::Stale)?.attr;

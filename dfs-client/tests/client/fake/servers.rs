@@ -33,7 +33,7 @@ pub(crate) struct Servers {
     pub(crate) stale: BTreeMap<ServerNum, u64>,
     pub(crate) reads: BTreeMap<ServerNum, usize>,
     /// The reads sent to each server, including cancelled ones.
-    pub(crate) asked: BTreeMap<ServerNum, usize>,
+    pub(crate) requests: BTreeMap<ServerNum, usize>,
     /// The extra read latency of each server.
     pub(crate) slow: BTreeMap<ServerNum, Duration>,
 }
