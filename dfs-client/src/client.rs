@@ -1,9 +1,11 @@
-//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops` and `namespace`
-//! folders. Names are bytes, and errors correspond to POSIX errors.
+//! [`Client`]: connecting, status and shutdown. The filesystem operations are defined in the `ops` folder. Names are
+//! bytes, and errors correspond to POSIX errors.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use dfs_proto::meta::Attr;
+use dfs_proto::security::Export;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -12,7 +14,7 @@ pub use crate::inode::FileHandle;
 pub use crate::inode::SetAttrs;
 pub use crate::namespace::{DirHandle, DirPage};
 
-use crate::config::{Config, Upcalls};
+use crate::config::{Caller, Config, Upcalls};
 use crate::error::{Error, Result};
 use crate::metrics::Counts;
 use crate::mutex::lock;
@@ -20,24 +22,24 @@ use crate::net::{NOTICES_MAX, Net, NetError};
 use crate::rpc::Backoff;
 use crate::shared::Shared;
 
-/// A session with a cluster. Clones are the same session. Must be made and used within a tokio runtime;
-/// the `try_` methods and [`Client::release`] may be called from any thread.
+/// A session with a cluster. Clones share the session. Must be created and used within a tokio runtime; the `try_`
+/// methods and [`Client::release`] may be called from any thread.
 pub struct Client<N: Net> {
     pub(crate) shared: Arc<Shared<N>>,
 }
 
-/// What a kernel may remember of an inode.
+/// The extent to which a kernel may cache an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CacheState {
-    /// A grant is held: pages and size are true for this long, unless [`Upcalls::invalidate`] comes first.
+    /// A grant is held. Pages and size are valid for this long, unless [`Upcalls::invalidate`] comes first.
     Granted(Duration),
-    /// It is open, without a grant: nothing may be remembered.
+    /// The file is open without a grant, so nothing may be cached.
     Shared,
-    /// It is not open here and no grant is held: attributes as usual, no pages.
+    /// The file is not open here and no grant is held. Attributes follow their lease, and pages may not be cached.
     Unopened,
 }
 
-/// Why there is no client.
+/// The failure of [`Client::connect`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ConnectError {
     /// No master accepted the client in time. Contains the last failure.
@@ -74,29 +76,29 @@ impl<N: Net> Client<N> {
         let mut backoff = Backoff::default();
         while let Err(error) = shared.first_session(notices.clone()).await {
             log::info!("cannot open a session: {error}");
-            let wait = backoff.next(&mut lock(&shared.rng));
+            let wait = backoff.next(&mut lock(&shared.env.rng));
             if error.is_denial() || tokio::time::Instant::now() + wait >= until {
                 return Err(ConnectError::NoMaster(error));
             }
             tokio::time::sleep(wait).await;
         }
-        shared.spawn(Arc::clone(&shared).keep_session(notices));
-        shared.spawn(Arc::clone(&shared).serve_notices(incoming));
-        shared.spawn(Arc::clone(&shared).run_timers());
-        shared.spawn(Arc::clone(&shared).send_releases());
+        shared.env.spawn(Arc::clone(&shared).keep_session(notices));
+        shared.env.spawn(Arc::clone(&shared).serve_notices(incoming));
+        shared.env.spawn(Arc::clone(&shared).run_timers());
+        shared.env.spawn(Arc::clone(&shared.files).send_releases());
         Ok(Client { shared })
     }
 
     /// Returns the bytes held by write buffers and read-ahead.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
-        self.shared.memory.used()
+        self.shared.env.memory.used()
     }
 
     /// Returns the counters of hedged and retried requests.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        self.shared.counts.now()
+        self.shared.env.counts.now()
     }
 
     /// Returns how much longer the session is certain to last, or `None` while the client is disconnected.
@@ -110,7 +112,7 @@ impl<N: Net> Client<N> {
     /// ended.
     #[must_use]
     pub fn lease_left(&self) -> Duration {
-        self.shared.session.lease_left(self.shared.now())
+        self.shared.session.lease_left(self.shared.env.now())
     }
 
     /// Flushes all files, closes the session and stops the client, within `deadline`.
@@ -122,27 +124,40 @@ impl<N: Net> Client<N> {
         let mut tasks = JoinSet::new();
         for inode in shared.io.dirty_inodes() {
             let shared = Arc::clone(shared);
-            tasks.spawn(async move { shared.settle(&inode, shared.patience()).await });
+            tasks.spawn(async move { shared.io.flush(&inode, shared.env.default_deadline()).await });
         }
         let all = async {
             let mut outcome = Ok(());
-            while let Some(settled) = tasks.join_next().await {
-                outcome = outcome.and(settled.unwrap_or(Err(Error::Io)));
+            while let Some(flushed) = tasks.join_next().await {
+                outcome = outcome.and(flushed.unwrap_or(Err(Error::Io)));
             }
             outcome
         };
-        // A quarter is left for saying goodbye.
-        let settled = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
-        shared.close_session(settled.is_ok(), deadline / 4).await;
+        // A quarter of the deadline is reserved for closing the session.
+        let flushed = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
+        shared.close_session(flushed.is_ok(), deadline / 4).await;
         shared.files.stop();
-        settled
+        flushed
+    }
+
+    /// Returns the limits of the client's credential. Paths start at its `root`, and the master refuses inodes outside it
+    /// with [`Error::Stale`](crate::Error::Stale).
+    #[must_use]
+    pub fn export(&self) -> Export {
+        self.shared.env.net.export()
+    }
+
+    /// Returns the caller for the client's own requests on an inode, such as clearing a setuid bit: root, or the inode's
+    /// owner if the export squashes root.
+    #[must_use]
+    pub fn privileged_caller(&self, attr: &Attr) -> Caller {
+        self.shared.env.privileged(attr)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Caller;
     use crate::net::tcp::TcpNet;
     use dfs_proto::ids::Ino;
     use dfs_proto::meta::{Access, SetxattrMode};
@@ -151,19 +166,19 @@ mod tests {
         future
     }
 
-    /// Never run: programs spawn these futures on other threads.
+    /// Only has to compile: applications spawn these futures on other threads.
     #[allow(dead_code)]
     async fn futures_can_move_between_threads(client: Client<TcpNet>, file: FileHandle) {
-        let who = Caller::default();
+        let caller = Caller::default();
         let access = Access { read: true, write: true };
-        let _ = send(client.lookup(Ino(1), b"x", who)).await;
-        let _ = send(client.create(Ino(1), b"x", 0, access, true, true, who)).await;
-        let _ = send(client.open(Ino(1), access, true, who)).await;
+        let _ = send(client.lookup(Ino(1), b"x", caller)).await;
+        let _ = send(client.create(Ino(1), b"x", 0, access, true, true, caller)).await;
+        let _ = send(client.open(Ino(1), access, true, caller)).await;
         let _ = send(client.write(&file, 0, bytes::Bytes::new(), false)).await;
         let _ = send(client.read(&file, 0, 1)).await;
         let _ = send(client.fsync(&file, false)).await;
-        let _ = send(client.setattr(Ino(1), Some(&file), SetAttrs::default(), who)).await;
-        let _ = send(client.setxattr(Ino(1), b"x", b"y", SetxattrMode::Any, who)).await;
+        let _ = send(client.setattr(Ino(1), Some(&file), SetAttrs::default(), caller)).await;
+        let _ = send(client.setxattr(Ino(1), b"x", b"y", SetxattrMode::Any, caller)).await;
         let _ = send(client.readdir(&client.opendir(Ino(1)), 0)).await;
         let _ = send(client.shutdown(Duration::ZERO)).await;
     }

@@ -13,38 +13,38 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
 use dfs_proto::units::Micros;
 
+use crate::cache::Caches;
 use crate::cache::page::Page;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
-/// How much longer a listing must be promised to be shown again: enough for a program to go through the directory.
+/// The lease time that a cached listing must have left to be served: enough for an application to walk the directory.
 pub const LISTING_LEFT: Duration = Duration::from_secs(2);
-/// Entries in all, some 16 MiB; beyond, the oldest listings go.
+/// The most entries in all listings, about 16 MiB. Beyond that, the oldest listings are evicted.
 const ENTRIES_MAX: usize = 64 << 10;
 
 /// The cached listings by directory.
 #[derive(Debug, Default)]
 pub(super) struct Listings {
     pages: BTreeMap<Ino, Page>,
-    /// The oldest first; also those that were replaced since.
+    /// Oldest first. Includes listings that have been replaced.
     order: VecDeque<Added>,
-    /// Of all in `order`.
+    /// The sum of the entries in `order`.
     entries: usize,
 }
 
 #[derive(Debug)]
 struct Added {
     dir: Ino,
-    asked: Micros,
+    requested: Micros,
     entries: usize,
 }
 
 impl Listings {
     fn add(&mut self, dir: Ino, page: Page) {
-        // An empty directory takes room too.
+        // An empty directory uses memory too.
         let entries = page.entries.len() + 1;
-        self.order.push_back(Added { dir, asked: page.asked, entries });
+        self.order.push_back(Added { dir, requested: page.requested, entries });
         self.entries += entries;
         self.pages.insert(dir, page);
         while self.entries > ENTRIES_MAX {
@@ -53,48 +53,48 @@ impl Listings {
     }
 
     fn drop_oldest(&mut self) {
-        let Some(Added { dir, asked, entries }) = self.order.pop_front() else { return };
+        let Some(Added { dir, requested, entries }) = self.order.pop_front() else { return };
         self.entries -= entries;
-        if self.pages.get(&dir).is_some_and(|page| page.asked == asked) {
+        if self.pages.get(&dir).is_some_and(|page| page.requested == requested) {
             self.pages.remove(&dir);
         }
     }
 }
 
-impl<N: Net> Shared<N> {
-    /// The first page of the directory came from the master.
-    pub(crate) fn keep_listing(&self, dir: Ino, page: &Page) {
-        let is_whole = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
-        if is_whole && self.trust(dir, page.told) >= LISTING_LEFT {
-            lock(&self.cache.listings).add(dir, page.clone());
+impl<N: Net> Caches<N> {
+    /// Caches a directory's first page if it is the complete listing and its lease is long enough.
+    pub(crate) fn cache_listing(&self, dir: Ino, page: &Page) {
+        let is_complete = page.end && page.entries.iter().all(|entry| entry.attr.is_some());
+        if is_complete && self.trust(dir, page.told) >= LISTING_LEFT {
+            lock(&self.listings).add(dir, page.clone());
         }
     }
 
-    /// What [`Shared::kept_listing`] is likely to have; without a look at the entries.
-    pub(crate) fn kept_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
-        let page = lock(&self.cache.listings).pages.get(&dir)?.clone();
+    /// Returns the entries that [`Caches::cached_listing`] would probably return, without validating each one.
+    pub(crate) fn cached_entries(&self, dir: Ino) -> Option<Arc<[DirEntry]>> {
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
         (self.trust(dir, page.told) >= LISTING_LEFT).then_some(page.entries)
     }
 
-    /// The directory's listing, if the master would give the same now.
-    pub(crate) fn kept_listing(&self, dir: Ino) -> Option<Page> {
-        let page = lock(&self.cache.listings).pages.get(&dir)?.clone();
-        let now = self.now();
+    /// Returns the cached listing if the master would return the same now.
+    pub(crate) fn cached_listing(&self, dir: Ino) -> Option<Page> {
+        let page = lock(&self.listings).pages.get(&dir)?.clone();
+        let now = self.env.now();
         let inos = || page.entries.iter().map(|entry| entry.ino);
-        // First: who stops writing is noted among the promises before he is gone here.
-        if inos().any(|ino| self.inode(ino).is_some_and(|inode| inode.lock().is_written())) {
+        // Checked first, because a writer is noted in the leases before it leaves the inode.
+        if inos().any(|ino| self.inodes.get(ino).is_some_and(|inode| inode.lock().is_written())) {
             return None;
         }
         let leases = lock(&self.leases);
-        let stands = inos().chain([dir]).all(|ino| leases.unwritten(ino, page.told, now) >= LISTING_LEFT);
-        stands.then_some(Page { asked: now, ..page })
+        let is_valid = inos().chain([dir]).all(|ino| leases.unwritten(ino, page.told, now) >= LISTING_LEFT);
+        is_valid.then_some(Page { requested: now, ..page })
     }
 
-    /// Frees those that are promised no more.
+    /// Evicts the listings whose lease has expired.
     pub(crate) fn sweep_listings(&self) {
-        let (now, life) = (self.now(), lock(&self.leases).life());
-        let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.asked.0)) > life;
-        let mut listings = lock(&self.cache.listings);
+        let (now, life) = (self.env.now(), lock(&self.leases).life());
+        let is_over = |added: &Added| Duration::from_micros(now.0.saturating_sub(added.requested.0)) > life;
+        let mut listings = lock(&self.listings);
         while listings.order.front().is_some_and(is_over) {
             listings.drop_oldest();
         }

@@ -11,24 +11,24 @@ use dfs_proto::status::Status;
 use dfs_proto::trace;
 use tokio::task::JoinSet;
 
+use crate::chunk::ChunkOps;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Mapped, SyncedChunk, Unsynced};
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
-use crate::shared::Shared;
 
-/// Chunks of one SYNC: an answer in time also where each costs the disk some ten milliseconds.
+/// Chunks per SYNC. The reply arrives in time even if each costs the disk tens of milliseconds.
 const SYNC_BATCH: usize = 64;
 
 /// A disk may take this many times longer to sync than to read or write.
-const SYNC_PATIENCE: u32 = 3;
+const SYNC_TIMEOUT_FACTOR: u32 = 3;
 
-/// What became of a chunk's sync; `None` when the chunk went on to a newer version before there was an answer.
+/// The outcome of a chunk's sync. `None` means that the chunk moved to a newer version before the reply.
 type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);
 
-impl<N: Net> Shared<N> {
-    /// Syncs chunks on all their members, each primary asked once for all of its own.
+impl<N: Net> ChunkOps<N> {
+    /// Syncs chunks on all their members, with the chunks of each primary batched.
     pub(crate) async fn sync_chunks(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -41,17 +41,17 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         loop {
             let mut groups: BTreeMap<ServerNum, Vec<(Unsynced, Arc<ChunkPlace>)>> = BTreeMap::new();
-            let asked = std::mem::take(&mut left);
-            for (unsynced, place) in self.sync_places(inode, asked, &mut failed, until).await? {
+            let requested = std::mem::take(&mut left);
+            for (unsynced, place) in self.sync_places(inode, requested, &mut failed, until).await? {
                 let primary = place.members.first().ok_or(Error::Io)?.server;
                 groups.entry(primary).or_default().push((unsynced, place));
             }
             let mut tasks = JoinSet::new();
             for (server, group) in groups {
                 for part in group.chunks(SYNC_BATCH) {
-                    let (shared, inode, part) = (Arc::clone(self), Arc::clone(inode), part.to_vec());
-                    let sync = async move { shared.sync_group(&inode, server, part, until).await };
-                    tasks.spawn_on(trace::carry(sync), &self.runtime);
+                    let (this, inode, part) = (Arc::clone(self), Arc::clone(inode), part.to_vec());
+                    let sync = async move { this.sync_group(&inode, server, part, until).await };
+                    tasks.spawn_on(trace::carry(sync), &self.env.runtime);
                 }
             }
             while let Some(results) = tasks.join_next().await {
@@ -66,7 +66,7 @@ impl<N: Net> Shared<N> {
                             left.push(unsynced);
                             failed.extend(again.map(|place| (unsynced.chunk, place)));
                         }
-                        // What was lost is nowhere, and the master must not look for it.
+                        // The writes were lost, so the chunk must not be reported to the master as synced.
                         None if result.is_err() => {}
                         None => done.push((unsynced.index, (unsynced.chunk, place.capability.version))),
                     }
@@ -75,12 +75,12 @@ impl<N: Net> Shared<N> {
             if left.is_empty() {
                 return Ok(done);
             }
-            self.pause(&mut backoff, until).await?;
+            self.rpc.pause(&mut backoff, until).await?;
         }
     }
 
-    /// The chunks' places. All are asked for at once: each question makes the master begin what the chunk
-    /// may be waiting for.
+    /// Returns the chunks' locations. The requests run in parallel, because each makes the master start any recovery
+    /// that its chunk needs.
     async fn sync_places(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -97,12 +97,12 @@ impl<N: Net> Shared<N> {
                 found.push((unsynced, place));
                 continue;
             }
-            let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
-            let ask = async move {
-                let place = shared.sync_place(&inode, &unsynced, was, until).await?;
+            let (this, inode) = (Arc::clone(self), Arc::clone(inode));
+            let locate = async move {
+                let place = this.sync_place(&inode, &unsynced, was, until).await?;
                 Ok::<_, Error>(place.map(|place| (unsynced, place)))
             };
-            tasks.spawn_on(trace::carry(ask), &self.runtime);
+            tasks.spawn_on(trace::carry(locate), &self.env.runtime);
         }
         while let Some(place) = tasks.join_next().await {
             found.extend(place.map_err(|_| Error::Io)??);
@@ -134,7 +134,7 @@ impl<N: Net> Shared<N> {
             if was.is_some() {
                 // The request makes the master check the chunk's members.
                 let request = OpenChunks { ino: inode.ino, first: index };
-                self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
+                self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             match self.read_place(inode, index, until).await?.0 {
                 Mapped::Place(place) if place.chunk() == chunk => return Ok(Some(place)),
@@ -151,7 +151,7 @@ impl<N: Net> Shared<N> {
             Err(Refused::WritesLost) => state.errors.set(Error::Io),
             place => return Ok(Some(place?)),
         }
-        state.sync.forget_chunk(chunk);
+        state.sync.remove_chunk(chunk);
         Ok(None)
     }
 
@@ -170,17 +170,18 @@ impl<N: Net> Shared<N> {
             })
             .collect();
         let places: Vec<_> = group.iter().map(|(_, place)| Arc::clone(place)).collect();
-        let answer = match Outgoing::request(&Sync { chunks }) {
+        let reply = match Outgoing::request(&Sync { chunks }) {
             Ok(out) => {
-                let call = self.call_server(server, out, self.config.chunk_deadline * SYNC_PATIENCE);
+                let call =
+                    self.rpc.call_server(server, out, self.env.config.chunk_deadline * SYNC_TIMEOUT_FACTOR);
                 match self.unless_moved(inode, &places, call, until).await {
-                    Some(answer) => answer,
+                    Some(reply) => reply,
                     None => return group.into_iter().map(|(u, place)| (u, place, None)).collect(),
                 }
             }
             Err(_) => Err(NetError::Malformed),
         };
-        let synced = answer.and_then(|frame| frame.decode::<Synced>().map_err(|_| NetError::Malformed));
+        let synced = reply.and_then(|frame| frame.decode::<Synced>().map_err(|_| NetError::Malformed));
         let result_of = |nth: usize| match &synced {
             Err(error) => Err(error.clone()),
             Ok(synced) => match synced.results.get(nth) {
@@ -192,9 +193,10 @@ impl<N: Net> Shared<N> {
         group.into_iter().enumerate().map(|(nth, (u, place))| (u, place, Some(result_of(nth)))).collect()
     }
 
-    /// Whether a chunk has to be synced again, and with which place named as failed.
+    /// Handles the result of a chunk's sync. Returns `Some` if it must be retried, with the location to report as
+    /// failed, if any.
     fn after_sync(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         unsynced: &Unsynced,
         place: &Arc<ChunkPlace>,
@@ -213,7 +215,7 @@ impl<N: Net> Shared<N> {
             return Ok(None);
         }
         if *error == NetError::Status(Status::NoChunk, String::new()) && place.new && unsynced.last == 0 {
-            // Another mount was about to write it.
+            // Another client allocated the chunk and has not written it yet.
             return Ok(None);
         }
         let cap = place.capability;
@@ -224,17 +226,17 @@ impl<N: Net> Shared<N> {
             ChunkNext::Again => Ok(Some(None)),
             ChunkNext::Fail(error) => Err(error),
             ChunkNext::OldEpoch => {
-                inode.forget_place(place);
+                inode.invalidate_place(place);
                 Ok(Some(None))
             }
             ChunkNext::Suspect { dead } => {
-                let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-                self.report(*server, cap.chunk, what);
-                inode.forget_place(place);
+                let suspicion = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
+                self.rpc.report(*server, cap.chunk, suspicion);
+                inode.invalidate_place(place);
                 Ok(Some(Some(failed)))
             }
             ChunkNext::Elsewhere | ChunkNext::Primary | ChunkNext::Corrupt | ChunkNext::NewPlace => {
-                inode.forget_place(place);
+                inode.invalidate_place(place);
                 Ok(Some(Some(failed)))
             }
         }

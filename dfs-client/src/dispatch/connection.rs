@@ -26,21 +26,21 @@ use crate::rpc::Backoff;
 use crate::session::View;
 use crate::shared::Shared;
 
-/// How long a probe may take before the link counts as dead: far above a loaded master's answer, well
-/// below the session's lease.
+/// How long a probe may take before the link counts as dead: far above a loaded master's latency, and well below the
+/// session's lease.
 const PROBE: Duration = Duration::from_secs(3);
 
-/// Before the next probe when one was refused: the refusal can come from this end of the link, at once, and without a pause
-/// no other task of the thread would run.
+/// The delay after a refused probe. This end of the link can refuse at once, and without a delay the thread's other
+/// tasks would starve.
 const PROBE_AGAIN: Duration = Duration::from_millis(100);
 
 impl<N: Net> Shared<N> {
-    /// The first session, on a first link.
+    /// Dials the master and opens the first session.
     pub(crate) async fn first_session(&self, notices: Notices) -> Result<(), NetError> {
-        let link = self.net.dial_master(notices).await?;
+        let link = self.env.net.dial_master(notices).await?;
         let opened = self.open_session(link).await;
         if opened.is_err() {
-            self.net.hang_up(link);
+            self.env.net.hang_up(link);
         }
         opened
     }
@@ -60,11 +60,11 @@ impl<N: Net> Shared<N> {
             // Open files keep their cache lease, so that long operations on them need not pause to renew it.
             let renewal = self.cache_renewal().min(self.keepalive());
             let keepalive = if self.inodes.is_empty() { self.keepalive() } else { renewal };
-            if suspected || self.session.silent_for(self.now()) >= keepalive {
+            if suspected || self.session.idle_for(self.env.now()) >= keepalive {
                 self.probe(link).await;
                 continue;
             }
-            let idle = keepalive.saturating_sub(self.session.silent_for(self.now())).min(renewal);
+            let idle = keepalive.saturating_sub(self.session.idle_for(self.env.now())).min(renewal);
             tokio::select! {
                 biased;
                 () = self.session.woken() => {}
@@ -73,10 +73,10 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// After so much silence the master is asked something: a lease lives through two of these that were lost.
+    /// Returns the idle time after which a keepalive is sent. The lease survives the loss of two.
     fn keepalive(&self) -> Duration {
         let lease = Duration::from_millis(self.session.facts().lease_ms);
-        self.config.keepalive.min(lease / 3)
+        self.env.config.keepalive.min(lease / 3)
     }
 
     fn cache_renewal(&self) -> Duration {
@@ -88,11 +88,11 @@ impl<N: Net> Shared<N> {
 
     async fn probe(&self, link: LinkId) {
         let servers_epoch = self.rpc.servers_epoch();
-        // On this link only: a question that waited for the next one would wait for this task, which makes it.
-        let patience = PROBE.min(self.keepalive());
-        let probed = match self.say(link, &KeepAlive { servers_epoch }, patience).await {
+        // Sent on this link only. A request that waited for the next link would deadlock, because this task dials it.
+        let timeout = PROBE.min(self.keepalive());
+        let probed = match self.call_on(link, &KeepAlive { servers_epoch }, timeout).await {
             Ok((alive, _sent)) if alive.servers_changed => {
-                let servers = self.say(link, &GetServers {}, patience).await;
+                let servers = self.call_on(link, &GetServers {}, timeout).await;
                 servers.map(|(servers, _sent)| self.rpc.replace_servers(servers))
             }
             other => other.map(|_alive| ()),
@@ -104,7 +104,7 @@ impl<N: Net> Shared<N> {
             }
             Err(error) => {
                 log::info!("disconnected from the master: {error}");
-                self.drop_link(link);
+                self.rpc.drop_link(link);
             }
         }
     }
@@ -114,11 +114,11 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         let (mut logged, mut denial) = (None, None);
         while !self.session.view().closed {
-            let (error, reached) = match self.net.dial_master(notices.clone()).await {
+            let (error, reached) = match self.env.net.dial_master(notices.clone()).await {
                 Ok(link) => match self.resume_session(link).await {
                     Ok(()) => return,
                     Err(error) => {
-                        self.net.hang_up(link);
+                        self.env.net.hang_up(link);
                         (error, true)
                     }
                 },
@@ -141,7 +141,7 @@ impl<N: Net> Shared<N> {
                 }
                 _ => log::debug!("cannot reconnect to the master: {error}"),
             }
-            let wait = backoff.next(&mut lock(&self.rng));
+            let wait = backoff.next(&mut lock(&self.env.rng));
             tokio::time::sleep(wait).await;
         }
     }
@@ -150,28 +150,28 @@ impl<N: Net> Shared<N> {
     fn deny(&self) {
         if !self.session.view().denied {
             self.session.deny();
-            self.doubt_all();
+            self.cache.invalidate_all();
         }
     }
 
-    /// One request on a link that is not published, or to see whether it works. No retries.
-    async fn say<R: Request>(
+    /// Sends one request without retries, as a probe or on a link that is not published yet.
+    async fn call_on<R: Request>(
         &self,
         link: LinkId,
         request: &R,
         deadline: Duration,
     ) -> Result<(R::Reply, Micros), NetError> {
         let out = Outgoing::request(request).map_err(|_| NetError::Malformed)?;
-        let sent = self.now();
-        let frame = self.net.call(&Peer::Master(link), out, deadline).await?;
+        let sent = self.env.now();
+        let frame = self.env.net.call(&Peer::Master(link), out, deadline).await?;
         let reply = frame.decode().map_err(|_| NetError::Malformed)?;
-        self.session.heard(&frame.header, sent, self.now());
+        self.session.note_reply(&frame.header, sent, self.env.now());
         Ok((reply, sent))
     }
 
     async fn open_session(&self, link: LinkId) -> Result<(), NetError> {
-        self.disbelieve().await;
-        let crate::Config { name, os_boot, recover, .. } = &self.config;
+        self.cache.invalidate_all_and_wait().await;
+        let crate::Config { name, os_boot, recover, .. } = &self.env.config;
         let (seen_term, seen_index, durable) = self.session.last_seen();
         let request = OpenSession {
             name: name.clone(),
@@ -182,8 +182,8 @@ impl<N: Net> Shared<N> {
             seen_term,
             seen_index,
         };
-        let (opened, sent) = self.say(link, &request, self.config.master_deadline).await?;
-        // The session before may have gone with the master's last records.
+        let (opened, sent) = self.call_on(link, &request, self.env.config.master_deadline).await?;
+        // The previous session may have been lost with the master's log tail.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
         lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
@@ -193,15 +193,15 @@ impl<N: Net> Shared<N> {
     }
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
-        self.disbelieve().await;
+        self.cache.invalidate_all_and_wait().await;
         let Some(session) = self.session.resumable() else { return self.open_session(link).await };
         if self.session.view().denied {
             // Releases, unlocks and grant returns have failed meanwhile, and nothing repeats them.
             return self.replace_session(link).await;
         }
         let (seen_term, seen_index, durable) = self.session.last_seen();
-        let (opens, locks) = self.claims();
-        let crate::Config { name, os_boot, recover, .. } = &self.config;
+        let (opens, locks) = self.files.claims();
+        let crate::Config { name, os_boot, recover, .. } = &self.env.config;
         let request = ResumeSession {
             session,
             seen_term,
@@ -214,14 +214,14 @@ impl<N: Net> Shared<N> {
             name: name.clone(),
             os_boot: *os_boot,
         };
-        match self.say(link, &request, self.config.master_deadline).await {
+        match self.call_on(link, &request, self.env.config.master_deadline).await {
             Ok((resumed, sent)) => {
                 if resumed.tail_lost {
                     log::error!("the master lost the tail of its log; unsynced changes may be lost");
                     self.lose_changes_after(durable);
                 }
                 self.session.resumed(&resumed, sent);
-                self.take_up(&resumed, durable, resumed.term != seen_term);
+                self.files.apply_resume(&resumed, durable, resumed.term != seen_term);
                 self.session.confirm_caches(resumed.cache_ms, sent);
                 lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
                 self.rpc.replace_servers(resumed.servers);
@@ -239,10 +239,10 @@ impl<N: Net> Shared<N> {
             "the master ended the session: unflushed writes and locks are lost, open files are reopened"
         );
         self.session.ended();
-        self.lose_everything();
+        self.files.drop_session();
         // The reopens must wait for the new session.
         self.session.admit();
-        self.spawn(Arc::clone(self).reopen_suspended());
+        self.env.spawn(Arc::clone(&self.files).reopen_suspended());
         self.open_session(link).await
     }
 
@@ -252,17 +252,18 @@ impl<N: Net> Shared<N> {
         self.io.tail_lost(kept);
     }
 
-    /// Says goodbye, so that the master need not wait for the lease. `settled`: all that was buffered was written.
+    /// Closes the session, so that the master need not wait for its lease. `settled` says that all buffered data was
+    /// written.
     pub(crate) async fn close_session(&self, settled: bool, deadline: Duration) {
         let settled =
             settled && self.inodes.all().iter().all(|inode| inode.lock().ops.unreported().is_none());
         let link = self.session.view().link;
         self.session.close();
         if let Some(link) = link {
-            if let Err(error) = self.say(link, &CloseSession { settled }, deadline).await {
+            if let Err(error) = self.call_on(link, &CloseSession { settled }, deadline).await {
                 log::info!("cannot close the session: {error}");
             }
-            self.net.hang_up(link);
+            self.env.net.hang_up(link);
         }
     }
 }

@@ -8,23 +8,23 @@ use dfs_proto::meta::Commit;
 use dfs_proto::units::ChunkIndex;
 
 use crate::error::Error;
-use crate::file::recall::Back;
+use crate::file::Files;
+use crate::file::recall::GrantReturn;
 use crate::inode::{Gate, Inode};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
-/// Grants of closed files given back in one message.
+/// The most idle grants that accumulate for one return message.
 const GRANTS_BACK_BATCH: usize = 64;
 
-impl<N: Net> Shared<N> {
-    /// Gives back the oldest grants beyond the bound, some at a time: a message for each file that is closed would
-    /// cost as much as its close.
+impl<N: Net> Files<N> {
+    /// Returns the oldest grants beyond the limit, in batches. A message per closed file would cost as much as the
+    /// close.
     pub(super) fn trim_idle(self: &Arc<Self>) {
-        let most = self.config.idle_grants;
+        let most = self.env.config.idle_grants;
         let oldest = {
-            let mut idle = lock(&self.files.idle);
+            let mut idle = lock(&self.idle);
             if idle.len() < most + (most / 2).clamp(1, GRANTS_BACK_BATCH) {
                 return;
             }
@@ -34,80 +34,82 @@ impl<N: Net> Shared<N> {
             }
             oldest
         };
-        let shared = Arc::clone(self);
-        self.spawn(async move { shared.give_up(oldest).await });
+        let files = Arc::clone(self);
+        self.env.spawn(async move { files.evict_all(oldest).await });
     }
 
     /// Evicts the inodes that are still idle under these numbers.
     pub(super) fn evict_idle(self: &Arc<Self>, numbers: &[u64]) {
         let inodes: Vec<_> = {
-            let mut idle = lock(&self.files.idle);
+            let mut idle = lock(&self.idle);
             numbers.iter().filter_map(|number| idle.remove_entry(number)).collect()
         };
         if !inodes.is_empty() {
-            self.spawn(Arc::clone(self).give_up(inodes));
+            self.env.spawn(Arc::clone(self).evict_all(inodes));
         }
     }
 
-    /// Forgets idle inodes and gives their grants back. One that has still to be settled may wait for long: the
-    /// others don't wait for it.
-    async fn give_up(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
+    /// Evicts idle inodes and returns their grants. An inode that needs a flush gets its own task, so that it does not
+    /// delay the others.
+    async fn evict_all(self: Arc<Self>, idle: Vec<(u64, Arc<Inode>)>) {
         let incarnation = self.session.incarnation();
         let mut back = Vec::with_capacity(idle.len());
         for (number, inode) in idle {
-            if inode.incarnation == incarnation && inode.lock().is_settled() {
-                back.extend(self.forget_idle(&inode, number).await);
+            if inode.incarnation == incarnation && inode.lock().is_flushed() {
+                back.extend(self.evict_if_idle(&inode, number).await);
                 continue;
             }
-            let shared = Arc::clone(&self);
-            self.spawn(async move {
-                // Of a file that is gone nothing is left to settle.
-                let settled = shared.settle(&inode, shared.patience()).await;
-                if matches!(settled, Ok(()) | Err(Error::Stale))
-                    && let Some(grant) = shared.forget_idle(&inode, number).await
+            let files = Arc::clone(&self);
+            self.env.spawn(async move {
+                // A deleted file has nothing left to flush.
+                let flushed = files.io.flush(&inode, files.env.default_deadline()).await;
+                if matches!(flushed, Ok(()) | Err(Error::Stale))
+                    && let Some(grant) = files.evict_if_idle(&inode, number).await
                 {
-                    shared.send_back(vec![grant], inode.incarnation).await;
+                    files.send_returns(vec![grant], inode.incarnation).await;
                 }
             });
         }
-        self.pay_debts();
+        self.io.trim_unsynced();
         if !back.is_empty() {
-            self.send_back(back, incarnation).await;
+            self.send_returns(back, incarnation).await;
         }
     }
 
     /// Evicts an inode if it is still idle and flushed. Returns the grant to give back.
-    async fn forget_idle(&self, inode: &Inode, number: u64) -> Option<Back> {
+    async fn evict_if_idle(&self, inode: &Inode, number: u64) -> Option<GrantReturn> {
         let (grant, left, unused) = {
             let mut inodes = self.inodes.lock();
             let mut state = inode.lock();
             let reopened = !state.handles.is_idle_as(number);
-            if reopened || state.is_dead() || !state.is_settled() || state.grant.gate() != Gate::Open {
+            if reopened || state.is_dead() || !state.is_flushed() || state.grant.gate() != Gate::Open {
                 return None;
             }
-            // Its handles, if any are still held by their owner, see a file that is not there any more.
+            // Any handle that is still held now sees a dead inode.
             state.grant.evict();
             inodes.remove(inode.ino);
             self.pass_errors_to_suspended(inode.ino, &state);
             self.io.keep_unsynced(inode.ino, &mut state, self.session.log_seen().1);
-            self.session.raise_op_floor(state.ops.forget_all());
+            self.session.raise_op_floor(state.ops.clear());
             let grant = state.grant.last_id();
             if grant != GrantId(0) {
-                self.note_given(inode.ino, grant, state.ops.unreported());
+                self.note_returned(inode.ino, grant, state.ops.unreported());
             }
             (grant, state.ops.unreported(), state.locations.take_unused())
         };
         self.drop_unused(inode, unused).await;
-        (grant != GrantId(0)).then_some(Back { ino: inode.ino, grant, left })
+        (grant != GrantId(0)).then_some(GrantReturn { ino: inode.ino, grant, left })
     }
 
-    /// Gives back chunks that were allocated for us and never written.
+    /// Releases chunks that were allocated for this client and never written.
     pub(super) async fn drop_unused(&self, inode: &Inode, unused: Vec<(ChunkIndex, ChunkId)>) {
         if unused.is_empty() {
             return;
         }
         let request = Commit { unused, ..Commit::nothing(inode.ino, inode.size_epoch()) };
-        if let Err(error) = self.ask_in(&request, Scope::Session(inode.incarnation), self.patience()).await {
+        if let Err(error) =
+            self.rpc.call_in(&request, Scope::Session(inode.incarnation), self.env.default_deadline()).await
+        {
             // The file may be gone, and its chunks with it.
             log::debug!("cannot release unused chunks of inode {}: {error}", inode.ino);
         }

@@ -8,14 +8,14 @@ use dfs_proto::meta::{Access, Grant, GrantKind, Open, Opened};
 use crate::config::Caller;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
+use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Pages, SetAttrs};
-use crate::io::Cut;
+use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 use crate::session::View;
-use crate::shared::Shared;
 
 /// The parameters of an open that the master has accepted.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct Opening {
 /// How an open with O_TRUNC is ordered with this client's writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Truncate {
-    /// Writes through this mount wait meanwhile.
+    /// This client's writes wait during the open.
     Gated,
     /// The file was not known to be open here.
     Blind,
@@ -43,39 +43,39 @@ pub(crate) enum OpenMode {
     Reopen,
 }
 
-/// The outcome of [`Shared::install`].
+/// The outcome of [`Files::install`].
 pub(crate) enum Installed {
     Open(ToldAttr, FileHandle),
-    /// Others here have written while the file was cut blindly, before the cut or after it: it is cut again, with the
-    /// gate closed, so that all of that is before.
-    CutAgain(FileHandle),
-    /// The link that it came over is gone: the session may have been taken up without this open, which the master
-    /// forgets then.
+    /// This client wrote to the file during an ungated truncation, in unknown order. The truncation is repeated with
+    /// the gate closed, which orders all those writes before it.
+    TruncateAgain(FileHandle),
+    /// The reply's link is gone. The session may have been resumed without this open, in which case the master has
+    /// dropped it.
     Again,
 }
 
 /// Counts an open as in flight until it is dropped. Its reply may carry a grant that is being returned.
 pub(crate) struct OpenTurn<'a, N: Net> {
-    shared: &'a Shared<N>,
+    files: &'a Files<N>,
     number: u64,
 }
 
 impl<'a, N: Net> OpenTurn<'a, N> {
-    pub(crate) fn begin(shared: &'a Shared<N>) -> OpenTurn<'a, N> {
-        OpenTurn { shared, number: lock(&shared.files.returns).begin_open() }
+    pub(crate) fn begin(files: &'a Files<N>) -> OpenTurn<'a, N> {
+        OpenTurn { files, number: lock(&files.returns).begin_open() }
     }
 }
 
 impl<N: Net> Drop for OpenTurn<'_, N> {
     fn drop(&mut self) {
-        lock(&self.shared.files.returns).end_open(self.number);
+        lock(&self.files.returns).end_open(self.number);
     }
 }
 
-impl<N: Net> Shared<N> {
-    pub(crate) async fn cut_for_open(self: &Arc<Self>, ino: Ino, until: Until) -> Result<Option<Cut<N>>> {
-        match self.inode(ino) {
-            Some(inode) => Ok(Some(self.begin_cut(&inode, until).await?)),
+impl<N: Net> Files<N> {
+    pub(crate) async fn barrier_for_open(&self, ino: Ino, until: Until) -> Result<Option<Barrier<N>>> {
+        match self.inodes.get(ino) {
+            Some(inode) => Ok(Some(self.io.begin_truncate(&inode, until).await?)),
             None => Ok(None),
         }
     }
@@ -95,22 +95,24 @@ impl<N: Net> Shared<N> {
             let handle = if mode == OpenMode::Reopen { handle.for_reopen() } else { handle };
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
-            let answer = match self.ask_as(caller, Scope::Any, until, make).await {
-                // Nobody knows whether it was done, and what it has opened ended with that session.
+            let reply = match self.rpc.call_as(caller, Scope::Any, until, make).await {
+                // The outcome is unknown, but any handle that it opened ended with that session.
                 Err(Error::Io) if truncate.is_none() && self.session.incarnation() != incarnation => continue,
-                answer => answer?,
+                reply => reply?,
             };
-            self.note_attr(&answer.body.attr, answer.told);
+            self.cache.note_attr(&reply.body.attr, reply.told);
             let new = Opening { handle, access, truncate };
-            match self.install(new, answer) {
+            match self.install(new, reply) {
                 Installed::Open(attr, file) => return Ok((attr, file)),
-                Installed::CutAgain(file) => return Box::pin(self.cut_again(file, caller, until)).await,
+                Installed::TruncateAgain(file) => {
+                    return Box::pin(self.truncate_again(file, caller, until)).await;
+                }
                 Installed::Again => {}
             }
         }
     }
 
-    pub(crate) async fn cut_again(
+    pub(crate) async fn truncate_again(
         self: &Arc<Self>,
         file: FileHandle,
         caller: Caller,
@@ -119,7 +121,7 @@ impl<N: Net> Shared<N> {
         let open = file.open();
         let set = SetAttrs { size: Some(0), ..SetAttrs::default() };
         match self.setattr_open(&open.inode, Some(open.id), set, caller, until).await {
-            // What a change answers is shown, and not believed.
+            // The reply to a change is returned without a lease.
             Ok(attr) => Ok((ToldAttr { attr, told: Told::default() }, file)),
             Err(error) => {
                 self.release(file);
@@ -129,19 +131,19 @@ impl<N: Net> Shared<N> {
     }
 
     /// Applies the reply to an open to the inode, and creates the handle.
-    pub(crate) fn install(self: &Arc<Self>, new: Opening, answer: Answer<Opened>) -> Installed {
+    pub(crate) fn install(self: &Arc<Self>, new: Opening, reply: Reply<Opened>) -> Installed {
         let Opening { handle, access, truncate } = new;
-        let Opened { attr, grant, first, allowance, quotas } = answer.body;
-        let told = answer.told;
+        let Opened { attr, grant, first, allowance, quotas } = reply.body;
+        let told = reply.told;
         if truncate.is_some() {
-            self.note_written(attr.ino);
+            self.cache.note_written(attr.ino);
         }
         let chunk = self.session.facts().chunk_size;
-        // Held until the inode is: nobody forgets it in between, and who takes the session up or loses it, after the link
-        // is gone, finds it with its handle.
+        // Held until the inode is locked, so that it cannot be evicted in between. If the link is lost, the resume or
+        // end of the session then finds the inode with its handle.
         let mut inodes = self.inodes.lock();
         let View { link, incarnation, .. } = self.session.view();
-        if link != Some(answer.link) {
+        if link != Some(reply.link) {
             return Installed::Again;
         }
         let inode = inodes.get_or_create(attr.ino, incarnation, chunk);
@@ -153,17 +155,17 @@ impl<N: Net> Shared<N> {
         state.writeback.set_discarded(false);
         let held = state.grant.note_open();
         let lost = state.grant.kind() == GrantKind::Write && grant.kind != GrantKind::Write;
-        // An inode that was given up meanwhile took its closed gate with it.
-        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Cutting;
-        let cut_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
-        if truncate.is_some() && !cut_again {
-            self.memory.free(state.buffer.truncate(0) + state.drop_ahead());
-            state.cut_at(attr.size, chunk);
+        // If the inode was evicted meanwhile, its closed gate went with it.
+        let gated = truncate == Some(Truncate::Gated) && state.grant.gate() == Gate::Truncating;
+        let truncate_again = truncate.is_some() && !gated && state.writeback.writes() > 0;
+        if truncate.is_some() && !truncate_again {
+            self.env.memory.free(state.buffer.truncate(0) + state.drop_ahead());
+            state.truncate_to(attr.size, chunk);
             state.attrs.clear_touched();
         }
-        // The write grant ended unnoticed, or is on its way back: what it let us buffer goes out as after a recall. Until
-        // then it is held, and claimed should the master restart.
-        let leaves = lost && !state.is_settled();
+        // The write grant ended unnoticed or is being returned, so the buffered data is flushed as after a recall.
+        // Until then the grant stays held, and is claimed if the master restarts.
+        let leaves = lost && !state.is_flushed();
         if leaves && !state.grant.is_draining_current() {
             self.drain_grant(&inode, &mut state, None);
         }
@@ -172,20 +174,20 @@ impl<N: Net> Shared<N> {
             state.grant.take(grant);
         }
         if let Some(idle) = state.handles.insert(handle, access) {
-            lock(&self.files.idle).remove(&idle);
+            lock(&self.idle).remove(&idle);
         }
         if !held || !state.may_cache() {
-            self.memory.free(state.drop_ahead());
+            self.env.memory.free(state.drop_ahead());
             state.locations.clear();
         }
-        state.sync.note_change(answer.index);
+        state.sync.note_change(reply.index);
         state.attrs.note_change();
-        state.take_attr(&ToldAttr { attr, told }, answer.index);
+        state.take_attr(&ToldAttr { attr, told }, reply.index);
         if access.write {
             let hints = quotas.unwrap_or_default();
-            let pool = allowance.map(|_| self.pool(hints.pool));
+            let pool = allowance.map(|_| self.io.pool(hints.pool));
             if let (Some(own), Some(allowance), None) = (&pool, allowance, hints.pool) {
-                own.start(allowance, answer.sent);
+                own.start(allowance, reply.sent);
             }
             state.take_quotas(pool, hints, &attr);
         }
@@ -202,17 +204,17 @@ impl<N: Net> Shared<N> {
         let file = FileHandle::new(&inode, &mut state, &attr, handle, access, pages);
         let shown = ToldAttr { attr: state.show(attr), told };
         drop(state);
-        if cut_again { Installed::CutAgain(file) } else { Installed::Open(shown, file) }
+        if truncate_again { Installed::TruncateAgain(file) } else { Installed::Open(shown, file) }
     }
 
     /// Returns the grant that is valid after an open, given the held one and the one in the reply.
-    fn grant_after(&self, ino: Ino, held: Grant, given: Grant) -> Grant {
-        if self.is_on_its_way_back(ino, given.id) {
-            // The master answered the open before it had heard of that.
-            return Grant { kind: GrantKind::None, ..given };
+    fn grant_after(&self, ino: Ino, held: Grant, granted: Grant) -> Grant {
+        if self.is_returned(ino, granted.id) {
+            // The master replied to the open before it learned of the return.
+            return Grant { kind: GrantKind::None, ..granted };
         }
-        // Given before the one that is held, by an answer that came first.
-        let older = given.kind != GrantKind::None && given.id < held.id;
-        if older { held } else { given }
+        // The reply that brought the held grant overtook this one.
+        let older = granted.kind != GrantKind::None && granted.id < held.id;
+        if older { held } else { granted }
     }
 }

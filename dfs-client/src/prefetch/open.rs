@@ -25,45 +25,45 @@ use crate::inode::{FileHandle, Gate, Plan};
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::Net;
+use crate::prefetch::Prefetch;
 use crate::prefetch::open::predict::Reader;
-use crate::shared::Shared;
 
 const READ: Access = Access { read: true, write: false };
-/// How long a file waits for its program.
+/// How long a prefetched file waits for the application's open.
 const LIFE_US: u64 = 1_000_000;
 const LIFE: Duration = Duration::from_micros(LIFE_US);
-/// A larger one is opened only: its program may want a part.
+/// Larger files are opened but not read, because the application may want only a part.
 const SMALL: u64 = 1 << 20;
-/// Files that wait for their program: those of a few directories, each in the one before.
+/// The most prefetched files: enough for a few nested directories.
 const WAITING_MAX: usize = 512;
 
 /// The speculative opens and their predictor.
 #[derive(Debug, Default)]
-pub(super) struct Early {
+pub(super) struct OpenPrefetch {
     reader: Reader,
-    /// Who opened a file last.
+    /// The caller of the latest open.
     caller: Caller,
     files: BTreeMap<Ino, Opening>,
-    /// Somebody closes what is not asked for.
+    /// The task that closes unused files is running.
     swept: bool,
 }
 
-/// A file that is being opened, or was.
+/// A speculative open, in flight or complete.
 #[derive(Debug)]
 struct Opening {
     caller: Caller,
     since: Micros,
-    /// It was named a second time, and waits from then on.
+    /// The file was predicted a second time, which restarted its lifetime.
     is_renewed: bool,
     file: oneshot::Receiver<(FileHandle, Told)>,
 }
 
-/// Whether what one may open the other may: a user's groups are those of his process.
-fn is_like(a: Caller, b: Caller) -> bool {
+/// Returns whether two callers have the same permissions. Supplementary groups belong to the process.
+fn has_same_rights(a: Caller, b: Caller) -> bool {
     (a.uid, a.gid) == (b.uid, b.gid) && (a.uid == 0 || a.pid == b.pid)
 }
 
-/// Runs all of them as one: what they ask one server for at a time leaves together.
+/// Polls all tasks as one, so that their concurrent requests to a server are sent in one batch.
 async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()>>>>) {
     poll_fn(|context| {
         net.together(|| tasks.retain_mut(|task| task.as_mut().poll(context).is_pending()));
@@ -72,165 +72,166 @@ async fn together<N: Net>(net: N, mut tasks: Vec<Pin<Box<impl Future<Output = ()
     .await;
 }
 
-impl<N: Net> Shared<N> {
-    /// The file, if it was opened for this program already. Says what it opens, too.
-    pub(crate) async fn opened_early(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
+impl<N: Net> Prefetch<N> {
+    /// Returns the file if it was prefetched for this caller. Also reports the open to the predictor.
+    pub(crate) async fn take_open(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<FileHandle> {
         let (opening, mut next, is_fast) = {
-            let mut early = lock(&self.prefetch.early_opens);
-            early.caller = caller;
-            (early.files.remove(&ino), early.reader.opened(ino), early.reader.is_fast())
+            let mut opens = lock(&self.opens);
+            opens.caller = caller;
+            (opens.files.remove(&ino), opens.reader.opened(ino), opens.reader.is_fast())
         };
-        if is_fast && opening.as_ref().is_some_and(|opening| is_like(opening.caller, caller)) {
+        if is_fast && opening.as_ref().is_some_and(|opening| has_same_rights(opening.caller, caller)) {
             next.extend(self.coming_files());
         }
-        self.open_early(next, caller);
+        self.prefetch_files(next, caller);
         let opening = opening?;
-        if !is_like(opening.caller, caller) {
-            self.close_early([opening]);
+        if !has_same_rights(opening.caller, caller) {
+            self.close_prefetched([opening]);
             return None;
         }
         let (file, told) = opening.file.await.ok()?;
         if self.is_as_opened(&file, told) {
-            // Its program opens it now, and has nothing to do with what was reported before.
+            // The application opens the file only now, so earlier errors do not concern it.
             let now = file.open().inode.lock().errors.now();
             *lock(&file.open().seen) = now;
             return Some(file);
         }
-        self.release(file);
+        self.files.release(file);
         None
     }
 
-    /// Entries of a directory came, from its start or going on, and perhaps its last ones.
+    /// Reports a page of a listing to the predictor. `starts` and `ends` mark the first and the last page.
     pub(crate) fn listed(self: &Arc<Self>, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) {
         let (next, caller) = {
-            let mut early = lock(&self.prefetch.early_opens);
-            (early.reader.listed(dir, starts, entries, ends), early.caller)
+            let mut opens = lock(&self.opens);
+            (opens.reader.listed(dir, starts, entries, ends), opens.caller)
         };
-        self.open_early(next, caller);
+        self.prefetch_files(next, caller);
     }
 
     /// See [`Reader::in_order`].
     pub(super) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
-        lock(&self.prefetch.early_opens).reader.in_order(entries, kind)
+        lock(&self.opens).reader.in_order(entries, kind)
     }
 
-    /// The file is gone, and its program reads no directory.
-    pub(crate) fn was_removed(self: &Arc<Self>, ino: Ino) {
+    /// Closes a prefetched file that was removed. The application is deleting the directory's files, not reading them.
+    pub(crate) fn was_removed(&self, ino: Ino) {
         let opening = {
-            let mut early = lock(&self.prefetch.early_opens);
-            let opening = early.files.remove(&ino);
+            let mut opens = lock(&self.opens);
+            let opening = opens.files.remove(&ino);
             if opening.is_some() {
-                early.reader.was_wrong();
+                opens.reader.note_misprediction();
             }
             opening
         };
-        self.close_early(opening);
+        self.close_prefetched(opening);
     }
 
-    /// Nobody has changed the file or who may read it, and nobody could.
+    /// Returns whether the grant and the leases guarantee that the file and its permissions are unchanged since the
+    /// open.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
-        let lease_stands = self.lease_stands();
+        let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let open = file.open();
         let state = open.inode.lock();
         let as_opened = file.cached() && state.may_cache() && state.grant.gate() == Gate::Open;
-        lease_stands && as_opened && !self.trust(file.ino(), told).is_zero()
+        lease_is_valid && as_opened && !self.cache.trust(file.ino(), told).is_zero()
     }
 
-    fn open_early(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
-        let mut opens = Vec::with_capacity(files.len());
-        let now = self.now();
+    fn prefetch_files(self: &Arc<Self>, files: Vec<Ino>, caller: Caller) {
+        let mut tasks = Vec::with_capacity(files.len());
+        let now = self.env.now();
         for ino in files {
-            if let Some(opening) = lock(&self.prefetch.early_opens).files.get_mut(&ino)
-                && is_like(opening.caller, caller)
+            if let Some(opening) = lock(&self.opens).files.get_mut(&ino)
+                && has_same_rights(opening.caller, caller)
             {
-                // It was named from afar, and its program is near now.
+                // The file was predicted far ahead, and the application is now close to it.
                 if !std::mem::replace(&mut opening.is_renewed, true) {
                     opening.since = now;
                 }
                 continue;
             }
-            if lock(&self.prefetch.early_opens).files.len() >= WAITING_MAX {
+            if lock(&self.opens).files.len() >= WAITING_MAX {
                 break;
             }
-            // What is open here, its program has.
-            if self.inode(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
+            // The application already has this file open.
+            if self.inodes.get(ino).is_some_and(|inode| !inode.lock().handles.is_empty()) {
                 continue;
             }
             let (opened, file) = oneshot::channel();
             let opening = Opening { caller, since: now, is_renewed: false, file };
             let (replaced, first) = {
-                let mut early = lock(&self.prefetch.early_opens);
-                (early.files.insert(ino, opening), !std::mem::replace(&mut early.swept, true))
+                let mut opens = lock(&self.opens);
+                (opens.files.insert(ino, opening), !std::mem::replace(&mut opens.swept, true))
             };
-            self.close_early(replaced);
+            self.close_prefetched(replaced);
             if first {
-                self.spawn(Arc::clone(self).close_unasked());
+                self.env.spawn(Arc::clone(self).close_expired());
             }
-            let shared = Arc::clone(self);
-            opens.push(Box::pin(async move {
-                if let Some(found) = shared.open_and_fetch(ino, caller).await
+            let prefetch = Arc::clone(self);
+            tasks.push(Box::pin(async move {
+                if let Some(found) = prefetch.open_and_fetch(ino, caller).await
                     && let Err((file, _)) = opened.send(found)
                 {
-                    shared.release(file);
+                    prefetch.files.release(file);
                 }
             }));
         }
-        if !opens.is_empty() {
-            self.spawn(together(self.net.clone(), opens));
+        if !tasks.is_empty() {
+            self.env.spawn(together(self.env.net.clone(), tasks));
         }
     }
 
-    async fn open_and_fetch(self: &Arc<Self>, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
-        let _turn = OpenTurn::begin(self);
+    async fn open_and_fetch(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
+        let _turn = OpenTurn::begin(&self.files);
         let (attr, file) =
-            self.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
+            self.files.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
         let open = file.open();
         let inode = &open.inode;
         let fetches = {
             let mut state = inode.lock();
             let all = Plan { ahead_to: state.size.visible(), behind: 0, limit: u64::MAX };
             let is_wanted = state.may_cache() && (1..=SMALL).contains(&state.size.visible());
-            is_wanted.then(|| self.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
+            is_wanted.then(|| self.io.plan_ahead(inode, &mut state, (0, 0), (open.id, all)))
         };
         for mut fetch in fetches.into_iter().flatten().map(Box::pin) {
-            // Its first step here, so that its request leaves with the other files'.
+            // Polled once here, so that its request is batched with those of the other files.
             if fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                self.spawn(fetch);
+                self.env.spawn(fetch);
             }
         }
         Some((file, attr.told))
     }
 
-    fn close_early(self: &Arc<Self>, files: impl IntoIterator<Item = Opening>) {
+    fn close_prefetched(&self, files: impl IntoIterator<Item = Opening>) {
         for mut opening in files {
-            // From here on whoever opens it closes it.
+            // From now on, the opening task releases the file itself.
             opening.file.close();
             if let Ok((file, _)) = opening.file.try_recv() {
                 let inode = Arc::clone(&file.open().inode);
-                self.release(file);
-                // No program has read it, so none will again.
-                self.close_kept(&inode);
+                self.files.release(file);
+                // No application has read the file, so a deferred close is useless.
+                self.files.close_deferred(&inode);
             }
         }
     }
 
-    /// Until there is none left.
-    async fn close_unasked(self: Arc<Self>) {
+    /// Closes the prefetched files that have expired, until none is left.
+    async fn close_expired(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LIFE / 2).await;
-            let now = self.now();
+            let now = self.env.now();
             let (old, over) = {
-                let mut early = lock(&self.prefetch.early_opens);
+                let mut opens = lock(&self.opens);
                 let is_old = |opening: &Opening| now.0.saturating_sub(opening.since.0) > LIFE_US;
-                let old: Vec<_> = early.files.extract_if(.., |_, opening| is_old(opening)).collect();
-                early.swept = !early.files.is_empty();
-                early.reader.aged(old.len());
-                if !early.swept {
-                    early.reader.rests();
+                let old: Vec<_> = opens.files.extract_if(.., |_, opening| is_old(opening)).collect();
+                opens.swept = !opens.files.is_empty();
+                opens.reader.aged(old.len());
+                if !opens.swept {
+                    opens.reader.note_idle();
                 }
-                (old, !early.swept)
+                (old, !opens.swept)
             };
-            self.close_early(old.into_iter().map(|(_, opening)| opening));
+            self.close_prefetched(old.into_iter().map(|(_, opening)| opening));
             if over || self.session.view().closed {
                 return;
             }

@@ -25,33 +25,33 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::mutex::lock;
 use crate::net::{Net, NetError};
+use crate::rpc::Rpc;
 use crate::rpc::retry::{ChunkNext, after_chunk};
-use crate::shared::Shared;
 
-/// A read that is older is asked of another member too: long beside what a busy disk takes, and two of it
-/// are less than the second that a read may stall.
-const READ_SILENT: Duration = Duration::from_millis(400);
-/// The same where reads take so long that twice what is slow for them is more.
-const SILENT_MOST: Duration = Duration::from_secs(2);
+/// After this delay, a server counts as unresponsive and the read also goes to another member. It is well above a busy
+/// disk's latency, and two such delays stay below the one second that a read may stall.
+const OVERDUE_MIN: Duration = Duration::from_millis(400);
+/// Where reads are slow, that delay grows to twice the hedge threshold, up to this limit.
+const OVERDUE_MAX: Duration = Duration::from_secs(2);
 /// Latency from which large reads are queueing for a link.
 const QUEUEING_US: u64 = 100_000;
 /// Where reads queue, a server is unresponsive after this multiple of the expected latency.
 const OVERDUE_FACTOR: u64 = 4;
-/// How often it is looked whether reads have become slow. They are asked of another member so much later at most, which is
-/// little beside the stalls that this is for.
+/// The interval of the check for slow reads. It delays a hedge by at most this much, which is small compared with the
+/// stalls that hedging avoids.
 const SLOW_EVERY: Duration = Duration::from_millis(5);
 
-/// Reads under way, and when each is slow. One task looks at them all: a timer for each would wake a sleeping worker for
-/// nearly every one, and most are answered long before.
+/// The reads in flight, each with the time at which it becomes slow. One task checks them all. A timer per read would
+/// wake a sleeping worker for nearly every read, although most complete long before it fires.
 #[derive(Debug, Default)]
 pub(super) struct Timed {
     reads: Vec<(Instant, oneshot::Sender<Infallible>)>,
-    looked_at: bool,
+    is_watched: bool,
 }
 
-impl<N: Net> Shared<N> {
-    /// Asks `first`, and once that is slow or silent another of the members, none of `tried`. `bytes` are what
-    /// is read. The answer, and whose it is.
+impl<N: Net> Rpc<N> {
+    /// Sends a read of `bytes` to `first`, and also to a member outside `tried` if `first` is slow or unresponsive.
+    /// Returns the member that replied, and its reply.
     pub(crate) async fn call_either(
         self: &Arc<Self>,
         (place, tried): (&ChunkPlace, &[ServerNum]),
@@ -60,107 +60,107 @@ impl<N: Net> Shared<N> {
         message: impl Fn(ServerNum) -> Outgoing,
         deadline: Duration,
     ) -> (Member, Result<Frame, NetError>) {
-        let (members, sent) = (&place.members[..], self.now());
+        let (members, sent) = (&place.members[..], self.env.now());
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
-            members.iter().any(is_open).then(|| lock(&self.rpc.servers).hedges.asked(bytes)).flatten();
-        // On links that are full every read takes long: asked twice, all of them would take longer still.
-        let silent = is_slow_after.map_or(READ_SILENT, |after| (2 * after).clamp(READ_SILENT, SILENT_MOST));
-        let patience = is_slow_after.filter(|after| *after < silent);
-        let wait = patience.unwrap_or(silent);
+            members.iter().any(is_open).then(|| lock(&self.servers).hedges.begin_read(bytes)).flatten();
+        // On saturated links every read is slow, and duplicates would slow them further.
+        let overdue = is_slow_after.map_or(OVERDUE_MIN, |after| (2 * after).clamp(OVERDUE_MIN, OVERDUE_MAX));
+        let hedge_after = is_slow_after.filter(|after| *after < overdue);
+        let wait = hedge_after.unwrap_or(overdue);
         let mut slow = pin!(self.call_server(first.server, message(first.server), deadline));
-        let answer = tokio::select! {
+        let reply = tokio::select! {
             biased;
-            answer = &mut slow => Some(answer),
+            reply = &mut slow => Some(reply),
             () = self.becomes_slow(wait) => None,
         };
-        if let Some(answer) = answer {
-            if answer.is_ok() {
-                lock(&self.rpc.servers).hedges.took(bytes, self.now().0.saturating_sub(sent.0));
+        if let Some(reply) = reply {
+            if reply.is_ok() {
+                lock(&self.servers).hedges.took(bytes, self.env.now().0.saturating_sub(sent.0));
             }
-            return (first, answer);
+            return (first, reply);
         }
-        let silent_at = Instant::now() + (silent - wait);
+        let unresponsive_at = Instant::now() + (overdue - wait);
         let others = members.iter().filter(|member| is_open(member)).map(|member| member.server);
         let others: Vec<ServerNum> = others.collect();
-        let unresponsive = || Box::pin(self.until_unresponsive(first.server, &others, sent, silent_at));
+        let unresponsive = || Box::pin(self.until_unresponsive(first.server, &others, sent, unresponsive_at));
         let slow = async {
             tokio::select! {
                 biased;
-                answer = &mut slow => return answer,
+                reply = &mut slow => return reply,
                 () = unresponsive() => {}
             }
-            lock(&self.rpc.servers).routes.silent(first.server, self.now());
+            lock(&self.servers).routes.unresponsive(first.server, self.env.now());
             slow.await
         };
         let tried = [tried, &[first.server]].concat();
         let other = Box::pin(async {
-            if patience.is_some()
+            if hedge_after.is_some()
                 && let Some(second) = self.hedge(first.server, members, &tried)
             {
-                self.counts.hedged.one_more();
+                self.env.counts.hedged.one_more();
                 log::debug!("server {} is slow; also reading from server {}", first.server, second.server);
                 match self.call_server(second.server, message(second.server), deadline).await {
                     Ok(frame) => {
-                        self.counts.hedges_won.one_more();
+                        self.env.counts.hedges_won.one_more();
                         return (second, Ok(frame));
                     }
-                    // It was only to help: what it refuses is asked of the first still.
+                    // The hedge was optional, and the first request is still in flight.
                     Err(error) => log::debug!("hedged read from server {} failed: {error}", second.server),
                 }
             }
             unresponsive().await;
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
-            self.counts.silent.one_more();
+            self.env.counts.unresponsive.one_more();
             log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
-            (second, self.insist(second, place.chunk(), &message, deadline).await)
+            (second, self.retry_until_served(second, place.chunk(), &message, deadline).await)
         });
-        let (from, answer) = tokio::select! {
+        let (from, reply) = tokio::select! {
             biased;
-            answer = slow => (first, answer),
-            answer = other => answer,
+            reply = slow => (first, reply),
+            reply = other => reply,
         };
-        if answer.is_ok() {
-            let now = self.now();
+        if reply.is_ok() {
+            let now = self.env.now();
             let took = now.0.saturating_sub(sent.0);
-            let mut servers = lock(&self.rpc.servers);
+            let mut servers = lock(&self.servers);
             servers.hedges.took(bytes, took);
             if from != first {
                 servers.routes.outrun(first.server, took, bytes.into(), now);
             }
         }
-        (from, answer)
+        (from, reply)
     }
 
-    /// Returns after this time, or up to [`SLOW_EVERY`] later.
+    /// Returns once `after` has elapsed, or up to [`SLOW_EVERY`] later.
     async fn becomes_slow(self: &Arc<Self>, after: Duration) {
         let (read, slow) = oneshot::channel();
-        let looked_at = {
-            let mut timed = lock(&self.rpc.timed);
+        let is_watched = {
+            let mut timed = lock(&self.timed);
             timed.reads.push((Instant::now() + after, read));
-            std::mem::replace(&mut timed.looked_at, true)
+            std::mem::replace(&mut timed.is_watched, true)
         };
-        if !looked_at {
-            self.spawn(Arc::clone(self).look_at_reads());
+        if !is_watched {
+            self.env.spawn(Arc::clone(self).watch_reads());
         }
-        // Nothing can be sent; this is the end of the other end.
+        // The channel carries no value: dropping the sender is the signal.
         let Err(_) = slow.await;
     }
 
-    /// Until no more come.
-    async fn look_at_reads(self: Arc<Self>) {
+    /// Signals the reads that have become slow, until none is in flight.
+    async fn watch_reads(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SLOW_EVERY).await;
             let now = Instant::now();
             let (over, any) = {
-                let mut timed = lock(&self.rpc.timed);
-                timed.looked_at = !timed.reads.is_empty();
+                let mut timed = lock(&self.timed);
+                timed.is_watched = !timed.reads.is_empty();
                 let is_over = |(slow_at, read): &mut (Instant, oneshot::Sender<Infallible>)| {
                     *slow_at <= now || read.is_closed()
                 };
-                (timed.reads.extract_if(.., is_over).collect::<Vec<_>>(), timed.looked_at)
+                (timed.reads.extract_if(.., is_over).collect::<Vec<_>>(), timed.is_watched)
             };
-            // Who still waits for one of them is woken by this.
+            // Dropping the senders wakes the reads that still wait.
             drop(over);
             if !any {
                 return;
@@ -170,8 +170,8 @@ impl<N: Net> Shared<N> {
 
     /// Returns the member for a hedged read. Where reads queue, a duplicate would only lengthen the queue.
     fn hedge(&self, slow: ServerNum, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
-        let (second, now) = (self.choose(members, tried)?, self.now());
-        let mut servers = lock(&self.rpc.servers);
+        let (second, now) = (self.choose(members, tried)?, self.env.now());
+        let mut servers = lock(&self.servers);
         let is_queueing = servers.routes.is_saturated(second.server, now)
             || servers.windows.expected_us(slow, std::iter::once(second.server), now) >= QUEUEING_US;
         (!is_queueing && servers.hedges.take()).then_some(second)
@@ -187,9 +187,8 @@ impl<N: Net> Shared<N> {
     ) {
         tokio::time::sleep_until(earliest).await;
         loop {
-            let now = self.now();
-            let expected_us =
-                lock(&self.rpc.servers).windows.expected_us(server, others.iter().copied(), now);
+            let now = self.env.now();
+            let expected_us = lock(&self.servers).windows.expected_us(server, others.iter().copied(), now);
             if now.0.saturating_sub(sent.0) >= expected_us.saturating_mul(OVERDUE_FACTOR) {
                 return;
             }
@@ -197,8 +196,8 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Asks until there is an answer, or a word that the chunk has gone on.
-    async fn insist(
+    /// Retries a read on one member until it succeeds or the location is outdated.
+    async fn retry_until_served(
         self: &Arc<Self>,
         member: Member,
         chunk: ChunkId,
@@ -206,14 +205,14 @@ impl<N: Net> Shared<N> {
         deadline: Duration,
     ) -> Result<Frame, NetError> {
         loop {
-            let answer = self.call_server(member.server, message(member.server), deadline).await;
-            match answer.as_ref().map_err(after_chunk) {
-                Ok(_) | Err(ChunkNext::NewPlace) => return answer,
-                Err(ChunkNext::Primary) => self.tell(member, chunk, Suspicion::Pending),
+            let reply = self.call_server(member.server, message(member.server), deadline).await;
+            match reply.as_ref().map_err(after_chunk) {
+                Ok(_) | Err(ChunkNext::NewPlace) => return reply,
+                Err(ChunkNext::Primary) => self.send_report(member, chunk, Suspicion::Pending),
                 Err(_) => {}
             }
-            // It may be waiting for the silent one itself; that ends with a new version.
-            tokio::time::sleep(READ_SILENT).await;
+            // The member may itself be waiting for the unresponsive server. A new chunk version ends that wait.
+            tokio::time::sleep(OVERDUE_MIN).await;
         }
     }
 }

@@ -18,7 +18,7 @@ impl RequestIds {
         RequestId(self.last)
     }
 
-    pub(crate) fn answered(&mut self, id: RequestId) {
+    pub(crate) fn retire(&mut self, id: RequestId) {
         self.unanswered.remove(&id.0);
     }
 
@@ -26,7 +26,7 @@ impl RequestIds {
         RequestId(self.unanswered.first().copied().unwrap_or(self.last + 1))
     }
 
-    /// What [`RequestIds::take`] will give.
+    /// Returns the id that [`RequestIds::take`] will return next.
     pub(crate) fn next(&self) -> RequestId {
         RequestId(self.last + 1)
     }
@@ -37,13 +37,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lowest() {
+    fn lowest_unanswered_id_waits_for_the_oldest_reply() {
         let mut ids = RequestIds::default();
         assert_eq!(ids.lowest_unanswered(), RequestId(1));
         let (a, b) = (ids.take(), ids.take());
-        ids.answered(b);
+        ids.retire(b);
         assert_eq!((ids.lowest_unanswered(), ids.next()), (a, RequestId(3)));
-        ids.answered(a);
+        ids.retire(a);
         assert_eq!(ids.lowest_unanswered(), RequestId(3));
     }
 }

@@ -1,4 +1,4 @@
-//! A primary whose disk is full: others may have room.
+//! Writes to a primary whose disk is full, while other servers may have space.
 
 use std::future::pending;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::fake::{CHUNK, FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn the_master_is_asked_for_others_before_the_program_is_told() {
+async fn full_primary_is_referred_to_the_master_before_the_write_fails() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::Recovering));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::Recovering));
     net.take_log();
     put(&client, &file, 0, &pattern(500, 1)).await;
     assert_eq!(client.flush(&file).await, Ok(()));
@@ -30,25 +30,25 @@ async fn retries_at_the_same_full_primary_are_bounded() {
         let net = FakeNet::new();
         let client = net.client().await;
         let file = make(&client, "a").await;
-        (0..refusals).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+        (0..refusals).for_each(|_| net.fault(Op::Write, Fault::Refuse(Status::NoSpace)));
         put(&client, &file, 0, &pattern(500, 1)).await;
         assert_eq!(client.flush(&file).await, result);
     }
 }
 
-/// A file whose buffered bytes found no room, of which its program has heard nothing yet.
+/// Returns a file whose buffered write failed for lack of space. The error is not reported yet.
 async fn with_lost_write(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "lost").await;
-    net.fault(Op::Write, Fault::Answer(Status::NoSpace));
-    net.fault(Op::MapWrite, Fault::Answer(Status::NoSpace));
+    net.fault(Op::Write, Fault::Refuse(Status::NoSpace));
+    net.fault(Op::MapWrite, Fault::Refuse(Status::NoSpace));
     put(client, &file, 0, &pattern(10, 1)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     file
 }
 
-/// The kernel sends a long write(2) in parts. If one fails that is not the first, its program hears of a short write only.
+/// The kernel splits a long write(2). If a later part fails, the application sees only a short write.
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
+async fn loss_reported_by_write_is_also_reported_by_close_and_fsync() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = with_lost_write(&net, &client).await;
@@ -59,9 +59,9 @@ async fn a_loss_that_a_write_reported_is_reported_by_close_and_fsync_too() {
     assert_eq!(client.fsync(&file, false).await, Ok(()));
 }
 
-/// Seed 175301.
+/// Regression test for simulator seed 175301.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_could_share_a_chunk_reports_a_loss() {
+async fn clone_reports_an_earlier_lost_write() {
     let net = FakeNet::new();
     let client = net.client().await;
     let from = make(&client, "from").await;

@@ -1,4 +1,4 @@
-//! Recalls, writing without a grant, and the order in which things happen then.
+//! Recalls, writes without a grant, and their ordering.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
 
-use crate::fake::{FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 fn grant_of(net: &FakeNet, file: &dfs_client::FileHandle) -> GrantId {
@@ -18,7 +18,7 @@ fn grant_of(net: &FakeNet, file: &dfs_client::FileHandle) -> GrantId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_writes_commits_invalidates_and_only_then_gives_back() {
+async fn recall_writes_commits_and_invalidates_before_the_return() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
@@ -32,7 +32,7 @@ async fn a_recall_writes_commits_invalidates_and_only_then_gives_back() {
     assert_eq!(kernel.invalidated.lock().unwrap().clone(), [(file.ino(), 2)]);
     assert_eq!(net.take_log(), [Op::Write, Op::Commit, Op::GrantBack]);
     assert_eq!(client.cache_state(file.ino()), CacheState::Shared);
-    // From here on everything goes through.
+    // From here on, all I/O bypasses the cache.
     assert_eq!(client.try_write(&file, 0, b"x", false), None);
     put(&client, &file, 4999, &pattern(2, 9)).await;
     let log = net.take_log();
@@ -43,7 +43,7 @@ async fn a_recall_writes_commits_invalidates_and_only_then_gives_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_is_answered_though_another_open_was_told_that_no_grant_stands() {
+async fn recall_completes_after_another_open_got_no_grant() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let made = make(&maker, "a").await;
@@ -51,56 +51,56 @@ async fn a_recall_is_answered_though_another_open_was_told_that_no_grant_stands(
     net.world().master.files.get_mut(&ino).unwrap().grant = None;
     let (client, kernel) = net.client_with(|_| ()).await;
     let ro = Access { read: true, write: false };
-    let file = client.open(ino, ro, false, WHO).await.unwrap();
+    let file = client.open(ino, ro, false, CALLER).await.unwrap();
     let grant = grant_of(&net, &file);
-    // The master answers so while it has the grant recalled.
+    // The master replies without a grant during a recall.
     net.world().master.shared = true;
-    let second = client.open(ino, ro, false, WHO).await.unwrap();
+    let second = client.open(ino, ro, false, CALLER).await.unwrap();
     assert!(file.cached() && !second.cached());
-    // A third waits for just that recall.
+    // A third open waits for that recall.
     net.fault(Op::Open, Fault::Slow(Duration::from_secs(5)));
     let (theirs, began) = (client.clone(), tokio::time::Instant::now());
-    let third = tokio::spawn(async move { theirs.open(ino, RW, true, WHO).await.map(|_| ()) });
+    let third = tokio::spawn(async move { theirs.open(ino, RW, true, CALLER).await.map(|_| ()) });
     tokio::time::sleep(Duration::from_millis(100)).await;
     net.notify(&Recall { ino, grant });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!third.is_finished() && began.elapsed() < Duration::from_secs(1));
-    assert_eq!(net.world().master.given_back, [grant]);
+    assert_eq!(net.world().master.returned_grants, [grant]);
     assert_eq!(kernel.invalidated.lock().unwrap().first().map(|(ino, _)| *ino), Some(ino));
     third.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_on_its_way_back_is_not_taken_up_again() {
+async fn resume_does_not_restore_a_grant_being_returned() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(5000, 1)).await;
-    // The message is lost with its connection: the master, which goes on, believes the grant held.
+    // The return is lost with its connection, so the master still considers the grant held.
     net.fault(Op::GrantBack, Fault::LoseRequest);
     let grant = grant_of(&net, &file);
     net.notify(&Recall { ino: file.ino(), grant });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(net.take_log().contains(&Op::ResumeSession));
-    assert_eq!(net.world().master.given_back, [grant]);
+    assert_eq!(net.world().master.returned_grants, [grant]);
     assert_eq!(client.cache_state(file.ino()), CacheState::Shared);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recall_of_what_is_not_held_is_answered() {
+async fn recall_of_an_unheld_grant_is_acknowledged() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     net.notify(&Recall { ino: file.ino(), grant: GrantId(7) });
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert_eq!(net.world().master.given_back, [GrantId(7)]);
+    assert_eq!(net.world().master.returned_grants, [GrantId(7)]);
     assert!(matches!(client.cache_state(file.ino()), CacheState::Granted(_)));
 }
 
-/// The open's answer is late, and somebody else waits for the grant that it brings. Were the recall to wait for the
-/// answer, two mounts could wait for each other.
+/// The open's reply is late, and another client waits for the grant in it. If the recall waited for the reply, two
+/// clients could deadlock.
 #[tokio::test(start_paused = true)]
-async fn a_recall_waits_for_no_open() {
+async fn recall_does_not_wait_for_an_open() {
     for by_name in [false, true] {
         let net = FakeNet::new();
         let maker = net.client().await;
@@ -112,9 +112,9 @@ async fn a_recall_waits_for_no_open() {
         let theirs = client.clone();
         let opening = tokio::spawn(async move {
             if by_name {
-                theirs.create(Ino::ROOT, b"a", 0o644, RW, false, false, WHO).await.map(|(_, file)| file)
+                theirs.create(Ino::ROOT, b"a", 0o644, RW, false, false, CALLER).await.map(|(_, file)| file)
             } else {
-                theirs.open(ino, RW, false, WHO).await
+                theirs.open(ino, RW, false, CALLER).await
             }
         });
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -122,17 +122,17 @@ async fn a_recall_waits_for_no_open() {
         net.notify(&Recall { ino, grant });
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert!(!opening.is_finished());
-        assert_eq!(net.world().master.given_back, [grant]);
+        assert_eq!(net.world().master.returned_grants, [grant]);
         let file = opening.await.unwrap().unwrap();
-        assert!(!file.cached(), "the grant was given back before it came");
-        // The next open may have another.
-        assert!(client.open(ino, RW, false, WHO).await.unwrap().cached());
+        assert!(!file.cached(), "the grant was returned before it arrived");
+        // The next open may get a new grant.
+        assert!(client.open(ino, RW, false, CALLER).await.unwrap().cached());
     }
 }
 
-/// What is forgotten of an idle file in between is an older grant.
+/// The eviction of the idle inode returns an older grant.
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanwhile() {
+async fn returned_grant_stays_void_after_the_inode_is_evicted() {
     let net = FakeNet::new();
     let client = net.client_with(|config| config.idle_grants = 1).await.0;
     let first = make(&client, "a").await;
@@ -141,13 +141,13 @@ async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanw
     net.world().master.files.get_mut(&ino).unwrap().grant = None;
     net.fault(Op::Open, Fault::LateReply(Duration::from_secs(5)));
     let theirs = client.clone();
-    let opening = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await });
+    let opening = tokio::spawn(async move { theirs.open(ino, RW, false, CALLER).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     let grant = net.world().master.files[&ino].grant.unwrap().1.id;
     net.notify(&Recall { ino, grant });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(net.world().master.given_back, [grant]);
-    // Too many are idle now: the oldest is forgotten.
+    assert_eq!(net.world().master.returned_grants, [grant]);
+    // Too many inodes are idle now, so the oldest is evicted.
     client.release(make(&client, "b").await);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(client.cache_state(ino), CacheState::Unopened);
@@ -155,7 +155,7 @@ async fn a_grant_that_went_back_is_not_taken_though_its_file_was_forgotten_meanw
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_without_a_grant_go_to_the_end_that_the_master_knows() {
+async fn appends_without_a_grant_use_the_committed_size() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -171,26 +171,26 @@ async fn appends_without_a_grant_go_to_the_end_that_the_master_knows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_meets_a_truncation_by_another() {
+async fn write_succeeds_after_a_truncation_by_another_client() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(70_000, 2)).await;
-    net.world().master.cut(file.ino(), 0);
+    net.world().master.truncate_file(file.ino(), 0);
     put(&client, &file, 10, &pattern(10, 3)).await;
     let bytes = get(&client, &file, 0, 100).await;
     assert_eq!(bytes, Bytes::from([vec![0; 10], pattern(10, 3).to_vec()].concat()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_from_before_a_truncation_is_forgotten_with_the_first_answer_from_after_it() {
+async fn first_reply_after_a_truncation_invalidates_older_locations() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(5000, 2)).await;
-    net.world().master.cut(file.ino(), 0);
+    net.world().master.truncate_file(file.ino(), 0);
     client.fsync(&file, false).await.unwrap();
     net.take_log();
     put(&client, &file, 0, &pattern(10, 3)).await;
@@ -198,10 +198,10 @@ async fn a_place_from_before_a_truncation_is_forgotten_with_the_first_answer_fro
     assert_eq!(get(&client, &file, 0, 100).await, pattern(10, 3));
 }
 
-/// A write that is on all replicas, and whose size is long under way: another mount writes over it and cuts the file
-/// behind both, and then this mount gets the file alone.
+/// A write is on all replicas and its commit is delayed. Another client overwrites it and truncates the file beyond
+/// both writes. Then this client gets the write grant.
 #[tokio::test(start_paused = true)]
-async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
+async fn stored_write_through_is_not_buffered_again_under_a_new_grant() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -217,10 +217,10 @@ async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
             let bytes = world.servers.chunks.get_mut(&chunk).unwrap();
             assert_eq!(bytes[8192..12288], pattern(4096, 2), "the write is not on the replicas yet");
             bytes[8192..12288].copy_from_slice(&theirs);
-            world.master.cut(file.ino(), 40_000);
+            world.master.truncate_file(file.ino(), 40_000);
             world.master.shared = false;
         }
-        client.open(file.ino(), RW, false, WHO).await.unwrap()
+        client.open(file.ino(), RW, false, CALLER).await.unwrap()
     };
     let write = async {
         put(&client, &file, 8192, &pattern(4096, 2)).await;
@@ -232,9 +232,9 @@ async fn what_is_on_the_replicas_is_not_written_once_more_under_a_grant() {
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 40_000);
 }
 
-/// The master loses the record of the chunk, and only then a program begins to write there.
+/// The master loses the chunk's record before an application writes to it.
 #[tokio::test(start_paused = true)]
-async fn a_write_to_a_chunk_that_the_master_forgot_is_repeated() {
+async fn write_to_a_chunk_that_the_master_lost_is_repeated() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.shared = true;
@@ -251,14 +251,14 @@ async fn a_write_to_a_chunk_that_the_master_forgot_is_repeated() {
     net.fault(Op::Commit, Fault::LoseRequest);
     put(&client, &file, 0, &pattern(6000, 2)).await;
     let log = net.take_log();
-    assert_eq!(log.first(), Some(&Op::Write), "the place was not remembered");
+    assert_eq!(log.first(), Some(&Op::Write), "the location was not cached");
     assert!(log.contains(&Op::ResumeSession), "{log:?}");
-    assert!(get(&client, &file, 0, 9000).await == pattern(6000, 2), "the bytes are nowhere");
+    assert!(get(&client, &file, 0, 9000).await == pattern(6000, 2), "the data was lost");
 }
 
-/// Bytes that could not be written before the grant had to go are lost, and are not written afterwards.
+/// Data that could not be flushed before the grant was returned is lost, and is not written later.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_written_under_a_grant_that_was_given_back() {
+async fn nothing_is_written_after_the_grant_is_returned() {
     let net = FakeNet::new();
     let soft = |config: &mut dfs_client::Config| config.patience = Patience::Soft(Duration::from_secs(7));
     let client = net.client_with(soft).await.0;
@@ -266,17 +266,17 @@ async fn nothing_is_written_under_a_grant_that_was_given_back() {
     put(&client, &file, 0, &pattern(5000, 1)).await;
     client.flush(&file).await.unwrap();
     for _ in 0..10_000 {
-        net.fault(Op::Write, Fault::Answer(Status::Recovering));
+        net.fault(Op::Write, Fault::Refuse(Status::Recovering));
     }
     put(&client, &file, 0, &pattern(5000, 2)).await;
     let flush = async { client.flush(&file).await };
     let rest = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // Goes out when what is under way there has failed, with patience of its own.
+        // Sent after the write in flight has failed, with its own deadline.
         put(&client, &file, 0, &pattern(5000, 3)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         net.notify(&Recall { ino: file.ino(), grant: grant_of(&net, &file) });
-        let returned = || net.world().master.given_back.len();
+        let returned = || net.world().master.returned_grants.len();
         while returned() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -293,28 +293,28 @@ async fn nothing_is_written_under_a_grant_that_was_given_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn times_that_a_program_sets_stay() {
+async fn explicit_mtime_survives_the_flush() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(10, 3)).await;
     let time = Timespec { sec: 5, nsec: 6 };
     let set = SetAttrs { mtime: Some(SetTime::At(time)), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
     client.flush(&file).await.unwrap();
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!((attr.mtime, attr.size), (time, 10));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_set_on_a_file_being_made_goes_with_its_first_commit() {
+async fn setattr_on_a_new_file_is_sent_with_its_first_commit() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(10, 3)).await;
     let time = Timespec { sec: 5, nsec: 6 };
-    let set = |set| client.setattr(file.ino(), None, set, WHO);
-    let asked = || {
+    let set = |set| client.setattr(file.ino(), None, set, CALLER);
+    let requests = || {
         let world = net.world();
         (world.master.setattrs, world.master.commits.len())
     };
@@ -322,23 +322,23 @@ async fn what_is_set_on_a_file_being_made_goes_with_its_first_commit() {
     let wider = SetAttrs { mode: Some(0o755), ..SetAttrs::default() };
     let shown = set(wider).await.unwrap();
     assert_eq!((shown.mode, shown.mtime, shown.size), (0o755, time, 10));
-    assert_eq!(asked(), (0, 0));
+    assert_eq!(requests(), (0, 0));
     client.flush(&file).await.unwrap();
-    assert_eq!(asked(), (0, 1));
+    assert_eq!(requests(), (0, 1));
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!((attr.mode, attr.mtime, attr.size), (0o755, time, 10));
-    // Made: from now on the master is asked at once.
+    // After the close, changes go to the master at once.
     set(wider).await.unwrap();
-    assert_eq!(asked(), (1, 1));
+    assert_eq!(requests(), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mode_that_keeps_somebody_out_does_not_wait() {
+async fn narrower_mode_is_not_deferred() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     let narrower = SetAttrs { mode: Some(0o600), ..SetAttrs::default() };
-    client.setattr(file.ino(), None, narrower, WHO).await.unwrap();
+    client.setattr(file.ino(), None, narrower, CALLER).await.unwrap();
     assert_eq!(net.world().master.setattrs, 1);
 }
 
@@ -359,30 +359,30 @@ async fn grants_of_closed_files_are_kept_up_to_a_bound() {
         client.release(file);
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(net.world().master.given_back.len(), 1);
+    assert_eq!(net.world().master.returned_grants.len(), 1);
     let read = Access { read: true, write: false };
-    let first = client.open(inos[0], read, false, WHO).await.unwrap();
-    let third = client.open(inos[2], read, false, WHO).await.unwrap();
+    let first = client.open(inos[0], read, false, CALLER).await.unwrap();
+    let third = client.open(inos[2], read, false, CALLER).await.unwrap();
     assert!(!first.keeps_pages() && third.keeps_pages());
     assert_eq!(get(&client, &first, 0, 100).await, pattern(10, 3));
 }
 
 #[tokio::test(start_paused = true)]
-async fn pages_of_before_stay_only_if_the_kernel_dropped_older_ones_under_this_grant() {
+async fn pages_are_kept_only_after_the_kernel_saw_an_open_under_this_grant() {
     let net = FakeNet::new();
     let client = net.client().await;
     let ino = make(&client, "a").await.ino();
     let read = Access { read: true, write: false };
-    // As one that is opened ahead of a program that does not come, or of one that is killed.
-    client.release(client.open(ino, read, false, WHO).await.unwrap());
-    let file = client.open(ino, read, false, WHO).await.unwrap();
+    // Like a prefetched open that is never used, or the open of a killed process.
+    client.release(client.open(ino, read, false, CALLER).await.unwrap());
+    let file = client.open(ino, read, false, CALLER).await.unwrap();
     assert!(!file.keeps_pages());
     file.reaches_kernel();
-    assert!(client.open(ino, read, false, WHO).await.unwrap().keeps_pages());
+    assert!(client.open(ino, read, false, CALLER).await.unwrap().keeps_pages());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_master_that_forgot_the_grant_gets_the_bytes_all_the_same() {
+async fn buffered_data_is_flushed_when_the_master_loses_the_grant() {
     let net = FakeNet::new();
     let (client, kernel) = net.client_with(|_| ()).await;
     let file = make(&client, "a").await;
@@ -394,13 +394,13 @@ async fn a_master_that_forgot_the_grant_gets_the_bytes_all_the_same() {
     assert_eq!(kernel.invalidated.lock().unwrap().len(), 1);
     assert_eq!(net.world().master.files[&file.ino()].attr.size, 10);
     assert_eq!(client.flush(&file).await, Ok(()));
-    let again = client.open(file.ino(), RW, false, WHO).await.unwrap();
+    let again = client.open(file.ino(), RW, false, CALLER).await.unwrap();
     assert!(again.cached());
     assert_eq!(net.world().master.files[&file.ino()].grant.unwrap().1.kind, GrantKind::Write);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_session_is_kept_alive_and_a_long_writer_commits() {
+async fn idle_session_is_kept_alive_and_an_open_writer_commits() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -413,22 +413,22 @@ async fn a_silent_session_is_kept_alive_and_a_long_writer_commits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_behind_a_cut_is_committed_however_long_the_file_was() {
+async fn write_after_a_truncation_is_committed_even_below_the_old_size() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     let chunk = u64::from(crate::fake::CHUNK);
     put(&client, &file, 2 * chunk, &pattern(100, 1)).await;
     client.flush(&file).await.unwrap();
-    // By an open of the same mount that truncates, whose answer is still on its way.
-    net.world().master.cut(file.ino(), 0);
+    // Simulates a truncating open by this client whose reply is still in flight.
+    net.world().master.truncate_file(file.ino(), 0);
     put(&client, &file, chunk, &pattern(100, 2)).await;
     client.flush(&file).await.unwrap();
     assert_eq!(net.world().master.files[&file.ino()].attr.size, chunk + 100);
 }
 
 #[tokio::test(start_paused = true)]
-async fn pending_bytes_are_not_taken_once_the_grant_is_gone() {
+async fn pending_data_is_rejected_once_the_grant_is_gone() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -439,7 +439,7 @@ async fn pending_bytes_are_not_taken_once_the_grant_is_gone() {
         (reply.meta, reply.payload) = (Default::default(), Default::default());
     });
     net.fault(Op::Read, pending.clone());
-    assert_eq!(get(&client, &file, 100, 10).await, [0; 10][..], "under the grant they count");
+    assert_eq!(get(&client, &file, 100, 10).await, [0; 10][..], "pending data is valid under the grant");
     net.fault(Op::Read, pending);
     let grant = grant_of(&net, &file);
     let recall = async { net.notify(&Recall { ino: file.ino(), grant }) };

@@ -1,4 +1,4 @@
-//! What programs see when their mount's session ends, or the master has lost its last records.
+//! The results that applications see when the session ends or the master loses its log tail.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use dfs_proto::meta::Access;
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
-use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
@@ -18,7 +18,7 @@ async fn only_the_handle_with_buffered_writes_fails_with_its_session() {
     let (client, kernel) = net.client_with(|_| ()).await;
     let clean = make(&client, "clean").await;
     let dirty = make(&client, "dirty").await;
-    let other = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
+    let other = client.open(dirty.ino(), RW, false, CALLER).await.unwrap();
     assert_eq!(client.try_write(&dirty, 0, b"buffered", false), Some(Ok(8)));
     net.world().master.end_sessions();
     net.cut_links();
@@ -31,14 +31,14 @@ async fn only_the_handle_with_buffered_writes_fails_with_its_session() {
     assert_eq!(client.read(&clean, 0, 1).await, Ok(Bytes::new()));
     assert_eq!([&dirty, &other, &clean].map(FileHandle::is_stale), [true, false, false]);
     assert_eq!(kernel.invalidated.lock().unwrap().len(), 2);
-    let again = client.open(dirty.ino(), RW, false, WHO).await.unwrap();
+    let again = client.open(dirty.ino(), RW, false, CALLER).await.unwrap();
     put(&client, &again, 0, &pattern(10, 1)).await;
     client.flush(&again).await.unwrap();
     assert_eq!(get(&client, &again, 0, 10).await, pattern(10, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lost_them() {
+async fn changes_of_an_ended_session_fail_fsync_only_if_the_master_lost_them() {
     for (lost, told) in [(false, Ok(())), (true, Err(Error::Io))] {
         let net = FakeNet::new();
         net.world().master.not_durable = 100;
@@ -51,19 +51,19 @@ async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lo
             inos.push(file.ino());
             client.release(file);
         }
-        // It stays open behind its program's back.
+        // The close of this handle is deferred.
         let read = Access { read: true, write: false };
-        client.release(client.open(inos[1], read, false, WHO).await.unwrap());
+        client.release(client.open(inos[1], read, false, CALLER).await.unwrap());
         {
             let master = &mut net.world().master;
             master.end_sessions();
             (master.tail_lost, master.not_durable) = (lost, 0);
         }
-        // The first answer does not come either.
+        // The first attempt to open a new session fails too.
         net.fault(Op::OpenSession, Fault::LoseRequest);
         net.cut_links();
         for ino in inos {
-            let file = client.open(ino, RW, false, WHO).await.unwrap();
+            let file = client.open(ino, RW, false, CALLER).await.unwrap();
             assert_eq!(client.fsync(&file, false).await, told);
         }
         assert_eq!(client.fsyncdir(&client.opendir(Ino::ROOT)).await, told);
@@ -71,14 +71,14 @@ async fn the_last_changes_of_an_ended_session_are_reported_only_if_the_master_lo
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_open_that_the_end_of_its_session_overtakes_is_made_in_the_next() {
+async fn open_overtaken_by_the_session_end_is_repeated_in_the_next() {
     for fault in [Fault::Slow(Duration::from_secs(60)), Fault::LateReply(Duration::from_millis(500))] {
         let net = FakeNet::new();
         let ino = make(&net.client().await, "a").await.ino();
         let client = net.client().await;
         net.fault(Op::Open, fault);
         let theirs = client.clone();
-        let open = tokio::spawn(async move { theirs.open(ino, RW, false, WHO).await });
+        let open = tokio::spawn(async move { theirs.open(ino, RW, false, CALLER).await });
         tokio::time::sleep(Duration::from_millis(10)).await;
         net.world().master.end_sessions();
         net.cut_links();
@@ -89,7 +89,7 @@ async fn an_open_that_the_end_of_its_session_overtakes_is_made_in_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_file_that_is_made_after_a_session_ended_unnoticed_is_made() {
+async fn create_succeeds_after_an_unnoticed_session_end() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.world().master.end_sessions();
@@ -99,7 +99,7 @@ async fn the_first_file_that_is_made_after_a_session_ended_unnoticed_is_made() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_has_ended_is_not_taken_up_again() {
+async fn ended_session_is_never_resumed() {
     let net = FakeNet::new();
     let client = net.client().await;
     let before = client.session();
@@ -117,9 +117,9 @@ async fn a_session_that_has_ended_is_not_taken_up_again() {
     assert_eq!(count(Op::ResumeSession), 1);
 }
 
-/// An operator has accepted the loss of what came after an old copy of the master's log.
+/// An operator has accepted the loss of the records after an old mirror of the master's log.
 #[tokio::test(start_paused = true)]
-async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
+async fn reads_work_after_the_master_returns_to_a_lower_term() {
     let net = FakeNet::new();
     net.world().master.term = 9;
     let client = net.client().await;
@@ -136,15 +136,15 @@ async fn a_master_that_went_back_to_a_lower_term_is_read_under() {
     assert_eq!(read, Ok(pattern(5000, 1)));
 }
 
-/// A file of 5,000 bytes that is open, and whose truncation to 4,000 the master is about to have lost.
-async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
+/// Returns an open file of 5,000 bytes whose truncation to 4,000 the master has lost.
+async fn lost_truncation(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
     let file = make(client, "a").await;
     put(client, &file, 0, &pattern(5000, 1)).await;
     client.fsync(&file, false).await.unwrap();
     let before = net.world().master.files[&file.ino()].attr;
     let set = SetAttrs { size: Some(4000), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
-    // On the servers, and its time not with the master.
+    client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
+    // The data reaches the servers, and its mtime stays uncommitted.
     put(client, &file, 0, &pattern(CHUNK as usize, 1)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     let master = &mut net.world().master;
@@ -154,10 +154,10 @@ async fn cut_in_vain(net: &FakeNet, client: &Client<FakeNet>) -> FileHandle {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
+async fn fsync_succeeds_after_the_master_loses_a_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
-    let file = cut_in_vain(&net, &client).await;
+    let file = lost_truncation(&net, &client).await;
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(client.flush(&file).await, Ok(()));
@@ -165,22 +165,22 @@ async fn a_file_whose_truncation_the_master_lost_can_be_synced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_commit_is_enough_to_learn_of_a_lost_truncation() {
+async fn refused_commit_reveals_a_lost_truncation() {
     let net = FakeNet::new();
     let client = net.client().await;
-    // The link stands, so nothing else tells of it: as where a late answer has undone what the mount was told.
-    let file = cut_in_vain(&net, &client).await;
+    // The link stays up, so nothing else reports the loss. The same happens if a late reply undoes that report.
+    let file = lost_truncation(&net, &client).await;
     assert_eq!(tokio::time::timeout(Duration::from_secs(1), client.flush(&file)).await, Ok(Ok(())));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_after_the_master_lost_a_truncation_counts() {
+async fn write_after_a_lost_truncation_is_committed() {
     let net = FakeNet::new();
     let client = net.client().await;
-    let file = cut_in_vain(&net, &client).await;
+    let file = lost_truncation(&net, &client).await;
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // A whole window, which leaves at once.
+    // A full window, which is sent at once.
     put(&client, &file, CHUNK.into(), &pattern(CHUNK as usize, 2)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     client.getattr(file.ino()).await.unwrap();
@@ -206,7 +206,7 @@ async fn fsync_after_reopening_covers_writes_of_earlier_sessions() {
         net.world().master.tail_lost = lost;
         net.world().master.not_durable = 0;
         // The first handle stays suspended for the whole second session.
-        net.fault(Op::Open, Fault::Answer(Status::ReadOnly));
+        net.fault(Op::Open, Fault::Refuse(Status::ReadOnly));
         expire(&net).await;
         net.world().master.tail_lost = false;
         expire(&net).await;
@@ -220,7 +220,7 @@ async fn fsync_after_reopening_covers_writes_of_earlier_sessions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_survives_after_fdatasync() {
+async fn handle_survives_the_session_after_fdatasync() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -245,7 +245,7 @@ async fn another_file_with_the_same_inode_number_is_not_reopened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_released_during_its_reopen_is_closed_at_the_master() {
+async fn handle_released_during_its_reopen_is_closed_at_the_master() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -258,7 +258,7 @@ async fn a_handle_released_during_its_reopen_is_closed_at_the_master() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
+async fn unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
     let long = Duration::from_secs(60);
     for (fault, expected) in [(Fault::Slow(long), Ok(4)), (Fault::LateReply(long), Err(Error::Io))] {
         let net = FakeNet::new();
@@ -272,7 +272,7 @@ async fn an_unanswered_truncation_is_repeated_only_if_it_was_not_applied() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             expire(&net).await;
         };
-        let (result, ()) = tokio::join!(client.setattr(file.ino(), Some(&file), set, WHO), outage);
+        let (result, ()) = tokio::join!(client.setattr(file.ino(), Some(&file), set, CALLER), outage);
         assert_eq!(result.map(|attr| attr.size), expected);
         assert_eq!(get(&client, &file, 0, 10).await.len(), 4);
     }

@@ -8,22 +8,23 @@ use std::collections::VecDeque;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{DirEntry, FileKind, Name};
 
-/// Directories that are remembered: a tree is read depth first, and goes on where it was left.
+/// The most remembered listings. A depth-first walk returns to the directories that it left.
 const LISTINGS_MAX: usize = 16;
-/// Files of one of them.
+/// The most files per listing.
 const FILES_MAX: usize = 8 << 10;
-/// Files that may be left out, and it is still the same order.
+/// The most files that an application may skip without breaking the order.
 const SKIPPED_MAX: usize = 3;
-/// Files that are named ahead of the one that is opened.
+/// The most files that are predicted ahead of the current one.
 const AHEAD_MAX: usize = 16;
-/// The same for a program that is fast: the more share their way, the less each costs.
+/// The limit for a fast application. Larger batches cost less per file.
 const AHEAD_FAST: usize = 64;
-/// Files that a fast program opens between two calls of [`Reader::aged`]: it comes for what is named before that is given up.
+/// An application is fast if it opens this many files between two calls of [`Reader::aged`]. It then reaches the
+/// predicted files before they expire.
 const FAST: usize = 2 * AHEAD_FAST;
-/// So many in a row, and the next directory will be read as well.
+/// After this many opens in order, the next directory is expected to be read too.
 const SURE: usize = 4;
-/// A program that reads a tree may list so many directories, each in the one before, until it comes to a file. One that lists
-/// more has stopped reading.
+/// The most nested directories that an application may list before it opens a file. After more, it is assumed to have
+/// stopped reading.
 const UNPROVEN_MAX: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,12 +42,12 @@ const ORDERS: [Order; 3] = [Order::Listed, Order::Number, Order::Name];
 struct Listing {
     dir: Ino,
     files: Vec<(Ino, Name)>,
-    /// Made when a file is looked for: most directories are listed for nothing else.
+    /// Built on the first open, because most directories are only listed.
     sorted: Option<Sorted>,
-    /// Where the file that was opened last is in each order.
+    /// The position of the last opened file in each order.
     last: Option<[usize; 3]>,
-    /// How far files were named, and in which order.
-    named: (Order, usize),
+    /// The order and the position up to which files were predicted.
+    predicted: (Order, usize),
 }
 
 /// Indices into [`Listing::files`].
@@ -54,16 +55,16 @@ struct Listing {
 struct Sorted {
     by_number: Vec<usize>,
     by_name: Vec<usize>,
-    /// Where each file is in the order of names.
+    /// Each file's position in name order.
     name_ranks: Vec<usize>,
 }
 
 impl Listing {
     fn new(dir: Ino) -> Listing {
-        Listing { dir, files: Vec::new(), sorted: None, last: None, named: (Order::default(), 0) }
+        Listing { dir, files: Vec::new(), sorted: None, last: None, predicted: (Order::default(), 0) }
     }
 
-    /// The files as they were listed, and their other orders.
+    /// Returns the files in listed order, and their other orders.
     fn sorted(&mut self) -> (&[(Ino, Name)], &Sorted) {
         let files = &self.files;
         let sorted = self.sorted.get_or_insert_with(|| {
@@ -78,7 +79,7 @@ impl Listing {
         (files, sorted)
     }
 
-    /// Where the file is in each order.
+    /// Returns the file's position in each order.
     fn places(&mut self, ino: Ino) -> Option<[usize; 3]> {
         let (files, sorted) = self.sorted();
         let number = sorted.by_number.binary_search_by_key(&ino, |at| files[*at].0).ok()?;
@@ -86,23 +87,23 @@ impl Listing {
         Some([listed, number, sorted.name_ranks[listed]])
     }
 
-    /// Whether a program that reads in this order will come back to it.
+    /// Returns whether an application that reads in this order has files left here.
     fn has_more(&self, order: Order) -> bool {
         self.last.map_or(0, |last| last[order as usize] + 1) < self.files.len()
     }
 
-    /// How far files were named in this order.
-    fn named_to(&self, order: Order) -> usize {
-        if self.named.0 == order { self.named.1 } else { 0 }
+    /// Returns the position up to which files were predicted in this order.
+    fn predicted_to(&self, order: Order) -> usize {
+        if self.predicted.0 == order { self.predicted.1 } else { 0 }
     }
 
-    /// The files of these places that were not named yet.
-    fn name(&mut self, order: Order, from: usize, to: usize) -> Vec<Ino> {
-        let (from, to) = (from.max(self.named_to(order)), to.min(self.files.len()));
+    /// Predicts the files at positions `from..to` that were not predicted yet.
+    fn predict(&mut self, order: Order, from: usize, to: usize) -> Vec<Ino> {
+        let (from, to) = (from.max(self.predicted_to(order)), to.min(self.files.len()));
         if from >= to {
             return Vec::new();
         }
-        self.named = (order, to);
+        self.predicted = (order, to);
         let (files, sorted) = self.sorted();
         let listed = |place: usize| match order {
             Order::Listed => place,
@@ -116,32 +117,32 @@ impl Listing {
 /// The recent listings and the order in which their files are opened.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
-    /// The one that was listed last comes last.
+    /// The most recent listing is last.
     listings: VecDeque<Listing>,
     order: Order,
-    /// Files opened in this order, one after the other.
+    /// The number of consecutive opens in this order.
     run: usize,
-    /// Directories in a row that were listed, of which files were named for nothing else, and no file was opened since.
+    /// Listings since the last open whose files were predicted without any confirmation.
     unproven: usize,
-    /// Files of the run that were opened since the last call of [`Reader::aged`], and between that and the one before.
+    /// The run's opens since the last call of [`Reader::aged`], and in the interval before it.
     pace: [usize; 2],
 }
 
 impl Reader {
-    /// Some entries of a directory were listed, in their order. Files to be opened now.
+    /// Records a page of a listing. Returns the files to open now.
     pub(crate) fn listed(&mut self, dir: Ino, starts: bool, entries: &[DirEntry], ends: bool) -> Vec<Ino> {
         let known = self.listings.iter().position(|listing| listing.dir == dir);
         let known = known.and_then(|at| self.listings.remove(at)).filter(|_| !starts);
         let mut listing = known.unwrap_or_else(|| Listing::new(dir));
-        let room = FILES_MAX - listing.files.len();
-        let files = entries.iter().filter(|entry| entry.kind == FileKind::File).take(room);
+        let capacity = FILES_MAX - listing.files.len();
+        let files = entries.iter().filter(|entry| entry.kind == FileKind::File).take(capacity);
         listing.files.extend(files.map(|entry| (entry.ino, entry.name.clone())));
         listing.sorted = None;
         if self.unproven >= UNPROVEN_MAX {
-            self.was_wrong();
+            self.note_misprediction();
         }
         let sure = ends && self.run >= SURE;
-        let next = if sure { listing.name(self.order, 0, self.ahead() / 2) } else { Vec::new() };
+        let next = if sure { listing.predict(self.order, 0, self.ahead() / 2) } else { Vec::new() };
         self.unproven += usize::from(!next.is_empty());
         if self.listings.len() >= LISTINGS_MAX {
             let done = self.listings.iter().position(|listing| !listing.has_more(self.order));
@@ -151,14 +152,14 @@ impl Reader {
         next
     }
 
-    /// A program opens this file to read it. Files that it will open next, each named once.
+    /// Records an open for reading. Returns the files predicted to follow, each only once.
     pub(crate) fn opened(&mut self, ino: Ino) -> Vec<Ino> {
         let mut listings = self.listings.iter_mut().enumerate().rev();
         let found = listings.find_map(|(at, listing)| Some((at, listing.places(ino)?)));
         let Some((at, places)) = found else { return Vec::new() };
         self.unproven = 0;
         let last = self.listings[at].last.replace(places);
-        // How many files were left out, if it is this order.
+        // The number of skipped files, assuming this order.
         let left_out = |order: Order| match last {
             Some(last) => places[order as usize].checked_sub(last[order as usize] + 1),
             None => (order == self.order && self.run >= SURE).then_some(places[order as usize]),
@@ -167,47 +168,47 @@ impl Reader {
         let possible =
             orders.filter_map(|order| Some((left_out(order).filter(|left| *left <= SKIPPED_MAX)?, order)));
         let Some((_, order)) = possible.min_by_key(|(left, _)| *left) else {
-            self.was_wrong();
+            self.note_misprediction();
             return Vec::new();
         };
         if order != self.order {
-            self.was_wrong();
+            self.note_misprediction();
         }
         self.order = order;
         self.run += 1;
         self.pace[0] += 1;
         let (next, ahead) = (places[order as usize] + 1, self.ahead());
         let listing = &mut self.listings[at];
-        // Some at a time: they share their way.
-        let enough = listing.named_to(order) >= next + ahead.div_ceil(2);
-        if enough { Vec::new() } else { listing.name(order, next, next + ahead) }
+        // Predict in batches, so that the requests are sent together.
+        let enough = listing.predicted_to(order) >= next + ahead.div_ceil(2);
+        if enough { Vec::new() } else { listing.predict(order, next, next + ahead) }
     }
 
-    /// What was named was not opened.
-    pub(crate) fn was_wrong(&mut self) {
+    /// Resets the run after a misprediction.
+    pub(crate) fn note_misprediction(&mut self) {
         (self.run, self.unproven, self.pace) = (0, 0, [0; 2]);
     }
 
-    /// Half the time has passed for which a file waits for its program. So many have waited in vain.
-    pub(crate) fn aged(&mut self, given_up: usize) {
+    /// Advances time by half the lifetime of a prefetched file. `expired` files have expired unused.
+    pub(crate) fn aged(&mut self, expired: usize) {
         self.pace = [0, self.pace[0]];
-        if given_up == 0 {
+        if expired == 0 {
             return;
         }
-        if self.is_fast() && given_up <= self.pace[1] / 2 {
-            // It is deep in a tree, and will come back.
-            self.listings.iter_mut().for_each(|listing| listing.named.1 = 0);
+        if self.is_fast() && expired <= self.pace[1] / 2 {
+            // The application is deep in a subtree and will return.
+            self.listings.iter_mut().for_each(|listing| listing.predicted.1 = 0);
         } else {
-            self.was_wrong();
+            self.note_misprediction();
         }
     }
 
-    /// No file waits, and nobody calls [`Reader::aged`] until one does.
-    pub(crate) fn rests(&mut self) {
+    /// Resets the pace when no prefetched file is left, because [`Reader::aged`] is not called until there is one.
+    pub(crate) fn note_idle(&mut self) {
         self.pace = [0; 2];
     }
 
-    /// Whether it is worth opening files of directories that the program has not come to.
+    /// Returns whether it pays to open files in directories that the application has not reached.
     pub(crate) fn is_fast(&self) -> bool {
         self.pace.iter().any(|files| *files >= FAST)
     }
@@ -216,12 +217,12 @@ impl Reader {
         if self.is_fast() { AHEAD_FAST } else { (4 * self.run).min(AHEAD_MAX) }
     }
 
-    /// The entries of a kind, as the program will come to them.
+    /// Returns the entries of one kind, in the order in which the application is expected to visit them.
     pub(crate) fn in_order(&self, entries: &[DirEntry], kind: FileKind) -> Vec<Ino> {
         let mut entries: Vec<&DirEntry> = entries.iter().filter(|entry| entry.kind == kind).collect();
         match self.order {
             Order::Number if self.run >= SURE => entries.sort_by_key(|entry| entry.ino),
-            // Many who sort the files take the directories as they come.
+            // Many tools sort files but visit directories in listed order.
             Order::Name if self.run >= SURE && kind == FileKind::File => {
                 entries.sort_by(|a, b| a.name.cmp(&b.name))
             }
@@ -237,7 +238,7 @@ mod tests {
 
     const DIR: Ino = Ino(1);
 
-    /// Files, listed in this order; the number is the name, backwards.
+    /// Builds a listing in this order. The names sort in reverse order of the inode numbers.
     fn entries(inos: &[u64]) -> Vec<DirEntry> {
         let entry = |ino: &u64| DirEntry {
             name: Name::from(format!("{:04}", 5000 - ino)),
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn two_files_in_a_row_say_in_which_order() {
+    fn two_consecutive_opens_reveal_the_order() {
         let listed = [7, 20, 3, 9, 1, 8, 5, 2, 6, 4];
         let orders: [&[u64]; 3] =
             [&[7, 3, 9, 1, 8, 5, 2, 6, 4], &[1, 2, 3, 4, 5, 6, 7, 8, 9], &[9, 8, 7, 6, 5, 4, 3, 2, 1]];
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_one_directory_reads_the_next() {
+    fn order_carries_over_to_the_next_directory() {
         let mut reader = Reader::default();
         reader.listed(DIR, true, &entries(&[1, 2, 3, 4, 5, 6]), true);
         for ino in 1..7 {
@@ -277,7 +278,7 @@ mod tests {
         }
         assert_eq!(inos(&reader.listed(Ino(2), true, &entries(&[11, 12, 13]), true)), [11, 12, 13]);
         assert_eq!(reader.opened(Ino(11)), []);
-        // Until it only lists.
+        // Prediction stops once the application only lists.
         for dir in 3..6 {
             assert_eq!(reader.listed(Ino(dir), true, &entries(&[31, 32]), true).len(), 2);
         }
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_here_and_there_gets_nothing() {
+    fn random_opens_predict_nothing() {
         let mut reader = Reader::default();
         let all: Vec<u64> = (1..2000).collect();
         reader.listed(DIR, true, &entries(&all[..1000]), false);
@@ -296,25 +297,25 @@ mod tests {
             assert_eq!(reader.opened(Ino(ino)), [], "{ino}");
         }
         assert_eq!(reader.opened(Ino(4711)), [], "never listed");
-        assert_eq!(inos(&reader.opened(Ino(1001))), [1002, 1003, 1004, 1005], "over the pages' border");
+        assert_eq!(inos(&reader.opened(Ino(1001))), [1002, 1003, 1004, 1005], "across the page boundary");
     }
 
     #[test]
-    fn a_fast_program_gets_more_and_again_what_was_given_up_while_it_was_elsewhere() {
+    fn fast_reader_gets_more_and_expired_files_are_predicted_again() {
         let mut reader = Reader::default();
         let all: Vec<u64> = (1..1000).filter(|ino| ino % 10 != 0).collect();
         reader.listed(DIR, true, &entries(&all), true);
-        let named: usize = all[..200].iter().map(|ino| reader.opened(Ino(*ino)).len()).sum();
-        assert!(named >= 198 + AHEAD_FAST / 2, "{named}");
+        let predicted: usize = all[..200].iter().map(|ino| reader.opened(Ino(*ino)).len()).sum();
+        assert!(predicted >= 198 + AHEAD_FAST / 2, "{predicted}");
         reader.aged(AHEAD_FAST);
         assert_eq!(inos(&reader.opened(Ino(all[200]))), all[201..201 + AHEAD_FAST]);
         all[201..400].iter().for_each(|ino| drop(reader.opened(Ino(*ino))));
         reader.aged(2 * AHEAD_FAST);
-        assert!(!reader.is_fast(), "it leaves out much of what is named");
+        assert!(!reader.is_fast(), "most predicted files expired unused");
     }
 
     #[test]
-    fn a_directory_with_files_left_outlives_those_that_were_read() {
+    fn unfinished_listing_outlives_finished_ones() {
         let mut reader = Reader::default();
         reader.listed(DIR, true, &entries(&[1, 2, 3]), true);
         reader.opened(Ino(1));
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn few_directories_are_remembered() {
+    fn listing_count_is_bounded() {
         let mut reader = Reader::default();
         for dir in 1..100 {
             reader.listed(Ino(dir), true, &entries(&[dir * 10 + 1]), true);

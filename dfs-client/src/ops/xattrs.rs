@@ -11,10 +11,10 @@ use crate::error::{Error, Result, check_live};
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
 
-/// What a file loses with every write, so that it is looked for before each.
+/// The attribute for file capabilities. Every write removes it, so the kernel queries it before each one.
 pub const CAPABILITY: &[u8] = b"security.capability";
 
-/// Whether the attribute is one of the two that say who may use a file.
+/// Returns whether the attribute is the access ACL or the default ACL.
 fn is_acl(name: &[u8]) -> bool {
     matches!(name, acl::ACCESS | acl::DEFAULT)
 }
@@ -24,42 +24,44 @@ impl<N: Net> Client<N> {
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let shared = &self.shared;
         if name == CAPABILITY {
-            // Asked for before every write: that there is none of any name answers the next ones too.
-            let answer = shared.ask_in(&Getattr { ino }, Scope::Any, shared.patience()).await?;
-            shared.note_attr(&answer.body, answer.told);
-            if !answer.body.xattrs {
+            // Queried before every write. Learning that the inode has no extended attributes at all serves the next
+            // queries too.
+            let reply =
+                shared.rpc.call_in(&Getattr { ino }, Scope::Any, shared.env.default_deadline()).await?;
+            shared.cache.note_attr(&reply.body, reply.told);
+            if !reply.body.xattrs {
                 return Err(Error::NoData);
             }
         }
         if name == USAGE_XATTR
-            && let Some(inode) = shared.inode(ino)
+            && let Some(inode) = shared.inodes.get(ino)
         {
             // A file's usage includes its buffered writes, as its size does.
-            Box::pin(shared.settle_detached(&inode, shared.patience())).await?;
+            Box::pin(shared.io.flush_detached(&inode, shared.env.default_deadline())).await?;
         }
         if is_acl(name) {
-            // A mode that was set while the file is being made has changed its ACL.
-            shared.settle_pending(ino, shared.patience()).await?;
+            // A deferred mode change also changes the ACL.
+            shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
         let request = Getxattr { ino, name: Name::from(name) };
-        match shared.ask(&request).await {
-            // A master that knows no ACLs has none.
+        match shared.rpc.call(&request).await {
+            // A master without ACL support has none.
             Err(Refused::Final(Error::NotSupported)) if is_acl(name) => Err(Error::NoData),
-            answer => Ok(answer?.value.into_vec()),
+            reply => Ok(reply?.value.into_vec()),
         }
     }
 
     /// Returns whether the inode is known to have no extended attributes and, if it is a file, no setuid or setgid bit.
     #[must_use]
     pub fn is_bare(&self, ino: Ino) -> bool {
-        self.shared.told_bare(ino).is_some()
+        self.shared.cache.bare_lease(ino).is_some()
     }
 
     /// Defers an ACL that is equivalent to a mode, as [`Client::try_setattr`] does. On `false`, call
     /// [`Client::setxattr`].
     #[must_use]
     pub fn try_setxattr(&self, ino: Ino, name: &[u8], value: &[u8], caller: Caller) -> bool {
-        name == acl::ACCESS && self.shared.set_acl_while_making(ino, value, caller)
+        name == acl::ACCESS && self.shared.io.defer_acl(ino, value, caller)
     }
 
     /// Sets an extended attribute. `mode` says whether it must or must not exist already.
@@ -77,17 +79,17 @@ impl<N: Net> Client<N> {
             return Ok(());
         }
         if is_acl(name) || name == InodeFlags::XATTR {
-            shared.settle_pending(ino, shared.patience()).await?;
+            shared.io.commit_deferred(ino, shared.env.default_deadline()).await?;
         }
-        // A list that says no more than a mode becomes one: `cp -p` sets such a one on each copy.
+        // An ACL that is equivalent to a mode is stored as one. `cp -p` sets such an ACL on each copy.
         let is_mode = name == acl::ACCESS && Acl::read(value).is_ok_and(|acl| acl.is_mode());
-        let told = if is_mode { shared.told_bare(ino) } else { None };
+        let told = if is_mode { shared.cache.bare_lease(ino) } else { None };
         let (name, value) = (Name::from(name), Name::from(value));
-        shared.changed_attrs(ino);
-        let bare = shared.stays_bare(ino, told);
+        shared.cache.changed_attrs(ino);
+        let bare = shared.cache.stays_bare(ino, told);
         let make = |creds| Setxattr { ino, name: name.clone(), value: value.clone(), mode, creds };
-        let done = shared.ask_for(caller, make).await;
-        shared.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
+        let done = shared.rpc.call_for(caller, make).await;
+        shared.cache.changed_but_bare(ino, bare.filter(|_| done.is_ok()));
         done.map(|_| ())
     }
 
@@ -100,7 +102,7 @@ impl<N: Net> Client<N> {
 
     /// Returns the names of an inode's extended attributes.
     pub async fn listxattr(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        let names = self.shared.ask(&Listxattr { ino }).await?.names;
+        let names = self.shared.rpc.call(&Listxattr { ino }).await?.names;
         Ok(names.into_iter().map(Name::into_vec).collect())
     }
 
@@ -109,12 +111,12 @@ impl<N: Net> Client<N> {
         check_live(ino)?;
         let shared = &self.shared;
         if is_acl(name) && self.is_bare(ino) {
-            // Programs that copy directories take the ACL away that they may have inherited.
+            // Tools that copy directories remove any inherited ACL.
             return Ok(());
         }
         let make = |creds| Removexattr { ino, name: Name::from(name), creds };
-        let done = shared.ask_for(caller, make).await;
-        shared.changed_attrs(ino);
+        let done = shared.rpc.call_for(caller, make).await;
+        shared.cache.changed_attrs(ino);
         done.map(|_| ())
     }
 }
