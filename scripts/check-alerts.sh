@@ -5,18 +5,9 @@
 . "$(dirname "$0")/lib.sh"
 set -o pipefail
 need_packages jq
+need_promtool
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-
-promtool=$(command -v promtool || echo "$tools/promtool")
-if [ ! -x "$promtool" ]; then
-  # Installing the package would also start a Prometheus server.
-  say "unpacking promtool"
-  download() { (cd "$work" && apt-get download -qq -o APT::Sandbox::User="$(id -un)" prometheus); }
-  download || { apt-get update -q >/dev/null && download; }
-  dpkg-deb --extract "$work"/prometheus_*.deb "$work/package"
-  install -D "$work/package/usr/bin/promtool" "$promtool"
-fi
 
 say "alert rules"
 "$promtool" test rules "$root/packaging/prometheus/dfs.rules.test.yml"

@@ -39,6 +39,22 @@ need_built_tool() {
   need_tool "$1"
 }
 
+# need_promtool: sets $promtool. Debian's package is only unpacked, because installing it would start a Prometheus server.
+need_promtool() {
+  promtool=$(command -v promtool || echo "$tools/promtool")
+  [ -x "$promtool" ] && return
+  say "unpacking promtool"
+  (
+    unpacked=$(mktemp -d)
+    trap 'rm -rf "$unpacked"' EXIT
+    cd "$unpacked"
+    download() { apt-get download -qq -o APT::Sandbox::User="$(id -un)" prometheus; }
+    download || { apt-get update -q >/dev/null && download; }
+    dpkg-deb --extract prometheus_*.deb package
+    install -D package/usr/bin/promtool "$promtool"
+  )
+}
+
 need_fuse() { [ -c /dev/fuse ] || die "/dev/fuse is missing: load the fuse module, or give the container the device"; }
 
 # build_daemons [CARGO ARGUMENT...]: builds the daemons and the `dfs` command with the quick profile, showing progress. Sets $bin.

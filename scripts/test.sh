@@ -11,6 +11,7 @@ cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
 need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup
 need_fuse
+need_promtool
 scripts/delay.sh --prepare
 begin=$(now_ms)
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
