@@ -5,15 +5,16 @@
 . "$(dirname "$0")/../lib.sh"
 set -o pipefail
 [ "$(id -u)" = 0 ] || die "run as root: it mounts a file system"
-need_packages fuse3 jq chromium fonts-dejavu-core e2fsprogs pngquant
-[ -x "$bin/pageshot" ] || build_release
+need_packages fuse3 jq e2fsprogs pngquant
+"$root/scripts/test-gateway.sh" prepare
+[ -x "$bin/dfs" ] || build_release
 out=${OUT:-$root/docs/img}
 mkdir -p "$out"
 
 # shot NAME MASTER HEIGHT TEXT: saves the master's page once it shows the text.
 shot() {
-  "$bin/pageshot" "http://$(dev admin "$2")/" 1100 "$3" "document.body.innerText.includes('$4')" |
-    base64 -d | pngquant 128 - >"$out/$1.png"
+  "$root/target/tools/gateway/bin/python" "$root/tests/gateway/pageshot.py" "http://$(dev admin "$2")/" 1100 "$3" "document.body.innerText.includes('$4')" |
+    pngquant 128 - >"$out/$1.png"
   echo "$out/$1.png"
 }
 first_with_role() { status | jq -r --arg role "$1" 'first(.group.masters[] | select(.role == $role)).name'; }

@@ -4,8 +4,9 @@
 # picture is of. OUT=DIR saves them elsewhere.
 . "$(dirname "$0")/../lib.sh"
 [ "$(id -u)" = 0 ] || die "run as root: it mounts a file system"
-need_packages fuse3 jq chromium fonts-dejavu-core e2fsprogs pngquant
-[ -x "$bin/pageshot" ] || build_release
+need_packages fuse3 jq e2fsprogs pngquant
+"$root/scripts/test-gateway.sh" prepare
+[ -x "$bin/dfs" ] || build_release
 out=${OUT:-$root/docs/img}
 mkdir -p "$out"
 # More is too much for a picture in a document.
@@ -17,7 +18,7 @@ start_cluster_apart --servers 5 --replicas 2 --chunk-size $((4 << 20)) -- cs --c
 page=http://$("$bin/dfs" dev admin --dir "$work/cluster" master)/
 # shot NAME WHEN: a picture once the expression is true on the page.
 shot() {
-  "$bin/pageshot" "$page" 1100 1420 "$2" | base64 -d | pngquant 128 - >"$out/$1.png"
+  "$root/target/tools/gateway/bin/python" "$root/tests/gateway/pageshot.py" "$page" 1100 1420 "$2" | pngquant 128 - >"$out/$1.png"
   local size
   size=$(stat -c %s "$out/$1.png")
   [ "$size" -le $limit ] || die "$1.png has $size bytes, more than $limit"

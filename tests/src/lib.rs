@@ -2,7 +2,6 @@
 
 pub mod cluster;
 pub mod admin;
-pub mod browser;
 pub mod late;
 pub mod model;
 pub mod real;

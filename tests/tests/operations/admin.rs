@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dfs_tests::admin::{Family, ask, documented, get, keys_of, parse};
-use dfs_tests::browser::{Browser, Size};
 use dfs_tests::cluster::{Cluster, sh};
 use serde_json::Value;
 
@@ -330,14 +329,6 @@ fn a_master_on_hold_is_alive_and_not_ready() {
         let servers = &figures(&cluster, "master")["dfs_master_servers"];
         servers.sum("dfs_master_servers", &[("state", "down")]) == 0.0
     });
-    let mut browser = Browser::start(Size { width: 1280, height: 900 }).unwrap();
-    browser.open(&format!("http://{at}/")).unwrap();
-    let waiting = "document.querySelector('#server-table').innerText.includes('waiting')";
-    browser.wait(Duration::from_secs(10), waiting).unwrap();
-    let shown = browser
-        .value("document.querySelector('#alerts').innerText + document.querySelector('#servers').innerText");
-    let shown = shown.unwrap().to_string();
-    assert!(shown.contains("The master is on hold") && !shown.contains("down"), "{shown}");
 }
 
 #[test]

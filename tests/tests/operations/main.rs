@@ -10,4 +10,3 @@ mod many_replicas;
 mod masters;
 mod rebalance;
 mod routine;
-mod status_page;

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use dfs_tests::admin::get;
-use dfs_tests::browser::{Browser, Size};
 use dfs_tests::cluster::{Cluster, refusal, sh};
 use dfs_tests::sandbox::Sandbox;
 
@@ -72,7 +71,7 @@ fn the_page_and_the_api_need_a_login() {
     strangers_get_only_health_checks_and_metrics(&cluster, &master);
     let cookie = a_link_works_once(&cluster, &master);
     tokens_have_a_scope_and_a_lifetime(&cluster, &master);
-    revocation_ends_tokens_streams_and_pages(&cluster, &master);
+    revocation_ends_tokens_and_streams(&cluster, &master);
     requests_have_a_size_limit(&master);
     assert_eq!(response(stalled), "");
 
@@ -152,20 +151,14 @@ fn tokens_have_a_scope_and_a_lifetime(cluster: &Cluster, master: &str) {
     expect(master, STATUS, &short, 401, "has expired");
 }
 
-fn revocation_ends_tokens_streams_and_pages(cluster: &Cluster, master: &str) {
+fn revocation_ends_tokens_and_streams(cluster: &Cluster, master: &str) {
     let monitor = cluster.join("watcher", &["--role", "monitor"]);
     let token = bearer(cluster, &monitor, &[]);
     let stream = BufReader::new(connect(master, request("/api/v1/events", &token).as_bytes()));
     let mut events = stream.lines().map(Result::unwrap).filter(|line| line.starts_with("event:"));
-    let mut browser = Browser::start(Size { width: 1280, height: 900 }).unwrap();
-    browser.open(cluster.dfs_as(&monitor, &["page"]).trim()).unwrap();
-    browser.wait(LIMIT, "document.querySelector('#server-table').innerText.includes('cs1')").unwrap();
-    assert_eq!(browser.value("location.href + document.cookie").unwrap(), format!("http://{master}/"));
-    assert_eq!(browser.errors().unwrap(), [""; 0]);
     assert_eq!(events.next().unwrap(), "event: view");
 
     _ = cluster.dfs(&["credential", "revoke", "watcher"]);
-    browser.wait(LIMIT, "document.querySelector('#login').innerText.includes('was revoked')").unwrap();
     assert_eq!(
         events.take(100).skip_while(|event| event == "event: view").collect::<Vec<_>>(),
         ["event: login"]
