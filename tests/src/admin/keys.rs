@@ -1,11 +1,10 @@
-//! The keys of JSON answers, and those that a document says there are.
+//! Lists the keys of JSON responses, and the keys that the manual documents.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// Every key with the way to it: `servers[].disks[].path`. An array without elements has none below it, and is named
-/// with `[]` at its end.
+/// Returns the path of every key, such as `servers[].disks[].path`. The path of an empty array ends with `[]`.
 #[must_use]
 pub fn keys_of(json: &Value) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
@@ -13,26 +12,28 @@ pub fn keys_of(json: &Value) -> BTreeSet<String> {
     keys
 }
 
-fn walk(json: &Value, at: &str, keys: &mut BTreeSet<String>) {
+fn walk(json: &Value, path: &str, keys: &mut BTreeSet<String>) {
     match json {
         Value::Object(fields) => {
             for (name, value) in fields {
-                let at = if at.is_empty() { name.clone() } else { format!("{at}.{name}") };
-                walk(value, &at, keys);
+                let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+                walk(value, &path, keys);
             }
         }
         Value::Array(elements) if elements.is_empty() => {
-            keys.insert(format!("{at}[]"));
+            keys.insert(format!("{path}[]"));
         }
-        Value::Array(elements) => elements.iter().for_each(|element| walk(element, &format!("{at}[]"), keys)),
+        Value::Array(elements) => {
+            elements.iter().for_each(|element| walk(element, &format!("{path}[]"), keys))
+        }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-            keys.insert(at.to_owned());
+            keys.insert(path.to_owned());
         }
     }
 }
 
-/// The keys in the tables of the section of `markdown` whose heading names the route: the first cell of each row, in
-/// backquotes.
+/// Returns the keys in the tables of the section of `markdown` whose heading names the route. A key is the first cell
+/// of a row, in backquotes.
 #[must_use]
 pub fn documented(markdown: &str, route: &str) -> BTreeSet<String> {
     let heading = format!("## `{route}`");
@@ -47,12 +48,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_found_at_both_ends() {
+    fn keys_are_read_from_json_and_markdown() {
         let json = serde_json::json!({"a": 1, "b": [{"c": null}, {"d": "x"}], "e": [], "f": [["k", "v"]]});
-        let is: Vec<String> = keys_of(&json).into_iter().collect();
-        assert_eq!(is, ["a", "b[].c", "b[].d", "e[]", "f[][]"]);
+        let found: Vec<String> = keys_of(&json).into_iter().collect();
+        assert_eq!(found, ["a", "b[].c", "b[].d", "e[]", "f[][]"]);
         let text = "# API\n## `/x`\n| key | what |\n|---|---|\n| `a` | one |\n| `b[].c` | two |\n## `/y`\n| `z` | no |\n";
-        let says: Vec<String> = documented(text, "/x").into_iter().collect();
-        assert_eq!(says, ["a", "b[].c"]);
+        let expected: Vec<String> = documented(text, "/x").into_iter().collect();
+        assert_eq!(expected, ["a", "b[].c"]);
     }
 }

@@ -48,8 +48,8 @@ fn every_option_takes_a_name_without_a_port() {
         ("127.0.0.11:9721", "node1"),
         ("127.0.0.2:9731", "boss"),
     ] {
-        assert_eq!(admin::ask(addr, "GET", "/healthz", host).unwrap().status, 200, "{addr}");
-        assert_eq!(admin::ask(addr, "GET", "/healthz", "other.example").unwrap().status, 421, "{addr}");
+        assert_eq!(admin::send(addr, "GET", "/healthz", host).unwrap().status, 200, "{addr}");
+        assert_eq!(admin::send(addr, "GET", "/healthz", "other.example").unwrap().status, 421, "{addr}");
     }
     sandbox
         .sh(r#"mkdir -p etc/dfs; printf 'data = "%s/master"\nlisten = "boss"\n' $PWD > etc/dfs/master.toml"#);

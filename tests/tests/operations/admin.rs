@@ -11,7 +11,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dfs_tests::admin::{Family, ask, documented, get, keys_of, parse};
+use dfs_tests::admin::{Family, documented, get, keys_of, parse, send};
 use dfs_tests::cluster::{Cluster, sh};
 use serde_json::Value;
 
@@ -340,14 +340,14 @@ fn the_port_changes_nothing_and_is_for_this_machine() {
         let policy = got.header("content-security-policy").unwrap();
         assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"), "{policy}");
         assert_eq!(got.header("x-content-type-options"), Some("nosniff"));
-        let foreign = ask(&at, "GET", "/metrics", "evil.example").unwrap();
+        let foreign = send(&at, "GET", "/metrics", "evil.example").unwrap();
         assert_eq!(foreign.status, 421, "{foreign:?}");
         let mut probe = std::net::TcpStream::connect(at.as_str()).unwrap();
         std::io::Write::write_all(&mut probe, b"GET /healthz HTTP/1.0\r\n\r\n").unwrap();
         let reply = std::io::read_to_string(probe).unwrap();
         assert!(reply.starts_with("HTTP/1.0 200"), "{reply}");
         for method in ["POST", "PUT", "DELETE", "PATCH"] {
-            assert_eq!(ask(&at, method, "/readyz", &at).unwrap().status, 405, "{method}");
+            assert_eq!(send(&at, method, "/readyz", &at).unwrap().status, 405, "{method}");
         }
         assert_eq!(get(&at, "/nothing").unwrap().status, 404);
     }

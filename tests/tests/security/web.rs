@@ -117,7 +117,7 @@ fn a_link_works_once(cluster: &Cluster, master: &str) -> String {
     let ticket = link.strip_prefix("/login?ticket=").unwrap();
     expect(master, STATUS, &format!("Authorization: Bearer {ticket}"), 401, "wrong kind");
     expect(master, &link[..link.len() - 8], "X: y", 401, "incomplete");
-    let head = dfs_tests::admin::ask(master, "HEAD", &link, master).unwrap();
+    let head = dfs_tests::admin::send(master, "HEAD", &link, master).unwrap();
     assert_eq!((head.status, head.header("set-cookie")), (303, None));
 
     let got = get(master, &link).unwrap();
