@@ -1,18 +1,17 @@
 //! `dfs user`, `dfs key` and `dfs share`. `dfs-gateway` implements them, so that this program links none of it.
 
-pub(crate) mod key;
-pub(crate) mod share;
-pub(crate) mod user;
-
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, anyhow};
-use clap::Subcommand;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, CommandFactory, Subcommand};
+use dfs_manage::options::user::Groups;
 use dfs_proto::words::shell_word;
 
+use crate::accounts;
 use crate::connect::Target;
 use crate::output::shown;
 
@@ -21,48 +20,54 @@ pub(crate) const PROGRAM: &str = "dfs-gateway";
 pub(crate) const SERVICE_CREDENTIAL: &str = "/var/lib/dfs-gateway/client.credential";
 
 #[derive(Debug, clap::Args)]
-#[command(arg_required_else_help = true)]
+#[command(arg_required_else_help = true, mut_subcommands = |command| command.mut_args(accept_names))]
 pub(crate) struct Args<C: Subcommand> {
     /// The gateways' state directory in the cluster, if they do not use the default, /.dfs-gateway
     #[arg(long, global = true, value_name = "PATH")]
     state_dir: Option<PathBuf>,
+    // Only validated here. `forwarded` reads its values.
     #[command(subcommand)]
-    command: C,
+    _command: C,
 }
 
-/// A subcommand that `dfs-gateway` runs.
-pub(crate) trait Forwarded: Subcommand {
-    /// The name of its group.
-    const GROUP: &str;
-
-    fn words(&self) -> Words;
+/// Lets an option take the names of this machine's users or groups. The gateway takes only IDs.
+fn accept_names(arg: Arg) -> Arg {
+    match arg.get_long() {
+        Some("uid") => arg.value_parser(accounts::uid),
+        Some("gid") => arg.value_parser(accounts::gid),
+        Some("groups") => arg.value_parser(|text: &str| {
+            let ids = text.split_terminator(',').map(|group| accounts::gid(group.trim()));
+            ids.collect::<anyhow::Result<_>>().map(Groups)
+        }),
+        _ => arg,
+    }
 }
 
-/// A subcommand's arguments, in a form in which no value can pass for an option.
-pub(crate) struct Words {
-    options: Vec<OsString>,
-    operand: Option<OsString>,
+/// Returns an argument's values, with IDs in place of user and group names.
+fn values(matches: &ArgMatches, id: &str) -> Vec<OsString> {
+    match (matches.try_get_one::<u32>(id), matches.try_get_one::<Groups>(id)) {
+        (Ok(Some(number)), _) => vec![number.to_string().into()],
+        (_, Ok(Some(Groups(ids)))) => vec![Vec::from_iter(ids.iter().map(u32::to_string)).join(",").into()],
+        _ => matches.get_raw(id).into_iter().flatten().map(OsStr::to_owned).collect(),
+    }
 }
 
-impl Words {
-    fn new(subcommand: &str) -> Words {
-        Words { options: vec![subcommand.into()], operand: None }
+/// Returns this process's command group, and its subcommand with arguments. No value in them can pass for an option.
+fn forwarded() -> Option<(String, Vec<OsString>)> {
+    let (definition, matches) = (crate::Args::command(), crate::Args::command().get_matches());
+    let (group, matches) = matches.subcommand()?;
+    let (name, matches) = matches.subcommand()?;
+    let (mut options, mut operands) = (vec![name.into()], vec!["--".into()]);
+    for arg in definition.find_subcommand(group)?.find_subcommand(name)?.get_arguments() {
+        let id = arg.get_id().as_str();
+        match arg.get_long().map(|long| format!("--{long}")) {
+            _ if matches.value_source(id) != Some(ValueSource::CommandLine) => {}
+            Some(flag) if !arg.get_action().takes_values() => options.push(flag.into()),
+            Some(option) => options.extend(values(matches, id).iter().map(|value| joined(&option, value))),
+            None => operands.extend(values(matches, id)),
+        }
     }
-
-    fn operand(self, operand: Option<impl AsRef<OsStr>>) -> Words {
-        Words { operand: operand.map(|operand| operand.as_ref().to_owned()), ..self }
-    }
-
-    fn flag(mut self, name: &str, is_set: bool) -> Words {
-        self.options.extend(is_set.then(|| name.into()));
-        self
-    }
-
-    /// Adds the option once for each value.
-    fn option(mut self, name: &str, values: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Words {
-        self.options.extend(values.into_iter().map(|value| joined(name, value)));
-        self
-    }
+    Some((group.to_owned(), [options, operands].concat()))
 }
 
 fn joined(name: &str, value: impl AsRef<OsStr>) -> OsString {
@@ -70,16 +75,16 @@ fn joined(name: &str, value: impl AsRef<OsStr>) -> OsString {
 }
 
 /// Replaces this process with `dfs-gateway`. Returns only on failure.
-pub(crate) fn run<C: Forwarded>(target: &Target, args: &Args<C>) -> anyhow::Result<()> {
+pub(crate) fn run<C: Subcommand>(target: &Target, args: &Args<C>) -> anyhow::Result<()> {
     let (program, target) = (find()?, target.for_files());
     // Explains a missing master or credential as every other command does.
     target.line(None)?;
     let mut command = Command::new(&program);
-    command.arg(C::GROUP).arg(joined("--master", target.addr(None)?.to_string()));
+    let (group, words) = forwarded().expect("the command line has been parsed");
+    command.arg(group).arg(joined("--master", target.addr(None)?.to_string()));
     command.arg(joined("--credential", target.credential()?.option()));
     command.args(args.state_dir.iter().map(|dir| joined("--state-dir", dir)));
-    let Words { options, operand } = args.command.words().flag("--json", target.json);
-    let error = command.args(options).arg("--").args(operand).exec();
+    let error = command.args(target.json.then_some("--json")).args(words).exec();
     Err(error).with_context(|| format!("cannot start {}", shown(&program)))
 }
 

@@ -57,6 +57,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use dfs_daemon::pages;
+use dfs_manage::options;
 use dfs_proto::words::{printable, wrong_usage};
 
 /// Inspect and administer a dfs cluster
@@ -160,11 +161,11 @@ enum Command {
     #[command(subcommand)]
     Chunk(chunk::Command),
     /// Manage the gateway's accounts. Needs dfs-gateway, and root or an admin credential
-    User(gateway::Args<gateway::user::Command>),
+    User(gateway::Args<options::user::Command>),
     /// Manage the accounts' access keys for S3 and WebHDFS. Needs the same as `dfs user`
-    Key(gateway::Args<gateway::key::Command>),
+    Key(gateway::Args<options::key::Command>),
     /// Manage the file browser's share links. Needs the same as `dfs user`
-    Share(gateway::Args<gateway::share::Command>),
+    Share(gateway::Args<options::share::Command>),
     /// Diagnose this machine and its cluster. Exit code: 0 no errors, 1 errors found
     Doctor(doctor::Args),
     /// Collect cluster status, configuration and logs into an archive for a bug report
@@ -230,7 +231,7 @@ fn dispatch(args: Args) -> ExitCode {
             return output::ended(cluster::run(&target, &command), ExitCode::FAILURE);
         }
         Command::Token(command) => token::run(&target, &command),
-        Command::Join(options) => join::run(&target, args.credential.as_deref(), &options),
+        Command::Join(join) => join::run(&target, args.credential.as_deref(), &join),
         Command::Credential(command) => credentials::run(&target, &command),
         Command::Secure(command) => return output::ended(secure::run(&target, &command), ExitCode::FAILURE),
         Command::Page(args) => page::run(&target, &args),

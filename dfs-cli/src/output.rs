@@ -2,11 +2,11 @@
 //! a name cannot add lines or escape sequences.
 
 use std::ffi::OsStr;
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{BufRead, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
 
+pub(crate) use dfs_manage::output::{Table, Tone, colour, date, escape_json, on_terminal, paint};
 use dfs_proto::words::{in_words, printable, printable_bytes};
 
 /// Prints exactly one line, with control characters escaped.
@@ -38,19 +38,6 @@ pub(crate) fn print_json(value: &(impl serde::Serialize + ?Sized)) -> anyhow::Re
     Ok(())
 }
 
-/// Escapes the control characters that JSON allows in strings. The result parses to the same value.
-pub(crate) fn escape_json(json: &str) -> String {
-    let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c > '~' && printable(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
-        } else {
-            escaped.push(c);
-        }
-    }
-    escaped
-}
-
 /// How a command ends: an error is said on one line, and is `failed`.
 pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitCode {
     result.unwrap_or_else(|error| {
@@ -74,78 +61,6 @@ pub(crate) fn confirm(what: &str, name: &str) -> anyhow::Result<()> {
     anyhow::bail!("nothing was changed: the input does not match {what}");
 }
 
-/// How a cell is meant.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Tone {
-    Plain,
-    Good,
-    Bad,
-    Faint,
-}
-
-/// A table whose columns are as wide as they need to be.
-#[derive(Debug)]
-pub(crate) struct Table {
-    rows: Vec<Vec<(String, Tone)>>,
-}
-
-impl Table {
-    pub(crate) fn new(head: &[&str]) -> Table {
-        Table { rows: vec![head.iter().map(|text| ((*text).to_owned(), Tone::Faint)).collect()] }
-    }
-
-    pub(crate) fn row(&mut self, cells: Vec<(String, Tone)>) {
-        // Escaped here, because column widths count the escapes.
-        self.rows.push(cells.into_iter().map(|(text, tone)| (printable(&text).into_owned(), tone)).collect());
-    }
-
-    pub(crate) fn plain_row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.row(cells.into_iter().map(|text| (text, Tone::Plain)).collect());
-    }
-
-    pub(crate) fn print(&self) {
-        let colour = colour();
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .filter_map(|row| row.get(column))
-                .map(|(text, _)| text.chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        for row in &self.rows {
-            let mut line = String::new();
-            for (at, (text, tone)) in row.iter().enumerate() {
-                line.push_str(&paint(text, *tone, colour));
-                if at + 1 < row.len() {
-                    let pad = widths[at] - text.chars().count() + 2;
-                    line.extend(std::iter::repeat_n(' ', pad));
-                }
-            }
-            println!("{}", line.trim_end());
-        }
-    }
-}
-
-/// Whether to colour: a terminal, and nobody asked not to.
-pub(crate) fn colour() -> bool {
-    on_terminal() && std::env::var_os("NO_COLOR").is_none()
-}
-
-/// Escapes `text` and applies the colour of its tone.
-pub(crate) fn paint(text: &str, tone: Tone, colour: bool) -> String {
-    let text = printable(text);
-    let code = match tone {
-        Tone::Plain => return text.into_owned(),
-        Tone::Good => 32,
-        Tone::Bad => 31,
-        Tone::Faint => 2,
-    };
-    if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.into_owned() }
-}
-
 /// `label   value` lines.
 pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
     let colour = colour();
@@ -154,11 +69,6 @@ pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
         let label = paint(&format!("{label:<width$}"), Tone::Faint, colour);
         println!("{label}  {}", paint(value, *tone, colour));
     }
-}
-
-/// Whether a person reads it.
-pub(crate) fn on_terminal() -> bool {
-    std::io::stdout().is_terminal()
 }
 
 /// Cost a second, of thousandths of a unit.
@@ -213,14 +123,6 @@ pub(crate) fn micros(us: u64) -> String {
         100_000..10_000_000 => format!("{} ms", us / 1_000),
         _ => format!("{} s", us / 1_000_000),
     }
-}
-
-/// Formats seconds since 1970 as a time in UTC.
-pub(crate) fn date(unix_s: i64) -> String {
-    /// The end of the year 9999, the last time that RFC 3339 can express.
-    const LAST: i64 = 253_402_300_799;
-    let since = Duration::from_secs(unix_s.clamp(0, LAST).unsigned_abs());
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
 }
 
 /// A span of time in the two largest units.

@@ -15,9 +15,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use clap::{Args, Parser, Subcommand};
+use clap::{Arg, Args, Parser, Subcommand};
 use dfs_client::fs::ConnectOptions;
 use dfs_daemon::logging;
+use dfs_manage::options;
 use dfs_proto::words::{in_words, wrong_usage};
 
 use crate::config::ClusterArgs;
@@ -33,12 +34,13 @@ const CLOSE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Parser)]
 #[command(name = "dfs-gateway")]
 enum Line {
-    User(Group<user::Command>),
-    Key(Group<key::Command>),
-    Share(Group<share::Command>),
+    User(Group<options::user::Command>),
+    Key(Group<options::key::Command>),
+    Share(Group<options::share::Command>),
 }
 
 #[derive(Debug, Args)]
+#[command(mut_subcommands = |command| command.mut_args(validate))]
 struct Group<C: Subcommand> {
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -47,6 +49,15 @@ struct Group<C: Subcommand> {
     json: bool,
     #[command(subcommand)]
     command: C,
+}
+
+/// Adds the checks that depend on the gateway's own rules.
+fn validate(arg: Arg) -> Arg {
+    match arg.get_long() {
+        Some("root") => arg.value_name("ROOT").value_parser(home::normalise),
+        Some("service") => arg.value_name("SERVICE").value_parser(key::service),
+        _ => arg,
+    }
 }
 
 /// Runs the command that the first argument names. Returns `None` if it names none.

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use clap::Subcommand;
 use dfs_auth::secret_file;
+use dfs_manage::options::key::Command;
 use dfs_proto::conn::Endpoint;
 use serde_json::json;
 
@@ -19,30 +19,13 @@ const DEFAULT_SERVICE: &str = "localhost:9870";
 /// An access key ID and its record.
 pub(super) type Entry = (String, Key);
 
-#[derive(Debug, Subcommand)]
-pub(super) enum Command {
-    Create {
-        name: String,
-        #[arg(long)]
-        hadoop: Option<PathBuf>,
-        #[arg(long, requires = "hadoop", default_value = DEFAULT_SERVICE, value_parser = service)]
-        service: Vec<String>,
-    },
-    List {
-        name: Option<String>,
-    },
-    Revoke {
-        id: String,
-    },
-}
-
 /// A token file to write, and the addresses to which Hadoop will send its token.
 struct TokenFile {
     path: PathBuf,
     services: Vec<String>,
 }
 
-fn service(text: &str) -> anyhow::Result<String> {
+pub(super) fn service(text: &str) -> anyhow::Result<String> {
     let is_valid = match text.split_once(':') {
         Some(("ha-webhdfs" | "ha-swebhdfs", name)) => state::is_id(name),
         _ => Endpoint::parse(text, 0)
@@ -55,7 +38,8 @@ fn service(text: &str) -> anyhow::Result<String> {
 pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
     match command {
         Command::Create { name, hadoop, service } => {
-            create(cluster, &name, hadoop.map(|path| TokenFile { path, services: service }), json).await
+            let services = if service.is_empty() { vec![DEFAULT_SERVICE.to_owned()] } else { service };
+            create(cluster, &name, hadoop.map(|path| TokenFile { path, services }), json).await
         }
         Command::List { name } => list(cluster, name.as_deref(), json).await,
         Command::Revoke { id } => {

@@ -1,10 +1,10 @@
 //! `dfs share`: creates, lists and revokes share links.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use dfs_proto::values::{self, BadValue};
+use dfs_manage::options::share::{Command, Create};
 use serde_json::json;
 
 use super::output::{date, print_json, say, table};
@@ -14,50 +14,7 @@ use crate::gateway::Cluster;
 use crate::password;
 use crate::shares::{self, Shares, Terms};
 
-#[derive(Debug, clap::Subcommand)]
-pub(super) enum Command {
-    /// Create a link to a file or directory, and print its URL. The URL cannot be shown again
-    Create(Create),
-    /// List the links that have not expired
-    List {
-        /// Only this account's links
-        #[arg(long, value_name = "NAME")]
-        user: Option<String>,
-    },
-    /// End a link at once
-    Revoke {
-        /// The link's ID from `dfs share list`, or its URL
-        id: String,
-    },
-}
-
-#[derive(Debug, clap::Args)]
-pub(super) struct Create {
-    /// A path in the cluster, such as /home/alice/photos
-    path: PathBuf,
-    /// How long the link works, such as 12h or 30d
-    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration)]
-    expires: Duration,
-    /// Ask for a password that visitors must enter
-    #[arg(long)]
-    password: bool,
-    /// Read that password from standard input
-    #[arg(long)]
-    password_stdin: bool,
-    /// Let visitors add files to the directory. They cannot replace or delete any
-    #[arg(long)]
-    upload: bool,
-    /// The account whose rights the link has. The default is the account with the nearest root above the path
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
-    /// The file browser's URL. The default is that of the gateway that started last
-    #[arg(long, value_name = "URL")]
-    url: Option<String>,
-}
-
-fn duration(text: &str) -> Result<Duration, BadValue> {
-    values::duration(text, None)
-}
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 
 pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
     let shares = Shares::new(&cluster.state);
@@ -102,7 +59,8 @@ async fn create(cluster: &Cluster, shares: &Shares, args: Create, json: bool) ->
     let user = user.with_context(|| format!("account {} was removed", account.name))?;
     let site = if args.url.is_some() { args.url } else { shares.site().await? };
     let site = site.context("no gateway has served the file browser yet; start one, or pass --url")?;
-    let mut terms = Terms { lifetime: args.expires, upload: args.upload, password: None };
+    let lifetime = args.expires.unwrap_or(DEFAULT_LIFETIME);
+    let mut terms = Terms { lifetime, upload: args.upload, password: None };
     if args.password || args.password_stdin {
         let ask = move || prompt::password(args.password_stdin).map(|text| password::hash(&text));
         terms.password = Some(tokio::task::spawn_blocking(ask).await??);

@@ -1,7 +1,7 @@
 //! `dfs user`: adds, shows, changes and removes accounts.
 
 use anyhow::{Context, ensure};
-use clap::{Args, Subcommand};
+use dfs_manage::options::user::{Command, SetArgs};
 use dfs_proto::words::in_words;
 use serde::Serialize;
 
@@ -11,78 +11,13 @@ use crate::accounts::Account;
 use crate::gateway::Cluster;
 use crate::{clock, password, secret, state, web};
 
-/// The most supplementary groups of an account.
-const GROUPS_MAX: usize = 1024;
-
-#[derive(Debug, Subcommand)]
-pub(super) enum Command {
-    Add {
-        name: String,
-        #[command(flatten)]
-        settings: Settings,
-        #[arg(long)]
-        password: bool,
-        #[arg(long)]
-        password_stdin: bool,
-    },
-    List,
-    Show {
-        name: String,
-    },
-    Set {
-        name: String,
-        #[command(flatten)]
-        settings: Settings,
-    },
-    Passwd {
-        name: String,
-        #[arg(long)]
-        password_stdin: bool,
-        #[arg(long, conflicts_with = "password_stdin")]
-        delete: bool,
-    },
-    Remove {
-        name: String,
-    },
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Settings {
-    #[arg(long, value_parser = id)]
-    uid: Option<u32>,
-    #[arg(long, value_parser = id)]
-    gid: Option<u32>,
-    #[arg(long, value_parser = groups)]
-    groups: Option<Groups>,
-    #[arg(long, value_parser = home::normalise)]
-    root: Option<String>,
-}
-
-#[derive(Clone, Debug)]
-struct Groups(Vec<u32>);
-
-fn id(text: &str) -> anyhow::Result<u32> {
-    // chown(2) takes the highest value for "unchanged".
-    text.parse().ok().filter(|id| *id != u32::MAX).context("use a number from 0 to 4294967294")
-}
-
-fn groups(text: &str) -> anyhow::Result<Groups> {
-    let mut groups = text.split_terminator(',').map(id).collect::<anyhow::Result<Vec<_>>>()?;
-    groups.sort_unstable();
-    groups.dedup();
-    ensure!(groups.len() <= GROUPS_MAX, "an account has at most {GROUPS_MAX} groups");
-    Ok(Groups(groups))
-}
-
-impl Settings {
-    fn apply(self, account: Account) -> Account {
-        Account {
-            uid: self.uid.unwrap_or(account.uid),
-            gid: self.gid.unwrap_or(account.gid),
-            groups: self.groups.map_or(account.groups, |groups| groups.0),
-            root: self.root.unwrap_or(account.root),
-            ..account
-        }
+fn apply(changes: SetArgs, account: Account) -> Account {
+    Account {
+        uid: changes.uid.unwrap_or(account.uid),
+        gid: changes.gid.unwrap_or(account.gid),
+        groups: changes.groups.map_or(account.groups, |groups| groups.0),
+        root: changes.root.unwrap_or(account.root),
+        ..account
     }
 }
 
@@ -133,13 +68,24 @@ impl Report {
 
 pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
     let account = match command {
-        Command::Add { name, settings, password, password_stdin } => {
-            add(cluster, name, settings, (password || password_stdin).then_some(password_stdin)).await?
+        Command::Add { name, uid, gid, groups, root, password, password_stdin } => {
+            let account = Account {
+                id: secret::token(),
+                uid,
+                gid: gid.unwrap_or(uid),
+                groups: groups.map_or_else(Vec::new, |groups| groups.0),
+                root: root.unwrap_or_else(|| format!("/home/{name}")),
+                password: None,
+                created: clock::unix_now(),
+                name,
+            };
+            add(cluster, account, (password || password_stdin).then_some(password_stdin)).await?
         }
         Command::List => return list(cluster, json).await,
         Command::Show { name } => find(cluster, &name).await?,
-        Command::Set { name, settings } => {
-            let account = settings.apply(find(cluster, &name).await?);
+        Command::Set(changes) => {
+            let name = changes.name.clone();
+            let account = apply(changes, find(cluster, &name).await?);
             home::prepare(cluster, &account).await?;
             let Account { uid, gid, groups, root, .. } = account;
             update(cluster, &name, |account| Account { uid, gid, groups, root, ..account }).await?
@@ -167,29 +113,15 @@ fn new_hash(from_stdin: bool) -> anyhow::Result<String> {
 }
 
 /// Adds an account. `from_stdin` is `None` for one without a password.
-async fn add(
-    cluster: &Cluster,
-    name: String,
-    settings: Settings,
-    from_stdin: Option<bool>,
-) -> anyhow::Result<Account> {
+async fn add(cluster: &Cluster, mut account: Account, from_stdin: Option<bool>) -> anyhow::Result<Account> {
+    let name = &account.name;
     ensure!(
-        state::is_id(&name) && !name.starts_with('-'),
+        state::is_id(name) && !name.starts_with('-'),
         "invalid account name {name:?}: use up to 128 ASCII letters, digits and `-_.@`, and start with neither `-` nor `.`"
     );
-    let uid = settings.uid.context("--uid is required")?;
     let taken = format!("account {name} already exists; change it with `dfs user set`");
-    ensure!(cluster.accounts.users.get(&name).await?.is_none(), taken);
-    let account = settings.apply(Account {
-        id: secret::token(),
-        uid,
-        gid: uid,
-        groups: Vec::new(),
-        root: format!("/home/{name}"),
-        password: from_stdin.map(new_hash).transpose()?,
-        created: clock::unix_now(),
-        name,
-    });
+    ensure!(cluster.accounts.users.get(name).await?.is_none(), taken);
+    account.password = from_stdin.map(new_hash).transpose()?;
     home::prepare(cluster, &account).await?;
     ensure!(cluster.accounts.users.insert(&account.name, &account).await?, taken);
     Ok(account)

@@ -4,10 +4,8 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use super::{Forwarded, Words};
-
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub enum Command {
     /// Create an access key for S3 and WebHDFS, and print its secret once
     Create {
         /// Account name
@@ -30,19 +28,4 @@ pub(crate) enum Command {
         /// Access key ID
         id: String,
     },
-}
-
-impl Forwarded for Command {
-    const GROUP: &str = "key";
-
-    fn words(&self) -> Words {
-        match self {
-            Command::Create { name, hadoop, service } => Words::new("create")
-                .operand(Some(name))
-                .option("--hadoop", hadoop)
-                .option("--service", service),
-            Command::List { name } => Words::new("list").operand(name.as_ref()),
-            Command::Revoke { id } => Words::new("revoke").operand(Some(id)),
-        }
-    }
 }

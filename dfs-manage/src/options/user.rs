@@ -1,25 +1,26 @@
 //! The options of `dfs user`.
 
+use anyhow::{Context, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::{Forwarded, Words};
-use crate::accounts;
+/// The most supplementary groups of an account.
+const GROUPS_MAX: usize = 1024;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub enum Command {
     /// Add an account. Its requests have the rights of its uid and groups, and cannot leave its root directory
     Add {
         /// Account name: up to 128 ASCII letters, digits and -_.@
         name: String,
         /// User ID, or the name of a user of this machine
-        #[arg(long, value_parser = accounts::uid)]
+        #[arg(long, value_parser = id)]
         uid: u32,
         /// Primary group's ID or name (default: the same number as the uid)
-        #[arg(long, value_parser = accounts::gid)]
+        #[arg(long, value_parser = id)]
         gid: Option<u32>,
         /// Supplementary groups' IDs or names, separated by commas
         #[arg(long, value_parser = groups)]
-        groups: Option<String>,
+        groups: Option<Groups>,
         /// Root directory, as a path from the cluster's root (default: /home/NAME). A missing one is created for the
         /// uid with mode 0750; an existing one is not changed
         #[arg(long, value_name = "PATH")]
@@ -60,53 +61,35 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
-pub(crate) struct SetArgs {
+pub struct SetArgs {
     /// Account name
-    name: String,
+    pub name: String,
     /// User ID, or the name of a user of this machine
-    #[arg(long, group = "change", value_parser = accounts::uid)]
-    uid: Option<u32>,
+    #[arg(long, group = "change", value_parser = id)]
+    pub uid: Option<u32>,
     /// Primary group's ID or name
-    #[arg(long, group = "change", value_parser = accounts::gid)]
-    gid: Option<u32>,
+    #[arg(long, group = "change", value_parser = id)]
+    pub gid: Option<u32>,
     /// All supplementary groups' IDs or names, separated by commas. An empty value removes them
     #[arg(long, group = "change", value_parser = groups)]
-    groups: Option<String>,
+    pub groups: Option<Groups>,
     /// Root directory, as a path from the cluster's root. A missing one is created
     #[arg(long, group = "change", value_name = "PATH")]
-    root: Option<String>,
+    pub root: Option<String>,
 }
 
-/// Replaces the names in a list of groups with their IDs.
-fn groups(text: &str) -> anyhow::Result<String> {
-    let ids = text.split_terminator(',').map(|group| Ok(accounts::gid(group.trim())?.to_string()));
-    Ok(ids.collect::<anyhow::Result<Vec<_>>>()?.join(","))
+#[derive(Clone, Debug)]
+pub struct Groups(pub Vec<u32>);
+
+fn id(text: &str) -> anyhow::Result<u32> {
+    // chown(2) takes the highest value for "unchanged".
+    text.parse().ok().filter(|id| *id != u32::MAX).context("use a number from 0 to 4294967294")
 }
 
-impl Forwarded for Command {
-    const GROUP: &str = "user";
-
-    fn words(&self) -> Words {
-        let on = |subcommand, name: &String| Words::new(subcommand).operand(Some(name));
-        match self {
-            Command::Add { name, uid, gid, groups, root, password, password_stdin } => on("add", name)
-                .option("--uid", [uid.to_string()])
-                .option("--gid", gid.iter().map(u32::to_string))
-                .option("--groups", groups)
-                .option("--root", root)
-                .flag("--password", *password)
-                .flag("--password-stdin", *password_stdin),
-            Command::List => Words::new("list"),
-            Command::Show { name } => on("show", name),
-            Command::Set(SetArgs { name, uid, gid, groups, root }) => on("set", name)
-                .option("--uid", uid.iter().map(u32::to_string))
-                .option("--gid", gid.iter().map(u32::to_string))
-                .option("--groups", groups)
-                .option("--root", root),
-            Command::Passwd { name, password_stdin, delete } => {
-                on("passwd", name).flag("--password-stdin", *password_stdin).flag("--delete", *delete)
-            }
-            Command::Remove { name } => on("remove", name),
-        }
-    }
+fn groups(text: &str) -> anyhow::Result<Groups> {
+    let mut groups = text.split_terminator(',').map(id).collect::<anyhow::Result<Vec<_>>>()?;
+    groups.sort_unstable();
+    groups.dedup();
+    ensure!(groups.len() <= GROUPS_MAX, "an account has at most {GROUPS_MAX} groups");
+    Ok(Groups(groups))
 }

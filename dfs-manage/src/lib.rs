@@ -1,0 +1,4 @@
+//! Administrative code that `dfs` and `dfs-gateway` share.
+
+pub mod options;
+pub mod output;

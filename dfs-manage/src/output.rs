@@ -1,0 +1,107 @@
+//! Formats tables, JSON and dates. Text is escaped, so that a name cannot add lines or escape sequences.
+
+use std::io::IsTerminal;
+use std::time::{Duration, UNIX_EPOCH};
+
+use dfs_proto::words::printable;
+
+/// Escapes the control characters that JSON allows in strings. The result parses to the same value.
+pub fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c > '~' && printable(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// The meaning of a cell, which selects its colour.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tone {
+    Plain,
+    Good,
+    Bad,
+    Faint,
+}
+
+/// A table whose columns are as wide as they need to be.
+#[derive(Debug, Default)]
+pub struct Table {
+    rows: Vec<Vec<(String, Tone)>>,
+}
+
+impl Table {
+    pub fn new(head: &[&str]) -> Table {
+        Table { rows: vec![head.iter().map(|text| ((*text).to_owned(), Tone::Faint)).collect()] }
+    }
+
+    pub fn row(&mut self, cells: Vec<(String, Tone)>) {
+        // Escaped here, because column widths count the escapes.
+        self.rows.push(cells.into_iter().map(|(text, tone)| (printable(&text).into_owned(), tone)).collect());
+    }
+
+    pub fn plain_row(&mut self, cells: impl IntoIterator<Item = String>) {
+        self.row(cells.into_iter().map(|text| (text, Tone::Plain)).collect());
+    }
+
+    pub fn print(&self) {
+        self.lines(colour()).for_each(|line| println!("{line}"));
+    }
+
+    pub fn lines(&self, colour: bool) -> impl Iterator<Item = String> {
+        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
+        let width = |column: usize| {
+            self.rows
+                .iter()
+                .filter_map(|row| row.get(column))
+                .map(|(text, _)| text.chars().count())
+                .max()
+                .unwrap_or(0)
+        };
+        let widths: Vec<usize> = (0..columns).map(width).collect();
+        self.rows.iter().map(move |row| {
+            let mut line = String::new();
+            for (at, (text, tone)) in row.iter().enumerate() {
+                line.push_str(&paint(text, *tone, colour));
+                if at + 1 < row.len() {
+                    let pad = widths[at] - text.chars().count() + 2;
+                    line.extend(std::iter::repeat_n(' ', pad));
+                }
+            }
+            line.trim_end().to_owned()
+        })
+    }
+}
+
+/// Returns whether to use colour: on a terminal, unless `NO_COLOR` is set.
+pub fn colour() -> bool {
+    on_terminal() && std::env::var_os("NO_COLOR").is_none()
+}
+
+/// Escapes `text` and applies the colour of its tone.
+pub fn paint(text: &str, tone: Tone, colour: bool) -> String {
+    let text = printable(text);
+    let code = match tone {
+        Tone::Plain => return text.into_owned(),
+        Tone::Good => 32,
+        Tone::Bad => 31,
+        Tone::Faint => 2,
+    };
+    if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.into_owned() }
+}
+
+/// Returns whether standard output is a terminal.
+pub fn on_terminal() -> bool {
+    std::io::stdout().is_terminal()
+}
+
+/// Formats seconds since 1970 as a time in UTC. A negative number counts as 0.
+pub fn date(unix_s: impl TryInto<u64>) -> String {
+    /// The end of the year 9999, the last time that RFC 3339 can express.
+    const LAST: u64 = 253_402_300_799;
+    let since = Duration::from_secs(unix_s.try_into().unwrap_or(0).min(LAST));
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
+}
