@@ -4,13 +4,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
+use dfs_manage::restore::name_of;
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{CopyProgress, CopyTree, DeleteSnapshot};
 use dfs_proto::status::Status;
 use dfs_proto::words::in_words;
 
 use crate::connect::{OutcomeUnknown, Target, status_of};
-use crate::location::{Location, Resolver, name_of};
+use crate::location::{Location, Resolver};
 use crate::output::{counted, shown, warn};
 use crate::{copy_tree, signals, snapshot};
 

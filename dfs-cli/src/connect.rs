@@ -15,6 +15,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
 use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
@@ -27,12 +28,6 @@ pub(crate) use self::runtime::Runtime;
 pub(crate) use self::survey::{Survey, Until, endpoint_of};
 use crate::mounts;
 use crate::output::shown;
-
-/// How long a command waits for the master: long enough for one that replays its log on a busy machine,
-/// short enough that nobody thinks the command hangs.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The same where the master asks a chunk server first, which reads its disks.
-const PATIENCE_OF_LINE: Duration = Duration::from_secs(15);
 
 /// The global options, and the choices that follow from them.
 #[derive(Debug)]
@@ -75,12 +70,12 @@ impl Target {
 
     /// Asks the leader of the masters that `--master` or `DFS_MASTER` names, or else of the mount that holds `path`.
     pub(crate) fn ask<R: Request>(&self, request: &R, path: Option<&Path>) -> anyhow::Result<R::Reply> {
-        self.connect(path, PATIENCE)?.ask(request)
+        self.connect(path, CONNECT_TIMEOUT)?.ask(request)
     }
 
     /// Connects to the same leader for many requests.
     pub(crate) fn line(&self, path: Option<&Path>) -> anyhow::Result<Line> {
-        self.connect(path, PATIENCE_OF_LINE)
+        self.connect(path, REPLY_TIMEOUT)
     }
 
     fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Line> {
@@ -188,12 +183,13 @@ pub(crate) fn chunk_server(
     let (runtime, parsed) = (Runtime::new()?, Endpoint::parse(addr, port::CHUNK_SERVER)?);
     let credential = Credential { keyring: keyring.clone(), path: None };
     let hello = credential.hello(cluster).with_target(dfs_proto::conn::Target::ChunkServer);
-    let (conn, welcome) = runtime.block_on(Conn::dial(&parsed, &hello, PATIENCE)).map_err(|error| {
-        let text = format!("cannot connect to chunk server {addr}: {error}");
-        if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
-    })?;
+    let (conn, welcome) =
+        runtime.block_on(Conn::dial(&parsed, &hello, CONNECT_TIMEOUT)).map_err(|error| {
+            let text = format!("cannot connect to chunk server {addr}: {error}");
+            if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
+        })?;
     let cluster = welcome.cluster;
-    Ok((Line::new(runtime, (conn, welcome), credential, None, PATIENCE_OF_LINE), cluster))
+    Ok((Line::new(runtime, (conn, welcome), credential, None, REPLY_TIMEOUT), cluster))
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.

@@ -12,7 +12,6 @@ use std::rc::Rc;
 
 use anyhow::{Context, bail, ensure};
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::Name;
 
 use crate::connect::{Line, Target};
 use crate::mounts::{self, Mount};
@@ -162,11 +161,6 @@ impl Location<'_> {
             _ => path.to_owned(),
         }
     }
-}
-
-/// Returns the last component of a path.
-pub(crate) fn name_of(path: &Path) -> Name {
-    Name::from(path.file_name().unwrap_or_default().as_bytes())
 }
 
 /// Creates a directory with the mode of `model` and, for root, its owner. Without a model, it is private.

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dfs_client::fs::Filesystem;
-use dfs_proto::conn::{CallError, Conn, DialError, Hello, Keyring, LeaderDial, MasterList, Masters, Role};
+use dfs_manage::retry::{self, Transient};
+use dfs_proto::conn::{CallError, Conn, DialError, Hello, Keyring, MasterList, Masters, Role};
 use dfs_proto::ids::ClusterId;
 use dfs_proto::meta::Creds;
-use dfs_proto::protect::SNAPSHOT_DEADLINE_MS;
-use dfs_proto::request::{Op, Request};
+use dfs_proto::request::Request;
 use dfs_proto::security::PrincipalRole;
 use dfs_proto::status::Status;
 use tokio::time::Instant;
@@ -21,13 +21,8 @@ use crate::accounts::Account;
 
 /// The most pooled connections. The least recently used one makes room.
 const POOL_MAX: usize = 32;
-/// The limit for one connection attempt, including the wait for an election.
-const DIAL_LIMIT: Duration = Duration::from_secs(5);
-/// The limit for one reply.
-const CALL_LIMIT: Duration = Duration::from_secs(15);
 /// No attempt starts later than this after the first one.
 const RETRY_MAX: Duration = Duration::from_secs(20);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -64,17 +59,9 @@ impl From<DialError> for Error {
 impl From<CallError> for Error {
     fn from(error: CallError) -> Error {
         match error {
-            CallError::Status(
-                Status::NotLeader | Status::Recovering | Status::Recalling | Status::Overloaded,
-                _,
-            )
-            | CallError::Deadline
-            | CallError::Closed
-            | CallError::Connect(_) => Error::Unavailable(error.to_string()),
+            _ if Transient::of(&error).is_some() => Error::Unavailable(error.to_string()),
             CallError::Status(status, detail) => Error::Refused(status, detail),
-            CallError::Decode(_) | CallError::Encode(_) | CallError::TooLong(_) => {
-                Error::Refused(error.status(), error.to_string())
-            }
+            _ => Error::Refused(error.status(), error.to_string()),
         }
     }
 }
@@ -125,27 +112,24 @@ impl Tools {
         request: &R,
     ) -> Result<R::Reply, Error> {
         let user = account.map(|it| (it.uid, it.gid, it.groups.clone())).unwrap_or_default();
-        let extra_ms = if R::OP == Op::CreateSnapshot { SNAPSHOT_DEADLINE_MS } else { 0 };
-        let (limit, give_up) = (CALL_LIMIT + Duration::from_millis(extra_ms), Instant::now() + RETRY_MAX);
+        let deadline = Instant::now() + RETRY_MAX;
         loop {
-            match self.attempt(&user, request, limit).await {
-                Err(Error::Unavailable(_)) if Instant::now() < give_up => {
-                    tokio::time::sleep(RETRY_PAUSE).await
+            match self.attempt(&user, request).await {
+                Err(Error::Unavailable(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(retry::PAUSE).await
                 }
                 result => return result,
             }
         }
     }
 
-    async fn attempt<R: Request>(
-        &self,
-        user: &Identity,
-        request: &R,
-        limit: Duration,
-    ) -> Result<R::Reply, Error> {
+    async fn attempt<R: Request>(&self, user: &Identity, request: &R) -> Result<R::Reply, Error> {
         let conn = Box::pin(self.connection(user)).await?;
-        let result = conn.0.call(request, limit).await;
-        if matches!(result, Err(CallError::Deadline | CallError::Status(Status::NotLeader, _))) {
+        let result = conn.0.call(request, retry::timeout(R::OP, retry::REPLY_TIMEOUT)).await;
+        if matches!(
+            result.as_ref().err().and_then(Transient::of),
+            Some(Transient::NotLeader | Transient::Lost)
+        ) {
             conn.0.close();
         }
         Ok(result?.body)
@@ -161,9 +145,7 @@ impl Tools {
         let hello =
             Hello::new(Role::Tool, format!("uid {} via gateway", user.0), self.cluster.get().copied());
         let hello = Hello { user: Some(creds), ..hello }.with_keyring(&self.keyring);
-        // Following ends a request to a frozen leader as soon as it is replaced.
-        let dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, DIAL_LIMIT) };
-        let (conn, welcome) = masters.connect(&dial).await?;
+        let (conn, welcome) = masters.connect(&retry::dial(hello)).await?;
         let conn = Arc::new(Pooled(conn));
         self.cluster.get_or_init(|| welcome.cluster);
         // The master treats every other role as root, whichever user the handshake names.

@@ -2,3 +2,5 @@
 
 pub mod options;
 pub mod output;
+pub mod restore;
+pub mod retry;

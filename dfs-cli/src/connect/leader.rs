@@ -6,11 +6,12 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::anyhow;
-use dfs_proto::conn::{Conn, ConnError, DialError, LeaderDial, Masters, Welcome};
+use dfs_manage::retry;
+use dfs_proto::conn::{Conn, ConnError, DialError, Masters, Welcome};
 use dfs_proto::ids::ClusterId;
 use dfs_proto::status::Status;
 
-use super::{PATIENCE, Route};
+use super::Route;
 
 /// Masters responded, but none of them leads.
 #[derive(Debug)]
@@ -57,9 +58,7 @@ impl Leader {
 
     pub(super) async fn connect(&self) -> anyhow::Result<(Conn, Welcome)> {
         let hello = self.route.credential.hello(self.group_of.get().copied());
-        // Following ends a request to a frozen leader as soon as it is replaced.
-        let dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, PATIENCE) };
-        match self.masters.connect(&dial).await {
+        match self.masters.connect(&retry::dial(hello)).await {
             Ok((conn, welcome)) => {
                 if self.masters.learned().borrow().len() > 1 {
                     self.group_of.get_or_init(|| welcome.cluster);

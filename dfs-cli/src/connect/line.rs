@@ -5,9 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
+use dfs_manage::retry::{self, Transient};
 use dfs_proto::conn::{CallError, Conn, GROUPS, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
-use dfs_proto::protect::SNAPSHOT_DEADLINE_MS;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
@@ -20,7 +20,6 @@ use crate::clock::Deadline;
 
 /// How long a request is repeated after its first failure, while the leadership keeps moving.
 const FAILOVER_MAX: Duration = Duration::from_secs(15);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A master closes the connection on an operation that it does not know. This many closes by one process mean that.
 const CLOSES_MAX: usize = 5;
 /// How long a request is repeated while the master defers it.
@@ -129,11 +128,10 @@ impl Line {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
+            let is_deferred = cause_of(&error).and_then(Transient::of) == Some(Transient::Deferred);
             match status_of(&error) {
                 Some(Status::UnknownOp) => bail!(TOO_OLD),
-                Some(Status::Recovering | Status::Recalling | Status::Overloaded) if !give_up.passed() => {
-                    std::thread::sleep(RETRY_PAUSE);
-                }
+                _ if is_deferred && !give_up.passed() => std::thread::sleep(retry::PAUSE),
                 // The caller says what failed.
                 _ if error.is::<RequestFailed>() => return Err(error.downcast::<CallError>()?.into()),
                 _ => return Err(error),
@@ -146,16 +144,15 @@ impl Line {
         let mut give_up = None;
         let mut is_in_doubt = false;
         let mut closed_by = Vec::new();
-        let extra_ms = if R::OP == Op::CreateSnapshot { SNAPSHOT_DEADLINE_MS } else { 0 };
-        let timeout = self.timeout + Duration::from_millis(extra_ms);
+        let timeout = retry::timeout(R::OP, self.timeout);
         loop {
             let conn = self.connection().map_err(|error| with_doubt(error, is_in_doubt))?;
             let error = match self.runtime.block_on(conn.call(request, timeout)) {
                 Ok(reply) => return Ok((reply.body, reply.payload)),
                 Err(error) => error,
             };
-            let was_refused = matches!(error, CallError::Status(Status::NotLeader, _));
-            let was_lost = matches!(error, CallError::Closed | CallError::Deadline);
+            let was_refused = Transient::of(&error) == Some(Transient::NotLeader);
+            let was_lost = Transient::of(&error) == Some(Transient::Lost);
             // A single master that does not reply has no successor, but one that closed may have restarted.
             let may_be_back = matches!(error, CallError::Closed) && is_idempotent(R::OP);
             let is_failover = was_refused || (was_lost && self.in_group());
@@ -177,7 +174,7 @@ impl Line {
                 let error = anyhow!(error).context("request failed repeatedly; see `dfs master list`");
                 return Err(with_doubt(error, is_in_doubt));
             }
-            std::thread::sleep(RETRY_PAUSE);
+            std::thread::sleep(retry::PAUSE);
         }
     }
 
@@ -211,7 +208,11 @@ impl Line {
 
 /// Returns the status of the request that caused `error`.
 pub(crate) fn status_of(error: &anyhow::Error) -> Option<Status> {
-    error.chain().find_map(|cause| cause.downcast_ref::<CallError>()).map(CallError::status)
+    cause_of(error).map(CallError::status)
+}
+
+fn cause_of(error: &anyhow::Error) -> Option<&CallError> {
+    error.chain().find_map(|cause| cause.downcast_ref())
 }
 
 /// A change whose reply was lost may still be committed, even if no leader can be found now.

@@ -1,14 +1,14 @@
 //! `dfs trash restore`: carries out a plan in batches, and reports what it could not restore.
 
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use dfs_proto::ids::Ino;
+use dfs_manage::restore::{Action, Restore, name_of};
+use dfs_manage::retry;
 use dfs_proto::meta::FileKind;
-use dfs_proto::protect::restore::{Found, Item, LeftOut, Obstacle, Request, Scope, Step, journals_of, plan};
-use dfs_proto::protect::{RestoreTrash, TRASH_BATCH, Undelete};
+use dfs_proto::protect::RestoreTrash;
+use dfs_proto::protect::restore::{Found, Item, LeftOut, Obstacle, Request, Scope, journals_of, plan};
 use dfs_proto::security::CROSS_EXPORT;
 use dfs_proto::status::Status;
 use dfs_proto::units::NAME_MAX;
@@ -17,13 +17,12 @@ use dfs_proto::words::{in_words, shell_word};
 use super::entries::Listing;
 use crate::clock::Deadline;
 use crate::connect::Target;
-use crate::location::{Location, Resolver, make_dir_like, name_of};
+use crate::location::{Location, Resolver, make_dir_like};
 use crate::output::{counted, print_json, say, shown};
 use crate::progress::Progress;
 
 /// How long a batch is repeated while the master defers some of its entries.
 const DEFERRED_MAX: Duration = Duration::from_secs(30);
-const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
 /// The most skipped paths that are named without `--json`.
 const NAMED_MAX: usize = 10;
 /// The same for each kind of path that is left out.
@@ -48,11 +47,8 @@ pub(crate) struct Args {
     all: bool,
 }
 
-struct Restorer<'a> {
+struct Outcome<'a> {
     destination: &'a Location<'a>,
-    /// The inodes of the destination directories; `None` if the restore of one has failed.
-    dirs: HashMap<PathBuf, Option<Ino>>,
-    batch: Vec<(PathBuf, Undelete)>,
     restored: u64,
     skipped: Vec<(PathBuf, Status)>,
     left_out: Vec<(&'a Item, LeftOut)>,
@@ -92,22 +88,16 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let request = Request { path: &path, id: args.id, to: to.as_deref(), existing: &destination.dir, scope };
     let plan = plan(&listing.items, &request, probe);
     let status = |obstacle| if obstacle == Obstacle::Exists { Status::Exists } else { Status::NotFound };
-    let skipped = plan.skipped.into_iter().map(|(path, obstacle)| (path, status(obstacle))).collect();
-    let mut restorer = Restorer {
-        destination,
-        dirs: HashMap::new(),
-        batch: Vec::new(),
-        restored: 0,
-        skipped,
-        left_out: plan.left_out,
-        renamed: plan.renamed,
-    };
-    restorer.run(&plan.steps).map_err(|error| {
+    let mut restore = Restore::new(&plan.steps);
+    restore.skipped.extend(plan.skipped.into_iter().map(|(path, obstacle)| (path, status(obstacle))));
+    execute(&mut restore, destination).map_err(|error| {
         let hint = format!("; continue with `dfs trash restore {}`", shell_word(&destination.given));
-        let hint = if restorer.restored > 0 { hint.as_str() } else { "" };
+        let hint = if restore.restored > 0 { hint.as_str() } else { "" };
         anyhow!("cannot restore {}: {}{hint}", shown(&args.path), in_words(error.as_ref()))
     })?;
-    restorer.report(target.json, (&source, &path), to.as_deref().unwrap_or(&path))
+    let Restore { restored, skipped, .. } = restore;
+    let outcome = Outcome { destination, restored, skipped, left_out: plan.left_out, renamed: plan.renamed };
+    outcome.report(target.json, (&source, &path), to.as_deref().unwrap_or(&path))
 }
 
 /// Returns the path to restore: that of the entry `id`, or else the one that was named.
@@ -132,82 +122,32 @@ fn probe(path: &Path) -> Found {
         .map_or(Found::Nothing, |found| if found.is_dir() { Found::Directory } else { Found::Other })
 }
 
-impl Restorer<'_> {
-    fn run(&mut self, steps: &[Step]) -> anyhow::Result<()> {
-        let progress = Progress::of("restoring", steps.len() as u64);
-        for (done, step) in (0..).zip(steps) {
-            progress.at(done);
-            match step {
-                Step::MakeDir { model, at } => {
-                    self.flush()?;
-                    make_dir_like(at, model)?;
-                }
-                Step::Restore { item, to } => {
-                    let parent = self.parent_of(to);
-                    if item.entry.kind == FileKind::Dir {
-                        self.dirs.insert(to.clone(), parent.map(|_| item.entry.ino));
-                    }
-                    let Some(parent) = parent else { continue };
-                    let undelete =
-                        Undelete { id: item.entry.id, ino: item.entry.ino, parent, name: name_of(to) };
-                    self.batch.push((to.clone(), undelete));
-                }
-                Step::RestoreInPlace { item: Item { path, entry } } => {
-                    let undelete =
-                        Undelete { id: entry.id, ino: entry.ino, parent: entry.parent, name: name_of(path) };
-                    self.batch.push((path.clone(), undelete));
-                }
-            }
-            if self.batch.len() == TRASH_BATCH {
-                self.flush()?;
-            }
+fn execute(restore: &mut Restore, destination: &Location) -> anyhow::Result<()> {
+    let total = restore.steps.len();
+    let progress = Progress::of("restoring", total as u64);
+    while let Some(action) = restore.next_action(|dir| destination.inode_at(dir).ok()) {
+        match action {
+            Action::MakeDir { model, at } => make_dir_like(at, model)?,
+            Action::Send(entries) => restore.record(send(destination, &RestoreTrash { entries })?),
         }
-        self.flush()
+        progress.at((total - restore.steps.len()) as u64);
     }
+    Ok(())
+}
 
-    /// Returns `None` if the directory is unavailable. That is reported once, for the directory.
-    fn parent_of(&mut self, path: &Path) -> Option<Ino> {
-        let dir = path.parent()?;
-        if let Some(known) = self.dirs.get(dir) {
-            return *known;
+fn send(destination: &Location, batch: &RestoreTrash) -> anyhow::Result<Vec<Status>> {
+    let deadline = Deadline::after(DEFERRED_MAX);
+    loop {
+        let results = destination.line.call(batch)?.results;
+        if !results.contains(&Status::Recovering) || deadline.passed() {
+            ensure!(results.len() == batch.entries.len(), "the master's reply is incomplete");
+            return Ok(results);
         }
-        let ino = self.destination.inode_at(dir).ok();
-        if ino.is_none() {
-            self.skipped.push((dir.to_owned(), Status::Access));
-        }
-        self.dirs.insert(dir.to_owned(), ino);
-        ino
+        std::thread::sleep(retry::PAUSE);
     }
+}
 
-    fn flush(&mut self) -> anyhow::Result<()> {
-        if self.batch.is_empty() {
-            return Ok(());
-        }
-        let (paths, entries): (Vec<_>, Vec<_>) = self.batch.drain(..).unzip();
-        let (request, give_up) = (RestoreTrash { entries }, Deadline::after(DEFERRED_MAX));
-        let results = loop {
-            let results = self.destination.line.call(&request)?.results;
-            if !results.contains(&Status::Recovering) || give_up.passed() {
-                break results;
-            }
-            std::thread::sleep(DEFERRED_PAUSE);
-        };
-        ensure!(results.len() == paths.len(), "the master's reply is incomplete");
-        for (path, status) in paths.into_iter().zip(results) {
-            if status == Status::Ok {
-                self.restored += 1;
-                continue;
-            }
-            if let Some(dir) = self.dirs.get_mut(&path) {
-                *dir = None;
-            }
-            if path.parent().and_then(|dir| self.dirs.get(dir)) != Some(&None) {
-                self.skipped.push((path, status));
-            }
-        }
-        Ok(())
-    }
-
+impl Outcome<'_> {
     /// Prints the result. Fails if nothing was restored, or if an entry was skipped although its name is free.
     fn report(mut self, json: bool, (origin, path): (&Location, &Path), top: &Path) -> anyhow::Result<()> {
         let source = &origin.spell(path);

@@ -7,14 +7,15 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Query;
 use dfs_client::fs::common::errno;
+use dfs_manage::restore::{Action, Restore};
+use dfs_manage::retry;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, Name};
-use dfs_proto::protect::restore::{self, Found, Item, Request, Step, is_version, journals_of, plan};
+use dfs_proto::protect::restore::{self, Found, Item, Request, is_version, journals_of, plan};
 use dfs_proto::protect::{ListTrash, PurgeTrash, RestoreTrash, TRASH_BATCH, Undelete};
 use dfs_proto::status::Status;
 use dfs_proto::units::NAME_MAX;
@@ -36,7 +37,6 @@ pub(super) const REQUESTS_MAX: usize = 4;
 const ROWS_MAX: usize = 10_000;
 /// How often a batch is sent while the master defers some of its entries.
 const DEFERRED_MAX: u32 = 100;
-const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn name_of(name: &OsStr) -> Name {
     Name::from(name.as_bytes())
@@ -145,7 +145,7 @@ pub(super) async fn undelete(scope: &Scope, entries: Vec<Undelete>) -> Result<Ve
             return Ok(results);
         }
         attempts += 1;
-        tokio::time::sleep(DEFERRED_PAUSE).await;
+        tokio::time::sleep(retry::PAUSE).await;
     }
 }
 
@@ -191,34 +191,23 @@ pub(super) async fn restore(scope: Scope, Json(Which { id, path }): Json<Which>)
         Request { path: &path, id: Some(id), to: Some(&to), existing, scope: restore::Scope::LatestDeletion };
     let plan = plan(&items, &request, |_| Found::Nothing);
     let mut dirs = HashMap::from([(existing.to_owned(), Ino(fs.metadata(existing).await?.ino()))]);
-    let (mut batch, mut results) = (Vec::new(), Vec::new());
-    for step in &plan.steps {
-        match step {
-            Step::MakeDir { at, .. } => {
-                results.extend(undelete(&scope, std::mem::take(&mut batch)).await?);
+    let (mut restore, mut entries) = (Restore::new(&plan.steps), plan.steps.len() + plan.skipped.len());
+    while let Some(action) = restore.next_action(|dir| dirs.get(dir).copied()) {
+        match action {
+            Action::MakeDir { at, .. } => {
                 fs.create_dir_all(at).await?;
-                dirs.insert(at.clone(), Ino(fs.metadata(at).await?.ino()));
+                dirs.insert(at.to_owned(), Ino(fs.metadata(at).await?.ino()));
+                entries -= 1;
             }
-            Step::Restore { item: Item { entry, .. }, to } => {
-                let (dir, name) = names::split(to)?;
-                let parent = *dirs.get(dir).ok_or_else(|| restore_error(to, Status::NotFound))?;
-                batch.push(Undelete { id: entry.id, ino: entry.ino, parent, name: name_of(name) });
-                dirs.extend((entry.kind == FileKind::Dir).then(|| (to.clone(), entry.ino)));
-            }
-            Step::RestoreInPlace { item: Item { path, entry } } => {
-                let name = name_of(names::split(path)?.1);
-                batch.push(Undelete { id: entry.id, ino: entry.ino, parent: entry.parent, name });
-            }
-        }
-        if batch.len() == TRASH_BATCH {
-            results.extend(undelete(&scope, std::mem::take(&mut batch)).await?);
+            Action::Send(batch) => restore.record(undelete(&scope, batch).await?),
         }
     }
-    results.extend(undelete(&scope, batch).await?);
-    let failed = results.iter().filter(|status| **status != Status::Ok).count() + plan.skipped.len();
+    let failed = entries as u64 - restore.restored;
     if failed > 0 && if_exists(fs.symlink_metadata(&to).await)?.is_none() {
-        let first = results.iter().copied().find(|status| *status != Status::Ok);
-        return Err(restore_error(&path, first.unwrap_or(Status::NotFound)));
+        return Err(restore_error(
+            &path,
+            restore.skipped.first().map_or(Status::NotFound, |(_, status)| *status),
+        ));
     }
     Ok(Json(json!({ "path": encode(to), "skipped": failed, "left_out": plan.left_out.len() })))
 }

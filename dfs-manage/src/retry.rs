@@ -1,0 +1,49 @@
+//! The timeouts of administrative calls, and the failures after which a call may be repeated.
+
+use std::time::Duration;
+
+use dfs_proto::conn::{CallError, Hello, LeaderDial};
+use dfs_proto::protect::SNAPSHOT_DEADLINE_MS;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+
+/// The limit for connecting. It covers an election or a log replay on a busy machine, and does not yet look like a hang.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit for a reply for which the master may have to wait for a chunk server's disks.
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The pause between two attempts.
+pub const PAUSE: Duration = Duration::from_millis(100);
+
+/// Returns how to dial the leader. Following the leadership ends a request to a frozen leader as soon as it is replaced.
+pub fn dial(hello: Hello) -> LeaderDial {
+    LeaderDial { follow: true, ..LeaderDial::calls_only(hello, CONNECT_TIMEOUT) }
+}
+
+/// Adds the time that the operation itself may take on the master to `base`.
+pub fn timeout(op: Op, base: Duration) -> Duration {
+    base + Duration::from_millis(if op == Op::CreateSnapshot { SNAPSHOT_DEADLINE_MS } else { 0 })
+}
+
+/// A failure that a later attempt may not meet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Transient {
+    /// The request had no effect. It needs a new connection.
+    NotLeader,
+    /// The request may have taken effect, so only an idempotent one may be repeated. It needs a new connection.
+    Lost,
+    /// The master cannot serve the request yet. The connection is still usable.
+    Deferred,
+}
+
+impl Transient {
+    pub fn of(error: &CallError) -> Option<Transient> {
+        match error {
+            CallError::Status(Status::NotLeader, _) => Some(Transient::NotLeader),
+            CallError::Closed | CallError::Deadline | CallError::Connect(_) => Some(Transient::Lost),
+            CallError::Status(Status::Recovering | Status::Recalling | Status::Overloaded, _) => {
+                Some(Transient::Deferred)
+            }
+            _ => None,
+        }
+    }
+}
