@@ -25,7 +25,7 @@ use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};
 pub(crate) use self::line::{Line, OutcomeUnknown, status_of};
 pub(crate) use self::runtime::Runtime;
-pub(crate) use self::survey::{Survey, Until, endpoint_of};
+pub(crate) use self::survey::{Survey, Until};
 use crate::mounts;
 use crate::output::shown;
 

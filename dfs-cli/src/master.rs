@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use dfs_proto::admin::OrderReport;
-use dfs_proto::conn::{Endpoint, port};
+use dfs_proto::conn::{Endpoint, endpoint_of, port};
 use dfs_proto::group::{GroupReport, HandOver, ListMasters, MasterReport, PromoteMasters, RemoveMaster};
 use dfs_proto::ids::NodeId;
 use dfs_proto::request::Request;
@@ -16,7 +16,7 @@ use dfs_proto::words::printable;
 
 use self::health::{is_settled, is_up, label, quorum};
 use crate::clock::Deadline;
-use crate::connect::{Line, OutcomeUnknown, Target, endpoint_of};
+use crate::connect::{Line, OutcomeUnknown, Target};
 use crate::output::{print_json, say};
 use crate::progress::Progress;
 
@@ -204,7 +204,8 @@ fn find<'a>(report: &'a GroupReport, text: &str) -> anyhow::Result<&'a MasterRep
     }
     let address = Endpoint::parse(text, port::MASTER).ok();
     let matches = |member: &&MasterReport| {
-        printable(&member.name) == printable(text) || (address.is_some() && endpoint_of(member) == address)
+        printable(&member.name) == printable(text)
+            || (address.is_some() && endpoint_of(&member.address) == address)
     };
     match report.masters.iter().filter(matches).collect::<Vec<_>>()[..] {
         [member] => Ok(member),

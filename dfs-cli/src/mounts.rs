@@ -1,4 +1,4 @@
-//! This machine's mounts. The table is parsed as bytes, because a mount point need not be UTF-8.
+//! This machine's mounts.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use dfs_daemon::mountinfo::{self, Entry};
 use dfs_proto::ids::Ino;
 use rustix::io::Errno;
 
@@ -112,8 +113,8 @@ pub(crate) fn without_subdirectory(source: &str) -> &str {
 
 /// Returns the mounts of all filesystems.
 pub(crate) fn all() -> anyhow::Result<Vec<Mount>> {
-    let table = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
-    Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
+    let table = std::fs::read(mountinfo::PATH).with_context(|| format!("cannot read {}", mountinfo::PATH))?;
+    Ok(mountinfo::parse(&table).map(from_entry).collect())
 }
 
 /// Returns the dfs mounts.
@@ -140,28 +141,8 @@ pub(crate) fn containing(path: &Path) -> anyhow::Result<Mount> {
     innermost(&mounts, &resolved).cloned().with_context(|| format!("{} is not on a dfs mount", shown(path)))
 }
 
-/// Parses `ID PARENT MAJOR:MINOR ROOT POINT OPTIONS... - TYPE SOURCE OPTIONS`.
-fn parse(line: &[u8]) -> Option<Mount> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    let (major, minor) = std::str::from_utf8(fields.nth(2)?).ok()?.split_once(':')?;
-    let device = rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?);
-    let at = OsString::from_vec(unescape(fields.nth(1)?)).into();
-    fields.find(|field| *field == b"-")?;
-    let mut texts = fields.map(|field| String::from_utf8_lossy(&unescape(field)).into_owned());
-    Some(Mount { at, device, fs_type: texts.next()?, source: texts.next()? })
-}
-
-/// Decodes the octal escapes that the kernel uses for whitespace and backslashes.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut bytes = parts.next().unwrap_or_default().to_vec();
-    for part in parts {
-        let code =
-            part.get(..3).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        bytes.push(code.unwrap_or(b'\\'));
-        bytes.extend(if code.is_some() { &part[3..] } else { part });
-    }
-    bytes
+fn from_entry(Entry { at, device: (major, minor), fs_type, source, .. }: Entry) -> Mount {
+    Mount { at: at.into(), device: rustix::fs::makedev(major, minor), fs_type, source }
 }
 
 #[cfg(test)]
@@ -170,7 +151,8 @@ mod tests {
 
     #[test]
     fn mount_points_are_bytes() {
-        let mount = parse(b"9 1 0:52 / /a\\040b\\012\xff rw shared:1 - fuse.dfs m:1:/x:/y rw").unwrap();
+        let table = b"9 1 0:52 / /a\\040b\\012\xff rw shared:1 - fuse.dfs m:1:/x:/y rw";
+        let mount = from_entry(mountinfo::parse(table).next().unwrap());
         assert_eq!(shown(&mount.at), r"/a b\n\xff");
         assert_eq!((mount.master().as_str(), mount.fs_type.as_str(), mount.device), ("m:1", "fuse.dfs", 52));
     }

@@ -6,6 +6,7 @@ mod clock;
 pub mod descriptors;
 pub mod logging;
 pub mod memory;
+pub mod mountinfo;
 pub mod notify;
 pub mod pages;
 pub mod reload;

@@ -50,7 +50,7 @@ pub use hello::{FEATURES, GROUPS, Hello, Role, RoleSet, Target, Welcome};
 pub use keyring::{CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection};
-pub use masters::{LeaderDial, MasterList, Masters};
+pub use masters::{LeaderDial, MasterList, Masters, endpoint_of};
 pub use pool::Pool;
 pub use resolver::Resolver;
 pub use responder::Responder;

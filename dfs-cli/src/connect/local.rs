@@ -1,9 +1,9 @@
 //! Selects the cluster when the command line names none.
 
 use anyhow::bail;
-use dfs_proto::conn::{Endpoint, MasterList};
+use dfs_proto::conn::{Endpoint, MasterList, endpoint_of};
 
-use super::survey::{Reply, Survey, Until, endpoint_of};
+use super::survey::{Reply, Survey, Until};
 use super::{Target, parse_masters};
 use crate::discover;
 
@@ -60,5 +60,5 @@ fn is_one_cluster(target: &Target, lists: &[MasterList]) -> anyhow::Result<bool>
 /// Returns the members' addresses, or none for a single master.
 fn group_members(reply: &Reply) -> Vec<Endpoint> {
     let group = reply.report.iter().filter(|report| report.masters.len() > 1);
-    group.flat_map(|report| &report.masters).filter_map(endpoint_of).collect()
+    group.flat_map(|report| &report.masters).filter_map(|member| endpoint_of(&member.address)).collect()
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use dfs_proto::conn::{Conn, Endpoint, GROUPS, PeerAddr, port};
+use dfs_proto::conn::{Conn, Endpoint, GROUPS, PeerAddr, endpoint_of};
 use dfs_proto::group::{GroupReport, ListMasters, MasterReport, MasterRole};
 use dfs_proto::ids::{BootId, ClusterId};
 use tokio::task::JoinSet;
@@ -93,7 +93,7 @@ impl Survey {
 
     /// Returns the outcome at a member's advertised address.
     pub(crate) fn at(&self, member: &MasterReport) -> Option<&Result<Reply, Failure>> {
-        let endpoint = endpoint_of(member)?;
+        let endpoint = endpoint_of(&member.address)?;
         self.outcomes.iter().find(|(asked, _)| *asked == endpoint).map(|(_, outcome)| outcome)
     }
 
@@ -129,11 +129,6 @@ fn combine(newest: &GroupReport, reports: &[&GroupReport]) -> GroupReport {
     combined
 }
 
-/// Returns a member's advertised address, if it has one.
-pub(crate) fn endpoint_of(member: &MasterReport) -> Option<Endpoint> {
-    Endpoint::parse(&member.address, port::MASTER).ok()
-}
-
 async fn ask_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Failure>)> {
     let mut steps = JoinSet::new();
     // Each address of a configured name may be another master.
@@ -156,7 +151,10 @@ async fn ask_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Fa
                 if report.serving && (until == Until::Leader || report.masters.len() == 1) {
                     break;
                 }
-                (report.masters.iter().filter_map(endpoint_of).collect(), Some(cluster))
+                (
+                    report.masters.iter().filter_map(|member| endpoint_of(&member.address)).collect(),
+                    Some(cluster),
+                )
             }
         };
         for endpoint in named {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::conn::{Endpoint, PeerAddr};
+use dfs_proto::conn::{Endpoint, PeerAddr, endpoint_of};
 use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
 
 use super::{Findings, NEEDS_CREDENTIAL};
-use crate::connect::{Survey, Target, Until, endpoint_of};
+use crate::connect::{Survey, Target, Until};
 use crate::master::health::{even_voters, fault, has_quorum, is_up, label, summary};
 
 const GUIDE: &str = "see docs/guide/masters.md";
@@ -97,7 +97,10 @@ fn reachability(member: &MasterReport, survey: &Survey, findings: &mut Findings)
 /// Returns the IP address at which the member replied, or else the host of its advertised address.
 fn host_of(member: &MasterReport, survey: &Survey) -> Option<String> {
     let reached = survey.at(member).and_then(|outcome| outcome.as_ref().ok());
-    match reached.map(|reply| Endpoint::Literal(reply.addr.clone())).or_else(|| endpoint_of(member))? {
+    match reached
+        .map(|reply| Endpoint::Literal(reply.addr.clone()))
+        .or_else(|| endpoint_of(&member.address))?
+    {
         Endpoint::Literal(PeerAddr::Tcp(addr)) => Some(addr.ip().to_string()),
         Endpoint::Literal(PeerAddr::Unix(_)) => None,
         Endpoint::Name(host, _) => Some(host),

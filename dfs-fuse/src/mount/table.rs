@@ -1,19 +1,16 @@
-//! What is mounted where, from `/proc/self/mountinfo`. Reading it touches no file system, so it is safe for
-//! the process that serves one.
+//! Queries the kernel's mount table. Reading it touches no filesystem, so it is safe for the process that serves one.
 
 use std::fmt;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+pub(super) use dfs_daemon::mountinfo::PATH;
+use dfs_daemon::mountinfo::{Entry, parse};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Flags;
 
-pub(super) const PATH: &str = "/proc/self/mountinfo";
-
-/// The device number of a mounted file system, unique among all that are mounted. The next mount gets that of
-/// one that is gone.
+/// The device number of a mounted filesystem. It is unique among current mounts, and reused after an unmount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Device {
     major: u32,
@@ -21,7 +18,11 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// What is seen at exactly `path`, if anything is mounted there.
+    fn of(entry: &Entry) -> Device {
+        Device { major: entry.device.0, minor: entry.device.1 }
+    }
+
+    /// Returns the device of the topmost mount at exactly `path`.
     pub(crate) fn at(path: &Path) -> Option<Device> {
         top_at(path).ok().flatten()
     }
@@ -29,17 +30,12 @@ impl Device {
     /// Returns the flags of this device's mount at `path`, or of its first mount if that one was moved or detached.
     pub(crate) fn flags(self, path: &Path) -> Option<Flags> {
         let table = std::fs::read(PATH).ok()?;
-        let entries = table.split(|byte| *byte == b'\n').filter_map(|line| Some((parse(line)?, line)));
-        let ours = entries.filter(|(mounted, _)| mounted.device == self);
-        let (_, line) = ours.min_by_key(|(mounted, _)| mounted.at != path.as_os_str().as_bytes())?;
-        let line = String::from_utf8_lossy(line);
-        let mut fields = line.split(' ');
-        let (of_mount, of_superblock) = (fields.nth(5)?, fields.next_back()?);
-        Some(Flags::from_mount_table(&format!("{of_mount},{of_superblock}")))
+        let ours = parse(&table).filter(|entry| Device::of(entry) == self);
+        Some(Flags::from_mount_table(&ours.min_by_key(|entry| entry.at != path.as_os_str())?.options))
     }
 
-    /// The kernel's name for the FUSE connection of this device, under `/sys/fs/fuse/connections`: the
-    /// number as the kernel keeps it, 12 bits of major above 20 of minor.
+    /// Returns the name of this device's FUSE connection under `/sys/fs/fuse/connections`. It is the kernel's internal
+    /// device number: 12 bits of major above 20 bits of minor.
     pub(crate) fn connection(self) -> u32 {
         (self.major << 20) | self.minor
     }
@@ -51,80 +47,38 @@ impl fmt::Display for Device {
     }
 }
 
-/// What is mounted at exactly `path`; of several on top of each other, the one that is seen.
+/// Like [`Device::at`], but fails if the table cannot be read.
 pub(crate) fn top_at(path: &Path) -> io::Result<Option<Device>> {
     let table = std::fs::read(PATH)?;
-    Ok(find(&table, path).map(|mounted| mounted.device))
+    Ok(find(&table, path).as_ref().map(Device::of))
 }
 
-/// Whether what is seen at exactly `path` covers an automount, which has another one made for whoever goes in after it.
+/// Returns whether the topmost mount at exactly `path` covers an automount, which mounts again on the next access.
 pub(crate) fn is_automounted(path: &Path) -> bool {
     std::fs::read(PATH).is_ok_and(|table| covers_automount(&table, path))
 }
 
-/// Its type, as a line has it. A blank in a path would be escaped.
-const AUTOMOUNT: &[u8] = b" - autofs ";
+/// The type of an automount point, which exists to be mounted over.
+const AUTOFS: &str = "autofs";
 
-/// A line of the table.
-struct Mounted {
-    id: u32,
-    parent: u32,
-    device: Device,
-    at: Vec<u8>,
-    /// It shows its file system from the root on.
-    whole: bool,
-    /// An automount, which is there to be mounted over.
-    automount: bool,
-}
-
-fn lines(table: &[u8]) -> impl DoubleEndedIterator<Item = Mounted> {
-    table.split(|byte| *byte == b'\n').filter_map(parse)
-}
-
-fn find(table: &[u8], path: &Path) -> Option<Mounted> {
-    lines(table).rev().find(|mounted| !mounted.automount && mounted.at == path.as_os_str().as_bytes())
+fn find(table: &[u8], path: &Path) -> Option<Entry> {
+    parse(table).rev().find(|entry| entry.fs_type != AUTOFS && entry.at == path.as_os_str())
 }
 
 fn covers_automount(table: &[u8], path: &Path) -> bool {
-    let parent = find(table, path).map(|mounted| mounted.parent);
-    lines(table).any(|mounted| mounted.automount && Some(mounted.id) == parent)
+    let parent = find(table, path).map(|entry| entry.parent);
+    parse(table).any(|entry| entry.fs_type == AUTOFS && Some(entry.id) == parent)
 }
 
-/// Whether something is mounted on a name of the device's, in any place where it is seen. What covers its root is on none.
+/// Returns whether any mount of the device has a submount. A mount over the filesystem's root does not count, because
+/// the root is no directory entry.
 pub(super) fn has_inside(table: &[u8], device: Device) -> bool {
-    let all: Vec<Mounted> = lines(table).collect();
+    let all: Vec<Entry> = parse(table).collect();
     let is_in =
-        |other: &Mounted, ours: &Mounted| other.parent == ours.id && !(ours.whole && other.at == ours.at);
-    all.iter().filter(|ours| ours.device == device).any(|ours| all.iter().any(|other| is_in(other, ours)))
-}
-
-/// `ID PARENT MAJOR:MINOR ROOT MOUNTPOINT OPTIONS... - TYPE SOURCE ...`.
-fn parse(line: &[u8]) -> Option<Mounted> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    let mut text = || std::str::from_utf8(fields.next()?).ok();
-    let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
-    let (major, minor) = text()?.split_once(':')?;
-    let device = Device { major: major.parse().ok()?, minor: minor.parse().ok()? };
-    let automount = line.windows(AUTOMOUNT.len()).any(|part| part == AUTOMOUNT);
-    let whole = fields.next()? == b"/";
-    Some(Mounted { id, parent, device, at: unescape(fields.next()?), whole, automount })
-}
-
-/// The kernel writes blanks, newlines and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&byte, tail)) = rest.split_first() {
-        rest = tail;
-        match tail {
-            [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', tail @ ..] if byte == b'\\' => {
-                out.push(((a - b'0') << 6) | ((b - b'0') << 3) | (c - b'0'));
-                rest = tail;
-            }
-            _ => out.push(byte),
-        }
-    }
-    out
+        |other: &Entry, ours: &Entry| other.parent == ours.id && !(ours.root == "/" && other.at == ours.at);
+    all.iter()
+        .filter(|ours| Device::of(ours) == device)
+        .any(|ours| all.iter().any(|other| is_in(other, ours)))
 }
 
 #[cfg(test)]
@@ -141,7 +95,7 @@ mod tests {
 
     #[test]
     fn finds_the_topmost() {
-        let minor = |table, path| find(table, Path::new(path)).map(|mounted| mounted.device.minor);
+        let minor = |table, path| find(table, Path::new(path)).map(|entry| entry.device.1);
         assert_eq!(minor(TABLE, "/mnt/a"), Some(52));
         assert_eq!(minor(TABLE, "/mnt"), None);
         assert_eq!(minor(TABLE, "/mnt/with blank\\"), Some(53));

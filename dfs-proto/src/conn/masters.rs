@@ -169,7 +169,8 @@ impl Masters {
     }
 }
 
-fn endpoint_of(address: &str) -> Option<Endpoint> {
+/// Parses the address that a master advertises. A single master may have none.
+pub fn endpoint_of(address: &str) -> Option<Endpoint> {
     Endpoint::parse(address, port::MASTER).ok()
 }
 
