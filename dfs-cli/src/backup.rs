@@ -1,5 +1,5 @@
-//! `dfs backup` and `dfs restore`: the master's state kept elsewhere. The master's binary does both, since it knows its files and
-//! reads back what it wrote as a start would.
+//! `dfs backup` and `dfs restore`. `dfs-master` does the work, because it knows its files and verifies a backup by
+//! loading it as it would at startup.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -30,11 +30,11 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) fn backup(target: &Target, args: &BackupArgs) -> ExitCode {
-    ended(make(target, args), ExitCode::FAILURE)
+    ended(copy_log(target, args), ExitCode::FAILURE)
 }
 
-fn make(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
-    let LogListing { snapshots, segments, .. } = target.line(None)?.ask(&ListLog {})?;
+fn copy_log(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
+    let LogListing { snapshots, segments, .. } = target.connection(None)?.call(&ListLog {})?;
     // All addresses, not the leader's alone: it may fail before the master's binary has learned the others.
     let (masters, credential) = (target.addr(None)?, target.credential()?);
     let size = snapshots.iter().map(|one| one.len).chain(segments.iter().map(|one| one.len)).sum();
@@ -49,12 +49,12 @@ fn make(target: &Target, args: &BackupArgs) -> anyhow::Result<ExitCode> {
 pub(crate) fn restore(target: &Target, args: &RestoreArgs) -> ExitCode {
     let progress = Progress::of_bytes("checking the backup", bytes_in(&args.from));
     let written = |progress: &Progress| progress.at(args.to.as_deref().map_or(0, bytes_in));
-    let made = run_master(target, progress, written, |master| {
+    let result = run_master(target, progress, written, |master| {
         master.arg("restore").arg("--backup").arg(&args.from);
         if let Some(dir) = &args.to {
             master.arg("--data").arg(dir);
         }
         Ok(())
     });
-    ended(made, ExitCode::FAILURE)
+    ended(result, ExitCode::FAILURE)
 }

@@ -1,4 +1,4 @@
-//! `dfs chunk explain`: why a chunk has the replicas that it has.
+//! `dfs chunk explain`: explains a chunk's replica count.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -32,7 +32,7 @@ pub(crate) enum Command {
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     let Command::Explain { chunk, index } = command;
-    let report = ask(target, chunk, *index)?;
+    let report = fetch(target, chunk, *index)?;
     if target.json {
         return print_json(&json(&report));
     }
@@ -65,21 +65,21 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     if report.past.is_empty() {
         say!("No changes since the master started.");
     }
-    for (wall, what) in &report.past {
+    for (wall, change) in &report.past {
         let ago = u64::try_from(report.wall.sec.saturating_sub(wall.sec)).unwrap_or(0);
-        say!("{} ago: {what}", span(ago.max(1).saturating_mul(1000)));
+        say!("{} ago: {change}", span(ago.max(1).saturating_mul(1000)));
     }
     Ok(())
 }
 
-fn ask(target: &Target, arg: &Path, index: Option<u64>) -> anyhow::Result<ChunkExplained> {
+fn fetch(target: &Target, arg: &Path, index: Option<u64>) -> anyhow::Result<ChunkExplained> {
     let is_id = |text: &&str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if let Some(text) = arg.to_str().filter(is_id)
         && index.is_none()
         && !arg.exists()
     {
         let id = ChunkId(u64::from_str_radix(text, 16)?);
-        return target.ask(&ExplainChunk::Chunk(id), None).with_context(|| format!("chunk {text}"));
+        return target.call(&ExplainChunk::Chunk(id), None).with_context(|| format!("chunk {text}"));
     }
     // A file whose name ends in `:N` takes precedence over chunk N of another file.
     let (path, ino, index) = match (target.inode_of(arg), index, split_index(arg)) {
@@ -89,7 +89,7 @@ fn ask(target: &Target, arg: &Path, index: Option<u64>) -> anyhow::Result<ChunkE
         (ino, ..) => (arg, ino?, index.unwrap_or(0)),
     };
     let request = ExplainChunk::At(ino, ChunkIndex(index));
-    target.ask(&request, Some(path)).map_err(|error| match error.downcast_ref() {
+    target.call(&request, Some(path)).map_err(|error| match error.downcast_ref() {
         Some(CallError::Status(Status::NoChunk, _)) => {
             anyhow!("{} has no chunk {index}; `dfs file info` lists its chunks", shown(path))
         }
@@ -106,7 +106,7 @@ fn split_index(arg: &Path) -> Option<(&Path, u64)> {
 
 fn json(report: &ChunkExplained) -> serde_json::Value {
     let heat = &report.heat;
-    let past = |(wall, what): &(dfs_proto::units::Timespec, String)| serde_json::json!({"unix_s": wall.sec, "what": what});
+    let past = |(wall, change): &(dfs_proto::units::Timespec, String)| serde_json::json!({"unix_s": wall.sec, "what": change});
     serde_json::json!({
         "chunk": heat.chunk,
         "path": path_in_words(&heat.path),

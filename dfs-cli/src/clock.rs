@@ -1,8 +1,8 @@
-//! The one place of this crate that reads a clock: deadlines of commands that wait for processes.
+//! Timers and deadlines. No other module of this crate reads a clock.
 
 use std::time::{Duration, Instant};
 
-/// How long something takes.
+/// Measures elapsed time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stopwatch {
     began: Instant,
@@ -26,19 +26,18 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    /// This long from now.
+    /// Returns the deadline that is `wait` from now.
     #[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
     pub(crate) fn after(wait: Duration) -> Deadline {
         Deadline { until: Instant::now() + wait }
     }
 
-    /// Whether it has passed.
     #[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
     pub(crate) fn passed(&self) -> bool {
         Instant::now() >= self.until
     }
 
-    /// Polls `ready` every 10 ms until it gives something or the deadline has passed.
+    /// Polls `ready` every 10 ms until it returns a value or the deadline has passed.
     pub(crate) fn poll<T>(
         &self,
         mut ready: impl FnMut() -> anyhow::Result<Option<T>>,

@@ -43,28 +43,28 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 
 /// Copies from a temporary snapshot, so that the clone shows one point in time.
 fn copy_live(source: Ino, to: &Location) -> anyhow::Result<CopyProgress> {
-    let temporary = snapshot::take(&to.line, source, None)?.snapshot;
+    let temporary = snapshot::take(&to.conn, source, None)?.snapshot;
     let result = copy(temporary.ino, to);
-    if let Err(error) = to.line.call(&DeleteSnapshot { id: temporary.id }) {
+    if let Err(error) = to.conn.call_protect(&DeleteSnapshot { id: temporary.id }) {
         warn(&format!("dfs: the temporary snapshot stays until it expires: {}", in_words(error.as_ref())));
     }
     result
 }
 
 fn copy(from: Ino, to: &Location) -> anyhow::Result<CopyProgress> {
-    let (line, path, interrupted) = (&to.line, to.path(), signals::catch()?);
+    let (conn, path, interrupted) = (&to.conn, to.path(), signals::catch()?);
     let (token, parent) = (copy_tree::new_token()?, to.inode_at(&to.dir)?);
     let mut request = CopyTree { token, from, parent, name: Some(name_of(&path)), exclusive: true };
-    let (mut total, reconnects) = (CopyProgress::default(), line.reconnects());
-    let mut result = copy_tree::run(line, &mut request, &mut total, &interrupted);
+    let (mut total, reconnects) = (CopyProgress::default(), conn.reconnects());
+    let mut result = copy_tree::run(conn, &mut request, &mut total, &interrupted);
     let exists = result.as_ref().is_err_and(|error| status_of(error) == Some(Status::Exists));
-    if exists && request.exclusive && line.reconnects() != reconnects {
+    if exists && request.exclusive && conn.reconnects() != reconnects {
         // The previous leader may have run the first batch. It leaves an unfinished directory with mode 0700.
         let is_unfinished =
             path.symlink_metadata().is_ok_and(|found| found.is_dir() && found.mode() & 0o777 == 0o700);
         ensure!(is_unfinished, anyhow!(OutcomeUnknown));
         request.exclusive = false;
-        result = copy_tree::run(line, &mut request, &mut total, &interrupted);
+        result = copy_tree::run(conn, &mut request, &mut total, &interrupted);
     }
     match result {
         Ok(()) => Ok(total),

@@ -23,7 +23,7 @@ use dfs_proto::request::Request;
 pub(crate) use self::credential::{Credential, caller, host_name};
 use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};
-pub(crate) use self::line::{Line, OutcomeUnknown, status_of};
+pub(crate) use self::line::{Connection, OutcomeUnknown, status_of};
 pub(crate) use self::runtime::Runtime;
 pub(crate) use self::survey::{Survey, Until};
 use crate::mounts;
@@ -69,25 +69,25 @@ impl Target {
     }
 
     /// Asks the leader of the masters that `--master` or `DFS_MASTER` names, or else of the mount that holds `path`.
-    pub(crate) fn ask<R: Request>(&self, request: &R, path: Option<&Path>) -> anyhow::Result<R::Reply> {
-        self.connect(path, CONNECT_TIMEOUT)?.ask(request)
+    pub(crate) fn call<R: Request>(&self, request: &R, path: Option<&Path>) -> anyhow::Result<R::Reply> {
+        self.connect(path, CONNECT_TIMEOUT)?.call(request)
     }
 
     /// Connects to the same leader for many requests.
-    pub(crate) fn line(&self, path: Option<&Path>) -> anyhow::Result<Line> {
+    pub(crate) fn connection(&self, path: Option<&Path>) -> anyhow::Result<Connection> {
         self.connect(path, REPLY_TIMEOUT)
     }
 
-    fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Line> {
+    fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Connection> {
         let (leader, runtime) = (self.leader(path)?, Runtime::new()?);
         let connected = runtime.block_on(leader.connect())?;
-        Ok(Line::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
+        Ok(Connection::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
     }
 
     /// Returns the cluster's inode number of a path on a mount.
     pub(crate) fn inode_of(&self, path: &Path) -> anyhow::Result<Ino> {
         // Connect first: a stat would block for as long as the master is down.
-        self.line(Some(path))?;
+        self.connection(Some(path))?;
         self.mounted_inode(path)
     }
 
@@ -121,7 +121,7 @@ impl Target {
         mount_of(stat.dev()).map_or(Ok(Ino(stat.ino())), |mount| mount.cluster_inode(Ino(stat.ino())))
     }
 
-    /// Returns the addresses that [`Target::ask`] would try.
+    /// Returns the addresses that [`Target::call`] would try.
     pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<MasterList> {
         Ok(self.leader(path)?.route().masters.clone())
     }
@@ -179,7 +179,7 @@ pub(crate) fn chunk_server(
     addr: &str,
     cluster: Option<ClusterId>,
     keyring: &Keyring,
-) -> anyhow::Result<(Line, ClusterId)> {
+) -> anyhow::Result<(Connection, ClusterId)> {
     let (runtime, parsed) = (Runtime::new()?, Endpoint::parse(addr, port::CHUNK_SERVER)?);
     let credential = Credential { keyring: keyring.clone(), path: None };
     let hello = credential.hello(cluster).with_target(dfs_proto::conn::Target::ChunkServer);
@@ -189,7 +189,7 @@ pub(crate) fn chunk_server(
             if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
         })?;
     let cluster = welcome.cluster;
-    Ok((Line::new(runtime, (conn, welcome), credential, None, REPLY_TIMEOUT), cluster))
+    Ok((Connection::new(runtime, (conn, welcome), credential, None, REPLY_TIMEOUT), cluster))
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.

@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
 use crate::clock::Deadline;
-use crate::connect::{Line, status_of};
+use crate::connect::{Connection, status_of};
 use crate::output::{counted, from_root, print_json, say};
 use crate::progress::Progress;
 
@@ -29,23 +29,23 @@ fn is_deferred(error: &anyhow::Error) -> bool {
 
 /// Runs batches until the copy is complete or `interrupted` is set. Adds their counts to `total`.
 pub(crate) fn run(
-    line: &Line,
+    conn: &Connection,
     request: &mut CopyTree,
     total: &mut CopyProgress,
     interrupted: &AtomicBool,
 ) -> anyhow::Result<()> {
-    let (progress, mut give_up) = (Progress::show("copying"), Deadline::after(QUEUE_MAX));
+    let (progress, mut deadline) = (Progress::show("copying"), Deadline::after(QUEUE_MAX));
     while !total.done {
         ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
-        let batch = match line.call(request) {
-            Err(error) if is_deferred(&error) && !give_up.passed() => {
+        let batch = match conn.call_protect(request) {
+            Err(error) if is_deferred(&error) && !deadline.passed() => {
                 progress.say("waiting for the master");
                 std::thread::sleep(QUEUE_PAUSE);
                 continue;
             }
             result => result?,
         };
-        (request.exclusive, give_up) = (false, Deadline::after(QUEUE_MAX));
+        (request.exclusive, deadline) = (false, Deadline::after(QUEUE_MAX));
         total.done = batch.done;
         total.created += batch.created;
         total.removed += batch.removed;

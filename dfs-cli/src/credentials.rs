@@ -6,9 +6,9 @@ use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{CredentialReport, ExportReport, ListCredentials, Revoke, Squash};
 use dfs_proto::words::printable;
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::output::{Table, Tone, date, print_json, say};
-use crate::secure::{admin_line, order};
+use crate::secure::{admin_connection, order};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -28,8 +28,8 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
-    let line = admin_line(target)?;
-    let mut credentials = fetch(&line)?;
+    let conn = admin_connection(target)?;
+    let mut credentials = fetch(&conn)?;
     match command {
         Command::List { all } => {
             credentials.retain(|credential| *all || !credential.revoked);
@@ -43,7 +43,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
             let label = format!("{role} credential {id} ({name})");
             let mut notes = Vec::new();
             if !revoked {
-                notes = order(&line, &Revoke::Credential(*id))
+                notes = order(&conn, &Revoke::Credential(*id))
                     .with_context(|| format!("cannot revoke {label}"))?;
             }
             if target.json {
@@ -57,10 +57,10 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 /// Returns all credentials, by role and name.
-fn fetch(line: &Line) -> anyhow::Result<Vec<CredentialReport>> {
+fn fetch(conn: &Connection) -> anyhow::Result<Vec<CredentialReport>> {
     let (mut credentials, mut from) = (Vec::new(), None);
     loop {
-        let part = line.ask(&ListCredentials { from })?;
+        let part = conn.call(&ListCredentials { from })?;
         credentials.extend(part.credentials);
         from = part.next;
         if from.is_none() {

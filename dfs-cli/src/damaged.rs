@@ -1,4 +1,4 @@
-//! `dfs damaged`: which bytes of which files have no good replica, and what is wrong with each that there is.
+//! `dfs damaged`: lists the byte ranges that have no good replica, and the fault of each replica.
 
 mod holder;
 
@@ -13,7 +13,7 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkSize};
 use dfs_proto::words::path_in_words;
 
 use self::holder::{Holder, holders};
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::output::{Tone, bytes, colour, ended, from_root, paint, print_json, say, span};
 
 const FOUND: u8 = 1;
@@ -25,11 +25,11 @@ pub(crate) struct Args {
     path: Option<PathBuf>,
 }
 
-/// A chunk without a good replica, as people see it.
+/// A chunk without a good replica, and the affected part of its file.
 #[derive(Clone, Debug)]
 pub(crate) struct Loss {
     pub(crate) chunk: DamagedChunk,
-    /// Of the file, in bytes: from, to (exclusive). None where the chunk lies beyond the file's end.
+    /// Half-open byte ranges of the file. Empty if the chunk lies beyond the end of the file.
     pub(crate) ranges: Vec<(u64, u64)>,
 }
 
@@ -38,18 +38,18 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
     ended(list(target, args).map(code), ExitCode::from(FAILED))
 }
 
-/// Whether there is any.
+/// Prints the damage, and returns whether there is any.
 fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     let ino = args.path.as_deref().map(|path| target.inode_of(path)).transpose()?;
-    let line = target.line(args.path.as_deref())?;
-    let losses = losses(&line, ino)?;
+    let conn = target.connection(args.path.as_deref())?;
+    let losses = losses(&conn, ino)?;
     let mut files: BTreeMap<Ino, Vec<Loss>> = BTreeMap::new();
     for loss in losses {
         files.entry(loss.chunk.ino).or_default().push(loss);
     }
     let any = !files.is_empty();
     let mut json = Vec::new();
-    let holders = holders(&line, files.keys().copied());
+    let holders = holders(&conn, files.keys().copied());
     for (ino, losses) in files {
         if target.json {
             json.push(to_json(ino, &holders[&ino], &losses));
@@ -65,22 +65,22 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     Ok(any)
 }
 
-/// All chunks without a good replica, of one file or of all, in the order of the inodes and of the bytes in them.
-pub(crate) fn losses(line: &Line, ino: Option<Ino>) -> anyhow::Result<Vec<Loss>> {
+/// Returns the chunks without a good replica, of one file or of all, sorted by inode and offset.
+pub(crate) fn losses(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Vec<Loss>> {
     let mut all = Vec::new();
     let mut from = Some(0);
     while let Some(at) = from {
-        let part = line.ask(&Damaged { ino, from: at })?;
+        let part = conn.call(&Damaged { ino, from: at })?;
         let size = part.chunk_size;
         all.extend(part.chunks.into_iter().map(|chunk| Loss { ranges: ranges(&chunk, size), chunk }));
         from = part.next;
     }
-    // The master goes by the ids of chunks, which are not given out in the order of a file's bytes.
+    // The master lists by chunk ID, and IDs are not assigned in offset order.
     all.sort_by_key(|loss| (loss.chunk.ino, loss.chunk.index));
     Ok(all)
 }
 
-/// Which bytes of the file are concerned.
+/// Returns the affected byte ranges of the file.
 fn ranges(chunk: &DamagedChunk, size: ChunkSize) -> Vec<(u64, u64)> {
     let start = chunk.index.0.saturating_mul(u64::from(size.bytes()));
     let bad = chunk.replicas.iter().find_map(|replica| match &replica.why {
@@ -91,11 +91,11 @@ fn ranges(chunk: &DamagedChunk, size: ChunkSize) -> Vec<(u64, u64)> {
         Some(blocks) => runs_of(blocks),
         None => vec![(0, size.bytes() / BLOCK_SIZE)],
     };
-    cut(start, &runs, chunk.size)
+    byte_ranges(start, &runs, chunk.size)
 }
 
-/// Runs of blocks as ranges of a file of `size` bytes.
-pub(crate) fn cut(start: u64, runs: &[(u32, u32)], size: u64) -> Vec<(u64, u64)> {
+/// Converts runs of blocks in the chunk at offset `start` to byte ranges of a file of `size` bytes.
+pub(crate) fn byte_ranges(start: u64, runs: &[(u32, u32)], size: u64) -> Vec<(u64, u64)> {
     let block = u64::from(BLOCK_SIZE);
     let range = |(first, count): &(u32, u32)| {
         let from = start + u64::from(*first) * block;
@@ -135,14 +135,14 @@ fn print_file(path: &str, losses: &[Loss]) {
     losses.iter().for_each(|loss| say!("  {}", describe(loss)));
 }
 
-/// Bytes, chunk, and why.
+/// Formats the byte ranges, the chunk and the faults of its replicas.
 pub(crate) fn describe(loss: &Loss) -> String {
     let why: Vec<String> = loss.chunk.replicas.iter().map(fault).collect();
-    format!("{} (chunk {}): {}", words(&loss.ranges), loss.chunk.chunk, why.join("; "))
+    format!("{} (chunk {}): {}", format_ranges(&loss.ranges), loss.chunk.chunk, why.join("; "))
 }
 
-/// Ranges in words, the last byte included.
-pub(crate) fn words(ranges: &[(u64, u64)]) -> String {
+/// Formats byte ranges with inclusive ends.
+pub(crate) fn format_ranges(ranges: &[(u64, u64)]) -> String {
     if ranges.is_empty() {
         return "no bytes of the file".to_owned();
     }
@@ -202,10 +202,10 @@ mod tests {
     #[test]
     fn blocks_become_ranges_within_the_file() {
         assert_eq!(runs_of(&[1, 2, 3, 7]), [(1, 3), (7, 1)]);
-        assert_eq!(cut(0, &[(1, 3), (7, 1)], 30_000), [(4096, 16384), (28672, 30_000)]);
-        assert_eq!(cut(65_536, &[(0, 16)], 70_000), [(65_536, 70_000)]);
-        assert_eq!(cut(65_536, &[(0, 16)], 65_536), []);
-        assert_eq!(words(&[]), "no bytes of the file");
-        assert_eq!(words(&[(0, 4096), (8192, 8193)]), "bytes 0-4095, 8192-8192 (4.0 KiB)");
+        assert_eq!(byte_ranges(0, &[(1, 3), (7, 1)], 30_000), [(4096, 16384), (28672, 30_000)]);
+        assert_eq!(byte_ranges(65_536, &[(0, 16)], 70_000), [(65_536, 70_000)]);
+        assert_eq!(byte_ranges(65_536, &[(0, 16)], 65_536), []);
+        assert_eq!(format_ranges(&[]), "no bytes of the file");
+        assert_eq!(format_ranges(&[(0, 4096), (8192, 8193)]), "bytes 0-4095, 8192-8192 (4.0 KiB)");
     }
 }

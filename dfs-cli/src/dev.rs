@@ -1,5 +1,5 @@
-//! `dfs dev`: a whole cluster as ordinary processes of this machine, its state under one directory. For
-//! trying dfs and for tests; production runs the same daemons under systemd.
+//! `dfs dev`: runs a whole cluster as ordinary processes on this machine, with its state under one directory. It is for
+//! evaluation and tests; production runs the same daemons under systemd.
 
 mod cluster;
 mod demo;
@@ -26,12 +26,12 @@ use crate::dev::member::{Member, Selector};
 pub(crate) use crate::dev::process::{find, print_config};
 use crate::output::{say, shown};
 
-/// Of a new cluster.
+/// The defaults for a new cluster.
 const SERVERS: u16 = 3;
 const REPLICAS: u8 = 2;
 const SERVERS_MAX: u16 = 64;
-/// How long the master may take until it gives replicas to servers that serve.
-const TAKEN: Duration = Duration::from_secs(5);
+/// How long the master may take to accept running servers as placement targets.
+const TARGETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -51,15 +51,15 @@ pub(crate) enum Command {
         dir: Dir,
     },
     /// Kill one process (SIGKILL)
-    Kill(Who),
+    Kill(ProcessArgs),
     /// Stop one process (SIGTERM) and wait for it to exit
-    Stop(Who),
+    Stop(ProcessArgs),
     /// Pause one process (SIGSTOP)
-    Pause(Who),
+    Pause(ProcessArgs),
     /// Resume a paused process (SIGCONT)
-    Resume(Who),
+    Resume(ProcessArgs),
     /// Start a stopped process and wait until it is ready
-    Start(Who),
+    Start(ProcessArgs),
     /// Print the master's address, or the comma-separated addresses of a group
     Addr {
         #[command(flatten)]
@@ -71,14 +71,14 @@ pub(crate) enum Command {
         dir: Dir,
     },
     /// Print the address of a process's admin port
-    Admin(Who),
+    Admin(ProcessArgs),
     /// List the processes and their state. With --json, also where each looks for its credential
     Status {
         #[command(flatten)]
         dir: Dir,
     },
     /// Print a process's log
-    Logs(Who),
+    Logs(ProcessArgs),
 }
 
 #[derive(Debug, Args)]
@@ -89,7 +89,7 @@ pub(crate) struct Dir {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Who {
+pub(crate) struct ProcessArgs {
     #[command(flatten)]
     dir: Dir,
     /// Process name: master (in a group: master1, master2, ...), mount, gateway, cs1, cs2, ... With `leader`, the commands
@@ -150,24 +150,24 @@ pub(crate) fn run(command: &Command, json: bool) -> anyhow::Result<()> {
         Command::Up(args) => up(args),
         Command::Down { dir, wipe } => Cluster::load(&dir.dir)?.down(*wipe),
         Command::Demo { dir } => demo::run(&Cluster::load(&dir.dir)?, &dir.dir),
-        Command::Kill(who) => who.interrupt(Cluster::kill),
-        Command::Stop(who) => who.interrupt(Cluster::stop),
-        Command::Pause(who) => who.interrupt(Cluster::pause),
-        Command::Resume(who) => who.revive(Cluster::resume),
-        Command::Start(who) => who.revive(Cluster::start),
+        Command::Kill(process) => process.interrupt(Cluster::kill),
+        Command::Stop(process) => process.interrupt(Cluster::stop),
+        Command::Pause(process) => process.interrupt(Cluster::pause),
+        Command::Resume(process) => process.revive(Cluster::resume),
+        Command::Start(process) => process.revive(Cluster::start),
         Command::Addr { dir } => {
             println!("{}", Cluster::load(&dir.dir)?.master_addr()?);
             Ok(())
         }
         Command::Env { dir } => env::run(&Cluster::load(&dir.dir)?, json),
-        Command::Admin(who) => {
-            let (cluster, member) = who.select()?;
+        Command::Admin(process) => {
+            let (cluster, member) = process.select()?;
             println!("{}", cluster.admin_addr(member)?);
             Ok(())
         }
         Command::Status { dir } => status::run(&Cluster::load(&dir.dir)?, json),
-        Command::Logs(who) => {
-            let (cluster, member) = who.select()?;
+        Command::Logs(process) => {
+            let (cluster, member) = process.select()?;
             let file = cluster.daemon(member).log_file;
             let log = std::fs::read(&file).with_context(|| shown(&file))?;
             String::from_utf8_lossy(&log).lines().for_each(|line| say!("{line}"));
@@ -178,7 +178,7 @@ pub(crate) fn run(command: &Command, json: bool) -> anyhow::Result<()> {
 
 type Action = fn(&Cluster, Member) -> anyhow::Result<()>;
 
-impl Who {
+impl ProcessArgs {
     fn select(&self) -> anyhow::Result<(Cluster, Member)> {
         let cluster = Cluster::load(&self.dir.dir)?;
         let member = cluster.select(self.member)?;
@@ -207,7 +207,7 @@ impl Who {
 }
 
 fn up(args: &UpArgs) -> anyhow::Result<()> {
-    let before = Cluster::made(&args.dir.dir)?;
+    let before = Cluster::stored_spec(&args.dir.dir)?;
     anyhow::ensure!(
         !args.secure
             || before.as_ref().is_none_or(|old| old.secure)
@@ -221,7 +221,7 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
     let cluster = Cluster::prepare(&args.dir.dir, spec)?;
     cluster.up()?;
     let master = cluster.master_addr()?;
-    wait_for_takers(&cluster.target()?)?;
+    wait_for_targets(&cluster.target()?)?;
     println!("master  {master}");
     if let Some(at) = cluster.mount() {
         println!("mount   {}", shown(at));
@@ -237,27 +237,27 @@ fn up(args: &UpArgs) -> anyhow::Result<()> {
     if cluster.has_gateway() { env::summarise(&cluster, &args.dir.dir) } else { Ok(()) }
 }
 
-/// Waits until every server that can take replicas does. A file made before would begin with fewer than its goal, and a
-/// goal of all servers would be refused. One that can't be had back is no reason to fail: the others serve.
-fn wait_for_takers(target: &Target) -> anyhow::Result<()> {
-    let has_room = |disk: &DiskReport| disk.failed.is_none() && disk.free_bytes > disk.total_bytes / 10;
-    let can = |server: &&ServerReport| {
-        let writable = server.disks.is_empty() || server.disks.iter().any(has_room);
+/// Waits until every eligible server is a placement target. Until then, a new file would start below its goal, and a
+/// goal equal to the number of servers would be refused. A timeout is no error, because the other servers work.
+fn wait_for_targets(target: &Target) -> anyhow::Result<()> {
+    let has_space = |disk: &DiskReport| disk.failed.is_none() && disk.free_bytes > disk.total_bytes / 10;
+    let is_eligible = |server: &&ServerReport| {
+        let writable = server.disks.is_empty() || server.disks.iter().any(has_space);
         writable && !server.draining && server.maintenance_ms.is_none()
     };
-    let line = target.line(None)?;
-    Deadline::after(TAKEN).poll(|| {
-        let wanted = line.ask(&ServerList {})?.servers.iter().filter(can).count();
-        let takers = line.ask(&ShowGoal { ino: Ino::ROOT })?.servers;
-        Ok(usize::try_from(takers).is_ok_and(|takers| takers >= wanted).then_some(()))
+    let conn = target.connection(None)?;
+    Deadline::after(TARGETS_TIMEOUT).poll(|| {
+        let wanted = conn.call(&ServerList {})?.servers.iter().filter(is_eligible).count();
+        let targets = conn.call(&ShowGoal { ino: Ino::ROOT })?.servers;
+        Ok(usize::try_from(targets).is_ok_and(|targets| targets >= wanted).then_some(()))
     })?;
     Ok(())
 }
 
-/// What the cluster is to be; `before`: what it was.
+/// Merges the arguments with `before`, the cluster's previous specification.
 fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
     let (master_options, cs_options) = split_options(&args.daemon_options)?;
-    // Later commands may be given elsewhere.
+    // Later commands may run in another working directory.
     let mount = args.mount.as_deref().map(std::path::absolute).transpose()?;
     let old = before.unwrap_or_else(|| Spec {
         masters: args.masters.unwrap_or_else(one),
@@ -274,13 +274,13 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         master_options: Vec::new(),
         cs_options: Vec::new(),
     });
-    let made = "cannot be changed; this cluster was created with";
+    let created = "cannot be changed; this cluster was created with";
     if let Some(other) = args.replicas.filter(|replicas| *replicas != old.replicas) {
-        anyhow::bail!("--replicas {other}: {made} {}", old.replicas);
+        anyhow::bail!("--replicas {other}: {created} {}", old.replicas);
     }
     let chunk_size = old.chunk_size.unwrap_or(ChunkSize::DEFAULT.bytes());
     if let Some(other) = args.chunk_size.filter(|size| *size != chunk_size) {
-        anyhow::bail!("--chunk-size {other}: {made} {chunk_size}");
+        anyhow::bail!("--chunk-size {other}: {created} {chunk_size}");
     }
     if let Some(fewer) = args.masters.filter(|masters| *masters < old.masters) {
         anyhow::bail!("--masters {fewer}: cannot be reduced from {}; use `dfs master remove`", old.masters);
@@ -315,14 +315,14 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
     })
 }
 
-/// Options behind `--` belong to the daemon whose word stands before them.
+/// Splits the options after `--` by the daemon name that precedes them.
 fn split_options(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let (mut master, mut cs) = (Vec::new(), Vec::new());
-    let mut of: Option<bool> = None;
+    let mut for_master: Option<bool> = None;
     for word in words {
-        match (word.as_str(), of) {
-            ("master", _) => of = Some(true),
-            ("cs", _) => of = Some(false),
+        match (word.as_str(), for_master) {
+            ("master", _) => for_master = Some(true),
+            ("cs", _) => for_master = Some(false),
             (_, Some(true)) => master.push(word.clone()),
             (_, Some(false)) => cs.push(word.clone()),
             (_, None) => anyhow::bail!(
@@ -346,7 +346,7 @@ mod tests {
         assert!(split_options(&words("--io-threads 2")).is_err());
     }
 
-    fn asked(text: &str) -> UpArgs {
+    fn parse_args(text: &str) -> UpArgs {
         #[derive(clap::Parser)]
         struct Line {
             #[command(flatten)]
@@ -357,21 +357,23 @@ mod tests {
     }
 
     #[test]
-    fn a_made_cluster_stays_what_it_was() {
-        let made = spec(
-            &asked("--masters 3 --servers 5 --replicas 3 --mount /m --gateway --tcp -- cs --io-threads 2"),
+    fn existing_cluster_keeps_its_settings() {
+        let created = spec(
+            &parse_args(
+                "--masters 3 --servers 5 --replicas 3 --mount /m --gateway --tcp -- cs --io-threads 2",
+            ),
             None,
         )
         .unwrap();
-        assert_eq!((made.servers, made.replicas), (5, 3));
-        let again = spec(&asked(""), Some(made.clone())).unwrap();
-        assert_eq!(format!("{made:?}"), format!("{again:?}"));
-        let grown = spec(&asked("--servers 6 --replicas 3 --mount /n"), Some(made.clone())).unwrap();
+        assert_eq!((created.servers, created.replicas), (5, 3));
+        let again = spec(&parse_args(""), Some(created.clone())).unwrap();
+        assert_eq!(format!("{created:?}"), format!("{again:?}"));
+        let grown = spec(&parse_args("--servers 6 --replicas 3 --mount /n"), Some(created.clone())).unwrap();
         assert_eq!((grown.servers, grown.mount), (6, Some(PathBuf::from("/n"))));
         for refused in ["--replicas 2", "--chunk-size 65536", "--servers 4", "--masters 1"] {
-            let error = spec(&asked(refused), Some(made.clone())).unwrap_err().to_string();
+            let error = spec(&parse_args(refused), Some(created.clone())).unwrap_err().to_string();
             assert!(error.starts_with(refused), "{error}");
         }
-        spec(&asked("--chunk-size 67108864"), Some(made)).unwrap();
+        spec(&parse_args("--chunk-size 67108864"), Some(created)).unwrap();
     }
 }

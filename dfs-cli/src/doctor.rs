@@ -1,8 +1,8 @@
-//! `dfs doctor`: what on this machine and in its cluster is not as dfs needs it, and what to do. It changes nothing.
+//! `dfs doctor`: finds problems on this machine and in its cluster, and suggests remedies. It changes nothing.
 //!
-//! Reading order: [`machine`] (kernel, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`] (what chunk servers'
-//! files name), [`cluster`] (what the master says), [`masters`] (the group), [`network`] (connections to and between chunk
-//! servers).
+//! Reading order: [`machine`] (kernel, clock, mounts), [`processes`] (ports and limits of daemons), [`disks`] (the
+//! configured disks of chunk servers), [`cluster`] (the master's reports), [`masters`] (the group), [`network`]
+//! (connections to and between chunk servers).
 
 mod cluster;
 mod disks;
@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::connect::Target;
 use crate::output::{Tone, colour, ended, paint, print_json, say};
 
-/// The exit code where something is wrong.
+/// The exit code if a check found an error.
 const FOUND: u8 = 1;
 /// The advice for a check that was skipped because authentication failed.
 const NEEDS_CREDENTIAL: &str = "this check needs an admin or monitor credential that the process accepts";
@@ -32,27 +32,27 @@ pub(crate) struct Args {
     etc: PathBuf,
 }
 
-/// How a check came out.
+/// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Level {
     Good,
-    /// Works, and is worth to know.
+    /// A warning: dfs works, but the operator should know.
     Advice,
     Wrong,
 }
 
-/// One check.
+/// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct Finding {
     level: Level,
     what: String,
     found: String,
-    /// What to do; empty where nothing is.
+    /// The remedy; empty if none is needed.
     todo: String,
 }
 
-/// What was found so far.
+/// The results of the checks so far.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Findings(Vec<Finding>);
 
@@ -74,14 +74,14 @@ impl Findings {
     }
 }
 
-/// All checks, with the machine's configuration in `etc`.
+/// Runs all checks. `etc` is the machine's configuration directory.
 pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
     let mut findings = Findings::default();
-    machine::look(etc, &mut findings);
+    machine::check(etc, &mut findings);
     processes::limits(&mut findings);
     processes::master(etc, &mut findings);
-    let status = cluster::look(target, &mut findings);
-    disks::look(etc, status.as_ref(), &mut findings);
+    let status = cluster::check(target, &mut findings);
+    disks::check(etc, status.as_ref(), &mut findings);
     findings
 }
 

@@ -12,7 +12,7 @@ use dfs_proto::protect::{ShowUsage, Usage, UsageReport};
 use dfs_proto::status::Status;
 use dfs_proto::words::in_words;
 
-use crate::connect::{Line, Target, status_of};
+use crate::connect::{Connection, Target, status_of};
 use crate::location::Resolver;
 use crate::output::{Table, bytes, print_json, shown, warn};
 
@@ -52,13 +52,13 @@ impl Report {
     fn add(&mut self, resolver: &mut Resolver, path: &Path, depth: u32) -> anyhow::Result<()> {
         let location = resolver.follow(path)?;
         let depth = if location.rest.is_empty() { depth } else { 0 };
-        let top = fetch(&location.line, location.inode()?, depth > 0).with_context(|| shown(path))?;
+        let top = fetch(&location.conn, location.inode()?, depth > 0).with_context(|| shown(path))?;
         self.rows.push((path.to_owned(), top.usage));
         let mut pending = children(path, top, depth);
         while let Some((path, ino, usage, depth)) = pending.pop() {
             // A directory with one inode is empty.
             if depth > 0 && usage.inodes > 1 {
-                match fetch(&location.line, ino, true) {
+                match fetch(&location.conn, ino, true) {
                     Ok(report) => pending.extend(children(&path, report, depth)),
                     Err(error) => match status_of(&error) {
                         Some(Status::NotFound | Status::Stale) => continue,
@@ -98,10 +98,10 @@ impl Report {
 }
 
 /// Returns an inode's usage, optionally with all its subdirectories.
-fn fetch(line: &Line, ino: Ino, with_subdirectories: bool) -> anyhow::Result<UsageReport> {
-    let mut report = line.call(&ShowUsage { ino, below: with_subdirectories.then_some(0) })?;
+fn fetch(conn: &Connection, ino: Ino, with_subdirectories: bool) -> anyhow::Result<UsageReport> {
+    let mut report = conn.call_protect(&ShowUsage { ino, below: with_subdirectories.then_some(0) })?;
     while report.next.is_some() {
-        let page = line.call(&ShowUsage { ino, below: report.next })?;
+        let page = conn.call_protect(&ShowUsage { ino, below: report.next })?;
         report.subdirectories.extend(page.subdirectories);
         report.next = page.next;
     }

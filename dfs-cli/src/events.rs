@@ -57,7 +57,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 }
 
 fn fetch(target: &Target) -> anyhow::Result<Vec<ClusterEvent>> {
-    Ok(target.ask(&Events { most: EVENTS_MAX }, None)?.events)
+    Ok(target.call(&Events { most: EVENTS_MAX }, None)?.events)
 }
 
 /// Polls until interrupted. It compares whole lists, because a crash or a restore can roll the log back.

@@ -1,4 +1,4 @@
-//! `dfs file info PATH`: where a file's bytes are.
+//! `dfs file info`: shows a file's chunks and their replicas.
 
 use std::path::{Path, PathBuf};
 
@@ -26,9 +26,9 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 
 fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
     let ino = target.inode_of(path)?;
-    let mut report = target.ask(&FileInfo { ino, from: ChunkIndex(0) }, Some(path))?;
+    let mut report = target.call(&FileInfo { ino, from: ChunkIndex(0) }, Some(path))?;
     while let Some(from) = report.more {
-        let next = target.ask(&FileInfo { ino, from }, Some(path))?;
+        let next = target.call(&FileInfo { ino, from }, Some(path))?;
         report.chunks.extend(next.chunks);
         report.more = next.more;
     }
@@ -64,14 +64,14 @@ fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
             (chunk.version.to_string(), Tone::Plain),
             (chunk.config.to_string(), Tone::Plain),
             (format!("{}{shared}", state.0), state.1),
-            (places(&chunk.members, &chunk.learners), Tone::Plain),
+            (replica_list(&chunk.members, &chunk.learners), Tone::Plain),
         ]);
     }
     table.print();
     Ok(())
 }
 
-fn places(members: &[ReplicaReport], learners: &[ReplicaReport]) -> String {
+fn replica_list(members: &[ReplicaReport], learners: &[ReplicaReport]) -> String {
     let one = |r: &ReplicaReport, note: &str| {
         let down = if r.up { "" } else { " down" };
         format!("{} ({}{note}{down})", r.name, r.tcp)
@@ -80,7 +80,7 @@ fn places(members: &[ReplicaReport], learners: &[ReplicaReport]) -> String {
     members.chain(learners.iter().map(|r| one(r, ", backfilling"))).collect::<Vec<_>>().join("  ")
 }
 
-/// The report with attributes and path in a form that JSON can carry.
+/// Converts the report's attributes and path to JSON.
 fn json(report: &FileReport) -> serde_json::Value {
     serde_json::json!({
         "path": String::from_utf8_lossy(&report.path),

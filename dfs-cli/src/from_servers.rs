@@ -1,6 +1,7 @@
-//! `dfs recover --from-servers`: a new master's directory out of the copies of the lost one that chunk servers keep. The
-//! chunk server's binary finds those of stopped servers, running ones are asked for theirs; the master's reads them and
-//! writes the directory.
+//! `dfs recover --from-servers`: creates a master's data directory from the log mirrors on chunk servers.
+//!
+//! `dfs-chunkserver` finds the mirrors of stopped servers, and those of running servers are fetched. `dfs-master` reads
+//! them and writes the directory.
 
 use std::process::{Command, ExitCode};
 
@@ -24,7 +25,7 @@ fn restore(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let scratch = tempfile::Builder::new().prefix("dfs-copies-").tempdir_in(&args.scratch);
     let scratch = scratch.with_context(|| format!("--scratch {}", args.scratch.display()))?;
     let keyring = online::keyring(target, args.ca.as_deref())?;
-    let lines = online::copies(&args.disks, &args.servers, &keyring, &offline::utf8_alias(scratch.path())?)?;
+    let lines = online::mirrors(&args.disks, &args.servers, &keyring, &offline::utf8_alias(scratch.path())?)?;
     offline::feed(&lines, master)
 }
 

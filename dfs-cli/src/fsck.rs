@@ -1,4 +1,5 @@
-//! `dfs fsck`: whether the master's state is whole, and whether servers have what it says. It changes nothing.
+//! `dfs fsck`: checks that the master's state is consistent, and that the servers have the replicas that it lists. It
+//! changes nothing.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,21 +12,21 @@ use dfs_proto::ids::{ChunkId, LogIndex};
 use dfs_proto::status::Status;
 use dfs_proto::words::printable;
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::offline::run_master;
 use crate::output::{Tone, colour, ended, paint, print_json, warn};
 use crate::progress::Progress;
 
-/// No finding, and everything was looked at.
+/// No finding, and the check was complete.
 const CLEAN: u8 = 0;
 const FOUND: u8 = 1;
-/// No finding, and something could not be looked at. A failed command ends so, too.
+/// No finding, but the check was incomplete. Also the exit code of a failed command.
 const UNCHECKED: u8 = 2;
 
-/// What a server is told of a change takes a heartbeat at most; a finding that is there in each of these looks is
-/// not one that comes and goes with the work under way.
-const LOOKS: u32 = 3;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(1200);
+/// A change reaches a server within one heartbeat. A finding that persists through this many comparisons is therefore
+/// not caused by work in progress.
+const COMPARISONS: u32 = 3;
+const COMPARISON_PAUSE: Duration = Duration::from_millis(1200);
 
 /// How often the check of the master's state starts again after a failover.
 const RESTARTS_MAX: u32 = 5;
@@ -44,7 +45,7 @@ pub(crate) struct Args {
     master_dir: Option<PathBuf>,
 }
 
-/// What came of a check.
+/// The result of a check.
 #[derive(Debug, Default, serde::Serialize)]
 struct Report {
     /// The last record of the state that was checked.
@@ -53,7 +54,7 @@ struct Report {
     found: Vec<Found>,
     /// Findings beyond those that are listed.
     more: u64,
-    /// What could not be looked at, and why.
+    /// The parts that could not be checked, with the reasons.
     unchecked: Vec<String>,
 }
 
@@ -80,7 +81,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
     ended(checked, ExitCode::from(UNCHECKED))
 }
 
-/// The master's own binary reads its log.
+/// Has `dfs-master` check a stopped master's log.
 fn offline(target: &Target, dir: &std::path::Path) -> anyhow::Result<ExitCode> {
     run_master(
         target,
@@ -94,10 +95,10 @@ fn offline(target: &Target, dir: &std::path::Path) -> anyhow::Result<ExitCode> {
 }
 
 fn online(target: &Target, verbose: bool) -> anyhow::Result<ExitCode> {
-    let line = target.line(None)?;
+    let conn = target.connection(None)?;
     let mut report = Report::default();
-    state(&line, verbose, &mut report)?;
-    servers(&line, verbose, &mut report)?;
+    state(&conn, verbose, &mut report)?;
+    servers(&conn, verbose, &mut report)?;
     if target.json {
         print_json(&report)?;
     } else {
@@ -110,15 +111,15 @@ fn online(target: &Target, verbose: bool) -> anyhow::Result<ExitCode> {
     }))
 }
 
-/// The master's state.
-fn state(line: &Line, verbose: bool, report: &mut Report) -> anyhow::Result<()> {
+/// Checks the master's state.
+fn state(conn: &Connection, verbose: bool, report: &mut Report) -> anyhow::Result<()> {
     let _waiting = Progress::show("checking the master's state");
     let (mut begin, mut restarts) = (true, 0);
     loop {
-        let reconnects = line.reconnects();
-        let part = line.ask(&Fsck { begin });
+        let reconnects = conn.reconnects();
+        let part = conn.call(&Fsck { begin });
         // The previous leader held the position of the check.
-        if !begin && line.reconnects() != reconnects {
+        if !begin && conn.reconnects() != reconnects {
             ensure!(
                 restarts < RESTARTS_MAX,
                 "the leader changed {restarts} times during the check; see `dfs events`"
@@ -146,23 +147,23 @@ fn state(line: &Line, verbose: bool, report: &mut Report) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// What servers have.
-fn servers(line: &Line, verbose: bool, report: &mut Report) -> anyhow::Result<()> {
-    for server in line.ask(&ServerList {})?.servers {
-        let who = format!("server {} ({}, {})", server.addr.num, server.name, server.addr.tcp);
-        let progress = Progress::of(format!("checking {who}"), server.replicas);
+/// Compares each server's replicas with the master's state.
+fn servers(conn: &Connection, verbose: bool, report: &mut Report) -> anyhow::Result<()> {
+    for server in conn.call(&ServerList {})?.servers {
+        let label = format!("server {} ({}, {})", server.addr.num, server.name, server.addr.tcp);
+        let progress = Progress::of(format!("checking {label}"), server.replicas);
         if !server.up && server.replicas == 0 {
             continue;
         }
         if server.waiting {
-            report.unchecked.push(format!("{who}: the master is on hold; run `dfs recover`"));
+            report.unchecked.push(format!("{label}: the master is on hold; run `dfs recover`"));
             continue;
         }
-        match one_server(line, &server, report, &progress) {
-            Ok(replicas) if verbose => warn(&format!("{who}: {replicas} replicas")),
+        match one_server(conn, &server, report, &progress) {
+            Ok(replicas) if verbose => warn(&format!("{label}: {replicas} replicas")),
             Ok(_) => {}
             Err(error) => report.unchecked.push(format!(
-                "{who}: {error:#}; {} replicas were skipped; start the server and check again",
+                "{label}: {error:#}; {} replicas were skipped; start the server and check again",
                 server.replicas
             )),
         }
@@ -171,7 +172,7 @@ fn servers(line: &Line, verbose: bool, report: &mut Report) -> anyhow::Result<()
 }
 
 fn one_server(
-    line: &Line,
+    conn: &Connection,
     server: &ServerReport,
     report: &mut Report,
     progress: &Progress,
@@ -180,14 +181,14 @@ fn one_server(
     let (mut from, mut replicas) = (Some(ChunkId(0)), 0);
     while let Some(at) = from {
         let request = FsckServer { server: num, from: at };
-        let part = compare(line, &request)?;
+        let part = compare(conn, &request)?;
         let mut found = part.found;
-        for _ in 1..LOOKS {
+        for _ in 1..COMPARISONS {
             if found.is_empty() {
                 break;
             }
-            std::thread::sleep(BETWEEN_LOOKS);
-            let again = compare(line, &request)?.found;
+            std::thread::sleep(COMPARISON_PAUSE);
+            let again = compare(conn, &request)?.found;
             found.retain(|finding| again.contains(finding));
         }
         report.found.extend(found.into_iter().map(Found::from));
@@ -200,13 +201,13 @@ fn one_server(
 }
 
 /// Compares one range of a server's replicas. After a failover, waits for the server to register.
-fn compare(line: &Line, request: &FsckServer) -> anyhow::Result<FsckHeld> {
+fn compare(conn: &Connection, request: &FsckServer) -> anyhow::Result<FsckHeld> {
     let is_disconnected = |error: &anyhow::Error| {
         matches!(error.downcast_ref(), Some(CallError::Status(Status::Disconnected, _)))
     };
     loop {
-        match line.ask(request) {
-            Err(error) if is_disconnected(&error) && line.servers_may_be_registering() => {
+        match conn.call(request) {
+            Err(error) if is_disconnected(&error) && conn.servers_may_be_registering() => {
                 std::thread::sleep(REGISTRATION_POLL);
             }
             result => return result,

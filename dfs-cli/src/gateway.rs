@@ -78,7 +78,7 @@ fn joined(name: &str, value: impl AsRef<OsStr>) -> OsString {
 pub(crate) fn run<C: Subcommand>(target: &Target, args: &Args<C>) -> anyhow::Result<()> {
     let (program, target) = (find()?, target.for_files());
     // Explains a missing master or credential as every other command does.
-    target.line(None)?;
+    target.connection(None)?;
     let mut command = Command::new(&program);
     let (group, words) = forwarded().expect("the command line has been parsed");
     command.arg(group).arg(joined("--master", target.addr(None)?.to_string()));

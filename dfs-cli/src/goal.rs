@@ -1,4 +1,4 @@
-//! `dfs goal`: how many replicas a file is to have, and files that are made in a directory.
+//! `dfs goal`: shows and sets the replica count of a file, or of the files that are created in a directory.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
-use crate::connect::{Line, Target, status_of};
+use crate::connect::{Connection, Target, status_of};
 use crate::output::{Tone, from_root, pairs, print_json, say, shown};
 use crate::progress::Progress;
 
@@ -41,7 +41,7 @@ pub(crate) struct Set {
     recursive: bool,
 }
 
-/// A goal as it is written.
+/// A goal from the command line. `None` is the cluster's default.
 #[derive(Clone, Copy, Debug)]
 struct Number(Option<u8>);
 
@@ -60,7 +60,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     }
 }
 
-/// What was changed so far.
+/// The changes so far.
 #[derive(Debug, Default, serde::Serialize)]
 struct Changed {
     files: u64,
@@ -73,11 +73,11 @@ fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
     let path = &args.path;
     let ino = target.inode_of(path)?;
     let goal = Goal { goal: args.goal.0, max: args.max };
-    let line = target.line(Some(path))?;
-    let first = ask(&line, SetGoal { ino, goal, below: None }, path)?;
+    let conn = target.connection(Some(path))?;
+    let first = send(&conn, SetGoal { ino, goal, below: None }, path)?;
     let mut changed = Changed { files: first.files, directories: first.dirs, note: first.note.clone() };
     if args.recursive && std::fs::symlink_metadata(path)?.is_dir() {
-        walk(&line, ino, goal, path, &mut changed)?;
+        walk(&conn, ino, goal, path, &mut changed)?;
     }
     if target.json {
         return print_json(&changed);
@@ -90,14 +90,15 @@ fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A directory has the goal before it is listed: what is made in it after that begins with it.
-fn walk(line: &Line, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) -> anyhow::Result<()> {
+/// Sets the goal of a tree. Each directory gets it before it is listed, so entries that are created meanwhile inherit
+/// it.
+fn walk(conn: &Connection, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) -> anyhow::Result<()> {
     let progress = Progress::show("setting goals");
     let mut dirs = vec![root];
     while let Some(dir) = dirs.pop() {
         let mut below = Some(0);
         while let Some(cookie) = below {
-            let part = match ask(line, SetGoal { ino: dir, goal, below: Some(cookie) }, path) {
+            let part = match send(conn, SetGoal { ino: dir, goal, below: Some(cookie) }, path) {
                 Ok(part) => part,
                 Err(gone) if dir != root && status_of(&gone) == Some(Status::NotFound) => break,
                 Err(error) => {
@@ -117,8 +118,8 @@ fn walk(line: &Line, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) 
     Ok(())
 }
 
-fn ask(line: &Line, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {
-    let set = line.ask(&request).with_context(|| shown(path))?;
+fn send(conn: &Connection, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {
+    let set = conn.call(&request).with_context(|| shown(path))?;
     if let Some(why) = &set.refused {
         bail!("nothing was changed: {why}");
     }
@@ -127,7 +128,7 @@ fn ask(line: &Line, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {
 
 fn show(target: &Target, path: &Path) -> anyhow::Result<()> {
     let ino = target.inode_of(path)?;
-    let report = target.ask(&ShowGoal { ino }, Some(path)).with_context(|| shown(path))?;
+    let report = target.call(&ShowGoal { ino }, Some(path)).with_context(|| shown(path))?;
     if target.json {
         return print_json(&json(&report));
     }

@@ -1,4 +1,4 @@
-//! `dfs heat`: which chunks are read and written most, and how many replicas they have for it.
+//! `dfs heat`: shows the busiest chunks and their replica counts.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use dfs_proto::admin::{Heat, HeatReport};
 use crate::connect::Target;
 use crate::output::{Table, Tone, cost, from_root, on_terminal, print_json, throughput};
 
-/// How often `--watch` looks: the master hears from its servers once a second.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The refresh interval of `--watch`. Servers report to the master once a second.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -33,7 +33,7 @@ pub(crate) enum Command {
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::Top { number, watch } => loop {
-            let report = target.ask(&Heat { ino: None, most: *number }, None)?;
+            let report = target.call(&Heat { ino: None, most: *number }, None)?;
             if *watch && on_terminal() {
                 print!("\x1b[H\x1b[2J");
             }
@@ -41,11 +41,11 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
             if !watch {
                 return Ok(());
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         },
         Command::File { path } => {
             let ino = target.inode_of(path)?;
-            show(target, &target.ask(&Heat { ino: Some(ino), most: u32::MAX }, Some(path))?)
+            show(target, &target.call(&Heat { ino: Some(ino), most: u32::MAX }, Some(path))?)
         }
     }
 }
@@ -58,7 +58,7 @@ fn show(target: &Target, report: &HeatReport) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As people see it.
+/// Prints the report as a table.
 pub(crate) fn print(report: &HeatReport) {
     if report.chunks.is_empty() {
         println!("no recent reads or writes");

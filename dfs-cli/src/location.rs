@@ -13,20 +13,20 @@ use std::rc::Rc;
 use anyhow::{Context, bail, ensure};
 use dfs_proto::ids::Ino;
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::mounts::{self, Mount};
 use crate::output::shown;
 
 /// Keeps one connection per mount.
 pub(crate) struct Resolver<'a> {
     target: &'a Target,
-    lines: BTreeMap<Option<PathBuf>, Rc<Line>>,
+    connections: BTreeMap<Option<PathBuf>, Rc<Connection>>,
 }
 
 /// A path on a dfs mount.
 pub(crate) struct Location<'a> {
     target: &'a Target,
-    pub(crate) line: Rc<Line>,
+    pub(crate) conn: Rc<Connection>,
     /// The path as it was typed.
     pub(crate) given: PathBuf,
     /// The mount point, or `dir` if that is unknown.
@@ -39,7 +39,7 @@ pub(crate) struct Location<'a> {
 
 impl<'a> Resolver<'a> {
     pub(crate) fn new(target: &'a Target) -> Resolver<'a> {
-        Resolver { target, lines: BTreeMap::new() }
+        Resolver { target, connections: BTreeMap::new() }
     }
 
     /// Resolves a path, following all symbolic links.
@@ -60,7 +60,7 @@ impl<'a> Resolver<'a> {
         let start: PathBuf = absolute.components().take_while(|part| *part != Component::ParentDir).collect();
         let mounts = mounts::of_dfs()?;
         if let Some(mount) = mounts::innermost(&mounts, &start) {
-            self.line(&start, Some(mount))?;
+            self.connection(&start, Some(mount))?;
         }
         let (dir, rest) = walk::split(&absolute, follows).with_context(|| shown(path))?;
         // The table lacks the mounts of other namespaces, which `--master` makes usable.
@@ -68,29 +68,29 @@ impl<'a> Resolver<'a> {
         let mount = mounts::innermost(&mounts, &dir);
         let is_usable = mount.is_some() || (self.target.master.is_some() && is_fuse());
         ensure!(is_usable, "{} is not on a dfs mount", shown(path));
-        let (line, top) = (self.line(&dir, mount)?, mount.map_or(&dir, |mount| &mount.at).clone());
-        Ok(Location { target: self.target, line, given: path.to_owned(), top, dir, rest })
+        let (conn, top) = (self.connection(&dir, mount)?, mount.map_or(&dir, |mount| &mount.at).clone());
+        Ok(Location { target: self.target, conn, given: path.to_owned(), top, dir, rest })
     }
 
-    fn line(&mut self, path: &Path, mount: Option<&Mount>) -> anyhow::Result<Rc<Line>> {
+    fn connection(&mut self, path: &Path, mount: Option<&Mount>) -> anyhow::Result<Rc<Connection>> {
         let key = mount.map(|mount| mount.at.clone());
-        if let Some(line) = self.lines.get(&key) {
-            return Ok(Rc::clone(line));
+        if let Some(conn) = self.connections.get(&key) {
+            return Ok(Rc::clone(conn));
         }
-        let line = Rc::new(self.target.line(Some(path))?);
+        let conn = Rc::new(self.target.connection(Some(path))?);
         // In another cluster, the mount's inode numbers would select unrelated files.
         if let Some((master, mount)) = self.target.master.as_ref().zip(mount)
             && *master != mount.master()
-            && let Ok(own) = self.target.without_master().line(Some(path))
+            && let Ok(own) = self.target.without_master().connection(Some(path))
         {
             ensure!(
-                own.cluster() == line.cluster(),
+                own.cluster() == conn.cluster(),
                 "{} belongs to another cluster than {master}; omit --master and unset DFS_MASTER",
                 shown(&mount.at)
             );
         }
-        self.lines.insert(key, Rc::clone(&line));
-        Ok(line)
+        self.connections.insert(key, Rc::clone(&conn));
+        Ok(conn)
     }
 }
 
@@ -148,7 +148,7 @@ impl Location<'_> {
     /// Fails unless both paths are in one cluster.
     pub(crate) fn require_cluster_of(&self, other: &Location) -> anyhow::Result<()> {
         // A restored copy shares the cluster ID, so compare the leading processes.
-        let is_same = self.line.cluster() == other.line.cluster() && self.line.boot() == other.line.boot();
+        let is_same = self.conn.cluster() == other.conn.cluster() && self.conn.boot() == other.conn.boot();
         ensure!(is_same, "{} and {} are in different clusters", shown(&other.given), shown(&self.given));
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! The `dfs` command: what an operator or a user asks of a cluster. One file a command; this one only
-//! parses and dispatches. It holds no state of the cluster and changes none by itself.
+//! The `dfs` command, for operators and users. Each subcommand has its own module; this one only parses and dispatches.
+//! The program holds no cluster state and changes none directly.
 
 mod accounts;
 mod backup;
@@ -175,8 +175,8 @@ enum Command {
     Dev(dev::Command),
 }
 
-/// Lets a reader that goes away (`dfs ... | head`) end the command, as it ends others. Rust ignores the signal,
-/// and printing would panic.
+/// Lets a closed pipe (`dfs ... | head`) end the command, as it ends other programs. Rust ignores SIGPIPE, and printing
+/// would panic.
 fn obey_closed_pipes() {
     // SAFETY: no other thread runs yet, and the default action installs no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };

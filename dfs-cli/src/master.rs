@@ -16,7 +16,7 @@ use dfs_proto::words::printable;
 
 use self::health::{is_settled, is_up, label, quorum};
 use crate::clock::Deadline;
-use crate::connect::{Line, OutcomeUnknown, Target};
+use crate::connect::{Connection, OutcomeUnknown, Target};
 use crate::output::{print_json, say};
 use crate::progress::Progress;
 
@@ -68,15 +68,15 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 
 /// Changes a group through its leader. Each change returns the resulting report.
 struct Group {
-    line: Line,
+    conn: Connection,
     json: bool,
 }
 
 impl Group {
     fn connect(target: &Target) -> anyhow::Result<Group> {
-        let line = target.line(None)?;
-        ensure!(line.supports_groups(), TOO_OLD);
-        Ok(Group { line, json: target.json })
+        let conn = target.connection(None)?;
+        ensure!(conn.supports_groups(), TOO_OLD);
+        Ok(Group { conn, json: target.json })
     }
 
     fn remove(&self, text: &str) -> anyhow::Result<GroupReport> {
@@ -135,7 +135,7 @@ impl Group {
 
     /// Sends an order and fails if it is refused. The caller must wait for its effect, since the reply can be lost.
     fn order(&self, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<()> {
-        match crate::secure::order(&self.line, request) {
+        match crate::secure::order(&self.conn, request) {
             Err(error) if !error.is::<OutcomeUnknown>() => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -162,7 +162,7 @@ impl Group {
     ) -> anyhow::Result<GroupReport> {
         let _waiting = Progress::show(activity);
         let report = Deadline::after(CHANGE_MAX)
-            .poll(|| Ok(Some(leader_report(&self.line)?).filter(|report| report.serving && done(report))))?;
+            .poll(|| Ok(Some(leader_report(&self.conn)?).filter(|report| report.serving && done(report))))?;
         report.with_context(|| {
             format!("{activity} did not finish within {} s; see `dfs master list`", CHANGE_MAX.as_secs())
         })
@@ -176,10 +176,10 @@ impl Group {
 }
 
 /// Asks the leader for its report. A former leader replies too, so the caller must check `serving` and ask again.
-pub(crate) fn leader_report(line: &Line) -> anyhow::Result<GroupReport> {
-    let report = line.ask(&ListMasters {})?;
+pub(crate) fn leader_report(conn: &Connection) -> anyhow::Result<GroupReport> {
+    let report = conn.call(&ListMasters {})?;
     if !report.serving {
-        line.reconnect();
+        conn.reconnect();
     }
     Ok(report)
 }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_is_removable_only_if_the_others_have_a_quorum() {
+    fn leader_is_removable_only_if_the_others_have_a_quorum() {
         for (members, is_removable) in [
             ("L", false),
             ("LN", false),

@@ -1,5 +1,5 @@
-//! What commands do that work on disks of stopped servers: the chunk server's binary reads them and prints what it finds,
-//! the master's reads that and writes a directory.
+//! Runs the daemons' binaries on the disks of stopped servers. `dfs-chunkserver` prints a listing of the disks, and
+//! `dfs-master` reads it and writes a data directory.
 
 use std::io::Write;
 use std::os::fd::IntoRawFd;
@@ -14,10 +14,10 @@ use crate::connect::Target;
 use crate::output::shown;
 use crate::progress::Progress;
 
-/// How often it is looked how far another program is.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How often another program's progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs `dfs-chunkserver headers` of these disks with `options` into `master`; the master's exit code, or a failure.
+/// Pipes `dfs-chunkserver headers` for these disks into `master`, and returns the master's exit code.
 pub(crate) fn pipe(disks: &[PathBuf], options: &[&str], mut master: Command) -> anyhow::Result<ExitCode> {
     let reader = crate::dev::find("dfs-chunkserver")?;
     let mut headers = Command::new(&reader);
@@ -28,21 +28,21 @@ pub(crate) fn pipe(disks: &[PathBuf], options: &[&str], mut master: Command) -> 
     let progress = Progress::show("reading the disks");
     let mut headers = headers.spawn().with_context(|| format!("cannot start {}", reader.display()))?;
     let listing = headers.stdout.take().context("cannot read the output of dfs-chunkserver")?;
-    let made = master.stdin(Stdio::from(listing)).stderr(Stdio::piped()).spawn();
-    let made = made.and_then(std::process::Child::wait_with_output);
+    let result = master.stdin(Stdio::from(listing)).stderr(Stdio::piped()).spawn();
+    let result = result.and_then(std::process::Child::wait_with_output);
     let writer = Path::new(master.get_program()).display().to_string();
-    // Its end of the pipe: a reader whose listing nobody takes would wait for ever.
+    // Closes this process's read end of the pipe. Otherwise the listing would block forever once the master has exited.
     drop(master);
     let read = headers.wait_with_output().with_context(|| format!("{}", reader.display()))?;
-    let made = made.with_context(|| format!("cannot start {writer}"))?;
+    let result = result.with_context(|| format!("cannot start {writer}"))?;
     drop(progress);
-    // When the disks can't be read, that the listing ends early is no news.
-    let said = if read.stderr.is_empty() { &made.stderr } else { &read.stderr };
-    std::io::stderr().write_all(said)?;
-    if read.status.success() { as_it_ended(&writer, made.status) } else { Ok(ExitCode::FAILURE) }
+    // If the disks cannot be read, the master's complaint about a truncated listing adds nothing.
+    let message = if read.stderr.is_empty() { &result.stderr } else { &read.stderr };
+    std::io::stderr().write_all(message)?;
+    if read.status.success() { exit_code_of(&writer, result.status) } else { Ok(ExitCode::FAILURE) }
 }
 
-/// What `dfs-chunkserver headers` with `options` says of these disks, but for the line that ends it.
+/// Returns the output of `dfs-chunkserver headers` for these disks, without its final line.
 pub(crate) fn lines(disks: &[PathBuf], options: &[&str]) -> anyhow::Result<Vec<Line>> {
     if disks.is_empty() {
         return Ok(Vec::new());
@@ -69,26 +69,26 @@ pub(crate) fn lines(disks: &[PathBuf], options: &[&str]) -> anyhow::Result<Vec<L
     }
 }
 
-/// Gives `master` a listing; its exit code.
+/// Writes a listing to `master`, and returns its exit code.
 pub(crate) fn feed(lines: &[Line], mut master: Command) -> anyhow::Result<ExitCode> {
     let name = Path::new(master.get_program()).display().to_string();
     let started = master.stdin(Stdio::piped()).spawn();
     let mut running = started.with_context(|| format!("cannot start {name}"))?;
     if let Some(pipe) = running.stdin.take() {
         let mut pipe = std::io::BufWriter::new(pipe);
-        // A master that refuses what it reads says why, and reads no further.
+        // A master that refuses its input stops reading and prints the reason.
         let _ = write_lines(&mut pipe, lines);
     }
     let status = running.wait().with_context(|| name.clone())?;
-    as_it_ended(&name, status)
+    exit_code_of(&name, status)
 }
 
-/// Runs `dfs-master` with what `options` adds; its exit code, or a failure. `look` is asked now and then to bring the progress up
-/// to date.
+/// Runs `dfs-master` with the arguments that `options` adds, and returns its exit code. Calls `update` periodically to
+/// refresh the progress.
 pub(crate) fn run_master(
     target: &Target,
     progress: Progress,
-    look: impl Fn(&Progress),
+    update: impl Fn(&Progress),
     options: impl FnOnce(&mut Command) -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     let program = crate::dev::find("dfs-master")?;
@@ -99,12 +99,12 @@ pub(crate) fn run_master(
     }
     master.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let running = master.spawn().with_context(|| format!("cannot start {}", program.display()))?;
-    // What it says is said when the progress is gone.
+    // The output is printed after the progress line has been cleared.
     let ended = std::thread::scope(|scope| {
         let ended = scope.spawn(|| running.wait_with_output());
-        while progress.is_seen() && !ended.is_finished() {
-            look(&progress);
-            std::thread::sleep(LOOK_EVERY);
+        while progress.is_visible() && !ended.is_finished() {
+            update(&progress);
+            std::thread::sleep(POLL_INTERVAL);
         }
         ended.join()
     });
@@ -113,10 +113,10 @@ pub(crate) fn run_master(
     let Output { status, stdout, stderr } = ended.with_context(|| program.display().to_string())?;
     std::io::stdout().write_all(&stdout)?;
     std::io::stderr().write_all(&stderr)?;
-    as_it_ended(&program.display().to_string(), status)
+    exit_code_of(&program.display().to_string(), status)
 }
 
-fn as_it_ended(name: &str, status: ExitStatus) -> anyhow::Result<ExitCode> {
+fn exit_code_of(name: &str, status: ExitStatus) -> anyhow::Result<ExitCode> {
     match status.code().and_then(|code| u8::try_from(code).ok()) {
         Some(code) => Ok(ExitCode::from(code)),
         None => bail!("{name} was terminated ({status})"),
@@ -131,10 +131,10 @@ fn write_lines(to: &mut impl Write, lines: &[Line]) -> std::io::Result<()> {
     to.flush()
 }
 
-/// How many copies of the master's log lie on these disks, by their names.
-pub(crate) fn copies_on(disks: &[PathBuf]) -> usize {
-    let places = disks.iter().filter_map(|disk| std::fs::read_dir(disk.join("master-copy")).ok());
-    places.flatten().flatten().filter(|place| place.path().join("copy.json").is_file()).count()
+/// Counts the log mirrors on these disks, from file names alone.
+pub(crate) fn count_mirrors(disks: &[PathBuf]) -> usize {
+    let dirs = disks.iter().filter_map(|disk| std::fs::read_dir(disk.join("master-copy")).ok());
+    dirs.flatten().flatten().filter(|mirror| mirror.path().join("copy.json").is_file()).count()
 }
 
 /// Returns a UTF-8 path to `dir`, because listings carry paths as JSON strings. An alias is valid until this process exits.

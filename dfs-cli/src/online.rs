@@ -1,5 +1,5 @@
-//! What the headers of running chunk servers say, that have lost their master, and the copies of its log that they have:
-//! asked for over the network, in the lines in which `dfs-chunkserver headers` says it of stopped ones.
+//! Fetches chunk headers and log mirrors from running chunk servers that have lost their master. The result has the
+//! format that `dfs-chunkserver headers` prints for stopped servers.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -35,34 +35,38 @@ pub(crate) fn keyring(target: &Target, ca: Option<&Path>) -> anyhow::Result<Keyr
 }
 
 /// Connects to a chunk server, which must be of `cluster` once that is known.
-fn dial(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) -> anyhow::Result<connect::Line> {
-    let (line, theirs) = connect::chunk_server(server, *cluster, keyring).map_err(|error| {
+fn dial(
+    server: &str,
+    keyring: &Keyring,
+    cluster: &mut Option<ClusterId>,
+) -> anyhow::Result<connect::Connection> {
+    let (conn, theirs) = connect::chunk_server(server, *cluster, keyring).map_err(|error| {
         if !error.is::<Refused>() {
             return error;
         }
         anyhow!("{error}; while no master runs, give an admin's --credential or the saved CA with --ca, or stop the server and use --disk")
     })?;
     cluster.get_or_insert(theirs);
-    Ok(line)
+    Ok(conn)
 }
 
-/// The listing of these disks and these servers, in one.
+/// Returns the combined listing of these disks and servers.
 ///
 /// # Errors
-/// The first server that does not answer, by its name, or is of another cluster than the one before; with `without`,
-/// such a server is left out, and said to be.
+/// Names the first server that does not respond, or belongs to another cluster than the previous one. With
+/// `skip_failed`, such a server is skipped with a warning.
 pub(crate) fn listing(
     disks: &[PathBuf],
     servers: &[String],
     keyring: &Keyring,
-    without: bool,
+    skip_failed: bool,
 ) -> anyhow::Result<Vec<Line>> {
     let mut lines = offline::lines(disks, &[])?;
     let mut cluster = cluster_of(&lines);
     for server in servers {
         match headers_of(server, keyring, &mut cluster) {
             Ok(more) => lines.extend(more),
-            Err(error) if without => warn(&format!("dfs: server skipped: {error:#}")),
+            Err(error) if skip_failed => warn(&format!("dfs: server skipped: {error:#}")),
             Err(error) => {
                 return Err(anyhow!(
                     "{error:#}; use --accept-missing-replicas to continue without this server"
@@ -85,12 +89,13 @@ pub(crate) fn cluster_of(lines: &[Line]) -> Option<ClusterId> {
     })
 }
 
-/// The copies of the master's log on these disks, and those of these servers, which are fetched into `dir`, in one.
+/// Returns the combined listing of the log mirrors on these disks and servers. The servers' mirrors are fetched into
+/// `dir`.
 ///
 /// # Errors
-/// The first server that does not answer, by its name, or is of another cluster than the one before; and what is wrong with
-/// `dir`.
-pub(crate) fn copies(
+/// Names the first server that does not respond, or belongs to another cluster than the previous one. Also fails if
+/// `dir` is not writable.
+pub(crate) fn mirrors(
     disks: &[PathBuf],
     servers: &[String],
     keyring: &Keyring,
@@ -99,7 +104,7 @@ pub(crate) fn copies(
     let mut lines = offline::lines(disks, &["--copies"])?;
     let mut cluster = cluster_of(&lines);
     for server in servers {
-        let more = copies_of(server, keyring, &mut cluster, &dir.join(server));
+        let more = fetch_mirrors(server, keyring, &mut cluster, &dir.join(server));
         lines.extend(
             more.map_err(|error| anyhow!("{error:#}; omit this server to continue without its log mirror"))?,
         );
@@ -109,28 +114,28 @@ pub(crate) fn copies(
     Ok(lines)
 }
 
-fn copies_of(
+fn fetch_mirrors(
     server: &str,
     keyring: &Keyring,
     cluster: &mut Option<ClusterId>,
     dir: &Path,
 ) -> anyhow::Result<Vec<Line>> {
-    let line = dial(server, keyring, cluster)?;
+    let conn = dial(server, keyring, cluster)?;
     let mut lines = Vec::new();
     let progress = Progress::show(format!("fetching log mirrors from {server}"));
     for disk in 0.. {
-        let part: CopyPart = line.ask(&ListCopies { disk }).with_context(|| server.to_owned())?;
+        let part: CopyPart = conn.call(&ListCopies { disk }).with_context(|| server.to_owned())?;
         let Some(of) = part.disk else { break };
         let dir = dir.join(disk.to_string());
         std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
         lines.push(Line::Disk(ListedDisk { path: dir.display().to_string(), ..of }));
-        for CopyFiles { about, written, dir: place, files } in part.copies {
+        for CopyFiles { about, written, dir: mirror, files } in part.copies {
             for file in &files {
                 progress.say(format!("fetching {} from {server}, {}", file.name.as_str(), bytes(file.len)));
-                fetch(&line, disk, file, &dir.join(file.name.as_str()))
+                fetch(&conn, disk, file, &dir.join(file.name.as_str()))
                     .with_context(|| format!("{server}: {}", file.name.as_str()))?;
             }
-            let path = dir.join(place.as_str());
+            let path = dir.join(mirror.as_str());
             // Servers list only files, and the mirror of a new cluster has no checkpoint yet.
             std::fs::create_dir_all(path.join("snapshot")).with_context(|| shown(&path))?;
             let path = path.display().to_string();
@@ -141,7 +146,7 @@ fn copies_of(
     Ok(lines)
 }
 
-fn fetch(line: &connect::Line, disk: u16, file: &CopyFile, to: &Path) -> anyhow::Result<()> {
+fn fetch(conn: &connect::Connection, disk: u16, file: &CopyFile, to: &Path) -> anyhow::Result<()> {
     if let Some(dir) = to.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -149,7 +154,8 @@ fn fetch(line: &connect::Line, disk: u16, file: &CopyFile, to: &Path) -> anyhow:
     let mut offset = 0;
     while offset < file.len {
         let len = u32::try_from(file.len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
-        let (body, bytes) = line.ask_for_bytes(&ReadCopy { disk, name: file.name.clone(), offset, len })?;
+        let (body, bytes) =
+            conn.call_with_payload(&ReadCopy { disk, name: file.name.clone(), offset, len })?;
         if crc32c(&bytes) != body.crc || bytes.len() > LOG_READ_MAX as usize {
             bail!("checksum or length mismatch in the received data");
         }
@@ -162,16 +168,16 @@ fn fetch(line: &connect::Line, disk: u16, file: &CopyFile, to: &Path) -> anyhow:
     Ok(())
 }
 
-/// The lines of all disks of a server.
+/// Returns the listing of all disks of a server.
 fn headers_of(server: &str, keyring: &Keyring, cluster: &mut Option<ClusterId>) -> anyhow::Result<Vec<Line>> {
-    let line = dial(server, keyring, cluster)?;
+    let conn = dial(server, keyring, cluster)?;
     let mut lines = Vec::new();
     let progress = Progress::show(format!("reading the headers of {server}"));
     for disk in 0.. {
         let (mut from, mut count, mut listed) = (ChunkId(0), 0, false);
         loop {
             let part: HeaderPart =
-                line.ask(&ListHeaders { disk, from }).with_context(|| server.to_owned())?;
+                conn.call(&ListHeaders { disk, from }).with_context(|| server.to_owned())?;
             let Some(of) = part.disk else { return Ok(lines) };
             if !std::mem::replace(&mut listed, true) {
                 lines.push(Line::Disk(of));

@@ -1,4 +1,4 @@
-//! `dfs ops`: what is under way in the cluster, and what took long lately: who waits, for whom, since when.
+//! `dfs ops`: lists the operations in progress and the recent slow ones, with their peers and durations.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use dfs_proto::admin::{DaemonOps, Flight, Ops, OpsReport, Side};
 use crate::connect::Target;
 use crate::output::{Table, Tone, micros, print_json, say, span};
 
-/// What has taken longer is worth a look.
+/// Operations of this age or more are highlighted.
 const LONG_US: u64 = 1_000_000;
 
 #[derive(Debug, clap::Args)]
@@ -22,7 +22,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let min_us = u64::try_from(args.min.as_micros()).unwrap_or(u64::MAX);
-    let report = target.line(None)?.ask(&Ops { min_us, most: args.number })?;
+    let report = target.connection(None)?.call(&Ops { min_us, most: args.number })?;
     if target.json {
         print_json(&report)?;
     } else {
@@ -45,13 +45,13 @@ fn show(report: &OpsReport) {
             shown += 1;
             let tone = if flight.age_us >= LONG_US { Tone::Bad } else { Tone::Plain };
             let since = (micros(flight.age_us), tone);
-            now.row([plain(name.clone()), since].into_iter().chain(what(flight)).collect());
+            now.row([plain(name.clone()), since].into_iter().chain(cells(flight)).collect());
         }
         for flight in &at.slow {
             slow += 1;
             let ended = format!("{} ago", span(flight.ended_ms.unwrap_or_default()));
             let head = [plain(name.clone()), plain(micros(flight.age_us)), plain(ended)];
-            late.row(head.into_iter().chain(what(flight)).collect());
+            late.row(head.into_iter().chain(cells(flight)).collect());
         }
     }
     say!("in progress: {count}{}", if shown < count { format!(" ({shown} shown)") } else { String::new() });
@@ -69,8 +69,8 @@ fn plain(text: String) -> (String, Tone) {
     (text, Tone::Plain)
 }
 
-/// The operation, what it is on, who is at the other end, and for which program's request it is.
-fn what(flight: &Flight) -> [(String, Tone); 4] {
+/// Returns the cells for the operation, its object, its peer, and the application's request that caused it.
+fn cells(flight: &Flight) -> [(String, Tone); 4] {
     let on = match (flight.ino, flight.chunk) {
         (Some(ino), Some(chunk)) => format!("inode {ino}, chunk {chunk}"),
         (Some(ino), None) => format!("inode {ino}"),

@@ -38,7 +38,7 @@ pub(crate) fn print_json(value: &(impl serde::Serialize + ?Sized)) -> anyhow::Re
     Ok(())
 }
 
-/// How a command ends: an error is said on one line, and is `failed`.
+/// Returns the command's exit code. An error is printed on one line, and yields `failed`.
 pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitCode {
     result.unwrap_or_else(|error| {
         eprintln!("dfs: {}", in_words(error.as_ref()));
@@ -46,22 +46,22 @@ pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitC
     })
 }
 
-/// Asks for what is about to be changed, by its own name: a yes comes too easily.
-pub(crate) fn confirm(what: &str, name: &str) -> anyhow::Result<()> {
+/// Makes the user type the name of the object that will change, because "yes" is typed too easily.
+pub(crate) fn confirm(label: &str, name: &str) -> anyhow::Result<()> {
     let name = printable(name);
-    print!("To continue, type {what} ({name}): ");
+    print!("To continue, type {label} ({name}): ");
     std::io::stdout().flush()?;
-    let mut answer = Vec::new();
-    std::io::stdin().lock().read_until(b'\n', &mut answer)?;
-    while answer.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
-    if printable_bytes(&answer) == name {
+    let mut input = Vec::new();
+    std::io::stdin().lock().read_until(b'\n', &mut input)?;
+    while input.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
+    if printable_bytes(&input) == name {
         return Ok(());
     }
     println!();
-    anyhow::bail!("nothing was changed: the input does not match {what}");
+    anyhow::bail!("nothing was changed: the input does not match {label}");
 }
 
-/// `label   value` lines.
+/// Prints a label and a value per line.
 pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
     let colour = colour();
     let width = lines.iter().map(|(label, ..)| label.len()).max().unwrap_or(0);
@@ -71,7 +71,7 @@ pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
     }
 }
 
-/// Cost a second, of thousandths of a unit.
+/// Formats a load, given in thousandths of a cost unit per second.
 pub(crate) fn cost(milli: u64) -> String {
     match milli {
         1..10_000 => format!("{}.{}/s", milli / 1000, milli % 1000 / 100),
@@ -92,7 +92,7 @@ pub(crate) fn utilisation(permille: u16, is_unknown: bool) -> String {
     if is_unknown { "unknown".to_owned() } else { format!("{} %", permille / 10) }
 }
 
-/// Bytes in binary units, three digits.
+/// Formats a size in binary units, with about three digits.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut unit = 0;
@@ -115,7 +115,7 @@ pub(crate) fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
 
-/// How long something took, in the unit that fits.
+/// Formats microseconds in a suitable unit.
 pub(crate) fn micros(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} us"),
@@ -125,7 +125,7 @@ pub(crate) fn micros(us: u64) -> String {
     }
 }
 
-/// A span of time in the two largest units.
+/// Formats milliseconds in the two largest units.
 pub(crate) fn span(ms: u64) -> String {
     let s = ms / 1000;
     match s {
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_the_unit_that_fits() {
+    fn durations_use_a_suitable_unit() {
         assert_eq!(
             [999, 1_050, 99_999, 100_000, 12_345_678].map(micros),
             ["999 us", "1.0 ms", "99.9 ms", "100 ms", "12 s"]

@@ -37,13 +37,13 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         (true, false) => TicketKind::Bearer,
         (true, true) => TicketKind::Metrics,
     };
-    let line = target.line(None)?;
+    let conn = target.connection(None)?;
     let ticket =
-        line.ask(&IssueTicket { kind, lifetime_s: args.lifetime.map(|lifetime| lifetime.as_secs()) })?;
+        conn.call(&IssueTicket { kind, lifetime_s: args.lifetime.map(|lifetime| lifetime.as_secs()) })?;
     match (args.ca, args.bearer) {
         (true, _) => print_certificate(target, &ticket),
         (_, true) => print_token(target, &ticket),
-        _ => print_link(target, &ticket, &line.addr()),
+        _ => print_link(target, &ticket, &conn.addr()),
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_link_names_an_address_that_this_machine_can_use() {
+    fn link_names_an_address_that_this_machine_can_use() {
         for (admin, master, has_tls, expected, advice) in [
             ("127.0.0.1:1", "unix:/socket", true, "http://127.0.0.1:1", None),
             (

@@ -1,4 +1,4 @@
-//! `dfs policy`: how the number of replicas follows the load.
+//! `dfs policy`: shows and tunes load-adaptive replication.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -84,14 +84,14 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Set(set) => change(&set.set),
         Command::Replay(replay) => return self::replay(target, replay),
     };
-    let report = target.ask(&change, None)?;
+    let report = target.call(&change, None)?;
     if let Some(why) = &report.refused {
         bail!("nothing was changed: {why}");
     }
     show(target, &report)
 }
 
-/// The policy is the master's: its binary replays.
+/// Has `dfs-master` replay the log, because the policy's code is there.
 fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
     let master = crate::dev::find("dfs-master")?;
     let mut command = std::process::Command::new(&master);
@@ -121,8 +121,8 @@ fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
     let done = command.stderr(Stdio::piped()).spawn().and_then(std::process::Child::wait_with_output);
     let done = done.with_context(|| format!("cannot start {}", master.display()))?;
     if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr);
-        bail!("{}", said.trim_end().trim_start_matches("dfs-master: "));
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        bail!("{}", stderr.trim_end().trim_start_matches("dfs-master: "));
     }
     Ok(())
 }

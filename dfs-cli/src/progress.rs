@@ -1,5 +1,4 @@
-//! How far a command is that takes time: one line on the standard error where that is a terminal, gone when it is dropped. Who
-//! reads lines from a pipe is not told.
+//! A progress line on standard error. It is drawn only on a terminal, and cleared when it is dropped.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -9,77 +8,76 @@ use std::time::Duration;
 use dfs_proto::words::printable;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 
-/// As often as an eye sees it turn.
-const TURN: Duration = Duration::from_millis(100);
+/// The spinner's redraw interval.
+const TICK: Duration = Duration::from_millis(100);
 
-/// Something that is waited for, without a known end.
+/// The template for a wait of unknown length.
 const WAITING: &str = "{spinner} {msg} ({elapsed})";
-/// Things that are counted.
+/// The template for a count of items.
 const COUNTED: &str = "{spinner} {msg} [{bar:30}] {human_pos} of {human_len}{left}";
-/// Bytes.
+/// The template for a count of bytes.
 const BYTES: &str = "{spinner} {msg} [{bar:30}] {binary_bytes} of {binary_total_bytes}{left}";
 
 #[derive(Debug)]
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// Until it is dropped.
-    pub(crate) fn show(what: impl Into<Cow<'static, str>>) -> Progress {
-        Progress::new(what, WAITING, 0)
+    /// Shows a spinner.
+    pub(crate) fn show(message: impl Into<Cow<'static, str>>) -> Progress {
+        Progress::new(message, WAITING, 0)
     }
 
-    /// `all` things, none of them done yet.
-    pub(crate) fn of(what: impl Into<Cow<'static, str>>, all: u64) -> Progress {
-        Progress::new(what, COUNTED, all)
+    /// Shows a bar for `total` items.
+    pub(crate) fn of(message: impl Into<Cow<'static, str>>, total: u64) -> Progress {
+        Progress::new(message, COUNTED, total)
     }
 
-    /// The same of bytes.
-    pub(crate) fn of_bytes(what: impl Into<Cow<'static, str>>, all: u64) -> Progress {
-        Progress::new(what, BYTES, all)
+    /// Shows a bar for `total` bytes.
+    pub(crate) fn of_bytes(message: impl Into<Cow<'static, str>>, total: u64) -> Progress {
+        Progress::new(message, BYTES, total)
     }
 
-    fn new(what: impl Into<Cow<'static, str>>, template: &str, all: u64) -> Progress {
-        // It draws on the standard error, and nothing where that is no terminal.
-        let bar = ProgressBar::new(all);
+    fn new(message: impl Into<Cow<'static, str>>, template: &str, total: u64) -> Progress {
+        // indicatif draws on standard error, and only if that is a terminal.
+        let bar = ProgressBar::new(total);
         bar.set_style(style(template));
-        bar.set_message(printable(&what.into()).into_owned());
-        bar.enable_steady_tick(TURN);
+        bar.set_message(printable(&message.into()).into_owned());
+        bar.enable_steady_tick(TICK);
         Progress(bar)
     }
 
-    /// Whether somebody sees it.
-    pub(crate) fn is_seen(&self) -> bool {
+    pub(crate) fn is_visible(&self) -> bool {
         !self.0.is_hidden()
     }
 
-    /// So much is done.
+    /// Sets the amount that is done.
     pub(crate) fn at(&self, done: u64) {
         self.0.set_position(done);
     }
 
-    /// So much is done, of so much, which was not known before.
-    pub(crate) fn at_of(&self, done: u64, all: u64) {
+    /// Sets the amount that is done, and a total that was not known at the start.
+    pub(crate) fn at_of(&self, done: u64, total: u64) {
         self.0.set_style(style(COUNTED));
-        self.0.set_length(all);
+        self.0.set_length(total);
         self.0.set_position(done);
     }
 
-    /// It is at something else now, or says more of it.
-    pub(crate) fn say(&self, what: impl Into<Cow<'static, str>>) {
-        self.0.set_message(printable(&what.into()).into_owned());
+    /// Replaces the message.
+    pub(crate) fn say(&self, message: impl Into<Cow<'static, str>>) {
+        self.0.set_message(printable(&message.into()).into_owned());
     }
 
-    /// A line that stays, above.
+    /// Prints a permanent line above the progress line.
     pub(crate) fn print(&self, line: &str) {
         self.0.suspend(|| println!("{line}"));
     }
 }
 
 fn style(template: &str) -> ProgressStyle {
-    // A test reads the templates.
+    // A test checks that the templates are valid.
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     style.progress_chars("=> ").with_key("left", |state: &ProgressState, out: &mut dyn Write| {
-        // Nothing is known before something is done.
+        // There is no estimate before the first progress.
         if state.pos() > 0 {
             let _ = write!(out, ", {} remaining", HumanDuration(state.eta()));
         }
@@ -92,7 +90,7 @@ impl Drop for Progress {
     }
 }
 
-/// Bytes of the files below `dir`, as far as they are there.
+/// Returns the current total size of the files below `dir`.
 pub(crate) fn bytes_in(dir: &Path) -> u64 {
     let of = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => bytes_in(&entry.path()),
@@ -107,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_templates_are_ones() {
+    fn templates_are_valid() {
         for template in [WAITING, COUNTED, BYTES] {
             assert!(ProgressStyle::with_template(template).is_ok(), "{template}");
         }

@@ -8,7 +8,7 @@ use clap::{ArgGroup, Subcommand};
 use dfs_proto::protect::{Limit, ListQuotas, QuotaReport, SetQuota, Subject};
 use dfs_proto::words::path_in_words;
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::location::Resolver;
 use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
 use crate::{accounts, mounts};
@@ -66,7 +66,7 @@ fn inode_limit(text: &str) -> anyhow::Result<Bound> {
 
 /// A subject and its master.
 struct Selected {
-    line: Rc<Line>,
+    conn: Rc<Connection>,
     subject: Subject,
     label: String,
 }
@@ -86,24 +86,24 @@ fn select(target: &Target, args: &SubjectArgs) -> anyhow::Result<Selected> {
     if let Some(path) = &args.path {
         let location = Resolver::new(target).follow(path)?;
         let subject = Subject::Directory(location.directory()?);
-        return Ok(Selected { line: location.line, subject, label: shown(path) });
+        return Ok(Selected { conn: location.conn, subject, label: shown(path) });
     }
     let user = args.user.map(|uid| (Subject::User(uid), format!("user {}", accounts::user_name(uid))));
     let group = args.group.map(|gid| (Subject::Group(gid), format!("group {}", accounts::group_name(gid))));
     let (subject, label) = user.or(group).context("name a directory, --user or --group")?;
-    Ok(Selected { line: Rc::new(connect(target)?), subject, label })
+    Ok(Selected { conn: Rc::new(connect(target)?), subject, label })
 }
 
 /// Connects without a path. On a machine with several clusters, the working directory selects one.
-pub(crate) fn connect(target: &Target) -> anyhow::Result<Line> {
+pub(crate) fn connect(target: &Target) -> anyhow::Result<Connection> {
     let here = Path::new(".");
-    target.line((target.master.is_none() && mounts::containing(here).is_ok()).then_some(here))
+    target.connection((target.master.is_none() && mounts::containing(here).is_ok()).then_some(here))
 }
 
 impl Selected {
     /// Returns the subject's own quota first.
     fn quotas(&self) -> anyhow::Result<Vec<QuotaReport>> {
-        let list = self.line.call(&ListQuotas::Of(self.subject));
+        let list = self.conn.call_protect(&ListQuotas::Of(self.subject));
         Ok(list.with_context(|| format!("cannot read the quota of {}", self.label))?.quotas)
     }
 }
@@ -114,13 +114,13 @@ fn set(
     bytes: Option<Bound>,
     inodes: Option<Bound>,
 ) -> anyhow::Result<()> {
-    let Selected { line, subject, label } = selected;
+    let Selected { conn, subject, label } = selected;
     let mut quota = selected.quotas()?.into_iter().next().context("the master's reply lacks the quota")?;
     let old = quota.limit;
     quota.limit =
         Limit { bytes: bytes.map_or(old.bytes, |new| new.0), inodes: inodes.map_or(old.inodes, |new| new.0) };
     let request = SetQuota { subject: *subject, limit: quota.limit };
-    line.call(&request).with_context(|| format!("cannot change the quota of {label}"))?;
+    conn.call_protect(&request).with_context(|| format!("cannot change the quota of {label}"))?;
     if quota.limit == Limit::default() && !target.json {
         say!("{label} {}", if old == quota.limit { "has no quota" } else { "no longer has a quota" });
         return Ok(());
@@ -133,9 +133,9 @@ fn set(
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
-    let (line, mut quotas, mut after) = (connect(target)?, Vec::new(), None);
+    let (conn, mut quotas, mut after) = (connect(target)?, Vec::new(), None);
     loop {
-        let page = line.call(&ListQuotas::All { after }).context("cannot list the quotas")?;
+        let page = conn.call_protect(&ListQuotas::All { after }).context("cannot list the quotas")?;
         quotas.extend(page.quotas);
         after = page.next;
         if after.is_none() {

@@ -1,6 +1,7 @@
-//! `dfs rebuild-namespace`: a new master's directory out of the headers on chunk servers' disks. The chunk server's
-//! binary reads the disks of stopped servers, running ones are asked, the master's binary writes the directory; this joins
-//! them.
+//! `dfs rebuild-namespace`: creates a master's data directory from the chunk headers on the servers' disks.
+//!
+//! `dfs-chunkserver` lists the disks of stopped servers, and running servers are queried. `dfs-master` reads the
+//! combined listing and writes the directory.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
@@ -53,10 +54,10 @@ pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
 
 fn rebuild(target: &Target, args: &Args) -> anyhow::Result<ExitCode> {
     let writer = crate::dev::find("dfs-master")?;
-    let copies = offline::copies_on(&args.disks);
-    if copies > 0 && !target.json {
+    let mirrors = offline::count_mirrors(&args.disks);
+    if mirrors > 0 && !target.json {
         println!(
-            "note: these disks hold {copies} log mirrors, which restore more metadata; try `dfs recover --from-servers` first"
+            "note: these disks hold {mirrors} log mirrors, which restore more metadata; try `dfs recover --from-servers` first"
         );
     }
     let keyring = online::keyring(target, args.ca.as_deref())?;

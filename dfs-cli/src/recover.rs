@@ -60,7 +60,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     if args.delete_unknown {
         return unknown::delete(target, args.yes, args.force);
     }
-    let before = target.ask(&Recover { accept: None }, None)?;
+    let before = target.call(&Recover { accept: None }, None)?;
     let Some(index) = args.accept_metadata_loss else { return show(target, &before) };
     if before.hold.is_none() {
         bail!("the master is not on hold: there is nothing to recover");
@@ -71,7 +71,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
             before.last_index
         );
     }
-    let after = target.ask(&Recover { accept: Some(LogIndex(index)) }, None)?;
+    let after = target.call(&Recover { accept: Some(LogIndex(index)) }, None)?;
     if target.json {
         print_json(&after)?;
         return Ok(());

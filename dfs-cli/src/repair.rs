@@ -12,13 +12,13 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::words::printable;
 
 use crate::clock::Deadline;
-use crate::connect::{Line, Target};
-use crate::damaged::{Loss, cut, describe, losses, words};
+use crate::connect::{Connection, Target};
+use crate::damaged::{Loss, byte_ranges, describe, format_ranges, losses};
 use crate::output::{self, confirm};
 use crate::progress::Progress;
 
-/// The new members of a chunk are asked and told within a few round trips.
-const SETTLED_WITHIN: Duration = Duration::from_secs(30);
+/// The limit for a chunk's recovery, which takes a few round trips to its new members.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     from_stale: Option<String>,
 }
 
-/// What is to be done about a chunk.
+/// The planned action for one chunk.
 struct Step {
     loss: Loss,
     way: RepairWay,
@@ -42,16 +42,18 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let path = args.path.as_path();
     let shown = output::shown(path);
     let ino = target.inode_of(path)?;
-    let line = target.line(Some(path))?;
-    let found = losses(&line, Some(ino))?;
+    let conn = target.connection(Some(path))?;
+    let found = losses(&conn, Some(ino))?;
     if found.is_empty() {
         println!("{shown}: nothing to discard; every chunk has a good replica or is being recovered");
         return Ok(());
     }
-    let stale = args.from_stale.as_deref().map(|name| server_of(&line, name)).transpose()?;
-    let steps = found.into_iter().map(|loss| plan(&line, loss, stale)).collect::<anyhow::Result<Vec<_>>>()?;
+    let stale = args.from_stale.as_deref().map(|name| server_of(&conn, name)).transpose()?;
+    let steps = found.into_iter().map(|loss| plan(&conn, loss, stale)).collect::<anyhow::Result<Vec<_>>>()?;
     println!("{shown}:");
-    steps.iter().for_each(|step| println!("  {}\n    {}", printable(&describe(&step.loss)), becomes(step)));
+    steps
+        .iter()
+        .for_each(|step| println!("  {}\n    {}", printable(&describe(&step.loss)), describe_effect(step)));
     println!(
         "This permanently discards that data and any unsynced writes to it, also in snapshots and copies that share \
          it. Remaining replicas stay on disk but are never used again. If a server that is down may return, wait for it instead."
@@ -61,65 +63,65 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         confirm("the file's name", &name)?;
     }
     // The master may have closed the idle connection during the prompt.
-    let line = target.line(Some(path))?;
+    let conn = target.connection(Some(path))?;
     for step in &steps {
         let chunk = &step.loss.chunk;
         let request =
             RepairChunk { chunk: chunk.chunk, version: chunk.version, config: chunk.config, way: step.way };
-        line.ask(&request).with_context(|| {
+        conn.call(&request).with_context(|| {
             format!(
                 "cannot discard the damaged data of chunk {} (check `dfs damaged` and retry)",
                 chunk.chunk
             )
         })?;
     }
-    settle(&line, &steps)?;
+    wait_for_recovery(&conn, &steps)?;
     println!("{shown} can be read again");
     Ok(())
 }
 
-/// What to do about a chunk, with the bytes that it costs.
-fn plan(line: &Line, mut loss: Loss, stale: Option<ServerNum>) -> anyhow::Result<Step> {
+/// Chooses the action for a chunk, and determines the bytes that it discards.
+fn plan(conn: &Connection, mut loss: Loss, stale: Option<ServerNum>) -> anyhow::Result<Step> {
     let chunk = loss.chunk.chunk;
     let corrupt =
         loss.chunk.replicas.iter().find(|replica| matches!(replica.why, ReplicaFault::Corrupt { .. }));
     let Some(replica) = corrupt else {
-        return Ok(Step { loss, way: lost(line, chunk, stale)? });
+        return Ok(Step { loss, way: lost(conn, chunk, stale)? });
     };
-    // What was reported may not be all.
-    let held = line.ask(&ExamineChunk { chunk, server: replica.server })?;
-    let size = line.ask(&ClusterStatus {})?.chunk_size;
+    // The reported blocks may be only some of the corrupt ones.
+    let held = conn.call(&ExamineChunk { chunk, server: replica.server })?;
+    let size = conn.call(&ClusterStatus {})?.chunk_size;
     let start = loss.chunk.index.0.saturating_mul(u64::from(size.bytes()));
-    loss.ranges = cut(start, &held.bad, loss.chunk.size);
+    loss.ranges = byte_ranges(start, &held.bad, loss.chunk.size);
     Ok(Step { loss, way: RepairWay::BadBlocks })
 }
 
-/// What a chunk that nobody has can go on from: a replica that was left behind, if it was whole once.
-fn lost(line: &Line, chunk: ChunkId, stale: Option<ServerNum>) -> anyhow::Result<RepairWay> {
+/// Chooses the new contents of a chunk without replicas: the stale replica if it is complete and intact, or else zeros.
+fn lost(conn: &Connection, chunk: ChunkId, stale: Option<ServerNum>) -> anyhow::Result<RepairWay> {
     let Some(server) = stale else { return Ok(RepairWay::Zeros) };
-    let held = line.ask(&ExamineChunk { chunk, server })?;
-    let whole = |replica: HeldReplica| replica.state == HeldState::Present && !replica.learner;
-    let usable = held.replica.is_some_and(whole) && held.bad.is_empty();
+    let held = conn.call(&ExamineChunk { chunk, server })?;
+    let is_complete = |replica: HeldReplica| replica.state == HeldState::Present && !replica.learner;
+    let usable = held.replica.is_some_and(is_complete) && held.bad.is_empty();
     Ok(if usable { RepairWay::Stale(server) } else { RepairWay::Zeros })
 }
 
-fn becomes(step: &Step) -> String {
+fn describe_effect(step: &Step) -> String {
     match step.way {
-        RepairWay::Zeros => format!("the whole chunk becomes zeros: {}", words(&step.loss.ranges)),
+        RepairWay::Zeros => format!("the whole chunk becomes zeros: {}", format_ranges(&step.loss.ranges)),
         RepairWay::BadBlocks => {
-            format!("the corrupt blocks become zeros: {}; the rest is kept", words(&step.loss.ranges))
+            format!("the corrupt blocks become zeros: {}; the rest is kept", format_ranges(&step.loss.ranges))
         }
         RepairWay::Stale(server) => {
-            format!("reverts to the stale replica on {server}: {}", words(&step.loss.ranges))
+            format!("reverts to the stale replica on {server}: {}", format_ranges(&step.loss.ranges))
         }
     }
 }
 
-fn server_of(line: &Line, text: &str) -> anyhow::Result<ServerNum> {
-    let servers = line.ask(&ServerList {})?.servers;
+fn server_of(conn: &Connection, text: &str) -> anyhow::Result<ServerNum> {
+    let servers = conn.call(&ServerList {})?.servers;
     let named =
         |name: &str, num: ServerNum| name == text || num.to_string() == text || num.0.to_string() == text;
-    // A name can have belonged to a server that is no more.
+    // A server that no longer exists may have had the same name.
     let found = servers
         .iter()
         .filter(|server| named(&server.name, server.addr.num))
@@ -127,21 +129,21 @@ fn server_of(line: &Line, text: &str) -> anyhow::Result<ServerNum> {
     found.map(|server| server.addr.num).ok_or_else(|| anyhow!("no server {text:?}; see `dfs server list`"))
 }
 
-fn names(losses: &[Loss], chunk: ChunkId) -> bool {
+fn contains_chunk(losses: &[Loss], chunk: ChunkId) -> bool {
     losses.iter().any(|loss| loss.chunk.chunk == chunk)
 }
 
-/// Waits until the chunks are served, and their servers say no more that blocks of them are lost.
-fn settle(line: &Line, steps: &[Step]) -> anyhow::Result<()> {
+/// Waits until the chunks are available, and their servers no longer report unrecoverable blocks in them.
+fn wait_for_recovery(conn: &Connection, steps: &[Step]) -> anyhow::Result<()> {
     let _waiting = Progress::show("waiting for chunk recovery");
     for step in steps {
         let chunk = &step.loss.chunk;
-        let served = Deadline::after(SETTLED_WITHIN).poll(|| {
-            let report = line.ask(&FileInfo { ino: chunk.ino, from: chunk.index })?;
+        let served = Deadline::after(RECOVERY_TIMEOUT).poll(|| {
+            let report = conn.call(&FileInfo { ino: chunk.ino, from: chunk.index })?;
             let found = report.chunks.iter().find(|at| at.chunk == chunk.chunk);
-            // Gone: somebody truncated the file meanwhile.
+            // The chunk is gone if the file was truncated meanwhile.
             let served = found.is_none_or(|at| !at.recovering && at.version > chunk.version);
-            let lost = || losses(line, Some(chunk.ino)).map(|left| names(&left, chunk.chunk));
+            let lost = || losses(conn, Some(chunk.ino)).map(|left| contains_chunk(&left, chunk.chunk));
             Ok((served && !lost()?).then_some(()))
         })?;
         if served.is_none() {

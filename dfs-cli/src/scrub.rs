@@ -1,5 +1,4 @@
-//! `dfs scrub`: how far the servers are with comparing every replica with its checksums, what they found, and an
-//! order to look at everything now.
+//! `dfs scrub`: shows the progress and the findings of checksum verification, and starts a forced pass.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +15,10 @@ use crate::output::{Table, Tone, bytes, print_json, say, span};
 use crate::progress::Progress;
 use crate::server;
 
-/// How often it is looked how far they are.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// An order shows in what servers tell after a heartbeat or two.
-const TOLD_WITHIN: Duration = Duration::from_secs(15);
+/// How often the progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A forced pass appears in a server's reports after one or two heartbeats.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -43,7 +42,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 fn status(target: &Target) -> anyhow::Result<()> {
-    let reports = target.ask(&ScrubStatus {}, None)?;
+    let reports = target.call(&ScrubStatus {}, None)?;
     if target.json {
         return print_json(&reports);
     }
@@ -78,7 +77,7 @@ fn status(target: &Target) -> anyhow::Result<()> {
 
 fn row(server: &ServerScrub, at: usize, disk: &DiskScrub) -> Vec<(String, Tone)> {
     let scrub = &server.scrub;
-    // What is counted for a server stands in the line of its first disk.
+    // A server's counters appear in the row of its first disk.
     let count = |n: u64, bad: Tone| match at {
         0 => (n.to_string(), if n == 0 { Tone::Plain } else { bad }),
         _ => (String::new(), Tone::Plain),
@@ -128,7 +127,7 @@ fn lost_of(server: &ServerScrub) -> Vec<String> {
     lines
 }
 
-/// Until the disks of these servers have each ended a pass that `before` does not know of.
+/// Waits until each disk of these servers has completed a pass since `before`.
 fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyhow::Result<()> {
     let passes = |of: &ScrubReports| -> BTreeMap<DiskId, u64> {
         let disks = of.servers.iter().flat_map(|server| &server.scrub.disks);
@@ -136,20 +135,20 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
     };
     let (before, watch) = (passes(before), Stopwatch::start());
     let progress = Progress::show("verifying checksums");
-    let line = target.line(None)?;
+    let conn = target.connection(None)?;
     let mut failover: Option<Stopwatch> = None;
     loop {
-        let reconnects = line.reconnects();
-        let reports = line.ask(&ScrubStatus {})?;
-        if line.reconnects() != reconnects {
+        let reconnects = conn.reconnects();
+        let reports = conn.call(&ScrubStatus {})?;
+        if conn.reconnects() != reconnects {
             failover = Some(Stopwatch::start());
         }
-        let (mut done, mut all, mut under_way) = (0, 0, false);
+        let (mut done, mut all, mut in_progress) = (0, 0, false);
         for server in reports.servers.iter().filter(|server| servers.contains(&server.server)) {
             // A new leader knows a server's disks only after its first heartbeats.
             let is_unreported = !server.up || server.scrub.disks.is_empty();
-            if is_unreported && failover.is_some_and(|since| since.elapsed() < TOLD_WITHIN) {
-                under_way = true;
+            if is_unreported && failover.is_some_and(|since| since.elapsed() < REPORT_TIMEOUT) {
+                in_progress = true;
                 continue;
             }
             if !server.up {
@@ -159,33 +158,33 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
                 );
             }
             for disk in &server.scrub.disks {
-                // One that takes no writes does not look, and says so by not being in a hurry.
-                let is_through = disk.passes > before.get(&disk.disk).copied().unwrap_or(0)
-                    || !disk.hurried && watch.elapsed() > TOLD_WITHIN;
-                under_way |= !is_through;
+                // A read-only disk is not scrubbed, and so never reports a forced pass.
+                let is_done = disk.passes > before.get(&disk.disk).copied().unwrap_or(0)
+                    || !disk.hurried && watch.elapsed() > REPORT_TIMEOUT;
+                in_progress |= !is_done;
                 all += disk.total;
-                done += match (is_through, disk.hurried) {
+                done += match (is_done, disk.hurried) {
                     (true, _) => disk.total,
                     (false, true) => disk.done,
                     (false, false) => 0,
                 };
             }
         }
-        if !under_way {
+        if !in_progress {
             return Ok(());
         }
         progress.at_of(done, all);
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 fn now(target: &Target, server: Option<&str>, wait: bool) -> anyhow::Result<()> {
-    let reports = target.ask(&ScrubStatus {}, None)?;
+    let reports = target.call(&ScrubStatus {}, None)?;
     let server = match server {
-        Some(text) => Some(server::find(&target.ask(&ServerList {}, None)?, text)?.addr.num),
+        Some(text) => Some(server::find(&target.call(&ServerList {}, None)?, text)?.addr.num),
         None => None,
     };
-    let started = target.ask(&ScrubNow { server }, None)?;
+    let started = target.call(&ScrubNow { server }, None)?;
     if wait {
         follow(target, &started.servers, &reports)?;
         return status(target);

@@ -12,7 +12,7 @@ use dfs_proto::admin::{ClusterStatus, OrderReport};
 use dfs_proto::request::Request;
 use dfs_proto::security::{DataPath, Mode, SecurityReport, SetSecurity};
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::offline::run_master;
 use crate::output::{print_json, say};
 use crate::progress::Progress;
@@ -97,10 +97,10 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<ExitCode
 }
 
 fn finish(target: &Target, force: bool) -> anyhow::Result<()> {
-    let line = admin_line(target)?;
-    let notes = order(&line, &SetSecurity::Finish { force }).context("cannot finish the conversion")?;
+    let conn = admin_connection(target)?;
+    let notes = order(&conn, &SetSecurity::Finish { force }).context("cannot finish the conversion")?;
     if target.json {
-        return print_json(&report(&line)?);
+        return print_json(&report(&conn)?);
     }
     say!("the cluster is secure: it refuses machines without a credential");
     notes.iter().for_each(|note| say!("{note}"));
@@ -108,15 +108,15 @@ fn finish(target: &Target, force: bool) -> anyhow::Result<()> {
 }
 
 fn data_path(target: &Target, protection: Option<Protection>) -> anyhow::Result<()> {
-    let line = admin_line(target)?;
+    let conn = admin_connection(target)?;
     if let Some(protection) = protection {
         let wanted = match protection {
             Protection::Encrypt => DataPath::Encrypt,
             Protection::AuthenticateOnly => DataPath::AuthenticateOnly,
         };
-        order(&line, &SetSecurity::DataPath(wanted)).context("cannot change the data path")?;
+        order(&conn, &SetSecurity::DataPath(wanted)).context("cannot change the data path")?;
     }
-    let report = report(&line)?;
+    let report = report(&conn)?;
     if target.json {
         return print_json(&report);
     }
@@ -125,25 +125,28 @@ fn data_path(target: &Target, protection: Option<Protection>) -> anyhow::Result<
 }
 
 /// Connects to the leader of a cluster that has a CA, and otherwise explains why there are no credentials to manage.
-pub(crate) fn admin_line(target: &Target) -> anyhow::Result<Line> {
-    let line = target.line(None)?;
-    if line.authn().identity().is_none() {
+pub(crate) fn admin_connection(target: &Target) -> anyhow::Result<Connection> {
+    let conn = target.connection(None)?;
+    if conn.authn().identity().is_none() {
         ensure!(
-            report(&line)?.mode != Mode::Open,
+            report(&conn)?.mode != Mode::Open,
             "this cluster is open, so it has no tokens or credentials; convert it with `dfs secure begin`"
         );
     }
-    Ok(line)
+    Ok(conn)
 }
 
 /// Sends an order, and returns its notes. Fails if it is refused.
-pub(crate) fn order(line: &Line, request: &impl Request<Reply = OrderReport>) -> anyhow::Result<Vec<String>> {
-    match line.ask(request)? {
+pub(crate) fn order(
+    conn: &Connection,
+    request: &impl Request<Reply = OrderReport>,
+) -> anyhow::Result<Vec<String>> {
+    match conn.call(request)? {
         OrderReport { refused: Some(why), .. } => bail!(why),
         OrderReport { refused: None, notes } => Ok(notes),
     }
 }
 
-pub(crate) fn report(line: &Line) -> anyhow::Result<SecurityReport> {
-    line.ask(&ClusterStatus {})?.security.context(TOO_OLD)
+pub(crate) fn report(conn: &Connection) -> anyhow::Result<SecurityReport> {
+    conn.call(&ClusterStatus {})?.security.context(TOO_OLD)
 }

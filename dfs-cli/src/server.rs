@@ -16,8 +16,8 @@ use crate::connect::Target;
 use crate::output::{Table, Tone, bytes, print_json, span, utilisation};
 use crate::status::require_upgraded_master;
 
-/// How often a drain's progress is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often a drain or a hand-over is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -73,7 +73,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::List => list(target),
         Command::Drain { server, wait, force } => {
-            let server = match find(&target.ask(&ServerList {}, None)?, server) {
+            let server = match find(&target.call(&ServerList {}, None)?, server) {
                 Err(_) if drain::accept_unlisted(target, server) => return Ok(()),
                 found => found?,
             };
@@ -81,7 +81,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
             if *wait { drain::follow(target, &server) } else { Ok(()) }
         }
         Command::Maintenance { server, span, force, end } => {
-            let server = find(&target.ask(&ServerList {}, None)?, server)?;
+            let server = find(&target.call(&ServerList {}, None)?, server)?;
             if *end {
                 maintenance::end(target, &server)
             } else {
@@ -90,7 +90,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         }
         Command::Remove { server, force } => remove(target, server, *force),
         Command::Undrain { server } => {
-            let server = find(&target.ask(&ServerList {}, None)?, server)?;
+            let server = find(&target.call(&ServerList {}, None)?, server)?;
             drain::end(target, &server)
         }
     }
@@ -98,9 +98,9 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 
 fn remove(target: &Target, name: &str, force: bool) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs server remove")?;
-    let ServerReport { addr, name, replicas, .. } = find(&target.ask(&ServerList {}, None)?, name)?;
+    let ServerReport { addr, name, replicas, .. } = find(&target.call(&ServerList {}, None)?, name)?;
     let request = RemoveServer { server: addr.num, force };
-    let report = target.ask(&request, None).with_context(|| format!("cannot remove {name}"))?;
+    let report = target.call(&request, None).with_context(|| format!("cannot remove {name}"))?;
     if let Some(why) = report.refused {
         bail!("cannot remove {name}: {why}");
     }
@@ -152,7 +152,7 @@ fn state(server: &ServerReport) -> (String, Tone) {
         (false, false) => ("down", Tone::Bad),
     };
     if let Some(left) = server.maintenance_ms {
-        // It is down because somebody wanted it to be.
+        // The outage is planned, so it is not highlighted.
         return (format!("{text}, maintenance for {}", span(left)), Tone::Plain);
     }
     if server.is_gone() {
@@ -165,7 +165,7 @@ fn state(server: &ServerReport) -> (String, Tone) {
     }
 }
 
-/// In the unit of the server's `--capacity`.
+/// Formats the capacity in the unit of the server's `--capacity`.
 fn capacity(server: &ServerReport) -> String {
     if server.capacity_assumed {
         return "unknown".to_owned();
@@ -179,7 +179,7 @@ fn capacity(server: &ServerReport) -> String {
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
-    let report = target.ask(&ServerList {}, None)?;
+    let report = target.call(&ServerList {}, None)?;
     if target.json {
         print_json(&report)?;
         return Ok(());
@@ -239,7 +239,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How each disk is. What a scrub found there is in `dfs scrub status`.
+/// Returns the table of disk health. Scrub results are in `dfs scrub status`.
 fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
     let mut table = Table::new(&["SERVER", "DISK", "HEALTH", "ERRORS", "REPLICAS", "FREE", "SIZE"]);
     for (server, disk) in disks {
@@ -268,8 +268,8 @@ mod tests {
     use dfs_proto::meta::ServerAddr;
 
     #[test]
-    fn a_capacity_says_where_it_is_from() {
-        let said = |capacity_bytes_per_s, capacity_learned| {
+    fn learned_capacity_is_marked() {
+        let formatted = |capacity_bytes_per_s, capacity_learned| {
             capacity(&ServerReport {
                 addr: ServerAddr {
                     num: ServerNum(1),
@@ -301,14 +301,14 @@ mod tests {
                 traffic: dfs_proto::admin::Traffic::default(),
             })
         };
-        assert_eq!(said(1_250_000_000, false), "1250 MB/s");
-        assert_eq!(said(48_712_345, true), "48 MB/s, learned");
-        assert_eq!(said(1_270_000, true), "1.2 MB/s, learned");
-        assert_eq!(said(0, false), "-");
+        assert_eq!(formatted(1_250_000_000, false), "1250 MB/s");
+        assert_eq!(formatted(48_712_345, true), "48 MB/s, learned");
+        assert_eq!(formatted(1_270_000, true), "1.2 MB/s, learned");
+        assert_eq!(formatted(0, false), "-");
     }
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn durations_need_a_unit() {
         let secs = |text: &str| parse_span(text).map(|span| span.as_secs());
         assert_eq!(
             (secs("90s"), secs("30m"), secs("2h"), secs("1d")),

@@ -1,4 +1,4 @@
-//! `dfs session`: the mounts that have a session with the master, and ending one.
+//! `dfs session`: lists and evicts client sessions.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::connect::Target;
 use crate::output::{Table, Tone, confirm, print_json, say, span};
 use crate::progress::Progress;
 
-/// How often is looked whether an evicted session has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Beyond its lease, an end takes a record of the log.
+/// How often an evicted session is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time beyond the lease, in which the master logs the session's end.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
@@ -40,7 +40,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
-    let reports = target.ask(&SessionList {}, None)?;
+    let reports = target.call(&SessionList {}, None)?;
     let SessionReport { session, name, open_files, .. } = find(&reports, text)?;
     let session = *session;
     say!(
@@ -51,13 +51,13 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
         confirm("the session number", &session.to_string())?;
     }
     target
-        .ask(&EvictSession { session }, None)
+        .call(&EvictSession { session }, None)
         .with_context(|| format!("cannot evict session {session}; it may have ended already"))?;
     let lease = Duration::from_millis(reports.lease_ms);
     let waiting = Progress::show("waiting for the session lease to expire");
     let ended = Deadline::after(lease + END_WITHIN).poll(|| {
-        std::thread::sleep(LOOK_EVERY);
-        let now = target.ask(&SessionList {}, None)?;
+        std::thread::sleep(POLL_INTERVAL);
+        let now = target.call(&SessionList {}, None)?;
         match now.sessions.iter().find(|report| report.session == session) {
             None => Ok(Some(())),
             Some(report) if report.evicted => Ok(None),
@@ -74,12 +74,12 @@ fn evict(target: &Target, text: &str, yes: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The session of that number, or of the only mount of that name.
+/// Finds a session by its number, or by a client name that is unique.
 fn find<'a>(reports: &'a SessionReports, text: &str) -> anyhow::Result<&'a SessionReport> {
-    let is = |report: &&SessionReport| {
+    let is_named = |report: &&SessionReport| {
         printable(&report.name) == printable(text) || report.session.to_string() == text
     };
-    let mut found = reports.sessions.iter().filter(is);
+    let mut found = reports.sessions.iter().filter(is_named);
     match (found.next(), found.next()) {
         (Some(report), None) => Ok(report),
         (Some(_), Some(_)) => {
@@ -90,7 +90,7 @@ fn find<'a>(reports: &'a SessionReports, text: &str) -> anyhow::Result<&'a Sessi
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
-    let report = target.ask(&SessionList {}, None)?;
+    let report = target.call(&SessionList {}, None)?;
     if target.json {
         return print_json(&report);
     }
@@ -113,7 +113,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One without a connection keeps what it holds until its lease is over.
+/// Formats the state. A disconnected session keeps its locks and grants until its lease expires.
 fn state(session: &SessionReport, lease_ms: u64) -> (String, Tone) {
     let left = lease_ms.saturating_sub(session.silent_ms);
     if session.evicted {
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_is_gone_is_said_to_end() {
+    fn disconnected_session_shows_its_expiry() {
         let session = |connected| SessionReport {
             session: SessionId(1),
             name: "host:/mnt".to_owned(),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_found_by_its_number_or_a_name_of_its_own() {
+    fn finds_a_session_by_number_or_unique_name() {
         let report = |number, name: &str| SessionReport {
             session: SessionId(number),
             name: name.to_owned(),

@@ -17,7 +17,7 @@ use dfs_proto::protect::{
 };
 use dfs_proto::words::{path_in_words, printable_bytes, shell_word};
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::copy_tree::new_token;
 use crate::location::{Location, Resolver};
 use crate::output::{Table, bytes, counted, date, from_root, print_json, say, shown, warn};
@@ -95,9 +95,9 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 /// Takes a snapshot, which is temporary if it has no name, and warns of clients that did not flush.
-pub(crate) fn take(line: &Line, root: Ino, name: Option<Name>) -> anyhow::Result<SnapshotCreated> {
+pub(crate) fn take(conn: &Connection, root: Ino, name: Option<Name>) -> anyhow::Result<SnapshotCreated> {
     let progress = Progress::show("waiting for writers to flush");
-    let created = line.call(&CreateSnapshot { root, name, token: new_token()? })?;
+    let created = conn.call_protect(&CreateSnapshot { root, name, token: new_token()? })?;
     drop(progress);
     if !created.unresponsive.is_empty() {
         let clients = created.unresponsive.join(", ");
@@ -113,7 +113,7 @@ fn path_of(dir: &Path, name: &OsStr) -> PathBuf {
 
 fn create(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
     let SnapshotCreated { snapshot, unresponsive, is_hidden } =
-        take(&dir.line, dir.directory()?, Some(name.as_bytes().into()))
+        take(&dir.conn, dir.directory()?, Some(name.as_bytes().into()))
             .with_context(|| format!("cannot create snapshot {} of {}", shown(name), dir.name()))?;
     if is_hidden {
         warn(&format!("dfs: an entry named .snapshots hides the snapshots of {}; rename it", dir.name()));
@@ -133,7 +133,7 @@ fn create(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
 fn fetch(dir: &Location, recursive: bool, from: u64) -> anyhow::Result<SnapshotList> {
     let ino = dir.directory()?;
     let page = |from| {
-        let page = dir.line.call(&ListSnapshots { dir: ino, recursive, from });
+        let page = dir.conn.call_protect(&ListSnapshots { dir: ino, recursive, from });
         page.with_context(|| format!("cannot list the snapshots of {}", dir.name()))
     };
     let mut list = page(from)?;
@@ -155,7 +155,9 @@ fn find(dir: &Location, name: &OsStr) -> anyhow::Result<SnapshotReport> {
 
 fn delete(target: &Target, dir: &Location, name: &OsStr) -> anyhow::Result<()> {
     let (snapshot, path) = (find(dir, name)?, shown(path_of(&dir.given, name)));
-    dir.line.call(&DeleteSnapshot { id: snapshot.id }).with_context(|| format!("cannot delete {path}"))?;
+    dir.conn
+        .call_protect(&DeleteSnapshot { id: snapshot.id })
+        .with_context(|| format!("cannot delete {path}"))?;
     if target.json {
         return print_json(&serde_json::json!({ "snapshot": json(&snapshot) }));
     }
@@ -199,7 +201,7 @@ fn schedule(target: &Target, dir: &Location, args: &ScheduleArgs) -> anyhow::Res
         weekly: args.weekly.unwrap_or(old.weekly),
     };
     if args.off || args.hourly.or(args.daily).or(args.weekly).is_some() {
-        let set = dir.line.call(&SetSchedule { dir: dir.directory()?, schedule });
+        let set = dir.conn.call_protect(&SetSchedule { dir: dir.directory()?, schedule });
         set.with_context(|| format!("cannot change the schedule of {}", dir.name()))?;
     }
     if target.json {

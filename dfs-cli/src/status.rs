@@ -1,4 +1,4 @@
-//! `dfs status`: the cluster on one page.
+//! `dfs status`: summarises the cluster on one page.
 
 pub(crate) mod protection;
 
@@ -11,10 +11,10 @@ use crate::master::health;
 use crate::output::{Tone, bytes, pairs, print_json, span};
 use crate::secure::summary::{Statement, statements};
 
-/// Asks and prints. A degraded cluster is shown, not an error.
+/// Prints the status. A degraded cluster is not an error.
 #[expect(clippy::too_many_lines, reason = "one line of the page after the other")]
 pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
-    let report = target.ask(&ClusterStatus {}, None)?;
+    let report = target.call(&ClusterStatus {}, None)?;
     if target.json {
         print_json(&report)?;
         return Ok(());
@@ -22,8 +22,10 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     let count = |n: u64| (n.to_string(), if n == 0 { Tone::Plain } else { Tone::Bad });
     let (below, below_tone) = match (report.chunks_below_goal, report.replicas_away) {
         (below, 0) => count(below),
-        // The count follows a server's loss by seconds.
-        (below, away) => (format!("{below} so far; {away} replicas are on servers that are down"), Tone::Bad),
+        // The count lags a server's loss by a few seconds.
+        (below, offline) => {
+            (format!("{below} so far; {offline} replicas are on servers that are down"), Tone::Bad)
+        }
     };
     let (recovering, recovering_tone) = count(report.chunks_recovering);
     let (diverged, diverged_tone) = count(report.replicas_diverged);
@@ -54,7 +56,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
             ),
             Tone::Plain,
         ),
-        log_copies(&report.copies),
+        log_mirrors(&report.copies),
         servers(&report),
         (
             "space",
@@ -113,11 +115,11 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
             Tone::Plain,
         ));
     }
-    for away in &report.maintained {
-        let up = if away.up { "up" } else { "down" };
+    for entry in &report.maintained {
+        let up = if entry.up { "up" } else { "down" };
         lines.push((
             "maintenance",
-            format!("{} ({up}), {} left", away.server, span(away.left_ms)),
+            format!("{} ({up}), {} left", entry.server, span(entry.left_ms)),
             Tone::Plain,
         ));
     }
@@ -131,7 +133,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
 
 /// Fails with an explanation if the master is release 0.2.0, which closes the connection on a newer request.
 pub(crate) fn require_upgraded_master(target: &Target, command: &str) -> anyhow::Result<()> {
-    let report = target.ask(&ClusterStatus {}, None)?;
+    let report = target.call(&ClusterStatus {}, None)?;
     ensure!(report.data.is_some(), "master {} does not support `{command}`; upgrade it", report.version);
     Ok(())
 }
@@ -184,12 +186,12 @@ fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
     vec![("stored", stored, Tone::Plain), ("awaiting deletion", deleting, Tone::Plain)]
 }
 
-/// Copies named one by one: the page stays one.
+/// The most lagging mirrors that are named, so that the status fits on a page.
 const NAMED: usize = 3;
-/// A copy that is behind for so long is worth a look.
+/// A mirror that lags for longer is highlighted.
 const BEHIND_MS: u64 = 60_000;
 
-/// Where goals differ from the cluster's.
+/// Describes the goals that override the cluster's.
 fn own_goals(count: u64, highest: u8) -> String {
     match count {
         0 => String::new(),
@@ -197,23 +199,23 @@ fn own_goals(count: u64, highest: u8) -> String {
     }
 }
 
-/// How far the servers' copies of the log are, those that lag most first.
-fn log_copies(copies: &[LogCopy]) -> (&'static str, String, Tone) {
-    let lags = |copy: &&LogCopy| copy.behind > 0 || copy.trouble.is_some();
+/// Returns the line on the log mirrors. Those that lag most come first.
+fn log_mirrors(copies: &[LogCopy]) -> (&'static str, String, Tone) {
+    let lags = |mirror: &&LogCopy| mirror.behind > 0 || mirror.trouble.is_some();
     let mut lagging: Vec<&LogCopy> = copies.iter().filter(lags).collect();
-    lagging.sort_by_key(|copy| std::cmp::Reverse((copy.trouble.is_some(), copy.behind)));
+    lagging.sort_by_key(|mirror| std::cmp::Reverse((mirror.trouble.is_some(), mirror.behind)));
     let mut text = format!("{} of {} log mirrors are up to date", copies.len() - lagging.len(), copies.len());
-    for copy in lagging.iter().take(NAMED) {
-        let since = copy.whole_ms.map(|ms| format!(", last in sync {} ago", span(ms))).unwrap_or_default();
-        text.push_str(&format!("; {} {} records behind{since}", copy.server, copy.behind));
-        if let Some(why) = &copy.trouble {
+    for mirror in lagging.iter().take(NAMED) {
+        let since = mirror.whole_ms.map(|ms| format!(", last in sync {} ago", span(ms))).unwrap_or_default();
+        text.push_str(&format!("; {} {} records behind{since}", mirror.server, mirror.behind));
+        if let Some(why) = &mirror.trouble {
             text.push_str(&format!(" ({why})"));
         }
     }
     if lagging.len() > NAMED {
         text.push_str(&format!("; {} more, see --json", lagging.len() - NAMED));
     }
-    let bad = |copy: &&LogCopy| copy.trouble.is_some() || copy.whole_ms.is_none_or(|ms| ms > BEHIND_MS);
+    let bad = |mirror: &&LogCopy| mirror.trouble.is_some() || mirror.whole_ms.is_none_or(|ms| ms > BEHIND_MS);
     let tone = if lagging.iter().any(bad) { Tone::Bad } else { Tone::Plain };
     ("  mirrors", text, tone)
 }
@@ -225,8 +227,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_that_lag_are_named() {
-        let copy = |server: &str, behind, whole_ms, trouble: Option<&str>| LogCopy {
+    fn lagging_mirrors_are_named() {
+        let mirror = |server: &str, behind, whole_ms, trouble: Option<&str>| LogCopy {
             server: server.to_owned(),
             up: true,
             index: LogIndex(7),
@@ -234,17 +236,17 @@ mod tests {
             whole_ms,
             trouble: trouble.map(str::to_owned),
         };
-        let all = [copy("a", 0, Some(10), None), copy("b", 3, Some(900), None)];
-        let (_, text, tone) = log_copies(&all);
+        let all = [mirror("a", 0, Some(10), None), mirror("b", 3, Some(900), None)];
+        let (_, text, tone) = log_mirrors(&all);
         assert_eq!(text, "1 of 2 log mirrors are up to date; b 3 records behind, last in sync 900 ms ago");
         assert_eq!(tone, Tone::Plain);
         let (_, text, tone) =
-            log_copies(&[copy("a", 9, None, Some("full")), copy("b", 3, Some(61_000), None)]);
+            log_mirrors(&[mirror("a", 9, None, Some("full")), mirror("b", 3, Some(61_000), None)]);
         assert_eq!(
             text,
             "0 of 2 log mirrors are up to date; a 9 records behind (full); b 3 records behind, last in sync 1 min 1 s ago"
         );
         assert_eq!(tone, Tone::Bad);
-        assert_eq!(log_copies(&all[1..]).2, Tone::Plain);
+        assert_eq!(log_mirrors(&all[1..]).2, Tone::Plain);
     }
 }

@@ -1,5 +1,5 @@
-//! `dfs support-bundle`: what somebody who is to help needs to see, in one file. It changes nothing, waits for nothing without a
-//! bound, and what can't be had is named instead. Every file is redacted before it enters the archive.
+//! `dfs support-bundle`: collects diagnostics into one archive. It changes nothing, bounds every wait, and lists the
+//! items that it could not collect. Every file is redacted before it enters the archive.
 
 mod redact;
 
@@ -23,16 +23,17 @@ use serde::{Deserialize, Serialize};
 
 use self::redact::redact;
 use crate::clock::Deadline;
-use crate::connect::{Line, Target, Until};
+use crate::connect::{Connection, Target, Until};
 use crate::dev::print_config;
 use crate::doctor;
 use crate::output::{bytes, say, shown};
 use crate::progress::Progress;
 
-/// A program or a port that is well takes a fraction of it; one that looks at a mount whose cluster is away would wait on.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Of an answer on an admin port.
-const ANSWER_MAX: u64 = 16 << 20;
+/// A healthy program or port needs a fraction of this time. A program that touches a mount of an unreachable cluster
+/// would block forever.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The most bytes of a response from an admin port.
+const RESPONSE_MAX: u64 = 16 << 20;
 const CHUNKS: u32 = 100;
 const CHANGES: u32 = 1_000;
 const EVENTS: u32 = 1_000;
@@ -58,11 +59,11 @@ struct Options {
     data: Option<PathBuf>,
 }
 
-/// The directory that becomes the file.
+/// The directory that becomes the archive.
 struct Bundle {
     dir: PathBuf,
     files: u64,
-    /// What could not be had, and why.
+    /// The items that could not be collected, with the reasons.
     missing: Vec<String>,
 }
 
@@ -70,21 +71,21 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let name = format!("dfs-support-{host}");
     let to = args.to.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    // Names of files and machines are not for everybody.
+    // The archive is private, because it has file and host names.
     let out = File::options().write(true).create_new(true).mode(0o600).open(&to);
     let out = out.with_context(|| shown(&to))?;
-    let made = gather(target, args, &name, out);
-    if made.is_err() {
-        // Of no use to anybody, and the next try is to find the name free.
+    let result = gather(target, args, &name, out);
+    if result.is_err() {
+        // A partial archive is useless, and would block the name for the next attempt.
         let _ = fs::remove_file(&to);
     }
-    let bundle = made?;
+    let bundle = result?;
     let size = fs::metadata(&to)?.len();
     say!("{}: {} files, {}", shown(&to), bundle.files, bytes(size));
     say!(
         "The archive has host, mount and file names, configuration and logs, but no file contents or keys. Review it before sharing."
     );
-    bundle.missing.iter().for_each(|what| say!("not collected: {what}"));
+    bundle.missing.iter().for_each(|item| say!("not collected: {item}"));
     Ok(())
 }
 
@@ -112,29 +113,29 @@ fn gather(target: &Target, args: &Args, name: &str, out: File) -> anyhow::Result
     }
 }
 
-/// What the master says.
+/// Collects the master's reports.
 fn cluster(target: &Target, bundle: &mut Bundle) {
-    let line = match target.line(None) {
-        Ok(line) => line,
+    let conn = match target.connection(None) {
+        Ok(conn) => conn,
         Err(error) => {
             bundle.keep("security.txt", security(target, None).as_bytes());
             return bundle.missing.push(format!("cluster status: {error:#}"));
         }
     };
-    let status = line.ask(&ClusterStatus {});
+    let status = conn.call(&ClusterStatus {});
     // A master that reports no mode predates secure clusters.
     let report = status.as_ref().ok().map(|status| status.security.clone().unwrap_or_default());
     bundle.keep("security.txt", security(target, report.as_ref()).as_bytes());
     bundle.json("cluster/status.json", status);
-    bundle.ask(&line, "servers", &ServerList {});
-    bundle.ask(&line, "sessions", &SessionList {});
-    bundle.ask(&line, "policy", &Policy::default());
-    bundle.ask(&line, "scrub", &ScrubStatus {});
-    let heat = line.ask(&Heat { ino: None, most: CHUNKS });
+    bundle.call(&conn, "servers", &ServerList {});
+    bundle.call(&conn, "sessions", &SessionList {});
+    bundle.call(&conn, "policy", &Policy::default());
+    bundle.call(&conn, "scrub", &ScrubStatus {});
+    let heat = conn.call(&Heat { ino: None, most: CHUNKS });
     bundle.json("cluster/heat.json", heat.map(|report| report.shown()));
-    bundle.ask(&line, "changes", &ChunkChanges { most: CHANGES });
+    bundle.call(&conn, "changes", &ChunkChanges { most: CHANGES });
     // Last, because a 0.2.0 master closes the connection on this request.
-    bundle.ask(&line, "events", &Events { most: EVENTS });
+    bundle.call(&conn, "events", &Events { most: EVENTS });
 }
 
 /// Describes the cluster's security mode, and the identity with which the bundle was collected.
@@ -169,7 +170,7 @@ fn masters(target: &Target, bundle: &mut Bundle) {
     }
 }
 
-/// The options of this machine's daemons as they hold, and what their admin ports say.
+/// Collects the effective options of this machine's daemons, and the responses of their admin ports.
 fn daemons(etc: &Path, bundle: &mut Bundle) {
     let entries = fs::read_dir(etc.join("dfs")).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries
@@ -180,7 +181,7 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
         bundle.missing.push(format!("daemon configuration: no files in {}", etc.join("dfs").display()));
     }
     for name in names {
-        let (binary, usual, default_port) = match name.split('-').next() {
+        let (binary, default_admin, default_port) = match name.split('-').next() {
             Some("master") => ("dfs-master", Some("127.0.0.1"), port::MASTER_ADMIN),
             Some("chunkserver") => ("dfs-chunkserver", Some("127.0.0.1"), port::CHUNK_SERVER_ADMIN),
             Some("fuse") => ("dfs-fuse", None, port::MOUNT_ADMIN),
@@ -188,23 +189,23 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
             _ => continue,
         };
         let file = etc.join("dfs").join(format!("{name}.toml"));
-        let said = print_config(binary, &file)
+        let output = print_config(binary, &file)
             .and_then(|command| bundle.output(&format!("daemons/{name}/options.toml"), command));
-        let options = said.and_then(|text| Ok(toml::from_str::<Options>(&String::from_utf8_lossy(&text))?));
+        let options = output.and_then(|text| Ok(toml::from_str::<Options>(&String::from_utf8_lossy(&text))?));
         match options {
             Ok(Options { admin, data }) => {
                 if let Some(member) = data.map(|data| data.join("member.json")).filter(|file| file.exists()) {
                     bundle
                         .bytes(&format!("daemons/{name}/member.json"), fs::read(member).map_err(Into::into));
                 }
-                let Some(admin) = admin.as_deref().or(usual).filter(|admin| *admin != "off") else {
+                let Some(admin) = admin.as_deref().or(default_admin).filter(|admin| *admin != "off") else {
                     continue;
                 };
                 for page in ["metrics", "healthz", "readyz"] {
-                    let got = http_get(admin, default_port, page);
+                    let fetched = http_get(admin, default_port, page);
                     bundle.bytes(
                         &format!("daemons/{name}/{page}.txt"),
-                        got.with_context(|| format!("{name} at {admin}")),
+                        fetched.with_context(|| format!("{name} at {admin}")),
                     );
                 }
             }
@@ -213,7 +214,7 @@ fn daemons(etc: &Path, bundle: &mut Bundle) {
     }
 }
 
-/// The machine, its units and their logs.
+/// Collects the state of the machine, its units and their logs.
 fn machine(since: &str, bundle: &mut Bundle) {
     for file in [
         "/etc/os-release",
@@ -229,7 +230,7 @@ fn machine(since: &str, bundle: &mut Bundle) {
     let of_dfs = ["--all", "--no-pager", "dfs-*"];
     let programs: [(&str, &str, &[&str]); 10] = [
         ("uname.txt", "uname", &["-a"]),
-        // Without mounts of dfs: one whose cluster is away would keep it waiting.
+        // Excludes dfs mounts, which block while their cluster is unreachable.
         ("df.txt", "df", &["-lT", "-x", "fuse.dfs"]),
         ("df-inodes.txt", "df", &["-li", "-x", "fuse.dfs"]),
         ("lsblk.txt", "lsblk", &["-o", "NAME,SIZE,TYPE,FSTYPE,MOUNTPOINT,MODEL,ROTA,RO"]),
@@ -259,20 +260,20 @@ fn machine(since: &str, bundle: &mut Bundle) {
 }
 
 impl Bundle {
-    fn ask<R: Request>(&mut self, line: &Line, name: &str, request: &R)
+    fn call<R: Request>(&mut self, conn: &Connection, name: &str, request: &R)
     where
         R::Reply: Serialize,
     {
-        let said = line.ask(request);
-        self.json(&format!("cluster/{name}.json"), said);
+        let output = conn.call(request);
+        self.json(&format!("cluster/{name}.json"), output);
     }
 
-    fn json<T: Serialize>(&mut self, file: &str, said: anyhow::Result<T>) {
-        self.bytes(file, said.and_then(|said| Ok(serde_json::to_vec_pretty(&said)?)));
+    fn json<T: Serialize>(&mut self, file: &str, output: anyhow::Result<T>) {
+        self.bytes(file, output.and_then(|output| Ok(serde_json::to_vec_pretty(&output)?)));
     }
 
-    fn bytes(&mut self, file: &str, got: anyhow::Result<Vec<u8>>) {
-        match got {
+    fn bytes(&mut self, file: &str, fetched: anyhow::Result<Vec<u8>>) {
+        match fetched {
             Ok(bytes) => self.keep(file, &bytes),
             Err(error) => self.missing.push(format!("{file}: {error:#}")),
         }
@@ -291,38 +292,38 @@ impl Bundle {
         Ok(File::create_new(path)?)
     }
 
-    /// What a program prints, which is kept also where it fails.
+    /// Runs a program and returns its output. The output is archived even if the program fails.
     fn output(&mut self, file: &str, mut command: Command) -> anyhow::Result<Vec<u8>> {
         let mut raw = tempfile::tempfile()?;
         let mut child =
             command.stdin(Stdio::null()).stdout(raw.try_clone()?).stderr(raw.try_clone()?).spawn()?;
-        let ended = Deadline::after(PATIENCE).poll(|| Ok(child.try_wait()?))?;
+        let ended = Deadline::after(TIMEOUT).poll(|| Ok(child.try_wait()?))?;
         if ended.is_none() {
             child.kill()?;
         }
-        let mut said = Vec::new();
+        let mut output = Vec::new();
         raw.rewind()?;
-        raw.read_to_end(&mut said)?;
-        self.keep(file, &said);
+        raw.read_to_end(&mut output)?;
+        self.keep(file, &output);
         match ended {
-            Some(status) if status.success() => Ok(said),
+            Some(status) if status.success() => Ok(output),
             Some(status) => Err(anyhow!("{status}; its output is in the archive")),
-            None => Err(anyhow!("timed out after {} s", PATIENCE.as_secs())),
+            None => Err(anyhow!("timed out after {} s", TIMEOUT.as_secs())),
         }
     }
 }
 
-/// What an admin port of this machine answers.
+/// Returns the HTTP response of an admin port on this machine.
 fn http_get(admin: &str, default_port: u16, page: &str) -> anyhow::Result<Vec<u8>> {
     let mut connected = Err(std::io::ErrorKind::AddrNotAvailable.into());
     for addr in Endpoint::parse(admin, default_port)?.socket_addrs()? {
-        connected = connected.or_else(|_: std::io::Error| TcpStream::connect_timeout(&addr, PATIENCE));
+        connected = connected.or_else(|_: std::io::Error| TcpStream::connect_timeout(&addr, TIMEOUT));
     }
     let mut stream = connected?;
     let addr = stream.peer_addr()?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("GET /{page} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_MAX).read_to_end(&mut answer)?;
-    Ok(answer)
+    let mut response = Vec::new();
+    stream.take(RESPONSE_MAX).read_to_end(&mut response)?;
+    Ok(response)
 }

@@ -11,7 +11,7 @@ use dfs_proto::security::{ListCredentials, Revoke};
 use crate::connect::Target;
 use crate::credentials::{export, parse_id};
 use crate::output::{Table, Tone, date, print_json, say};
-use crate::secure::{admin_line, order};
+use crate::secure::{admin_connection, order};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -32,7 +32,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         Command::Create(args) => create::run(target, args),
         Command::List => list(target),
         Command::Revoke { id } => {
-            order(&admin_line(target)?, &Revoke::Token(*id))
+            order(&admin_connection(target)?, &Revoke::Token(*id))
                 .with_context(|| format!("cannot revoke token {id}"))?;
             if target.json {
                 return print_json(&serde_json::json!({ "revoked": id }));
@@ -44,7 +44,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
-    let mut tokens = admin_line(target)?.ask(&ListCredentials { from: None })?.tokens;
+    let mut tokens = admin_connection(target)?.call(&ListCredentials { from: None })?.tokens;
     tokens.sort_by_key(|token| token.expires_unix_s);
     if target.json {
         return print_json(&serde_json::json!({ "tokens": tokens }));

@@ -1,15 +1,15 @@
-//! `dfs top`: what the cluster moves now, on one screen: in all, each server, the busiest chunks.
+//! `dfs top`: shows the current traffic of the cluster, of each server and of the busiest chunks.
 
 use std::time::Duration;
 
 use dfs_proto::admin::{ClusterReport, ClusterStatus, Heat, HeatReport, ServerList, ServerReport, Traffic};
 
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::heat;
 use crate::master::health::is_up;
 use crate::output::{Table, Tone, bytes, escape_json, micros, on_terminal, say, utilisation};
 
-/// A server that is busier than this is worth a look.
+/// A server above this utilisation is highlighted.
 const BUSY_PERMILLE: u16 = 800;
 
 #[derive(Debug, clap::Args)]
@@ -25,8 +25,8 @@ pub(crate) struct Args {
     chunks: u32,
 }
 
-/// One look.
-struct Look {
+/// The data of one update.
+struct Update {
     status: ClusterReport,
     servers: Vec<ServerReport>,
     heat: HeatReport,
@@ -34,15 +34,15 @@ struct Look {
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let watched = on_terminal() && !target.json;
-    let looks = args.number.unwrap_or(if watched { u64::MAX } else { 1 });
-    for at in 0..looks {
+    let updates = args.number.unwrap_or(if watched { u64::MAX } else { 1 });
+    for at in 0..updates {
         if at > 0 {
             std::thread::sleep(args.delay);
         }
-        // Each by a connection of its own: a master that restarts in between is found again.
-        let look = look(&target.line(None)?, args.chunks)?;
+        // Each update has its own connection, so the command survives a master's restart between two.
+        let update = fetch(&target.connection(None)?, args.chunks)?;
         if target.json {
-            let Look { status, servers, heat } = &look;
+            let Update { status, servers, heat } = &update;
             let shown = serde_json::json!({ "status": status, "servers": servers, "heat": heat.shown() });
             println!("{}", escape_json(&shown.to_string()));
             continue;
@@ -52,30 +52,30 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         } else if at > 0 {
             println!();
         }
-        show(&look);
+        show(&update);
     }
     Ok(())
 }
 
-fn look(line: &Line, chunks: u32) -> anyhow::Result<Look> {
-    let status = line.ask(&ClusterStatus {})?;
-    let mut servers = line.ask(&ServerList {})?.servers;
+fn fetch(conn: &Connection, chunks: u32) -> anyhow::Result<Update> {
+    let status = conn.call(&ClusterStatus {})?;
+    let mut servers = conn.call(&ServerList {})?.servers;
     servers.retain(|server| !server.is_gone());
     servers.sort_by_key(|server| (server.up, std::cmp::Reverse(server.utilisation_permille)));
-    Ok(Look { status, servers, heat: line.ask(&Heat { ino: None, most: chunks })? })
+    Ok(Update { status, servers, heat: conn.call(&Heat { ino: None, most: chunks })? })
 }
 
-fn show(look: &Look) {
-    say!("{}", headline(look));
+fn show(update: &Update) {
+    say!("{}", headline(update));
     println!();
     let mut table =
         Table::new(&["SERVER", "BUSY", "IN", "OUT", "REQUESTS", "P50 LATENCY", "P99 LATENCY", "QUEUE"]);
-    for server in &look.servers {
+    for server in &update.servers {
         table.row(row(server));
     }
     table.print();
     println!();
-    heat::print(&look.heat);
+    heat::print(&update.heat);
 }
 
 fn row(server: &ServerReport) -> Vec<(String, Tone)> {
@@ -92,35 +92,35 @@ fn row(server: &ServerReport) -> Vec<(String, Tone)> {
         (rate(bytes_in_per_s), Tone::Plain),
         (rate(bytes_out_per_s), Tone::Plain),
         (format!("{requests_per_s}/s"), Tone::Plain),
-        (took(service_p50_us), Tone::Plain),
-        (took(service_p99_us), Tone::Plain),
+        (latency(service_p50_us), Tone::Plain),
+        (latency(service_p99_us), Tone::Plain),
         (server.queue.to_string(), Tone::Plain),
     ]
 }
 
-/// What all servers move, and what is not as it should be.
-fn headline(look: &Look) -> String {
-    let up = || look.servers.iter().filter(|server| server.up);
+/// Returns the total traffic and the cluster's problems.
+fn headline(update: &Update) -> String {
+    let up = || update.servers.iter().filter(|server| server.up);
     let sum = |of: fn(&Traffic) -> u64| up().map(|server| of(&server.traffic)).fold(0, u64::saturating_add);
     let mut words = vec![
         format!("in {}", rate(sum(|t| t.bytes_in_per_s))),
         format!("out {}", rate(sum(|t| t.bytes_out_per_s))),
         format!("{} requests/s", sum(|t| t.requests_per_s)),
-        format!("{} of {} servers up", up().count(), look.servers.len()),
-        format!("{} clients", look.status.sessions),
+        format!("{} of {} servers up", up().count(), update.servers.len()),
+        format!("{} clients", update.status.sessions),
     ];
-    if let Some(group) = &look.status.group {
+    if let Some(group) = &update.status.group {
         let up = group.masters.iter().filter(|master| is_up(master)).count();
         words.push(format!("{up} of {} masters up", group.masters.len()));
     }
     let counts = [
-        (look.status.chunks_below_goal, "chunks below goal"),
-        (look.status.chunks_recovering, "recovering"),
-        (look.status.chunks_unavailable, "unavailable"),
+        (update.status.chunks_below_goal, "chunks below goal"),
+        (update.status.chunks_recovering, "recovering"),
+        (update.status.chunks_unavailable, "unavailable"),
     ];
     words
         .extend(counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")));
-    words.extend(look.status.hold.iter().map(|why| format!("ON HOLD: {why}")));
+    words.extend(update.status.hold.iter().map(|why| format!("ON HOLD: {why}")));
     words.join(", ")
 }
 
@@ -128,7 +128,7 @@ fn rate(per_s: u64) -> String {
     format!("{}/s", bytes(per_s))
 }
 
-/// Of requests, of which there may have been none.
-fn took(us: u32) -> String {
+/// Formats a latency. Zero means that there were no requests.
+fn latency(us: u32) -> String {
     if us == 0 { "-".to_owned() } else { micros(us.into()) }
 }

@@ -76,7 +76,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 fn set(target: &Target, dir: &Location, keep: Keep) -> anyhow::Result<()> {
-    let set = dir.line.call(&SetTrash { dir: dir.directory()?, keep_s: keep.0 });
+    let set = dir.conn.call_protect(&SetTrash { dir: dir.directory()?, keep_s: keep.0 });
     set.with_context(|| format!("cannot set the retention of {}", dir.name()))?;
     let retention = Retention::fetch(dir)?;
     if target.json {
@@ -97,7 +97,7 @@ fn purge(target: &Target, location: &Location, yes: bool) -> anyhow::Result<()> 
     for (index, batch) in items.chunks(TRASH_BATCH).enumerate() {
         progress.at((index * TRASH_BATCH) as u64);
         let purged =
-            location.line.call(&PurgeTrash { ids: batch.iter().map(|item| item.entry.id).collect() });
+            location.conn.call_protect(&PurgeTrash { ids: batch.iter().map(|item| item.entry.id).collect() });
         purged.with_context(|| format!("cannot purge the trash of {path}"))?;
     }
     drop(progress);

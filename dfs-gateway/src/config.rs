@@ -126,7 +126,7 @@ impl Config {
         chosen.map(|(which, text)| Ok((which, which.endpoint(text)?))).collect()
     }
 
-    /// Validates what clap cannot, without using the network.
+    /// Makes the checks that clap cannot, without using the network.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         for (interface, endpoint) in self.endpoints()? {
             // Names are checked when they are bound.

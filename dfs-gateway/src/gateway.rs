@@ -1,4 +1,4 @@
-//! What the interfaces and the commands share: the connection to the cluster, the state and the limits.
+//! The shared context of the interfaces and the commands: the connection to the cluster, the state and the limits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

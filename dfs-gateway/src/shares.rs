@@ -64,7 +64,7 @@ impl Stored {
     }
 }
 
-/// What a new link allows.
+/// The permissions and lifetime of a new link.
 #[derive(Debug)]
 pub(crate) struct Terms {
     pub(crate) lifetime: Duration,

@@ -68,7 +68,7 @@ pub(crate) fn send(
     })
 }
 
-/// Returns what identifies the contents of a file: its inode, size and mtime.
+/// Returns the identity of a file's contents: its inode, size and mtime.
 pub(crate) fn version(file: &Metadata) -> (u64, u64, SystemTime) {
     (file.ino(), file.len(), file.modified())
 }

@@ -33,7 +33,7 @@ impl fmt::Display for Refused {
     }
 }
 
-/// The way to one cluster's leader. Clones share what they learn.
+/// The way to one cluster's leader. Clones share the members that they discover.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
     route: Route,
@@ -71,7 +71,7 @@ impl Leader {
     }
 }
 
-/// Returns whether authentication failed. Such errors say what to do.
+/// Returns whether authentication failed. Such errors include their remedy.
 pub(super) fn is_refusal(error: &DialError) -> bool {
     matches!(
         error,

@@ -39,7 +39,7 @@ impl fmt::Display for OutcomeUnknown {
 
 /// An open connection to the leader or to a chunk server.
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct Connection {
     runtime: Runtime,
     conn: RefCell<Conn>,
     /// The handshake of the first connection.
@@ -52,16 +52,16 @@ pub(crate) struct Line {
     registered_by: Cell<Deadline>,
 }
 
-impl Line {
+impl Connection {
     pub(super) fn new(
         runtime: Runtime,
         (conn, welcome): (Conn, Welcome),
         credential: Credential,
         leader: Option<Leader>,
         timeout: Duration,
-    ) -> Line {
+    ) -> Connection {
         let registered_by = Cell::new(Deadline::after(REGISTRATION));
-        Line {
+        Connection {
             runtime,
             conn: RefCell::new(conn),
             welcome,
@@ -113,40 +113,43 @@ impl Line {
     }
 
     /// Sends a request. After a failover it is sent again, unless it could then take effect twice.
-    pub(crate) fn ask<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
-        Ok(self.ask_for_bytes(request)?.0)
+    pub(crate) fn call<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+        Ok(self.call_with_payload(request)?.0)
     }
 
     /// Sends a request of [`dfs_proto::protect`], and repeats it while the master defers it.
-    pub(crate) fn call<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+    pub(crate) fn call_protect<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
         const TOO_OLD: &str =
             "this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master";
         ensure!(self.supports_groups(), TOO_OLD);
-        let give_up = Deadline::after(DEFERRED_MAX);
+        let deadline = Deadline::after(DEFERRED_MAX);
         loop {
-            let error = match self.ask(request) {
+            let error = match self.call(request) {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
             let is_deferred = cause_of(&error).and_then(Transient::of) == Some(Transient::Deferred);
             match status_of(&error) {
                 Some(Status::UnknownOp) => bail!(TOO_OLD),
-                _ if is_deferred && !give_up.passed() => std::thread::sleep(retry::PAUSE),
-                // The caller says what failed.
+                _ if is_deferred && !deadline.passed() => std::thread::sleep(retry::PAUSE),
+                // The caller adds the context.
                 _ if error.is::<RequestFailed>() => return Err(error.downcast::<CallError>()?.into()),
                 _ => return Err(error),
             }
         }
     }
 
-    /// Like [`Line::ask`], and also returns the reply's unverified payload.
-    pub(crate) fn ask_for_bytes<R: Request>(&self, request: &R) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
-        let mut give_up = None;
+    /// Like [`Connection::call`], and also returns the reply's unverified payload.
+    pub(crate) fn call_with_payload<R: Request>(
+        &self,
+        request: &R,
+    ) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
+        let mut deadline = None;
         let mut is_in_doubt = false;
         let mut closed_by = Vec::new();
         let timeout = retry::timeout(R::OP, self.timeout);
         loop {
-            let conn = self.connection().map_err(|error| with_doubt(error, is_in_doubt))?;
+            let conn = self.current().map_err(|error| with_doubt(error, is_in_doubt))?;
             let error = match self.runtime.block_on(conn.call(request, timeout)) {
                 Ok(reply) => return Ok((reply.body, reply.payload)),
                 Err(error) => error,
@@ -170,7 +173,7 @@ impl Line {
                 }
             }
             is_in_doubt |= was_lost && !only_reads(R::OP);
-            if give_up.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
+            if deadline.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
                 let error = anyhow!(error).context("request failed repeatedly; see `dfs master list`");
                 return Err(with_doubt(error, is_in_doubt));
             }
@@ -195,7 +198,7 @@ impl Line {
     }
 
     /// Returns the connection, after replacing it if it led to a former leader.
-    fn connection(&self) -> anyhow::Result<Conn> {
+    fn current(&self) -> anyhow::Result<Conn> {
         let is_closed = self.conn.borrow().is_closed();
         if let Some(leader) = self.leader().filter(|_| is_closed) {
             self.conn.replace(self.runtime.block_on(leader.connect())?.0);

@@ -62,13 +62,13 @@ pub(crate) struct Survey {
 
 enum Step {
     Resolved(Vec<PeerAddr>),
-    Asked(Endpoint, Box<Result<Reply, Failure>>),
+    Queried(Endpoint, Box<Result<Reply, Failure>>),
 }
 
 impl Survey {
     /// Asks all addresses of the route concurrently, and the members that the replies name.
     pub(super) fn run(route: &Route, until: Until) -> anyhow::Result<Survey> {
-        Ok(Survey { route: route.clone(), outcomes: Runtime::new()?.block_on(ask_all(route, until)) })
+        Ok(Survey { route: route.clone(), outcomes: Runtime::new()?.block_on(query_all(route, until)) })
     }
 
     pub(crate) fn replies(&self) -> impl Iterator<Item = &Reply> {
@@ -94,7 +94,7 @@ impl Survey {
     /// Returns the outcome at a member's advertised address.
     pub(crate) fn at(&self, member: &MasterReport) -> Option<&Result<Reply, Failure>> {
         let endpoint = endpoint_of(&member.address)?;
-        self.outcomes.iter().find(|(asked, _)| *asked == endpoint).map(|(_, outcome)| outcome)
+        self.outcomes.iter().find(|(queried, _)| *queried == endpoint).map(|(_, outcome)| outcome)
     }
 
     /// Returns the leader's report. Without one, combines the masters' own: a member is up if it replied.
@@ -129,22 +129,22 @@ fn combine(newest: &GroupReport, reports: &[&GroupReport]) -> GroupReport {
     combined
 }
 
-async fn ask_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Failure>)> {
+async fn query_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Failure>)> {
     let mut steps = JoinSet::new();
     // Each address of a configured name may be another master.
     for endpoint in route.masters.endpoints().iter().cloned() {
         steps.spawn(async move {
             match endpoint.resolve().await {
                 Ok(addrs) => Step::Resolved(addrs),
-                Err(error) => Step::Asked(endpoint, Box::new(Err(Failure::other(error)))),
+                Err(error) => Step::Queried(endpoint, Box::new(Err(Failure::other(error)))),
             }
         });
     }
-    let (mut asked, mut outcomes) = (Vec::new(), Vec::new());
+    let (mut queried, mut outcomes) = (Vec::new(), Vec::new());
     while let Some(step) = steps.join_next().await {
         let (named, cluster): (Vec<Endpoint>, _) = match step.expect("a step does not panic") {
             Step::Resolved(addrs) => (addrs.into_iter().map(Endpoint::Literal).collect(), None),
-            Step::Asked(endpoint, outcome) => {
+            Step::Queried(endpoint, outcome) => {
                 let reply = outcome.as_ref().as_ref().ok().cloned();
                 outcomes.push((endpoint, *outcome));
                 let Some(Reply { report: Some(report), cluster, .. }) = reply else { continue };
@@ -158,12 +158,12 @@ async fn ask_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Fa
             }
         };
         for endpoint in named {
-            if !asked.contains(&endpoint) {
-                asked.push(endpoint.clone());
+            if !queried.contains(&endpoint) {
+                queried.push(endpoint.clone());
                 let credential = route.credential.clone();
                 steps.spawn(async move {
-                    let outcome = ask(&endpoint, &credential, cluster).await;
-                    Step::Asked(endpoint, Box::new(outcome))
+                    let outcome = query(&endpoint, &credential, cluster).await;
+                    Step::Queried(endpoint, Box::new(outcome))
                 });
             }
         }
@@ -171,7 +171,7 @@ async fn ask_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Fa
     outcomes
 }
 
-async fn ask(
+async fn query(
     endpoint: &Endpoint,
     credential: &Credential,
     cluster: Option<ClusterId>,

@@ -1,4 +1,4 @@
-//! Identifies what still uses a damaged chunk: a live file, a snapshot or the trash.
+//! Identifies the remaining user of a damaged chunk: a live file, a snapshot or the trash.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use dfs_proto::ids::Ino;
 use dfs_proto::protect::ListTrash;
 use dfs_proto::units::ChunkIndex;
 
-use crate::connect::Line;
+use crate::connect::Connection;
 
 /// Paths are from the root of the filesystem.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,12 +23,12 @@ pub(super) enum Holder {
 }
 
 /// Returns the holder of each inode.
-pub(super) fn holders(line: &Line, inos: impl Iterator<Item = Ino>) -> BTreeMap<Ino, Holder> {
-    let mut all: BTreeMap<Ino, Holder> = inos.map(|ino| (ino, holder(line, ino))).collect();
+pub(super) fn holders(conn: &Connection, inos: impl Iterator<Item = Ino>) -> BTreeMap<Ino, Holder> {
+    let mut all: BTreeMap<Ino, Holder> = inos.map(|ino| (ino, holder(conn, ino))).collect();
     let mut from = Some(0);
     while let Some(at) = from.filter(|_| all.values().any(|holder| *holder == Holder::Deleted)) {
         // A monitor may not list the trash, and an older master has none.
-        let Ok(page) = line.ask(&ListTrash { dir: Ino::ROOT, rest: Vec::new(), from: at }) else { break };
+        let Ok(page) = conn.call(&ListTrash { dir: Ino::ROOT, rest: Vec::new(), from: at }) else { break };
         for entry in page.entries {
             if let Some(holder @ Holder::Deleted) = all.get_mut(&entry.ino) {
                 *holder = Holder::Trash([b"/", &entry.path[..]].concat());
@@ -39,8 +39,8 @@ pub(super) fn holders(line: &Line, inos: impl Iterator<Item = Ino>) -> BTreeMap<
     all
 }
 
-fn holder(line: &Line, ino: Ino) -> Holder {
-    match line.ask(&FileInfo { ino, from: ChunkIndex(u64::MAX) }) {
+fn holder(conn: &Connection, ino: Ino) -> Holder {
+    match conn.call(&FileInfo { ino, from: ChunkIndex(u64::MAX) }) {
         Ok(report) if report.attr.nlink == 0 => Holder::Deleted,
         Ok(report) if report.path.is_empty() => Holder::Unknown,
         Ok(report) if ino.is_in_snapshot() => Holder::Snapshot(report.path.into_vec()),

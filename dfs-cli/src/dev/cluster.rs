@@ -1,9 +1,9 @@
-//! A dev cluster: its directory, what it was asked to be, and its processes.
+//! A dev cluster: its directory, its specification and its processes.
 //!
 //! ```text
-//! DIR/dev.json   what it is (Spec) and where its processes listen
-//! DIR/master     the master's log and snapshots        DIR/csN/disk, disk2, ...  a chunk server's disks
-//! DIR/run        pid files, port files, Unix sockets   DIR/log       what the processes say
+//! DIR/dev.json   the specification (Spec)
+//! DIR/master     the master's log and checkpoints      DIR/csN/disk, disk2, ...  a chunk server's disks
+//! DIR/run        pid files, port files, Unix sockets   DIR/log       the processes' logs
 //! DIR/admin.credential   with --secure                 DIR/credentials/NAME      the credential of a process
 //! DIR/gateway    the password, key and token file of the gateway's account
 //! ```
@@ -28,18 +28,18 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::credentials::admin_credential;
 pub(crate) use self::gateway::Access;
-use self::masters::is_made;
+use self::masters::is_created;
 use crate::dev::member::{Member, Selector};
-use crate::dev::process::{Daemon, dfs_write};
+use crate::dev::process::{Daemon, write_atomically};
 use dfs_proto::words::in_words;
 
 const SPEC: &str = "dev.json";
-/// How long a process may take until it serves: a master replays its log, a server reads its headers.
-const READY: Duration = Duration::from_secs(60);
+/// The time limit for startup, in which a master replays its log and a server reads its chunk headers.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a process may take to stop after SIGTERM; each daemon's own bound is 10 s.
-const STOPPED: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the cluster was asked to be.
+/// The cluster's specification, from the options of `dfs dev up`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Spec {
     #[serde(default = "one")]
@@ -96,7 +96,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// The cluster that is under `dir`.
+    /// Loads the cluster under `dir`.
     pub(crate) fn load(dir: &Path) -> anyhow::Result<Cluster> {
         let dir = std::path::absolute(dir)?;
         let file = dir.join(SPEC);
@@ -107,10 +107,10 @@ impl Cluster {
         Ok(Cluster { dir, spec })
     }
 
-    /// What the cluster in `dir` was the last time; none where none was made.
-    pub(crate) fn made(dir: &Path) -> anyhow::Result<Option<Spec>> {
-        // One whose master could not even be made is a new one.
-        if !is_made(dir) {
+    /// Returns the stored specification, or `None` if no cluster was created in `dir`.
+    pub(crate) fn stored_spec(dir: &Path) -> anyhow::Result<Option<Spec>> {
+        // A cluster whose master could not be initialised counts as new.
+        if !is_created(dir) {
             return Ok(None);
         }
         Cluster::load(dir).map(|cluster| Some(cluster.spec))
@@ -120,7 +120,7 @@ impl Cluster {
         self.spec.mount.as_deref()
     }
 
-    /// Makes the directory ready for `spec`.
+    /// Prepares the directory for `spec`.
     pub(crate) fn prepare(dir: &Path, spec: Spec) -> anyhow::Result<Cluster> {
         let dir = std::path::absolute(dir)?;
         let cluster = Cluster { dir, spec };
@@ -136,12 +136,12 @@ impl Cluster {
                 cluster.dir.display()
             );
         }
-        dfs_write(&cluster.dir.join(SPEC), &serde_json::to_vec_pretty(&cluster.spec)?)?;
+        write_atomically(&cluster.dir.join(SPEC), &serde_json::to_vec_pretty(&cluster.spec)?)?;
         cluster.number_first_master()?;
         Ok(cluster)
     }
 
-    /// Starts everything; on a failure what was started is stopped again.
+    /// Starts all processes. After a failure, stops those that have started.
     pub(crate) fn up(&self) -> anyhow::Result<()> {
         let mut others = self.members().into_iter().filter(|member| !member.is_master());
         let started = self.start_masters().and_then(|()| others.try_for_each(|member| self.start(member)));
@@ -174,7 +174,7 @@ impl Cluster {
     pub(crate) fn kill(&self, member: Member) -> anyhow::Result<()> {
         let daemon = self.known(member)?;
         daemon.signal(Signal::KILL)?;
-        if daemon.wait_gone(STOPPED)? {
+        if daemon.wait_gone(STOP_TIMEOUT)? {
             Ok(())
         } else {
             bail!("{member} did not exit after SIGKILL; it may be blocked on disk I/O")
@@ -184,12 +184,15 @@ impl Cluster {
     pub(crate) fn stop(&self, member: Member) -> anyhow::Result<()> {
         let daemon = self.known(member)?;
         daemon.signal(Signal::TERM)?;
-        // A paused process would never see it.
+        // A paused process would never handle the signal.
         daemon.signal(Signal::CONT).ok();
-        if daemon.wait_gone(STOPPED)? {
+        if daemon.wait_gone(STOP_TIMEOUT)? {
             return Ok(());
         }
-        eprintln!("dfs: {}", daemon.failure(&format!("did not stop within {STOPPED:?} and will be killed")));
+        eprintln!(
+            "dfs: {}",
+            daemon.failure(&format!("did not stop within {STOP_TIMEOUT:?} and will be killed"))
+        );
         self.kill(member)
     }
 
@@ -233,7 +236,7 @@ impl Cluster {
         Some(text.trim().to_owned())
     }
 
-    /// Where a process has its admin port.
+    /// Returns the address of a process's admin port.
     pub(crate) fn admin_addr(&self, member: Member) -> anyhow::Result<String> {
         let file = self.admin_file(&self.known(member)?.name);
         let text = std::fs::read_to_string(&file).with_context(|| {
@@ -245,7 +248,7 @@ impl Cluster {
         Ok(text.trim().to_owned())
     }
 
-    /// In the order of starting.
+    /// Returns the processes in start order.
     pub(crate) fn members(&self) -> Vec<Member> {
         let mut all = self.masters();
         all.extend((1..=self.spec.servers).map(Member::Server));
@@ -286,7 +289,7 @@ impl Cluster {
         self.dir.join(format!("run/{name}.admin"))
     }
 
-    /// An admin port for the process, unless its options have one.
+    /// Returns the options for an admin port, unless `options` already has them.
     fn admin(&self, name: &str, options: &[String]) -> Vec<OsString> {
         if options.iter().any(|option| option.starts_with("--admin")) {
             return Vec::new();
@@ -295,8 +298,8 @@ impl Cluster {
         words(&[&"--admin", &"127.0.0.1:0", &"--admin-port-file", &file])
     }
 
-    /// Where a process listens: where it did before (others know it there), else its port of the base, else one that is
-    /// free.
+    /// Returns a process's listen address. In order of preference: its previous one, which its peers know; the port `n`
+    /// above the base port; a free port.
     fn listen(&self, name: &str, n: u16) -> anyhow::Result<String> {
         if let Some(addr) = self.addr_of(name) {
             return Ok(addr);
@@ -332,21 +335,21 @@ impl Cluster {
         self.serve(daemon, args, &self.spec.cs_options)
     }
 
-    /// Starts a daemon that tells its address in a file once it is ready.
+    /// Starts a daemon that writes its address to a file once it is ready.
     fn serve(&self, daemon: &Daemon, mut args: Vec<OsString>, more: &[String]) -> anyhow::Result<()> {
-        let told = self.dir.join(format!("run/{}.ready", daemon.name));
-        if told.exists() {
-            std::fs::remove_file(&told)?;
+        let ready_file = self.dir.join(format!("run/{}.ready", daemon.name));
+        if ready_file.exists() {
+            std::fs::remove_file(&ready_file)?;
         }
-        args.extend(words(&[&"--port-file", &told]));
+        args.extend(words(&[&"--port-file", &ready_file]));
         args.extend(self.admin(&daemon.name, more));
         args.extend(more.iter().map(OsString::from));
         let child = daemon.spawn(&args)?;
-        let addr = daemon.wait_ready(child, READY, || {
-            let text = std::fs::read_to_string(&told).unwrap_or_default();
+        let addr = daemon.wait_ready(child, START_TIMEOUT, || {
+            let text = std::fs::read_to_string(&ready_file).unwrap_or_default();
             Ok((!text.trim().is_empty()).then_some(text))
         })?;
-        dfs_write(&self.port_file(&daemon.name), addr.trim().as_bytes())
+        write_atomically(&self.port_file(&daemon.name), addr.trim().as_bytes())
     }
 
     fn start_mount(&self, daemon: &Daemon) -> anyhow::Result<()> {
@@ -365,19 +368,19 @@ impl Cluster {
         args.extend(self.admin(&daemon.name, &[]));
         let full = std::fs::canonicalize(at)?;
         let child = daemon.spawn(&args)?;
-        daemon.wait_ready(child, READY, || Ok(is_mounted(&full)?.then_some(())))
+        daemon.wait_ready(child, START_TIMEOUT, || Ok(is_mounted(&full)?.then_some(())))
     }
 }
 
-/// Ports below this are other programs' by custom.
+/// Lower ports conventionally belong to other services.
 const PORTS_FROM: u16 = 10_000;
-/// Where the kernel takes ports for connections from, as it comes; it can be told otherwise.
+/// The start of the kernel's default range of ephemeral ports.
 const EPHEMERAL_FROM: u16 = 32_768;
-/// Ports that are tried.
+/// The most ports that are tried.
 const PORTS_TRIED: u64 = 200;
 
-/// A port that nobody listens at. It is not one of those that the kernel gives to connections: while a process is down
-/// that is started again, one of them could have its port. Any, if none is found.
+/// Returns a free port, or 0 (any port) if none is found. It avoids the ephemeral range, where an outgoing connection
+/// could take the port of a process that is restarting.
 fn free_port() -> u16 {
     let draw = |_| RandomState::new().build_hasher().finish() % u64::from(EPHEMERAL_FROM - PORTS_FROM);
     let ports = (0..PORTS_TRIED).map(draw).filter_map(|at| PORTS_FROM.checked_add(u16::try_from(at).ok()?));
@@ -393,7 +396,7 @@ fn is_mounted(at: &Path) -> anyhow::Result<bool> {
     Ok(crate::mounts::all()?.iter().any(|mount| mount.at == at && mount.fs_type.starts_with("fuse")))
 }
 
-/// Takes a dead mount away: what a killed daemon leaves.
+/// Unmounts the dead mount that a killed client leaves behind.
 fn clear_mount_point(at: &Path) -> anyhow::Result<()> {
     let at: PathBuf = std::path::absolute(at)?.components().collect();
     while is_mounted(&at)? {

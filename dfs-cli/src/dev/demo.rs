@@ -53,7 +53,7 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
         cluster.mount().with_context(|| format!("the demo needs a mount; run `{up} --mount PATH`"))?;
     let not_running = || format!("the cluster is not running or not mounted; run `{up}`");
     let target = cluster.target().with_context(not_running)?;
-    let servers = target.ask(&ShowGoal { ino: Ino::ROOT }, None).with_context(not_running)?.servers;
+    let servers = target.call(&ShowGoal { ino: Ino::ROOT }, None).with_context(not_running)?.servers;
     target.inode_of(mount).with_context(not_running)?;
     ensure!(
         servers >= 2,
@@ -84,7 +84,7 @@ fn say(line: &str) -> anyhow::Result<()> {
 
 /// Saves and returns the policy to restore. That is the current one, unless a killed demo left its own in force.
 fn save_policy(target: &Target, saved: &Path, dir: &Path) -> anyhow::Result<Policy> {
-    let current = target.ask(&Policy::default(), None)?.set;
+    let current = target.call(&Policy::default(), None)?.set;
     if current == demo_policy() && saved.exists() {
         return serde_json::from_reader(File::open(saved)?)
             .with_context(|| format!("cannot read {}", saved.display()));
@@ -96,7 +96,7 @@ fn save_policy(target: &Target, saved: &Path, dir: &Path) -> anyhow::Result<Poli
 }
 
 fn set_policy(target: &Target, policy: &Policy) -> anyhow::Result<()> {
-    match target.ask(policy, None)?.refused {
+    match target.call(policy, None)?.refused {
         Some(why) => bail!("the master refused the policy: {why}"),
         None => Ok(()),
     }
@@ -125,7 +125,7 @@ impl<'a> Demo<'a> {
         _ = std::fs::remove_dir(mount.join(DEMO_DIR));
         let dir = tempfile::Builder::new().prefix(DEMO_DIR).rand_bytes(0).tempdir_in(mount)?;
         let ino = target.inode_of(dir.path())?;
-        target.ask(&SetGoal { ino, goal: Goal { goal: Some(goal), max: None }, below: None }, None)?;
+        target.call(&SetGoal { ino, goal: Goal { goal: Some(goal), max: None }, below: None }, None)?;
         let path = dir.path().join("hot");
         let mut file = File::create(&path)?;
         std::io::copy(&mut std::io::repeat(b'x').take(FILE_BYTES as u64), &mut file)?;
@@ -181,7 +181,7 @@ impl<'a> Demo<'a> {
     /// Prints the policy's new events and the chunk's current state.
     fn print_row(&mut self) -> anyhow::Result<ChunkExplained> {
         ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
-        let chunk = self.target.ask(&ExplainChunk::At(self.ino, ChunkIndex(0)), None)?;
+        let chunk = self.target.call(&ExplainChunk::At(self.ino, ChunkIndex(0)), None)?;
         for (_, event) in chunk.past.iter().skip(self.events_shown) {
             say(&format!("      > {}", printable(event)))?;
         }

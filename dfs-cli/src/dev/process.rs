@@ -1,5 +1,5 @@
-//! One daemon of a dev cluster: started in the background with its output in a log file, known by a pid
-//! file. A pid is believed only while the process behind it runs the binary that we started.
+//! One daemon of a dev cluster. It runs in the background with a log file and a pid file. A pid is trusted only while
+//! its process runs the expected binary.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -15,11 +15,11 @@ use crate::clock::Deadline;
 use crate::output::{shown, warn};
 use crate::progress::Progress;
 
-/// A daemon to be, or being, run.
+/// A daemon, which need not be running.
 #[derive(Debug)]
 pub(crate) struct Daemon {
     pub(crate) name: String,
-    /// Name of the binary.
+    /// The binary's file name.
     pub(crate) binary: &'static str,
     pub(crate) pid_file: PathBuf,
     pub(crate) log_file: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// The live process, if there is one.
+    /// Returns the daemon's pid if it is running.
     pub(crate) fn pid(&self) -> anyhow::Result<Option<Pid>> {
         let text = match std::fs::read_to_string(&self.pid_file) {
             Ok(text) => text,
@@ -39,8 +39,8 @@ impl Daemon {
         Ok(runs(pid, self.binary).then_some(pid))
     }
 
-    /// Starts the binary with its output going to the log, in a process group of its own so that a Ctrl-C
-    /// at the terminal doesn't reach it.
+    /// Starts the binary with its output in the log. It gets its own process group, so that Ctrl-C at the terminal does
+    /// not reach it.
     pub(crate) fn spawn(&self, args: &[OsString]) -> anyhow::Result<Child> {
         let binary = find(self.binary)?;
         let log = File::options().create(true).append(true).open(&self.log_file);
@@ -55,19 +55,19 @@ impl Daemon {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", binary.display()))?;
-        dfs_write(&self.pid_file, child.id().to_string().as_bytes())?;
+        write_atomically(&self.pid_file, child.id().to_string().as_bytes())?;
         Ok(child)
     }
 
-    /// Waits until `ready` says so; fails with the log's last lines when the process ends before.
+    /// Waits until `ready` returns a value. If the process exits first, prints the end of its log and fails.
     pub(crate) fn wait_ready<T>(
         &self,
         mut child: Child,
-        patience: Duration,
+        timeout: Duration,
         mut ready: impl FnMut() -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
         let _waiting = Progress::show(format!("starting {}", self.name));
-        let found = Deadline::after(patience).poll(|| {
+        let found = Deadline::after(timeout).poll(|| {
             if let Some(found) = ready()? {
                 return Ok(Some(found));
             }
@@ -76,19 +76,19 @@ impl Daemon {
             }
             Ok(None)
         })?;
-        found.ok_or_else(|| self.failure(&format!("is not ready after {patience:?}")))
+        found.ok_or_else(|| self.failure(&format!("is not ready after {timeout:?}")))
     }
 
-    /// Sends a signal to the process; an error when it does not run.
+    /// Sends a signal to the process. Fails if it is not running.
     pub(crate) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let pid = self.pid()?.ok_or_else(|| anyhow!("{} is not running", self.name))?;
         rustix::process::kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
-    /// Waits until the process is gone. Whether it went.
-    pub(crate) fn wait_gone(&self, patience: Duration) -> anyhow::Result<bool> {
+    /// Waits for the process to exit, and returns whether it did.
+    pub(crate) fn wait_gone(&self, timeout: Duration) -> anyhow::Result<bool> {
         let _waiting = Progress::show(format!("stopping {}", self.name));
-        let gone = Deadline::after(patience).poll(|| Ok(self.pid()?.is_none().then_some(())))?;
+        let gone = Deadline::after(timeout).poll(|| Ok(self.pid()?.is_none().then_some(())))?;
         Ok(gone.is_some())
     }
 
@@ -102,37 +102,37 @@ impl Daemon {
     }
 }
 
-/// Whether `pid` runs `binary` and anything of it is alive. Its first thread alone does not tell: that one is a zombie at
-/// once, while another that waits for a disk still holds the files and ports of all.
+/// Returns whether `pid` runs `binary` and has a live thread. The main thread is not enough: it becomes a zombie at
+/// once, while a thread that is blocked on a disk still holds the process's files and ports.
 fn runs(pid: Pid, binary: &str) -> bool {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())) else { return false };
     let stats: Vec<String> = threads
         .flatten()
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
         .collect();
-    // "PID (comm) STATE ...": comm is cut to 15 bytes and may hold anything, so look from the last ')'.
+    // "PID (comm) STATE ...": comm is truncated to 15 bytes and may contain any character, so split at the last ')'.
     let fields = stats.iter().filter_map(|stat| {
         let (head, tail) = stat.rsplit_once(')')?;
         Some((head.split_once('(')?.1, tail.trim_start().chars().next()?))
     });
-    let cut = &binary[..binary.len().min(15)];
+    let expected = &binary[..binary.len().min(15)];
     let mut ours = false;
     let mut alive = false;
     for (comm, state) in fields {
-        ours |= comm == cut;
+        ours |= comm == expected;
         alive |= !matches!(state, 'Z' | 'X');
     }
     ours && alive
 }
 
-/// Has a daemon print the options that its file comes to.
+/// Returns the command with which a daemon prints the effective options of its configuration file.
 pub(crate) fn print_config(binary: &str, file: &Path) -> anyhow::Result<Command> {
     let mut command = Command::new(find(binary)?);
     command.args((binary == "dfs-master").then_some("run")).arg("--config").arg(file).arg("--print-config");
     Ok(command)
 }
 
-/// The binary beside this one, else from PATH.
+/// Finds a binary beside this one, or else in PATH.
 pub(crate) fn find(binary: &str) -> anyhow::Result<PathBuf> {
     let beside = std::env::current_exe()?.with_file_name(binary);
     if beside.is_file() {
@@ -143,8 +143,8 @@ pub(crate) fn find(binary: &str) -> anyhow::Result<PathBuf> {
     found.ok_or_else(|| anyhow!("cannot find {binary} at {} or in PATH; install it", beside.display()))
 }
 
-/// Writes a small run-time file whole: pid files and the like are read by others while we write.
-pub(crate) fn dfs_write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+/// Replaces a small run-time file atomically, because other processes read pid and address files concurrently.
+pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     use std::io::Write;
     let temp = path.with_extension("tmp");
     let mut file = File::create(&temp).with_context(|| temp.display().to_string())?;

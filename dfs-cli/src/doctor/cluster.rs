@@ -1,4 +1,4 @@
-//! What the master says of itself and of its servers.
+//! Checks the master's reports on itself and on the chunk servers.
 
 use dfs_proto::admin::{ClusterReport, ClusterStatus, ServerList, ServerReports};
 use dfs_proto::conn::CallError;
@@ -11,7 +11,7 @@ use crate::secure::summary::{Statement, statements};
 use crate::status::protection;
 
 /// Checks the cluster, and returns its status if the master provided it.
-pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterReport> {
+pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterReport> {
     let keyring = match target.addr(None).and_then(|_| target.credential()) {
         Ok(credential) => credential.keyring,
         Err(error) => {
@@ -19,13 +19,13 @@ pub(super) fn look(target: &Target, findings: &mut Findings) -> Option<ClusterRe
             return None;
         }
     };
-    let asked = target.ask(&ClusterStatus {}, None).and_then(|status| {
-        let servers = target.ask(&ServerList {}, None)?;
+    let replies = target.call(&ClusterStatus {}, None).and_then(|status| {
+        let servers = target.call(&ServerList {}, None)?;
         Ok((status, servers))
     });
-    match asked {
+    match replies {
         Ok((status, servers)) => {
-            judge(&status, &servers, env!("CARGO_PKG_VERSION"), findings);
+            evaluate(&status, &servers, env!("CARGO_PKG_VERSION"), findings);
             record(status.protection.iter().flat_map(protection::statements), "protection", findings);
             record(status.security.iter().flat_map(statements), "security", findings);
             if let Some(group) = &status.group {
@@ -81,7 +81,7 @@ fn record(statements: impl Iterator<Item = Statement>, page: &str, findings: &mu
     }
 }
 
-fn judge(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: &mut Findings) {
+fn evaluate(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: &mut Findings) {
     match &status.hold {
         Some(why) => findings.wrong(
             "master",
@@ -102,7 +102,7 @@ fn judge(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: 
     if versions.iter().all(|(_, version)| *version == ours) {
         findings.good("versions", format!("all {ours} (master and chunk servers; clients are not checked)"));
     } else {
-        let found: Vec<String> = versions.iter().map(|(who, version)| format!("{who} {version}")).collect();
+        let found: Vec<String> = versions.iter().map(|(name, version)| format!("{name} {version}")).collect();
         findings.advice(
             "versions",
             found.join(", "),
@@ -110,26 +110,26 @@ fn judge(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: 
         );
     }
     for server in servers.servers.iter().filter(|server| !server.is_gone()) {
-        let what = format!("server {}", server.name);
+        let subject = format!("server {}", server.name);
         let failed = server.disks.iter().find_map(|disk| Some((&disk.path, disk.failed.as_ref()?)));
         match failed {
             _ if server.waiting => {
-                findings.advice(&what, "is waiting for the master's hold to end", "run `dfs recover`")
+                findings.advice(&subject, "is waiting for the master's hold to end", "run `dfs recover`")
             }
             _ if !server.up && server.maintenance_ms.is_some() => {
-                findings.good(&what, "is down for maintenance")
+                findings.good(&subject, "is down for maintenance")
             }
             _ if !server.up => findings.wrong(
-                &what,
+                &subject,
                 "is down",
                 "start the server, or remove it if it is lost; see docs/guide/operations.md",
             ),
             Some((path, why)) => findings.wrong(
-                &what,
+                &subject,
                 format!("disk {path} failed: {why}"),
                 "replace the disk; see docs/guide/operations.md",
             ),
-            None => findings.good(&what, "is up with no failed disks"),
+            None => findings.good(&subject, "is up with no failed disks"),
         }
     }
     // Servers cannot report their replicas during a hold.
@@ -157,7 +157,7 @@ fn chunks(status: &ClusterReport, findings: &mut Findings) {
         ),
     ];
     match worst.into_iter().find(|(count, ..)| *count > 0) {
-        Some((count, what, todo)) => findings.wrong("chunks", format!("{count} {what}"), todo),
+        Some((count, subject, todo)) => findings.wrong("chunks", format!("{count} {subject}"), todo),
         None => findings.good("chunks", format!("all {} at their goal", status.chunks)),
     }
 }

@@ -1,4 +1,4 @@
-//! What the files of chunk servers under systemd name: that the server takes the file, and that its unit may use the disks.
+//! Checks that each chunk server's configuration file is valid, and that its systemd unit can use its disks.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
@@ -16,19 +16,19 @@ use super::{Findings, processes};
 use crate::dev::print_config;
 use crate::output::bytes;
 
-/// Where the unit may write without being told.
-const USUAL: &str = "/srv/dfs";
+/// The unit may write here without a drop-in.
+const DEFAULT_DISK_DIR: &str = "/srv/dfs";
 const UNIT: &str = "dfs-chunkserver@";
 const USER: &str = "dfs-chunkserver";
 
-/// File systems that lack what the chunk store asks for, by their magic numbers.
-const UNFIT: [(u64, &str); 4] =
+/// The magic numbers of filesystems that lack features that the chunk store needs.
+const UNSUPPORTED: [(u64, &str); 4] =
     [(0x0102_1994, "tmpfs"), (0x794c_7630, "overlayfs"), (0x6969, "NFS"), (0x6573_5546, "FUSE")];
 
 /// The magic number of ext4, which has no reflinks.
 const EXT4: u64 = 0xEF53;
 
-/// What is looked at of the options that hold.
+/// The effective options that are checked.
 #[derive(Deserialize)]
 struct Options {
     #[serde(default)]
@@ -36,29 +36,33 @@ struct Options {
     listen: String,
 }
 
-/// Of a disk's label.
+/// The part of a disk's label that is checked.
 #[derive(Deserialize)]
 struct Label {
     cluster: ClusterId,
 }
 
-pub(super) fn look(etc: &Path, status: Option<&ClusterReport>, findings: &mut Findings) {
+pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut Findings) {
     let cluster = status.map(|status| status.cluster);
     let user = user(etc);
     for (name, file) in files(&etc.join("dfs")) {
-        let what = file.display().to_string();
+        let subject = file.display().to_string();
         let Options { disk: disks, listen } = match options("dfs-chunkserver", &file) {
             Ok(options) => options,
             Err(error) => {
-                findings.wrong(&what, error.to_string(), "correct the file; the server cannot start with it");
+                findings.wrong(
+                    &subject,
+                    error.to_string(),
+                    "correct the file; the server cannot start with it",
+                );
                 continue;
             }
         };
-        findings.good(&what, format!("is valid (disks: {})", disks.len()));
+        findings.good(&subject, format!("is valid (disks: {})", disks.len()));
         processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER, findings);
         let writable = writable(etc, &name);
         for disk in disks {
-            of_disk(&name, &disk, user, &writable, cluster, findings);
+            check_disk(&name, &disk, user, &writable, cluster, findings);
             if let Some(status) = status {
                 check_reflinks(&disk, status, findings);
             }
@@ -66,7 +70,7 @@ pub(super) fn look(etc: &Path, status: Option<&ClusterReport>, findings: &mut Fi
     }
 }
 
-/// The files of instances, by their names.
+/// Returns each instance's name and configuration file.
 fn files(dir: &Path) -> Vec<(String, PathBuf)> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<(String, PathBuf)> = entries
@@ -80,17 +84,17 @@ fn files(dir: &Path) -> Vec<(String, PathBuf)> {
     files
 }
 
-/// As the daemon itself reads them.
+/// Returns a file's options as the daemon itself parses them.
 pub(super) fn options<T: DeserializeOwned>(daemon: &str, file: &Path) -> anyhow::Result<T> {
-    let said = print_config(daemon, file)?.output()?;
-    if !said.status.success() {
-        let why = String::from_utf8_lossy(&said.stderr);
+    let output = print_config(daemon, file)?.output()?;
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr);
         anyhow::bail!("{}", why.trim_start_matches(&format!("{daemon}: ")).trim());
     }
-    Ok(toml::from_str(std::str::from_utf8(&said.stdout)?)?)
+    Ok(toml::from_str(std::str::from_utf8(&output.stdout)?)?)
 }
 
-fn of_disk(
+fn check_disk(
     name: &str,
     disk: &Path,
     user: Option<u32>,
@@ -98,34 +102,34 @@ fn of_disk(
     cluster: Option<ClusterId>,
     findings: &mut Findings,
 ) {
-    let what = format!("disk {}", disk.display());
+    let subject = format!("disk {}", disk.display());
     let meta = match std::fs::metadata(disk) {
         Ok(meta) => meta,
         Err(error) => {
             return findings.wrong(
-                &what,
+                &subject,
                 error.to_string(),
                 "mount the disk, or remove it from the configuration",
             );
         }
     };
-    if let Some(fs) = unfit(disk) {
-        return findings.wrong(&what, format!("is on {fs}"), "use an ext4 or XFS filesystem");
+    if let Some(fs) = unsupported_filesystem(disk) {
+        return findings.wrong(&subject, format!("is on {fs}"), "use an ext4 or XFS filesystem");
     }
     if !writable.iter().any(|dir| disk.starts_with(dir)) {
         let todo =
             format!("run `systemctl edit {UNIT}{name}` and add [Service] ReadWritePaths={}", disk.display());
-        return findings.wrong(&what, "is read-only for the systemd unit", &todo);
+        return findings.wrong(&subject, "is read-only for the systemd unit", &todo);
     }
     if let Some(user) = user.filter(|user| *user != meta.uid()) {
         let todo = format!("mount the disk, then run `chown {USER}: {}`", disk.display());
-        return findings.wrong(&what, format!("belongs to user {}, not {user}", meta.uid()), &todo);
+        return findings.wrong(&subject, format!("belongs to user {}, not {user}", meta.uid()), &todo);
     }
     match (label(disk), cluster) {
         (Some(label), Some(cluster)) if label.cluster != cluster => {
             let found = format!("belongs to cluster {}, but the master serves {cluster}", label.cluster);
             return findings.wrong(
-                &what,
+                &subject,
                 found,
                 "correct `master` in the configuration, or use an empty disk",
             );
@@ -135,9 +139,9 @@ fn of_disk(
     let above = disk.parent().and_then(|dir| std::fs::metadata(dir).ok());
     if above.is_some_and(|above| above.dev() == meta.dev()) {
         let todo = "mount a dedicated disk; other applications can fill a shared filesystem";
-        return findings.advice(&what, "is not a mount point", todo);
+        return findings.advice(&subject, "is not a mount point", todo);
     }
-    findings.good(&what, "is usable");
+    findings.good(&subject, "is usable");
 }
 
 /// Warns about a disk without reflinks if the cluster uses snapshots.
@@ -167,18 +171,18 @@ fn magic(disk: &Path) -> Option<u64> {
     u64::try_from(rustix::fs::statfs(disk).ok()?.f_type).ok()
 }
 
-fn unfit(disk: &Path) -> Option<&'static str> {
+fn unsupported_filesystem(disk: &Path) -> Option<&'static str> {
     let kind = magic(disk)?;
-    UNFIT.iter().find(|(magic, _)| *magic == kind).map(|(_, name)| *name)
+    UNSUPPORTED.iter().find(|(magic, _)| *magic == kind).map(|(_, name)| *name)
 }
 
 fn label(disk: &Path) -> Option<Label> {
     serde_json::from_slice(&std::fs::read(disk.join("disk.json")).ok()?).ok()
 }
 
-/// Directories that the instance's unit may write to, with its drop-ins.
+/// Returns the directories that the instance's unit may write to, including those of its drop-ins.
 fn writable(etc: &Path, name: &str) -> Vec<PathBuf> {
-    let mut dirs = vec![PathBuf::from(USUAL)];
+    let mut dirs = vec![PathBuf::from(DEFAULT_DISK_DIR)];
     for unit in [format!("{UNIT}{name}.service.d"), format!("{UNIT}.service.d")] {
         let drop_ins =
             std::fs::read_dir(etc.join("systemd/system").join(unit)).into_iter().flatten().flatten();
@@ -207,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drop_ins_say_where_a_unit_may_write() {
+    fn drop_ins_add_writable_paths() {
         let unit = "[Service]\nReadWritePaths=-/data/a +/data/b\n  ReadWritePaths=/c\n#ReadWritePaths=/d\n";
         assert_eq!(paths(unit), ["/data/a", "/data/b", "/c"].map(PathBuf::from));
     }

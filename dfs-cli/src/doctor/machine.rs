@@ -1,4 +1,4 @@
-//! The kernel, its clock, and the mounts of this machine.
+//! Checks this machine's FUSE support, clock and mounts.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
@@ -9,10 +9,10 @@ use super::Findings;
 use crate::mounts::{Mount, of_dfs};
 use crate::output::shown;
 
-/// A mount that is well answers in a fraction of it.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// A healthy mount responds in a fraction of this time.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn look(etc: &Path, findings: &mut Findings) {
+pub(super) fn check(etc: &Path, findings: &mut Findings) {
     fuse(etc, findings);
     clock(findings);
     mounts(findings);
@@ -43,7 +43,7 @@ fn fuse(etc: &Path, findings: &mut Findings) {
 }
 
 fn clock(findings: &mut Findings) {
-    // SAFETY: all zeros is a request to read, and the kernel writes into what is ours.
+    // SAFETY: a zeroed `timex` is a read-only request, and the kernel writes only into that local.
     let (state, timex) = unsafe {
         let mut timex: libc::timex = std::mem::zeroed();
         (libc::adjtimex(&raw mut timex), timex)
@@ -61,26 +61,26 @@ fn clock(findings: &mut Findings) {
 
 fn mounts(findings: &mut Findings) {
     for Mount { at, .. } in of_dfs().unwrap_or_default() {
-        let what = format!("mount {}", shown(&at));
-        match answers(at) {
-            Some(Ok(())) => findings.good(&what, "is responding"),
+        let subject = format!("mount {}", shown(&at));
+        match probe(at) {
+            Some(Ok(())) => findings.good(&subject, "is responding"),
             Some(Err(error)) => findings.wrong(
-                &what,
+                &subject,
                 error.to_string(),
                 "check the client's log; if dfs-fuse has exited, run `umount -l` and mount again",
             ),
             None => findings.wrong(
-                &what,
-                format!("no response within {} s", PATIENCE.as_secs()),
+                &subject,
+                format!("no response within {} s", TIMEOUT.as_secs()),
                 "run `dfs status` to check the master and the chunk servers",
             ),
         }
     }
 }
 
-/// A mount whose cluster is away answers when it is back, and its caller waits as long.
-fn answers(at: PathBuf) -> Option<std::io::Result<()>> {
-    let (answer, answered) = channel();
-    thread::spawn(move || answer.send(std::fs::read_dir(at).map(drop)));
-    answered.recv_timeout(PATIENCE).ok()
+/// Opens the mount's root on another thread, because the call blocks while the cluster is unreachable.
+fn probe(at: PathBuf) -> Option<std::io::Result<()>> {
+    let (sender, receiver) = channel();
+    thread::spawn(move || sender.send(std::fs::read_dir(at).map(drop)));
+    receiver.recv_timeout(TIMEOUT).ok()
 }

@@ -58,39 +58,45 @@ fn quorum(report: &GroupReport, findings: &mut Findings) {
 }
 
 fn state(member: &MasterReport, findings: &mut Findings) {
-    let what = format!("master {}", label(member));
+    let subject = format!("master {}", label(member));
     match (fault(member), member.role) {
         (Some(fault), _) if !is_up(member) => {
-            findings.wrong(&what, fault, &format!("start it, or replace it if it is lost; {GUIDE}"));
+            findings.wrong(&subject, fault, &format!("start it, or replace it if it is lost; {GUIDE}"));
         }
-        (Some(fault), _) if member.trouble.is_some() => findings.wrong(&what, fault, "read its log"),
+        (Some(fault), _) if member.trouble.is_some() => findings.wrong(&subject, fault, "read its log"),
         (Some(fault), _) => {
             let behind =
                 member.behind.map(|records| format!(", {records} records behind")).unwrap_or_default();
-            findings.advice(&what, fault + &behind, "if this persists, check its disk and its network link");
+            findings.advice(
+                &subject,
+                fault + &behind,
+                "if this persists, check its disk and its network link",
+            );
         }
         (None, MasterRole::Learner) => {
             let todo = "learners are promoted only when that makes the number of voters 3 or 5";
-            findings.advice(&what, "is a learner and does not vote", todo);
+            findings.advice(&subject, "is a learner and does not vote", todo);
         }
-        (None, MasterRole::Leader) => findings.good(&what, "is the leader"),
-        (None, MasterRole::Follower) => findings.good(&what, "is a follower and up to date"),
+        (None, MasterRole::Leader) => findings.good(&subject, "is the leader"),
+        (None, MasterRole::Follower) => findings.good(&subject, "is a follower and up to date"),
     }
 }
 
 fn reachability(member: &MasterReport, survey: &Survey, findings: &mut Findings) {
-    let (what, at) = (format!("port of master {}", label(member)), &member.address);
+    let (subject, at) = (format!("port of master {}", label(member)), &member.address);
     let todo = "check that it runs, the firewall, and that its `advertise` leads to it from every machine";
     match survey.at(member) {
         Some(Ok(reply)) if reply.report.as_ref().is_some_and(|report| report.me == member.id) => {
-            findings.good(&what, format!("{at} is reachable from this machine"));
+            findings.good(&subject, format!("{at} is reachable from this machine"));
         }
-        Some(Ok(_)) => findings.wrong(&what, format!("{at} leads to another process"), todo),
+        Some(Ok(_)) => findings.wrong(&subject, format!("{at} leads to another process"), todo),
         Some(Err(why)) if why.is_refusal => {
-            findings.advice(&what, format!("not checked: {why}"), NEEDS_CREDENTIAL)
+            findings.advice(&subject, format!("not checked: {why}"), NEEDS_CREDENTIAL)
         }
-        Some(Err(why)) => findings.wrong(&what, why.to_string(), todo),
-        None => findings.advice(&what, "not checked: the members changed meanwhile", "run the command again"),
+        Some(Err(why)) => findings.wrong(&subject, why.to_string(), todo),
+        None => {
+            findings.advice(&subject, "not checked: the members changed meanwhile", "run the command again")
+        }
     }
 }
 
@@ -156,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lagging_member_is_a_warning_and_a_faulty_one_an_error() {
+    fn lagging_member_is_a_warning_and_faulty_one_an_error() {
         let mut member =
             MasterReport { catching_up: true, behind: Some(700), ..group("F").masters.remove(0) };
         let expected = (Level::Advice, "is catching up, 700 records behind".to_owned());

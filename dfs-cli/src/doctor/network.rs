@@ -9,7 +9,7 @@ use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::status::Status;
 
 use super::{Findings, NEEDS_CREDENTIAL};
-use crate::connect::{Line, Refused, chunk_server};
+use crate::connect::{Connection, Refused, chunk_server};
 
 const REMEDY: &str =
     "check the firewall, and that the server's `advertise` leads to that server from every machine";
@@ -30,14 +30,14 @@ pub(super) fn check(
 ) {
     servers.sort_by(|one, other| one.name.cmp(&other.name));
     let reach = |server: &ServerReport| {
-        let (line, _) = chunk_server(&server.addr.tcp, Some(cluster), keyring)?;
+        let (conn, _) = chunk_server(&server.addr.tcp, Some(cluster), keyring)?;
         anyhow::ensure!(
-            line.name() == server.name,
+            conn.name() == server.name,
             "{} leads to the server {}",
             server.addr.tcp,
-            line.name()
+            conn.name()
         );
-        Ok(Reached { boot: line.boot(), peers: probe(&line, &servers) })
+        Ok(Reached { boot: conn.boot(), peers: probe(&conn, &servers) })
     };
     let replies: Vec<anyhow::Result<Reached>> = thread::scope(|scope| {
         let threads: Vec<_> = servers.iter().map(|server| scope.spawn(move || reach(server))).collect();
@@ -45,22 +45,22 @@ pub(super) fn check(
     });
     let boots: Vec<Option<BootId>> = replies.iter().map(|reply| reply.as_ref().ok()?.boot).collect();
     for (server, reply) in servers.iter().zip(replies) {
-        let (what, at) = (format!("port of {}", server.name), &server.addr.tcp);
+        let (subject, at) = (format!("port of {}", server.name), &server.addr.tcp);
         match reply {
             // The admin of the leader's Unix socket is unknown to chunk servers.
             Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
-                findings.advice(&what, "not checked: this command has no credential", NEEDS_CREDENTIAL);
+                findings.advice(&subject, "not checked: this command has no credential", NEEDS_CREDENTIAL);
             }
-            Err(error) => findings.wrong(&what, format!("{error:#}"), REMEDY),
+            Err(error) => findings.wrong(&subject, format!("{error:#}"), REMEDY),
             Ok(Reached { boot, .. }) if boots.iter().filter(|other| **other == boot).count() > 1 => {
                 findings.wrong(
-                    &what,
+                    &subject,
                     format!("{at} and another server's address lead to the same process"),
                     REMEDY,
                 );
             }
             Ok(reached) => {
-                findings.good(&what, format!("{at} is reachable from this machine"));
+                findings.good(&subject, format!("{at} is reachable from this machine"));
                 if servers.len() > 1 {
                     judge_peers(server, reached, &servers, &boots, findings);
                 }
@@ -69,11 +69,11 @@ pub(super) fn check(
     }
 }
 
-fn probe(line: &Line, servers: &[&ServerReport]) -> anyhow::Result<Vec<Result<BootId, String>>> {
+fn probe(conn: &Connection, servers: &[&ServerReport]) -> anyhow::Result<Vec<Result<BootId, String>>> {
     let mut results = Vec::new();
     for batch in servers.chunks(PROBES_MAX) {
         let servers = batch.iter().map(|server| server.addr.num).collect();
-        results.extend(line.ask(&ProbePeers { servers })?.results);
+        results.extend(conn.call(&ProbePeers { servers })?.results);
     }
     anyhow::ensure!(results.len() == servers.len(), "the reply omits servers");
     Ok(results)
@@ -86,16 +86,16 @@ fn judge_peers(
     boots: &[Option<BootId>],
     findings: &mut Findings,
 ) {
-    let what = format!("peers of {}", server.name);
+    let subject = format!("peers of {}", server.name);
     let results = match reached.peers {
         Ok(results) => results,
         Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
             let todo =
                 "upgrade the server: this version also cannot replicate to servers that advertise a name";
-            return findings.advice(&what, "not checked: the server is too old for this check", todo);
+            return findings.advice(&subject, "not checked: the server is too old for this check", todo);
         }
         Err(error) => {
-            return findings.wrong(&what, format!("not checked: {error:#}"), "read the server's log");
+            return findings.wrong(&subject, format!("not checked: {error:#}"), "read the server's log");
         }
     };
     let mut all_reached = true;
@@ -108,9 +108,9 @@ fn judge_peers(
             Err(why) => why,
         };
         all_reached = false;
-        findings.wrong(&what, format!("cannot reach {} at {}: {why}", peer.name, peer.addr.tcp), REMEDY);
+        findings.wrong(&subject, format!("cannot reach {} at {}: {why}", peer.name, peer.addr.tcp), REMEDY);
     }
     if all_reached {
-        findings.good(&what, "reaches all other servers that are up");
+        findings.good(&subject, "reaches all other servers that are up");
     }
 }

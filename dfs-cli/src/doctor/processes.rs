@@ -1,4 +1,4 @@
-//! What daemons need of this machine besides disks: ports that are theirs, and enough descriptors.
+//! Checks the daemons' ports and file descriptor limits.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
@@ -9,8 +9,8 @@ use serde::Deserialize;
 
 use super::Findings;
 
-/// Programs whose processes are looked at, and how many files each may have to open on a busy machine: what its unit gives it, but
-/// for a chunk server, which goes on with fewer and opens them again and again.
+/// The programs to check, with the descriptor limit that each needs on a busy machine. That is the limit of its unit,
+/// except for a chunk server, which works with fewer by reopening files.
 const DAEMONS: [(&str, u64); 6] = [
     ("dfs-master", 4_096),
     ("dfs-chunkserver", 65_536),
@@ -20,17 +20,17 @@ const DAEMONS: [(&str, u64); 6] = [
     ("mount.fuse.dfs", 4_096),
 ];
 
-/// A process that uses so many of ten of its descriptors is soon out of them.
-const NEARLY_ALL: u64 = 8;
+/// A process that uses this many tenths of its descriptors is about to run out.
+const FULL_TENTHS: u64 = 8;
 
-/// What is looked at of a master's options.
+/// The master's options that are checked.
 #[derive(Deserialize)]
 struct Master {
     data: PathBuf,
     listen: String,
 }
 
-/// The port of the master that was made on this machine, if one was.
+/// Checks the port of this machine's master, if one was initialised.
 pub(super) fn master(etc: &Path, findings: &mut Findings) {
     let file = etc.join("dfs/master.toml");
     if !file.exists() {
@@ -49,30 +49,30 @@ pub(super) fn master(etc: &Path, findings: &mut Findings) {
     }
 }
 
-/// Whether `daemon`, whose options are in `file`, has or can have the port that it is to listen on. The port itself is not tried: a
-/// daemon that starts at this moment would not get it.
+/// Checks that `daemon`, which is configured in `file`, has or can get its listen port. It does not bind the port,
+/// because a daemon that starts at that moment would fail.
 pub(super) fn port(daemon: &str, file: &Path, listen: &str, default_port: u16, findings: &mut Findings) {
-    let what = format!("port {listen}");
+    let subject = format!("port {listen}");
     let listen = match local_addr(listen, default_port) {
         Ok(addr) => addr,
         Err(error) => {
             let todo = format!("set `listen` to a local address in {}", file.display());
-            return findings.wrong(&what, error.to_string(), &todo);
+            return findings.wrong(&subject, error.to_string(), &todo);
         }
     };
     let Some(socket) = listening_socket(listen.port()) else {
         let todo =
             format!("{} configures a {daemon} that is not running; start it if needed", file.display());
-        return findings.advice(&what, "has no listener", &todo);
+        return findings.advice(&subject, "has no listener", &todo);
     };
     match owner(socket) {
-        Some((_, name)) if name == daemon => findings.good(&what, format!("is in use by {daemon}")),
+        Some((_, name)) if name == daemon => findings.good(&subject, format!("is in use by {daemon}")),
         Some((pid, name)) => findings.wrong(
-            &what,
+            &subject,
             format!("is in use by {name}, process {pid}"),
             &format!("stop that process, or change `listen` in {}", file.display()),
         ),
-        None => findings.advice(&what, "is in use", "run as root to identify the process"),
+        None => findings.advice(&subject, "is in use", "run as root to identify the process"),
     }
 }
 
@@ -98,14 +98,14 @@ fn socket_tables() -> impl Iterator<Item = String> {
     ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(|path| std::fs::read_to_string(path).ok())
 }
 
-/// The process that has a socket.
+/// Returns the process that has the socket open.
 fn owner(socket: u64) -> Option<(u32, String)> {
     let link = format!("socket:[{socket}]");
-    let has_it = |pid: u32| {
+    let has_socket = |pid: u32| {
         let open = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         open.filter_map(|fd| std::fs::read_link(fd.path()).ok()).any(|at| at.as_os_str() == link.as_str())
     };
-    processes().find(|(pid, _)| has_it(*pid))
+    processes().find(|(pid, _)| has_socket(*pid))
 }
 
 /// Returns the inode of the table's first socket that listens on `port`.
@@ -118,12 +118,12 @@ fn listeners(table: &str, port: u16) -> impl Iterator<Item = (u32, u64)> {
     let wanted = format!(":{port:04X}");
     table.lines().filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_it = fields.get(1)?.ends_with(&wanted) && *fields.get(3)? == "0A";
-        is_it.then(|| fields.get(7)?.parse().ok().zip(fields.get(9)?.parse().ok())).flatten()
+        let is_listener = fields.get(1)?.ends_with(&wanted) && *fields.get(3)? == "0A";
+        is_listener.then(|| fields.get(7)?.parse().ok().zip(fields.get(9)?.parse().ok())).flatten()
     })
 }
 
-/// All processes, with the names of their programs.
+/// Returns all processes with their program names.
 pub(crate) fn processes() -> impl Iterator<Item = (u32, String)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| {
@@ -133,27 +133,27 @@ pub(crate) fn processes() -> impl Iterator<Item = (u32, String)> {
     })
 }
 
-/// Whether daemons that run here may open as many files as they may have to.
+/// Checks that the running daemons may open enough files.
 pub(super) fn limits(findings: &mut Findings) {
     for (pid, name) in processes() {
         let Some((_, wanted)) = DAEMONS.iter().find(|(daemon, _)| *daemon == name) else { continue };
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default();
         let Some(limit) = open_files(&limits) else { continue };
-        // Another user's are not shown.
+        // The descriptors of another user's process are not visible.
         let open = std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as u64;
-        let (what, found) = (format!("{name} {pid}"), format!("has {open} of {limit} files open"));
+        let (subject, found) = (format!("{name} {pid}"), format!("has {open} of {limit} files open"));
         let todo = "raise the limit with LimitNOFILE= in the systemd unit, or with `ulimit -n`";
-        if open.saturating_mul(10) >= limit.saturating_mul(NEARLY_ALL) {
-            findings.wrong(&what, found, todo);
+        if open.saturating_mul(10) >= limit.saturating_mul(FULL_TENTHS) {
+            findings.wrong(&subject, found, todo);
         } else if limit < *wanted {
-            findings.advice(&what, format!("{found}; a limit of {wanted} is recommended"), todo);
+            findings.advice(&subject, format!("{found}; a limit of {wanted} is recommended"), todo);
         } else {
-            findings.good(&what, found);
+            findings.good(&subject, found);
         }
     }
 }
 
-/// The limit that holds, of `/proc/PID/limits`.
+/// Returns the soft limit from `/proc/PID/limits`.
 fn open_files(limits: &str) -> Option<u64> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     match line.split_whitespace().next()? {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_listener_of_a_port_is_found() {
+    fn finds_the_listener_of_a_port() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
             0: 0100007F:24B8 00000000:0000 01 00000000:00000000 00:00000000 00000000     0        0 11 1 0\n   \
             1: 0100007F:24B8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0\n";
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_read() {
+    fn parses_the_open_file_limit() {
         let limits = "Limit  Soft Limit  Hard Limit  Units\nMax open files            1024                 4096     files\n";
         assert_eq!(open_files(limits), Some(1024));
         assert_eq!(open_files(""), None);

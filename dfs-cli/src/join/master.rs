@@ -95,11 +95,11 @@ fn register(
     master.args(["join", &format!("--master={masters}"), &format!("--name={name}"), "--data"]).arg(&dir.0);
     master.args(args.advertise.as_ref().map(|address| format!("--advertise={address}")));
     let output = master.stdin(Stdio::null()).output().context("cannot start dfs-master")?;
-    let [said, complaint] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     ensure!(
         output.status.success(),
         "{}; the credential is stored, so repeat this command with the same token once that is solved",
-        complaint.trim().trim_start_matches("dfs-master: ")
+        stderr.trim().trim_start_matches("dfs-master: ")
     );
-    Ok(said.trim().to_owned())
+    Ok(stdout.trim().to_owned())
 }

@@ -37,7 +37,7 @@ pub(crate) fn hears_same_voters(before: &GroupReport, now: &GroupReport) -> bool
     now.voters().all(|voter| is_up(voter) || !before.voters().any(|old| old.id == voter.id && is_up(old)))
 }
 
-/// Returns the number of voters that are up, and what follows from it.
+/// Returns the number of voters that are up, and the consequence.
 pub(crate) fn summary(report: &GroupReport) -> String {
     let (voters, up) = (report.voters().count(), report.voters().filter(|voter| is_up(voter)).count());
     let consequence = match (leader(report), report.failures_tolerated()) {
@@ -113,14 +113,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_hand_over_waits_only_for_voters_that_were_up() {
+    fn hand_over_waits_only_for_voters_that_were_up() {
         assert!(!hears_same_voters(&group("FFL"), &group("fLF")));
         assert!(hears_same_voters(&group("FFL"), &group("FLF")));
         assert!(hears_same_voters(&group("fFLN"), &group("fLFn")));
     }
 
     #[test]
-    fn the_summary_counts_only_voters() {
+    fn summary_counts_only_voters() {
         for (members, expected) in [
             ("LN", "1 of 1 voters up; no failure is tolerated"),
             ("LFFn", "3 of 3 voters up; 1 failure is tolerated"),

@@ -9,16 +9,16 @@ use dfs_proto::words::printable;
 use serde_json::json;
 
 use crate::clock::Deadline;
-use crate::connect::{Line, Target};
+use crate::connect::{Connection, Target};
 use crate::output::{Table, Tone, confirm, print_json};
 use crate::status::require_upgraded_master;
 
 /// Servers register again after a hold ends. The list is incomplete until they have.
 const REGISTER_WITHIN: Duration = Duration::from_secs(10);
 
-fn fetch(line: &Line) -> anyhow::Result<Vec<UnknownChunk>> {
+fn fetch(conn: &Connection) -> anyhow::Result<Vec<UnknownChunk>> {
     Deadline::after(REGISTER_WITHIN).poll(|| {
-        let status = line.ask(&ClusterStatus {})?;
+        let status = conn.call(&ClusterStatus {})?;
         if status.hold.is_some() {
             bail!("the master is on hold, so its metadata may be out of date; run `dfs recover` first");
         }
@@ -26,7 +26,7 @@ fn fetch(line: &Line) -> anyhow::Result<Vec<UnknownChunk>> {
     })?;
     let (mut chunks, mut next) = (Vec::new(), Some(ChunkId(0)));
     while let Some(from) = next {
-        let batch = line.ask(&ListUnknown { from })?;
+        let batch = conn.call(&ListUnknown { from })?;
         chunks.extend(batch.chunks);
         next = batch.next;
     }
@@ -35,9 +35,9 @@ fn fetch(line: &Line) -> anyhow::Result<Vec<UnknownChunk>> {
 
 pub(super) fn list(target: &Target) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs recover --list-unknown")?;
-    let line = target.line(None)?;
-    let chunks = fetch(&line)?;
-    let servers = line.ask(&ServerList {})?.servers;
+    let conn = target.connection(None)?;
+    let chunks = fetch(&conn)?;
+    let servers = conn.call(&ServerList {})?.servers;
     for server in servers.iter().filter(|server| !server.up && !server.is_gone()) {
         eprintln!("dfs: server {} is down, so the list may be incomplete", printable(&server.name));
     }
@@ -63,7 +63,7 @@ pub(super) fn list(target: &Target) -> anyhow::Result<()> {
 
 pub(super) fn delete(target: &Target, yes: bool, force: bool) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs recover --delete-unknown")?;
-    let chunks = fetch(&target.line(None)?)?;
+    let chunks = fetch(&target.connection(None)?)?;
     let (count, replicas) = (chunks.len(), chunks.iter().map(|chunk| chunk.servers.len()).sum::<usize>());
     if !yes && count > 0 {
         println!("{count} unknown chunks have {replicas} replicas; `dfs recover --list-unknown` lists them.");
@@ -76,7 +76,7 @@ pub(super) fn delete(target: &Target, yes: bool, force: bool) -> anyhow::Result<
     for (at, batch) in chunks.chunks(UNKNOWN_BATCH).enumerate() {
         let failed = || format!("cannot delete {} of {count} unknown chunks", count - at * UNKNOWN_BATCH);
         let request = DeleteUnknown { chunks: batch.iter().map(|entry| entry.chunk).collect(), force };
-        let report = target.ask(&request, None).with_context(failed)?;
+        let report = target.call(&request, None).with_context(failed)?;
         if let Some(why) = report.refused {
             bail!("{}: {why}", failed());
         }

@@ -41,7 +41,7 @@ pub(super) fn run(target: &Target, data: Option<&Path>) -> anyhow::Result<ExitCo
         Some(master) => master.address(),
         None => target.addr(None).context("the master must be running")?.to_string(),
     };
-    let status = Target::at(&masters, Path::new(NONE)).ask(&ClusterStatus {}, None)?;
+    let status = Target::at(&masters, Path::new(NONE)).call(&ClusterStatus {}, None)?;
     ensure!(
         status.cluster == cluster,
         "{} belongs to cluster {cluster}, but {masters} serves cluster {}; start its master, or check --master",
@@ -66,7 +66,7 @@ pub(super) fn run(target: &Target, data: Option<&Path>) -> anyhow::Result<ExitCo
 fn local_leader(target: &Target, local: &[LocalMaster]) -> anyhow::Result<MasterDir> {
     const HINT: &str = "run this on the leader's machine, as root or as the master's user, or use --data";
     ensure!(!local.is_empty(), "no master is running here; {HINT}");
-    let status = target.ask(&ClusterStatus {}, None)?;
+    let status = target.call(&ClusterStatus {}, None)?;
     let leader = status.group.as_ref().and_then(|group| group.leader);
     let own = local.iter().filter(|master| master.dir.cluster().is_ok_and(|id| id == Some(status.cluster)));
     let best = own.max_by_key(|master| master.dir.member().ok() == leader);
@@ -99,7 +99,7 @@ fn wait_until_logged(admin: &Target) -> anyhow::Result<()> {
     let deadline = Deadline::after(LOGGED_MAX);
     loop {
         // The master refuses TLS until it has noticed the files.
-        let cause = match admin.line(None).and_then(|line| report(&line)) {
+        let cause = match admin.connection(None).and_then(|conn| report(&conn)) {
             Ok(report) if report.mode != Mode::Open => return Ok(()),
             Ok(_) => String::new(),
             Err(error) => format!(" ({error:#})"),

@@ -10,7 +10,7 @@ const NAMED: usize = 5;
 pub(crate) struct Statement {
     pub(crate) label: &'static str,
     pub(crate) text: String,
-    /// What to do, if this is a warning.
+    /// The remedy, if this is a warning.
     pub(crate) remedy: Option<&'static str>,
 }
 

@@ -1,4 +1,4 @@
-//! `dfs server drain` and `undrain`: emptying a server, and how far that is.
+//! `dfs server drain` and `undrain`: empties a server and shows the progress.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use dfs_proto::admin::{DrainServer, ServerList, ServerReport, ServerStake};
 use dfs_proto::ids::ServerNum;
 use dfs_proto::words::printable;
 
-use super::LOOK_EVERY;
+use super::POLL_INTERVAL;
 use crate::clock::Stopwatch;
 use crate::connect::Target;
 use crate::output::{bytes, span};
 use crate::progress::Progress;
 
-/// An estimate of less than this long a look says little.
+/// An estimate from a shorter observation is unreliable.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) fn begin(target: &Target, server: &ServerReport, force: bool) -> anyhow::Result<()> {
-    order(target, server, true, force)?;
-    let server = look(target, server)?;
+    send(target, server, true, force)?;
+    let server = fetch(target, server)?;
     println!("{} is being drained: {}", printable(&server.name), left(&server, None));
     Ok(())
 }
@@ -27,7 +27,7 @@ pub(super) fn begin(target: &Target, server: &ServerReport, force: bool) -> anyh
 /// 0.2.0 drain the old number after replacing a server.
 pub(super) fn accept_unlisted(target: &Target, number: &str) -> bool {
     let Ok(server) = number.strip_prefix('s').unwrap_or(number).parse().map(ServerNum) else { return false };
-    let reply = target.ask(&DrainServer { server, drain: true, force: true }, None);
+    let reply = target.call(&DrainServer { server, drain: true, force: true }, None);
     let accepted = reply.is_ok_and(|report| report.refused.is_none());
     if accepted {
         println!("{server} is drained: it is safe to remove");
@@ -36,15 +36,15 @@ pub(super) fn accept_unlisted(target: &Target, number: &str) -> bool {
 }
 
 pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
-    order(target, server, false, false)?;
+    send(target, server, false, false)?;
     println!("{} accepts replicas again and currently holds {}", printable(&server.name), server.replicas);
     Ok(())
 }
 
-fn order(target: &Target, server: &ServerReport, drain: bool, force: bool) -> anyhow::Result<()> {
+fn send(target: &Target, server: &ServerReport, drain: bool, force: bool) -> anyhow::Result<()> {
     let verb = if drain { "drain" } else { "undrain" };
     let report = target
-        .ask(&DrainServer { server: server.addr.num, drain, force }, None)
+        .call(&DrainServer { server: server.addr.num, drain, force }, None)
         .with_context(|| format!("cannot {verb} {}", server.name))?;
     match report.refused {
         Some(why) => bail!("cannot {verb} {}: {why}", server.name),
@@ -52,21 +52,21 @@ fn order(target: &Target, server: &ServerReport, drain: bool, force: bool) -> an
     }
 }
 
-fn look(target: &Target, server: &ServerReport) -> anyhow::Result<ServerReport> {
-    let servers = target.ask(&ServerList {}, None)?.servers;
+fn fetch(target: &Target, server: &ServerReport) -> anyhow::Result<ServerReport> {
+    let servers = target.call(&ServerList {}, None)?.servers;
     // A removed server leaves the list once it is empty.
     let empty =
         || ServerReport { replicas: 0, draining: true, removable: true, stake: None, ..server.clone() };
     Ok(servers.into_iter().find(|report| report.addr.num == server.addr.num).unwrap_or_else(empty))
 }
 
-/// Says how far it is until nothing counts on it.
+/// Shows the progress until the server can be removed.
 pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
-    let (watch, first) = (Stopwatch::start(), look(target, server)?.replicas);
+    let (watch, first) = (Stopwatch::start(), fetch(target, server)?.replicas);
     let mut last = (0, String::new());
     let progress = Progress::of(format!("draining {}", printable(&server.name)), first);
     loop {
-        let report = look(target, server)?;
+        let report = fetch(target, server)?;
         if !report.draining {
             bail!("the drain of {} was cancelled", server.name);
         }
@@ -82,21 +82,24 @@ pub(super) fn follow(target: &Target, server: &ServerReport) -> anyhow::Result<(
             return Ok(());
         }
         let estimate = estimate(first, report.replicas, watch.elapsed());
-        let stops = what_stops(&report).unwrap_or_default();
+        let obstacles = describe_obstacles(&report).unwrap_or_default();
         progress.at(first.saturating_sub(report.replicas));
-        // What stops it is said once where the rest is seen.
-        let news =
-            if progress.is_seen() { last.1 != stops } else { last != (report.replicas, stops.clone()) };
-        if news {
-            let lines = [left(&report, estimate), stops.clone()];
+        // With a visible progress bar, print only when the obstacles change.
+        let has_changed = if progress.is_visible() {
+            last.1 != obstacles
+        } else {
+            last != (report.replicas, obstacles.clone())
+        };
+        if has_changed {
+            let lines = [left(&report, estimate), obstacles.clone()];
             lines.iter().flat_map(|text| text.lines()).for_each(|line| progress.print(line));
         }
-        last = (report.replicas, stops);
-        std::thread::sleep(LOOK_EVERY);
+        last = (report.replicas, obstacles);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// As fast as until now.
+/// Estimates the remaining time from the average rate so far.
 fn estimate(first: u64, now: u64, took: Duration) -> Option<Duration> {
     let done = u32::try_from(first.checked_sub(now)?).ok().filter(|done| *done > 0)?;
     let left = u32::try_from(now).ok()?;
@@ -111,8 +114,8 @@ fn left(server: &ServerReport, estimate: Option<Duration>) -> String {
     format!("{} replicas left{size}{about}", server.replicas)
 }
 
-/// What can't go on by itself, in words.
-fn what_stops(server: &ServerReport) -> Option<String> {
+/// Describes the chunks that cannot move at present, with the reasons.
+fn describe_obstacles(server: &ServerReport) -> Option<String> {
     let ServerStake { no_server, no_space, no_disk, unready, .. } = server.stake?;
     let why = [
         (no_server, "cannot move: every available server already has a replica; add a server"),
@@ -120,12 +123,12 @@ fn what_stops(server: &ServerReport) -> Option<String> {
         (no_disk, "cannot move: the other servers have no writable disk; see `dfs server list`"),
         (unready, "are being recovered or waiting for a server"),
     ];
-    let said: Vec<String> = why
+    let parts: Vec<String> = why
         .iter()
         .filter(|(count, _)| *count > 0)
         .map(|(count, why)| format!("  {count} chunks {why}"))
         .collect();
-    (!said.is_empty()).then(|| said.join("\n"))
+    (!parts.is_empty()).then(|| parts.join("\n"))
 }
 
 #[cfg(test)]
@@ -133,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_estimate_goes_on_as_it_was() {
+    fn estimate_extrapolates_the_average_rate() {
         let secs =
             |first, now, took| estimate(first, now, Duration::from_secs(took)).map(|time| time.as_secs());
         assert_eq!(secs(100, 50, 10), Some(10));

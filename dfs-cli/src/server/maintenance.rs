@@ -1,4 +1,4 @@
-//! `dfs server maintenance`: a server that is away for a while on purpose.
+//! `dfs server maintenance`: starts and ends a planned outage of a server.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use anyhow::{Context, bail};
 use dfs_proto::admin::{MaintainServer, OrderReport, ServerList, ServerReport};
 use dfs_proto::words::printable;
 
-use super::{LOOK_EVERY, find};
+use super::{POLL_INTERVAL, find};
 use crate::clock::Deadline;
 use crate::connect::Target;
 use crate::output::span;
 use crate::progress::Progress;
 
-/// Primaries that are still asked to hand over after this long are counted, and not waited for.
+/// After this time, the remaining primaries are reported instead of awaited.
 const HAND_OVER: Duration = Duration::from_secs(30);
-/// Walks over the chunks until what the last one found is of after the order.
+/// After this many of the master's scans of all chunks, the latest one began after the request.
 const PASSES: u64 = 2;
 
 pub(super) fn begin(
@@ -24,7 +24,7 @@ pub(super) fn begin(
     force: bool,
 ) -> anyhow::Result<()> {
     let for_ms = u64::try_from(how_long.as_millis()).unwrap_or(u64::MAX);
-    let report = order(target, server, Some(for_ms), force)?;
+    let report = send(target, server, Some(for_ms), force)?;
     println!(
         "{} is in maintenance for {}: its {} replicas are not re-replicated, and it receives no new ones",
         printable(&server.name),
@@ -36,7 +36,7 @@ pub(super) fn begin(
 }
 
 pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
-    order(target, server, None, false)?;
+    send(target, server, None, false)?;
     println!("{} is no longer in maintenance", printable(&server.name));
     if !server.up {
         println!("it is down: its chunks will be re-replicated unless it returns soon");
@@ -44,7 +44,7 @@ pub(super) fn end(target: &Target, server: &ServerReport) -> anyhow::Result<()> 
     Ok(())
 }
 
-fn order(
+fn send(
     target: &Target,
     server: &ServerReport,
     for_ms: Option<u64>,
@@ -52,7 +52,7 @@ fn order(
 ) -> anyhow::Result<OrderReport> {
     let verb = if for_ms.is_some() { "start" } else { "end" };
     let report = target
-        .ask(&MaintainServer { server: server.addr.num, for_ms, force }, None)
+        .call(&MaintainServer { server: server.addr.num, for_ms, force }, None)
         .with_context(|| format!("cannot {verb} maintenance of {}", server.name))?;
     match report.refused {
         Some(why) => bail!("cannot {verb} maintenance of {}: {why}", server.name),
@@ -60,16 +60,16 @@ fn order(
     }
 }
 
-/// Waits until it numbers no writes any more.
+/// Waits until the server is no longer the primary of any open chunk.
 fn hand_over(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
     let _shown = Progress::show("moving primaries to other servers");
     let (limit, mut first) = (Deadline::after(HAND_OVER), None);
-    let line = target.line(None)?;
+    let conn = target.connection(None)?;
     loop {
-        let reconnects = line.reconnects();
-        let reports = line.ask(&ServerList {})?;
+        let reconnects = conn.reconnects();
+        let reports = conn.call(&ServerList {})?;
         // Each leader counts its own passes.
-        first = first.filter(|_| line.reconnects() == reconnects);
+        first = first.filter(|_| conn.reconnects() == reconnects);
         let passed = reports.passes.saturating_sub(*first.get_or_insert(reports.passes));
         let leads = find(&reports, &server.addr.num.to_string())?.stake.map_or(0, |stake| stake.leads);
         if passed >= PASSES && leads == 0 {
@@ -80,6 +80,6 @@ fn hand_over(target: &Target, server: &ServerReport) -> anyhow::Result<()> {
             println!("it is still the primary of {leads} open chunks; stopping it now delays their writers");
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,4 +1,4 @@
-//! `dfs snapshot limit`: shows and sets the number of snapshots per user, and shows what they hold.
+//! `dfs snapshot limit`: shows and sets the number of snapshots per user, and shows their usage.
 
 use anyhow::Context;
 use dfs_proto::protect::{SnapshotCharges, SnapshotLimit};
@@ -8,7 +8,7 @@ use crate::connect::Target;
 use crate::output::{Table, bytes, counted, print_json, say};
 
 pub(super) fn run(target: &Target, set: Option<u32>) -> anyhow::Result<()> {
-    let charges = crate::quota::connect(target)?.call(&SnapshotLimit { set });
+    let charges = crate::quota::connect(target)?.call_protect(&SnapshotLimit { set });
     let verb = if set.is_some() { "change" } else { "read" };
     let charges: SnapshotCharges =
         charges.with_context(|| format!("cannot {verb} the limit on snapshots"))?;

@@ -45,9 +45,9 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
         }
     }
     let live: PathBuf = dir.path().iter().chain(&selected).collect();
-    let what = format!("{} from snapshot {}", shown(dir.spell(&live)), shown(name));
+    let subject = format!("{} from snapshot {}", shown(dir.spell(&live)), shown(name));
     let (mut total, interrupted) = (CopyProgress::default(), AtomicBool::new(false));
-    let mut result = copy_tree::run(&dir.line, &mut request, &mut total, &interrupted);
+    let mut result = copy_tree::run(&dir.conn, &mut request, &mut total, &interrupted);
     // An older master takes only one name.
     if lacks_parents
         && result.as_ref().is_err_and(|error| status_of(error) == Some(Status::Invalid))
@@ -55,14 +55,14 @@ pub(super) fn run(target: &Target, dir: &Location, name: &OsStr, path: Option<&P
     {
         make_parents(&dir.dir, &root, parent)?;
         aim(&mut request, dir, &root, &selected, parent)?;
-        result = copy_tree::run(&dir.line, &mut request, &mut total, &interrupted);
+        result = copy_tree::run(&dir.conn, &mut request, &mut total, &interrupted);
     }
     result.map_err(|error| {
         let hint = if total == CopyProgress::default() { "" } else { "; repeat the command to continue" };
-        anyhow!("cannot restore {what}: {}{hint}", in_words(error.as_ref()))
+        anyhow!("cannot restore {subject}: {}{hint}", in_words(error.as_ref()))
     })?;
     let created = counted(total.created, "entry", "entries");
-    let summary = format!("Restored {what}: {created} created, {} moved to the trash.", total.removed);
+    let summary = format!("Restored {subject}: {created} created, {} moved to the trash.", total.removed);
     copy_tree::report(&total, target.json, &summary)
 }
 

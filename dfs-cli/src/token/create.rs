@@ -15,10 +15,10 @@ use dfs_proto::security::{
 };
 use tempfile::NamedTempFile;
 
-use crate::connect::{Line, Target, host_name};
+use crate::connect::{Connection, Target, host_name};
 use crate::output::{date, print_json, shown, warn};
 use crate::progress::Progress;
-use crate::secure::admin_line;
+use crate::secure::admin_connection;
 use crate::values;
 
 /// The pause between requests while the master marks an export.
@@ -104,9 +104,9 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     let output = path.map(|path| reserve(path).with_context(|| format!("cannot create {}", shown(path))));
     let output = output.transpose()?;
 
-    let line = admin_line(target)?;
-    let created = log(&line, &request)?;
-    let masters = addresses(&created, &line.addr(), &target.credential()?.advertised(), &host_name());
+    let conn = admin_connection(target)?;
+    let created = log(&conn, &request)?;
+    let masters = addresses(&created, &conn.addr(), &target.credential()?.advertised(), &host_name());
     let token =
         Token { role: args.role, cluster: created.cluster, authority: created.authority, secret, masters };
     let id = PrincipalId(request.hash.short());
@@ -139,10 +139,10 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 }
 
 /// Has the master log a token, and waits until it has marked the export.
-pub(crate) fn log(line: &Line, request: &CreateToken) -> anyhow::Result<TokenCreated> {
+pub(crate) fn log(conn: &Connection, request: &CreateToken) -> anyhow::Result<TokenCreated> {
     let progress = Progress::show("creating the token");
     loop {
-        let created = line.ask(request)?;
+        let created = conn.call(request)?;
         match (&created.refused, created.marking) {
             (Some(why), _) => bail!("cannot create the token: {why}"),
             (None, Some(count)) => progress.say(format!("marking the export: {count} files and directories")),

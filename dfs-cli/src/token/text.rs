@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_found_however_it_was_saved() {
+    fn token_is_found_however_it_was_saved() {
         let text = token(3).encode();
         for saved in [
             format!("\u{feff}{text}\r\n"),

@@ -35,7 +35,7 @@ impl Listing {
         let mut request = ListTrash { dir: location.inode_at(top)?, rest, from: 0 };
         let (mut listing, mut started) = (Listing { items: Vec::new(), has_older: false }, None);
         loop {
-            let page = location.line.call(&request);
+            let page = location.conn.call_protect(&request);
             let page = page.with_context(|| format!("cannot list the trash of {}", location.name()))?;
             let now = *started.get_or_insert(page.now);
             for entry in page.entries {
@@ -76,7 +76,7 @@ pub(super) struct Retention {
 impl Retention {
     pub(super) fn fetch(location: &Location) -> anyhow::Result<Retention> {
         let request = ListTrash { dir: location.inode_at(&location.dir)?, rest: Vec::new(), from: u64::MAX };
-        let list = location.line.call(&request);
+        let list = location.conn.call_protect(&request);
         let list = list.with_context(|| format!("cannot read the retention of {}", shown(&location.dir)))?;
         Ok(Retention { keep_s: list.keep_s, inherited: list.is_inherited })
     }

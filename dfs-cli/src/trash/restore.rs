@@ -1,4 +1,4 @@
-//! `dfs trash restore`: carries out a plan in batches, and reports what it could not restore.
+//! `dfs trash restore`: plans and executes a restore, and reports the entries that it could not restore.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -138,7 +138,7 @@ fn execute(restore: &mut Restore, destination: &Location) -> anyhow::Result<()> 
 fn send(destination: &Location, batch: &RestoreTrash) -> anyhow::Result<Vec<Status>> {
     let deadline = Deadline::after(DEFERRED_MAX);
     loop {
-        let results = destination.line.call(batch)?.results;
+        let results = destination.conn.call_protect(batch)?.results;
         if !results.contains(&Status::Recovering) || deadline.passed() {
             ensure!(results.len() == batch.entries.len(), "the master's reply is incomplete");
             return Ok(results);

@@ -105,13 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn an_automount_is_seen_under_what_it_made() {
+    fn automount_is_detected_below_its_mount() {
         let covers = |path| covers_automount(TABLE, Path::new(path));
         assert_eq!(["/mnt/auto", "/mnt/a", "/mnt/bare", "/mnt"].map(covers), [true, false, false, false]);
     }
 
     #[test]
-    fn what_covers_a_mount_is_not_inside_it() {
+    fn overmount_is_not_a_submount() {
         let ours = Device { major: 0, minor: 51 };
         let with = |more: &str| has_inside(&[TABLE, more.as_bytes()].concat(), ours);
         assert!(!with("") && !with("50 41 0:60 / /mnt/a/x rw - tmpfs none rw\n"));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_live_table_has_a_root() {
+    fn live_table_has_a_root() {
         assert!(top_at(Path::new("/")).unwrap().is_some());
         assert_eq!(Device { major: 0, minor: 52 }.to_string(), "0:52");
         assert_eq!(Device { major: 0, minor: 52 }.connection(), 52);

@@ -1,4 +1,4 @@
-//! Decides who may run the commands. They act as root in the cluster, and can create an account with uid 0.
+//! Authorizes the caller of a command. The commands act as root in the cluster, and can create an account with uid 0.
 //!
 //! Like the master's checks of other commands, this relies on the local user ID. It prevents mistakes; only a secure
 //! cluster's credentials prevent attacks.

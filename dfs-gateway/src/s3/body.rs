@@ -121,7 +121,7 @@ impl Chunks {
         Chunks { signed, position: Position::Size, line: Vec::new() }
     }
 
-    /// Returns what to pass on for the next piece of the body. No data is copied.
+    /// Returns the slices to pass on for the next piece of the body. No data is copied.
     fn split(&mut self, mut piece: Bytes) -> Result<Vec<Bytes>> {
         let (whole, mut out) = (piece.clone(), Vec::new());
         while !piece.is_empty() {

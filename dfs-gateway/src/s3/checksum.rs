@@ -208,7 +208,7 @@ impl Hasher {
     }
 }
 
-/// What a request's headers say about its body.
+/// The claims that a request's headers make about its body.
 #[derive(Debug)]
 pub(super) struct Claims {
     md5: Option<[u8; 16]>,

@@ -1,4 +1,4 @@
-//! The extended attribute in which a file or directory keeps what only S3 knows about it.
+//! The extended attribute that holds the S3-only metadata of a file or directory.
 //!
 //! Its value is a version byte and a [`Record`] in postcard's format, so fields and variants must keep their order.
 //! Users can set it on a mount. It is therefore untrusted, and an unreadable one counts as absent.
@@ -46,7 +46,7 @@ impl Record {
         postcard::from_bytes(bytes?.strip_prefix(&[VERSION])?).ok()
     }
 
-    /// Returns what the attribute says about a file, unless the file has changed since.
+    /// Returns the attribute's description of a file, unless the file has changed since.
     pub(super) fn of_file(bytes: Option<&[u8]>, file: &Metadata) -> Option<(Content, Headers)> {
         match Record::decode(bytes)? {
             Record::File { size, modified, content, headers } => (size == file.len()
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stored_format_is_stable() {
+    fn stored_format_is_stable() {
         let content = Content {
             md5: Some([0xaa; 16]),
             checksum: Some(Checksum { algorithm: Algorithm::Crc32c, value: vec![1, 2, 3, 4], parts: 2 }),

@@ -119,7 +119,7 @@ fn accepts(operation: &str, name: &str, value: &str) -> bool {
         "copy-source" | "copy-source-if-match" | "copy-source-if-none-match" => copies,
         "copy-source-if-modified-since" | "copy-source-if-unmodified-since" => copies,
         "copy-source-range" => operation == "UploadPartCopy",
-        // Requests for what is the case anyway.
+        // Requests that only restate the default.
         "acl" => matches!(value, "private" | "bucket-owner-full-control"),
         "storage-class" => value == "STANDARD",
         "object-ownership" => value == "BucketOwnerEnforced",

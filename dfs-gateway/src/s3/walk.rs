@@ -16,7 +16,7 @@ use super::sorted::{Entry, Kind, Scope, Window, if_visible};
 /// After this time a page ends at the next directory, so that a tree with few keys does not make the client time out.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What to list.
+/// The parameters of a listing.
 #[derive(Debug)]
 pub(super) struct Selection<'a> {
     pub(super) bucket: &'a str,

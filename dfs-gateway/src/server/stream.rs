@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_may_pause_gets_the_longer_limit() {
+    async fn request_that_may_pause_gets_the_longer_limit() {
         let (may_pause, start) = (MayPause::default(), Instant::now());
         let mut stall = Stall::new(&may_pause);
         may_pause.set(true);

@@ -1,4 +1,4 @@
-//! What applies to every request: the origin check, security headers, cookies, and the form of errors.
+//! The rules for every request: the origin check, security headers, cookies, and the form of errors.
 
 use std::sync::Arc;
 

@@ -114,7 +114,7 @@ pub(super) struct Start {
 
 pub(super) async fn start(scope: Scope, Json(Start { target, size }): Json<Start>) -> Result<Json<Value>> {
     let staging = &scope.gateway().staging;
-    // Refuses now what completion would refuse.
+    // Fails early if the completion would be refused.
     let (file, path) = target.open(&scope, size).await?;
     file.close().await?;
     staging.check_space(&scope.user, &path, size).await?;

@@ -141,7 +141,7 @@ impl Scope {
     /// Opens a regular file for reading.
     pub(super) async fn open(&self, path: &Path) -> Result<(File, Metadata)> {
         if self.visit.is_some() {
-            // The error of `open` would tell what a snapshot has at that path.
+            // The error of `open` would reveal a snapshot's entry at that path.
             self.stat(path).await?;
         }
         let file = self.fs().open(path).await?;

@@ -97,7 +97,7 @@ pub(super) struct Restore {
     path: WebPath,
 }
 
-/// Makes a live path equal to its state in a snapshot. What it replaces goes to the trash, even where that is off.
+/// Makes a live path equal to its state in a snapshot. Replaced entries go to the trash, even where that is off.
 pub(super) async fn restore(
     scope: Scope,
     Json(Restore { which, path }): Json<Restore>,

@@ -21,7 +21,7 @@ use crate::transfer;
 /// How often a free name is chosen again after another client has taken it.
 const RENAMES_MAX: usize = 8;
 
-/// What happens if the name exists.
+/// The action to take if the name exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Conflict {

@@ -64,7 +64,7 @@ impl Query {
         self.0.get(name).map(Vec::as_slice).filter(|value| !value.is_empty())
     }
 
-    /// Converts a value, or fails with a message that says what is `expected`.
+    /// Converts a value, or fails with a message that names the `expected` form.
     pub(super) fn get<'a, T>(
         &'a self,
         name: &str,

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_yields_its_key_and_a_truncated_one_nothing() {
+    fn token_yields_its_key_unless_truncated() {
         let mut token = Vec::new();
         put_bytes(&mut token, &identifier("ID"));
         put_bytes(&mut token, &[b's'; 200]);

@@ -63,8 +63,8 @@ impl Cluster {
             return Ok(());
         }
         let failed = || format!("cannot get a credential for {member}");
-        let line = self.target()?.line(None).with_context(failed)?;
-        if !self.spec.secure && !member.is_master() && crate::secure::report(&line)?.mode != Mode::Secure {
+        let conn = self.target()?.connection(None).with_context(failed)?;
+        if !self.spec.secure && !member.is_master() && crate::secure::report(&conn)?.mode != Mode::Secure {
             return Ok(());
         }
         let (role, secret) = (role(member), TokenSecret::generate()?);
@@ -78,7 +78,7 @@ impl Cluster {
             read_only: false,
             squash: Squash::None,
         };
-        let created = crate::token::create::log(&line, &request).with_context(failed)?;
+        let created = crate::token::create::log(&conn, &request).with_context(failed)?;
         let token = Token {
             role,
             cluster: created.cluster,

@@ -15,10 +15,10 @@ use dfs_auth::secret_file;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, READY, words};
+use super::{Cluster, START_TIMEOUT, words};
 use crate::dev::member::Member;
-use crate::dev::process::{Daemon, dfs_write};
-use crate::dev::{SERVERS_MAX, wait_for_takers};
+use crate::dev::process::{Daemon, write_atomically};
+use crate::dev::{SERVERS_MAX, wait_for_targets};
 use crate::output::shown;
 
 const ACCOUNT: &str = "dev";
@@ -81,7 +81,7 @@ impl Cluster {
     pub(super) fn start_gateway(&self, daemon: &Daemon) -> anyhow::Result<()> {
         crate::gateway::find()?;
         // The account's records would otherwise start below their goal.
-        wait_for_takers(&self.target()?)?;
+        wait_for_targets(&self.target()?)?;
         let url_file = self.dir.join("run/gateway.urls");
         if url_file.exists() {
             std::fs::remove_file(&url_file).with_context(|| shown(&url_file))?;
@@ -91,15 +91,16 @@ impl Cluster {
             args.push(OsString::from(format!("--{option}={}", self.listen(name, offset)?)));
         }
         args.extend(self.admin(&daemon.name, &[]));
-        let urls: BTreeMap<String, String> = daemon.wait_ready(daemon.spawn(&args)?, READY, || {
-            Ok(std::fs::read(&url_file).ok().and_then(|text| serde_json::from_slice(&text).ok()))
-        })?;
+        let urls: BTreeMap<String, String> =
+            daemon.wait_ready(daemon.spawn(&args)?, START_TIMEOUT, || {
+                Ok(std::fs::read(&url_file).ok().and_then(|text| serde_json::from_slice(&text).ok()))
+            })?;
         let addr = |option: &str| {
             let addr = urls.get(option).and_then(|url| url.strip_prefix("http://"));
             addr.with_context(|| format!("{} has no URL for {option}", shown(&url_file)))
         };
         for (option, name, _) in INTERFACES {
-            dfs_write(&self.port_file(name), addr(option)?.as_bytes())?;
+            write_atomically(&self.port_file(name), addr(option)?.as_bytes())?;
         }
         self.provide_account(addr("webhdfs")?).context("cannot set up the gateway's account")
     }

@@ -5,12 +5,12 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use dfs_proto::group::{GroupReport, MasterReport};
 
-use super::{Cluster, READY, words};
+use super::{Cluster, START_TIMEOUT, words};
 use crate::clock::Deadline;
 use crate::connect::{NoLeader, Target};
 use crate::dev::SERVERS_MAX;
 use crate::dev::member::Member;
-use crate::dev::process::{Daemon, dfs_write};
+use crate::dev::process::{Daemon, write_atomically};
 use crate::master::health::fault;
 use crate::master::leader_report;
 use crate::master_dir::MasterDir;
@@ -23,7 +23,7 @@ pub(super) fn master_dirs(dir: &Path) -> impl Iterator<Item = MasterDir> {
 }
 
 /// Returns whether any master under `dir` has metadata.
-pub(super) fn is_made(dir: &Path) -> bool {
+pub(super) fn is_created(dir: &Path) -> bool {
     master_dirs(dir).any(|data| has_metadata(&data))
 }
 
@@ -56,7 +56,7 @@ impl Cluster {
         if let [only] = self.masters()[..] {
             return Ok(only);
         }
-        let addr = self.target()?.line(None)?.addr().to_string();
+        let addr = self.target()?.connection(None)?.addr().to_string();
         let leader = self.masters().into_iter().find(|master| self.addr(*master).as_ref() == Some(&addr));
         leader.with_context(|| format!("the leader at {addr} was not started by `dfs dev`"))
     }
@@ -112,7 +112,7 @@ impl Cluster {
     fn create_master(&self, daemon: &Daemon, master: Member, listen: &str) -> anyhow::Result<()> {
         let data = self.data(master);
         std::fs::create_dir_all(&data.0).with_context(|| data.0.display().to_string())?;
-        let joins = is_made(&self.dir);
+        let joins = is_created(&self.dir);
         let mut args = words(&[if joins { &"join" } else { &"init" }, &"--data", &data.0]);
         if joins {
             self.enrol(master)?;
@@ -138,15 +138,15 @@ impl Cluster {
             self.adopt_admin_credential(&data)?;
         }
         // The group knows this address from now on.
-        if joins { dfs_write(&self.port_file(&daemon.name), listen.as_bytes()) } else { Ok(()) }
+        if joins { write_atomically(&self.port_file(&daemon.name), listen.as_bytes()) } else { Ok(()) }
     }
 
     fn wait_for_group(&self, masters: &[Member]) -> anyhow::Result<()> {
         let _waiting = Progress::show("forming the group of masters");
         let addrs: Vec<String> = masters.iter().filter_map(|master| self.addr(*master)).collect();
         let target = self.target()?;
-        let formed = Deadline::after(READY).poll(|| {
-            match target.line(None).and_then(|line| leader_report(&line)) {
+        let formed = Deadline::after(START_TIMEOUT).poll(|| {
+            match target.connection(None).and_then(|conn| leader_report(&conn)) {
                 Ok(report) => Ok(is_formed(&report, &addrs).then_some(())),
                 Err(error) if error.is::<NoLeader>() => Ok(None),
                 Err(error) => Err(error),
@@ -154,7 +154,7 @@ impl Cluster {
         })?;
         formed.with_context(|| {
             format!(
-                "the masters have not formed a group after {READY:?}; see {}",
+                "the masters have not formed a group after {START_TIMEOUT:?}; see {}",
                 self.dir.join("log").display()
             )
         })
