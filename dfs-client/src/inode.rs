@@ -48,15 +48,13 @@ pub(crate) use self::lock_quota::LockQuotas;
 pub(crate) use self::pool::Pool;
 pub(crate) use self::read_pattern::{FARTHEST, Plan};
 pub(crate) use self::readahead::Slot;
-pub(crate) use self::state::{FLIGHTS_MAX, State};
+pub(crate) use self::state::{IN_FLIGHT_MAX, State};
 pub(crate) use self::sync::{SyncedChunk, Unsynced};
 pub(crate) use self::table::InodeTable;
 pub(crate) use self::write_buffer::{Batch, Held};
 
 use crate::error::Error;
 use crate::mutex::lock;
-use crate::net::Net;
-use crate::shared::Shared;
 
 /// An inode that is open or keeps a grant.
 #[derive(Debug)]
@@ -64,15 +62,16 @@ pub(crate) struct Inode {
     pub(crate) ino: Ino,
     pub(crate) incarnation: u64,
     state: Mutex<State>,
-    /// Something that others wait for has changed: a flight landed, a gate opened, the inode died.
+    /// Signals a change that tasks may wait for: a write completed, the gate opened, or the inode died.
     pub(crate) changed: Notify,
     /// One commit or truncation at a time, so that sizes reach the master in order.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// One question about an index at a time: the others find its answer. Indices share them in turn.
+    /// Serializes location requests per slot, so that later callers find the cached reply. Slots share these locks
+    /// round-robin.
     map_turns: [tokio::sync::Mutex<()>; 8],
     /// One append without a grant at a time.
     pub(crate) append_turn: Arc<tokio::sync::Mutex<()>>,
-    /// One request about locks at a time, so that the master takes them in order.
+    /// One lock request at a time, so that the master applies them in order.
     pub(crate) lock_turn: tokio::sync::Mutex<()>,
 }
 
@@ -94,14 +93,14 @@ impl Inode {
         lock(&self.state)
     }
 
-    /// The right to ask the master about an index.
+    /// Waits for the turn to request a slot's location.
     pub(crate) async fn map_turn(&self, index: ChunkIndex) -> tokio::sync::MutexGuard<'_, ()> {
         let turns = u64::try_from(self.map_turns.len()).unwrap_or(1);
         let nth = usize::try_from(index.0 % turns).unwrap_or(0);
         self.map_turns[nth].lock().await
     }
 
-    /// Waits until `test` gives something. It is asked again after every change.
+    /// Waits until `test` returns a value. Runs it again after every change.
     pub(crate) async fn until<T>(&self, mut test: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -131,7 +130,7 @@ impl Inode {
     }
 
     /// Drops an outdated location, so that the next use of its slot asks the master.
-    pub(crate) fn forget_place(&self, place: &ChunkPlace) {
+    pub(crate) fn invalidate_place(&self, place: &ChunkPlace) {
         self.lock().locations.invalidate(place);
     }
 
@@ -151,12 +150,6 @@ impl Inode {
     }
 }
 
-impl<N: Net> Shared<N> {
-    pub(crate) fn inode(&self, ino: Ino) -> Option<Arc<Inode>> {
-        self.inodes.get(ino)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dfs_proto::ids::LogIndex;
@@ -167,9 +160,9 @@ mod tests {
     use crate::lease::{Told, ToldAttr};
 
     #[tokio::test]
-    async fn a_file_that_is_cut_and_written_for_months_stays_small_and_gives_no_id_twice() {
+    async fn repeated_truncation_keeps_op_counters_bounded_and_ids_unique() {
         let inode = Inode::new(Ino(7), 1, ChunkSize::DEFAULT);
-        let (under_way, mut last) = (ChunkIndex(1), inode.take_op(ChunkIndex(1), 10).await.unwrap());
+        let (in_flight, mut last) = (ChunkIndex(1), inode.take_op(ChunkIndex(1), 10).await.unwrap());
         assert_eq!(last, OpId(OpId::PER_SLOT.0 + 1));
         for n in 2..100u32 {
             let (epoch, n) = (SizeEpoch(n), u64::from(n));
@@ -177,13 +170,13 @@ mod tests {
             inode.op_is_over(ChunkIndex(n), op, true);
             let attr = Attr { size_epoch: epoch, ..Attr::new(Ino(7), FileKind::File) };
             inode.lock().take_attr(&ToldAttr { attr, told: Told::default() }, LogIndex(n));
-            assert_eq!(inode.lock().ops.slots(), [&under_way]);
-            // Of a chunk that the cut has left, too.
+            assert_eq!(inode.lock().ops.slots(), [&in_flight]);
+            // Ids also grow for a chunk that survived the truncation.
             let again = inode.take_op(ChunkIndex(n), 10).await.unwrap();
             assert!(again > op && again > last);
             inode.op_is_over(ChunkIndex(n), again, true);
             last = again;
         }
-        assert!(inode.lock().ops.forget_all() >= last.0);
+        assert!(inode.lock().ops.clear() >= last.0);
     }
 }

@@ -25,29 +25,69 @@ use std::sync::{Arc, Mutex};
 
 use dfs_proto::ids::{Ino, LogIndex};
 
-pub(crate) use self::barrier::Cut;
+pub(crate) use self::barrier::Barrier;
+pub(crate) use self::pause::Pauses;
 pub(crate) use self::reflink::OpenPlace;
 pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::write::Placed;
 
-use self::pause::Pauses;
 use self::pools::Pools;
-use self::unsynced_closed::Owed;
-use crate::inode::{Inode, State};
+use self::unsynced_closed::UnsyncedFiles;
+use crate::cache::Caches;
+use crate::chunk::ChunkOps;
+use crate::env::Env;
+use crate::inode::{Inode, InodeTable, State};
+use crate::lock::Locks;
 use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::Rpc;
+use crate::session::Session;
 
-/// The state of this folder. Its locks are taken after the inode table and an inode's state.
-#[derive(Debug, Default)]
-pub(crate) struct Io {
+/// The folders that this one uses, and its own state. Its locks are taken after the inode table and an inode's state.
+pub(crate) struct Io<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    cache: Arc<Caches<N>>,
+    pauses: Arc<Pauses<N>>,
+    rpc: Arc<Rpc<N>>,
+    chunks: Arc<ChunkOps<N>>,
+    locks: Arc<Locks<N>>,
+
     /// The dirty list: inodes with data to write or attributes to commit.
     dirty: Mutex<BTreeMap<Ino, Arc<Inode>>>,
-    owed: Mutex<Owed>,
-    pauses: Pauses,
+    unsynced: Mutex<UnsyncedFiles>,
     pools: Mutex<Pools>,
 }
 
-impl Io {
+impl<N: Net> Io<N> {
+    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        cache: &Arc<Caches<N>>,
+        pauses: &Arc<Pauses<N>>,
+        rpc: &Arc<Rpc<N>>,
+        chunks: &Arc<ChunkOps<N>>,
+        locks: &Arc<Locks<N>>,
+    ) -> Arc<Io<N>> {
+        Arc::new(Io {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            cache: Arc::clone(cache),
+            pauses: Arc::clone(pauses),
+            rpc: Arc::clone(rpc),
+            chunks: Arc::clone(chunks),
+            locks: Arc::clone(locks),
+            dirty: Mutex::default(),
+            unsynced: Mutex::default(),
+            pools: Mutex::default(),
+        })
+    }
+
     /// Returns a snapshot of the dirty list.
     pub(crate) fn dirty_inodes(&self) -> Vec<Arc<Inode>> {
         lock(&self.dirty).values().cloned().collect()
@@ -60,21 +100,21 @@ impl Io {
 
     /// Takes over the unsynced state of an inode that leaves the table. `durable` is the last record known to be on the master's disk.
     pub(crate) fn keep_unsynced(&self, ino: Ino, state: &mut State, durable: LogIndex) {
-        lock(&self.owed).keep(ino, state, durable);
+        lock(&self.unsynced).keep(ino, state, durable);
     }
 
     /// Returns that state to the inode when the file is opened again.
     pub(crate) fn restore_unsynced(&self, ino: Ino, state: &mut State) {
-        lock(&self.owed).take(ino).pass_to(state);
+        lock(&self.unsynced).take(ino).pass_to(state);
     }
 
     /// Records that the log record at `index` changed an inode that is not in the table.
     pub(crate) fn note_change(&self, ino: Ino, index: LogIndex, durable: LogIndex) {
-        lock(&self.owed).note_change(ino, index, durable);
+        lock(&self.unsynced).note_change(ino, index, durable);
     }
 
     /// Marks the changes after `durable` to inodes that are not in the table as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
-        lock(&self.owed).tail_lost(durable);
+        lock(&self.unsynced).tail_lost(durable);
     }
 }

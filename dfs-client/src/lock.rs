@@ -3,10 +3,10 @@
 //!
 //! Ordering:
 //! - An unlock takes effect locally first, and a lock takes effect locally last. The claims of a resumed session
-//!   therefore never exceed what the master granted. A request whose reply was lost takes effect when it is repeated.
+//!   therefore never exceed the granted locks. A request whose reply was lost takes effect when it is repeated.
 //! - One lock request per inode is in flight at a time. A queued request is not in flight: the master notifies it.
 //!
-//! Owns no state apart from each inode's `LockState`. May use `inode` and the folders below it.
+//! Owns the users' lock quotas and each inode's `LockState`. May use `inode` and the folders below it.
 
 mod append;
 mod closing;
@@ -19,21 +19,24 @@ use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
 
 use crate::deadline::Until;
+use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Inode, OpenFile};
+use crate::inode::{InodeTable, LockQuotas};
 use crate::net::Net;
-use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
+use crate::rpc::{Refused, Rpc, Scope};
+use crate::session::Session;
 
-/// The master's call may be lost with a connection; so often it is asked whether the lock has come.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// How long a program that had a signal waits for the word that it waits no more: it may hold the lock by then.
+/// The interval at which a waiting request is repeated, because the master's notification can be lost with a
+/// connection.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an interrupted request waits for the reply to its cancellation. The lock may have been granted by then.
 const CANCEL_WAIT: Duration = Duration::from_millis(50);
 
-/// A lock that a program wants.
+/// A lock request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockAsk {
-    /// Whoever the mount's kernel takes for one: a process's table of files, or an open file.
+    /// The kernel's lock owner: a process's file table, or an open file description.
     pub owner: u64,
     /// Reported by F_GETLK. Tag it with [`LockClass::Fcntl`] to make the lock independent of [`crate::Client::flock`].
     pub pid: u32,
@@ -41,22 +44,47 @@ pub struct LockAsk {
     pub kind: LockKind,
 }
 
-impl<N: Net> Shared<N> {
+/// The folders that this one uses, and its own state.
+pub(crate) struct Locks<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    inodes: Arc<InodeTable>,
+    rpc: Arc<Rpc<N>>,
+
+    pub(crate) quotas: LockQuotas,
+}
+
+impl<N: Net> Locks<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        inodes: &Arc<InodeTable>,
+        rpc: &Arc<Rpc<N>>,
+    ) -> Arc<Locks<N>> {
+        Arc::new(Locks {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            inodes: Arc::clone(inodes),
+            rpc: Arc::clone(rpc),
+            quotas: LockQuotas::default(),
+        })
+    }
+
     /// Acquires a lock within one session. `interrupted` makes the request wait for conflicting locks.
     pub(crate) async fn lock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
-        ask: LockAsk,
+        wanted: LockAsk,
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<()> {
         let inode = &file.inode;
-        let LockAsk { owner, pid, range, kind } = ask;
-        file.await_closes(ask, interrupted.is_some()).await;
-        let wait = interrupted.is_some().then(|| self.number());
+        let LockAsk { owner, pid, range, kind } = wanted;
+        file.await_closes(wanted, interrupted.is_some()).await;
+        let wait = interrupted.is_some().then(|| self.env.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
-        // Before it is asked for: the call may come before the answer is taken in.
-        let _line = wait.map(|number| Line::stand(inode, number));
-        let mut unanswered = Unanswered { shared: self, file, request: Some(request) };
+        // Registered before the request, because the notification can overtake the reply.
+        let _waiter = wait.map(|number| Waiter::begin(inode, number));
+        let mut unanswered = Unanswered { locks: self, file, request: Some(request) };
         let result = self.acquire(file, request, interrupted).await;
         if result != Err(Error::TimedOut) {
             unanswered.request = None;
@@ -73,30 +101,34 @@ impl<N: Net> Shared<N> {
         let inode = &file.inode;
         let SetLock { owner, range, kind, wait, .. } = request;
         let (Some(number), Some(interrupted)) = (wait, interrupted) else {
-            return self.set_lock(file, &request, self.patience()).await?.then_some(()).ok_or(Error::Locked);
+            return self
+                .set_lock(file, &request, self.env.default_deadline())
+                .await?
+                .then_some(())
+                .ok_or(Error::Locked);
         };
         // A downgrade takes effect locally before it is sent, so it must not be reported as interrupted.
         let downgrades = kind == Some(LockKind::Read) && inode.lock().locks.has_any(owner, range);
-        if downgrades && self.set_lock(file, &request, self.patience()).await? {
+        if downgrades && self.set_lock(file, &request, self.env.default_deadline()).await? {
             return Ok(());
         }
         let acquire = async {
             // Each attempt has its own timeout: on a soft mount, contention is not a server failure.
-            while !self.set_lock(file, &request, self.patience()).await? {
+            while !self.set_lock(file, &request, self.env.default_deadline()).await? {
                 let granted =
                     inode.until(|state| (state.is_dead() || state.locks.take_granted(number)).then_some(()));
-                let _ = tokio::time::timeout(ASK_AGAIN, granted).await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, granted).await;
             }
             Ok(())
         };
         tokio::select! {
             biased;
             result = acquire => result,
-            () = interrupted => self.leave_line(file, &request, number).await,
+            () = interrupted => self.cancel_wait(file, &request, number).await,
         }
     }
 
-    /// Whether it is held now, or else waited for.
+    /// Sends one lock or unlock request. Returns whether the lock is held; otherwise it conflicts or is queued.
     async fn set_lock(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -118,8 +150,8 @@ impl<N: Net> Shared<N> {
             Box::pin(self.send_due_unlocks(inode, until)).await?;
         }
         loop {
-            let answer = match self.ask_in(request, Scope::Session(inode.incarnation), until).await {
-                Ok(answer) => answer,
+            let reply = match self.rpc.call_in(request, Scope::Session(inode.incarnation), until).await {
+                Ok(reply) => reply,
                 Err(refused) => {
                     if kind.is_none() && refused == Refused::Final(Error::TimedOut) {
                         // The unlock has taken effect locally and must still reach the master.
@@ -132,11 +164,12 @@ impl<N: Net> Shared<N> {
             if state.is_dead() {
                 return Err(Error::Stale);
             }
-            // Under the inode's lock, as the session is taken up: the master may have learned since that we don't hold it.
-            if self.session.view().link != Some(answer.link) {
+            // Checked under the inode's lock, which a resume also takes. A resume since the reply did not claim this
+            // lock.
+            if self.session.view().link != Some(reply.link) {
                 continue;
             }
-            let LockSet { held } = answer.body;
+            let LockSet { held } = reply.body;
             if held && let Some(kind) = kind {
                 state.locks.lock(file.id, Locked { owner, pid, range, kind });
             }
@@ -154,7 +187,7 @@ impl<N: Net> Shared<N> {
         let inode = &file.inode;
         {
             let state = inode.lock();
-            // What another thread of the owner is asking for just now is not what it unlocks.
+            // An unlock does not cover a request that another thread of the owner has in flight.
             if !state.locks.has_any(owner, range) && !state.locks.has_waiters() {
                 return Ok(());
             }
@@ -163,8 +196,8 @@ impl<N: Net> Shared<N> {
         self.set_lock(file, &request, until).await.map(|_held| ())
     }
 
-    /// The one who waits had a signal.
-    async fn leave_line(
+    /// Cancels a waiting request after a signal.
+    async fn cancel_wait(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         request: &SetLock,
@@ -175,13 +208,13 @@ impl<N: Net> Shared<N> {
         let cancel = CancelLock { ino, owner, range, kind, wait: number };
         let inode = &file.inode;
         let until = Until::within(CANCEL_WAIT);
-        let asked = async {
+        let cancelled = async {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
-            self.ask_in(&cancel, Scope::Session(inode.incarnation), until).await
+            self.rpc.call_in(&cancel, Scope::Session(inode.incarnation), until).await
         };
-        match asked.await {
-            Ok(answer) if !answer.body.held => {}
-            // It came with the signal. To ask once more makes it ours here too.
+        match cancelled.await {
+            Ok(reply) if !reply.body.held => {}
+            // The lock was granted together with the signal. Repeating the request records it locally.
             Ok(_) => {
                 let confirm = SetLock { wait: None, ..*request };
                 if until.bound(self.set_lock(file, &confirm, until)).await == Ok(Ok(true)) {
@@ -198,38 +231,38 @@ impl<N: Net> Shared<N> {
     /// Withdraws an abandoned request in the background: removes it from the master's queue, and resets the owner's locks in its
     /// range to those recorded here.
     fn withdraw(self: &Arc<Self>, file: &Arc<OpenFile>, request: SetLock) {
-        let (shared, inode) = (Arc::clone(self), Arc::clone(&file.inode));
+        let (locks, inode) = (Arc::clone(self), Arc::clone(&file.inode));
         let withdraw = async move {
             if let SetLock { ino, owner, range, kind: Some(kind), wait: Some(wait), .. } = request {
                 let cancel = CancelLock { ino, owner, range, kind, wait };
-                shared.ask_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
+                locks.rpc.call_in(&cancel, Scope::Session(inode.incarnation), Until::NEVER).await?;
             }
-            shared.tell_parts(&inode, request).await
+            locks.send_parts(&inode, request).await
         };
-        self.spawn(async move {
+        self.env.spawn(async move {
             if let Err(error) = withdraw.await {
                 log::debug!(ino:% = request.ino; "cannot withdraw a lock request: {error}");
             }
         });
     }
 
-    /// Tells the master what the owner of the request has of its range here, for as long as it takes. After an unlock that is only
-    /// what it does not have: what it has locked since, the master knows.
-    async fn tell_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
+    /// Sends the owner's local lock state in the request's range to the master, without a deadline. After an unlock, it
+    /// sends only the unlocked parts: the master already knows of later locks.
+    async fn send_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
         let _turn = inode.lock_turn.lock().await;
         let parts = inode.lock().locks.parts(request.owner, request.range);
         for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
             let part = SetLock { range, kind, wait: None, ..request };
-            self.ask_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
+            self.rpc.call_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
         }
         Ok(())
     }
 
-    /// The master gave a lock to one who waits.
-    pub(crate) fn lock_given(&self, given: &LockGiven) {
-        let Some(inode) = self.inode(given.ino) else { return };
+    /// Handles the master's notification that a waiting request was granted.
+    pub(crate) fn lock_granted(&self, granted: &LockGiven) {
+        let Some(inode) = self.inodes.get(granted.ino) else { return };
         let mut state = inode.lock();
-        if state.locks.note_granted(given.wait) {
+        if state.locks.note_granted(granted.wait) {
             drop(state);
             inode.changed.notify_waiters();
         }
@@ -239,36 +272,36 @@ impl<N: Net> Shared<N> {
     pub(crate) async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
         let file = &file.open();
         let request = all_unlocked(file, owner);
-        let told = self.patience().bound(self.tell_parts(&file.inode, request)).await;
-        if told == Err(Error::TimedOut) {
+        let sent = self.env.default_deadline().bound(self.send_parts(&file.inode, request)).await;
+        if sent == Err(Error::TimedOut) {
             self.withdraw(file, request);
         }
         // The end of the session has released the locks too.
-        told?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
+        sent?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
     }
 
-    /// Asks the master for a lock that conflicts with `ask`.
+    /// Asks the master for a lock that conflicts with `wanted`.
     pub(crate) async fn test_lock(
         &self,
         open: &OpenFile,
-        ask: LockAsk,
+        wanted: LockAsk,
         until: Until,
     ) -> Result<Option<LockHeld>> {
-        let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, ask);
-        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..ask }, false).await;
+        let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, wanted);
+        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..wanted }, false).await;
         if !inode.lock().locks.unlocks_due().is_empty() {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
             self.send_due_unlocks(inode, until).await?;
         }
         let request = TestLock { ino: inode.ino, owner, range, kind };
-        let held = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
+        let held = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
         Ok(held.map(|held| LockHeld { pid: LockClass::untag(held.pid), ..held }))
     }
 }
 
 /// Withdraws a request that is dropped or times out. The master may have granted or queued it.
 struct Unanswered<'a, N: Net> {
-    shared: &'a Arc<Shared<N>>,
+    locks: &'a Arc<Locks<N>>,
     file: &'a Arc<OpenFile>,
     request: Option<SetLock>,
 }
@@ -276,25 +309,25 @@ struct Unanswered<'a, N: Net> {
 impl<N: Net> Drop for Unanswered<'_, N> {
     fn drop(&mut self) {
         if let Some(request) = self.request {
-            self.shared.withdraw(self.file, request);
+            self.locks.withdraw(self.file, request);
         }
     }
 }
 
-/// Waits in the master's line under a number.
-struct Line<'a> {
+/// Registers a numbered request as waiting in the master's queue, until it is dropped.
+struct Waiter<'a> {
     inode: &'a Inode,
     number: u64,
 }
 
-impl<'a> Line<'a> {
-    fn stand(inode: &'a Inode, number: u64) -> Line<'a> {
+impl<'a> Waiter<'a> {
+    fn begin(inode: &'a Inode, number: u64) -> Waiter<'a> {
         inode.lock().locks.begin_wait(number);
-        Line { inode, number }
+        Waiter { inode, number }
     }
 }
 
-impl Drop for Line<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.inode.lock().locks.end_wait(self.number);
     }

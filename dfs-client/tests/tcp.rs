@@ -1,4 +1,4 @@
-//! The real network seam: which address is taken, what a refusal proves, what the master may send.
+//! The real network: address selection, proofs of death, and unsolicited messages from the master.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Answers everything, and sends a recall first.
+/// Replies to every request, after sending a recall.
 struct Echo;
 
 impl Handler for Echo {
@@ -60,46 +60,46 @@ fn server(tcp: &PeerAddr, unix: &Path) -> Peer {
     Peer::Server(Arc::new(ServerAddr { num, id, tcp: tcp.to_string(), unix, os_boot: OsBootId(1) }))
 }
 
-fn ask() -> Outgoing {
+fn request() -> Outgoing {
     Outgoing::request(&KeepAlive { servers_epoch: 0 }).unwrap()
 }
 
 #[tokio::test]
-async fn the_master_may_send_unasked_and_its_link_ends_once() {
+async fn master_link_delivers_notices_and_its_closure() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
     let (notices, mut incoming) = mpsc::channel(8);
     let link = net.dial_master(notices).await.unwrap();
-    net.call(&Peer::Master(link), ask(), WAIT).await.unwrap();
+    net.call(&Peer::Master(link), request(), WAIT).await.unwrap();
     let Some(Notice::Frame(from, frame)) = incoming.recv().await else { panic!("no recall") };
     assert_eq!((from, frame.header.op), (link, Op::Recall));
     net.hang_up(link);
     assert!(matches!(incoming.recv().await, Some(Notice::Closed(over)) if over == link));
-    assert_eq!(net.call(&Peer::Master(link), ask(), WAIT).await.unwrap_err(), NetError::Closed);
+    assert_eq!(net.call(&Peer::Master(link), request(), WAIT).await.unwrap_err(), NetError::Closed);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_sent_together_leaves_at_the_end() {
+async fn batched_messages_are_sent_when_the_batch_ends() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec![bound.to_string()]);
     let (notices, mut incoming) = mpsc::channel(8);
     let mut peers = Vec::new();
     for _ in 0..2 {
         let peer = Peer::Master(net.dial_master(notices.clone()).await.unwrap());
-        net.call(&peer, ask(), WAIT).await.unwrap();
+        net.call(&peer, request(), WAIT).await.unwrap();
         incoming.recv().await.unwrap();
         peers.push(peer);
     }
-    // The connection's reader sends what waits, too, before it waits itself.
+    // The connection's reader also flushes queued messages before it goes idle.
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let mut calls = [0, 1, 0].map(|peer| Box::pin(net.call(&peers[peer], ask(), WAIT)));
+    let mut calls = [0, 1, 0].map(|peer| Box::pin(net.call(&peers[peer], request(), WAIT)));
     poll_fn(|context| {
         net.together(|| {
             for call in &mut calls {
                 assert!(call.as_mut().poll(context).is_pending());
             }
             std::thread::sleep(Duration::from_millis(50));
-            assert!(incoming.try_recv().is_err(), "a peer has heard of one already");
+            assert!(incoming.try_recv().is_err(), "a message was sent before the batch ended");
         });
         Poll::Ready(())
     })
@@ -110,7 +110,7 @@ async fn what_is_sent_together_leaves_at_the_end() {
 }
 
 #[tokio::test]
-async fn a_dead_master_address_is_passed_over() {
+async fn dead_master_address_is_skipped() {
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(vec!["127.0.0.1:1".into(), bound.to_string()]);
     let (notices, _incoming) = mpsc::channel(8);
@@ -118,7 +118,7 @@ async fn a_dead_master_address_is_passed_over() {
 }
 
 #[tokio::test]
-async fn another_clusters_master_is_refused_however_it_comes_by_the_address() {
+async fn master_of_another_cluster_is_refused_after_the_first_dial() {
     let any = "127.0.0.1:0".parse().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("master");
@@ -136,24 +136,24 @@ async fn another_clusters_master_is_refused_however_it_comes_by_the_address() {
 }
 
 #[tokio::test]
-async fn a_missing_socket_is_no_proof_and_tcp_serves() {
+async fn missing_unix_socket_falls_back_to_tcp() {
     let dir = tempfile::tempdir().unwrap();
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(Vec::new());
     let peer = server(&bound, &dir.path().join("none"));
-    assert!(net.call(&peer, ask(), WAIT).await.is_ok());
+    assert!(net.call(&peer, request(), WAIT).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_refusal_on_the_socket_is_proof_for_the_dial_that_met_it() {
+async fn refused_unix_socket_proves_death_only_for_that_dial() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
-    // Bound, and never listened at again: what a killed process leaves.
+    // A socket file without a listener, as a killed process leaves it.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let bound = listen(&"127.0.0.1:0".parse().unwrap()).await;
     let net = net(Vec::new());
     let peer = server(&bound, &path);
-    assert_eq!(net.call(&peer, ask(), WAIT).await.unwrap_err(), NetError::Unreachable { dead: true });
-    // Within the rest after a failed dial nothing new is proven.
-    assert!(net.call(&peer, ask(), WAIT).await.is_ok());
+    assert_eq!(net.call(&peer, request(), WAIT).await.unwrap_err(), NetError::Unreachable { dead: true });
+    // During the backoff after a failed dial, there is no new proof of death.
+    assert!(net.call(&peer, request(), WAIT).await.is_ok());
 }

@@ -6,32 +6,34 @@ use std::collections::BTreeMap;
 use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{Attr, FileKind};
 
+use crate::cache::Caches;
 use crate::lease::{Marks, Told, ToldAttr};
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::rpc::Answer;
-use crate::shared::Shared;
+use crate::rpc::Reply;
 
-/// Most inodes in each of two generations that are remembered to be bare: a listing of so many files costs no question about any
-/// of them. Some 10 MiB in all.
+/// The most bare inodes in each of two generations, about 10 MiB in all. A listing of this many files needs no request
+/// for any of them.
 const BARE_MAX: usize = 128 << 10;
 
-/// Most directories whose attributes are remembered.
+/// The most directories with cached attributes.
 const DIRS_MAX: usize = 16 << 10;
 
-/// Whether there is nothing that a write takes away: an extended attribute, and of a file its setuid and setgid bits.
+/// Returns whether the inode has nothing that a write could clear: no extended attribute and, for a file, no setuid or
+/// setgid bit.
 pub(crate) fn has_nothing_to_lose(attr: &Attr) -> bool {
     const SETUID_SETGID: u16 = 0o6000;
     !attr.xattrs && (attr.kind != FileKind::File || attr.mode & SETUID_SETGID == 0)
 }
 
-/// Which inodes are bare, of which [`has_nothing_to_lose`] is true: that is looked at before every write.
+/// The cached directory attributes, and the inodes for which [`has_nothing_to_lose`] holds. That is checked before
+/// every write.
 #[derive(Debug, Default)]
 pub(super) struct AttrCache {
     bare: Marks<Told>,
-    /// Directories as they were after a change of our own.
+    /// The attributes of directories after a change by this client.
     dirs: BTreeMap<Ino, Dir>,
-    /// Changes up to here may be newer than an answer that says less.
+    /// Replies up to this index may predate an invalidation, and are not cached.
     floor: LogIndex,
 }
 
@@ -42,7 +44,7 @@ struct Dir {
     index: LogIndex,
 }
 
-/// An inode is bare, and something else of it is being changed here.
+/// The lease of a bare inode, saved during a local change of another attribute.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bare {
     told: Told,
@@ -58,10 +60,10 @@ impl AttrCache {
         self.bare.insert_within(BARE_MAX, attr.ino, told);
     }
 
-    fn forget(&mut self, ino: Ino, seen: LogIndex) {
+    fn invalidate(&mut self, ino: Ino, seen: LogIndex) {
         self.bare.remove(ino);
         self.dirs.remove(&ino);
-        // An answer to an earlier change may be on its way.
+        // The reply to an earlier change may still be in flight.
         self.floor = self.floor.max(seen);
     }
 
@@ -77,76 +79,76 @@ impl AttrCache {
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Caches<N> {
     /// Records whether an inode is bare, for as long as `told` holds.
     pub(crate) fn note_attr(&self, attr: &Attr, told: Told) {
-        lock(&self.cache.attrs).note(attr, told);
+        lock(&self.attrs).note(attr, told);
     }
 
     /// Returns a directory's attributes as of this client's last change, while their lease holds.
     pub(crate) fn dir_attr(&self, ino: Ino) -> Option<ToldAttr> {
-        let seen = lock(&self.cache.attrs).dirs.get(&ino)?.seen;
+        let seen = lock(&self.attrs).dirs.get(&ino)?.seen;
         (!self.trust(ino, seen.told).is_zero()).then_some(seen)
     }
 
-    /// What was promised with the word that the inode is bare, while that holds.
-    pub(crate) fn told_bare(&self, ino: Ino) -> Option<Told> {
+    /// Returns the lease under which the inode is known to be bare, while it is valid.
+    pub(crate) fn bare_lease(&self, ino: Ino) -> Option<Told> {
         let told = {
-            let attrs = lock(&self.cache.attrs);
+            let attrs = lock(&self.attrs);
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
         told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero())
     }
 
-    /// Something else of the inode is about to be changed here. `told`: of [`Shared::told_bare`].
+    /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.
     pub(crate) fn stays_bare(&self, ino: Ino, told: Option<Told>) -> Option<Bare> {
         told.map(|told| Bare { told, last_change: lock(&self.leases).last_change(ino) })
     }
 
-    /// [`Shared::changed_attrs`], but that the inode is bare is as true as before: programs that copy files
-    /// change one thing after the other, and ask for these in between.
+    /// Works like [`Caches::changed_attrs`], but keeps the inode cached as bare. Copy tools change one attribute after
+    /// another, and query the extended attributes in between.
     pub(crate) fn changed_but_bare(&self, ino: Ino, bare: Option<Bare>) {
-        // Another change of ours may have given it one.
+        // Another local change may have added an extended attribute or a special bit.
         let bare = bare.filter(|bare| lock(&self.leases).last_change(ino) == bare.last_change);
         self.changed_attrs(ino);
         if let Some(bare) = bare {
-            let told = lock(&self.leases).change(ino, bare.told, self.now());
-            lock(&self.cache.attrs).bare.insert_within(BARE_MAX, ino, told);
+            let told = lock(&self.leases).change(ino, bare.told, self.env.now());
+            lock(&self.attrs).bare.insert_within(BARE_MAX, ino, told);
         }
     }
 
     /// Caches the directory attributes in the reply to a name change. Returns their lease, if there are any. The change ends the
     /// leases from before it.
-    pub(crate) fn note_dirs<T>(&self, answer: &Answer<T>) -> Option<Told> {
-        let dirs = answer.dirs.as_ref()?;
-        let now = self.now();
-        let mut lease = answer.told;
+    pub(crate) fn note_dirs<T>(&self, reply: &Reply<T>) -> Option<Told> {
+        let dirs = reply.dirs.as_ref()?;
+        let now = self.env.now();
+        let mut lease = reply.told;
         for attr in dirs {
-            lease = lock(&self.leases).change(attr.ino, answer.told, now);
-            lock(&self.cache.attrs).note_dir(*attr, lease, answer.index);
+            lease = lock(&self.leases).change(attr.ino, reply.told, now);
+            lock(&self.attrs).note_dir(*attr, lease, reply.index);
         }
         Some(lease)
     }
 
-    /// We have changed the inode: what is remembered of its attributes is old, and what was asked for before.
+    /// Records a local change of the inode. Invalidates its cached attributes and the replies to earlier requests.
     pub(crate) fn changed_attrs(&self, ino: Ino) {
-        lock(&self.leases).change(ino, Told::default(), self.now());
-        self.forget_attrs(ino);
+        lock(&self.leases).change(ino, Told::default(), self.env.now());
+        self.invalidate_attrs(ino);
     }
 
     /// Drops the cached attributes of an inode.
-    pub(super) fn forget_attrs(&self, ino: Ino) {
-        lock(&self.cache.attrs).forget(ino, self.session.log_seen().0);
-        if let Some(inode) = self.inode(ino) {
+    pub(super) fn invalidate_attrs(&self, ino: Ino) {
+        lock(&self.attrs).invalidate(ino, self.session.log_seen().0);
+        if let Some(inode) = self.inodes.get(ino) {
             inode.lock().attrs.invalidate();
         }
     }
 
-    /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Shared::note_dirs`]. The reply may have
+    /// Returns the lease of a new inode and its name, from the leases of the reply and of [`Caches::note_dirs`]. The reply may have
     /// waited for one client while another found the inode and changed it.
-    pub(crate) fn told_of_new(&self, attr: Attr, told: Told, dirs_told: Option<Told>) -> ToldAttr {
+    pub(crate) fn lease_of_new(&self, attr: Attr, told: Told, dirs_lease: Option<Told>) -> ToldAttr {
         let is_changed = lock(&self.leases).is_called_back(attr.ino, told);
-        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_told.unwrap_or(told) } }
+        ToldAttr { attr, told: if is_changed { Told::default() } else { dirs_lease.unwrap_or(told) } }
     }
 }

@@ -13,109 +13,109 @@ use dfs_proto::ids::Ino;
 use dfs_proto::protect::SNAPSHOTS_DIR;
 use dfs_proto::units::NAME_MAX;
 
+use crate::cache::Caches;
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
-use crate::shared::Shared;
 
-/// Names remembered in all, some 16 MiB; beyond, everything is forgotten and learned anew.
+/// The most names in all directories, about 16 MiB. Beyond that, the whole cache is cleared.
 const NAMES_MAX: usize = 1 << 20;
 
 /// The directories whose complete set of possible names is known.
 #[derive(Debug, Default)]
-pub(super) struct Absent {
-    /// Hashes of the names that may be there.
+pub(super) struct NegativeCache {
+    /// Hashes of the names that may exist.
     dirs: BTreeMap<Ino, BTreeSet<u64>>,
     names: usize,
-    /// Directories being made, whose answer may come after the news that they changed, or after a program of ours has found
-    /// them and made a name there.
-    making: usize,
+    /// The number of mkdir requests in flight. A reply can arrive after a callback for the new directory, or after a
+    /// local process has found it and created a name in it.
+    mkdirs: usize,
     changed: BTreeSet<Ino>,
 }
 
-/// Counts a directory as being made.
-pub(crate) struct Making<'a, N: Net>(&'a Shared<N>);
+/// Counts a mkdir as in flight until it is dropped.
+pub(crate) struct PendingMkdir<'a, N: Net>(&'a Caches<N>);
 
-impl<N: Net> Drop for Making<'_, N> {
+impl<N: Net> Drop for PendingMkdir<'_, N> {
     fn drop(&mut self) {
-        let mut absent = lock(&self.0.cache.absent);
-        absent.making -= 1;
-        if absent.making == 0 {
-            absent.changed.clear();
+        let mut negative = lock(&self.0.negative);
+        negative.mkdirs -= 1;
+        if negative.mkdirs == 0 {
+            negative.changed.clear();
         }
     }
 }
 
-/// FNV-1a: short names, no adversary that could gain by a collision.
+/// Hashes a name with FNV-1a. Names are short, and an attacker gains nothing from a collision.
 fn hash(name: &[u8]) -> u64 {
     name.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-impl Absent {
-    fn forget_all(&mut self) {
+impl NegativeCache {
+    fn clear(&mut self) {
         self.dirs.clear();
         self.names = 0;
     }
 
-    fn forget(&mut self, dir: Ino) {
+    fn invalidate(&mut self, dir: Ino) {
         if let Some(names) = self.dirs.remove(&dir) {
             self.names -= names.len();
         }
     }
 }
 
-impl<N: Net> Shared<N> {
-    /// A directory is going to be made.
-    pub(crate) fn make_dir(&self) -> Making<'_, N> {
-        lock(&self.cache.absent).making += 1;
-        Making(self)
+impl<N: Net> Caches<N> {
+    /// Registers a mkdir that is about to be sent.
+    pub(crate) fn begin_mkdir(&self) -> PendingMkdir<'_, N> {
+        lock(&self.negative).mkdirs += 1;
+        PendingMkdir(self)
     }
 
-    /// It was made, is empty, and the master tells us over this link when that changes.
-    pub(crate) fn made_dir(&self, dir: Ino, link: LinkId) {
-        let mut absent = lock(&self.cache.absent);
-        // Under the lock: a link that goes later forgets what is put in now.
-        if self.session.view().link == Some(link) && !absent.changed.contains(&dir) {
-            absent.dirs.insert(dir, BTreeSet::new());
+    /// Starts caching a new, empty directory, whose changes the master reports over `link`.
+    pub(crate) fn mark_complete(&self, dir: Ino, link: LinkId) {
+        let mut negative = lock(&self.negative);
+        // Checked under the lock, so that a later loss of the link clears this entry.
+        if self.session.view().link == Some(link) && !negative.changed.contains(&dir) {
+            negative.dirs.insert(dir, BTreeSet::new());
         }
     }
 
-    /// The name may be there from now on.
-    pub(crate) fn may_come(&self, parent: Ino, name: &[u8]) {
-        let mut absent = lock(&self.cache.absent);
-        let Some(names) = absent.dirs.get_mut(&parent) else {
-            if absent.making > 0 {
-                absent.changed.insert(parent);
+    /// Records that the name may exist from now on.
+    pub(crate) fn note_may_exist(&self, parent: Ino, name: &[u8]) {
+        let mut negative = lock(&self.negative);
+        let Some(names) = negative.dirs.get_mut(&parent) else {
+            if negative.mkdirs > 0 {
+                negative.changed.insert(parent);
             }
             return;
         };
         if names.insert(hash(name)) {
-            absent.names += 1;
-            if absent.names > NAMES_MAX {
-                absent.forget_all();
+            negative.names += 1;
+            if negative.names > NAMES_MAX {
+                negative.clear();
             }
         }
     }
 
-    /// Somebody else made a name there.
+    /// Drops a directory in which another client has changed a name.
     pub(super) fn dir_changed(&self, dir: Ino) {
-        let mut absent = lock(&self.cache.absent);
-        absent.forget(dir);
-        if absent.making > 0 {
-            absent.changed.insert(dir);
+        let mut negative = lock(&self.negative);
+        negative.invalidate(dir);
+        if negative.mkdirs > 0 {
+            negative.changed.insert(dir);
         }
     }
 
-    /// The directory is gone.
-    pub(crate) fn dir_gone(&self, dir: Ino) {
-        lock(&self.cache.absent).forget(dir);
+    /// Drops a directory that was removed.
+    pub(crate) fn dir_removed(&self, dir: Ino) {
+        lock(&self.negative).invalidate(dir);
     }
 
-    /// The link is gone: nobody tells us of changes any more.
-    pub(crate) fn forget_absent(&self) {
-        lock(&self.cache.absent).forget_all();
+    /// Clears the cache. Without the link, the master no longer reports changes.
+    pub(crate) fn clear_negative(&self) {
+        lock(&self.negative).clear();
     }
 
     /// Returns the directory's lease if the name is known not to exist.
@@ -124,12 +124,12 @@ impl<N: Net> Shared<N> {
         if name.len() > NAME_MAX || name == SNAPSHOTS_DIR {
             return None;
         }
-        let absent = lock(&self.cache.absent);
-        absent.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
+        let negative = lock(&self.negative);
+        negative.dirs.get(&parent).filter(|names| !names.contains(&hash(name)))?;
         let (life, told) = {
             let leases = lock(&self.leases);
             (leases.life(), leases.nothing_found(parent, leases.count()))
         };
-        self.session.heard_within(self.now(), life).then_some(told)
+        self.session.replied_within(self.env.now(), life).then_some(told)
     }
 }

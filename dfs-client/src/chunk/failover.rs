@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dfs_proto::meta::ChunkPlace;
 
+use crate::chunk::ChunkOps;
 use crate::chunk::locate::map_write;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
@@ -15,33 +16,32 @@ use crate::inode::{Inode, Mapped};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::Shared;
 
-/// A write or a sync that is older asks the master: most are done in a hundredth of it.
-const WRITE_SILENT: Duration = Duration::from_secs(1);
+/// After this delay, a write or sync queries the master. Most complete in a hundredth of it.
+const QUERY_AFTER: Duration = Duration::from_secs(1);
 
-/// The same while a server is being left out: its other chunks are about to go on too.
-const WRITE_SILENT_AGAIN: Duration = Duration::from_millis(100);
+/// The shorter delay after a recent failover, when the excluded server's other chunks are about to move too.
+const QUERY_AFTER_FAILOVER: Duration = Duration::from_millis(100);
 
-/// How long after such a discovery. It is made anew by every chunk that has gone on.
-const LEFT_OUT_US: u64 = 10_000_000;
+/// How long the shorter delay applies. Each chunk that is found to have moved restarts this period.
+const RECENT_FAILOVER_US: u64 = 10_000_000;
 
-/// How often it asks again. What is waited for is the end of a lease, some seconds.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+/// The interval between queries. The failover waits for a lease to expire, which takes a few seconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Where a chunk is.
-enum Whereabouts {
-    /// Where it was.
+/// The result of a query for a chunk's location.
+enum LocationChange {
+    /// The location is unchanged.
     Same,
-    /// Nowhere for the moment, or the master did not answer.
+    /// The chunk has no location at the moment, or the master did not reply.
     Changing,
-    /// At a newer version, or another chunk is in its place.
+    /// The chunk has a newer version, or another chunk has replaced it.
     Moved,
 }
 
-impl<N: Net> Shared<N> {
-    /// Waits for a call under `places`, or until one of their chunks has gone on to a newer version: then
-    /// `None`, the newer places are remembered, and the call's outcome is unknown.
+impl<N: Net> ChunkOps<N> {
+    /// Waits for a call that uses `places`. Returns `None` if one of their chunks moves to a newer version first. The
+    /// new locations are then cached, and the call's outcome is unknown.
     pub(crate) async fn unless_moved<T>(
         &self,
         inode: &Inode,
@@ -50,15 +50,15 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Option<T> {
         let mut call = pin!(call);
-        let moved = *lock(&self.chunks.moved);
-        let again = moved.is_some_and(|at| self.now().0.saturating_sub(at.0) < LEFT_OUT_US);
-        let wait = if again { WRITE_SILENT_AGAIN } else { WRITE_SILENT };
-        if let Ok(answer) = tokio::time::timeout(wait, &mut call).await {
-            return Some(answer);
+        let moved = *lock(&self.moved);
+        let again = moved.is_some_and(|at| self.env.now().0.saturating_sub(at.0) < RECENT_FAILOVER_US);
+        let wait = if again { QUERY_AFTER_FAILOVER } else { QUERY_AFTER };
+        if let Ok(reply) = tokio::time::timeout(wait, &mut call).await {
+            return Some(reply);
         }
         tokio::select! {
             biased;
-            answer = &mut call => Some(answer),
+            reply = &mut call => Some(reply),
             () = Box::pin(self.until_moved(inode, places, until)) => None,
         }
     }
@@ -68,12 +68,12 @@ impl<N: Net> Shared<N> {
         loop {
             let (mut moved, mut changing) = (false, false);
             for place in places {
-                match self.whereabouts(inode, place, until).await {
-                    Ok(Whereabouts::Same) => {}
-                    Ok(Whereabouts::Changing) => changing = true,
-                    Ok(Whereabouts::Moved) => moved = true,
+                match self.query_location(inode, place, until).await {
+                    Ok(LocationChange::Same) => {}
+                    Ok(LocationChange::Changing) => changing = true,
+                    Ok(LocationChange::Moved) => moved = true,
                     Err(refused) => {
-                        // The call's own end says what follows.
+                        // The call's own result decides the next step.
                         log::debug!("cannot locate chunk {}: {refused}", place.chunk());
                         return std::future::pending().await;
                     }
@@ -81,24 +81,24 @@ impl<N: Net> Shared<N> {
             }
             let wait = match (moved, changing) {
                 (true, false) => {
-                    *lock(&self.chunks.moved) = Some(self.now());
+                    *lock(&self.moved) = Some(self.env.now());
                     return;
                 }
-                // One that stays behind would be waited for again.
-                (_, true) => backoff.next(&mut lock(&self.rng)),
-                (false, false) => ASK_EVERY,
+                // Wait for all chunks: a retry would stall again on one that has not moved yet.
+                (_, true) => backoff.next(&mut lock(&self.env.rng)),
+                (false, false) => POLL_INTERVAL,
             };
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// Where the chunk is now. No server is blamed.
-    async fn whereabouts(
+    /// Queries a chunk's current location, without reporting any server as failed.
+    async fn query_location(
         &self,
         inode: &Inode,
         old: &ChunkPlace,
         until: Until,
-    ) -> Result<Whereabouts, Refused> {
+    ) -> Result<LocationChange, Refused> {
         let differs = |new: &ChunkPlace| {
             (new.capability.chunk, new.capability.version) != (old.capability.chunk, old.capability.version)
         };
@@ -107,21 +107,21 @@ impl<N: Net> Shared<N> {
             && known.capability.rights.write
             && differs(known)
         {
-            return Ok(Whereabouts::Moved);
+            return Ok(LocationChange::Moved);
         }
         let request = map_write(inode, old.index, None, Some(old.chunk()));
-        let answer = match self.ask_once(&request, Scope::Session(inode.incarnation), until).await {
+        let reply = match self.rpc.call_once(&request, Scope::Session(inode.incarnation), until).await {
             Err(Refused::Final(Error::Stale)) => {
-                inode.forget_place(old);
-                return Ok(Whereabouts::Moved);
+                inode.invalidate_place(old);
+                return Ok(LocationChange::Moved);
             }
-            answer => answer?,
+            reply => reply?,
         };
-        let Some(place) = answer else { return Ok(Whereabouts::Changing) };
+        let Some(place) = reply else { return Ok(LocationChange::Changing) };
         if !differs(&place) {
-            return Ok(Whereabouts::Same);
+            return Ok(LocationChange::Same);
         }
         inode.lock().take_place(&Arc::new(place));
-        Ok(Whereabouts::Moved)
+        Ok(LocationChange::Moved)
     }
 }

@@ -12,6 +12,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::chunk::ChunkOps;
 use crate::chunk::locate::MapView;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
@@ -19,14 +20,13 @@ use crate::inode::{Inode, Mapped};
 use crate::net::{Net, NetError};
 use crate::rpc::{Admission, Assignment, Backoff, ChunkNext, Refused, after_chunk};
 use crate::session::Stamp;
-use crate::shared::Shared;
 use crate::split::Piece;
 
-/// How often every member may say that it has no good copy before the program is told: the pauses in between come
-/// to some five seconds, and members mend each other's blocks in less than one.
-const ROTTEN_ROUNDS: u32 = 12;
+/// Rounds in which every member may report corruption before the read fails. Their backoff totals about five seconds,
+/// and members repair each other's blocks in less than one.
+const CORRUPT_ROUNDS: u32 = 12;
 
-/// What is asked of a chunk's members.
+/// A query to a chunk's members.
 #[derive(Clone, Copy, Debug)]
 struct Wanted {
     /// `Read` or `DataMap`.
@@ -35,18 +35,18 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// The answer where there is no chunk.
+    /// Returns the result for a slot without a chunk.
     fn nothing(self) -> Bytes {
         if self.op == Op::Read { zeros(self.piece.range.len) } else { Bytes::new() }
     }
 }
 
-/// Where a read learns what an index stands for.
+/// The source of a read's chunk locations.
 #[derive(Clone, Debug)]
 pub(crate) enum Source {
-    /// From what is remembered under a grant. The read took the file's size under this epoch.
+    /// The location cache, under a grant. The read took the file's size in this epoch.
     Grant(SizeEpoch),
-    /// From a map that the master gave for this read.
+    /// A map that was fetched from the master for this read.
     Map(MapView),
 }
 
@@ -59,8 +59,8 @@ impl Source {
     }
 }
 
-impl<N: Net> Shared<N> {
-    /// Where the piece of a read that took the file's size under this epoch is; `None` for a hole.
+impl<N: Net> ChunkOps<N> {
+    /// Returns the location of a piece, or `None` for a hole. The read took the file's size in `size_epoch`.
     pub(crate) async fn place_of(
         &self,
         inode: &Inode,
@@ -73,7 +73,8 @@ impl<N: Net> Shared<N> {
             Source::Map(view) => (view.at(piece.index), view.size_epoch),
         };
         match mapped {
-            // A hole, too: it may be what is left of a chunk, whose place an answer from before is about to bring.
+            // This includes holes: the truncation may have removed a chunk whose location an earlier reply is about to
+            // deliver.
             _ if mapped_in > size_epoch => Err(Refused::OldEpoch),
             Mapped::Hole => Ok(None),
             Mapped::Place(place) if place.capability.size_epoch > size_epoch => Err(Refused::OldEpoch),
@@ -81,39 +82,38 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// The piece's bytes, all of them: what no chunk holds is zeros.
+    /// Reads a whole piece. Ranges that no chunk holds read as zeros.
     ///
     /// # Errors
-    /// `OldEpoch` when the file was truncated since the read took its size: what is written there now may lie
-    /// beyond a size that nobody has committed, and who reads after somebody was shown the cut must be shown it too. The
-    /// read begins again.
+    /// `OldEpoch` if the file was truncated since the read took its size, and the read must restart. Newer data there
+    /// may lie beyond the committed size. Also, once one reader has seen the truncation, all later readers must see it.
     pub(crate) async fn get(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         piece: Piece,
         source: Source,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        self.ask_members(inode, Wanted { op: Op::Read, piece }, source, until).await
+        self.query_members(inode, Wanted { op: Op::Read, piece }, source, until).await
     }
 
-    /// Which blocks of the chunk that the piece lies in are no holes: a bit for each, the lowest first, as far as there
-    /// are any.
+    /// Returns a bitmap of the allocated blocks in the piece's chunk, lowest block first. Trailing holes may be
+    /// omitted.
     ///
     /// # Errors
-    /// As of [`Shared::get`].
+    /// As for [`ChunkOps::get`].
     pub(crate) async fn data_map(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         piece: Piece,
         source: Source,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        self.ask_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
+        self.query_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
     }
 
-    async fn ask_members(
-        self: &Arc<Self>,
+    async fn query_members(
+        &self,
         inode: &Inode,
         wanted: Wanted,
         mut source: Source,
@@ -122,12 +122,13 @@ impl<N: Net> Shared<N> {
         let piece = wanted.piece;
         let mut tried: Vec<ServerNum> = Vec::new();
         let mut primary = false;
-        // Who sent the read to a primary that failed it, or that the place does not name.
+        // The member that redirected the read to a primary which failed it, or which the location does not name.
         let mut pending: Option<Member> = None;
         let size_epoch = source.size_epoch();
         let mut backoff = Backoff::default();
-        let (mut rotten, mut rotten_rounds) = (0, 0);
-        let mut admission = Admission::new(self, if wanted.op == Op::Read { piece.range.len } else { 0 });
+        let (mut corrupt, mut corrupt_rounds) = (0, 0);
+        let mut admission =
+            Admission::new(&self.rpc, if wanted.op == Op::Read { piece.range.len } else { 0 });
         loop {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
@@ -146,7 +147,7 @@ impl<N: Net> Shared<N> {
             };
             let (member, next) = match first {
                 Some(first) => match self
-                    .ask_member(inode, &place, (first, &tried, &mut admission), wanted, until)
+                    .query_member(inode, &place, (first, &tried, &mut admission), wanted, until)
                     .await?
                 {
                     Ok(bytes) => return Ok(bytes),
@@ -162,22 +163,22 @@ impl<N: Net> Shared<N> {
                 | ChunkNext::Suspect { .. }
                 | ChunkNext::Corrupt => {
                     pending = member.filter(|_| next == ChunkNext::Primary).or(pending);
-                    rotten += usize::from(next == ChunkNext::Corrupt);
+                    corrupt += usize::from(next == ChunkNext::Corrupt);
                     tried.extend(member.map(|member| member.server));
                 }
-                ChunkNext::Again => self.pause(&mut backoff, until).await?,
+                ChunkNext::Again => self.rpc.pause(&mut backoff, until).await?,
                 ChunkNext::NewPlace | ChunkNext::OldEpoch => {
-                    rotten_rounds += u32::from(rotten >= place.members.len());
-                    check_recoverable(rotten_rounds, &place, piece)?;
+                    corrupt_rounds += u32::from(corrupt >= place.members.len());
+                    check_recoverable(corrupt_rounds, &place, piece)?;
                     if let Some(member) = pending.take() {
-                        self.tell(member, place.chunk(), Suspicion::Pending);
+                        self.rpc.send_report(member, place.chunk(), Suspicion::Pending);
                     }
-                    rotten = 0;
+                    corrupt = 0;
                     tried.clear();
-                    inode.forget_place(&place);
-                    self.pause(&mut backoff, until).await?;
+                    inode.invalidate_place(&place);
+                    self.rpc.pause(&mut backoff, until).await?;
                     if let Source::Map(view) = &mut source {
-                        *view = MapView::new(&self.ask_map(inode, piece.index, 1, until).await?);
+                        *view = MapView::new(&self.fetch_map(inode, piece.index, 1, until).await?);
                     }
                 }
             }
@@ -188,9 +189,10 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Asks `first`, and if that is slow one that was not `tried`. The bytes; or who answered without, and what follows.
-    async fn ask_member(
-        self: &Arc<Self>,
+    /// Reads from `first`, and hedges to a member outside `tried`. Returns the data, or the member that failed and the
+    /// next step.
+    async fn query_member(
+        &self,
         inode: &Inode,
         place: &ChunkPlace,
         (first, tried, admission): (Member, &[ServerNum], &mut Admission<'_, N>),
@@ -198,26 +200,26 @@ impl<N: Net> Shared<N> {
         until: Until,
     ) -> Result<Result<Bytes, (Member, ChunkNext)>, Refused> {
         let (range, grant) = (wanted.piece.range, self.at_rest(inode, place.index));
-        let ask = |server| {
+        let message = |server| {
             let (capability, at_rest) = (place.capability_for(server), grant.is_some());
             ReadRequest { capability, range, at_rest }.to_message(wanted.op)
         };
-        let deadline = until.cap(self.config.chunk_deadline);
-        let (from, answer) = self.call_either((place, tried), first, range.len, ask, deadline).await;
-        admission.release(answer.is_ok().then_some(from.server));
-        if let Ok(frame) = &answer
+        let deadline = until.cap(self.env.config.chunk_deadline);
+        let (from, reply) = self.rpc.call_either((place, tried), first, range.len, message, deadline).await;
+        admission.release(reply.is_ok().then_some(from.server));
+        if let Ok(frame) = &reply
             && usize::from(frame.header.load.queue) > place.members.len()
         {
-            let now = self.now();
+            let now = self.env.now();
             inode.lock().crowd.note_readers(frame.header.load.queue, now);
         }
         let on_our_word = |frame: &Frame| chunk::Stamp::from_words(&frame.header.words).pending;
-        Ok(match answer {
+        Ok(match reply {
             Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.index) != grant => {
                 Err((from, ChunkNext::Again))
             }
             Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
-            // Never written as far as the master knows, and as far as a member knows.
+            // Both the master and this member consider the chunk unwritten.
             Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
             Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
                 Err((from, ChunkNext::Elsewhere))
@@ -226,28 +228,34 @@ impl<N: Net> Shared<N> {
         })
     }
 
-    /// The grant by which every write to the chunk so far was acknowledged, if there is one: others' were before it was given,
-    /// or the master would have had the chunk closed first. What a secondary has pending is then on all members, and is read
-    /// there although the primary died before it said so. That holds for a read if it is the same grant before and after.
+    /// Returns the grant under which every write to the chunk so far is known to be acknowledged, if there is one.
+    /// Other clients' writes were acknowledged before the grant was issued, or the master would have finalized the
+    /// chunk first.
+    ///
+    /// A secondary's pending writes are then on all members, and may be read even if the primary died before it
+    /// confirmed them. A read may rely on this only if the grant is the same before and after it.
     fn at_rest(&self, inode: &Inode, index: ChunkIndex) -> Option<GrantId> {
-        let lease_stands = self.lease_stands();
+        let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let state = inode.lock();
-        let answered = !state.ops.has_abandoned() && state.ops.is_idle(index);
-        (lease_stands && state.may_cache() && answered).then_some(state.grant.id())
+        let all_acked = !state.ops.has_abandoned() && state.ops.is_idle(index);
+        (lease_is_valid && state.may_cache() && all_acked).then_some(state.grant.id())
     }
 
-    fn after_read(self: &Arc<Self>, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
+    fn after_read(&self, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
         log::debug!("cannot read chunk {} from server {}: {error}", place.chunk(), member.server);
         if matches!(error, NetError::Status(Status::NoChunk, _)) {
-            self.report(member, place.chunk(), Suspicion::Missing);
+            self.rpc.report(member, place.chunk(), Suspicion::Missing);
         }
         let next = after_chunk(error);
         match next {
-            ChunkNext::Suspect { dead: true } => self.report(member, place.chunk(), Suspicion::RefusedUnix),
-            // Not told: to exclude a silent member all are fenced until its lease is over, and a read can go to the others.
+            ChunkNext::Suspect { dead: true } => {
+                self.rpc.report(member, place.chunk(), Suspicion::RefusedUnix)
+            }
+            // Not reported: excluding an unresponsive member fences all members until its lease expires, and a read can
+            // use the others.
             ChunkNext::Suspect { dead: false } => {}
             ChunkNext::Corrupt => {
-                // The server tells the master which block; that it was seen here is worth a word.
+                // The server reports the block to the master. The client only logs it.
                 log::warn!(
                     chunk:% = place.chunk(), server:% = member.server;
                     "corrupt block; reading another replica"
@@ -263,13 +271,13 @@ impl<N: Net> Shared<N> {
         next
     }
 
-    /// The piece's bytes, if the answer is whole and its server's lease had not ended.
+    /// Validates a reply. Returns its data if it is intact and the server's lease had not expired.
     async fn accept(&self, frame: &Frame, wanted: Wanted, until: Until) -> Result<Option<Bytes>, Refused> {
         let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
-        let stamp = || self.session.stamp(term, granted, self.now());
+        let stamp = || self.session.stamp(term, granted, self.env.now());
         let mut verdict = stamp();
         if verdict == Stamp::OtherTerm {
-            self.renew(until).await?;
+            self.rpc.renew(until).await?;
             verdict = stamp();
         }
         if verdict != Stamp::Live && !planted!(SkipReadBound) {
@@ -289,14 +297,14 @@ impl<N: Net> Shared<N> {
 
 /// Fails a read once every replica has reported corruption in too many rounds.
 fn check_recoverable(corrupt_rounds: u32, place: &ChunkPlace, piece: Piece) -> Result<(), Error> {
-    if corrupt_rounds < ROTTEN_ROUNDS {
+    if corrupt_rounds < CORRUPT_ROUNDS {
         return Ok(());
     }
     log::error!(chunk:% = place.chunk(), offset = piece.range.offset, len = piece.range.len; "read failed: no replica has an intact block; see `dfs damaged`");
     Err(Error::Io)
 }
 
-/// Whether the primary is yet to be asked, now that `answered` has.
-fn is_left(primary: Option<&Member>, answered: Option<Member>, tried: &[ServerNum]) -> bool {
-    primary.is_some_and(|primary| Some(*primary) != answered && !tried.contains(&primary.server))
+/// Returns whether the primary is still untried after the reply from `replied`.
+fn is_left(primary: Option<&Member>, replied: Option<Member>, tried: &[ServerNum]) -> bool {
+    primary.is_some_and(|primary| Some(*primary) != replied && !tried.contains(&primary.server))
 }

@@ -8,11 +8,11 @@ use dfs_proto::meta::Release;
 use tokio::sync::Notify;
 
 use crate::deadline::Until;
+use crate::file::Files;
 use crate::inode::{FileHandle, Inode};
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
 /// How long closed handles are gathered into one message.
 const RELEASE_GATHER: Duration = Duration::from_millis(10);
@@ -20,8 +20,8 @@ const RELEASE_GATHER: Duration = Duration::from_millis(10);
 /// Most handles of one message.
 const RELEASE_BATCH: usize = 1024;
 
-/// Handles that were closed and that the master has yet to hear of, with the count of writes given up if it has not
-/// heard of them.
+/// The closed handles that are not reported to the master yet, each with the number of abandoned writes if some are
+/// unreported.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     list: Mutex<Vec<(Ino, Handle, Option<u64>)>>,
@@ -32,39 +32,39 @@ pub(super) struct Releases {
 }
 
 impl Releases {
-    /// Has the sender look whether the client was shut down.
+    /// Wakes the sender, so that it notices the shutdown.
     pub(super) fn stop(&self) {
         self.wake.notify_one();
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Releases a handle. Its unlocks and its flush continue in the background.
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
         let open = self.unbind(&handle);
         let inode = &open.inode;
-        let (settled, lockers) = {
+        let (flushed, lockers) = {
             let mut state = inode.lock();
             state.handles.unbind(open.id);
             state.errors.released(*lock(&open.seen));
-            (state.is_settled(), state.locks.close_handle(open.id))
+            (state.is_flushed(), state.locks.close_handle(open.id))
         };
-        if settled && lockers.is_empty() {
-            if !self.keep(&open) {
+        if flushed && lockers.is_empty() {
+            if !self.defer_close(&open) {
                 self.closed(inode, open.id);
             }
         } else {
-            let (shared, inode, id) = (Arc::clone(self), Arc::clone(inode), open.id);
-            self.spawn(async move {
+            let (files, inode, id) = (Arc::clone(self), Arc::clone(inode), open.id);
+            self.env.spawn(async move {
                 if !lockers.is_empty() {
-                    shared.unlock_released(&inode).await;
+                    files.locks.unlock_released(&inode).await;
                 }
-                if let Err(error) = shared.settle(&inode, shared.patience()).await {
+                if let Err(error) = files.io.flush(&inode, files.env.default_deadline()).await {
                     log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
-                    // Its writes may still be under way.
+                    // Its writes may still be in flight.
                     inode.lock().ops.note_abandoned();
                 }
-                shared.closed(&inode, id);
+                files.closed(&inode, id);
             });
         }
     }
@@ -73,7 +73,7 @@ impl<N: Net> Shared<N> {
     pub(super) fn closed(self: &Arc<Self>, inode: &Arc<Inode>, handle: Handle) {
         let mut state = inode.lock();
         if state.handles.remove(handle).is_some_and(|access| access.write) {
-            self.note_written(inode.ino);
+            self.cache.note_written(inode.ino);
         }
         state.attrs.set_newly_created(false);
         let left = state.ops.unreported();
@@ -82,24 +82,24 @@ impl<N: Net> Shared<N> {
             return;
         }
         if last {
-            self.memory.free(state.drop_ahead());
-            let number = self.number();
+            self.env.memory.free(state.drop_ahead());
+            let number = self.env.number();
             state.handles.mark_idle(number);
-            lock(&self.files.idle).insert(number, Arc::clone(inode));
+            lock(&self.idle).insert(number, Arc::clone(inode));
             if state.handles.is_published() && state.may_buffer() {
-                lock(&self.files.releases.published).push(number);
+                lock(&self.releases.published).push(number);
             }
         } else {
-            self.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
+            self.env.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
         }
         drop(state);
         let many = {
-            let mut list = lock(&self.files.releases.list);
+            let mut list = lock(&self.releases.list);
             list.push((inode.ino, handle, left));
             list.len() == 1 || list.len() >= RELEASE_BATCH
         };
         if many {
-            self.files.releases.wake.notify_one();
+            self.releases.wake.notify_one();
         }
         if last {
             self.trim_idle();
@@ -107,42 +107,43 @@ impl<N: Net> Shared<N> {
     }
 
     /// Records how many abandoned writes of each inode were reported to the master.
-    pub(super) fn master_knows_of(&self, left: Vec<(Ino, u64)>) {
+    pub(super) fn note_reported(&self, left: Vec<(Ino, u64)>) {
         for (ino, count) in left {
-            if let Some(inode) = self.inode(ino) {
+            if let Some(inode) = self.inodes.get(ino) {
                 inode.lock().ops.note_reported(count);
             }
         }
     }
 
-    /// Tells the master of closed handles, some milliseconds' worth in one message.
+    /// Reports closed handles to the master, a few milliseconds' worth per message.
     pub(crate) async fn send_releases(self: Arc<Self>) {
         loop {
-            self.files.releases.wake.notified().await;
+            self.releases.wake.notified().await;
             if self.session.view().closed {
                 return;
             }
-            if lock(&self.files.releases.list).len() < RELEASE_BATCH {
+            if lock(&self.releases.list).len() < RELEASE_BATCH {
                 tokio::time::sleep(RELEASE_GATHER).await;
             }
-            let published = std::mem::take(&mut *lock(&self.files.releases.published));
+            let published = std::mem::take(&mut *lock(&self.releases.published));
             self.release_now().await;
             self.evict_idle(&published);
         }
     }
 
-    /// Before a grant goes back: a handle that the master takes for open would keep whoever waits from a grant of his own.
+    /// Reports an inode's closed handles before its grant is returned. A handle that the master considers open would
+    /// prevent a grant to the waiting client.
     pub(super) async fn release_closed(self: &Arc<Self>, inode: &Arc<Inode>) {
-        self.close_kept(inode);
-        let untold = lock(&self.files.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
-        if untold {
+        self.close_deferred(inode);
+        let is_unreported = lock(&self.releases.list).iter().any(|(ino, ..)| *ino == inode.ino);
+        if is_unreported {
             self.release_now().await;
         }
     }
 
     async fn release_now(&self) {
         let incarnation = self.session.incarnation();
-        let list = std::mem::take(&mut *lock(&self.files.releases.list));
+        let list = std::mem::take(&mut *lock(&self.releases.list));
         if list.is_empty() {
             return;
         }
@@ -151,8 +152,8 @@ impl<N: Net> Shared<N> {
             handles: list.into_iter().map(|(ino, handle, _)| (ino, handle)).collect(),
             unsettled: left.iter().map(|(ino, _)| *ino).collect(),
         };
-        match self.ask_in(&request, Scope::Session(incarnation), Until::NEVER).await {
-            Ok(_) => self.master_knows_of(left),
+        match self.rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
+            Ok(_) => self.note_reported(left),
             Err(error) => log::debug!("cannot report closed handles: {error}"),
         }
     }

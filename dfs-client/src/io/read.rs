@@ -10,28 +10,28 @@ use crate::chunk::{MapView, Source};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, Held, Inode, OpenFile, Slot, State};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 use crate::split::{Piece, pieces};
 
-/// Bytes of one question about the map: far below what one answer can name, for any chunk size.
+/// The most bytes per map request. For any chunk size, this is far below the limit of one reply.
 const THROUGH_MAX: u64 = 8 << 20;
 
-/// What a read found out under the inode's lock.
+/// The state that a read captured under the inode's lock.
 struct Start {
     len: u64,
     size_epoch: SizeEpoch,
     /// The number of this client's truncations at the time.
-    cuts: u64,
+    truncations: u64,
     held: Held,
     /// For each piece, the window that covers it, if one was fetched ahead.
     pieces: Vec<(Piece, Option<Arc<Slot>>)>,
 }
 
-impl<N: Net> Shared<N> {
-    /// Tells the handle's stream of a read, and fetches ahead as it says.
+impl<N: Net> Io<N> {
+    /// Records a read in the handle's access pattern, and starts the read-ahead that it suggests.
     fn follow(self: &Arc<Self>, open: &OpenFile, state: &mut State, offset: u64, len: u64) {
         let plan = lock(&open.stream).read(offset, len, state.size.visible());
         if let Some(plan) = plan {
@@ -39,7 +39,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// None when the grant ended meanwhile.
+    /// Captures the state for a cached read. Returns `None` if the grant has ended.
     fn start_read(self: &Arc<Self>, open: &OpenFile, offset: u64, len: u64) -> Option<Start> {
         let chunk = self.session.facts().chunk_size;
         let mut state = open.inode.lock();
@@ -47,7 +47,7 @@ impl<N: Net> Shared<N> {
             return None;
         }
         let len = len.min(state.size.visible().saturating_sub(offset));
-        // Now: whatever is acknowledged later than this need not be seen.
+        // Captured now, because the read need not see writes that are acknowledged later.
         let held = state.buffer.held(offset, len);
         self.follow(open, &mut state, offset, len);
         let pieces = pieces(chunk, offset, len).into_iter().map(|piece| {
@@ -55,17 +55,23 @@ impl<N: Net> Shared<N> {
             (piece, slot.map(Arc::clone))
         });
         let pieces = pieces.collect();
-        Some(Start { len, size_epoch: state.size.epoch(), cuts: state.size.cuts(), held, pieces })
+        Some(Start {
+            len,
+            size_epoch: state.size.epoch(),
+            truncations: state.size.truncations(),
+            held,
+            pieces,
+        })
     }
 
     async fn finish_read(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         offset: u64,
         start: Start,
         until: Until,
     ) -> Result<Bytes, Refused> {
-        let Start { len, size_epoch, cuts, held, pieces } = start;
+        let Start { len, size_epoch, truncations, held, pieces } = start;
         if held.covers(offset, len) {
             return Ok(assemble(Vec::new(), &held, offset, len));
         }
@@ -77,30 +83,24 @@ impl<N: Net> Shared<N> {
             };
             let bytes = match ahead {
                 Some(bytes) => bytes,
-                None => self.get(inode, piece, Source::Grant(size_epoch), until).await?,
+                None => self.chunks.get(inode, piece, Source::Grant(size_epoch), until).await?,
             };
             parts.push(bytes);
         }
-        not_cut_since(inode, cuts)?;
+        check_not_truncated(inode, truncations)?;
         Ok(assemble(parts, &held, offset, len))
     }
 
-    /// A read met a place of after a truncation whose size has not come here.
+    /// Fetches the size after a read has met a location from a truncation that this client has not seen.
     async fn learn_size(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
         let request = dfs_proto::meta::Getattr { ino: inode.ino };
-        let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-        inode.lock().take_answer(&answer);
+        let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
+        inode.lock().take_reply(&reply);
         Ok(())
     }
 
-    /// Without a grant: the master is asked for size and places, and nothing is remembered.
-    async fn read_through(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        offset: u64,
-        len: u32,
-        until: Until,
-    ) -> Result<Bytes> {
+    /// Reads without a grant: fetches the size and locations from the master, and caches nothing.
+    async fn read_through(&self, inode: &Arc<Inode>, offset: u64, len: u32, until: Until) -> Result<Bytes> {
         let end = offset.saturating_add(u64::from(len));
         let mut at = offset;
         let mut runs = Vec::new();
@@ -124,32 +124,32 @@ impl<N: Net> Shared<N> {
     }
 
     async fn read_stretch(
-        self: &Arc<Self>,
+        &self,
         inode: &Arc<Inode>,
         offset: u64,
         len: u64,
         until: Until,
     ) -> Result<Bytes, Refused> {
         let chunk = self.session.facts().chunk_size;
-        // What a grant that is going back has left in the buffer, or on the replicas beyond the size that the
-        // master knows.
-        let (held, reach, under, cuts) = {
+        // A grant that is being returned may have left data in the buffer, or on the replicas beyond the committed
+        // size.
+        let (held, reach, under, truncations) = {
             let state = inode.lock();
             let acked = state.size.uncommitted_end().unwrap_or(0);
             let reach = state.buffer.end().unwrap_or(0).max(acked);
-            (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.cuts())
+            (state.buffer.held(offset, len), reach, state.size.epoch(), state.size.truncations())
         };
         let (first, count) = stretch(chunk, offset, len);
-        let map = self.ask_map(inode, first, count, until).await?;
-        // Not what was cut since.
+        let map = self.chunks.fetch_map(inode, first, count, until).await?;
+        // Ignore that data if the file was truncated since.
         let size = if map.size_epoch > under { map.size } else { map.size.max(reach) };
         let len = len.min(size.saturating_sub(offset));
         let view = MapView::new(&map);
         let mut parts = Vec::new();
         for piece in pieces(chunk, offset, len) {
-            parts.push(self.get(inode, piece, Source::Map(view.clone()), until).await?);
+            parts.push(self.chunks.get(inode, piece, Source::Map(view.clone()), until).await?);
         }
-        not_cut_since(inode, cuts)?;
+        check_not_truncated(inode, truncations)?;
         Ok(assemble(parts, &held.below(offset + len), offset, len))
     }
 
@@ -173,8 +173,8 @@ impl<N: Net> Shared<N> {
             if !inode.lock().may_cache() {
                 return self.read_through(inode, offset, len, until).await;
             }
-            if !renewed && !self.lease_stands() {
-                self.renew(until).await?;
+            if !renewed && !self.session.lease_is_valid(self.env.now()) {
+                self.rpc.renew(until).await?;
                 renewed = true;
                 continue;
             }
@@ -197,7 +197,7 @@ impl<N: Net> Shared<N> {
         len: u32,
     ) -> Option<Result<Bytes>> {
         let open = handle.open();
-        if !open.access.read || !self.lease_stands() {
+        if !open.access.read || !self.session.lease_is_valid(self.env.now()) {
             return None;
         }
         let inode = &open.inode;
@@ -215,21 +215,21 @@ impl<N: Net> Shared<N> {
     }
 }
 
-/// How far a read may reach was looked up before: a cut by this mount of what only it had leaves the size epoch as it is, and
-/// what lies there on the replicas after it can be of another mount's write, beyond a size that nobody has committed.
-fn not_cut_since(inode: &Inode, cuts: u64) -> Result<(), Refused> {
-    if inode.lock().size.cuts() == cuts { Ok(()) } else { Err(Refused::OldEpoch) }
+/// Fails if this client has truncated the file since the read took its size. Truncating only uncommitted data does not
+/// change the size epoch. The replicas may afterwards hold another client's write there, beyond the committed size.
+fn check_not_truncated(inode: &Inode, truncations: u64) -> Result<(), Refused> {
+    if inode.lock().size.truncations() == truncations { Ok(()) } else { Err(Refused::OldEpoch) }
 }
 
-/// The chunks of a stretch: the first, and how many.
+/// Returns the first chunk of a byte range, and the number of chunks.
 fn stretch(chunk: ChunkSize, offset: u64, len: u64) -> (dfs_proto::units::ChunkIndex, u32) {
     let (first, _) = chunk.locate(offset);
     let (last, _) = chunk.locate(offset.saturating_add(len.saturating_sub(1)));
-    // A read of at most some megabytes touches a few chunks of the smallest size.
+    // A read of a few megabytes touches few chunks, even at the smallest size.
     (first, u32::try_from(last.0 - first.0 + 1).unwrap_or(u32::MAX))
 }
 
-/// One run of bytes: the parts joined, with what is held laid over them. Copies only where it must.
+/// Joins the parts and overlays the buffered data. Copies only if necessary.
 fn assemble(mut parts: Vec<Bytes>, held: &Held, offset: u64, len: u64) -> Bytes {
     if held.is_empty() && parts.len() == 1 {
         return parts.swap_remove(0);

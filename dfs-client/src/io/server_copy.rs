@@ -17,38 +17,39 @@ use tokio::task::JoinSet;
 use crate::chunk::{Put, Source, Taken, written_at};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FLIGHTS_MAX, Inode, OpenFile, Span};
-use crate::io::barrier::Cut;
+use crate::inode::{IN_FLIGHT_MAX, Inode, OpenFile, Span};
+use crate::io::Io;
+use crate::io::barrier::Barrier;
 use crate::io::quota::Debit;
 use crate::io::reflink::{OpenPlace, PARTS};
 use crate::io::writeback::Extra;
 use crate::net::{Net, NetError};
 use crate::rpc::Refused;
-use crate::shared::Shared;
 use crate::split::{Piece, pieces};
 
-/// Whether servers can copy what comes next.
+/// Whether the servers can copy the next range.
 pub(crate) enum Prepared<N: Net> {
     Ready(Relay<N>),
-    /// When the chunk was written to from here. One that was made for a copy which then gets no bytes would stay without a file.
+    /// Only after this client has written to the target chunk. A chunk that was allocated for a copy and then got no
+    /// data would have no replica file.
     AfterAWrite,
     No,
 }
 
-/// Some megabytes from one chunk to another; writes to the file wait until it is dropped.
+/// A copy of a few megabytes from one chunk to another. Writes to the target file wait until it is dropped.
 pub(crate) struct Relay<N: Net> {
     ends: Arc<Ends>,
-    /// Of the source, in order.
+    /// The source's pieces, in order.
     pieces: Vec<Piece>,
-    /// Where the first goes, in the file.
+    /// The offset of the first piece in the target file.
     to_at: u64,
-    _cut: Cut<N>,
+    _barrier: Barrier<N>,
     _debit: Debit,
 }
 
 struct Ends {
     from: Arc<Inode>,
-    /// Under which the source's size was taken.
+    /// The epoch in which the source's size was read.
     size_epoch: SizeEpoch,
     source: Arc<ChunkPlace>,
     to: Arc<Inode>,
@@ -57,33 +58,34 @@ struct Ends {
     until: Until,
 }
 
-/// What came of a [`Relay`].
+/// The outcome of a [`Relay`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Relayed {
-    /// From its beginning on. Pieces behind one that was not copied may have been.
+    /// The length of the copied prefix. Pieces after a failed one may have been copied too.
     pub(crate) bytes: u64,
-    /// The servers needed no help.
-    pub(crate) smoothly: bool,
+    /// The servers copied everything, without a fallback to the client.
+    pub(crate) without_fallback: bool,
 }
 
 /// A piece that all members have.
-struct Landed {
+struct CopiedPiece {
     place: Arc<ChunkPlace>,
-    smoothly: bool,
+    without_fallback: bool,
 }
 
-impl<N: Net> Shared<N> {
-    /// Waits for all that a copy needs. Nothing is written, and it may be dropped.
+impl<N: Net> Io<N> {
+    /// Acquires everything that a copy needs. Writes nothing, so it can be cancelled.
     pub(crate) async fn prepare_relay(
         self: &Arc<Self>,
         (from, from_at): OpenPlace<'_>,
         (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<Prepared<N>> {
-        let (until, chunk_size) = (self.patience(), self.session.facts().chunk_size);
+        let (until, chunk_size) = (self.env.default_deadline(), self.session.facts().chunk_size);
         let whole = u64::from(chunk_size.bytes());
         let ((_, from_off), (index, to_off)) = (chunk_size.locate(from_at), chunk_size.locate(to_at));
-        if !from.access.read || !self.lease_stands() || !to.inode.lock().may_buffer() {
+        if !from.access.read || !self.session.lease_is_valid(self.env.now()) || !to.inode.lock().may_buffer()
+        {
             return Ok(Prepared::No);
         }
         let (mut pieces, size_epoch) = {
@@ -98,59 +100,63 @@ impl<N: Net> Shared<N> {
             }
             (pieces(chunk_size, from_at, len), state.size.epoch())
         };
-        pieces.truncate(FLIGHTS_MAX);
+        pieces.truncate(IN_FLIGHT_MAX);
         let len = pieces.iter().map(|piece| u64::from(piece.range.len)).sum();
         self.check_writer(to, to_at, len, false)?;
         let writer = Arc::clone(to);
         let (from, to) = (Arc::clone(&from.inode), Arc::clone(&to.inode));
-        let source =
-            match self.place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until).await {
-                Ok(Some(place)) => place,
-                Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
-                Err(refused) => return Err(refused.into()),
-            };
+        let source = match self
+            .chunks
+            .place_of(&from, (pieces[0], size_epoch), &Source::Grant(size_epoch), until)
+            .await
+        {
+            Ok(Some(place)) => place,
+            Ok(None) | Err(Refused::OldEpoch) => return Ok(Prepared::No),
+            Err(refused) => return Err(refused.into()),
+        };
         let debit = match self.admit(&to, Span { offset: to_at, len, append: false }, until).await {
             // A shorter write may still fit.
             Err(Error::Quota) => return Ok(Prepared::No),
             debit => debit?,
         };
         self.pump_all(&to, &mut to.lock());
-        let cut = self.close_gate(&to, until).await?;
+        let barrier = self.close_gate(&to, until).await?;
         let target = {
             let state = to.lock();
             if !state.may_buffer() || state.buffer.has_any(to_at, len) {
                 return Ok(Prepared::No);
             }
-            self.known_write_place(&state, index, None).filter(|place| !place.new)
+            self.chunks.known_write_place(&state, index, None).filter(|place| !place.new)
         };
         let Some(target) = target else { return Ok(Prepared::AfterAWrite) };
-        if !self.lease_stands() {
+        if !self.session.lease_is_valid(self.env.now()) {
             return Ok(Prepared::No);
         }
         let ends = Arc::new(Ends { from, size_epoch, source, to, writer, target, until });
-        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _cut: cut, _debit: debit }))
+        Ok(Prepared::Ready(Relay { ends, pieces, to_at, _barrier: barrier, _debit: debit }))
     }
 
-    /// Brings all pieces to their end. Must not be dropped before.
+    /// Copies all pieces. Must run to completion.
     ///
     /// # Errors
-    /// That of the first piece.
+    /// Only if the first piece fails.
     pub(crate) async fn relay(self: &Arc<Self>, relay: Relay<N>) -> Result<Relayed> {
-        let Relay { ends, pieces, to_at, _cut, _debit } = relay;
+        let Relay { ends, pieces, to_at, _barrier, _debit } = relay;
         let mut tasks = JoinSet::new();
         for &piece in &pieces {
-            let (shared, ends) = (Arc::clone(self), Arc::clone(&ends));
+            let (io, ends) = (Arc::clone(self), Arc::clone(&ends));
             let at = piece.offset - pieces[0].offset;
             let task = async move {
-                let (landed, end) =
-                    (shared.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
+                let (copied, end) =
+                    (io.relay_piece(&ends, piece, to_at + at).await, at + u64::from(piece.range.len));
                 (
                     end,
-                    landed
-                        .map(|landed| landed.map(|landed| shared.landed(&ends.writer, &landed, to_at + end))),
+                    copied.map(|copied| {
+                        copied.map(|copied| io.note_copied(&ends.writer, &copied, to_at + end))
+                    }),
                 )
             };
-            tasks.spawn_on(trace::carry(task), &self.runtime);
+            tasks.spawn_on(trace::carry(task), &self.env.runtime);
         }
         let mut done = Vec::new();
         while let Some(next) = tasks.join_next().await {
@@ -166,53 +172,54 @@ impl<N: Net> Shared<N> {
             self.commit(&ends.to, Extra::default(), ends.until).await?;
         }
         done.sort_by_key(|(end, _)| *end);
-        let mut relayed = Relayed { bytes: 0, smoothly: true };
+        let mut relayed = Relayed { bytes: 0, without_fallback: true };
         for (end, outcome) in done {
             match outcome {
-                Ok(Some(smoothly)) => {
-                    relayed = Relayed { bytes: end, smoothly: relayed.smoothly && smoothly }
+                Ok(Some(without_fallback)) => {
+                    relayed =
+                        Relayed { bytes: end, without_fallback: relayed.without_fallback && without_fallback }
                 }
                 Err(refused) if relayed.bytes == 0 => return Err(refused.into()),
-                Ok(None) | Err(_) => return Ok(Relayed { smoothly: false, ..relayed }),
+                Ok(None) | Err(_) => return Ok(Relayed { without_fallback: false, ..relayed }),
             }
         }
         Ok(relayed)
     }
 
-    /// The file reaches to `end`, and owes a commit and a sync. Returns [`Landed::smoothly`].
-    fn landed(&self, writer: &OpenFile, landed: &Landed, end: u64) -> bool {
+    /// Records a copied piece that ends at `end`, which still needs a commit and a sync. Returns [`CopiedPiece::without_fallback`].
+    fn note_copied(&self, writer: &OpenFile, copied: &CopiedPiece, end: u64) -> bool {
         let inode = &writer.inode;
         let mut state = inode.lock();
         if !state.is_dead() {
-            state.note_ack(&landed.place, end);
+            state.note_ack(&copied.place, end);
             state.size.extend_to_acked();
-            self.memory.free(state.note_write());
+            self.env.memory.free(state.note_write());
             writer.note_write(&state);
             self.write_back_later(inode, &mut state);
         }
-        landed.smoothly
+        copied.without_fallback
     }
 
-    /// `None`: nothing was written, nor will be.
+    /// Copies one piece. Returns `None` if nothing was written and nothing can be written later.
     async fn relay_piece(
-        self: &Arc<Self>,
+        &self,
         ends: &Ends,
         piece: Piece,
         to_at: u64,
-    ) -> Result<Option<Landed>, Refused> {
+    ) -> Result<Option<CopiedPiece>, Refused> {
         let Ends { to, target, until, .. } = ends;
         let (index, offset) = self.session.facts().chunk_size.locate(to_at);
         let range = Range { offset, len: piece.range.len };
         let Some(primary) = target.members.first().map(|member| member.server) else { return Ok(None) };
-        let mut taken = self.take_op(to, target, *until).await?;
+        let mut taken = self.chunks.take_op(to, target, *until).await?;
         let Some(out) = self.copy_message(ends, &taken, piece, range) else { return Ok(None) };
         taken.sent = true;
-        let call = self.call_server(primary, out, until.cap(self.config.chunk_deadline));
-        match self.unless_moved(to, std::slice::from_ref(target), call, *until).await {
-            Some(Ok(answer)) if to.acknowledged(target) => {
+        let call = self.rpc.call_server(primary, out, until.cap(self.env.config.chunk_deadline));
+        match self.chunks.unless_moved(to, std::slice::from_ref(target), call, *until).await {
+            Some(Ok(reply)) if to.acknowledged(target) => {
                 taken.sent = false;
-                let place = written_at(Arc::clone(target), cut_of(&answer.header.words));
-                return Ok(Some(Landed { place, smoothly: true }));
+                let place = written_at(Arc::clone(target), cut_of(&reply.header.words));
+                return Ok(Some(CopiedPiece { place, without_fallback: true }));
             }
             Some(Err(NetError::Status(Status::NoSource, _))) => {
                 taken.sent = false;
@@ -223,18 +230,18 @@ impl<N: Net> Shared<N> {
             }
             Some(Ok(_)) | None => {}
         }
-        let bytes = self.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
-        let place = self.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
-        Ok(Some(Landed { place, smoothly: false }))
+        let bytes = self.chunks.get(&ends.from, piece, Source::Grant(ends.size_epoch), *until).await?;
+        let place = self.chunks.put_as(to, &Put::of(index, range, bytes), &mut Some(taken), *until).await?;
+        Ok(Some(CopiedPiece { place, without_fallback: false }))
     }
 
     fn copy_message(&self, ends: &Ends, taken: &Taken<'_>, piece: Piece, range: Range) -> Option<Outgoing> {
         let Ends { source, target, .. } = ends;
         let primary = target.members.first()?.server;
-        // What it has itself needs no network.
+        // A source replica on the target's primary needs no network transfer.
         let own = source.members.iter().copied().find(|member| member.server == primary);
-        let server = own.or_else(|| self.choose(&source.members, &[]))?.server;
-        let (capability, lease) = (source.capability_for(server), self.session.fresh_lease(self.now())?);
+        let server = own.or_else(|| self.rpc.choose(&source.members, &[]))?.server;
+        let (capability, lease) = (source.capability_for(server), self.session.fresh_lease(self.env.now())?);
         let from = CopySource { server, capability, offset: piece.range.offset, lease };
         let (capability, op, done) = (target.capability_for(primary), taken.op, taken.done());
         Outgoing::request(&CopyRange { capability, op, done, range, from }).ok()

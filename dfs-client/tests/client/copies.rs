@@ -1,4 +1,4 @@
-//! Copies that servers make: what goes through the mount, and what becomes of one that they could not make.
+//! Server-side copies: the data that passes through the client, and the fallback when the servers fail.
 
 use std::future::pending;
 
@@ -11,7 +11,7 @@ use crate::{get, make, put};
 
 const LEN: u32 = 3 * CHUNK;
 
-/// Copies so that no chunk can be shared, with these faults. How often reads, writes and copies were asked for.
+/// Copies at an offset that prevents cloning, with these faults. Returns the numbers of read, write and copy requests.
 async fn copy_with(faults: &[Fault]) -> (FakeNet, [usize; 3]) {
     let net = FakeNet::new();
     let client = net.client().await;
@@ -31,20 +31,20 @@ async fn copy_with(faults: &[Fault]) -> (FakeNet, [usize; 3]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_first_block_of_a_chunk_goes_through_the_mount() {
+async fn only_the_first_block_of_a_chunk_passes_through_the_client() {
     let (_, counts) = copy_with(&[]).await;
-    // Each chunk of the copy has parts of two, but for the last.
+    // Each target chunk except the last has parts of two source chunks.
     assert_eq!(counts, [3, 3, 5]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_server_could_not_read_goes_through_the_mount() {
-    let (_, [.., copies]) = copy_with(&[Fault::Answer(Status::NoSource)]).await;
-    assert_eq!(copies, 1, "and the rest of the call");
+async fn unreadable_source_falls_back_to_a_client_copy() {
+    let (_, [.., copies]) = copy_with(&[Fault::Refuse(Status::NoSource)]).await;
+    assert_eq!(copies, 1, "the client copies the rest of the call");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_without_an_answer_takes_effect_once() {
+async fn copy_without_a_reply_takes_effect_once() {
     let (net, _) = copy_with(&[Fault::LoseReply]).await;
     assert_eq!(net.world().servers.repeated, 1);
     let (net, _) = copy_with(&[Fault::LoseRequest]).await;
@@ -52,7 +52,7 @@ async fn a_copy_without_an_answer_takes_effect_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_onto_full_disks_says_so_itself() {
+async fn copy_to_full_disks_fails_with_enospc() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (from, to) = (make(&client, "from").await, make(&client, "to").await);
@@ -60,8 +60,8 @@ async fn a_copy_onto_full_disks_says_so_itself() {
         put(&client, file, 0, &pattern(20_000, 1)).await;
         client.flush(file).await.unwrap();
     }
-    net.fault(Op::CopyRange, Fault::Answer(Status::NoSpace));
-    (0..100).for_each(|_| net.fault(Op::Write, Fault::Answer(Status::NoSpace)));
+    net.fault(Op::CopyRange, Fault::Refuse(Status::NoSpace));
+    (0..100).for_each(|_| net.fault(Op::Write, Fault::Refuse(Status::NoSpace)));
     let copied = client.copy((&from, 0), (&to, 20_000), 20_000, &mut pending::<()>()).await;
     assert_eq!(copied, Err(Error::NoSpace));
     assert_eq!(client.getattr(to.ino()).await.unwrap().size, 20_000);

@@ -1,4 +1,4 @@
-//! What operations cost in requests.
+//! The number of requests that each operation costs.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use dfs_proto::meta::{Access, Attr, FileKind, SetTime, SetxattrMode};
 use dfs_proto::request::Op;
 use dfs_proto::units::Timespec;
 
-use crate::fake::{CHUNK, FakeNet, Fault, File, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, File, pattern};
 use crate::{RW, get, make, put};
 
 #[tokio::test(start_paused = true)]
-async fn a_small_file_costs_three_round_trips() {
+async fn small_file_costs_three_round_trips() {
     let net = FakeNet::new();
     let client = net.client().await;
     net.take_log();
@@ -31,7 +31,7 @@ async fn a_small_file_costs_three_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copied_file_is_on_its_way_before_its_close() {
+async fn setting_the_mtime_sends_data_before_the_close() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -39,7 +39,7 @@ async fn a_copied_file_is_on_its_way_before_its_close() {
     put(&client, &file, 0, &pattern(10, 3)).await;
     let time = SetTime::At(Timespec { sec: 5, nsec: 6 });
     let set = SetAttrs { mtime: Some(time), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(&file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(&file), set, CALLER).await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(net.take_log(), [Op::Write]);
     client.flush(&file).await.unwrap();
@@ -47,7 +47,7 @@ async fn a_copied_file_is_on_its_way_before_its_close() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_a_close_is_set_at_once() {
+async fn deferred_setattr_returns_without_a_request() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -56,21 +56,21 @@ async fn what_waits_for_a_close_is_set_at_once() {
     net.take_log();
     let time = Timespec { sec: 5, nsec: 6 };
     let set = SetAttrs { mtime: Some(SetTime::At(time)), ..SetAttrs::default() };
-    let (attr, flight) = client.try_setattr(ino, &set, WHO).unwrap();
+    let (attr, write) = client.try_setattr(ino, &set, CALLER).unwrap();
     assert_eq!(attr.mtime, time);
     let mode = Acl { owner: 7, users: Vec::new(), group: 5, groups: Vec::new(), mask: None, other: 5 };
-    assert!(client.try_setxattr(ino, ACCESS, &mode.to_value(), WHO));
+    assert!(client.try_setxattr(ino, ACCESS, &mode.to_value(), CALLER));
     assert_eq!(net.take_log(), []);
-    flight.unwrap().await;
+    write.unwrap().await;
     assert_eq!(net.take_log(), [Op::Write]);
     client.flush(&file).await.unwrap();
     assert_eq!(net.take_log(), [Op::Commit]);
     client.release(file);
-    assert!(client.try_setattr(ino, &set, WHO).is_none(), "it is closed");
+    assert!(client.try_setattr(ino, &set, CALLER).is_none(), "it is closed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn big_writes_go_out_early_and_small_ones_together() {
+async fn large_writes_are_sent_at_once_and_small_ones_batched() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -91,7 +91,7 @@ async fn big_writes_go_out_early_and_small_ones_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sequential_read_is_fetched_ahead() {
+async fn sequential_read_is_prefetched() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -133,21 +133,21 @@ async fn fsync_syncs_then_commits() {
     assert!(last.durable && last.synced.len() == 1 && last.size_at_least == Some(100));
     client.fsync(&file, false).await.unwrap();
     assert_eq!(net.take_log(), []);
-    // Data over data that was synced before: the master need not know.
+    // An overwrite of synced data needs no commit.
     put(&client, &file, 0, &pattern(50, 2)).await;
     client.fsync(&file, true).await.unwrap();
     assert_eq!(net.take_log(), [Op::Write, Op::Sync]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn attributes_are_those_of_this_mount() {
+async fn attributes_reflect_buffered_writes() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     let before = client.getattr(file.ino()).await.unwrap();
     assert!(client.try_getattr(file.ino()).is_some());
     put(&client, &file, 0, &pattern(1000, 1)).await;
-    assert_eq!(client.try_getattr(file.ino()), None, "its mtime is the master's to give");
+    assert_eq!(client.try_getattr(file.ino()), None, "the master must set the mtime");
     let attr = client.getattr(file.ino()).await.unwrap();
     assert_eq!(attr.size, 1000);
     assert!(attr.mtime > before.mtime);
@@ -165,7 +165,7 @@ async fn listings_come_in_pages() {
     for i in 0..2000 {
         let name = format!("{i:05}");
         let (_, file) = client
-            .create(Ino::ROOT, name.as_bytes(), 0, Access { read: true, write: false }, true, false, WHO)
+            .create(Ino::ROOT, name.as_bytes(), 0, Access { read: true, write: false }, true, false, CALLER)
             .await
             .unwrap();
         client.release(file);
@@ -191,12 +191,12 @@ async fn listings_come_in_pages() {
     assert!(names.is_sorted());
     assert_eq!(inline, 6);
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let asked = net.take_log().iter().filter(|op| **op == Op::Readdir).count();
-    assert_eq!(asked, 2, "who is faster than the next page waits for it");
+    let requests = net.take_log().iter().filter(|op| **op == Op::Readdir).count();
+    assert_eq!(requests, 2, "a reader waits for the prefetch in flight");
 }
 
 #[tokio::test(start_paused = true)]
-async fn fsync_covers_what_other_mounts_wrote() {
+async fn fsync_covers_writes_of_other_clients() {
     let net = FakeNet::new();
     let writer = net.client().await;
     let file = make(&writer, "a").await;
@@ -206,36 +206,36 @@ async fn fsync_covers_what_other_mounts_wrote() {
         let mut world = net.world();
         let chunks = world.master.files[&file.ino()].chunks.clone();
         assert_eq!(chunks.len(), 2);
-        world.master.owed = chunks.into_iter().collect();
+        world.master.unsynced = chunks.into_iter().collect();
         world.master.shared = true;
     }
     let client = net.client().await;
-    let read = client.open(file.ino(), Access { read: true, write: false }, false, WHO).await.unwrap();
+    let read = client.open(file.ino(), Access { read: true, write: false }, false, CALLER).await.unwrap();
     net.take_log();
     client.fsync(&read, false).await.unwrap();
     let log = net.take_log();
     assert_eq!(log.iter().filter(|op| **op == Op::OpenChunks).count(), 2, "{log:?}");
     assert!(log.contains(&Op::Sync) && !log.contains(&Op::MapWrite), "{log:?}");
-    // Without the right to keep others from writing it is asked each time.
+    // Without a write grant, each fsync must check for other clients' writes.
     client.fsync(&read, false).await.unwrap();
     assert!(net.take_log().contains(&Op::Sync));
 
     net.world().master.shared = false;
-    let write = client.open(file.ino(), RW, false, WHO).await.unwrap();
+    let write = client.open(file.ino(), RW, false, CALLER).await.unwrap();
     net.take_log();
     client.fsync(&write, false).await.unwrap();
     assert!(net.take_log().contains(&Op::Sync));
     client.fsync(&write, false).await.unwrap();
     assert_eq!(net.take_log(), []);
-    net.world().master.owed = Vec::new();
+    net.world().master.unsynced = Vec::new();
     put(&client, &write, 10, &pattern(1, 2)).await;
     client.fsync(&write, false).await.unwrap();
     assert!(!net.take_log().contains(&Op::OpenChunks));
 }
 
-/// Their chunks are closed by then, and a place to write would open them again.
+/// Their chunks are finalized by then, and a write location would reopen them.
 #[tokio::test(start_paused = true)]
-async fn of_many_files_that_nobody_synced_the_oldest_are_without_being_opened() {
+async fn oldest_unsynced_files_are_synced_without_write_locations() {
     let net = FakeNet::new();
     let few = |config: &mut dfs_client::Config| (config.idle_grants, config.owed_files) = (1, 5);
     let client = net.client_with(few).await.0;
@@ -251,17 +251,17 @@ async fn of_many_files_that_nobody_synced_the_oldest_are_without_being_opened() 
     let log = net.take_log();
     let count = |op| log.iter().filter(|logged| **logged == op).count();
     assert_eq!((count(Op::MapRead), count(Op::Sync), count(Op::MapWrite)), (14, 14, 0));
-    assert_eq!(count(Op::Commit), 20, "those of their closes");
-    // What is not synced yet, a program that opens the file again can have synced.
+    assert_eq!(count(Op::Commit), 20, "one per close");
+    // An application that reopens a file can still sync its unsynced writes.
     for (ino, syncs) in [(inos[0], 0), (inos[17], 1)] {
-        let file = client.open(ino, RW, false, WHO).await.unwrap();
+        let file = client.open(ino, RW, false, CALLER).await.unwrap();
         client.fsync(&file, false).await.unwrap();
         assert_eq!(net.take_log().iter().filter(|op| **op == Op::Sync).count(), syncs);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_listing_tells_of_all_its_files_that_they_have_no_attributes() {
+async fn large_listing_caches_the_absence_of_xattrs_for_all_files() {
     const FILES: u64 = 40_000;
     let net = FakeNet::new();
     let client = net.client().await;
@@ -282,9 +282,10 @@ async fn a_large_listing_tells_of_all_its_files_that_they_have_no_attributes() {
     assert!((0..FILES).all(|n| client.is_bare(Ino(1_000_000 + n))));
 }
 
-/// `cp -p` gives each copy its source's list, and takes the default list from directories. Almost none says more than a mode.
+/// `cp -p` gives each copy its source's ACL, and removes the default ACL from directories. Almost all are equivalent to
+/// a mode.
 #[tokio::test(start_paused = true)]
-async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
+async fn acl_equivalent_to_a_mode_costs_no_more_than_a_mode() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -293,11 +294,11 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     net.take_log();
     let set = |acl: Acl| {
         let client = client.clone();
-        async move { client.setxattr(ino, ACCESS, &acl.to_value(), SetxattrMode::Any, WHO).await.unwrap() }
+        async move { client.setxattr(ino, ACCESS, &acl.to_value(), SetxattrMode::Any, CALLER).await.unwrap() }
     };
-    // On a file that is being made it waits as a mode does.
+    // On a newly created file, it is deferred like a mode.
     set(mode.clone()).await;
-    client.removexattr(ino, DEFAULT, WHO).await.unwrap();
+    client.removexattr(ino, DEFAULT, CALLER).await.unwrap();
     assert!(client.is_bare(ino));
     assert_eq!(net.take_log(), []);
     client.flush(&file).await.unwrap();
@@ -306,27 +307,27 @@ async fn lists_that_say_no_more_than_a_mode_cost_no_more() {
     client.release(file);
     tokio::time::sleep(Duration::from_millis(50)).await;
     net.take_log();
-    // On another it is one request, after which there still is none to ask for.
+    // On a closed file it costs one request, and the inode stays bare.
     let times = SetAttrs { mtime: Some(SetTime::Now), ..SetAttrs::default() };
-    client.setattr(ino, None, times, WHO).await.unwrap();
+    client.setattr(ino, None, times, CALLER).await.unwrap();
     assert!(client.is_bare(ino));
     set(Acl { other: 0, ..mode.clone() }).await;
-    client.removexattr(ino, DEFAULT, WHO).await.unwrap();
+    client.removexattr(ino, DEFAULT, CALLER).await.unwrap();
     assert!(client.is_bare(ino));
     assert_eq!(net.take_log(), [Op::Setattr, Op::Setxattr]);
-    // One that says more is known to be there.
+    // After an extended ACL, the inode is no longer bare.
     set(Acl { users: vec![Named { id: 5, rights: 4 }], mask: Some(4), ..mode.clone() }).await;
     assert!(!client.is_bare(ino));
     set(mode).await;
     assert!(!client.is_bare(ino));
     assert_eq!(net.take_log(), [Op::Setxattr, Op::Setxattr]);
-    client.removexattr(ino, ACCESS, WHO).await.unwrap();
+    client.removexattr(ino, ACCESS, CALLER).await.unwrap();
     assert_eq!(net.take_log(), [Op::Removexattr]);
 }
 
-/// Something is dirty again whenever an answer comes.
+/// The file is dirty again whenever a reply arrives.
 #[tokio::test(start_paused = true)]
-async fn a_close_ends_although_another_program_goes_on_writing() {
+async fn close_completes_despite_a_steady_writer() {
     const ROUND_TRIP: Duration = Duration::from_millis(10);
     for append in [false, true] {
         let net = FakeNet::new();

@@ -1,4 +1,4 @@
-//! What a mount's own programs read while one of them cuts the file, or makes zeros of its end.
+//! Reads that race a truncation or a hole punch on the same client.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
-use crate::fake::{CHUNK, FakeNet, Fault, WHO, pattern};
+use crate::fake::{CALLER, CHUNK, FakeNet, Fault, pattern};
 use crate::{RW, get, make, put};
 
 const AT: u64 = CHUNK as u64 + 8192;
@@ -19,24 +19,24 @@ async fn after(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-async fn cut(client: &Client<FakeNet>, file: &FileHandle, size: u64) {
+async fn truncate_file(client: &Client<FakeNet>, file: &FileHandle, size: u64) {
     let set = SetAttrs { size: Some(size), ..SetAttrs::default() };
-    client.setattr(file.ino(), Some(file), set, WHO).await.unwrap();
+    client.setattr(file.ino(), Some(file), set, CALLER).await.unwrap();
 }
 
-/// Two reads of zeros that the servers have made, by `op`, and whose maker has no answer yet: one that was under way
-/// since before, and one that begins when that has ended. Before it was done, all of the file was fetched ahead, twice.
+/// Returns two reads of a range that `op` has zeroed on the servers, while its reply is delayed. The first read was
+/// already in flight, and the second starts after it. The whole file is prefetched twice before the change is applied.
 async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHandle)) -> [Bytes; 2] {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, 0, &pattern(2 * CHUNK as usize, 1)).await;
     client.flush(&file).await.unwrap();
-    let [slow, next, ahead] = std::array::from_fn(|_| client.open(file.ino(), RW, false, WHO));
+    let [slow, next, ahead] = std::array::from_fn(|_| client.open(file.ino(), RW, false, CALLER));
     let (slow, next, ahead) = (slow.await.unwrap(), next.await.unwrap(), ahead.await.unwrap());
     net.fault(Op::Read, Fault::Slow(Duration::from_millis(200)));
-    net.fault(op, Fault::Answer(Status::Recovering));
-    net.fault(op, Fault::Answer(Status::Recovering));
+    net.fault(op, Fault::Refuse(Status::Recovering));
+    net.fault(op, Fault::Refuse(Status::Recovering));
     net.fault(op, Fault::LateReply(Duration::from_millis(500)));
     let reads = async {
         let first = get(&client, &slow, AT, 4096).await;
@@ -46,7 +46,7 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
         after(1).await;
         get(&client, &ahead, 0, 4096).await;
         after(2).await;
-        // The change was refused, and is about to be tried again.
+        // The change was refused, and is about to be retried.
         get(&client, &ahead, 0, 4096).await;
     };
     let changed = async {
@@ -61,33 +61,34 @@ async fn read_under(op: Op, change: impl AsyncFnOnce(&Client<FakeNet>, &FileHand
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_reads_bytes_that_were_fetched_ahead_once_zeros_were_read() {
+async fn prefetched_data_is_not_served_after_zeros_were_read() {
     let chunk = u64::from(CHUNK);
-    let cut = read_under(Op::Setattr, async |client, file| cut(client, file, chunk + 100).await).await;
+    let truncated =
+        read_under(Op::Setattr, async |client, file| truncate_file(client, file, chunk + 100).await).await;
     let punched = read_under(Op::Write, async |client, file| {
         client.punch(file, chunk, chunk).await.unwrap();
     })
     .await;
-    for bytes in [cut, punched].as_flattened() {
+    for bytes in [truncated, punched].as_flattened() {
         assert!(bytes.len() == 4096 && bytes.iter().all(|byte| *byte == 0), "{:?}", &bytes[..8]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_reads_a_chunk_that_was_cut_off_once_a_hole_was_read() {
+async fn truncated_chunk_is_not_served_after_a_hole_was_read() {
     let net = FakeNet::new();
     let maker = net.client().await;
     let ino = make(&maker, "a").await.ino();
-    let theirs = maker.open(ino, RW, false, WHO).await.unwrap();
+    let theirs = maker.open(ino, RW, false, CALLER).await.unwrap();
     put(&maker, &theirs, 0, &pattern(4 * CHUNK as usize, 1)).await;
     maker.flush(&theirs).await.unwrap();
     let client = net.client().await;
-    let file = client.open(ino, RW, false, WHO).await.unwrap();
+    let file = client.open(ino, RW, false, CALLER).await.unwrap();
     net.fault(Op::MapRead, Fault::LateReply(Duration::from_millis(20)));
     net.fault(Op::Setattr, Fault::LateReply(Duration::from_millis(500)));
     let chunk = u64::from(CHUNK);
     let whole = async {
-        // Its map, of before the cut, names the chunks behind too, and comes late.
+        // This read's map predates the truncation, also names the later chunks, and arrives late.
         get(&client, &file, chunk, 4096).await;
     };
     let reads = async {
@@ -96,17 +97,17 @@ async fn nobody_reads_a_chunk_that_was_cut_off_once_a_hole_was_read() {
         after(30).await;
         [first, get(&client, &file, 2 * chunk, 4096).await]
     };
-    let cutting = async {
+    let truncating = async {
         after(1).await;
-        cut(&client, &file, 100).await;
+        truncate_file(&client, &file, 100).await;
     };
-    let ((), reads, ()) = tokio::join!(whole, reads, cutting);
+    let ((), reads, ()) = tokio::join!(whole, reads, truncating);
     assert!(reads.iter().flatten().all(|byte| *byte == 0), "{:?}", reads.map(|bytes| bytes.len()));
 }
 
-/// A map that was asked for before this mount wrote a chunk says that there is a hole.
+/// A map that was requested before this client wrote a chunk shows a hole there.
 #[tokio::test(start_paused = true)]
-async fn a_map_of_before_a_write_makes_no_hole_of_it() {
+async fn map_from_before_a_write_is_not_cached_as_a_hole() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -117,7 +118,7 @@ async fn a_map_of_before_a_write_makes_no_hole_of_it() {
     let writing = async {
         after(5).await;
         client.flush(&file).await.unwrap();
-        // The place that the write went to is forgotten before the map comes.
+        // The write's location is invalidated before the map arrives.
         let chunk = net.world().master.place(SessionId(99), file.ino(), ChunkIndex(2)).chunk();
         net.notify(&LocationsChanged { chunks: vec![chunk] });
         after(300).await;
@@ -127,30 +128,31 @@ async fn a_map_of_before_a_write_makes_no_hole_of_it() {
     assert!(back == pattern(4096, 1), "{:?}", &back[..8]);
 }
 
-/// The master knows of no bytes, so that the cut leaves the size epoch as it is.
+/// The committed size is 0, so the truncation does not change the size epoch.
 #[tokio::test(start_paused = true)]
-async fn a_read_shows_no_bytes_behind_a_cut_of_what_was_only_buffered() {
+async fn read_returns_nothing_beyond_a_truncation_of_buffered_data() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     put(&client, &file, AT + 16384, &pattern(4096, 1)).await;
     net.fault(Op::MapRead, Fault::Slow(Duration::from_millis(200)));
     let read = get(&client, &file, AT, 4096);
-    let cutting = async {
+    let truncating = async {
         after(5).await;
-        cut(&client, &file, 0).await;
-        // Another mount writes there: it has not committed how far that reaches.
+        truncate_file(&client, &file, 0).await;
+        // Another client writes there and has not committed the size.
         let world = &mut *net.world();
         let place = world.master.place(SessionId(99), file.ino(), ChunkIndex(1));
         world.servers.chunks.insert(place.chunk(), pattern(CHUNK as usize, 2).to_vec());
     };
-    let (read, ()) = tokio::join!(read, cutting);
+    let (read, ()) = tokio::join!(read, truncating);
     assert!(read.is_empty(), "{:?}", &read[..8]);
 }
 
-/// The close finds bytes that the cut drops, and then a write that has waited for the cut, which nobody else sends.
+/// The truncation drops the data that the close found. A write that waited for the truncation follows, and no other
+/// task sends it.
 #[tokio::test(start_paused = true)]
-async fn a_close_that_began_during_a_cut_ends() {
+async fn close_during_a_truncation_completes() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -164,5 +166,5 @@ async fn a_close_that_began_during_a_cut_ends() {
         after(20).await;
         tokio::time::timeout(Duration::from_secs(60), client.flush(&file)).await.unwrap().unwrap();
     };
-    tokio::join!(biased; cut(&client, &file, 0), write, close);
+    tokio::join!(biased; truncate_file(&client, &file, 0), write, close);
 }

@@ -1,4 +1,4 @@
-//! Where reads go: spread over the members, and to a second one when the first is slow.
+//! Replica selection: reads are spread over the members, and hedged when the first is slow.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::fake::{FakeNet, Fault, pattern};
 use crate::{get, make, put};
 
 const FILE: usize = 2 << 20;
-/// An answer of the quick ones takes two trips, and what is slow is known to a quarter.
+/// A fast read takes two trips, and the hedge threshold is precise to a quarter.
 const QUICK: Duration = Duration::from_millis(20);
 const SLOW: Duration = Duration::from_millis(100);
 
@@ -38,18 +38,18 @@ impl Rig {
         Rig { net, client, file, data, reads: 0 }
     }
 
-    /// One of a client that has seen what reads take.
+    /// Creates a rig whose client has measured the read latency.
     async fn warm(members: u16) -> Rig {
         let mut rig = Rig::new(members).await;
         for _ in 0..200 {
             assert!(rig.read().await < QUICK);
         }
-        rig.net.world().servers.asked.clear();
+        rig.net.world().servers.requests.clear();
         rig.net.take_log();
         rig
     }
 
-    /// Reads out of order, so that nothing is fetched ahead. What it took.
+    /// Reads non-sequentially, so that nothing is prefetched. Returns the latency.
     async fn read(&mut self) -> Duration {
         self.reads += 1;
         let at = (self.reads % 2) * (FILE as u64 / 2) + (self.reads * 7919) % 5000;
@@ -60,36 +60,36 @@ impl Rig {
         Instant::now() - began
     }
 
-    /// Requests that were sent.
-    fn asked(&self) -> usize {
-        self.net.world().servers.asked.values().sum()
+    /// Returns the number of read requests sent.
+    fn requests(&self) -> usize {
+        self.net.world().servers.requests.values().sum()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_read_is_asked_of_a_second_member() {
+async fn slow_read_is_hedged_to_a_second_member() {
     let mut rig = Rig::warm(2).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     let took = rig.read().await;
     assert!((1..8).contains(&took.as_millis()), "slow after 1 ms, and found out within 5: {took:?}");
-    assert_eq!(rig.asked(), 2);
-    let asked = rig.net.world().servers.asked.clone();
-    assert_eq!(asked.len(), 2, "{asked:?}");
-    assert!(!rig.net.world().log.contains(&Op::Suspect), "nobody failed");
+    assert_eq!(rig.requests(), 2);
+    let requests = rig.net.world().servers.requests.clone();
+    assert_eq!(requests.len(), 2, "{requests:?}");
+    assert!(!rig.net.world().log.contains(&Op::Suspect), "no server failed");
     assert!(rig.read().await < QUICK);
-    assert_eq!(rig.asked(), 3);
+    assert_eq!(rig.requests(), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_knows_nothing_yet_waits() {
+async fn client_without_samples_does_not_hedge() {
     let mut rig = Rig::new(2).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     assert!(rig.read().await >= SLOW);
-    assert_eq!(rig.asked(), 1);
+    assert_eq!(rig.requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_stalls_is_not_asked_all_twice() {
+async fn stalled_cluster_gets_only_a_burst_of_hedges() {
     let rig = Rig::warm(3).await;
     for server in 1..=3 {
         rig.net.world().servers.slow.insert(ServerNum(server), SLOW);
@@ -104,62 +104,62 @@ async fn a_cluster_that_stalls_is_not_asked_all_twice() {
     for read in reads {
         read.await.unwrap();
     }
-    // What was saved up: no more is, however many are asked.
-    assert_eq!(rig.asked(), 100 + 8);
+    // Only the saved burst is hedged, however many reads are slow.
+    assert_eq!(rig.requests(), 100 + 8);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_got_slow_is_left_alone_after_a_hedge() {
+async fn slow_server_is_avoided_after_a_hedge() {
     let mut rig = Rig::warm(3).await;
     rig.net.world().servers.slow.insert(ServerNum(2), SLOW);
     for _ in 0..200 {
         assert!(rig.read().await < QUICK);
     }
-    let asked = rig.net.world().servers.asked.clone();
-    assert!((1..=8).contains(&asked[&ServerNum(2)]), "{asked:?}");
-    assert!(!rig.net.world().log.contains(&Op::Suspect), "nobody failed");
+    let requests = rig.net.world().servers.requests.clone();
+    assert!((1..=8).contains(&requests[&ServerNum(2)]), "{requests:?}");
+    assert!(!rig.net.world().log.contains(&Op::Suspect), "no server failed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_member_is_waited_for() {
+async fn single_replica_is_not_hedged() {
     let mut rig = Rig::warm(1).await;
     rig.net.fault(Op::Read, Fault::Slow(SLOW));
     assert!(rig.read().await >= SLOW);
-    assert_eq!(rig.asked(), 1);
+    assert_eq!(rig.requests(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_member_that_refuses_leaves_it_to_the_first() {
+async fn refused_hedge_waits_for_the_first_member() {
     let mut rig = Rig::warm(2).await;
     for status in [Status::WrongChunkVersion, Status::NotServing, Status::Corrupt] {
         rig.net.fault(Op::Read, Fault::Slow(SLOW));
-        rig.net.fault(Op::Read, Fault::Answer(status));
+        rig.net.fault(Op::Read, Fault::Refuse(status));
         let took = rig.read().await;
         assert!((SLOW..SLOW + QUICK).contains(&took), "{status:?}: {took:?}");
     }
-    assert_eq!(rig.asked(), 6);
+    assert_eq!(rig.requests(), 6);
     let log = rig.net.take_log();
-    assert!(!log.contains(&Op::MapRead), "the place was not given up: {log:?}");
+    assert!(!log.contains(&Op::MapRead), "the location must stay cached: {log:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_answer_that_may_be_old_is_not_used() {
+async fn stale_hedge_reply_is_not_used() {
     let mut rig = Rig::warm(2).await;
-    // So that the master's clock shows more than the stale server's stamps lie behind.
+    // Advances the master's clock beyond the age of the stale server's stamps.
     tokio::time::sleep(Duration::from_secs(10)).await;
     for server in 1..=2 {
-        // It answers with bytes that nobody wrote; the other one is slow.
+        // This server replies with data that was never written, and the other is slow.
         rig.net.world().servers.stale = [(ServerNum(server), 6_500)].into();
         rig.net.world().servers.slow = [(ServerNum(3 - server), Duration::from_millis(20))].into();
         for _ in 0..20 {
             rig.read().await;
         }
     }
-    assert!(rig.net.world().servers.asked.len() == 2);
+    assert!(rig.net.world().servers.requests.len() == 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_has_effects_is_sent_once() {
+async fn mutations_are_not_hedged() {
     let rig = Rig::warm(2).await;
     for op in [Op::Write, Op::Sync, Op::Commit] {
         rig.net.fault(op, Fault::Slow(Duration::from_millis(300)));
@@ -170,14 +170,14 @@ async fn what_has_effects_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_the_master_tells_of_is_read_at_once() {
+async fn announced_replica_is_used_at_once() {
     let mut rig = Rig::warm(2).await;
     rig.net.world().master.members = 3;
     for _ in 0..20 {
         rig.read().await;
     }
-    let new = |rig: &Rig| rig.net.world().servers.asked.get(&ServerNum(3)).copied().unwrap_or(0);
-    assert_eq!(new(&rig), 0, "nobody told of it");
+    let new = |rig: &Rig| rig.net.world().servers.requests.get(&ServerNum(3)).copied().unwrap_or(0);
+    assert_eq!(new(&rig), 0, "the new replica was not announced");
     let chunks = rig.net.world().servers.chunks.keys().copied().collect();
     rig.net.notify(&LocationsChanged { chunks });
     for _ in 0..6 {
@@ -195,7 +195,7 @@ async fn windows_of_one_file_go_to_all_members() {
     for at in (0..FILE as u64).step_by(32 << 10) {
         get(&rig.client, &rig.file, at, 32 << 10).await;
     }
-    let asked = rig.net.world().servers.asked.clone();
-    // 32 windows, many of them under way at once.
-    assert!(asked.len() == 4 && asked.values().all(|n| (5..=12).contains(n)), "{asked:?}");
+    let requests = rig.net.world().servers.requests.clone();
+    // 32 windows, many of them in flight at once.
+    assert!(requests.len() == 4 && requests.values().all(|n| (5..=12).contains(n)), "{requests:?}");
 }

@@ -1,4 +1,4 @@
-//! The library against a cluster in memory: what it sends, in which order, and what programs see of faults.
+//! Tests the library against an in-memory cluster: its requests, their order, and the errors that applications see.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::cast_possible_truncation, reason = "numbers in tests are small")]
@@ -29,13 +29,13 @@ use dfs_client::{Client, FileHandle};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::Access;
 
-use fake::{FakeNet, WHO};
+use fake::{CALLER, FakeNet};
 
 const RW: Access = Access { read: true, write: true };
 
-/// A new file of the root, open for reading and writing.
+/// Creates a file in the root directory, open for reading and writing.
 async fn make(client: &Client<FakeNet>, name: &str) -> FileHandle {
-    client.create(Ino::ROOT, name.as_bytes(), 0o644, RW, false, false, WHO).await.unwrap().1
+    client.create(Ino::ROOT, name.as_bytes(), 0o644, RW, false, false, CALLER).await.unwrap().1
 }
 
 async fn put(client: &Client<FakeNet>, file: &FileHandle, offset: u64, data: &Bytes) {

@@ -8,31 +8,31 @@ use std::time::Duration;
 
 use crate::config::Hedging;
 
-/// The largest reads of the first classes: what a program reads at random, and what a kernel reads at once.
+/// The upper bounds of the first size classes: an application's random read, and one kernel read.
 const CLASS_BYTES: [u32; 2] = [16 << 10, 128 << 10];
 const CLASSES: usize = CLASS_BYTES.len() + 1;
-/// Shortest time that is told apart, as a power of two of microseconds, and longest: 16 us and a second.
+/// The histogram's range as powers of two of microseconds: 16 us to one second.
 const SHORTEST_LOG: u32 = 4;
 const LONGEST_LOG: u32 = 20;
-/// Parts of a doubling: a time is known to a fifth.
+/// Buckets per doubling, which gives a precision of about a fifth.
 const PARTS: usize = 4;
 const BUCKETS: usize = (LONGEST_LOG - SHORTEST_LOG) as usize * PARTS;
-/// A class halves when it has so many: the slowest twentieth is two dozen reads then.
+/// A histogram is halved at this many samples. Its slowest 5 % are then two dozen reads.
 const FULL: u32 = 512;
-/// The percentile is looked for again after so many.
-const LOOK_EVERY: u32 = 16;
+/// The percentile is recomputed after this many samples.
+const RECOMPUTE_EVERY: u32 = 16;
 const PERCENT: u32 = 95;
-/// No runtime's timer is finer, and a read that quick has nothing to gain.
+/// The lowest hedge threshold. Runtime timers are no finer, and a read this fast gains nothing from a hedge.
 const LEAST_US: u64 = 1_000;
-/// Hedges that may be saved up: a server that stalls has several reads under way at once.
+/// The burst size of the token bucket, because a stalled server has several reads in flight.
 const SAVED: u32 = 8;
 
-/// What this client knows of its reads' times, and the hedges it may still make.
+/// The read latency histograms and the hedge budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Hedges {
     hedging: Hedging,
     classes: [Times; CLASSES],
-    /// In requests: as many as [`Hedging::one_in`] are a hedge.
+    /// The budget in reads. A hedge costs [`Hedging::one_in`] of them.
     credit: u32,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Hedges {
 struct Times {
     counts: [u32; BUCKETS],
     sum: u32,
-    /// Times taken in since the percentile was looked for.
+    /// Samples since the percentile was computed.
     fresh: u32,
     /// The percentile, in microseconds.
     slow_us: Option<u64>,
@@ -51,14 +51,14 @@ impl Hedges {
         Hedges { hedging, classes: Default::default(), credit: 0 }
     }
 
-    /// A read of so many bytes that another member could answer is sent. How long until it is slow; `None` as long as
-    /// that is not known.
-    pub(crate) fn asked(&mut self, bytes: u32) -> Option<Duration> {
+    /// Records the start of a read that another member could serve. Returns its hedge threshold, or `None` until there
+    /// are enough samples.
+    pub(crate) fn begin_read(&mut self, bytes: u32) -> Option<Duration> {
         self.credit = (self.credit + 1).min(self.hedging.one_in.saturating_mul(SAVED));
         self.classes[class(bytes)].slow_us.map(|us| Duration::from_micros(us.max(LEAST_US)))
     }
 
-    /// Whether one that is slow may be sent to another member as well. Only if it is.
+    /// Takes one hedge from the budget, if there is one. Call it only when the hedge will be sent.
     pub(crate) fn take(&mut self) -> bool {
         match self.credit.checked_sub(self.hedging.one_in) {
             Some(left) => {
@@ -69,7 +69,7 @@ impl Hedges {
         }
     }
 
-    /// It was answered after `us`.
+    /// Records a read's latency.
     pub(crate) fn took(&mut self, bytes: u32, us: u64) {
         self.classes[class(bytes)].add(us, self.hedging.known_after);
     }
@@ -94,13 +94,13 @@ impl Times {
             self.counts.iter_mut().for_each(|count| *count /= 2);
             self.sum = self.counts.iter().sum();
         }
-        if self.sum >= known_after && (self.fresh >= LOOK_EVERY || self.slow_us.is_none()) {
+        if self.sum >= known_after && (self.fresh >= RECOMPUTE_EVERY || self.slow_us.is_none()) {
             self.fresh = 0;
             self.slow_us = Some(self.percentile());
         }
     }
 
-    /// The upper edge of its bucket, so that no more than the rest is slower.
+    /// Returns the upper edge of the percentile's bucket, so that at most the remaining share of reads is slower.
     fn percentile(&self) -> u64 {
         let wanted = (self.sum * PERCENT).div_ceil(100);
         let mut seen = 0;
@@ -119,7 +119,7 @@ fn bucket(us: u64) -> usize {
     usize::try_from(log - SHORTEST_LOG).unwrap_or(0) * PARTS + part
 }
 
-/// Where a bucket ends.
+/// Returns a bucket's upper edge in microseconds.
 fn edge(bucket: usize) -> u64 {
     let (log, part) = (bucket / PARTS, bucket % PARTS);
     let parts = u64::try_from(PARTS + part + 1).unwrap_or(0);
@@ -133,11 +133,11 @@ mod tests {
     const SMALL: u32 = 4096;
 
     fn slow_ms(hedges: &mut Hedges, bytes: u32) -> Option<u128> {
-        hedges.asked(bytes).map(|after| after.as_millis())
+        hedges.begin_read(bytes).map(|after| after.as_millis())
     }
 
     #[test]
-    fn buckets_touch_and_are_a_quarter_wide_at_most() {
+    fn buckets_are_contiguous_and_at_most_a_quarter_wide() {
         for at in 0..BUCKETS - 1 {
             assert_eq!((bucket(edge(at) - 1), bucket(edge(at))), (at, at + 1));
             assert!(edge(at + 1) * 4 <= edge(at) * 5);
@@ -146,28 +146,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_slow_is_learned_by_size_and_not_from_a_few() {
+    fn threshold_is_per_size_class_and_needs_enough_samples() {
         let mut hedges = Hedges::new(Hedging::default());
         for at in 0..60 {
             assert_eq!(slow_ms(&mut hedges, SMALL), None);
-            // Each tenth is slow by a lot.
+            // Every tenth read is very slow.
             hedges.took(SMALL, if at % 10 == 9 { 80_000 } else { 300 });
         }
         assert_eq!(slow_ms(&mut hedges, SMALL), Some(81));
         assert_eq!(slow_ms(&mut hedges, 16 << 10), Some(81));
         assert_eq!(slow_ms(&mut hedges, (16 << 10) + 1), None);
         assert_eq!(slow_ms(&mut hedges, 1 << 20), None);
-        // Each fortieth is within what is slow.
+        // Outliers in every fortieth read lie above the percentile.
         let mut hedges = Hedges::new(Hedging::default());
         (0..200).for_each(|at| hedges.took(1 << 20, if at % 40 == 39 { 80_000 } else { 5_000 }));
         assert_eq!(slow_ms(&mut hedges, 1 << 20), Some(5));
     }
 
     #[test]
-    fn it_follows_what_reads_take_now() {
+    fn threshold_follows_recent_latency() {
         let mut hedges = Hedges::new(Hedging::default());
         (0..5000).for_each(|_| hedges.took(SMALL, 300));
-        assert_eq!(hedges.asked(SMALL), Some(Duration::from_micros(LEAST_US)));
+        assert_eq!(hedges.begin_read(SMALL), Some(Duration::from_micros(LEAST_US)));
         (0..600).for_each(|_| hedges.took(SMALL, 20_000));
         assert_eq!(slow_ms(&mut hedges, SMALL), Some(20));
         (0..6000).for_each(|_| hedges.took(SMALL, 2_000));
@@ -175,16 +175,16 @@ mod tests {
     }
 
     #[test]
-    fn one_in_twenty_and_a_few_saved_up() {
+    fn budget_allows_one_hedge_in_twenty_and_a_burst() {
         let mut hedges = Hedges::new(Hedging::default());
         let mut made = 0;
         for _ in 0..1000 {
-            hedges.asked(SMALL);
+            hedges.begin_read(SMALL);
             made += u32::from(hedges.take());
         }
         assert_eq!(made, 50);
         for _ in 0..10_000 {
-            hedges.asked(SMALL);
+            hedges.begin_read(SMALL);
         }
         assert_eq!((0..100).filter(|_| hedges.take()).count(), 8);
     }

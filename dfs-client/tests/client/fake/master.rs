@@ -1,5 +1,5 @@
-//! The master: names of one directory, files with chunks, grants, kept answers. One client at a time holds grants;
-//! conflicts are played by the tests.
+//! The fake master: one directory of names, files with chunks, grants and a reply cache. One client at a time holds
+//! grants; the tests simulate conflicts.
 
 use std::collections::BTreeMap;
 
@@ -27,52 +27,52 @@ pub(crate) struct File {
 pub(crate) struct Master {
     pub(crate) files: BTreeMap<Ino, File>,
     pub(crate) names: BTreeMap<Vec<u8>, Ino>,
-    /// Directories that were made. Their names are among the others.
+    /// The created directories. All directories share `names`.
     pub(crate) dirs: Vec<Ino>,
-    /// What these directories list, in place of all names.
+    /// Overrides the listings of these directories, which otherwise show all names.
     pub(crate) listings: BTreeMap<Ino, Vec<DirEntry>>,
     pub(crate) versions: BTreeMap<ChunkId, ChunkVersion>,
     pub(crate) written: std::collections::BTreeSet<ChunkId>,
     pub(crate) sessions: BTreeMap<SessionId, Option<LinkId>>,
-    pub(crate) answers: BTreeMap<(SessionId, RequestId), Outgoing>,
-    /// Another mount has everything open: no grants.
+    pub(crate) reply_cache: BTreeMap<(SessionId, RequestId), Outgoing>,
+    /// Simulates another client that has every file open, so that no grants are issued.
     pub(crate) shared: bool,
-    /// What other mounts wrote and have not synced.
-    pub(crate) owed: Vec<(ChunkIndex, ChunkId)>,
+    /// The chunks with unsynced writes of other clients.
+    pub(crate) unsynced: Vec<(ChunkIndex, ChunkId)>,
     pub(crate) tail_lost: bool,
     pub(crate) cache_ms: u64,
-    /// So many of the log's last records are not on the disk.
+    /// The number of records at the log's tail that are not durable.
     pub(crate) not_durable: u32,
-    /// Nobody serves the chunk at this index, until it is asked for by itself.
+    /// No server serves the chunk at this index until a request starts at it.
     pub(crate) recovering: Option<ChunkIndex>,
-    /// Servers have it in their stamps, too.
+    /// The servers' stamps carry this term too.
     pub(crate) term: u32,
     pub(crate) commits: Vec<Commit>,
     pub(crate) setattrs: usize,
-    pub(crate) given_back: Vec<GrantId>,
+    pub(crate) returned_grants: Vec<GrantId>,
     pub(crate) releases: usize,
-    /// Files that closes, and then grants that came back, said writes of may still take effect.
+    /// The files for which releases and grant returns reported writes in doubt.
     pub(crate) unsettled: Vec<Ino>,
     pub(crate) want_groups: bool,
-    /// All chunk servers have other addresses, and others answer at the old ones.
+    /// All chunk servers have new addresses, and other servers reply at the old ones.
     pub(crate) moved: bool,
-    /// Requests about locks, and what the last session that resumed said that it holds.
-    pub(crate) lock_asks: Vec<SetLock>,
+    /// The lock requests, and the claims of the last resumed session.
+    pub(crate) lock_requests: Vec<SetLock>,
     pub(crate) lock_claims: Vec<LockClaim>,
-    /// Others hold every lock: who waits is told so.
+    /// Other clients hold every lock, so that blocking requests are queued.
     pub(crate) locked: bool,
     pub(crate) cancels: Vec<CancelLock>,
-    /// What is said of a wait that is given up: it came.
-    pub(crate) given_meanwhile: bool,
-    /// Callbacks that were confirmed, and what was said of sizes.
+    /// A cancelled request is reported as already granted.
+    pub(crate) granted_meanwhile: bool,
+    /// The acknowledged callbacks, and the reported sizes.
     pub(crate) called_back: Vec<u64>,
     pub(crate) sizes: Vec<TellSize>,
     pub(crate) index: u64,
-    /// What truncations leave for the chunk servers to zero.
+    /// The ranges that the chunk servers must zero after truncations.
     pub(crate) zeros: Vec<(ChunkId, u32, SizeEpoch)>,
-    /// Chunks that left their file's map: the chunk servers take no write to them any more.
+    /// Chunks that left their file's map. The chunk servers refuse further writes to them.
     pub(crate) dropped: Vec<ChunkId>,
-    /// How many servers there are, and members of each chunk.
+    /// The number of servers, which are all members of each chunk.
     pub(crate) members: u16,
     pub(crate) protection: Protection,
     chunk_size: u32,
@@ -84,7 +84,7 @@ fn addr(num: u16) -> ServerAddr {
     ServerAddr { num: ServerNum(num), id: ServerId(num.into()), tcp, unix: None, os_boot: OsBootId(9) }
 }
 
-/// What a frame says.
+/// Decodes a request.
 fn body<R: Request>(frame: &Frame) -> Result<R, Status> {
     frame.decode().map_err(|_| Status::Malformed)
 }
@@ -99,9 +99,9 @@ impl Master {
             versions: BTreeMap::new(),
             written: Default::default(),
             sessions: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            reply_cache: BTreeMap::new(),
             shared: false,
-            owed: Vec::new(),
+            unsynced: Vec::new(),
             tail_lost: false,
             cache_ms: 0,
             not_durable: 0,
@@ -109,16 +109,16 @@ impl Master {
             term: 1,
             commits: Vec::new(),
             setattrs: 0,
-            given_back: Vec::new(),
+            returned_grants: Vec::new(),
             releases: 0,
             unsettled: Vec::new(),
             want_groups: false,
             moved: false,
-            lock_asks: Vec::new(),
+            lock_requests: Vec::new(),
             lock_claims: Vec::new(),
             locked: false,
             cancels: Vec::new(),
-            given_meanwhile: false,
+            granted_meanwhile: false,
             called_back: Vec::new(),
             sizes: Vec::new(),
             index: 0,
@@ -148,7 +148,7 @@ impl Master {
         }
     }
 
-    /// The record of the session's end is lost.
+    /// Simulates the loss of the record that ended the session.
     pub(crate) fn revive(&mut self, session: SessionId) {
         self.sessions.insert(session, None);
     }
@@ -164,28 +164,33 @@ impl Master {
         let mutation = request.0 > 0;
         if mutation {
             assert!(request >= lowest);
-            self.answers.retain(|(owner, id), _| *owner != session || *id >= lowest);
-            if let Some(kept) = self.answers.get(&(session, request)) {
-                return Ok(self.stamped(kept.clone(), now));
+            self.reply_cache.retain(|(owner, id), _| *owner != session || *id >= lowest);
+            if let Some(cached) = self.reply_cache.get(&(session, request)) {
+                return Ok(self.stamped(cached.clone(), now));
             }
         }
-        let reply = self.answer(link, session, frame)?;
+        let reply = self.handle_request(link, session, frame)?;
         if mutation {
             self.index += 1;
-            self.answers.insert((session, request), reply.clone());
+            self.reply_cache.insert((session, request), reply.clone());
         }
         Ok(self.stamped(reply, now))
     }
 
     pub(super) fn stamped(&self, reply: Outgoing, now: Micros) -> Outgoing {
-        // Who shares it with nobody is called back for nothing.
+        // Every reply carries a lease. No other client exists to cause a callback.
         let flags = reply.flags.with(PROMISED);
         let words =
             Words { word0: self.index, word1: now.as_ms(), word2: self.term, word3: self.not_durable };
         Outgoing { flags, ..reply.with_words(words) }
     }
 
-    fn answer(&mut self, link: LinkId, session: SessionId, frame: &Frame) -> Result<Outgoing, Status> {
+    fn handle_request(
+        &mut self,
+        link: LinkId,
+        session: SessionId,
+        frame: &Frame,
+    ) -> Result<Outgoing, Status> {
         let head = &frame.header;
         Ok(match head.op {
             Op::OpenSession => Outgoing::reply(head, &self.open_session(link)),
@@ -239,7 +244,7 @@ impl Master {
             Op::Commit => Outgoing::reply(head, &self.commit(body(frame)?)?),
             Op::OpenChunks => {
                 let OpenChunks { first, .. } = body(frame)?;
-                let mut left = self.owed.iter().filter(|(index, _)| *index >= first).copied();
+                let mut left = self.unsynced.iter().filter(|(index, _)| *index >= first).copied();
                 let chunks: Vec<_> = left.by_ref().take(1).collect();
                 Outgoing::reply(head, &OpenChunkList { chunks, next: left.next().map(|(index, _)| index) })
             }
@@ -248,20 +253,20 @@ impl Master {
             Op::CancelLock => Outgoing::reply(head, &self.cancel_lock(body(frame)?)),
             Op::Readdir => Outgoing::reply(head, &self.readdir(body(frame)?)),
             _ => {
-                self.hear(frame)?;
+                self.handle_report(frame)?;
                 Outgoing::reply(head, &Done {})
             }
         })
     }
 
-    /// What is said and needs no answer.
-    fn hear(&mut self, frame: &Frame) -> Result<(), Status> {
+    /// Handles the requests whose reply is empty.
+    fn handle_report(&mut self, frame: &Frame) -> Result<(), Status> {
         match frame.header.op {
             Op::GrantBack => {
                 let back: GrantBack = body(frame)?;
                 self.unsettled.extend(&back.unsettled);
                 for (ino, given) in back.grants {
-                    self.given_back.push(given);
+                    self.returned_grants.push(given);
                     if let Some(file) = self.files.get_mut(&ino) {
                         file.grant = file.grant.take().filter(|(_, grant)| grant.id != given);
                     }
@@ -285,16 +290,16 @@ impl Master {
         Ok(())
     }
 
-    fn set_lock(&mut self, ask: SetLock) -> Result<LockSet, Status> {
-        self.lock_asks.push(ask);
-        let held = ask.kind.is_none() || !self.locked;
-        if held || ask.wait.is_some() { Ok(LockSet { held }) } else { Err(Status::Locked) }
+    fn set_lock(&mut self, request: SetLock) -> Result<LockSet, Status> {
+        self.lock_requests.push(request);
+        let held = request.kind.is_none() || !self.locked;
+        if held || request.wait.is_some() { Ok(LockSet { held }) } else { Err(Status::Locked) }
     }
 
     fn cancel_lock(&mut self, cancel: CancelLock) -> LockSet {
         self.cancels.push(cancel);
-        self.locked &= !self.given_meanwhile;
-        LockSet { held: self.given_meanwhile }
+        self.locked &= !self.granted_meanwhile;
+        LockSet { held: self.granted_meanwhile }
     }
 
     fn servers(&self) -> Servers {
@@ -368,7 +373,7 @@ impl Master {
 
     fn opened(&mut self, session: SessionId, ino: Ino, access: Access, truncate: bool) -> Opened {
         if truncate {
-            self.cut(ino, 0);
+            self.truncate_file(ino, 0);
         }
         let wanted = if access.write { GrantKind::Write } else { GrantKind::Read };
         let id = GrantId(self.number());
@@ -436,7 +441,7 @@ impl Master {
         Ok(ReadMap { size, size_epoch, places })
     }
 
-    /// What they hold is not known here: the test's client has to name none that it may not.
+    /// Does not check that the chunks are empty: the client under test must name only empty ones.
     fn drop_holes(&mut self, request: &DropHoles) -> Result<Attr, Status> {
         let file = self.files.get_mut(&request.ino).ok_or(Status::Stale)?;
         for hole in &request.chunks {
@@ -476,8 +481,8 @@ impl Master {
         Ok(*attr)
     }
 
-    /// Truncates, or grows.
-    pub(crate) fn cut(&mut self, ino: Ino, size: u64) {
+    /// Truncates or extends a file.
+    pub(crate) fn truncate_file(&mut self, ino: Ino, size: u64) {
         let file = self.files.get_mut(&ino).unwrap();
         if size < file.attr.size {
             file.attr.size_epoch.0 += 1;
@@ -494,7 +499,7 @@ impl Master {
 
     fn setattr(&mut self, set: Setattr) -> Result<Attr, Status> {
         if let Some(size) = set.size {
-            self.cut(set.ino, size);
+            self.truncate_file(set.ino, size);
             self.touch(set.ino);
         }
         let attr = &mut self.files.get_mut(&set.ino).ok_or(Status::Stale)?.attr;
@@ -503,7 +508,7 @@ impl Master {
         Ok(self.files[&set.ino].attr)
     }
 
-    /// Access control lists alone are set here.
+    /// Supports only ACLs.
     fn setxattr(&mut self, set: &Setxattr) -> Result<Done, Status> {
         let acl = Acl::read(&set.value)?;
         let attr = &mut self.files.get_mut(&set.ino).ok_or(Status::Stale)?.attr;
