@@ -2,11 +2,11 @@
 //! a name cannot add lines or escape sequences.
 
 use std::ffi::OsStr;
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{BufRead, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
 
+pub(crate) use dfs_manage::output::{Table, Tone, colour, date, escape_json, on_terminal, paint};
 use dfs_proto::words::{in_words, printable, printable_bytes};
 
 /// Prints exactly one line, with control characters escaped.
@@ -38,20 +38,7 @@ pub(crate) fn print_json(value: &(impl serde::Serialize + ?Sized)) -> anyhow::Re
     Ok(())
 }
 
-/// Escapes the control characters that JSON allows in strings. The result parses to the same value.
-pub(crate) fn escape_json(json: &str) -> String {
-    let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c > '~' && printable(c.encode_utf8(&mut [0; 4])).starts_with('\\') {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
-        } else {
-            escaped.push(c);
-        }
-    }
-    escaped
-}
-
-/// How a command ends: an error is said on one line, and is `failed`.
+/// Returns the command's exit code. An error is printed on one line, and yields `failed`.
 pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitCode {
     result.unwrap_or_else(|error| {
         eprintln!("dfs: {}", in_words(error.as_ref()));
@@ -59,94 +46,22 @@ pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitC
     })
 }
 
-/// Asks for what is about to be changed, by its own name: a yes comes too easily.
-pub(crate) fn confirm(what: &str, name: &str) -> anyhow::Result<()> {
+/// Makes the user type the name of the object that will change, because "yes" is typed too easily.
+pub(crate) fn confirm(label: &str, name: &str) -> anyhow::Result<()> {
     let name = printable(name);
-    print!("To continue, type {what} ({name}): ");
+    print!("To continue, type {label} ({name}): ");
     std::io::stdout().flush()?;
-    let mut answer = Vec::new();
-    std::io::stdin().lock().read_until(b'\n', &mut answer)?;
-    while answer.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
-    if printable_bytes(&answer) == name {
+    let mut input = Vec::new();
+    std::io::stdin().lock().read_until(b'\n', &mut input)?;
+    while input.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
+    if printable_bytes(&input) == name {
         return Ok(());
     }
     println!();
-    anyhow::bail!("nothing was changed: the input does not match {what}");
+    anyhow::bail!("nothing was changed: the input does not match {label}");
 }
 
-/// How a cell is meant.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Tone {
-    Plain,
-    Good,
-    Bad,
-    Faint,
-}
-
-/// A table whose columns are as wide as they need to be.
-#[derive(Debug)]
-pub(crate) struct Table {
-    rows: Vec<Vec<(String, Tone)>>,
-}
-
-impl Table {
-    pub(crate) fn new(head: &[&str]) -> Table {
-        Table { rows: vec![head.iter().map(|text| ((*text).to_owned(), Tone::Faint)).collect()] }
-    }
-
-    pub(crate) fn row(&mut self, cells: Vec<(String, Tone)>) {
-        // Escaped here, because column widths count the escapes.
-        self.rows.push(cells.into_iter().map(|(text, tone)| (printable(&text).into_owned(), tone)).collect());
-    }
-
-    pub(crate) fn plain_row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.row(cells.into_iter().map(|text| (text, Tone::Plain)).collect());
-    }
-
-    pub(crate) fn print(&self) {
-        let colour = colour();
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .filter_map(|row| row.get(column))
-                .map(|(text, _)| text.chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        for row in &self.rows {
-            let mut line = String::new();
-            for (at, (text, tone)) in row.iter().enumerate() {
-                line.push_str(&paint(text, *tone, colour));
-                if at + 1 < row.len() {
-                    let pad = widths[at] - text.chars().count() + 2;
-                    line.extend(std::iter::repeat_n(' ', pad));
-                }
-            }
-            println!("{}", line.trim_end());
-        }
-    }
-}
-
-/// Whether to colour: a terminal, and nobody asked not to.
-pub(crate) fn colour() -> bool {
-    on_terminal() && std::env::var_os("NO_COLOR").is_none()
-}
-
-/// Escapes `text` and applies the colour of its tone.
-pub(crate) fn paint(text: &str, tone: Tone, colour: bool) -> String {
-    let text = printable(text);
-    let code = match tone {
-        Tone::Plain => return text.into_owned(),
-        Tone::Good => 32,
-        Tone::Bad => 31,
-        Tone::Faint => 2,
-    };
-    if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.into_owned() }
-}
-
-/// `label   value` lines.
+/// Prints a label and a value per line.
 pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
     let colour = colour();
     let width = lines.iter().map(|(label, ..)| label.len()).max().unwrap_or(0);
@@ -156,12 +71,7 @@ pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
     }
 }
 
-/// Whether a person reads it.
-pub(crate) fn on_terminal() -> bool {
-    std::io::stdout().is_terminal()
-}
-
-/// Cost a second, of thousandths of a unit.
+/// Formats a load, given in thousandths of a cost unit per second.
 pub(crate) fn cost(milli: u64) -> String {
     match milli {
         1..10_000 => format!("{}.{}/s", milli / 1000, milli % 1000 / 100),
@@ -182,7 +92,7 @@ pub(crate) fn utilisation(permille: u16, is_unknown: bool) -> String {
     if is_unknown { "unknown".to_owned() } else { format!("{} %", permille / 10) }
 }
 
-/// Bytes in binary units, three digits.
+/// Formats a size in binary units, with about three digits.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut unit = 0;
@@ -205,7 +115,7 @@ pub(crate) fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
 
-/// How long something took, in the unit that fits.
+/// Formats microseconds in a suitable unit.
 pub(crate) fn micros(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} us"),
@@ -215,15 +125,7 @@ pub(crate) fn micros(us: u64) -> String {
     }
 }
 
-/// Formats seconds since 1970 as a time in UTC.
-pub(crate) fn date(unix_s: i64) -> String {
-    /// The end of the year 9999, the last time that RFC 3339 can express.
-    const LAST: i64 = 253_402_300_799;
-    let since = Duration::from_secs(unix_s.clamp(0, LAST).unsigned_abs());
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
-}
-
-/// A span of time in the two largest units.
+/// Formats milliseconds in the two largest units.
 pub(crate) fn span(ms: u64) -> String {
     let s = ms / 1000;
     match s {
@@ -240,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_the_unit_that_fits() {
+    fn durations_use_a_suitable_unit() {
         assert_eq!(
             [999, 1_050, 99_999, 100_000, 12_345_678].map(micros),
             ["999 us", "1.0 ms", "99.9 ms", "100 ms", "12 s"]

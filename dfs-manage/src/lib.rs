@@ -1,0 +1,6 @@
+//! Administrative code that `dfs` and `dfs-gateway` share.
+
+pub mod options;
+pub mod output;
+pub mod restore;
+pub mod retry;
