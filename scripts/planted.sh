@@ -15,33 +15,33 @@ recorded=docs/evidence/reliability/planted.jsonl
 few=(AckOneShort SkipDataSync ServeWithoutLease NewMasterDoesNotWait SkipZero ReuseIds)
 # What the simulator can't reach, or not within the seeds here, is a test's: package, target, name.
 declare -A tests=(
-  [SkipReadBound]="dfs-client --test client reads_that_may_be_old_or_are_spoiled_are_made_elsewhere"
-  [ReopenWithoutLock]="dfs-client --test client locks_go_with_the_session_and_the_file_with_them"
-  [LossNotRecorded]="dfs-master --test core_flows what_a_reboot_may_have_lost_is_waited_for_and_not_for_ever"
+  [SkipReadBound]="dfs-client --test client stale_or_corrupt_reads_are_retried_on_another_replica"
+  [ReopenWithoutLock]="dfs-client --test client handle_with_a_lock_fails_with_its_session"
+  [LossNotRecorded]="dfs-master --test core_flows rebooted_replica_becomes_the_base_after_a_bounded_wait"
   [MergeUnverified]="dfs-chunkserver --test store every_rotten_bit_of_data_is_noticed"
-  [SyncErrorForgotten]="dfs-chunkserver --test store a_failed_sync_is_final"
-  [SuspectForgotten]="dfs-chunkserver --test store a_failed_sync_is_known_until_the_kernel_is_gone"
-  [BegunOnTrash]="dfs-chunkserver --lib a_learner_begins_when_what_was_there_is_gone"
-  [CacheUnsettled]="dfs-master --test core_flows a_file_is_cached_when_what_was_given_up_is_over"
-  [GoneIsEmpty]="dfs-chunkserver --lib who_left_and_was_removed_does_not_say_that_nothing_was_written"
-  [DeleteFromInventory]="dfs-master --test core_flows an_unknown_replica_is_left_alone"
-  [DropBesideOthers]="dfs-master --test core_flows beside_other_opens_it_stays_until_nobody_writes_it"
-  [ForgetOps]="dfs-chunkserver --lib the_primary_dies_and_its_write_is_rolled_forward_once"
-  [OvertakenRead]="dfs-chunkserver --lib a_write_that_overtakes_a_read_sends_it_back"
-  [OldEpochWrite]="dfs-chunkserver --lib a_truncation_refuses_older_writes"
-  [ReplyBeforeDurable]="dfs-master --test core_flows a_new_session_waits_for_the_disk"
-  [SessionCutShort]="dfs-master --test core_flows a_silent_session_ends_with_its_lease"
-  [ObeyOlderMaster]="dfs-chunkserver --lib an_older_master_is_not_obeyed"
-  [SecretBeforePin]="dfs-auth --test tls a_joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca"
-  [PlaintextFallback]="dfs-auth --test tls a_credential_never_falls_back_to_plaintext"
-  [CiphertextNotFlushed]="dfs-auth --test tls the_last_ciphertext_of_a_reply_survives_a_full_socket"
+  [SyncErrorForgotten]="dfs-chunkserver --test store failed_sync_fails_the_replica_permanently"
+  [SuspectForgotten]="dfs-chunkserver --test store failed_sync_is_remembered_until_a_reboot"
+  [BegunOnTrash]="dfs-chunkserver --lib backfill_starts_only_after_the_old_replica_is_deleted"
+  [CacheUnsettled]="dfs-master --test core_flows read_grant_follows_finalization_of_abandoned_writes"
+  [GoneIsEmpty]="dfs-chunkserver --lib deleted_replica_is_not_reported_as_never_written"
+  [DeleteFromInventory]="dfs-master --test core_flows unknown_replica_is_left_alone"
+  [DropBesideOthers]="dfs-master --test core_flows punched_chunk_with_other_writers_is_dropped_when_idle"
+  [ForgetOps]="dfs-chunkserver --lib write_of_a_dead_primary_is_rolled_forward_once"
+  [OvertakenRead]="dfs-chunkserver --lib read_overtaken_by_a_write_is_retried"
+  [OldEpochWrite]="dfs-chunkserver --lib truncation_refuses_older_writes"
+  [ReplyBeforeDurable]="dfs-master --test core_flows new_session_waits_for_a_log_sync"
+  [SessionCutShort]="dfs-master --test core_flows unresponsive_session_ends_with_its_lease"
+  [ObeyOlderMaster]="dfs-chunkserver --lib outdated_master_is_rejected"
+  [SecretBeforePin]="dfs-auth --test tls joiner_sends_its_secret_only_to_a_master_of_the_tokens_ca"
+  [PlaintextFallback]="dfs-auth --test tls credential_never_falls_back_to_plaintext"
+  [CiphertextNotFlushed]="dfs-auth --test tls last_ciphertext_of_a_reply_survives_a_full_socket"
 )
 # Mutations that a test of the target `security` detects, with real processes.
 declare -A cluster_tests=(
   [RoleFromHello]=every_operation_is_served_only_to_its_roles
-  [ResumeForeignSession]=a_principal_cannot_act_as_another
-  [SealIgnoresPrincipal]=a_principal_cannot_act_as_another
-  [ClaimOutsideExport]=a_resumed_session_claims_only_what_its_export_allows
+  [ResumeForeignSession]=principal_cannot_act_as_another
+  [SealIgnoresPrincipal]=principal_cannot_act_as_another
+  [ClaimOutsideExport]=resumed_session_claims_only_what_its_export_allows
 )
 # Mutations that only a secure cluster can reach. All their seeds run one.
 of_secure=(TokenReused RevokedStaysConnected)
@@ -54,7 +54,7 @@ of_groups=(ReadWithoutLeaderLease VoteAfterRestart LeaseSurvivesHandOver NotLead
 everywhere=(PiecesByChunk)
 layers=(
   "dfs-client --test client like_an_array"
-  "dfs-tests --test clients bytes_of_files_on_two_mounts"
+  "dfs-tests --test clients bytes_of_files_on_two_mounts_match_a_local_directory"
   "dfs-tests --test clients data_matches_ext4_at_defaults_on_two_mounts"
 )
 mapfile -t all < <(sed -n '/mistakes! {$/,/^    }$/s/^        \([A-Z][A-Za-z]*\),$/\1/p' $source)

@@ -133,6 +133,7 @@ system_tests() {
   stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
+  beside rolling-upgrade scripts/test-systemd-group.sh upgrade
   beside automount scripts/test-automount.sh
   # The machines leave a processor free, and nothing else needs cargo's lock any more.
   beside rustdoc idly scripts/check.sh docs

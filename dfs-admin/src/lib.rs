@@ -17,7 +17,7 @@ mod args;
 mod count;
 mod histogram;
 mod ops;
-mod inside;
+mod runtime;
 mod page;
 mod host;
 mod listen;
@@ -31,25 +31,25 @@ pub use args::{AdminArgs, BadAdmin};
 pub use count::Count;
 pub use denied::Denied;
 pub use histogram::{Histogram, Tally};
-pub use inside::Inside;
 pub use ops::{OpTimes, op_name};
-pub use page::{Figures, Page, number, state};
+pub use page::{MetricsWriter, Page, number, state};
 pub use pem::certificate_pem;
+pub use runtime::DaemonRuntime;
 pub use serve::{Bound, secured};
 pub use ticket::{Claims, Purpose, TICKET_MAX};
 
 /// A daemon's reply, computed on its own runtime. An error is a message for people.
-pub type Answer<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+pub type HttpReply<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 /// The interface of a daemon to its admin port. The futures run on the daemon's own runtime, so `/healthz` also tests
 /// that the runtime makes progress.
 pub trait Daemon: Send + Sync + 'static {
     /// Checks that the main loop runs. An error gives the reason.
-    fn alive(&self) -> Answer<()>;
+    fn alive(&self) -> HttpReply<()>;
 
     /// Checks that the daemon can do its work. An error gives the reason and advice.
-    fn ready(&self) -> Answer<()>;
+    fn ready(&self) -> HttpReply<()>;
 
     /// Returns a snapshot of the daemon's metrics.
-    fn figures(&self) -> Answer<Figures>;
+    fn metrics(&self) -> HttpReply<MetricsWriter>;
 }

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use crate::histogram::Histogram;
 
 /// A function that writes a snapshot of a daemon's metrics.
-pub type Figures = Box<dyn Fn(&mut Page<'_>) -> fmt::Result + Send + Sync>;
+pub type MetricsWriter = Box<dyn Fn(&mut Page<'_>) -> fmt::Result + Send + Sync>;
 
 /// A label and its value, which may be any text.
 type Label = (&'static str, String);
@@ -109,7 +109,7 @@ pub fn state(is: bool) -> f64 {
     f64::from(u8::from(is))
 }
 
-struct Scrape(Figures);
+struct Scrape(MetricsWriter);
 
 impl fmt::Debug for Scrape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -124,9 +124,9 @@ impl Collector for Scrape {
 }
 
 /// Returns the text of a scrape.
-pub(crate) fn text(figures: Figures) -> Result<String, fmt::Error> {
+pub(crate) fn text(metrics: MetricsWriter) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Scrape(figures)));
+    registry.register_collector(Box::new(Scrape(metrics)));
     let mut text = String::new();
     prometheus_text::encode(&mut text, &registry)?;
     Ok(text)
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn families_use_the_prometheus_text_format() {
-        let figures: Figures = Box::new(|page| {
+        let metrics: MetricsWriter = Box::new(|page| {
             page.gauge("dfs_x_bytes", "Of x", 1.5)?;
             let name = "a\"b\\c\nd".to_owned();
             page.counters("dfs_y_requests", "Of y", [(vec![("server", name)], 3)])?;
@@ -147,7 +147,7 @@ mod tests {
             page.times("dfs_z_seconds", "Of z", [(vec![("op", "read".to_owned())], &times)])?;
             page.gauges("dfs_none_servers", "Nothing", [])
         });
-        let text = text(figures).unwrap();
+        let text = text(metrics).unwrap();
         let has = |line: &str| assert!(text.lines().any(|is| is == line), "{line}\n{text}");
         has("# HELP dfs_x_bytes Of x");
         has("# TYPE dfs_x_bytes gauge");

@@ -23,8 +23,8 @@ use prometheus_client::encoding::prometheus_text;
 
 use crate::access::{self, Caller};
 use crate::host::is_of_this_machine;
-use crate::inside::Inside;
 use crate::listen::{self, Bounded};
+use crate::runtime::DaemonRuntime;
 use crate::stream::Connection;
 use crate::{Daemon, page};
 
@@ -56,7 +56,7 @@ struct ListenerInfo {
 #[derive(Clone)]
 struct DaemonState {
     daemon: Arc<dyn Daemon>,
-    inside: Inside,
+    runtime: DaemonRuntime,
 }
 
 impl Bound {
@@ -83,19 +83,19 @@ impl Bound {
     }
 
     /// Serves the port on a new thread until the process ends, and runs `beside` there. In a secure cluster, the routes
-    /// in `more` need a login. Requests to `daemon` run on the runtime of `inside`.
+    /// in `more` need a login. Requests to `daemon` run on the runtime of `runtime`.
     ///
     /// # Errors
     /// If the thread cannot be started or the port file cannot be written.
     pub fn serve(
         self,
-        inside: Inside,
+        runtime: DaemonRuntime,
         daemon: Arc<dyn Daemon>,
         more: Router,
         beside: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         let Bound { listeners, name, addr, port_file, keyring, public } = self;
-        let state = DaemonState { daemon, inside };
+        let state = DaemonState { daemon, runtime };
         let own = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
@@ -193,19 +193,19 @@ fn verdict(result: Result<(), String>, caller: &Caller) -> Response {
 }
 
 async fn healthz(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
-    verdict(state.inside.call(state.daemon.alive()).await, &caller)
+    verdict(state.runtime.call(state.daemon.alive()).await, &caller)
 }
 
 async fn readyz(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
-    verdict(state.inside.call(state.daemon.ready()).await, &caller)
+    verdict(state.runtime.call(state.daemon.ready()).await, &caller)
 }
 
 async fn metrics(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
     if let Err(denied) = caller.check_metrics() {
         return denied.as_text();
     }
-    let text = match state.inside.call(state.daemon.figures()).await {
-        Ok(figures) => page::text(figures).map_err(|error| error.to_string()),
+    let text = match state.runtime.call(state.daemon.metrics()).await {
+        Ok(metrics) => page::text(metrics).map_err(|error| error.to_string()),
         Err(why) => Err(why),
     };
     match text {

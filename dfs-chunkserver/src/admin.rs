@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter};
 use dfs_proto::conn::Keyring;
 use tokio::sync::oneshot;
 
@@ -25,12 +25,12 @@ struct Port(Arc<Server>);
 
 /// Serves the port until the process exits.
 pub(crate) fn serve(port: Bound, server: &Arc<Server>, keyring: &Keyring) -> anyhow::Result<()> {
-    let inside = Inside::new(server.runtime.clone());
+    let inside = DaemonRuntime::new(server.runtime.clone());
     port.with_keyring(keyring).serve(inside, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
 }
 
 impl Daemon for Port {
-    fn alive(&self) -> Answer<()> {
+    fn alive(&self) -> HttpReply<()> {
         let server = Arc::clone(&self.0);
         // Completing this proves that a runtime thread and the core's lock are available.
         Box::pin(async move {
@@ -39,7 +39,7 @@ impl Daemon for Port {
         })
     }
 
-    fn ready(&self) -> Answer<()> {
+    fn ready(&self) -> HttpReply<()> {
         let server = Arc::clone(&self.0);
         Box::pin(async move {
             if !server.with_core(|core| core.has_lease(clock::now())) {
@@ -52,7 +52,7 @@ impl Daemon for Port {
         })
     }
 
-    fn figures(&self) -> Answer<Figures> {
+    fn metrics(&self) -> HttpReply<MetricsWriter> {
         let server = Arc::clone(&self.0);
         Box::pin(async move { Ok(metrics::of(server)) })
     }

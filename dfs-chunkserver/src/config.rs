@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Parser;
 use dfs_admin::{AdminArgs, BadAdmin};
 use dfs_daemon::settings::FileArgs;
-use dfs_proto::conn::{BadEndpoint, Endpoint, MasterList, port};
+use dfs_proto::conn::{BadEndpoint, Endpoint, MasterList, host_name, port};
 use dfs_proto::values;
 
 /// More threads per disk would only wait for one another.
@@ -179,10 +179,6 @@ fn scrub_period_ms(text: &str) -> Result<u64, String> {
         return Err("expected 1 to 3650 days; use a value such as 14d".to_owned());
     }
     Ok(period.as_secs() * 1000)
-}
-
-fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -27,14 +27,14 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|first| first == HEADERS) {
         return list_headers();
     }
-    match pages::if_asked(|| vec![Args::command()]) {
+    match pages::generate_if_requested(|| vec![Args::command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => return complain(&error),
     }
     let read = match Settings::<Args>::read(std::env::args_os().collect(), None) {
         Ok(read) => read,
-        Err(wrong) => return wrong.tell("dfs-chunkserver"),
+        Err(wrong) => return wrong.report("dfs-chunkserver"),
     };
     let config = match read.args.clone().check() {
         Ok(config) => config,

@@ -247,7 +247,7 @@ async fn wait_for_master(config: &Config, startup: &Startup) {
 /// Feeds the service manager's watchdog. This shows that the serving runtime runs tasks, and that no hung thread holds
 /// the core's lock.
 async fn watch(server: Arc<Server>) {
-    let mut watchdog = Watchdog::of_manager();
+    let mut watchdog = Watchdog::from_env();
     loop {
         watchdog.due().await;
         server.with_core(|core| core.server_num());

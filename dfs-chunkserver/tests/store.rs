@@ -21,8 +21,8 @@ mod disks;
 #[path = "store/threads.rs"]
 mod threads;
 
-#[path = "store/mend.rs"]
-mod mend;
+#[path = "store/block_repair.rs"]
+mod block_repair;
 
 #[path = "store/failed_filesystem.rs"]
 mod failed_filesystem;

@@ -3,7 +3,7 @@
 mod choice;
 mod credential;
 mod leader;
-mod line;
+mod connection;
 mod local;
 mod runtime;
 mod survey;
@@ -20,10 +20,10 @@ use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
 
-pub(crate) use self::credential::{Credential, caller, host_name};
+pub(crate) use self::connection::{Connection, OutcomeUnknown, status_of};
+pub(crate) use self::credential::{Credential, caller};
 use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};
-pub(crate) use self::line::{Connection, OutcomeUnknown, status_of};
 pub(crate) use self::runtime::Runtime;
 pub(crate) use self::survey::{Survey, Until};
 use crate::mounts;

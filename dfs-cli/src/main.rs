@@ -189,7 +189,7 @@ fn main() -> ExitCode {
             writeln!(out, "dfs: {}: {}", record.level(), printable(&record.args().to_string()))
         })
         .init();
-    match pages::if_asked(|| vec![Args::command()]) {
+    match pages::generate_if_requested(|| vec![Args::command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => {

@@ -15,7 +15,7 @@ use anyhow::{Context, anyhow, bail};
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
-use dfs_proto::conn::{Endpoint, port};
+use dfs_proto::conn::{Endpoint, host_name, port};
 use dfs_proto::request::Request;
 use dfs_proto::security::{DataPath, Mode, SecurityReport};
 use dfs_proto::words::printable;
@@ -68,7 +68,7 @@ struct Bundle {
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = host_name();
     let name = format!("dfs-support-{host}");
     let to = args.to.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     // The archive is private, because it has file and host names.

@@ -220,7 +220,7 @@ pub struct Watchdog {
 impl Watchdog {
     /// Creates a watchdog with the period that the manager set for this process.
     #[must_use]
-    pub fn of_manager() -> Watchdog {
+    pub fn from_env() -> Watchdog {
         Watchdog { every: sd_notify::watchdog_enabled().map(|within| within / PINGS), last: None }
     }
 

@@ -17,7 +17,7 @@ const ARGUMENT: &str = "--generate-pages";
 ///
 /// # Errors
 /// If a file cannot be written.
-pub fn if_asked(commands: impl FnOnce() -> Vec<Command>) -> io::Result<bool> {
+pub fn generate_if_requested(commands: impl FnOnce() -> Vec<Command>) -> io::Result<bool> {
     let args: Vec<OsString> = std::env::args_os().collect();
     let [_, first, dir] = &args[..] else { return Ok(false) };
     if first != ARGUMENT {

@@ -21,7 +21,7 @@ mod export;
 mod files;
 mod flags;
 mod init;
-mod listed;
+mod readdir_cache;
 mod listing;
 mod locks;
 mod numbers;
@@ -62,9 +62,9 @@ pub(crate) use recall::Recalls;
 pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
 use busy_poll::BusyPoll;
-use listed::ReaddirCache;
 use listing::OpenDir;
 use numbers::Numbers;
+use readdir_cache::ReaddirCache;
 use tasks::{Interrupts, Tasks, guarded};
 
 /// The generation of a new inode. Live inode numbers are never reused, so only [`Inodes::removed`] raises it.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use dfs_admin::{Answer, Bound, Daemon, Figures, Inside, Page, number};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter, Page, number};
 use dfs_proto::conn::Keyring;
 use tokio::runtime::Handle;
 
@@ -21,7 +21,7 @@ pub(crate) fn serve(
     keyring: &Keyring,
 ) -> anyhow::Result<()> {
     port.with_keyring(keyring).serve(
-        Inside::new(runtime),
+        DaemonRuntime::new(runtime),
         Arc::new(Port(Arc::clone(shared))),
         Router::new(),
         async {},
@@ -29,12 +29,12 @@ pub(crate) fn serve(
 }
 
 impl Daemon for Port {
-    fn alive(&self) -> Answer<()> {
+    fn alive(&self) -> HttpReply<()> {
         // Reaching this point proves that the runtime, which all operations need, has a free thread.
         Box::pin(async { Ok(()) })
     }
 
-    fn ready(&self) -> Answer<()> {
+    fn ready(&self) -> HttpReply<()> {
         let left = self.0.client.session_left();
         Box::pin(async move {
             match left {
@@ -47,11 +47,11 @@ impl Daemon for Port {
         })
     }
 
-    fn figures(&self) -> Answer<Figures> {
+    fn metrics(&self) -> HttpReply<MetricsWriter> {
         let shared = Arc::clone(&self.0);
         Box::pin(async move {
-            let figures: Figures = Box::new(move |page| write(page, &shared));
-            Ok(figures)
+            let metrics: MetricsWriter = Box::new(move |page| write(page, &shared));
+            Ok(metrics)
         })
     }
 }

@@ -38,7 +38,7 @@ use dfs_proto::words::{in_words, printable};
 const MOUNT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
-    match pages::if_asked(config::commands) {
+    match pages::generate_if_requested(config::commands) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => return fail(&error),
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
             Err(error) => fail(&in_words(error.as_ref())),
         },
         Ok(Action::Nothing) => ExitCode::SUCCESS,
-        Err(ConfigError::Settings(wrong)) => wrong.tell(program()),
+        Err(ConfigError::Settings(wrong)) => wrong.report(program()),
         Err(error) => fail(&error),
     }
 }

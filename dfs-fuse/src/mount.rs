@@ -7,7 +7,7 @@
 
 mod direct;
 mod helper;
-mod inside;
+mod submounts;
 mod live_flags;
 mod point;
 mod table;
@@ -19,9 +19,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-pub(crate) use inside::Submounts;
 pub(crate) use live_flags::LiveFlags;
 pub(crate) use point::MountPoint;
+pub(crate) use submounts::Submounts;
 pub(crate) use table::{Device, is_automounted};
 
 use crate::config::{Flags, Options};

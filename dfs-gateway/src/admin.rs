@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use dfs_admin::{Answer, Bound, Daemon, Figures, Inside, number};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter, number};
 use tokio::runtime::Handle;
 
 use crate::gateway::Gateway;
@@ -14,23 +14,23 @@ struct Port(Arc<Gateway>);
 pub(crate) fn serve(port: Bound, gateway: &Arc<Gateway>) -> anyhow::Result<()> {
     let daemon = Arc::new(Port(Arc::clone(gateway)));
     let port = port.with_keyring(&gateway.cluster.files.keyring());
-    port.serve(Inside::new(Handle::current()), daemon, Router::new(), async {})
+    port.serve(DaemonRuntime::new(Handle::current()), daemon, Router::new(), async {})
 }
 
 impl Daemon for Port {
-    fn alive(&self) -> Answer<()> {
+    fn alive(&self) -> HttpReply<()> {
         Box::pin(async { Ok(()) })
     }
 
-    fn ready(&self) -> Answer<()> {
+    fn ready(&self) -> HttpReply<()> {
         let has_session = self.0.cluster.files.session_left().is_some_and(|left| !left.is_zero());
         let reason = "no valid session: the master is unreachable or refuses this gateway";
         Box::pin(async move { if has_session { Ok(()) } else { Err(reason.to_owned()) } })
     }
 
-    fn figures(&self) -> Answer<Figures> {
+    fn metrics(&self) -> HttpReply<MetricsWriter> {
         let gateway = Arc::clone(&self.0);
-        let figures: Figures = Box::new(move |page| {
+        let metrics: MetricsWriter = Box::new(move |page| {
             gateway.metrics.write(page)?;
             let files = &gateway.cluster.files;
             let lease = "Minimum time left on the session lease; 0 without a session";
@@ -39,6 +39,6 @@ impl Daemon for Port {
             let buffered = "Memory used by buffered writes and read-ahead";
             page.gauge("dfs_gateway_buffered_bytes", buffered, number(files.memory_used()))
         });
-        Box::pin(async { Ok(figures) })
+        Box::pin(async { Ok(metrics) })
     }
 }

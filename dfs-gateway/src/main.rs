@@ -42,14 +42,14 @@ fn main() -> ExitCode {
     if let Some(code) = commands::run_if_named() {
         return code;
     }
-    match pages::if_asked(|| vec![Config::command()]) {
+    match pages::generate_if_requested(|| vec![Config::command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => return fail(&error.into()),
     }
     let read = match Settings::<Config>::read(std::env::args_os().collect(), None) {
         Ok(read) => read,
-        Err(wrong) => return wrong.tell("dfs-gateway"),
+        Err(wrong) => return wrong.report("dfs-gateway"),
     };
     if let Err(error) = read.args.check() {
         fail(&error);

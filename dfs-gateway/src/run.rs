@@ -120,7 +120,7 @@ async fn expire(gateway: &Gateway) {
 }
 
 async fn ping_watchdog() {
-    let mut watchdog = Watchdog::of_manager();
+    let mut watchdog = Watchdog::from_env();
     loop {
         watchdog.due().await;
         watchdog.alive();

@@ -14,7 +14,7 @@ mod role;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter};
 use tokio::runtime::Handle;
 
 use crate::driver::{Driver, clock};
@@ -30,7 +30,7 @@ struct Port {
 
 /// Serves the port for as long as the process lives. Must be called on the runtime that drives the core.
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
-    let inside = Inside::new(Handle::current());
+    let inside = DaemonRuntime::new(Handle::current());
     let client = api::CoreClient::new(inside.clone(), driver);
     let watch = Arc::new(watch::Watch::default());
     let routes = api::routes(client.clone()).merge(watch::routes(&watch, client.clone()));
@@ -41,18 +41,18 @@ pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
 }
 
 impl Daemon for Port {
-    fn alive(&self) -> Answer<()> {
+    fn alive(&self) -> HttpReply<()> {
         let driver = Arc::clone(&self.driver);
         // Getting here proves that the core's thread is running. `failure` then proves that its lock can be taken.
         Box::pin(async move { driver.failure().map_or(Ok(()), Err) })
     }
 
-    fn ready(&self) -> Answer<()> {
+    fn ready(&self) -> HttpReply<()> {
         let driver = Arc::clone(&self.driver);
         Box::pin(async move { role::ready(&driver).await })
     }
 
-    fn figures(&self) -> Answer<Figures> {
+    fn metrics(&self) -> HttpReply<MetricsWriter> {
         let driver = Arc::clone(&self.driver);
         let uptime_ms = clock::mono().as_ms().saturating_sub(self.started_ms);
         Box::pin(async move { Ok(metrics::collect(driver, uptime_ms).await) })

@@ -42,14 +42,14 @@ const HAND_OVER: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(10);
 
 fn main() -> ExitCode {
-    match pages::if_asked(|| vec![Cli::command()]) {
+    match pages::generate_if_requested(|| vec![Cli::command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => return complain(&error),
     }
     let read = match Settings::<Cli>::read(std::env::args_os().collect(), Some("run")) {
         Ok(read) => read,
-        Err(wrong) => return wrong.tell("dfs-master"),
+        Err(wrong) => return wrong.report("dfs-master"),
     };
     if let Some(printed) = read.printed {
         if let Command::Run(run) = &read.args.command
@@ -213,7 +213,7 @@ async fn run_until_end(driver: &Arc<Driver>, mut meter: Meter) -> anyhow::Result
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut idle = tokio::time::interval(IDLE);
-    let mut watchdog = Watchdog::of_manager();
+    let mut watchdog = Watchdog::from_env();
     loop {
         tokio::select! {
             biased;

@@ -15,12 +15,12 @@
 
 mod capability;
 mod copy;
-mod mend;
+mod block_repair;
 mod read;
 
+pub use block_repair::*;
 pub use capability::*;
 pub use copy::*;
-pub use mend::*;
 pub use read::*;
 
 use serde::{Deserialize, Serialize};

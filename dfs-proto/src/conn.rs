@@ -46,7 +46,7 @@ pub use error::{BindError, CallError, ConnError};
 pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
-pub use hello::{FEATURES, GROUPS, Hello, Role, RoleSet, Target, Welcome};
+pub use hello::{FEATURES, GROUPS, Hello, Role, RoleSet, Target, Welcome, host_name};
 pub use keyring::{CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection};

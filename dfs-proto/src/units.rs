@@ -20,6 +20,9 @@ pub const LINK_MAX: u32 = 65_535;
 pub const XATTR_VALUE_MAX: usize = 65_536;
 /// The most bytes of data in one READ or WRITE. It equals the limit of one FUSE request.
 pub const IO_MAX: u32 = 1 << 20;
+/// A chunk server reserves one part in this many of a disk for headers, logs and repair. It rejects writes that would use
+/// the reserve, and omits it from the free space that it reports.
+pub const RESERVE_PARTS: u64 = 20;
 
 /// A cluster's chunk size in bytes, fixed when the cluster is created. It is a power of two from [`CHUNK_SIZE_MIN`] to
 /// [`CHUNK_SIZE_MAX`].

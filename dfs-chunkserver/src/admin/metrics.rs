@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use dfs_admin::{Figures, Page, number, op_name, state};
+use dfs_admin::{MetricsWriter, Page, number, op_name, state};
 use dfs_proto::control::ScrubReport;
 
 use crate::clock;
@@ -20,7 +20,7 @@ struct Snapshot {
 }
 
 /// Collects the current metrics.
-pub(super) fn of(server: Arc<Server>) -> Figures {
+pub(super) fn of(server: Arc<Server>) -> MetricsWriter {
     let now = clock::now();
     let snapshot = server.with_core(|core| Snapshot {
         has_lease: core.has_lease(now),

@@ -5,11 +5,10 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use dfs_proto::ids::DiskId;
 use dfs_proto::status::Status;
+use dfs_proto::units::RESERVE_PARTS;
 
 use crate::core::io::{DiskIx, DiskSetup};
 
-/// A store rejects writes below this fraction of free space. The rest is for headers, logs and repair.
-const RESERVE_PARTS: u64 = 20;
 /// Disks whose free space differs by less than this fraction of their size rank equally for a new replica.
 const SHARES: u64 = 20;
 /// A primary rejects writes this fraction earlier, so that disks that fill evenly reject a write before any applies it.

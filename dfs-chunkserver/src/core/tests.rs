@@ -9,7 +9,7 @@ mod learners;
 mod holders;
 mod leaves;
 mod limits;
-mod mend;
+mod block_repair;
 mod pipeline;
 mod look;
 mod many_replicas;

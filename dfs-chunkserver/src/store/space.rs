@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_disk::{Disk, Space};
+use dfs_proto::units::RESERVE_PARTS;
 
 use super::error::StoreError;
 
-/// The reserve is 5 % of the disk, so writes are refused at 95 %.
-const RESERVE_DIVISOR: u64 = 20;
 /// A disk is short of space if less than this many reserves are free, which is 10 % of it.
 pub(crate) const SHORT_RESERVES: u64 = 2;
 /// The most bytes written between two queries of the free space. This bounds how late the store notices that another
@@ -19,7 +18,7 @@ const BUDGET_MAX: u64 = 256 << 20;
 pub(super) struct SpaceBudget(AtomicU64);
 
 pub(crate) fn reserve_of(space: Space) -> u64 {
-    space.total / RESERVE_DIVISOR
+    space.total / RESERVE_PARTS
 }
 
 impl SpaceBudget {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use dfs_auth::{CredentialFile, MasterFiles, NONE};
-use dfs_proto::conn::{CallError, CredentialStore, Hello, Keyring, Role};
+use dfs_proto::conn::{CallError, CredentialStore, Hello, Keyring, Role, host_name};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::meta::Creds;
 use dfs_proto::security::{self, PrincipalRole};
@@ -153,8 +153,4 @@ pub(crate) fn caller() -> String {
         uid => format!("uid {uid}"),
     });
     format!("{user}@{}", host_name())
-}
-
-pub(crate) fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

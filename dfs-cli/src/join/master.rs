@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail, ensure};
 use dfs_auth::MasterFiles;
 use dfs_auth::paths::MASTER_DATA;
-use dfs_proto::conn::MasterList;
+use dfs_proto::conn::{MasterList, host_name};
 use dfs_proto::security::{Fingerprint, Token};
 
 use super::{Args, advise_owner, already_joined, enrol, show};
-use crate::connect::{Target, host_name};
+use crate::connect::Target;
 use crate::discover::LocalMaster;
 use crate::master_dir::MasterDir;
 use crate::output::{say, shown};

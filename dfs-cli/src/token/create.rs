@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use dfs_auth::secret_file;
-use dfs_proto::conn::{Endpoint, PeerAddr, port};
+use dfs_proto::conn::{Endpoint, PeerAddr, host_name, port};
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{
     CREDENTIALS_MAX, CreateToken, Fingerprint, PrincipalRole, Squash, TOKEN_LIFETIME_MAX_S, Token,
@@ -15,7 +15,7 @@ use dfs_proto::security::{
 };
 use tempfile::NamedTempFile;
 
-use crate::connect::{Connection, Target, host_name};
+use crate::connect::{Connection, Target};
 use crate::output::{date, print_json, shown, warn};
 use crate::progress::Progress;
 use crate::secure::admin_connection;

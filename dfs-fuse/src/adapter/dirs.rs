@@ -11,8 +11,8 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
 
-use super::listed::CacheUse;
 use super::listing::{Fill, Line, Listing, OpenDir, Sink};
+use super::readdir_cache::CacheUse;
 use super::{GENERATION, Shared, empty};
 use crate::clock;
 use crate::inodes::{CHANGE_RETENTION, NameHash};

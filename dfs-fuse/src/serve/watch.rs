@@ -13,7 +13,7 @@ use crate::mount::Mount;
 
 /// Pings while the mount responds, until the runtime shuts down.
 pub(super) async fn ping_watchdog(mount: Arc<Mount>) {
-    let mut watchdog = Watchdog::of_manager();
+    let mut watchdog = Watchdog::from_env();
     loop {
         watchdog.due().await;
         let on = Arc::clone(&mount);

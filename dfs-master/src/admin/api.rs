@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use dfs_admin::Inside;
+use dfs_admin::DaemonRuntime;
 use dfs_proto::admin::{
     ChunkChanges, ClusterStatus, Damaged, Events, Heat, Policy, ScrubStatus, ServerList, SessionList,
 };
@@ -31,12 +31,12 @@ pub(super) const EVENTS: u32 = 50;
 /// Sends requests from the admin port to the core.
 #[derive(Clone, Debug)]
 pub(super) struct CoreClient {
-    inside: Inside,
+    inside: DaemonRuntime,
     driver: Arc<Driver>,
 }
 
 impl CoreClient {
-    pub(super) fn new(inside: Inside, driver: &Arc<Driver>) -> CoreClient {
+    pub(super) fn new(inside: DaemonRuntime, driver: &Arc<Driver>) -> CoreClient {
         CoreClient { inside, driver: Arc::clone(driver) }
     }
 

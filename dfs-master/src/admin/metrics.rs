@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_admin::{Figures, Page, number, op_name, state};
+use dfs_admin::{MetricsWriter, Page, number, op_name, state};
 use dfs_proto::admin::{
     ClusterReport, ClusterStatus, Policy, PolicyReport, ServerList, ServerReport, ServerReports, SessionList,
     SessionReports,
@@ -34,7 +34,7 @@ struct Reports {
 
 /// Collects the current metrics. A master that does not lead reports only those of its process, because its view of the
 /// cluster may be stale.
-pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> Figures {
+pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWriter {
     let masters = driver.call(&ListMasters {}).await.ok();
     let reports = match &masters {
         Some(masters) if !is_single(masters) => reports_in_group(&driver, masters).await,

@@ -12,7 +12,8 @@ use dfs_master::core::state::command::VERSION;
 use dfs_master::wal::member::Member;
 use dfs_master::wal::{self, EntryId, Identity, LogConfig};
 use dfs_proto::conn::{
-    CallError, Conn, Endpoint, GROUPS, Hello, LeaderDial, MasterList, Masters, PeerAddr, Role, port,
+    CallError, Conn, Endpoint, GROUPS, Hello, LeaderDial, MasterList, Masters, PeerAddr, Role, host_name,
+    port,
 };
 use dfs_proto::group::{JoinMaster, JoinReport, Joined};
 use dfs_proto::ids::ClusterId;
@@ -66,7 +67,7 @@ fn join(args: &Join, disk: &RealDisk) -> anyhow::Result<()> {
 }
 
 async fn register(args: &Join) -> anyhow::Result<(ClusterId, JoinMaster, Joined)> {
-    let name = args.name.clone().unwrap_or_else(start::host_name);
+    let name = args.name.clone().unwrap_or_else(host_name);
     let keyring = MasterFiles::new(&args.data).keyring()?;
     let hello = Hello::new(Role::Tool, "dfs-master join", None).with_keyring(&keyring);
     let mut dial = LeaderDial::calls_only(hello, TIMEOUT);

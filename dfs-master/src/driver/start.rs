@@ -13,7 +13,7 @@ use dfs_master::wal::member::{self, Member};
 use dfs_master::wal::{
     self, ConfState, EntryKind, Identity, IdentityError, LogConfig, LogWriter, NodeId, Options,
 };
-use dfs_proto::conn::Keyring;
+use dfs_proto::conn::{Keyring, host_name};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::security::Mode;
 use dfs_proto::words::{printable, shell_word};
@@ -211,10 +211,6 @@ pub(crate) fn is_group_log(
 ) -> bool {
     checkpoint.is_some_and(|conf| *conf != ConfState::of(&[NodeId(1)]))
         || later.any(|kind| kind == EntryKind::ConfChange)
-}
-
-pub(crate) fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::Result<CoreConfig> {

@@ -1,12 +1,12 @@
 //! Evaluates other thresholds by running the real policy on a load log, second by second.
 //!
 //! A chunk's recorded read load is divided among its simulated replicas. A chunk follows the recording while the
-//! simulated decisions match the recorded ones. From the first difference it has its own replica set (`apart`), until
+//! simulated decisions match the recorded ones. From the first difference it has its own replica set (`diverged`), until
 //! its replica count matches the recording again. A replay with the recorded thresholds therefore shows no difference.
 //!
 //! It reads no files. `docs/reference/load-log.md` lists the limits of the recording, and therefore of a replay.
 
-mod apart;
+mod diverged;
 mod report;
 mod servers;
 
@@ -25,7 +25,7 @@ use crate::load_log::{Begins, Decoded};
 
 pub use report::{Chunk, Counts, Point, ReplayedDecision, Report};
 
-use apart::{CopyTimes, Diverged};
+use diverged::{CopyTimes, Diverged};
 use report::ReportBuilder;
 
 /// The state of a replay.
@@ -228,7 +228,7 @@ impl Tracked {
     }
 
     /// Removes the recorded backfills that have become replicas. Returns their timing, if any completed.
-    fn recorded_copies_done(&mut self, now: Micros) -> Option<apart::CopyTime> {
+    fn recorded_copies_done(&mut self, now: Micros) -> Option<diverged::CopyTime> {
         if self.copies.is_empty() {
             return None;
         }
@@ -239,7 +239,7 @@ impl Tracked {
         if !matches!(self.view.under_way, Some(UnderWay::Raise { .. })) {
             self.copies.clear();
         }
-        (completed > 0).then_some(apart::CopyTime {
+        (completed > 0).then_some(diverged::CopyTime {
             chunk: self.view.chunk,
             bytes: self.view.bytes,
             completed,

@@ -51,9 +51,9 @@ mod balancing {
 }
 
 mod replication {
-    mod close;
+    mod finalize;
     mod garbage;
-    mod leave;
+    mod removal;
     mod many_chunks;
     mod old_images;
     mod read_only;
@@ -67,17 +67,17 @@ mod replication {
 mod coherence {
     mod grants;
     mod locks;
-    pub(crate) mod promises;
+    pub(crate) mod metadata_leases;
     mod readers;
     mod sessions;
-    mod watched;
+    mod complete_dirs;
 }
 
 mod engine {
     mod format;
     mod hold;
     pub(crate) mod restart;
-    mod trail;
+    mod state_hash;
 }
 
 mod group {

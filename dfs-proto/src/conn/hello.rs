@@ -197,3 +197,9 @@ impl Request for Hello {
     const OP: Op = Op::Hello;
     type Reply = Welcome;
 }
+
+/// Returns this machine's host name, from which processes derive the names that they announce.
+#[must_use]
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}

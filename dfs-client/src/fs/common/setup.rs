@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::time::Duration;
 
-use dfs_proto::conn::Keyring;
+use dfs_proto::conn::{Keyring, host_name};
 use dfs_proto::ids::OsBootId;
 use dfs_proto::status::Status;
 use dfs_proto::words::printable;
@@ -29,7 +29,7 @@ pub fn client_setup(
     unix: bool,
     keyring: Keyring,
 ) -> io::Result<(Config, TcpNet)> {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = host_name();
     let name = printable(&format!("{host}:{label}")).into_owned();
     let os_boot = os_boot_id()?;
     let net =

@@ -9,7 +9,7 @@ use dfs_disk::Disk;
 use dfs_master::core::offline;
 use dfs_master::core::state::State;
 use dfs_master::wal;
-use dfs_proto::conn::Keyring;
+use dfs_proto::conn::{Keyring, host_name};
 use dfs_proto::ids::{ClusterId, PrincipalId};
 use dfs_proto::security::{Fingerprint, Identity, Mode, PrincipalRole};
 use serde::Serialize;
@@ -116,7 +116,7 @@ impl Provisioned {
 
 /// Returns the options for a secure cluster whose master is this machine.
 pub(crate) fn options() -> Provision {
-    Provision { mode: Mode::Secure, replace: false, host: start::host_name(), masters: Vec::new() }
+    Provision { mode: Mode::Secure, replace: false, host: host_name(), masters: Vec::new() }
 }
 
 /// Stores the CA in `data`, with new credentials for the master and an admin.

@@ -27,7 +27,7 @@ fn write(cluster: &Cluster, ino: Ino, end: u64) -> Commit {
 
 /// Returns the size and the number of each of the client's callbacks since the last call.
 fn callbacks(cluster: &mut Cluster, client: Client) -> Vec<(u64, u64)> {
-    let callbacks = crate::coherence::promises::callbacks(cluster, client).into_iter();
+    let callbacks = crate::coherence::metadata_leases::callbacks(cluster, client).into_iter();
     callbacks.flat_map(|call| call.files.into_iter().map(move |(_, size)| (size, call.number))).collect()
 }
 

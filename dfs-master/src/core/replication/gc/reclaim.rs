@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::admin::DataUsage;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::status::Status;
-use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros};
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros, RESERVE_PARTS};
 
 use super::backlog::{Backlog, Size};
 use crate::core::Core;
@@ -31,8 +31,6 @@ const RELEASE_MS: u64 = 1_500;
 const ORPHAN_SCAN_MAX: usize = 4096;
 /// Blocks of a chunk file besides its data: two headers and the start of the checksum table.
 const OVERHEAD_BLOCKS: u32 = 3;
-/// Chunk servers omit one part in this many from the free space that they report.
-const RESERVE_PARTS: u64 = 20;
 /// If a primary refuses a write although its heartbeat shows free space, the writer waits this long for a newer report.
 const MISMATCH_WAIT_MS: u64 = 3_000;
 /// The writer then retries until this time, because the server may have emptied its trash.

@@ -8,6 +8,7 @@ use anyhow::{anyhow, bail, ensure};
 use dfs_manage::retry::{self, Transient};
 use dfs_proto::conn::{CallError, Conn, GROUPS, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
+use dfs_proto::request::columns::Retry;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
@@ -172,7 +173,7 @@ impl Connection {
                     return Err(self.credential.explain(CallError::Status(Status::UnknownOp, String::new())));
                 }
             }
-            is_in_doubt |= was_lost && !only_reads(R::OP);
+            is_in_doubt |= was_lost && R::OP.row().retry != Retry::Reads;
             if deadline.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
                 let error = anyhow!(error).context("request failed repeatedly; see `dfs master list`");
                 return Err(with_doubt(error, is_in_doubt));
@@ -223,53 +224,7 @@ fn with_doubt(error: anyhow::Error, is_in_doubt: bool) -> anyhow::Error {
     if is_in_doubt { error.context(OutcomeUnknown) } else { error }
 }
 
-fn only_reads(op: Op) -> bool {
-    matches!(
-        op,
-        Op::ChunkChanges
-            | Op::ClusterStatus
-            | Op::Damaged
-            | Op::Events
-            | Op::ExamineChunk
-            | Op::ExplainChunk
-            | Op::FileInfo
-            | Op::Fsck
-            | Op::FsckServer
-            | Op::Heat
-            | Op::ListCredentials
-            | Op::ListLog
-            | Op::ListMasters
-            | Op::ListQuotas
-            | Op::ListSnapshots
-            | Op::ListTrash
-            | Op::ListUnknown
-            | Op::Ops
-            | Op::ScrubStatus
-            | Op::ServerList
-            | Op::SessionList
-            | Op::ShowGoal
-            | Op::ShowUsage
-    )
-}
-
 /// Returns whether sending the request twice has the same effect as sending it once.
 fn is_idempotent(op: Op) -> bool {
-    only_reads(op)
-        || matches!(
-            op,
-            Op::CopyTree
-                | Op::CreateSnapshot
-                | Op::CreateToken
-                | Op::DeleteSnapshot
-                | Op::DrainServer
-                | Op::Policy
-                | Op::PurgeTrash
-                | Op::RestoreTrash
-                | Op::ScrubNow
-                | Op::SetGoal
-                | Op::SetQuota
-                | Op::SetSchedule
-                | Op::SetTrash
-                | Op::SnapshotLimit
-        )
+    matches!(op.row().retry, Retry::Reads | Retry::Safe)
 }

@@ -15,16 +15,16 @@ const IN_FLIGHT_MAX: usize = 16;
 
 /// A handle to the daemon's runtime.
 #[derive(Clone, Debug)]
-pub struct Inside {
+pub struct DaemonRuntime {
     runtime: Handle,
     permits: Arc<Semaphore>,
 }
 
-impl Inside {
+impl DaemonRuntime {
     /// Creates a handle for the daemon that runs on `runtime`.
     #[must_use]
-    pub fn new(runtime: Handle) -> Inside {
-        Inside { runtime, permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
+    pub fn new(runtime: Handle) -> DaemonRuntime {
+        DaemonRuntime { runtime, permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
     }
 
     /// Runs `request` on the daemon's runtime.
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn call_to_a_hung_daemon_times_out() {
         let daemon = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let inside = Inside::new(daemon.handle().clone());
+        let inside = DaemonRuntime::new(daemon.handle().clone());
         let admin =
             tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         // No thread drives the daemon's runtime.
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn call_returns_the_daemons_result() {
         let daemon = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let inside = Inside::new(daemon.handle().clone());
+        let inside = DaemonRuntime::new(daemon.handle().clone());
         let admin = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         assert_eq!(admin.block_on(inside.call(async { Ok(1) })), Ok(1));
         let refused: Result<(), String> = Err("on hold".to_owned());
