@@ -17,7 +17,7 @@ mod args;
 mod count;
 mod histogram;
 mod ops;
-mod inside;
+mod runtime;
 mod page;
 mod host;
 mod listen;
@@ -31,25 +31,25 @@ pub use args::{AdminArgs, BadAdmin};
 pub use count::Count;
 pub use denied::Denied;
 pub use histogram::{Histogram, Tally};
-pub use inside::Inside;
 pub use ops::{OpTimes, op_name};
-pub use page::{Figures, Page, number, state};
+pub use page::{MetricsWriter, Page, number, state};
 pub use pem::certificate_pem;
+pub use runtime::DaemonRuntime;
 pub use serve::{Bound, secured};
 pub use ticket::{Claims, Purpose, TICKET_MAX};
 
-/// What a daemon answers, on its own runtime; an error is in words, for people.
-pub type Answer<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+/// A daemon's reply, computed on its own runtime. An error is a message for people.
+pub type HttpReply<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
-/// A daemon, as its admin port sees it. The futures run on the daemon's own runtime: that they are answered at all is
-/// what `/healthz` asks.
+/// The interface of a daemon to its admin port. The futures run on the daemon's own runtime, so `/healthz` also tests
+/// that the runtime makes progress.
 pub trait Daemon: Send + Sync + 'static {
-    /// Whether its main loop goes on; why not.
-    fn alive(&self) -> Answer<()>;
+    /// Checks that the main loop runs. An error gives the reason.
+    fn alive(&self) -> HttpReply<()>;
 
-    /// Whether it does its work; why not, and what to do.
-    fn ready(&self) -> Answer<()>;
+    /// Checks that the daemon can do its work. An error gives the reason and advice.
+    fn ready(&self) -> HttpReply<()>;
 
-    /// Its figures at this moment.
-    fn figures(&self) -> Answer<Figures>;
+    /// Returns a snapshot of the daemon's metrics.
+    fn metrics(&self) -> HttpReply<MetricsWriter>;
 }

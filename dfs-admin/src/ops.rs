@@ -1,14 +1,14 @@
-//! How long the operations of the protocol take, each by itself.
+//! Measures the latency of each protocol operation.
 
 use dfs_proto::request::Op;
 
 use crate::count::Count;
 use crate::histogram::{Histogram, Tally};
 
-/// Operations' numbers are below this.
+/// The exclusive upper bound of operation codes.
 const CODES: usize = 256;
 
-/// A histogram for each operation, found by its number.
+/// A histogram and a failure count for each operation, indexed by its code.
 #[derive(Debug)]
 pub struct OpTimes {
     times: Box<[Histogram]>,
@@ -23,8 +23,8 @@ impl Default for OpTimes {
 }
 
 impl OpTimes {
-    /// Counts one that was answered after so many microseconds, with an error or without.
-    pub fn answered(&self, op: Op, us: u64, ok: bool) {
+    /// Records a completed operation with its latency in microseconds and its outcome.
+    pub fn record(&self, op: Op, us: u64, ok: bool) {
         let at = usize::from(op.code());
         if let Some(times) = self.times.get(at) {
             times.took_us(us);
@@ -34,13 +34,13 @@ impl OpTimes {
         }
     }
 
-    /// Of all operations together.
+    /// Returns the bucket counts of all operations together.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.times.iter().fold(Histogram::new().tally(), |all, times| all.and(&times.tally()))
     }
 
-    /// Those that were ever answered.
+    /// Returns each operation that has completed at least once, with its histogram and failure count.
     pub fn seen(&self) -> impl Iterator<Item = (Op, &Histogram, u64)> {
         let all = Op::ALL.iter().filter_map(|op| {
             let at = usize::from(op.code());
@@ -50,7 +50,7 @@ impl OpTimes {
     }
 }
 
-/// As labels name operations: `map_read`.
+/// Returns an operation's metric label, such as `map_read`.
 #[must_use]
 pub fn op_name(op: Op) -> String {
     let mut name = String::new();
@@ -68,10 +68,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_has_a_place_and_a_name_of_its_own() {
+    fn every_operation_has_its_own_histogram_and_label() {
         let all = OpTimes::default();
         for op in Op::ALL {
-            all.answered(*op, 7, false);
+            all.record(*op, 7, false);
         }
         assert_eq!(all.seen().count(), Op::ALL.len());
         assert!(all.seen().all(|(_, times, failed)| times.count() == 1 && failed == 1));

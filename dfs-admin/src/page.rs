@@ -1,4 +1,4 @@
-//! A scrape in Prometheus' text format: families in the order in which the daemon names them.
+//! Encodes a scrape in Prometheus' text format. Families appear in the order in which the daemon writes them.
 
 use std::fmt;
 
@@ -10,30 +10,30 @@ use prometheus_client::registry::Registry;
 
 use crate::histogram::Histogram;
 
-/// What writes a daemon's figures, taken at one moment.
-pub type Figures = Box<dyn Fn(&mut Page<'_>) -> fmt::Result + Send + Sync>;
+/// A function that writes a snapshot of a daemon's metrics.
+pub type MetricsWriter = Box<dyn Fn(&mut Page<'_>) -> fmt::Result + Send + Sync>;
 
 /// A label and its value, which may be any text.
 type Label = (&'static str, String);
 
-/// Where figures are written. A name carries its unit, as in `dfs_master_log_sync_seconds`; counters get `_total`
-/// behind it. Whatever a family has no sample of, its name and help are there.
+/// The output of a scrape. A name includes its unit, as in `dfs_master_log_sync_seconds`, and counters get the suffix
+/// `_total`. A family without samples still shows its name and help.
 #[derive(Debug)]
 pub struct Page<'a>(DescriptorEncoder<'a>);
 
 impl Page<'_> {
-    /// One that goes up and down.
+    /// Writes a gauge.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
     }
 
-    /// One for each set of labels.
+    /// Writes one gauge for each set of labels.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn gauges(
         &mut self,
         name: &str,
@@ -47,19 +47,19 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// One that only grows.
+    /// Writes a counter.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         let mut one = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         one.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
     }
 
-    /// One for each set of labels.
+    /// Writes one counter for each set of labels.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn counters(
         &mut self,
         name: &str,
@@ -73,10 +73,10 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// How long something takes, for each set of labels.
+    /// Writes one latency histogram for each set of labels.
     ///
     /// # Errors
-    /// When the text can't be written.
+    /// If the text cannot be written.
     pub fn times<'h>(
         &mut self,
         name: &str,
@@ -85,31 +85,31 @@ impl Page<'_> {
     ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (labels, times) in rows {
-            let shown = times.shown();
+            let snapshot = times.snapshot();
             let mut one = family.encode_family(&labels)?;
-            one.encode_histogram::<NoLabelSet>(shown.sum_s, shown.count, &shown.buckets, None)?;
+            one.encode_histogram::<NoLabelSet>(snapshot.sum_s, snapshot.count, &snapshot.buckets, None)?;
         }
         Ok(())
     }
 }
 
-/// A number as Prometheus has it.
+/// Converts an integer to a sample value.
 #[must_use]
 #[expect(
     clippy::cast_precision_loss,
-    reason = "it knows floating point only; beyond 2^53 the last digits say nothing"
+    reason = "Prometheus has only floats; rounding beyond 2^53 is harmless"
 )]
 pub fn number(value: u64) -> f64 {
     value as f64
 }
 
-/// 1 when it is so.
+/// Converts a boolean to the sample value 1 or 0.
 #[must_use]
 pub fn state(is: bool) -> f64 {
     f64::from(u8::from(is))
 }
 
-struct Scrape(Figures);
+struct Scrape(MetricsWriter);
 
 impl fmt::Debug for Scrape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -123,10 +123,10 @@ impl Collector for Scrape {
     }
 }
 
-/// The text of a scrape.
-pub(crate) fn text(figures: Figures) -> Result<String, fmt::Error> {
+/// Returns the text of a scrape.
+pub(crate) fn text(metrics: MetricsWriter) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Scrape(figures)));
+    registry.register_collector(Box::new(Scrape(metrics)));
     let mut text = String::new();
     prometheus_text::encode(&mut text, &registry)?;
     Ok(text)
@@ -137,8 +137,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_are_as_prometheus_reads_them() {
-        let figures: Figures = Box::new(|page| {
+    fn families_use_the_prometheus_text_format() {
+        let metrics: MetricsWriter = Box::new(|page| {
             page.gauge("dfs_x_bytes", "Of x", 1.5)?;
             let name = "a\"b\\c\nd".to_owned();
             page.counters("dfs_y_requests", "Of y", [(vec![("server", name)], 3)])?;
@@ -147,7 +147,7 @@ mod tests {
             page.times("dfs_z_seconds", "Of z", [(vec![("op", "read".to_owned())], &times)])?;
             page.gauges("dfs_none_servers", "Nothing", [])
         });
-        let text = text(figures).unwrap();
+        let text = text(metrics).unwrap();
         let has = |line: &str| assert!(text.lines().any(|is| is == line), "{line}\n{text}");
         has("# HELP dfs_x_bytes Of x");
         has("# TYPE dfs_x_bytes gauge");

@@ -23,16 +23,17 @@ use prometheus_client::encoding::prometheus_text;
 
 use crate::access::{self, Caller};
 use crate::host::is_of_this_machine;
-use crate::inside::Inside;
 use crate::listen::{self, Bounded};
+use crate::runtime::DaemonRuntime;
 use crate::stream::Connection;
 use crate::{Daemon, page};
 
-/// What a page from here may load: its own files, and nothing of anybody else.
+/// The content security policy: a page may load only its own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A port that is open and not served yet: so a daemon learns before it does anything else that it can't have it.
+/// A port that is bound but not served yet. Binding first lets a daemon detect a taken port before it does any other
+/// work.
 #[derive(Debug)]
 pub struct Bound {
     listeners: Vec<TcpListener>,
@@ -44,18 +45,18 @@ pub struct Bound {
     public: Router,
 }
 
-/// What [`identify`] needs to know about a listener.
+/// The properties of a listener that [`identify`] needs.
 #[derive(Clone)]
-struct Entrance {
+struct ListenerInfo {
     keyring: Keyring,
     name: Option<String>,
     is_loopback: bool,
 }
 
 #[derive(Clone)]
-struct Here {
+struct DaemonState {
     daemon: Arc<dyn Daemon>,
-    inside: Inside,
+    runtime: DaemonRuntime,
 }
 
 impl Bound {
@@ -82,24 +83,24 @@ impl Bound {
     }
 
     /// Serves the port on a new thread until the process ends, and runs `beside` there. In a secure cluster, the routes
-    /// in `more` need a login. Requests to `daemon` run on the runtime of `inside`.
+    /// in `more` need a login. Requests to `daemon` run on the runtime of `runtime`.
     ///
     /// # Errors
     /// If the thread cannot be started or the port file cannot be written.
     pub fn serve(
         self,
-        inside: Inside,
+        runtime: DaemonRuntime,
         daemon: Arc<dyn Daemon>,
         more: Router,
         beside: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         let Bound { listeners, name, addr, port_file, keyring, public } = self;
-        let here = Here { daemon, inside };
+        let state = DaemonState { daemon, runtime };
         let own = Router::new()
             .route("/healthz", get(healthz))
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
-            .with_state(here);
+            .with_state(state);
         let routes = own.merge(public).merge(guarded(more));
         let routes = secured(routes).layer(middleware::from_fn(listen::track));
         let limit = listen::limit();
@@ -109,8 +110,8 @@ impl Bound {
             let mut servers = tokio::task::JoinSet::new();
             for listener in listeners {
                 let is_loopback = listener.local_addr()?.ip().is_loopback();
-                let entrance = Entrance { keyring: keyring.clone(), name: name.clone(), is_loopback };
-                let routes = routes.clone().layer(middleware::from_fn_with_state(entrance, identify));
+                let info = ListenerInfo { keyring: keyring.clone(), name: name.clone(), is_loopback };
+                let routes = routes.clone().layer(middleware::from_fn_with_state(info, identify));
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 let listener = Bounded::start(listener, Arc::clone(&limit), keyring.clone())?;
                 let routes = routes.into_make_service_with_connect_info::<Connection>();
@@ -124,21 +125,21 @@ impl Bound {
             }
         })?;
         if let Some(path) = port_file {
-            let told = replace_file_at(&path, format!("{addr}\n").as_bytes());
-            told.with_context(|| format!("cannot write {}", path.display()))?;
+            let written = replace_file_at(&path, format!("{addr}\n").as_bytes());
+            written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         log::info!("admin port at {addr}");
         Ok(())
     }
 
-    /// Where it is, with the port that the system chose for port 0.
+    /// Returns the bound address, with the port that the system chose for port 0.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 }
 
-/// Tells browsers what not to do with what `routes` answer.
+/// Adds the browser security headers to all responses of `routes`.
 pub fn secured(routes: Router) -> Router {
     routes.layer(middleware::map_response(|mut response: Response| async move {
         let headers = response.headers_mut();
@@ -158,7 +159,7 @@ fn guarded(routes: Router) -> Router {
 
 /// Attaches the [`Caller`] to a request. On a loopback listener, refuses DNS rebinding, which TLS rules out by itself.
 async fn identify(
-    State(entrance): State<Entrance>,
+    State(info): State<ListenerInfo>,
     ConnectInfo(connection): ConnectInfo<Connection>,
     mut request: Request,
     next: Next,
@@ -166,15 +167,15 @@ async fn identify(
     // Load balancers probe without the header. Browsers, which this check is for, always send it.
     let host = request.headers().get(HOST).map_or("localhost", |host| host.to_str().unwrap_or_default());
     let is_configured =
-        entrance.name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
+        info.name.zip(host.split(':').next()).is_some_and(|(name, host)| name.eq_ignore_ascii_case(host));
     let is_own_host = is_configured || is_of_this_machine(host);
-    if entrance.is_loopback && !is_own_host && !connection.is_tls {
+    if info.is_loopback && !is_own_host && !connection.is_tls {
         let why =
             "unexpected Host header: connect as localhost, or expose this port to the network with --admin\n";
         return (StatusCode::MISDIRECTED_REQUEST, why).into_response();
     }
     let is_local = connection.is_loopback && is_own_host;
-    let caller = Caller::new(&entrance.keyring, request.headers(), is_local, connection.is_tls);
+    let caller = Caller::new(&info.keyring, request.headers(), is_local, connection.is_tls);
     request.extensions_mut().insert(caller);
     next.run(request).await
 }
@@ -191,20 +192,20 @@ fn verdict(result: Result<(), String>, caller: &Caller) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
 
-async fn healthz(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
-    verdict(here.inside.ask(here.daemon.alive()).await, &caller)
+async fn healthz(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
+    verdict(state.runtime.call(state.daemon.alive()).await, &caller)
 }
 
-async fn readyz(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
-    verdict(here.inside.ask(here.daemon.ready()).await, &caller)
+async fn readyz(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
+    verdict(state.runtime.call(state.daemon.ready()).await, &caller)
 }
 
-async fn metrics(State(here): State<Here>, Extension(caller): Extension<Caller>) -> Response {
+async fn metrics(State(state): State<DaemonState>, Extension(caller): Extension<Caller>) -> Response {
     if let Err(denied) = caller.check_metrics() {
         return denied.as_text();
     }
-    let text = match here.inside.ask(here.daemon.figures()).await {
-        Ok(figures) => page::text(figures).map_err(|error| error.to_string()),
+    let text = match state.runtime.call(state.daemon.metrics()).await {
+        Ok(metrics) => page::text(metrics).map_err(|error| error.to_string()),
         Err(why) => Err(why),
     };
     match text {

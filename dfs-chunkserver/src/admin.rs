@@ -1,4 +1,4 @@
-//! The server's admin port: is it alive, does it serve, and its figures.
+//! The server's admin port: liveness, readiness and metrics.
 
 mod metrics;
 
@@ -7,39 +7,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use dfs_admin::{Answer, Bound, Daemon, Figures, Inside};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter};
 use dfs_proto::conn::Keyring;
 use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::driver::server::Server;
 
-/// Beside the port of the chunks.
+/// The default address, next to the data port.
 pub(crate) const USUAL: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), dfs_proto::conn::port::CHUNK_SERVER_ADMIN);
 
-/// A disk that has not answered by then hangs. Less than the admin port waits for all of it.
+/// The time after which a disk counts as hung. It is shorter than the admin port's limit for the whole request.
 const DISK_LIMIT: Duration = Duration::from_millis(1500);
 
 struct Port(Arc<Server>);
 
-/// Serves the port for as long as the process lives.
+/// Serves the port until the process exits.
 pub(crate) fn serve(port: Bound, server: &Arc<Server>, keyring: &Keyring) -> anyhow::Result<()> {
-    let inside = Inside::new(server.runtime.clone());
+    let inside = DaemonRuntime::new(server.runtime.clone());
     port.with_keyring(keyring).serve(inside, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
 }
 
 impl Daemon for Port {
-    fn alive(&self) -> Answer<()> {
+    fn alive(&self) -> HttpReply<()> {
         let server = Arc::clone(&self.0);
-        // Who gets here has a thread of the runtime, and then the core.
+        // Completing this proves that a runtime thread and the core's lock are available.
         Box::pin(async move {
             server.with_core(|_core| ());
             Ok(())
         })
     }
 
-    fn ready(&self) -> Answer<()> {
+    fn ready(&self) -> HttpReply<()> {
         let server = Arc::clone(&self.0);
         Box::pin(async move {
             if !server.with_core(|core| core.has_lease(clock::now())) {
@@ -48,36 +48,36 @@ impl Daemon for Port {
             if dfs_daemon::descriptors::exhausted() {
                 return Err("out of file descriptors: raise LimitNOFILE= or `ulimit -Hn`".to_owned());
             }
-            disks_answer(&server).await
+            check_disks(&server).await
         })
     }
 
-    fn figures(&self) -> Answer<Figures> {
+    fn metrics(&self) -> HttpReply<MetricsWriter> {
         let server = Arc::clone(&self.0);
         Box::pin(async move { Ok(metrics::of(server)) })
     }
 }
 
-/// Whether each disk's threads come to do something, and the disk lets itself be asked.
-async fn disks_answer(server: &Server) -> Result<(), String> {
-    let asked: Vec<_> = server
+/// Checks that each disk's threads make progress, and that the disk reports its free space.
+async fn check_disks(server: &Server) -> Result<(), String> {
+    let pending: Vec<_> = server
         .disks
         .iter()
         .map(|disk| {
-            let (on, (tell, told)) = (Arc::clone(disk), oneshot::channel());
+            let (on, (sender, receiver)) = (Arc::clone(disk), oneshot::channel());
             let queued = disk.try_submit(move || {
-                // Nobody listens once the limit is over.
-                let _late = tell.send(on.measure());
+                // The receiver is gone after the time limit.
+                let _late = sender.send(on.measure());
             });
-            (disk, queued, told)
+            (disk, queued, receiver)
         })
         .collect();
-    for (disk, queued, told) in asked {
+    for (disk, queued, receiver) in pending {
         let path = disk.path.display();
         if !queued {
             return Err(format!("disk {path}: the I/O queue is full"));
         }
-        match tokio::time::timeout(DISK_LIMIT, told).await {
+        match tokio::time::timeout(DISK_LIMIT, receiver).await {
             Ok(Ok(Ok(_space))) => {}
             Ok(Ok(Err(error))) => return Err(format!("disk {path}: {error}")),
             Ok(Err(_)) | Err(_) => return Err(format!("disk {path} is unresponsive")),

@@ -1,4 +1,4 @@
-//! A chunk server's life: start, serve, stop.
+//! Starts, runs and stops a chunk server.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -28,30 +28,30 @@ use crate::driver::peers::Peers;
 use crate::driver::requests::Public;
 use crate::driver::saved_masters;
 use crate::driver::server::{REPORTS_MAX, Server};
-use crate::driver::startup::{Ids, Ready, StartError, Taken, disk_ix, open_disks, open_keyring, public_addr};
+use crate::driver::startup::{
+    Ids, OpenedStore, Ready, StartError, disk_ix, open_disks, open_keyring, public_addr,
+};
 use crate::exec;
-use crate::log_mirror::{Around, MirrorSet, Said, Sources, keep};
-use crate::store::Mhwm;
+use crate::log_mirror::{MirrorHost, MirrorSet, MirrorStatus, Sources, run_mirroring};
+use crate::store::{Mhwm, SHORT_RESERVES};
 
-/// How long a graceful stop may take in all (an init system kills after 10 s at the earliest).
+/// The time limit of a graceful stop. Init systems kill after 10 s at the earliest.
 const STOP_LIMIT: Duration = Duration::from_secs(9);
 const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
-/// How often disks are asked for their space, and how often their trash is looked at.
+/// Intervals at which disks are measured, and at which their trash is checked.
 const SPACE_EVERY: Duration = Duration::from_secs(2);
 const TRASH_EVERY: Duration = Duration::from_secs(60);
 /// Minimum time between the extra measurements that follow deletions and refused writes.
 const REMEASURE_PAUSE: Duration = Duration::from_millis(200);
-/// How often a start that waits for the master says that it does.
+/// Interval at which a start that waits for the master reports progress.
 const WAITING_EVERY: Duration = Duration::from_secs(5);
-/// Looks at the trash that a replica there outlives: an hour (D3).
-const TRASH_LOOKS: usize = 60;
-/// A disk with less than one part in so many free is short of space.
-const SHORT_PARTS: u64 = 10;
+/// Trash checks that a deleted replica survives, which makes one hour (D3).
+const TRASH_CHECKS: usize = 60;
 
-/// Serves until told to stop.
+/// Serves until the process is signalled to stop.
 ///
 /// # Errors
-/// When it can't start; the text says what to do.
+/// Fails if the server cannot start. The message names the remedy.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     heap::configure();
     let startup = Startup::begin("starting")?;
@@ -60,13 +60,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let admin_port = config.admin.bind(Some(admin::USUAL))?;
     let addr = listeners[0].local_addr().clone();
     let ready = open_disks(&config, &keyring, &addr, &startup).await?;
-    // Not before: a socket that nobody listens at proves to others that the last process is dead, and opening
-    // disks after a crash can take long.
+    // Bind only now. A socket without a listener proves to peers that the previous process is dead, and opening the
+    // disks can take long after a crash.
     let unix = bind_unix(&config).await?;
     let (reports, reports_out) = mpsc::channel(REPORTS_MAX);
     let Ready { ids, cluster, masters, advertise, stores, missing } = ready;
     let config = Config { advertise, ..config };
-    let server = make_server(&config, ids, stores, reports)?;
+    let server = build_server(&config, ids, stores, reports)?;
     let public = Arc::new(Public(Arc::clone(&server)));
     let hello = Hello::new(Role::ChunkServer, config.name.clone(), Some(cluster)).with_keyring(&keyring);
     if let Some(port) = admin_port {
@@ -89,12 +89,18 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         ready: is_ready,
         conn,
         cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
-        copy: Said::default(),
+        copy: MirrorStatus::default(),
         missing: missing.clone(),
     };
     let around =
         Arc::new(AroundCopy { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    tokio::spawn(keep(mirrors(&server, cluster)?, master.clone(), sources, link.copy.clone(), around));
+    tokio::spawn(run_mirroring(
+        mirrors(&server, cluster)?,
+        master.clone(),
+        sources,
+        link.copy.clone(),
+        around,
+    ));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
         welcome: Welcome { keyring, ..Welcome::new(config.name.clone(), cluster, ids.boot) },
@@ -107,21 +113,21 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(link.run(reports_out));
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let is_serving = tokio::select! {
-        // Fails only together with the link, which runs for ever.
+        // This fails only if the link ends, which it never does.
         ready = async { wait_ready.wait_for(|ready| *ready).await.is_ok() } => ready,
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
         () = wait_for_master(&config, &startup) => false,
     };
     if is_serving {
-        tell_ready(&config, &addr, &missing)?;
+        announce_ready(&config, &addr, &missing)?;
         drop(startup);
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
     }
-    // A server that is still sending its inventory has a lease to give back too.
+    // A server that is still sending its inventory also has a lease to release.
     let conn = master.borrow().clone();
     stop(&server, conn, ids).await
 }
@@ -143,19 +149,19 @@ fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Ma
         tokio::spawn(maintenance::run(Arc::clone(server), Arc::clone(disk)));
         measure(server, at);
     }
-    server.look_at_disks();
+    server.check_disk_health();
     tokio::spawn(Arc::clone(server).run_timers());
     tokio::spawn(housekeeping(Arc::clone(server)));
     tokio::spawn(watch(Arc::clone(server)));
 }
 
-/// The server, as the copy of the master's log needs it.
+/// The log mirror's view of the server.
 struct AroundCopy {
     server: Arc<Server>,
     scrub_period_ms: u64,
 }
 
-impl Around for AroundCopy {
+impl MirrorHost for AroundCopy {
     fn scrub_period_ms(&self) -> u64 {
         self.scrub_period_ms
     }
@@ -164,7 +170,7 @@ impl Around for AroundCopy {
         self.server.disks.get(on).is_some_and(|disk| disk.is_idle())
     }
 
-    fn heard(&self, on: usize, generation: Generation, term: Term, index: LogIndex) {
+    fn record_durable(&self, on: usize, generation: Generation, term: Term, index: LogIndex) {
         let Some(disk) = self.server.disks.get(on).filter(|disk| !disk.store.suspect()) else { return };
         let (joined, max_term, _) = self.server.with_core(|core| core.high_water());
         // A follower can be in a later term than the one this server registered in. Recording its index with the earlier
@@ -178,17 +184,17 @@ impl Around for AroundCopy {
     }
 }
 
-/// The copies of the master's log on the server's disks, whose locks it has.
+/// Opens the log mirrors on the server's disks, whose locks it holds.
 fn mirrors(server: &Server, cluster: ClusterId) -> anyhow::Result<MirrorSet<RealDisk>> {
     let disks = server.disks.iter().map(|disk| RealDisk::new(&disk.path)).collect::<Result<_, _>>()?;
     Ok(MirrorSet::open(disks, cluster))
 }
 
 /// Starts the disks' threads, and builds the core from the replicas found on the disks.
-fn make_server(
+fn build_server(
     config: &Config,
     ids: Ids,
-    stores: Vec<Taken>,
+    stores: Vec<OpenedStore>,
     reports: mpsc::Sender<crate::driver::server::Report>,
 ) -> anyhow::Result<Arc<Server>> {
     let runtime = tokio::runtime::Handle::current();
@@ -220,7 +226,7 @@ fn make_server(
     let mut core = Core::new(identity, setups, found);
     core.set_scrub_period_ms(config.scrub_period_ms);
     if incomplete {
-        core.lacks_a_disk();
+        core.mark_incomplete();
     }
     let load = LoadMeter::new(
         config.capacity_bytes_per_s,
@@ -229,7 +235,7 @@ fn make_server(
     Ok(Arc::new(Server::new(core, disks, load, reports, runtime)))
 }
 
-/// For ever: no master is a reason to wait, not to end.
+/// Reports startup progress forever. A missing master is a reason to wait, not to exit.
 async fn wait_for_master(config: &Config, startup: &Startup) {
     startup.stage(&format!("registering with the master at {}", config.master));
     loop {
@@ -238,10 +244,10 @@ async fn wait_for_master(config: &Config, startup: &Startup) {
     }
 }
 
-/// Tells the service manager that this process turns: a task of the runtime that serves everybody runs, and the
-/// core is not held by a thread that hangs.
+/// Feeds the service manager's watchdog. This shows that the serving runtime runs tasks, and that no hung thread holds
+/// the core's lock.
 async fn watch(server: Arc<Server>) {
-    let mut watchdog = Watchdog::of_manager();
+    let mut watchdog = Watchdog::from_env();
     loop {
         watchdog.due().await;
         server.with_core(|core| core.server_num());
@@ -249,7 +255,7 @@ async fn watch(server: Arc<Server>) {
     }
 }
 
-fn tell_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyhow::Result<()> {
+fn announce_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyhow::Result<()> {
     log::info!("ready: serving at {addr}");
     for DiskReport { path, failed, .. } in missing {
         log::error!(
@@ -264,26 +270,26 @@ fn tell_ready(config: &Config, addr: &PeerAddr, missing: &[DiskReport]) -> anyho
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Space and trash, for as long as the process lives. What is in the trash has its hour by the time that this process
-/// runs: a clock that is set ahead takes nothing of it.
+/// Measures free space and empties the trash, until the process exits. The trash's hour counts in this process's
+/// running time, so setting the clock forward does not shorten it.
 async fn housekeeping(server: Arc<Server>) {
     let mut space = tokio::time::interval(SPACE_EVERY);
     let mut trash = tokio::time::interval(TRASH_EVERY);
     trash.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Of each look, the oldest first: how far each disk's trash was.
-    let mut looks: VecDeque<Vec<u64>> = VecDeque::with_capacity(TRASH_LOOKS + 1);
+    // The disks' trash marks at each check, oldest first.
+    let mut history: VecDeque<Vec<u64>> = VecDeque::with_capacity(TRASH_CHECKS + 1);
     loop {
         tokio::select! {
             _ = space.tick() => (0..server.disks.len()).for_each(|at| measure_on_thread(&server, at)),
             () = server.remeasure.notified() => {
                 // Extra jobs must not pile up on a disk that hangs.
-                let responds = |at: &usize| server.disks[*at].silent_s(clock::now()).is_none();
+                let responds = |at: &usize| server.disks[*at].overdue_s(clock::now()).is_none();
                 (0..server.disks.len()).filter(responds).for_each(|at| measure_on_thread(&server, at));
                 tokio::time::sleep(REMEASURE_PAUSE).await;
             }
             _ = trash.tick() => {
-                looks.push_back(server.disks.iter().map(|disk| disk.store.trash_mark()).collect());
-                if looks.len() > TRASH_LOOKS && let Some(marks) = looks.pop_front() {
+                history.push_back(server.disks.iter().map(|disk| disk.store.trash_mark()).collect());
+                if history.len() > TRASH_CHECKS && let Some(marks) = history.pop_front() {
                     empty_old_trash(&server, &marks);
                 }
             }
@@ -293,15 +299,15 @@ async fn housekeeping(server: Arc<Server>) {
 
 fn measure_on_thread(server: &Arc<Server>, at: usize) {
     let (Some(disk), on) = (server.disks.get(at), Arc::clone(server)) else { return };
-    // A disk with a full queue is measured another time.
+    // A disk with a full queue is measured next time.
     let _queued = disk.try_submit(move || measure(&on, at));
 }
 
-/// Tells the core what a disk has left. Trash counts as free, so a disk that is short gives it back at once.
+/// Reports a disk's free space to the core. Trash counts as free, so a disk that is short of space empties it at once.
 fn measure(server: &Arc<Server>, at: usize) {
     let Some(disk) = server.disks.get(at) else { return };
     let mut space = disk.measure();
-    if space.as_ref().is_ok_and(|space| space.trash > 0 && space.free < space.total / SHORT_PARTS) {
+    if space.as_ref().is_ok_and(|space| space.trash > 0 && space.free < SHORT_RESERVES * space.reserve) {
         empty_trash(disk, u64::MAX);
         space = disk.measure();
     }
@@ -328,7 +334,7 @@ fn empty_trash(disk: &DiskHandle, mark: u64) {
     }
 }
 
-/// Gives the lease back, lets what is under way end, and leaves the disks synced and marked so.
+/// Releases the lease, waits for operations in flight, and syncs the disks and marks them clean.
 async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: Ids) -> anyhow::Result<()> {
     let began = clock::now();
     log::info!("stopping");
@@ -361,8 +367,8 @@ async fn stop(server: &Arc<Server>, master: Option<dfs_proto::conn::Conn>, ids: 
     Ok(())
 }
 
-/// Has the disk synced and marked so, if nothing is under way there: what is written later would not be in it. `done` is
-/// dropped when that is over.
+/// Queues the job that syncs the disk and marks it clean. Returns false if the disk is busy, because the sync would
+/// miss later writes. `done` is dropped when the job ends.
 fn ends_clean(disk: &Arc<DiskHandle>, done: mpsc::Sender<()>) -> bool {
     let on = Arc::clone(disk);
     disk.end_with(move || {

@@ -1,5 +1,5 @@
-//! Whole servers over real sockets and disks, with a master that says yes: what the bench of the core can't
-//! show, that frames, threads and files fit together.
+//! Runs complete servers on real sockets and disks, against a stub master. Checks that frames, threads and files work
+//! together, which the core's test bench cannot show.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -38,13 +38,13 @@ fn key() -> IssuedKey {
     IssuedKey::derive(&[3; 16], ServerNum(1), KeyId(1))
 }
 
-/// A master that takes everyone and grants every lease.
+/// A master that accepts every server and grants every lease.
 #[derive(Default)]
-struct YesMaster {
+struct StubMaster {
     known: Mutex<BTreeMap<ServerId, (ServerNum, Register)>>,
 }
 
-impl YesMaster {
+impl StubMaster {
     fn register(&self, body: Register) -> Registered {
         let mut known = self.known.lock().unwrap();
         let next = ServerNum(u16::try_from(known.len()).unwrap() + 1);
@@ -77,7 +77,7 @@ impl YesMaster {
     }
 }
 
-impl Handler for YesMaster {
+impl Handler for StubMaster {
     fn handle(&self, _conn: &Conn, frame: Frame, reply: Responder) {
         let header = &frame.header;
         match header.op {
@@ -102,7 +102,7 @@ impl Handler for YesMaster {
 }
 
 struct Cluster {
-    master: Arc<YesMaster>,
+    master: Arc<StubMaster>,
     members: Vec<Member>,
     conns: Vec<Conn>,
     _dir: tempfile::TempDir,
@@ -110,7 +110,7 @@ struct Cluster {
 
 impl Cluster {
     async fn up(servers: usize) -> Cluster {
-        let master = Arc::new(YesMaster::default());
+        let master = Arc::new(StubMaster::default());
         let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).await.unwrap();
         let at = listener.local_addr().to_string();
         let acceptor = Acceptor {
@@ -166,7 +166,7 @@ impl Cluster {
         cap.sealed(key().seal(&cap))
     }
 
-    /// Whole blocks.
+    /// Writes whole blocks.
     async fn write(&self, op: u64, offset: u32, data: Bytes, create: bool) -> Result<u64, CallError> {
         self.write_as(1, op, offset, data, create).await
     }
@@ -230,7 +230,7 @@ async fn three_servers_write_sync_and_read() {
     let Synced { results } = cluster.conns[0].call(&sync, LIMIT).await.unwrap().body;
     assert_eq!(results, [Status::Ok]);
     for at in 0..3 {
-        // What a secondary has not heard to be everywhere it sends to the primary.
+        // A secondary redirects a read to the primary until it learns that all members have the data.
         let data = loop {
             match cluster.read(at, 0, 64 << 10).await {
                 Err(CallError::Status(Status::Redirect, _)) => {
@@ -242,13 +242,13 @@ async fn three_servers_write_sync_and_read() {
         assert_eq!(data, first);
         assert_eq!(cluster.read(at, 1 << 20, 1 << 20).await.unwrap(), one_mib);
         assert_eq!(cluster.read(at, 100 << 10, 4096).await.unwrap(), vec![0; 4096], "a hole");
-        assert!(cluster.read(at, 4 << 20, 4096).await.unwrap().is_empty(), "behind the end");
+        assert!(cluster.read(at, 4 << 20, 4096).await.unwrap().is_empty(), "beyond the end");
     }
     let Synced { results } = cluster.conns[1].call(&sync, LIMIT).await.unwrap().body;
-    assert_eq!(results, [Status::Redirect], "syncs are the primary's");
+    assert_eq!(results, [Status::Redirect], "only the primary serves syncs");
 }
 
-/// Not a test of anything: `cargo test --release -p dfs-chunkserver --test servers -- --ignored --nocapture`.
+/// A benchmark, not a test: `cargo test --release -p dfs-chunkserver --test servers -- --ignored --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures"]
 async fn speed() {

@@ -3,7 +3,7 @@
 mod choice;
 mod credential;
 mod leader;
-mod line;
+mod connection;
 mod local;
 mod runtime;
 mod survey;
@@ -15,24 +15,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
 use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
 
-pub(crate) use self::credential::{Credential, caller, host_name};
+pub(crate) use self::connection::{Connection, OutcomeUnknown, status_of};
+pub(crate) use self::credential::{Credential, caller};
 use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};
-pub(crate) use self::line::{Line, OutcomeUnknown, status_of};
 pub(crate) use self::runtime::Runtime;
-pub(crate) use self::survey::{Survey, Until, endpoint_of};
+pub(crate) use self::survey::{Survey, Until};
 use crate::mounts;
 use crate::output::shown;
-
-/// How long a command waits for the master: long enough for one that replays its log on a busy machine,
-/// short enough that nobody thinks the command hangs.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The same where the master asks a chunk server first, which reads its disks.
-const PATIENCE_OF_LINE: Duration = Duration::from_secs(15);
 
 /// The global options, and the choices that follow from them.
 #[derive(Debug)]
@@ -74,25 +69,25 @@ impl Target {
     }
 
     /// Asks the leader of the masters that `--master` or `DFS_MASTER` names, or else of the mount that holds `path`.
-    pub(crate) fn ask<R: Request>(&self, request: &R, path: Option<&Path>) -> anyhow::Result<R::Reply> {
-        self.connect(path, PATIENCE)?.ask(request)
+    pub(crate) fn call<R: Request>(&self, request: &R, path: Option<&Path>) -> anyhow::Result<R::Reply> {
+        self.connect(path, CONNECT_TIMEOUT)?.call(request)
     }
 
     /// Connects to the same leader for many requests.
-    pub(crate) fn line(&self, path: Option<&Path>) -> anyhow::Result<Line> {
-        self.connect(path, PATIENCE_OF_LINE)
+    pub(crate) fn connection(&self, path: Option<&Path>) -> anyhow::Result<Connection> {
+        self.connect(path, REPLY_TIMEOUT)
     }
 
-    fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Line> {
+    fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Connection> {
         let (leader, runtime) = (self.leader(path)?, Runtime::new()?);
         let connected = runtime.block_on(leader.connect())?;
-        Ok(Line::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
+        Ok(Connection::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
     }
 
     /// Returns the cluster's inode number of a path on a mount.
     pub(crate) fn inode_of(&self, path: &Path) -> anyhow::Result<Ino> {
         // Connect first: a stat would block for as long as the master is down.
-        self.line(Some(path))?;
+        self.connection(Some(path))?;
         self.mounted_inode(path)
     }
 
@@ -126,7 +121,7 @@ impl Target {
         mount_of(stat.dev()).map_or(Ok(Ino(stat.ino())), |mount| mount.cluster_inode(Ino(stat.ino())))
     }
 
-    /// Returns the addresses that [`Target::ask`] would try.
+    /// Returns the addresses that [`Target::call`] would try.
     pub(crate) fn addr(&self, path: Option<&Path>) -> anyhow::Result<MasterList> {
         Ok(self.leader(path)?.route().masters.clone())
     }
@@ -184,16 +179,17 @@ pub(crate) fn chunk_server(
     addr: &str,
     cluster: Option<ClusterId>,
     keyring: &Keyring,
-) -> anyhow::Result<(Line, ClusterId)> {
+) -> anyhow::Result<(Connection, ClusterId)> {
     let (runtime, parsed) = (Runtime::new()?, Endpoint::parse(addr, port::CHUNK_SERVER)?);
     let credential = Credential { keyring: keyring.clone(), path: None };
     let hello = credential.hello(cluster).with_target(dfs_proto::conn::Target::ChunkServer);
-    let (conn, welcome) = runtime.block_on(Conn::dial(&parsed, &hello, PATIENCE)).map_err(|error| {
-        let text = format!("cannot connect to chunk server {addr}: {error}");
-        if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
-    })?;
+    let (conn, welcome) =
+        runtime.block_on(Conn::dial(&parsed, &hello, CONNECT_TIMEOUT)).map_err(|error| {
+            let text = format!("cannot connect to chunk server {addr}: {error}");
+            if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
+        })?;
     let cluster = welcome.cluster;
-    Ok((Line::new(runtime, (conn, welcome), credential, None, PATIENCE_OF_LINE), cluster))
+    Ok((Connection::new(runtime, (conn, welcome), credential, None, REPLY_TIMEOUT), cluster))
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.

@@ -1,5 +1,5 @@
-//! The `dfs` command: what an operator or a user asks of a cluster. One file a command; this one only
-//! parses and dispatches. It holds no state of the cluster and changes none by itself.
+//! The `dfs` command, for operators and users. Each subcommand has its own module; this one only parses and dispatches.
+//! The program holds no cluster state and changes none directly.
 
 mod accounts;
 mod backup;
@@ -57,6 +57,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use dfs_daemon::pages;
+use dfs_manage::options;
 use dfs_proto::words::{printable, wrong_usage};
 
 /// Inspect and administer a dfs cluster
@@ -160,11 +161,11 @@ enum Command {
     #[command(subcommand)]
     Chunk(chunk::Command),
     /// Manage the gateway's accounts. Needs dfs-gateway, and root or an admin credential
-    User(gateway::Args<gateway::user::Command>),
+    User(gateway::Args<options::user::Command>),
     /// Manage the accounts' access keys for S3 and WebHDFS. Needs the same as `dfs user`
-    Key(gateway::Args<gateway::key::Command>),
+    Key(gateway::Args<options::key::Command>),
     /// Manage the file browser's share links. Needs the same as `dfs user`
-    Share(gateway::Args<gateway::share::Command>),
+    Share(gateway::Args<options::share::Command>),
     /// Diagnose this machine and its cluster. Exit code: 0 no errors, 1 errors found
     Doctor(doctor::Args),
     /// Collect cluster status, configuration and logs into an archive for a bug report
@@ -174,8 +175,8 @@ enum Command {
     Dev(dev::Command),
 }
 
-/// Lets a reader that goes away (`dfs ... | head`) end the command, as it ends others. Rust ignores the signal,
-/// and printing would panic.
+/// Lets a closed pipe (`dfs ... | head`) end the command, as it ends other programs. Rust ignores SIGPIPE, and printing
+/// would panic.
 fn obey_closed_pipes() {
     // SAFETY: no other thread runs yet, and the default action installs no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
@@ -188,7 +189,7 @@ fn main() -> ExitCode {
             writeln!(out, "dfs: {}: {}", record.level(), printable(&record.args().to_string()))
         })
         .init();
-    match pages::if_asked(|| vec![Args::command()]) {
+    match pages::generate_if_requested(|| vec![Args::command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => {
@@ -230,7 +231,7 @@ fn dispatch(args: Args) -> ExitCode {
             return output::ended(cluster::run(&target, &command), ExitCode::FAILURE);
         }
         Command::Token(command) => token::run(&target, &command),
-        Command::Join(options) => join::run(&target, args.credential.as_deref(), &options),
+        Command::Join(join) => join::run(&target, args.credential.as_deref(), &join),
         Command::Credential(command) => credentials::run(&target, &command),
         Command::Secure(command) => return output::ended(secure::run(&target, &command), ExitCode::FAILURE),
         Command::Page(args) => page::run(&target, &args),

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::Patience;
 use crate::error::{Error, Result};
-use crate::net::Net;
-use crate::shared::Shared;
 
 /// The time at which an operation fails. A `hard` mount has none.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +25,7 @@ impl Until {
     /// Limits one attempt's timeout to the time that is left.
     pub(crate) fn cap(self, limit: Duration) -> Duration {
         match self.0 {
-            // A try of no length could never succeed.
+            // An attempt with a zero timeout could never succeed.
             Some(at) => limit.min(at - tokio::time::Instant::now()).max(Duration::from_millis(1)),
             None => limit,
         }
@@ -39,15 +36,5 @@ impl Until {
             Some(at) => tokio::time::timeout_at(at, work).await.map_err(|_elapsed| Error::TimedOut),
             None => Ok(work.await),
         }
-    }
-}
-
-impl<N: Net> Shared<N> {
-    /// Returns the deadline of an operation that starts now.
-    pub(crate) fn patience(&self) -> Until {
-        Until(match self.config.patience {
-            Patience::Hard => None,
-            Patience::Soft(limit) => Some(tokio::time::Instant::now() + limit),
-        })
     }
 }

@@ -1,5 +1,5 @@
-//! What the service manager is told, by sd_notify(3): that the daemon serves, what it does in words, that a long start
-//! goes on, and that its main loop still turns. Where no manager listens, nothing is sent and no thread runs.
+//! Reports to the service manager through sd_notify(3): readiness, a status text, the progress of a long startup, and
+//! watchdog pings. Without a service manager, nothing is sent and no thread runs.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
@@ -12,33 +12,35 @@ use sd_notify::NotifyState;
 
 use crate::clock;
 
-/// How often a start that goes on says so.
+/// The interval at which a startup in progress extends its timeout.
 const EXTEND_EVERY: Duration = Duration::from_secs(5);
 
-/// What each of these asks for: three may be late or lost.
+/// The length of each extension. It tolerates three late or lost messages.
 const EXTEND_BY: Duration = Duration::from_secs(20);
 
-/// A step of a start that takes longer has hung, unless it is known to take long. The longest of the others is to read
-/// a whole snapshot of the master's once: 30 GB of names, on a disk that reads 100 MB/s.
+/// A startup step that takes longer counts as hung, unless it has its own limit. The longest ordinary step reads a
+/// master snapshot once: 30 GB of names, from a disk that reads 100 MB/s.
 const STEP_LIMIT: Duration = Duration::from_secs(300);
 
-/// Pings for each period in which the manager wants one.
+/// The number of pings per watchdog period.
 const PINGS: u32 = 3;
 
-/// Messages that wait while the manager reads none; more are dropped. Pings alone fill it in ten minutes.
+/// The most messages to queue while the manager does not read. Further ones are dropped. Pings alone fill the queue in
+/// ten minutes.
 const QUEUE: usize = 64;
 
-/// How long a daemon that ends waits for its last words to leave: they do at once, unless the manager does not read.
-const LAST_WORDS_LIMIT: Duration = Duration::from_secs(1);
+/// The time that an exiting daemon waits for its last message to be sent. That is immediate unless the manager does not
+/// read.
+const STOPPING_LIMIT: Duration = Duration::from_secs(1);
 
-/// What waits to be sent.
+/// A queued notification.
 struct Message {
     text: String,
-    /// Dropped when it has been.
+    /// Dropped once the message is sent.
     _sent: Sender<()>,
 }
 
-/// Sends from a thread of its own: a manager that does not read must not keep the daemon from its work.
+/// Sends from a dedicated thread, so that a manager that does not read cannot block the daemon.
 static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
     std::env::var_os("NOTIFY_SOCKET")?;
     let (queue, messages) = sync_channel::<Message>(QUEUE);
@@ -58,11 +60,11 @@ static SENDER: LazyLock<Option<SyncSender<Message>>> = LazyLock::new(|| {
     }
 });
 
-/// The answer is disconnected once the message has left, or never will.
+/// Queues a message. The returned channel disconnects once the message is sent or dropped.
 fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
     let (sent, left) = channel();
     let Some(queue) = &*SENDER else { return left };
-    // A line each, whatever an error's words have in them.
+    // Each state must be one line, even if it contains a multi-line error.
     let lines: Vec<String> =
         states.iter().map(|state| printable(&state.to_string().replace('\n', "; ")).into_owned()).collect();
     if queue.try_send(Message { text: lines.join("\n"), _sent: sent }).is_err() {
@@ -71,25 +73,26 @@ fn send(states: &[NotifyState<'_>]) -> Receiver<()> {
     left
 }
 
-/// The daemon serves from now on.
-pub fn ready(words: &str) {
-    send(&[NotifyState::Ready, NotifyState::Status(words)]);
+/// Reports that the daemon is ready to serve.
+pub fn ready(text: &str) {
+    send(&[NotifyState::Ready, NotifyState::Status(text)]);
 }
 
-/// What the daemon does, for `systemctl status`.
-pub fn status(words: &str) {
-    send(&[NotifyState::Status(words)]);
+/// Sets the text that `systemctl status` shows.
+pub fn status(text: &str) {
+    send(&[NotifyState::Status(text)]);
 }
 
-/// The daemon ends on purpose. Returns when that is said: the process may be gone before the sending thread's next turn.
+/// Reports a deliberate shutdown. Waits until that is sent, because the process may exit before the sending thread runs
+/// again.
 pub fn stopping() {
     let left = send(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
-    if left.recv_timeout(LAST_WORDS_LIMIT) == Err(RecvTimeoutError::Timeout) {
+    if left.recv_timeout(STOPPING_LIMIT) == Err(RecvTimeoutError::Timeout) {
         log::debug!("timed out notifying the service manager of the shutdown");
     }
 }
 
-/// Options are read again, until the next [`reloaded`].
+/// Reports that the options are being reloaded, until the next [`reloaded`].
 pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => drop(send(&[NotifyState::Reloading, now])),
@@ -97,93 +100,96 @@ pub(crate) fn reloading() {
     }
 }
 
-/// They have been.
+/// Reports that the reload has finished.
 pub(crate) fn reloaded() {
     send(&[NotifyState::Ready]);
 }
 
-/// A start that may take longer than the manager waits: it is told to wait on, while steps follow one another. Ends
-/// when dropped.
+/// A startup that may exceed the manager's timeout. It extends the timeout while steps keep completing, until it is
+/// dropped.
 #[derive(Debug)]
 pub struct Startup {
     steps: Arc<Mutex<Steps>>,
     thread: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
-/// What the thread that tells the manager knows.
+/// The progress, shared with the thread that extends the timeout.
 #[derive(Debug)]
 struct Steps {
-    words: String,
-    /// When the last one was made.
+    text: String,
+    /// The time when the last step completed.
     last: Instant,
-    /// How long the one that is under way may take.
+    /// The time limit of the current step.
     limit: Duration,
 }
 
 impl Startup {
-    /// One of which nobody is told.
+    /// Returns a startup that reports nothing.
     #[must_use]
     pub fn silent() -> Startup {
-        let steps = Steps { words: String::new(), last: clock::now(), limit: STEP_LIMIT };
+        let steps = Steps { text: String::new(), last: clock::now(), limit: STEP_LIMIT };
         Startup { steps: Arc::new(Mutex::new(steps)), thread: None }
     }
 
+    /// Starts to report a startup with this status text.
+    ///
     /// # Errors
-    /// When no thread can be started.
-    pub fn begin(words: &str) -> io::Result<Startup> {
+    /// If the thread cannot be started.
+    pub fn begin(text: &str) -> io::Result<Startup> {
         if std::env::var_os("NOTIFY_SOCKET").is_none() {
             return Ok(Startup::silent());
         }
-        let steps = Steps { words: words.to_owned(), last: clock::now(), limit: STEP_LIMIT };
+        let steps = Steps { text: text.to_owned(), last: clock::now(), limit: STEP_LIMIT };
         let steps = Arc::new(Mutex::new(steps));
-        status(words);
-        let ((over, wait), of) = (channel(), Arc::clone(&steps));
-        let thread = std::thread::Builder::new().name("startup".into()).spawn(move || tell(&of, &wait))?;
-        Ok(Startup { steps, thread: Some((over, thread)) })
+        status(text);
+        let ((stop, wait), of) = (channel(), Arc::clone(&steps));
+        let thread =
+            std::thread::Builder::new().name("startup".into()).spawn(move || extend_timeout(&of, &wait))?;
+        Ok(Startup { steps, thread: Some((stop, thread)) })
     }
 
-    /// One more step is done.
+    /// Records a completed step.
     pub fn step(&self) {
         if self.thread.is_some() {
             self.lock().last = clock::now();
         }
     }
 
-    /// One more step is done, and something else is begun.
-    pub fn stage(&self, words: &str) {
-        self.long_stage(words, STEP_LIMIT);
+    /// Records a completed step, and begins a new stage with this status text.
+    pub fn stage(&self, text: &str) {
+        self.long_stage(text, STEP_LIMIT);
     }
 
-    /// The same, of which one step may take as long as `limit`.
-    pub fn long_stage(&self, words: &str, limit: Duration) {
+    /// Like [`Startup::stage`], but one step may take as long as `limit`.
+    pub fn long_stage(&self, text: &str, limit: Duration) {
         if self.thread.is_none() {
             return;
         }
         let mut steps = self.lock();
         (steps.last, steps.limit) = (clock::now(), limit);
-        if steps.words != words {
-            words.clone_into(&mut steps.words);
-            status(words);
+        if steps.text != text {
+            text.clone_into(&mut steps.text);
+            status(text);
         }
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Steps> {
-        // Two plain values are whole whoever panicked.
+        // The plain values stay consistent even if a holder panicked.
         self.steps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Startup {
     fn drop(&mut self) {
-        if let Some((over, thread)) = self.thread.take() {
-            drop(over);
-            // It has nothing to report, and a panic there was printed.
+        if let Some((stop, thread)) = self.thread.take() {
+            drop(stop);
+            // The thread returns nothing, and any panic in it was already printed.
             let _ = thread.join();
         }
     }
 }
 
-fn tell(steps: &Mutex<Steps>, over: &Receiver<()>) {
+fn extend_timeout(steps: &Mutex<Steps>, stop: &Receiver<()>) {
     loop {
         {
             let steps = steps.lock().unwrap_or_else(PoisonError::into_inner);
@@ -192,19 +198,19 @@ fn tell(steps: &Mutex<Steps>, over: &Receiver<()>) {
                 send(&[NotifyState::ExtendTimeoutUsec(more)]);
             }
         }
-        match over.recv_timeout(EXTEND_EVERY) {
+        match stop.recv_timeout(EXTEND_EVERY) {
             Err(RecvTimeoutError::Timeout) => {}
             Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
-/// Microseconds to ask for, unless the last step was made too long ago.
+/// Returns the extension in microseconds, or `None` if the last step completed too long ago.
 fn extension(since_step: Duration, limit: Duration) -> Option<u32> {
     (since_step < limit).then(|| u32::try_from(EXTEND_BY.as_micros()).unwrap_or(u32::MAX))
 }
 
-/// Pings of the main loop, if the manager watches.
+/// Sends the main loop's watchdog pings, if the manager expects them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Watchdog {
     every: Option<Duration>,
@@ -212,13 +218,13 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// As the manager asked when it started this process.
+    /// Creates a watchdog with the period that the manager set for this process.
     #[must_use]
-    pub fn of_manager() -> Watchdog {
+    pub fn from_env() -> Watchdog {
         Watchdog { every: sd_notify::watchdog_enabled().map(|within| within / PINGS), last: None }
     }
 
-    /// Returns when a ping is due; never, when nobody watches.
+    /// Waits until a ping is due. Never returns if the watchdog is disabled.
     pub async fn due(&self) {
         match self.every {
             Some(every) => tokio::time::sleep(every).await,
@@ -226,7 +232,7 @@ impl Watchdog {
         }
     }
 
-    /// To be called from where a hang would show, as often as that comes by.
+    /// Sends a ping if one is due. Call it on every iteration of a loop whose hang must be detected.
     pub fn alive(&mut self) {
         let Some(every) = self.every else { return };
         let now = clock::now();
@@ -243,13 +249,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_that_hangs_gets_no_more_time() {
+    fn hung_startup_gets_no_extension() {
         assert_eq!(extension(Duration::ZERO, STEP_LIMIT), Some(20_000_000));
         assert_eq!(extension(STEP_LIMIT, STEP_LIMIT), None);
     }
 
     #[test]
-    fn without_a_manager_nothing_runs() {
+    fn no_thread_runs_without_a_service_manager() {
         let startup = Startup::begin("x").unwrap();
         assert!(startup.thread.is_none());
         startup.step();

@@ -1,11 +1,11 @@
-//! The mount's admin port, for whoever gives it one: is it alive, does its session live, and its figures.
+//! The client's optional admin port, which reports liveness, the state of the session, and metrics.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use dfs_admin::{Answer, Bound, Daemon, Figures, Inside, Page, number};
+use dfs_admin::{Bound, Daemon, DaemonRuntime, HttpReply, MetricsWriter, Page, number};
 use dfs_proto::conn::Keyring;
 use tokio::runtime::Handle;
 
@@ -13,7 +13,7 @@ use crate::adapter::Shared;
 
 struct Port(Arc<Shared>);
 
-/// Serves the port for as long as the process lives.
+/// Serves the port until the process exits.
 pub(crate) fn serve(
     port: Bound,
     runtime: Handle,
@@ -21,7 +21,7 @@ pub(crate) fn serve(
     keyring: &Keyring,
 ) -> anyhow::Result<()> {
     port.with_keyring(keyring).serve(
-        Inside::new(runtime),
+        DaemonRuntime::new(runtime),
         Arc::new(Port(Arc::clone(shared))),
         Router::new(),
         async {},
@@ -29,12 +29,12 @@ pub(crate) fn serve(
 }
 
 impl Daemon for Port {
-    fn alive(&self) -> Answer<()> {
-        // Who gets here has a thread of the runtime that all operations need.
+    fn alive(&self) -> HttpReply<()> {
+        // Reaching this point proves that the runtime, which all operations need, has a free thread.
         Box::pin(async { Ok(()) })
     }
 
-    fn ready(&self) -> Answer<()> {
+    fn ready(&self) -> HttpReply<()> {
         let left = self.0.client.session_left();
         Box::pin(async move {
             match left {
@@ -47,11 +47,11 @@ impl Daemon for Port {
         })
     }
 
-    fn figures(&self) -> Answer<Figures> {
+    fn metrics(&self) -> HttpReply<MetricsWriter> {
         let shared = Arc::clone(&self.0);
         Box::pin(async move {
-            let figures: Figures = Box::new(move |page| write(page, &shared));
-            Ok(figures)
+            let metrics: MetricsWriter = Box::new(move |page| write(page, &shared));
+            Ok(metrics)
         })
     }
 }
@@ -67,8 +67,8 @@ fn write(page: &mut Page<'_>, shared: &Shared) -> fmt::Result {
     page.counter("dfs_mount_hedged_reads", hedged, counts.hedged_reads)?;
     let won = "Hedged reads that the second replica completed first";
     page.counter("dfs_mount_won_hedged_reads", won, counts.hedges_won)?;
-    let silent = "Reads sent to another replica because a chunk server was unresponsive";
-    page.counter("dfs_mount_silent_reads", silent, counts.silent_reads)?;
+    let unresponsive = "Reads sent to another replica because a chunk server was unresponsive";
+    page.counter("dfs_mount_silent_reads", unresponsive, counts.silent_reads)?;
     page.counter("dfs_mount_retried_requests", "Requests retried after a backoff", counts.retries)?;
     let left = shared.client.session_left().unwrap_or_default();
     let lease = "Minimum time left on the session lease; 0 without a session";

@@ -1,14 +1,17 @@
-//! Other mounts' changes of names and attributes, on their way into the kernel: what it was told of them has to go before
-//! their programs hear that they are done.
+//! Invalidates the kernel's cached names and attributes when other clients change them. The invalidation must finish
+//! before the change returns to its application.
 //!
-//! The kernel drops a name under its directory's lock, which an operation of this mount may hold that itself waits for
-//! another mount to do the same. So nothing waits for that lock for long: where the kernel can forget all names at once, without
-//! a lock (since Linux 6.16), it is made to. Older kernels are told names for a second only, and one whose directory is locked
-//! goes when it can (docs/reference/semantics.md). So are all while other file systems are mounted inside ours, which a kernel that
-//! forgets all names would unmount.
+//! The kernel invalidates a name under its directory's lock. An operation of this client may hold that lock while it
+//! waits for another client to invalidate in turn. To avoid a deadlock, no callback waits long for the lock:
+//! - Since Linux 6.16, the kernel can invalidate all names at once without a lock, and that is the fallback.
+//! - Older kernels cache names for only one second. A name in a locked directory is invalidated when the lock is
+//!   released (docs/reference/semantics.md).
+//! - The same applies to any kernel while other filesystems are mounted inside this one, because invalidating all names
+//!   would unmount them.
 //!
-//! Two threads of their own, since a call into the kernel may wait: for attributes while an inode is on its way out, which may
-//! take writes that this process serves; for names, see above.
+//! Two dedicated threads make the calls, because each can block in the kernel. An invalidation of attributes waits
+//! while its inode is being evicted, which may need writes that this process serves. An invalidation of a name waits
+//! for the lock.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
@@ -22,47 +25,48 @@ use tokio::time::Instant;
 
 use crate::inodes::Inodes;
 
-/// How long names are believed by a kernel that can't forget all at once.
-const OLD_KERNEL: Duration = Duration::from_secs(1);
-/// How long a directory's lock is waited for: longer than most operations hold it.
-const LOCKED: Duration = Duration::from_millis(2);
-/// The same of a directory that was being listed so long ago at most. A listing holds the lock for longer, and waits for no other
-/// mount; and to forget all names would have its program ask for each one that it has just read.
-const LISTED: Duration = Duration::from_millis(20);
-/// Between two looks at what is mounted inside.
-const MOUNTS_PAUSE: Duration = Duration::from_secs(1);
-/// Between two looks whether the kernel has taken in what it was just told.
-const TAKING_IN: Duration = Duration::from_micros(50);
-/// How often: 100 ms in all, after which the kernel has forgotten the inode and its word is on its way.
-const LOOKS: u32 = 2000;
+/// The TTL of names if the kernel cannot invalidate all of them at once.
+const SHORT_NAME_TTL: Duration = Duration::from_secs(1);
+/// The time to wait for a directory's lock. Most operations hold it for less.
+const LOCK_WAIT: Duration = Duration::from_millis(2);
+/// The time to wait for the lock of a directory that was being listed within this same period. A listing holds the lock
+/// longer, but waits for no other client. Invalidating all names would make its application look up each name that it
+/// has just read.
+const LISTING_LOCK_WAIT: Duration = Duration::from_millis(20);
+/// The interval between checks for submounts.
+const SUBMOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between checks whether the kernel has applied a recent reply.
+const APPLY_CHECK_INTERVAL: Duration = Duration::from_micros(50);
+/// The most checks, 100 ms in total. After that, the kernel must have evicted the inode, and its FORGET is in flight.
+const APPLY_CHECKS_MAX: u32 = 2000;
 
 /// A name in a directory.
 type DirName = (Ino, Vec<u8>);
 
-/// What the kernel knows of an inode.
+/// The cached state of an inode to invalidate.
 #[derive(Clone, Copy, Debug)]
-enum Known {
+enum Target {
     Attributes(Ino),
-    /// Its names, too.
+    /// The attributes and the cached listing.
     Directory(Ino),
 }
 
 /// The kernel's caches of names and attributes.
 pub(crate) trait KernelNames: Send + Sync + 'static {
-    /// Attributes are asked for again before they are used. False: the kernel does not know the inode.
-    fn forget_attributes(&self, ino: Ino) -> io::Result<bool>;
-    /// The same, and the directory is read again. Waits for who is reading it out of the kernel's memory.
-    fn forget_directory(&self, dir: Ino) -> io::Result<bool>;
-    /// The name is looked up again. Waits for the directory's lock.
-    fn forget_name(&self, dir: Ino, name: &[u8]) -> io::Result<()>;
-    /// All names are looked up again. Takes no lock; an error where the kernel does not know how.
-    fn forget_names(&self) -> io::Result<()>;
+    /// Invalidates an inode's attributes. Returns false if the kernel does not have the inode.
+    fn invalidate_attrs(&self, ino: Ino) -> io::Result<bool>;
+    /// Also invalidates the directory's cached listing. Waits for readers of that cache.
+    fn invalidate_dir(&self, dir: Ino) -> io::Result<bool>;
+    /// Invalidates one name. Waits for the directory's lock.
+    fn invalidate_entry(&self, dir: Ino, name: &[u8]) -> io::Result<()>;
+    /// Invalidates all names, without taking a lock. Fails if the kernel does not support this.
+    fn invalidate_all_entries(&self) -> io::Result<()>;
 }
 
-/// The way to the kernel.
+/// Submits invalidations to the two threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Callbacks {
-    attributes: mpsc::Sender<Job<Known>>,
+    attributes: mpsc::Sender<Job<Target>>,
     names: mpsc::Sender<Job<DirName>>,
     inodes: Arc<Inodes>,
     mounted: Arc<OnceLock<Mounted>>,
@@ -71,37 +75,37 @@ pub(crate) struct Callbacks {
 /// The receiving ends, before [`Jobs::serve`].
 #[derive(Debug)]
 pub(crate) struct Jobs {
-    attributes: mpsc::Receiver<Job<Known>>,
+    attributes: mpsc::Receiver<Job<Target>>,
     names: mpsc::Receiver<Job<DirName>>,
     inodes: Arc<Inodes>,
     mounted: Arc<OnceLock<Mounted>>,
 }
 
-/// What is to be forgotten, and who waits for that.
+/// A batch of invalidations, and the channel that reports its completion.
 #[derive(Debug)]
 struct Job<T> {
-    what: Vec<T>,
+    items: Vec<T>,
     done: oneshot::Sender<()>,
 }
 
 struct Mounted {
     kernel: Arc<dyn KernelNames>,
-    /// It knows how to forget all names.
-    is_new: bool,
-    /// Whether other file systems are mounted inside ours now.
+    /// The kernel can invalidate all names at once.
+    supports_epoch: bool,
+    /// Returns whether other filesystems are currently mounted inside this one.
     submounts: Box<dyn Fn() -> bool + Send + Sync>,
-    /// A leaf.
+    /// No other lock is taken under it.
     names: Mutex<Names>,
 }
 
-/// How long the kernel believes names.
+/// The state that determines the TTL of names.
 #[derive(Debug)]
 struct Names {
-    /// It could be made to forget all at the last look: so it is told them for as long as they are promised.
-    forgets_all: bool,
-    /// When the last of those that it was told so ends.
+    /// At the last check, all names could be invalidated at once. Names are then cached for their full lease.
+    can_invalidate_all: bool,
+    /// The time when the last name with a full lease expires.
     until: Instant,
-    /// Of which directory it asked for entries last, and when.
+    /// The directory that the kernel listed last, and when.
     listed: Option<(Ino, Instant)>,
 }
 
@@ -110,14 +114,14 @@ impl Mounted {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has all names looked up again. False where that can't be done, or would unmount something.
-    fn forget_names(&self) -> bool {
-        self.may_forget_names() && self.kernel.forget_names().is_ok()
+    /// Invalidates all names. Returns false if the kernel cannot, or if that would unmount a submount.
+    fn invalidate_all_entries(&self) -> bool {
+        self.check_invalidate_all() && self.kernel.invalidate_all_entries().is_ok()
     }
 
-    fn may_forget_names(&self) -> bool {
-        let may = self.is_new && !(self.submounts)();
-        self.names().forgets_all = may;
+    fn check_invalidate_all(&self) -> bool {
+        let may = self.supports_epoch && !(self.submounts)();
+        self.names().can_invalidate_all = may;
         may
     }
 }
@@ -128,7 +132,7 @@ impl std::fmt::Debug for Mounted {
     }
 }
 
-/// Both ends.
+/// Creates the sending and the receiving end.
 pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
     let (attributes, attribute_jobs) = mpsc::channel();
     let (names, name_jobs) = mpsc::channel();
@@ -142,62 +146,65 @@ pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
     (Callbacks { attributes, names, inodes: Arc::clone(inodes), mounted }, jobs)
 }
 
-/// Has a thread do it; resolves when it is done, or the thread is gone and with it the mount.
-async fn ask<T>(thread: &mpsc::Sender<Job<T>>, what: Vec<T>) {
+/// Submits a job to a thread. Resolves when the job is done, or when the thread has ended with the mount.
+async fn submit<T>(thread: &mpsc::Sender<Job<T>>, items: Vec<T>) {
     let (done, waiter) = oneshot::channel();
-    if thread.send(Job { what, done }).is_ok() {
+    if thread.send(Job { items, done }).is_ok() {
         let _ = waiter.await;
     }
 }
 
 impl Callbacks {
-    /// For how long the kernel may believe a name that is promised for `left`.
+    /// Returns how long the kernel may cache a name whose lease lasts for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
         let names = self.mounted.get().map(Mounted::names);
-        let Some(mut names) = names.filter(|names| names.forgets_all) else { return left.min(OLD_KERNEL) };
+        let Some(mut names) = names.filter(|names| names.can_invalidate_all) else {
+            return left.min(SHORT_NAME_TTL);
+        };
         names.until = names.until.max(Instant::now() + left);
         left
     }
 
-    /// The kernel asks for entries of the directory, whose lock it holds until it has taken them in.
-    pub(crate) fn lists(&self, dir: Ino) {
+    /// Records a readdir request. The kernel holds the directory's lock until it has applied the entries.
+    pub(crate) fn listing_begins(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
             mounted.names().listed = Some((dir, Instant::now()));
         }
     }
 
-    /// It was closed. What holds its lock next may be a change that waits for another mount.
+    /// Records that the directory was closed. The next holder of its lock may be a change that waits for another
+    /// client.
     pub(crate) fn listing_ends(&self, dir: Ino) {
         if let Some(mounted) = self.mounted.get() {
             mounted.names().listed.take_if(|(listed, _)| *listed == dir);
         }
     }
 
-    /// Has the attributes asked for again. Waits for no page: requests may wait for this.
-    pub(crate) async fn attributes(&self, ino: Ino) {
-        ask(&self.attributes, vec![Known::Attributes(ino)]).await;
+    /// Invalidates an inode's attributes. This never waits for a page, so requests may await it.
+    pub(crate) async fn invalidate_attrs(&self, ino: Ino) {
+        submit(&self.attributes, vec![Target::Attributes(ino)]).await;
     }
 
-    /// See [`dfs_client::Upcalls::changed`]; but for pages and sizes.
+    /// Implements [`dfs_client::Upcalls::changed`], except for pages and sizes.
     pub(crate) fn changed(&self, runtime: &Handle, changed: Changed, done: Ack) {
-        // Before there is a mount there is nothing to forget.
+        // Before the mount exists, there is nothing to invalidate.
         if self.mounted.get().is_none() {
             return done.ack();
         }
         let this = self.clone();
         runtime.spawn(async move {
             let Changed { inos, names, dirs, files: _ } = changed;
-            let parents = names.iter().map(|(dir, _)| Known::Directory(*dir));
-            let told: Vec<_> = inos.into_iter().map(Known::Attributes).chain(parents).collect();
-            if !told.is_empty() {
-                ask(&this.attributes, told).await;
+            let parents = names.iter().map(|(dir, _)| Target::Directory(*dir));
+            let targets: Vec<_> = inos.into_iter().map(Target::Attributes).chain(parents).collect();
+            if !targets.is_empty() {
+                submit(&this.attributes, targets).await;
             }
             if !names.is_empty() {
                 this.drop_names(names).await;
             }
             if !dirs.is_empty() {
-                // Which names of a directory it knows is not known here. Last, since a name goes only once the kernel has taken in the
-                // listings of its directory that are under way.
+                // The kernel's cached names of a directory are not tracked. This step comes last, because invalidating
+                // a name waits until the kernel has applied the in-flight listings of its directory.
                 this.drop_all_names().await;
             }
             done.ack();
@@ -206,42 +213,41 @@ impl Callbacks {
 
     async fn drop_names(&self, names: Vec<DirName>) {
         let Some(mounted) = self.mounted.get() else { return };
-        let is_listed = mounted
-            .names()
-            .listed
-            .is_some_and(|(listed, at)| at.elapsed() < LISTED && names.iter().any(|(dir, _)| *dir == listed));
-        let patience = if is_listed { LISTED } else { LOCKED };
-        let dropped = tokio::time::timeout(patience, ask(&self.names, names)).await;
-        if dropped.is_err() && !mounted.forget_names() {
+        let is_listed = mounted.names().listed.is_some_and(|(listed, at)| {
+            at.elapsed() < LISTING_LOCK_WAIT && names.iter().any(|(dir, _)| *dir == listed)
+        });
+        let limit = if is_listed { LISTING_LOCK_WAIT } else { LOCK_WAIT };
+        let dropped = tokio::time::timeout(limit, submit(&self.names, names)).await;
+        if dropped.is_err() && !mounted.invalidate_all_entries() {
             log::debug!("entry invalidation deferred until its directory is unlocked");
         }
     }
 
-    /// Has names looked up again whose directories an operation has locked that is about to be answered.
-    pub(crate) fn doubt(&self, names: Vec<DirName>) {
-        if self.mounted.get().is_some_and(|mounted| !mounted.forget_names()) {
-            // An old kernel drops them a moment after. The thread is gone only with the mount.
-            drop(self.names.send(Job { what: names, done: oneshot::channel().0 }));
+    /// Invalidates names without waiting, for an operation that holds their directories' locks until its reply.
+    pub(crate) fn invalidate_locked_entries(&self, names: Vec<DirName>) {
+        if self.mounted.get().is_some_and(|mounted| !mounted.invalidate_all_entries()) {
+            // An old kernel invalidates them shortly after the reply. The thread ends only with the mount.
+            drop(self.names.send(Job { items: names, done: oneshot::channel().0 }));
         }
     }
 
     async fn drop_all_names(&self) {
         let Some(mounted) = self.mounted.get() else { return };
-        if !mounted.forget_names() {
-            let until = mounted.names().until.max(Instant::now() + OLD_KERNEL);
+        if !mounted.invalidate_all_entries() {
+            let until = mounted.names().until.max(Instant::now() + SHORT_NAME_TTL);
             tokio::time::sleep_until(until).await;
         }
     }
 
     /// See [`dfs_client::Upcalls::forget_all`].
-    pub(crate) fn forget_all(&self, runtime: &Handle, done: Ack) {
+    pub(crate) fn invalidate_all(&self, runtime: &Handle, done: Ack) {
         if self.mounted.get().is_none() {
             return done.ack();
         }
         let this = self.clone();
         runtime.spawn(async move {
-            let told = this.inodes.told_lately().into_iter().map(Known::Attributes).collect();
-            ask(&this.attributes, told).await;
+            let targets = this.inodes.recently_reported().into_iter().map(Target::Attributes).collect();
+            submit(&this.attributes, targets).await;
             this.drop_all_names().await;
             done.ack();
         });
@@ -249,7 +255,8 @@ impl Callbacks {
 }
 
 impl Jobs {
-    /// Starts the threads. They end with the last [`Callbacks`]. `submounts` says whether other file systems are mounted inside.
+    /// Starts the threads, which end with the last [`Callbacks`]. `submounts` tells whether other filesystems are
+    /// mounted inside.
     pub(crate) fn serve(
         self,
         kernel: impl KernelNames,
@@ -258,38 +265,40 @@ impl Jobs {
         let kernel: Arc<dyn KernelNames> = Arc::new(kernel);
         let Jobs { attributes, names, inodes, mounted } = self;
         let by_attributes = Arc::clone(&kernel);
-        let believed = Mutex::new(Names { forgets_all: false, until: Instant::now(), listed: None });
-        let is_new = kernel.forget_names().is_ok();
-        let new = Mounted { kernel, is_new, submounts: Box::new(submounts), names: believed };
-        new.may_forget_names();
-        // Set once, by the only one who serves.
+        let name_state = Mutex::new(Names { can_invalidate_all: false, until: Instant::now(), listed: None });
+        let supports_epoch = kernel.invalidate_all_entries().is_ok();
+        let new = Mounted { kernel, supports_epoch, submounts: Box::new(submounts), names: name_state };
+        new.check_invalidate_all();
+        // Only this function sets it, and it runs once.
         let _ = mounted.set(new);
         std::thread::Builder::new().name("attributes".into()).spawn(move || {
             for job in attributes {
-                job.what.iter().for_each(|known| forget(&*by_attributes, &inodes, *known));
-                // Nobody waits any more when the mount ends.
+                job.items.iter().for_each(|target| invalidate_inode(&*by_attributes, &inodes, *target));
+                // The waiter may be gone when the mount ends.
                 let _ = job.done.send(());
             }
         })?;
         std::thread::Builder::new().name("names".into()).spawn(move || {
             let mounted = mounted.wait();
-            let mut looked = Instant::now();
+            let mut checked = Instant::now();
             loop {
-                if looked.elapsed() >= MOUNTS_PAUSE {
-                    mounted.may_forget_names();
-                    looked = Instant::now();
+                if checked.elapsed() >= SUBMOUNT_CHECK_INTERVAL {
+                    mounted.check_invalidate_all();
+                    checked = Instant::now();
                 }
-                let job = match names.recv_timeout(MOUNTS_PAUSE.saturating_sub(looked.elapsed())) {
+                let job = match names.recv_timeout(SUBMOUNT_CHECK_INTERVAL.saturating_sub(checked.elapsed()))
+                {
                     Ok(job) => job,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => continue,
                 };
-                for (dir, name) in &job.what {
-                    complain(*dir, mounted.kernel.forget_name(*dir, name));
+                for (dir, name) in &job.items {
+                    log_failure(*dir, mounted.kernel.invalidate_entry(*dir, name));
                 }
                 if job.done.send(()).is_err() {
-                    // All names were forgotten meanwhile, but a listing that held the lock may have brought them back.
-                    mounted.forget_names();
+                    // The waiter timed out and invalidated all names, but a listing that held the lock may have cached
+                    // them again.
+                    mounted.invalidate_all_entries();
                 }
             }
         })?;
@@ -297,25 +306,25 @@ impl Jobs {
     }
 }
 
-/// An answer that the kernel has not taken in yet would bring the inode back as it was.
-fn forget(kernel: &dyn KernelNames, inodes: &Inodes, known: Known) {
-    for _ in 0..LOOKS {
-        let (ino, forgot) = match known {
-            Known::Attributes(ino) => (ino, kernel.forget_attributes(ino)),
-            Known::Directory(dir) => (dir, kernel.forget_directory(dir)),
+/// Invalidates an inode. Retries while the kernel has yet to apply a reply for it, which would restore the stale state.
+fn invalidate_inode(kernel: &dyn KernelNames, inodes: &Inodes, target: Target) {
+    for _ in 0..APPLY_CHECKS_MAX {
+        let (ino, result) = match target {
+            Target::Attributes(ino) => (ino, kernel.invalidate_attrs(ino)),
+            Target::Directory(dir) => (dir, kernel.invalidate_dir(dir)),
         };
-        match forgot {
-            Ok(false) if inodes.is_known(ino) => std::thread::park_timeout(TAKING_IN),
+        match result {
+            Ok(false) if inodes.is_known(ino) => std::thread::park_timeout(APPLY_CHECK_INTERVAL),
             Ok(_) => return,
-            Err(error) => return complain(ino, Err(error)),
+            Err(error) => return log_failure(ino, Err(error)),
         }
     }
 }
 
-fn complain(ino: Ino, result: io::Result<()>) {
+fn log_failure(ino: Ino, result: io::Result<()>) {
     match result {
         Ok(()) => {}
-        // Between the end of the mount and the end of this thread.
+        // The mount has ended, but this thread has not yet.
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
         Err(error) => log::warn!(ino:%; "cannot invalidate the kernel's metadata cache: {error}"),
     }
@@ -346,25 +355,25 @@ mod tests {
     }
 
     impl KernelNames for Fake {
-        fn forget_attributes(&self, ino: Ino) -> io::Result<bool> {
+        fn invalidate_attrs(&self, ino: Ino) -> io::Result<bool> {
             self.note(format!("attr {ino}"));
             Ok(true)
         }
 
-        fn forget_directory(&self, dir: Ino) -> io::Result<bool> {
+        fn invalidate_dir(&self, dir: Ino) -> io::Result<bool> {
             self.note(format!("dir {dir}"));
             Ok(true)
         }
 
-        fn forget_name(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
+        fn invalidate_entry(&self, dir: Ino, name: &[u8]) -> io::Result<()> {
             while self.locked.load(Ordering::Relaxed) {
-                std::thread::park_timeout(TAKING_IN);
+                std::thread::park_timeout(APPLY_CHECK_INTERVAL);
             }
             self.note(format!("name {dir} {}", String::from_utf8_lossy(name)));
             Ok(())
         }
 
-        fn forget_names(&self) -> io::Result<()> {
+        fn invalidate_all_entries(&self) -> io::Result<()> {
             if self.old {
                 return Err(io::Error::from_raw_os_error(libc::EINVAL));
             }
@@ -382,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_is_forgotten_before_it_is_acknowledged() {
+    async fn change_is_invalidated_before_it_is_acknowledged() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         change(&callbacks).await;
         let kernel = Fake::default();
@@ -397,7 +406,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_locked_directory_holds_nobody_up() {
+    async fn locked_directory_does_not_block_the_callback() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
         jobs.serve(kernel.clone(), || false).unwrap();
@@ -409,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_listing_is_given_longer_to_let_go_of_its_directory() {
+    async fn lock_wait_is_longer_during_a_listing() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
         jobs.serve(kernel.clone(), || false).unwrap();
@@ -419,28 +428,31 @@ mod tests {
             callbacks.drop_names(vec![(dir, b"x".to_vec())]).await;
             began.elapsed()
         };
-        callbacks.lists(Ino(5));
-        assert_eq!([wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await], [LOCKED, LISTED, LOCKED]);
-        callbacks.lists(Ino(5));
+        callbacks.listing_begins(Ino(5));
+        assert_eq!(
+            [wait(Ino(6)).await, wait(Ino(5)).await, wait(Ino(5)).await],
+            [LOCK_WAIT, LISTING_LOCK_WAIT, LOCK_WAIT]
+        );
+        callbacks.listing_begins(Ino(5));
         callbacks.listing_ends(Ino(5));
-        assert_eq!(wait(Ino(5)).await, LOCKED);
+        assert_eq!(wait(Ino(5)).await, LOCK_WAIT);
         kernel.locked.store(false, Ordering::Relaxed);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_kernel_that_cannot_forget_all_is_told_names_for_a_second() {
+    async fn old_kernel_caches_names_for_one_second() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         jobs.serve(Fake { old: true, ..Fake::default() }, || false).unwrap();
-        assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), OLD_KERNEL);
+        assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), SHORT_NAME_TTL);
         let began = Instant::now();
         let (ack, done) = Ack::new();
-        callbacks.forget_all(&Handle::current(), ack);
+        callbacks.invalidate_all(&Handle::current(), ack);
         done.await.unwrap();
-        assert!(began.elapsed() >= OLD_KERNEL);
+        assert!(began.elapsed() >= SHORT_NAME_TTL);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn with_something_mounted_inside_names_are_left_to_end_by_themselves() {
+    async fn names_expire_instead_of_being_invalidated_with_submounts() {
         const LONG: Duration = Duration::from_secs(5);
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let (kernel, inside) = (Fake::default(), Arc::new(AtomicBool::new(false)));
@@ -448,10 +460,10 @@ mod tests {
         jobs.serve(kernel.clone(), move || seen.load(Ordering::Relaxed)).unwrap();
         assert_eq!((callbacks.name_ttl(LONG), kernel.take().len()), (LONG, 1));
         inside.store(true, Ordering::Relaxed);
-        for wait in [LONG, OLD_KERNEL] {
+        for wait in [LONG, SHORT_NAME_TTL] {
             let began = Instant::now();
             callbacks.drop_all_names().await;
-            assert_eq!((began.elapsed(), callbacks.name_ttl(LONG)), (wait, OLD_KERNEL));
+            assert_eq!((began.elapsed(), callbacks.name_ttl(LONG)), (wait, SHORT_NAME_TTL));
         }
         assert!(kernel.take().is_empty());
         inside.store(false, Ordering::Relaxed);

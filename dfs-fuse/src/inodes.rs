@@ -1,9 +1,8 @@
-//! What the kernel knows of inodes: how often it looked each up, what it was last told of it, how many of
-//! its descriptors are open, which reads into its pages are under way, and which inodes were changed
-//! through this mount a moment ago.
+//! Tracks the kernel's view of each inode: its lookup count, the attributes last reported, its open descriptors, and
+//! the in-flight reads into its pages. Also tracks the inodes that this client changed recently.
 //!
-//! Nothing here is true of the file system; it only says what the kernel may believe. Every answer that
-//! carries attributes is noted here before it is sent, so that the kernel never knows more than this.
+//! This table describes the kernel's cache, not the state of the filesystem. Every reply with attributes is recorded
+//! here before it is sent, so the kernel never knows more than the table.
 
 mod lag;
 
@@ -13,7 +12,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dfs_client::{Told as Promised, ToldAttr};
+use dfs_client::{Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use dfs_proto::units::Timespec;
@@ -21,15 +20,15 @@ use tokio::sync::mpsc;
 
 use crate::clock;
 
-pub(crate) use lag::{Forced, Lag, Mark};
+pub(crate) use lag::{ForcedReply, Lag, Mark};
 
-/// The kernel may believe nothing for longer: a promise's life, and some.
-const BELIEF_MAX: Duration = Duration::from_secs(60);
+/// An upper bound on the time that the kernel caches attributes: a metadata lease plus a margin.
+const KERNEL_TTL_MAX: Duration = Duration::from_secs(60);
 
-/// How long it is remembered at least when an inode was changed here.
-pub(crate) const CHANGE_MEMORY: Duration = Duration::from_secs(2);
+/// The minimum time for which a change by this client is remembered.
+pub(crate) const CHANGE_RETENTION: Duration = Duration::from_secs(2);
 
-/// See the module. One lock, held for map operations only and never together with another.
+/// The inode table. Its one lock is held only for map operations, and never together with another.
 #[derive(Debug)]
 pub(crate) struct Inodes {
     state: Mutex<State>,
@@ -37,27 +36,27 @@ pub(crate) struct Inodes {
 
 #[derive(Debug)]
 struct State {
-    /// In boxes: a table that grows has room for three times its entries, and moves them all.
-    known: HashMap<Ino, Box<Known>, BuildHasherDefault<Neighbours>>,
-    /// Changed since `turned`.
+    /// Boxed, because a growing table has capacity for three times its entries and moves them all.
+    known: HashMap<Ino, Box<KernelInode>, BuildHasherDefault<LocalityHasher>>,
+    /// Inodes changed since `rotated`.
     changed: HashMap<Ino, Change>,
-    /// Changed in the [`CHANGE_MEMORY`] before.
+    /// Inodes changed in the preceding [`CHANGE_RETENTION`].
     changed_before: HashMap<Ino, Change>,
-    turned: Instant,
+    rotated: Instant,
 }
 
-/// Puts each run of eight inode numbers side by side in a table, and scatters the runs. A listing goes through numbers that were given
-/// out one after the other, and would miss the processor's cache for each. No user chooses them.
+/// Keeps each run of eight inode numbers adjacent in the table, and scatters the runs. A listing visits consecutive
+/// numbers, and would otherwise miss the CPU cache for each. Users cannot choose the numbers, so the hash needs no key.
 #[derive(Default)]
-struct Neighbours(u64);
+struct LocalityHasher(u64);
 
-impl Hasher for Neighbours {
+impl Hasher for LocalityHasher {
     fn write(&mut self, _: &[u8]) {
         unreachable!("an inode number is one u64");
     }
 
     fn write_u64(&mut self, ino: u64) {
-        // The table takes the place from the lowest bits, and tells entries there apart by the highest seven.
+        // The table takes the bucket from the lowest bits, and distinguishes the entries there by the highest seven.
         let run = (ino >> 3).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
         self.0 = (run << 3) ^ (ino & 7) ^ (ino << 61);
     }
@@ -67,16 +66,16 @@ impl Hasher for Neighbours {
     }
 }
 
-/// The last change of an inode through this mount.
+/// The last change of an inode by this client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Change {
-    /// The cluster knew all of it then.
-    Settled(Instant),
-    /// Bytes may have been on their way still, or the time of their writing.
-    Unsettled,
+    /// The cluster had the whole change at this time.
+    Committed(Instant),
+    /// The data or its mtime may still have been in flight.
+    Uncommitted,
 }
 
-/// Stands for a name in a directory.
+/// A hash of a directory and a name in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct NameHash(u32);
 
@@ -107,13 +106,13 @@ pub(crate) enum SharedWrite {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KernelInode {
     lookups: u64,
     /// See [`Inodes::removed`].
     generation: u16,
-    /// The last that the kernel was told for it.
+    /// The name under which the inode was last reported to the kernel.
     name: NameHash,
-    /// It had several at some time.
+    /// The inode has had several links at some time.
     linked: bool,
     owner: Owner,
     /// Created with O_TMPFILE and not linked yet.
@@ -121,74 +120,74 @@ struct Known {
     /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
     shared_writes: u8,
     opens: u32,
-    /// Those of them that go through the kernel's pages.
+    /// The open descriptors that use the page cache.
     cached_opens: u32,
-    /// What, and when.
-    told: Option<(Told, Instant)>,
-    /// It was told different things a moment ago, and of answers that were under way together it keeps the one that
-    /// it took in first: which, is not known here.
-    mixed: bool,
+    /// The attributes last reported to the kernel, and when.
+    reported: Option<(AttrVersion, Instant)>,
+    /// Differing attributes were reported in quick succession. Of concurrent replies the kernel keeps the one that it
+    /// applies first, and this process cannot tell which that is.
+    ambiguous: bool,
     lag: Lag,
-    /// All that it was told last of what programs can hold on to without the cluster's knowledge: directories, FIFOs, sockets
-    /// and devices.
-    held: Option<Box<Attr>>,
-    /// Each read under way into the page cache holds a sender; made by the first one.
+    /// The full attributes last reported, for inodes that applications can hold without the cluster's knowledge:
+    /// directories, FIFOs, sockets and devices.
+    last_attr: Option<Box<Attr>>,
+    /// Each in-flight read into the page cache holds a sender. The first read creates the channel.
     reads: Option<(mpsc::Sender<Infallible>, mpsc::Receiver<Infallible>)>,
 }
 
-/// What makes attributes differ: every change of an inode moves its ctime, and the kernel caches pages by
-/// size and mtime.
+/// The fields that distinguish versions of the attributes. Every change of an inode updates its ctime, and the kernel
+/// validates its pages by size and mtime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Told {
+struct AttrVersion {
     size: u64,
     mtime: Timespec,
     ctime: Timespec,
 }
 
-impl Known {
-    fn tell(&mut self, attr: &Attr) {
-        let (now, new) = (clock::now(), Told::from(attr));
-        self.mixed |= self.told.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_MEMORY);
-        self.told = Some((new, now));
-        self.lag.told(attr.size);
+impl KernelInode {
+    fn record_reply(&mut self, attr: &Attr) {
+        let (now, new) = (clock::now(), AttrVersion::from(attr));
+        self.ambiguous |=
+            self.reported.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_RETENTION);
+        self.reported = Some((new, now));
+        self.lag.record_reply(attr.size);
         let owner = Owner::Is(attr.uid);
         self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
         if !matches!(attr.kind, FileKind::File | FileKind::Symlink) {
-            self.held = Some(Box::new(*attr));
+            self.last_attr = Some(Box::new(*attr));
         }
     }
 }
 
-impl From<&Attr> for Told {
-    fn from(attr: &Attr) -> Told {
-        Told { size: attr.size, mtime: attr.mtime, ctime: attr.ctime }
+impl From<&Attr> for AttrVersion {
+    fn from(attr: &Attr) -> AttrVersion {
+        AttrVersion { size: attr.size, mtime: attr.mtime, ctime: attr.ctime }
     }
 }
 
-/// A read into the page cache is under way as long as this lives.
+/// Marks a read into the page cache as in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ReadToken(#[expect(dead_code, reason = "its end is what counts")] mpsc::Sender<Infallible>);
+pub(crate) struct ReadToken(#[expect(dead_code, reason = "only its drop matters")] mpsc::Sender<Infallible>);
 
-/// Resolves once the reads that were under way are over.
+/// The reads that were in flight when [`Inodes::reads`] was called.
 #[derive(Debug)]
-pub(crate) struct ReadsOver(mpsc::Receiver<Infallible>);
+pub(crate) struct PendingReads(mpsc::Receiver<Infallible>);
 
-impl ReadsOver {
-    /// Waits.
+impl PendingReads {
+    /// Waits until all of them have finished.
     pub(crate) async fn wait(mut self) {
-        // Nothing can be sent; this is the end of the last sender.
+        // Nothing can be sent, so this returns when the last sender is dropped.
         let None = self.0.recv().await;
     }
 }
 
 impl Inodes {
-    /// Knows nothing.
     pub(crate) fn new() -> Inodes {
         let state = State {
             known: HashMap::default(),
             changed: HashMap::new(),
             changed_before: HashMap::new(),
-            turned: clock::now(),
+            rotated: clock::now(),
         };
         Inodes { state: Mutex::new(state) }
     }
@@ -200,7 +199,7 @@ impl Inodes {
         known.lookups += 1;
         known.name = name;
         known.linked |= attr.nlink > 1 && attr.kind != FileKind::Dir;
-        known.tell(attr);
+        known.record_reply(attr);
         known.generation.into()
     }
 
@@ -210,14 +209,14 @@ impl Inodes {
     /// the trash meanwhile, only a new generation makes the kernel replace the dead inode.
     pub(crate) fn removed(&self, ino: Ino) {
         if let Some(known) = self.lock().known.get_mut(&ino)
-            && known.held.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
+            && known.last_attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
         {
             known.generation = known.generation.wrapping_add(1);
         }
     }
 
-    /// A rename has moved the inode. False if that is not the one that the kernel has under the old name. Of a file
-    /// with several links only the last name is known here, so it is taken for the right one.
+    /// Records a rename. Returns false if the kernel has another inode under the old name. Only the last name of a file
+    /// with several links is recorded, so such a file is assumed to be the right one.
     pub(crate) fn moved(&self, ino: Ino, from: NameHash, to: NameHash) -> bool {
         self.lock()
             .known
@@ -225,12 +224,12 @@ impl Inodes {
             .is_some_and(|known| std::mem::replace(&mut known.name, to) == from || known.linked)
     }
 
-    /// The last name that the kernel was told for it.
+    /// Returns the name under which the inode was last reported to the kernel.
     pub(crate) fn name(&self, ino: Ino) -> Option<NameHash> {
         self.lock().known.get(&ino).map(|known| known.name)
     }
 
-    /// Whether the kernel may have it under another name.
+    /// Returns whether the kernel may have the inode under another name.
     pub(crate) fn has_other_name(&self, ino: Ino, name: NameHash) -> bool {
         self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0 && known.name != name)
     }
@@ -244,7 +243,7 @@ impl Inodes {
     pub(crate) fn attributes_set(&self, attr: &Attr) {
         if let Some(known) = self.lock().known.get_mut(&attr.ino) {
             known.owner = Owner::Unreported;
-            known.tell(attr);
+            known.record_reply(attr);
         }
     }
 
@@ -275,28 +274,28 @@ impl Inodes {
         }
     }
 
-    /// Attributes are about to be answered.
+    /// Records attributes before they are sent in a reply.
     pub(crate) fn attributes(&self, attr: &Attr) {
-        // Not noted for the root, which is never looked up and never opened as a file.
+        // The root has no entry, because it is never looked up or opened as a file.
         if let Some(known) = self.lock().known.get_mut(&attr.ino) {
-            known.tell(attr);
+            known.record_reply(attr);
         }
     }
 
-    /// The kernel is about to be made to ask again, also for answers that it has not taken in yet.
-    pub(crate) fn forgets_attributes(&self, ino: Ino) {
+    /// Records that the kernel's attributes are about to be invalidated, including replies that it has not applied yet.
+    pub(crate) fn attrs_invalidated(&self, ino: Ino) {
         if let Some(known) = self.lock().known.get_mut(&ino) {
-            (known.told, known.mixed) = (None, false);
-            known.lag.forgets_attributes();
+            (known.reported, known.ambiguous) = (None, false);
+            known.lag.attrs_invalidated();
         }
     }
 
-    /// Looks at how far the kernel is behind a file, or notes it; nothing of one that it does not know.
+    /// Reads or updates the file's [`Lag`]. Returns the default for an inode that the kernel does not know.
     pub(crate) fn lag<T: Default>(&self, ino: Ino, with: impl FnOnce(&mut Lag) -> T) -> T {
         self.lock().known.get_mut(&ino).map(|known| with(&mut known.lag)).unwrap_or_default()
     }
 
-    /// Whether the kernel was told of the inode and has not given it back.
+    /// Returns whether the kernel holds a reference to the inode.
     pub(crate) fn is_known(&self, ino: Ino) -> bool {
         self.lock().known.get(&ino).is_some_and(|known| known.lookups > 0)
     }
@@ -306,16 +305,16 @@ impl Inodes {
         self.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
     }
 
-    /// What the kernel may believe attributes of, but for the root.
-    pub(crate) fn told_lately(&self) -> Vec<Ino> {
+    /// Returns the inodes whose attributes the kernel may have cached, except the root.
+    pub(crate) fn recently_reported(&self) -> Vec<Ino> {
         let (state, now) = (self.lock(), clock::now());
-        let lately = |known: &Known| {
-            known.mixed || known.told.is_some_and(|(_, at)| now.duration_since(at) < BELIEF_MAX)
+        let is_recent = |known: &KernelInode| {
+            known.ambiguous || known.reported.is_some_and(|(_, at)| now.duration_since(at) < KERNEL_TTL_MAX)
         };
-        state.known.iter().filter(|(_, known)| lately(known)).map(|(ino, _)| *ino).collect()
+        state.known.iter().filter(|(_, known)| is_recent(known)).map(|(ino, _)| *ino).collect()
     }
 
-    /// The kernel gives references back.
+    /// Releases kernel references (FUSE FORGET).
     pub(crate) fn forget(&self, ino: Ino, lookups: u64) {
         let mut state = self.lock();
         if let Some(known) = state.known.get_mut(&ino) {
@@ -324,7 +323,7 @@ impl Inodes {
         }
     }
 
-    /// A descriptor is about to be answered. `cached`: it goes through the kernel's pages.
+    /// Records an open before its reply is sent. `cached` is true if the descriptor uses the page cache.
     pub(crate) fn opened(&self, ino: Ino, cached: bool) {
         let mut state = self.lock();
         let known = state.known.entry(ino).or_default();
@@ -332,7 +331,7 @@ impl Inodes {
         known.cached_opens += u32::from(cached);
     }
 
-    /// The kernel released a descriptor.
+    /// Records that the kernel released a descriptor.
     pub(crate) fn released(&self, ino: Ino, cached: bool) {
         let mut state = self.lock();
         if let Some(known) = state.known.get_mut(&ino) {
@@ -342,73 +341,75 @@ impl Inodes {
                 known.shared_writes = 0;
             }
             if known.cached_opens == 0 {
-                // The kernel may keep the inode for days, and a channel takes more than all else of it.
+                // The kernel may keep the inode for days, and a channel takes more memory than the rest of the entry.
                 known.reads = known.reads.take().filter(|(sender, _)| sender.strong_count() > 1);
             }
             state.drop_if_unused(ino);
         }
     }
 
-    /// Whether somebody may use pages that the kernel has of it, through a descriptor or a mapping.
+    /// Returns whether a descriptor or a mapping may use the file's cached pages.
     pub(crate) fn has_pages(&self, ino: Ino) -> bool {
         self.lock().known.get(&ino).is_some_and(|known| known.cached_opens > 0)
     }
 
-    /// Whether the kernel believes what is so, if it believes anything. `None`: what is so is not known here.
-    pub(crate) fn is_belief_right(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
+    /// Returns whether the kernel's cached attributes, if it has any, equal `fresh`. Pass `None` if the current
+    /// attributes are unknown.
+    pub(crate) fn kernel_attrs_match(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
         let state = self.lock();
         let Some(known) = state.known.get(&ino) else { return true };
-        let Some((told, _)) = known.told else { return !known.mixed };
-        !known.mixed && fresh.is_some_and(|attr| Told::from(attr) == told)
+        let Some((reported, _)) = known.reported else { return !known.ambiguous };
+        !known.ambiguous && fresh.is_some_and(|attr| AttrVersion::from(attr) == reported)
     }
 
-    /// What a program sees of an inode that it has open, or is in, after its last name is gone.
-    pub(crate) fn without_names(&self, ino: Ino) -> Option<ToldAttr> {
-        let held = *self.lock().known.get(&ino)?.held.as_deref()?;
-        Some(ToldAttr { attr: Attr { nlink: 0, ..held }, told: Promised::default() })
+    /// Returns the attributes of an inode that has lost its last name but is still open or a working directory.
+    pub(crate) fn unlinked_attr(&self, ino: Ino) -> Option<ToldAttr> {
+        let last_attr = *self.lock().known.get(&ino)?.last_attr.as_deref()?;
+        Some(ToldAttr { attr: Attr { nlink: 0, ..last_attr }, told: Told::default() })
     }
 
-    /// An inode was changed through this mount, and the kernel is about to be told that it was done.
+    /// Records a change by this client, before its reply is sent.
     pub(crate) fn changed(&self, ino: Ino) {
         let mut state = self.lock();
-        let unsettled = state.change_of(ino) == Some(Change::Unsettled);
-        state.note(ino, if unsettled { Change::Unsettled } else { Change::Settled(clock::now()) });
+        let uncommitted = state.change_of(ino) == Some(Change::Uncommitted);
+        state.note(ino, if uncommitted { Change::Uncommitted } else { Change::Committed(clock::now()) });
     }
 
-    /// The cluster knows everything that was written to the inode through this mount.
-    pub(crate) fn settled(&self, ino: Ino) {
-        self.lock().note(ino, Change::Settled(clock::now()));
+    /// Records that the cluster has all of this client's writes to the inode.
+    pub(crate) fn committed(&self, ino: Ino) {
+        self.lock().note(ino, Change::Committed(clock::now()));
     }
 
-    /// The cluster learns at some time from now on what was written.
-    pub(crate) fn unsettled(&self, ino: Ino) {
-        self.lock().note(ino, Change::Unsettled);
+    /// Records that writes to the inode will be committed at an unknown later time.
+    pub(crate) fn uncommitted(&self, ino: Ino) {
+        self.lock().note(ino, Change::Uncommitted);
     }
 
-    /// [`Inodes::unsettled`], by a write up to `end`: the kernel by itself asks again for what one changes.
+    /// Records an uncommitted write up to `end`. The kernel itself invalidates the attributes that a write changes.
     pub(crate) fn written(&self, ino: Ino, end: u64) {
         let mut state = self.lock();
-        state.note(ino, Change::Unsettled);
+        state.note(ino, Change::Uncommitted);
         if let Some(known) = state.known.get_mut(&ino) {
-            known.told = None;
+            known.reported = None;
             known.lag.touch(end);
         }
     }
 
-    /// Whether attributes that came with a listing, asked for at `asked` and less than [`CHANGE_MEMORY`] ago, may be shown: not
-    /// when this mount has changed the inode meanwhile, or may hold bytes of it that nobody else has seen.
-    pub(crate) fn listing_holds(&self, ino: Ino, asked: Instant) -> bool {
+    /// Returns whether attributes from a listing may be shown. The listing was requested at `requested`, less than
+    /// [`CHANGE_RETENTION`] ago. They may not if this client has changed the inode since, or may hold uncommitted data
+    /// for it.
+    pub(crate) fn is_listing_valid(&self, ino: Ino, requested: Instant) -> bool {
         let mut state = self.lock();
-        state.turn();
+        state.rotate();
         let known = match state.change_of(ino) {
             None => true,
-            Some(Change::Settled(at)) => at < asked,
-            Some(Change::Unsettled) => false,
+            Some(Change::Committed(at)) => at < requested,
+            Some(Change::Uncommitted) => false,
         };
         known && state.known.get(&ino).is_none_or(|known| known.opens == 0)
     }
 
-    /// A read whose answer goes into the page cache begins.
+    /// Registers a read that fills the page cache.
     pub(crate) fn read_begins(&self, ino: Ino) -> ReadToken {
         let mut state = self.lock();
         let known = state.known.entry(ino).or_default();
@@ -416,13 +417,13 @@ impl Inodes {
         ReadToken(sender.clone())
     }
 
-    /// The reads begun so far; `None` when none can be under way.
-    pub(crate) fn reads(&self, ino: Ino) -> Option<ReadsOver> {
+    /// Returns the reads started so far, or `None` if none is in flight.
+    pub(crate) fn reads(&self, ino: Ino) -> Option<PendingReads> {
         let (sender, receiver) = self.lock().known.get_mut(&ino)?.reads.take()?;
-        // Later reads take a token of a new channel, so that they can't keep the wait from ending.
+        // Later reads use a new channel, so they cannot prolong the wait.
         let others = sender.strong_count() > 1;
         drop(sender);
-        others.then_some(ReadsOver(receiver))
+        others.then_some(PendingReads(receiver))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -438,26 +439,26 @@ impl State {
     }
 
     fn note(&mut self, ino: Ino, change: Change) {
-        self.turn();
+        self.rotate();
         self.changed.insert(ino, change);
     }
 
-    /// If it was a moment ago.
+    /// Returns the inode's last change, if it is recent.
     fn change_of(&self, ino: Ino) -> Option<Change> {
         self.changed.get(&ino).or_else(|| self.changed_before.get(&ino)).copied()
     }
 
-    /// Lets changes age. They are remembered for one to two times [`CHANGE_MEMORY`].
-    fn turn(&mut self) {
-        let age = clock::now().duration_since(self.turned);
-        if age < CHANGE_MEMORY {
+    /// Expires old changes. Each is kept for one to two times [`CHANGE_RETENTION`].
+    fn rotate(&mut self) {
+        let age = clock::now().duration_since(self.rotated);
+        if age < CHANGE_RETENTION {
             return;
         }
         self.changed_before = std::mem::take(&mut self.changed);
-        if age >= 2 * CHANGE_MEMORY {
+        if age >= 2 * CHANGE_RETENTION {
             self.changed_before.clear();
         }
-        self.turned += age;
+        self.rotated += age;
     }
 }
 
@@ -481,78 +482,81 @@ mod tests {
     }
 
     #[test]
-    fn an_inode_is_forgotten_when_the_kernel_gave_all_back() {
+    fn inode_is_evicted_after_last_forget_and_release() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         inodes.entry(&attr(1), NameHash::default());
         inodes.opened(INO, true);
         inodes.forget(INO, 2);
-        assert!(!inodes.is_belief_right(INO, None));
+        assert!(!inodes.kernel_attrs_match(INO, None));
         inodes.released(INO, true);
-        assert!(inodes.is_belief_right(INO, None));
+        assert!(inodes.kernel_attrs_match(INO, None));
         assert!(inodes.lock().known.is_empty());
     }
 
     #[test]
-    fn belief_is_compared_until_the_kernel_asks_by_itself() {
+    fn cached_attrs_are_compared_until_a_write_invalidates_them() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
-        assert!(inodes.is_belief_right(INO, Some(&attr(1))));
-        assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(1))));
+        assert!(!inodes.kernel_attrs_match(INO, Some(&attr(2))));
         inodes.written(INO, 1);
-        assert!(inodes.is_belief_right(INO, Some(&attr(2))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(2))));
     }
 
     #[test]
-    fn two_answers_that_differ_leave_it_open_what_is_believed() {
+    fn differing_replies_make_cached_attrs_ambiguous() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         inodes.attributes(&attr(1));
-        assert!(inodes.is_belief_right(INO, Some(&attr(1))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(1))));
         inodes.attributes(&attr(2));
-        assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
+        assert!(!inodes.kernel_attrs_match(INO, Some(&attr(2))));
         inodes.written(INO, 1);
-        assert!(!inodes.is_belief_right(INO, Some(&attr(2))));
-        inodes.forgets_attributes(INO);
+        assert!(!inodes.kernel_attrs_match(INO, Some(&attr(2))));
+        inodes.attrs_invalidated(INO);
         inodes.attributes(&attr(3));
-        assert!(inodes.is_belief_right(INO, Some(&attr(3))));
-        inodes.lock().known.get_mut(&INO).unwrap().told.as_mut().unwrap().1 -= CHANGE_MEMORY;
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(3))));
+        inodes.lock().known.get_mut(&INO).unwrap().reported.as_mut().unwrap().1 -= CHANGE_RETENTION;
         inodes.attributes(&attr(4));
-        assert!(inodes.is_belief_right(INO, Some(&attr(4))));
+        assert!(inodes.kernel_attrs_match(INO, Some(&attr(4))));
     }
 
     #[test]
-    fn a_listing_does_not_hold_against_own_changes() {
+    fn local_changes_invalidate_listed_attrs() {
         let inodes = Inodes::new();
-        let asked = clock::now();
-        assert!(inodes.listing_holds(INO, asked));
+        let requested = clock::now();
+        assert!(inodes.is_listing_valid(INO, requested));
         inodes.changed(INO);
-        assert!(!inodes.listing_holds(INO, asked));
+        assert!(!inodes.is_listing_valid(INO, requested));
         let after = clock::now() + Duration::from_nanos(1);
-        assert!(inodes.listing_holds(INO, after));
+        assert!(inodes.is_listing_valid(INO, after));
         inodes.written(INO, 1);
-        assert!(!inodes.listing_holds(INO, after), "the bytes may not be committed");
+        assert!(!inodes.is_listing_valid(INO, after), "the bytes may not be committed");
         inodes.changed(INO);
-        assert!(!inodes.listing_holds(INO, clock::now() + CHANGE_MEMORY), "nor by another change");
-        inodes.settled(INO);
-        assert!(inodes.listing_holds(INO, clock::now() + CHANGE_MEMORY));
+        assert!(
+            !inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION),
+            "another change does not commit them"
+        );
+        inodes.committed(INO);
+        assert!(inodes.is_listing_valid(INO, clock::now() + CHANGE_RETENTION));
         inodes.written(INO, 1);
-        inodes.lock().turned -= CHANGE_MEMORY;
-        assert!(!inodes.listing_holds(INO, after), "a change is remembered for that long at least");
-        inodes.lock().turned -= CHANGE_MEMORY;
-        assert!(inodes.listing_holds(INO, asked));
+        inodes.lock().rotated -= CHANGE_RETENTION;
+        assert!(!inodes.is_listing_valid(INO, after), "a change is kept at least this long");
+        inodes.lock().rotated -= CHANGE_RETENTION;
+        assert!(inodes.is_listing_valid(INO, requested));
         inodes.opened(INO, true);
-        assert!(!inodes.listing_holds(INO, asked));
+        assert!(!inodes.is_listing_valid(INO, requested));
     }
 
     #[tokio::test]
-    async fn a_recall_waits_for_earlier_reads_only() {
+    async fn recall_waits_for_earlier_reads_only() {
         let inodes = Inodes::new();
         assert!(inodes.reads(INO).is_none());
         let first = inodes.read_begins(INO);
-        let over = inodes.reads(INO).unwrap();
+        let pending = inodes.reads(INO).unwrap();
         let later = inodes.read_begins(INO);
-        let wait = tokio::spawn(over.wait());
+        let wait = tokio::spawn(pending.wait());
         tokio::task::yield_now().await;
         assert!(!wait.is_finished());
         drop(first);
@@ -562,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_file_keeps_no_channel_but_for_a_read_under_way() {
+    fn closed_file_keeps_its_channel_only_for_in_flight_reads() {
         let inodes = Inodes::new();
         inodes.entry(&attr(1), NameHash::default());
         for _ in 0..2 {
@@ -572,10 +576,10 @@ mod tests {
         let has_channel = || inodes.lock().known[&INO].reads.is_some();
         inodes.released(INO, true);
         assert!(has_channel());
-        let under_way = inodes.read_begins(INO);
+        let in_flight = inodes.read_begins(INO);
         inodes.released(INO, true);
         assert!(has_channel());
-        drop(under_way);
+        drop(in_flight);
         inodes.opened(INO, true);
         inodes.released(INO, true);
         assert!(!has_channel());

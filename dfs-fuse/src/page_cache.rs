@@ -1,11 +1,12 @@
-//! The kernel's pages and sizes of files that other mounts write.
+//! Refreshes the kernel's cached pages and sizes of files that other clients write.
 //!
-//! Before a read(2) the kernel asks ([`crate::inodes::Lag`]). Before sendfile, splice, copy_file_range, a page fault and an
-//! asynchronous read it does not: for those it is refreshed at the open, and by a callback before each write of another
-//! mount returns.
+//! The kernel revalidates before a read(2) ([`crate::inodes::Lag`]), but not before sendfile, splice, copy_file_range,
+//! a page fault or an asynchronous read. For those, the cache is refreshed at open, and by a callback before each write
+//! of another client returns.
 //!
-//! The kernel drops no page that a request holds, which may wait for a dead server, or for the very mount that waits for us. So
-//! nobody waits for a refresh for long, and a file has one under way, which takes one thread.
+//! The kernel cannot drop a page that a request holds, and that request may wait for a dead server, or for the very
+//! client that waits for this one. Every wait for a refresh therefore has a timeout. Each file has at most one refresh
+//! in progress, which occupies one thread.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,19 +16,19 @@ use dfs_proto::ids::Ino;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::inodes::{Forced, Inodes, Mark, SharedWrite};
+use crate::inodes::{ForcedReply, Inodes, Mark, SharedWrite};
 use crate::notify::Notify;
 use crate::procfs;
 
-/// How long a refresh is waited for: longer than a read takes whose server dies.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// And by a callback while mapped pages are written back, which mounts that map one file make each other do all the time:
-/// longer than most writes take.
-const BESIDE_MAPPED: Duration = Duration::from_millis(10);
-/// A thread that has run for so long since it was woken has taken its answer in, which takes microseconds.
-const TAKING_IN: Duration = Duration::from_millis(1);
+/// The time to wait for a refresh. It exceeds the duration of a read whose server dies.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a callback waits while mapped pages are written back, which clients that map the same file trigger in
+/// each other constantly. It exceeds the duration of most writes.
+const MAPPED_WRITE_TIMEOUT: Duration = Duration::from_millis(10);
+/// A thread that has run this long since its wake-up has applied its reply, which takes microseconds.
+const APPLY_TIME: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// Coordinates the refreshes of one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct PageCache(Arc<Shared>);
 
@@ -36,97 +37,99 @@ struct Shared {
     inodes: Arc<Inodes>,
     notify: Notify,
     /// Held for map operations only.
-    under_way: Mutex<HashMap<Ino, UnderWay>>,
+    in_progress: Mutex<HashMap<Ino, InProgress>>,
     mapped: MappedWrite,
 }
 
-/// Each clone stands for a write of mapped pages that is under way.
+/// Each clone represents an in-flight write of mapped pages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MappedWrite(Arc<()>);
 
 /// A file that is being refreshed.
 #[derive(Debug)]
-struct UnderWay {
+struct InProgress {
     since: Instant,
-    /// One for all who have asked since.
+    /// One further refresh, which serves all requests made since.
     next: Option<Refresh>,
 }
 
 #[derive(Debug)]
 struct Refresh {
     size: u64,
-    /// Dropped when it is done.
+    /// Dropped when the refresh is done.
     waiters: watch::Sender<()>,
 }
 
 impl PageCache {
     pub(crate) fn new(inodes: &Arc<Inodes>, notify: Notify) -> PageCache {
-        let (inodes, under_way, mapped) = (Arc::clone(inodes), Mutex::default(), MappedWrite::default());
-        PageCache(Arc::new(Shared { inodes, notify, under_way, mapped }))
+        let (inodes, in_progress, mapped) = (Arc::clone(inodes), Mutex::default(), MappedWrite::default());
+        PageCache(Arc::new(Shared { inodes, notify, in_progress, mapped }))
     }
 
     pub(crate) fn mapped_write_begins(&self) -> MappedWrite {
         self.0.mapped.clone()
     }
 
-    /// Has pages and attributes dropped, after the reads that are under way.
-    pub(crate) async fn forget(&self, ino: Ino) {
+    /// Waits for in-flight reads, and then invalidates the file's pages and attributes.
+    pub(crate) async fn invalidate(&self, ino: Ino) {
         if let Some(reads) = self.0.inodes.reads(ino) {
             reads.wait().await;
         }
-        self.0.notify.forget_pages(ino).await;
+        self.0.notify.invalidate_pages(ino).await;
     }
 
-    /// The file reaches so far, as was found after `asked`.
-    pub(crate) async fn raise_size(&self, ino: Ino, size: u64, asked: Mark, is_shared: bool) {
+    /// Raises the kernel's file size, if necessary, to one that was fetched after `requested`.
+    pub(crate) async fn raise_size(&self, ino: Ino, size: u64, requested: Mark, is_shared: bool) {
         let Shared { inodes, notify, .. } = &*self.0;
-        if let Some(answer) = inodes.lag(ino, |lag| lag.will_raise(size, asked)) {
-            drop(timeout(PATIENCE, self.until_taken(ino, answer)).await);
-            inodes.lag(ino, |lag| lag.taken(answer));
+        if let Some(reply) = inodes.lag(ino, |lag| lag.will_raise(size, requested)) {
+            drop(timeout(REFRESH_TIMEOUT, self.until_applied(ino, reply)).await);
+            inodes.lag(ino, |lag| lag.applied(reply));
         }
-        if inodes.lag(ino, |lag| lag.must_raise(size, asked, is_shared)) {
+        if inodes.lag(ino, |lag| lag.must_raise(size, requested, is_shared)) {
             notify.raise_size(ino, size).await;
-            inodes.lag(ino, |lag| lag.raised(size, asked));
+            inodes.lag(ino, |lag| lag.raised(size, requested));
         }
     }
 
-    /// The kernel does not say when it has taken an answer in. Its thread does that first, and does not sleep before.
-    async fn until_taken(&self, ino: Ino, answer: Forced) {
+    /// Waits until the kernel has applied the reply. The kernel does not report that, but the woken thread does it
+    /// first, without sleeping.
+    async fn until_applied(&self, ino: Ino, reply: ForcedReply) {
         let mut ran_before = None;
-        while let Some(answer) = self.0.inodes.lag(ino, |lag| lag.untaken(answer)) {
-            if answer.is_sent {
-                let Some(ran) = procfs::time_if_running(answer.thread) else { return };
-                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= TAKING_IN {
+        while let Some(reply) = self.0.inodes.lag(ino, |lag| lag.unapplied(reply)) {
+            if reply.is_sent {
+                let Some(ran) = procfs::time_if_running(reply.thread) else { return };
+                if ran.saturating_sub(*ran_before.get_or_insert(ran)) >= APPLY_TIME {
                     return;
                 }
             }
-            sleep(TAKING_IN).await;
+            sleep(APPLY_TIME).await;
         }
     }
 
-    /// Another mount has written the file, which is so long now; where that is shorter, the kernel finds out by its next read.
-    /// Goes to its end by itself. What is returned resolves then, or when the kernel has taken too long over this file.
+    /// Refreshes a file that another client has written and that now has this size. If the file has shrunk, the kernel
+    /// notices at its next read. The refresh completes in the background. The returned future resolves then, or when
+    /// the kernel has taken too long for this file.
     pub(crate) fn refresh(&self, ino: Ino, size: u64) -> impl Future<Output = ()> + Send + use<> {
-        let mut all = self.under_way();
+        let mut all = self.in_progress();
         let file = all.entry(ino).or_insert_with(|| {
-            tokio::spawn(self.clone().refresh_while_asked(ino));
-            UnderWay { since: Instant::now(), next: None }
+            tokio::spawn(self.clone().run_refreshes(ino));
+            InProgress { since: Instant::now(), next: None }
         });
         let next = file.next.get_or_insert_with(|| Refresh { size, waiters: watch::Sender::default() });
         next.size = next.size.max(size);
-        let (until, mut over) = (file.since + PATIENCE, next.waiters.subscribe());
-        async move { drop(timeout_at(until, over.changed()).await) }
+        let (until, mut done) = (file.since + REFRESH_TIMEOUT, next.waiters.subscribe());
+        async move { drop(timeout_at(until, done.changed()).await) }
     }
 
-    /// [`PageCache::refresh`] of files whose writers wait for it.
-    pub(crate) async fn called_back(&self, files: &[(Ino, u64)]) {
+    /// Refreshes the files in a callback, whose writers wait for it.
+    pub(crate) async fn refresh_for_callback(&self, files: &[(Ino, u64)]) {
         for (ino, _) in files {
             self.0.inodes.note_shared_write(*ino, SharedWrite::Remote);
         }
         let refreshes: Vec<_> = files.iter().map(|(ino, size)| self.refresh(*ino, *size)).collect();
         for refresh in refreshes {
             let mut refresh = std::pin::pin!(refresh);
-            while timeout(BESIDE_MAPPED, &mut refresh).await.is_err() {
+            while timeout(MAPPED_WRITE_TIMEOUT, &mut refresh).await.is_err() {
                 if Arc::strong_count(&self.0.mapped.0) > 1 {
                     return;
                 }
@@ -134,28 +137,28 @@ impl PageCache {
         }
     }
 
-    async fn refresh_while_asked(self, ino: Ino) {
+    async fn run_refreshes(self, ino: Ino) {
         while let Some(Refresh { size, waiters: _waiters }) = self.take_next(ino) {
-            let asked = self.0.inodes.lag(ino, |lag| {
-                lag.drops_unasked();
+            let requested = self.0.inodes.lag(ino, |lag| {
+                lag.refresh_begins();
                 lag.mark()
             });
-            // First: the last page has zeros where the file has grown.
-            self.forget(ino).await;
-            self.0.inodes.lag(ino, |lag| lag.dropped_unasked(size));
-            self.raise_size(ino, size, asked, true).await;
+            // Drop the pages first, because the last one has zeros where the file has grown.
+            self.invalidate(ino).await;
+            self.0.inodes.lag(ino, |lag| lag.refresh_dropped(size));
+            self.raise_size(ino, size, requested, true).await;
         }
     }
 
     fn take_next(&self, ino: Ino) -> Option<Refresh> {
-        let mut all = self.under_way();
+        let mut all = self.in_progress();
         let next = all.remove(&ino)?.next?;
-        all.insert(ino, UnderWay { since: Instant::now(), next: None });
+        all.insert(ino, InProgress { since: Instant::now(), next: None });
         Some(next)
     }
 
-    fn under_way(&self) -> MutexGuard<'_, HashMap<Ino, UnderWay>> {
-        self.0.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+    fn in_progress(&self) -> MutexGuard<'_, HashMap<Ino, InProgress>> {
+        self.0.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -174,11 +177,11 @@ mod tests {
     const HELD: Ino = Ino(7);
     const FREE: Ino = Ino(8);
 
-    /// Keeps the pages of [`HELD`] until it is let go, and says which sizes it is told.
+    /// Blocks the invalidation of [`HELD`] until it is released, and reports each raised size.
     struct Fake(Mutex<mpsc::Receiver<()>>, UnboundedSender<(Ino, u64)>);
 
     impl KernelCache for Fake {
-        fn forget_pages(&self, ino: Ino) -> io::Result<()> {
+        fn invalidate_pages(&self, ino: Ino) -> io::Result<()> {
             if ino == HELD {
                 self.0.lock().unwrap().recv().unwrap_err();
             }
@@ -191,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_that_are_held_keep_writers_waiting_once_and_no_other_file() {
+    async fn locked_pages_delay_writers_once_and_do_not_block_other_files() {
         let (inodes, (notify, jobs)) = (Arc::new(Inodes::new()), notify::channel());
         let ((holder, held), (raised, mut sizes)) = (mpsc::channel(), unbounded_channel());
         jobs.serve(Fake(Mutex::new(held), raised)).unwrap();
@@ -200,10 +203,10 @@ mod tests {
         }
         let (pages, began) = (PageCache::new(&inodes, notify), Instant::now());
         for size in 1..=20 {
-            pages.called_back(&[(HELD, size)]).await;
+            pages.refresh_for_callback(&[(HELD, size)]).await;
         }
-        assert!((PATIENCE..10 * PATIENCE).contains(&began.elapsed()), "{:?}", began.elapsed());
-        pages.called_back(&[(FREE, 5)]).await;
+        assert!((REFRESH_TIMEOUT..10 * REFRESH_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
+        pages.refresh_for_callback(&[(FREE, 5)]).await;
         assert_eq!(sizes.try_recv(), Ok((FREE, 5)));
         drop(holder);
         assert_eq!([sizes.recv().await, sizes.recv().await], [Some((HELD, 1)), Some((HELD, 20))]);

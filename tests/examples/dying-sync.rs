@@ -1,5 +1,5 @@
-//! Why power cuts do not count a sync that returns while a filesystem is being shut down: nothing of dfs runs here, four
-//! threads write and fdatasync, and after a mount some of what was acknowledged is not there.
+//! Shows why the power cut tests ignore a sync that returns while its filesystem is being shut down. No dfs code runs
+//! here: four threads write and fdatasync, and some acknowledged data is missing after the next mount.
 //!
 //! `cargo run --release -p dfs-tests --example dying-sync -- ext4 25`, as root.
 
@@ -18,8 +18,8 @@ const THREADS: u64 = 4;
 const BLOCK: u64 = 8192;
 const BLOCKS: u64 = 4096;
 
-/// Where the write of that number goes: each to a place that was never written.
-const fn place(number: u64) -> u64 {
+/// Returns the offset of a write. Each write goes to a block that was never written.
+const fn offset_of(number: u64) -> u64 {
     number * 1531 % BLOCKS * BLOCK
 }
 
@@ -27,13 +27,14 @@ fn bytes(number: u64) -> Vec<u8> {
     (0..BLOCK / 8).flat_map(|_| (number + 1).to_le_bytes()).collect()
 }
 
-/// Writes and syncs until that fails: how many syncs were acknowledged before the end began, and how many in all.
+/// Writes and syncs until a call fails. Returns the number of syncs acknowledged before the shutdown began, and in
+/// total.
 fn work(path: &Path, dying: &AtomicBool) -> (u64, u64) {
-    let made = File::options().write(true).create_new(true).open(path);
-    let Ok(file) = made.and_then(|file| file.sync_all().map(|()| file)) else { return (0, 0) };
+    let created = File::options().write(true).create_new(true).open(path);
+    let Ok(file) = created.and_then(|file| file.sync_all().map(|()| file)) else { return (0, 0) };
     let mut before = 0;
     for number in 0..BLOCKS {
-        if file.write_all_at(&bytes(number), place(number)).and_then(|()| file.sync_data()).is_err() {
+        if file.write_all_at(&bytes(number), offset_of(number)).and_then(|()| file.sync_data()).is_err() {
             return (before, number);
         }
         if !dying.load(Ordering::SeqCst) {
@@ -74,7 +75,7 @@ fn main() -> anyhow::Result<()> {
             let lost = |number: u64| {
                 let mut found = vec![0; usize::try_from(BLOCK).unwrap_or(0)];
                 let read =
-                    file.as_ref().is_ok_and(|file| file.read_exact_at(&mut found, place(number)).is_ok());
+                    file.as_ref().is_ok_and(|file| file.read_exact_at(&mut found, offset_of(number)).is_ok());
                 !read || found != bytes(number)
             };
             early += before;

@@ -1,8 +1,7 @@
-//! Tests of the whole: a reference model, a whole-cluster simulator, and clusters of real processes.
+//! The harness for system tests: reference models, a whole-cluster simulator, and clusters of real processes.
 
 pub mod cluster;
 pub mod admin;
-pub mod browser;
 pub mod late;
 pub mod model;
 pub mod real;

@@ -9,8 +9,8 @@ use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
-/// Chunks watched at once.
-const WATCHED: usize = 512;
+/// Most chunks tracked at once.
+const TRACKED_MAX: usize = 512;
 /// A rate halves in this time without requests.
 const HALF_LIFE_US: f64 = 10_000_000.0;
 /// Bytes that cost as much as a request.
@@ -22,21 +22,21 @@ const REPORTED_READ_MILLI: u64 = 1_000;
 /// A rate over a shorter period would exaggerate a burst.
 const PERIOD_MIN_MS: u64 = 500;
 
-/// A chunk that has this part of all reads here is why the server is busy.
-const MUCH_READ: f64 = 16.0;
+/// A chunk counts as a cause of the server's load if it has at least one in this many of all reads.
+const HOT_SHARE: f64 = 16.0;
 
-/// Half-lives after which the scale is brought back to one: far below what a float can hold.
+/// Half-lives after which the scale is reset to one, long before a float would overflow.
 const RESCALE: f64 = 64.0;
 
-/// Costs are kept as if everything had happened at `base`: instead of the old ones decaying, new ones count
-/// for more, by the scale of their time. So they compare without arithmetic.
+/// The sketch. Costs are stored relative to `base`: instead of decaying old costs, it scales new ones up by their time.
+/// Stored costs are therefore directly comparable.
 #[derive(Debug, Default)]
 pub(crate) struct Heat {
     base: Micros,
     reported: Micros,
     chunks: BTreeMap<ChunkId, Cost>,
-    /// The same chunks by their cost, so that the coldest is found without looking at all: every first write
-    /// of a small file replaces it.
+    /// The same chunks ordered by cost, to find the coldest without a scan. Every first write of a small file replaces
+    /// it.
     coldest: BTreeSet<(u64, ChunkId)>,
 }
 
@@ -52,7 +52,7 @@ struct Cost {
     written: bool,
 }
 
-/// Which of the two costs a request adds to.
+/// The cost that a request adds to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     Read,
@@ -64,7 +64,7 @@ impl Cost {
         self.read + self.write
     }
 
-    /// Compares as the total does, which is never negative.
+    /// Returns a key that sorts like the total, which is never negative.
     fn order(self) -> u64 {
         self.total().to_bits()
     }
@@ -72,9 +72,9 @@ impl Cost {
 
 impl Heat {
     /// Adds one request for `bytes` of a chunk.
-    pub(crate) fn note(&mut self, now: Micros, chunk: ChunkId, access: Access, bytes: u32) {
+    pub(crate) fn record(&mut self, now: Micros, chunk: ChunkId, access: Access, bytes: u32) {
         let scale = self.scale(now);
-        if !self.chunks.contains_key(&chunk) && self.chunks.len() >= WATCHED {
+        if !self.chunks.contains_key(&chunk) && self.chunks.len() >= TRACKED_MAX {
             self.replace_coldest(chunk);
         }
         let cost = self.chunks.entry(chunk).or_default();
@@ -94,7 +94,7 @@ impl Heat {
         self.coldest.insert((cost.order(), chunk));
     }
 
-    /// What a unit counts for now.
+    /// Returns the current weight of one cost unit.
     fn scale(&mut self, now: Micros) -> f64 {
         let half_lives = half_lives(self.base, now);
         if half_lives < RESCALE {
@@ -115,7 +115,7 @@ impl Heat {
         self.coldest = self.chunks.iter().map(|(&chunk, cost)| (cost.order(), chunk)).collect();
     }
 
-    /// The newcomer inherits the coldest one's cost: an over-estimate, so a hot chunk is never missed.
+    /// Replaces the coldest chunk. The new one inherits its cost, which overestimates, so a hot chunk is never missed.
     fn replace_coldest(&mut self, chunk: ChunkId) {
         let Some((order, coldest)) = self.coldest.pop_first() else { return };
         if let Some(cost) = self.chunks.remove(&coldest) {
@@ -124,13 +124,13 @@ impl Heat {
         }
     }
 
-    /// Whether a good part of what is read here is read of this chunk.
-    pub(crate) fn is_much_read(&self, chunk: ChunkId) -> bool {
+    /// Returns whether the chunk has a large share of this server's reads.
+    pub(crate) fn is_read_hot(&self, chunk: ChunkId) -> bool {
         let all: f64 = self.chunks.values().map(|cost| cost.read).sum();
-        self.chunks.get(&chunk).is_some_and(|cost| cost.read > 0.0 && cost.read * MUCH_READ >= all)
+        self.chunks.get(&chunk).is_some_and(|cost| cost.read > 0.0 && cost.read * HOT_SHARE >= all)
     }
 
-    pub(crate) fn forget(&mut self, chunk: ChunkId) {
+    pub(crate) fn remove(&mut self, chunk: ChunkId) {
         if let Some(cost) = self.chunks.remove(&chunk) {
             self.coldest.remove(&(cost.order(), chunk));
         }
@@ -139,7 +139,7 @@ impl Heat {
     /// Returns the `most` busiest chunks, busiest first, followed by all others that a threshold could apply to.
     pub(crate) fn hottest(&mut self, now: Micros, most: usize) -> Vec<ChunkHeat> {
         let scale = self.scale(now);
-        // Below a thousandth of a request a second nothing is learned from it.
+        // Rates below 0.001 requests per second carry no information.
         self.chunks.retain(|_, cost| milli_rate(cost.total() / scale) > 0);
         self.sort();
         let mut hot: Vec<ChunkHeat> = self
@@ -177,13 +177,13 @@ impl Heat {
 }
 
 fn half_lives(from: Micros, to: Micros) -> f64 {
-    // A rate is a measure, not a count: rounding to 53 bits is nothing.
+    // Rates are estimates, so rounding to 53 bits does not matter.
     #[expect(clippy::cast_precision_loss, reason = "see above")]
     let since = to.0.saturating_sub(from.0) as f64;
     since / HALF_LIFE_US
 }
 
-/// Thousandths of a unit a second: the decayed cost times ln 2 over the half-life.
+/// Converts a decayed cost to thousandths of a unit per second: the cost times ln 2, divided by the half-life.
 fn milli_rate(cost: f64) -> u64 {
     let rate = cost * std::f64::consts::LN_2 / (HALF_LIFE_US / 1e6) * 1000.0;
     #[expect(
@@ -200,11 +200,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_rate_shows_and_decays() {
+    fn steady_rate_is_reported_and_decays() {
         let mut heat = Heat::default();
         // 100 requests a second of 64 KiB: 200 units a second, for a minute.
         for i in 0..6000u64 {
-            heat.note(Micros(i * 10_000), ChunkId(1), Access::Read, 64 << 10);
+            heat.record(Micros(i * 10_000), ChunkId(1), Access::Read, 64 << 10);
         }
         let now = Micros(60_000_000);
         let hot = heat.hottest(now, 10);
@@ -216,8 +216,8 @@ mod tests {
     #[test]
     fn details_count_requests_and_report_a_write_once() {
         let mut heat = Heat::default();
-        heat.note(Micros(0), ChunkId(1), Access::Read, 1 << 20);
-        heat.note(Micros(0), ChunkId(1), Access::Write, 1);
+        heat.record(Micros(0), ChunkId(1), Access::Read, 1 << 20);
+        heat.record(Micros(0), ChunkId(1), Access::Write, 1);
         let hot = heat.hottest(Micros(0), 0);
         assert_eq!(hot[0].read_milli, 1178);
         assert_eq!(
@@ -228,27 +228,27 @@ mod tests {
     }
 
     #[test]
-    fn one_of_many_is_not_much_read() {
+    fn chunk_is_read_hot_only_with_a_large_share_of_reads() {
         let mut heat = Heat::default();
         for i in 0..1000u64 {
-            heat.note(Micros(i), ChunkId(i % 40), Access::Read, 1 << 20);
+            heat.record(Micros(i), ChunkId(i % 40), Access::Read, 1 << 20);
         }
-        heat.note(Micros(1000), ChunkId(50), Access::Write, 1 << 30);
-        assert!([1, 50, 99].iter().all(|chunk| !heat.is_much_read(ChunkId(*chunk))));
+        heat.record(Micros(1000), ChunkId(50), Access::Write, 1 << 30);
+        assert!([1, 50, 99].iter().all(|chunk| !heat.is_read_hot(ChunkId(*chunk))));
         for i in 0..100u64 {
-            heat.note(Micros(1000 + i), ChunkId(1), Access::Read, 1 << 20);
+            heat.record(Micros(1000 + i), ChunkId(1), Access::Read, 1 << 20);
         }
-        assert!(heat.is_much_read(ChunkId(1)) && !heat.is_much_read(ChunkId(2)));
+        assert!(heat.is_read_hot(ChunkId(1)) && !heat.is_read_hot(ChunkId(2)));
     }
 
     #[test]
-    fn memory_is_bounded_and_the_hot_one_stays() {
+    fn memory_is_bounded_and_hot_chunk_is_retained() {
         let mut heat = Heat::default();
         for i in 0..5000u64 {
-            heat.note(Micros(i), ChunkId(7), Access::Write, 0);
-            heat.note(Micros(i), ChunkId(100 + i), Access::Read, 0);
+            heat.record(Micros(i), ChunkId(7), Access::Write, 0);
+            heat.record(Micros(i), ChunkId(100 + i), Access::Read, 0);
         }
-        assert!(heat.chunks.len() <= WATCHED);
+        assert!(heat.chunks.len() <= TRACKED_MAX);
         assert_eq!(heat.chunks.len(), heat.coldest.len());
         assert_eq!(heat.hottest(Micros(5000), 1)[0].chunk, ChunkId(7));
     }

@@ -4,7 +4,7 @@
 //! table and the state machines of backfill, repair and comparison have private fields. The table keeps idle replicas
 //! packed ([`map`]). May use `node` and the layers below it.
 //!
-//! A replica's version and configuration never decrease (I2). Only a replica in [`Standing::Active`] serves.
+//! A replica's version and configuration never decrease (I2). Only a replica in [`MemberState::Active`] serves.
 
 pub(super) mod table;
 pub(super) mod primary_state;
@@ -34,44 +34,44 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
 use crate::core::io::{CallToken, DiskIx, FencedReplica, FoundReplica, ReplicaHeader};
 use crate::core::replica::blocks::{Begun, Blocks};
 use crate::core::replica::dedup::OpTable;
-use crate::core::replica::primary_state::Lead;
-use crate::core::replica::pull::Filling;
+use crate::core::replica::primary_state::PrimaryState;
+use crate::core::replica::pull::LearnerState;
 use crate::core::replica::seq_window::SeqWindow;
 
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) chunk: ChunkId,
-    /// Where the file is, or will be once the first write makes it.
+    /// The disk that has the file, or will have it after the first write.
     pub(crate) disk: DiskIx,
-    /// Whether the file is there.
-    pub(crate) made: bool,
+    /// The file exists.
+    pub(crate) has_file: bool,
     pub(crate) version: ChunkVersion,
     pub(crate) config: ConfigNum,
     pub(crate) open_num: OpenNum,
-    /// Nothing is written under `open_num` any more.
-    pub(crate) closed: bool,
-    /// The term of the master that had it closed.
-    pub(crate) closed_in: Term,
-    /// What the bytes of a clean close under `open_num` hash to; the header on the disk says it too.
+    /// Write epoch `open_num` accepts no more writes.
+    pub(crate) finalized: bool,
+    /// The term of the master that finalized it.
+    pub(crate) finalized_in: Term,
+    /// The digest from the finalization of `open_num`. The header on disk has it too.
     pub(crate) digest: Option<u128>,
-    /// The header on the disk is of an earlier opening: the next write replaces it.
+    /// The header on disk has an earlier write epoch, so the next write must replace it.
     pub(crate) header_due: bool,
-    /// The last version whose recovery may have lost what was not synced.
+    /// The last version whose recovery may have lost unsynced writes.
     pub(crate) lossy: ChunkVersion,
     pub(crate) size_epoch: SizeEpoch,
-    /// `size_epoch` of before a cut whose zeros are not here yet.
-    pub(crate) uncut: Option<SizeEpoch>,
+    /// The previous `size_epoch`, while a truncation has not been applied locally yet.
+    pub(crate) epoch_before_truncation: Option<SizeEpoch>,
     pub(crate) ino: Ino,
     pub(crate) index: ChunkIndex,
-    /// What the file that is still to be made keeps of the file that it is a part of.
+    /// The back-reference to store when the file is created.
     pub(crate) note: Option<Box<FileNote>>,
-    /// The config's members, primary first; empty until a config is known.
+    /// The configuration's members, primary first. Empty until a configuration is known.
     pub(crate) members: Vec<Member>,
     pub(crate) origin: Origin,
-    pub(crate) standing: Standing,
-    /// It has left `version` for this config: no confirmation of one before counts.
+    pub(crate) state: MemberState,
+    /// The configuration for which it withdrew from `version`. Confirmations of earlier ones are ignored.
     pub(crate) withdrawn: ConfigNum,
-    /// Not filled to the end: no member's copy, whatever it holds.
+    /// Its backfill is incomplete, so it does not count as a member's replica, whatever it holds.
     pub(crate) learner: bool,
     /// A backfill reached the digest comparison or failed to compare. If it ended unpromoted, this file may be the cause.
     pub(crate) suspect_base: bool,
@@ -81,50 +81,51 @@ pub(crate) struct Replica {
     /// Every write up to here is on all members.
     pub(crate) committed: Seq,
     pub(crate) ops: OpTable,
-    /// Applied or being applied, not known to be on all members. A primary needs none: its locks say it.
+    /// Writes that are applied or in flight, but not known to be on all members. A primary uses its locks instead.
     pub(crate) pending: Vec<(Seq, Blocks)>,
-    /// FORWARDs that the disk has now.
+    /// FORWARDs in flight on the disk.
     pub(crate) applying: Vec<Applying>,
     pub(crate) begun: Begun,
-    /// Disk operations under way.
+    /// Disk operations in flight.
     pub(crate) disk_ops: u32,
-    pub(crate) lead: Option<Box<Lead>>,
-    /// What a learner has under way.
-    pub(crate) filling: Option<Box<Filling>>,
+    pub(crate) primary: Option<Box<PrimaryState>>,
+    /// A learner's work in progress.
+    pub(crate) learner_state: Option<Box<LearnerState>>,
 }
 
-/// What is known about the bytes' history.
+/// The history of a replica's data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
-    /// This process has held it since it joined its config or made it.
+    /// This process has held it since it was created or joined its configuration.
     Held,
     /// It was on the disk when this process started.
     Found {
         same_kernel: bool,
-        /// What it holds, once all its blocks were compared with their checksums.
+        /// Its summary, once all its blocks have been verified against their checksums.
         verified: Option<FencedReplica>,
     },
 }
 
-/// Where the replica stands.
+/// A replica's membership state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
-    /// On the disk, never confirmed for this boot.
+pub(crate) enum MemberState {
+    /// Found on disk, and never confirmed for this incarnation.
     Unconfirmed,
-    /// Was confirmed for this boot, but by an earlier registration: takes forwards, serves nothing.
-    Unsure,
+    /// Confirmed for this incarnation, but under an earlier registration. It applies forwarded writes and serves no
+    /// clients.
+    Reconfirming,
     Active,
-    /// Being filled by its primary.
+    /// Being backfilled by its primary.
     Learner,
-    /// Refuses everything below its version until an Active comes.
+    /// Refuses all requests below its fence's version until an `Active` event arrives.
     Fenced,
-    /// The config goes on without this server.
+    /// The configuration excludes this server.
     Removed,
-    /// Its disk failed it.
+    /// A disk error took it out of service.
     Failed,
 }
 
-/// A FORWARD that the disk has; who sent it again meanwhile is answered with the first.
+/// A FORWARD in flight on the disk. Its duplicates get the same reply.
 #[derive(Debug)]
 pub(crate) struct Applying {
     pub(crate) seq: Seq,
@@ -135,46 +136,46 @@ impl Replica {
     pub(crate) fn found(found: &FoundReplica) -> Replica {
         Replica {
             disk: found.disk,
-            made: true,
+            has_file: true,
             version: found.version,
             config: found.config,
             open_num: found.open_num,
-            closed: found.closed.is_some(),
-            closed_in: Term(0),
-            digest: found.closed,
+            finalized: found.finalized.is_some(),
+            finalized_in: Term(0),
+            digest: found.finalized,
             size_epoch: found.size_epoch,
             ino: found.ino,
             index: found.index,
             origin: Origin::Found { same_kernel: found.same_kernel, verified: None },
             learner: found.learner,
-            standing: if found.failed { Standing::Failed } else { Standing::Unconfirmed },
+            state: if found.failed { MemberState::Failed } else { MemberState::Unconfirmed },
             applied: SeqWindow::starting_at(found.synced),
             ..Replica::empty(found.chunk, found.disk)
         }
     }
 
-    /// A replica without a file, of no config.
+    /// Creates a replica without a file or a configuration.
     pub(crate) fn empty(chunk: ChunkId, disk: DiskIx) -> Replica {
         Replica {
             chunk,
             disk,
-            made: false,
+            has_file: false,
             version: ChunkVersion(0),
             config: ConfigNum(0),
             open_num: OpenNum(0),
-            closed: false,
-            closed_in: Term(0),
+            finalized: false,
+            finalized_in: Term(0),
             digest: None,
             header_due: false,
             lossy: ChunkVersion(0),
             size_epoch: SizeEpoch(0),
-            uncut: None,
+            epoch_before_truncation: None,
             ino: Ino(0),
             index: ChunkIndex(0),
             note: None,
             members: Vec::new(),
             origin: Origin::Held,
-            standing: Standing::Unconfirmed,
+            state: MemberState::Unconfirmed,
             withdrawn: ConfigNum(0),
             learner: false,
             suspect_base: false,
@@ -186,8 +187,8 @@ impl Replica {
             applying: Vec::new(),
             begun: Begun::default(),
             disk_ops: 0,
-            lead: None,
-            filling: None,
+            primary: None,
+            learner_state: None,
         }
     }
 
@@ -197,7 +198,7 @@ impl Replica {
             version: self.version,
             config: self.config,
             open_num: self.open_num,
-            size_epoch: self.cut_to(),
+            size_epoch: self.applied_size_epoch(),
             ino: self.ino,
             index: self.index,
             learner: self.learner,
@@ -207,43 +208,69 @@ impl Replica {
         }
     }
 
-    /// The epoch of the last cut whose zeros are here.
-    pub(crate) fn cut_to(&self) -> SizeEpoch {
-        self.uncut.unwrap_or(self.size_epoch)
-    }
-
-    /// The zeros of a cut are here. Nobody reads any more under the size of before, and should this be the primary next,
-    /// nobody writes under it, and what is asked for again was before the cut.
-    pub(crate) fn was_cut(&mut self, to: SizeEpoch) {
-        self.size_epoch = self.size_epoch.max(to);
-        if to == self.size_epoch {
-            self.uncut = None;
+    /// Returns a FORWARD with this replica's file slot and epochs, and without ranges or a client operation.
+    pub(crate) fn forward_meta(&self, kind: ForwardKind, seq: Seq) -> ForwardMeta {
+        ForwardMeta {
+            kind,
+            chunk: self.chunk,
+            session: SessionId(0),
+            ino: self.ino,
+            index: self.index,
+            op: OpId(0),
+            done: OpId(0),
+            seq,
+            committed: Seq(0),
+            to: BootId(0),
+            version: self.version,
+            config: self.config,
+            open_num: self.open_num,
+            size_epoch: self.size_epoch,
+            ranges: Vec::new(),
+            crcs: Vec::new(),
+            create: Vec::new(),
+            note: None,
+            given: Given::default(),
         }
     }
 
-    /// The header that the next write has to bring to the disk first.
-    pub(crate) fn due_header(&self) -> Option<ReplicaHeader> {
-        (!self.made || self.header_due).then(|| self.header())
+    /// Returns the size epoch of the last truncation that was applied locally.
+    pub(crate) fn applied_size_epoch(&self) -> SizeEpoch {
+        self.epoch_before_truncation.unwrap_or(self.size_epoch)
     }
 
-    /// A write brought the file, or the header of another opening, to the disk.
-    pub(crate) fn is_on_disk(&mut self) {
-        (self.made, self.header_due) = (true, false);
+    /// Records that a truncation was applied locally. Reads under the previous size are refused from now on. If this
+    /// replica becomes the primary, it also refuses such writes, and knows that a retried write preceded the
+    /// truncation.
+    pub(crate) fn record_truncation(&mut self, to: SizeEpoch) {
+        self.size_epoch = self.size_epoch.max(to);
+        if to == self.size_epoch {
+            self.epoch_before_truncation = None;
+        }
+    }
+
+    /// Returns the header that the next write must store first, if any.
+    pub(crate) fn due_header(&self) -> Option<ReplicaHeader> {
+        (!self.has_file || self.header_due).then(|| self.header())
+    }
+
+    /// Records that a write has created the file or stored the header of a new write epoch.
+    pub(crate) fn mark_on_disk(&mut self) {
+        (self.has_file, self.header_due) = (true, false);
         self.note = None;
     }
 
-    /// Begins another opening, if it is one.
+    /// Starts write epoch `open_num`, if it is newer than the current one.
     pub(crate) fn reopen(&mut self, open_num: OpenNum) {
         if open_num > self.open_num {
             self.open_num = open_num;
-            (self.closed, self.digest) = (false, None);
-            self.header_due = self.made;
+            (self.finalized, self.digest) = (false, None);
+            self.header_due = self.has_file;
         }
     }
 
-    /// Whether writes of that opening are over.
-    pub(crate) fn is_over(&self, open_num: OpenNum) -> bool {
-        open_num < self.open_num || (self.closed && open_num == self.open_num)
+    /// Returns whether that write epoch has ended.
+    pub(crate) fn is_epoch_ended(&self, open_num: OpenNum) -> bool {
+        open_num < self.open_num || (self.finalized && open_num == self.open_num)
     }
 
     pub(crate) fn class(&self) -> ReplicaClass {
@@ -254,17 +281,17 @@ impl Replica {
         }
     }
 
-    /// Whether a fence has to know first which of its blocks are whole.
+    /// Returns whether a fence must first verify the replica's blocks.
     pub(crate) fn is_unverified(&self) -> bool {
-        self.standing == Standing::Fenced && matches!(self.origin, Origin::Found { verified: None, .. })
+        self.state == MemberState::Fenced && matches!(self.origin, Origin::Found { verified: None, .. })
     }
 
     pub(crate) fn verified(&self) -> Option<FencedReplica> {
         if let Origin::Found { verified, .. } = self.origin { verified } else { None }
     }
 
-    /// Remembers what the comparison came to; `None` when its blocks have changed since.
-    pub(crate) fn keep_verified(&mut self, held: Option<FencedReplica>) {
+    /// Caches the result of a verification. `None` clears it after the blocks have changed.
+    pub(crate) fn set_verified(&mut self, held: Option<FencedReplica>) {
         if let Origin::Found { verified, .. } = &mut self.origin {
             *verified = held;
         }
@@ -274,20 +301,22 @@ impl Replica {
         self.members.first().is_some_and(|first| first.server == me)
     }
 
-    /// Whether it takes part in writes of `version`: confirmed for it in this process.
+    /// Returns whether the replica takes part in writes of `version`, which needs a confirmation in this process.
     pub(crate) fn takes_part(&self) -> bool {
-        match self.standing {
-            Standing::Active | Standing::Unsure | Standing::Learner => true,
-            Standing::Unconfirmed | Standing::Fenced | Standing::Removed | Standing::Failed => false,
+        match self.state {
+            MemberState::Active | MemberState::Reconfirming | MemberState::Learner => true,
+            MemberState::Unconfirmed | MemberState::Fenced | MemberState::Removed | MemberState::Failed => {
+                false
+            }
         }
     }
 
-    /// Who has to have what is acknowledged or synced, besides the members.
+    /// Returns the learner that must have every acknowledged or synced write, like a member.
     pub(crate) fn mandatory_learner(&self) -> Option<Member> {
-        self.lead.as_ref()?.fills.iter().find_map(|fill| fill.mandatory())
+        self.primary.as_ref()?.backfills.iter().find_map(|backfill| backfill.mandatory())
     }
 
-    /// Every write up to `committed` is on all members: its blocks are pending no longer.
+    /// Records that every write up to `committed` is on all members, so its blocks are no longer pending.
     pub(crate) fn commit(&mut self, committed: Seq) {
         if committed > self.committed {
             self.committed = committed;
@@ -299,28 +328,31 @@ impl Replica {
         self.pending.iter().any(|(_, pending)| pending.overlaps(blocks))
     }
 
-    /// Takes the numbers of a config that the master confirmed. An unclean change (a higher version) starts
-    /// from what the recovery's base had; a clean one keeps what is here. So does the confirmation of a closed
-    /// replica that was found on the disk: it has all that was ever written, up to its synced number.
+    /// Adopts a configuration that the master has confirmed.
+    ///
+    /// An unclean change (a higher version) starts from the state of the recovery's base. A clean change keeps the
+    /// local state. So does the confirmation of a finalized replica found on disk, which has every write up to its
+    /// synced sequence number.
     pub(crate) fn adopt(&mut self, config: &ActiveConfig, term: Term) {
         let unclean = config.version > self.version
-            || self.standing == Standing::Fenced
-            || (self.standing == Standing::Unconfirmed && !config.closed);
+            || self.state == MemberState::Fenced
+            || (self.state == MemberState::Unconfirmed && !config.closed);
         self.version = config.version;
         self.config = config.config;
         self.reopen(config.open_num);
-        // A master that had it closed lets nobody write under that opening. So what it says of before came late: without its
-        // digest the replica could not be copied.
-        let stays_closed = !unclean && self.digest.is_some() && self.closed && self.closed_in == term;
-        if config.open_num == self.open_num && !stays_closed {
-            self.closed = config.closed;
+        // The master that finalized the replica allows no more writes in that epoch, so a configuration that says
+        // otherwise is late. Without its digest, the replica could not be cloned.
+        let stays_finalized =
+            !unclean && self.digest.is_some() && self.finalized && self.finalized_in == term;
+        if config.open_num == self.open_num && !stays_finalized {
+            self.finalized = config.closed;
         }
-        if !self.closed {
+        if !self.finalized {
             self.digest = None;
         }
         self.lossy = self.lossy.max(config.lossy);
-        if !self.made {
-            // Of a replica with bytes, only a zeroing raises it: it says which one was applied here.
+        if !self.has_file {
+            // Once a replica has data, only an applied truncation raises its size epoch.
             self.size_epoch = config.size_epoch;
         }
         self.ino = config.ino;
@@ -332,10 +364,10 @@ impl Replica {
             self.applied = SeqWindow::starting_at(config.seq);
             self.committed = config.seq;
             self.pending.clear();
-        } else if self.standing == Standing::Unconfirmed {
+        } else if self.state == MemberState::Unconfirmed {
             self.committed = self.applied.highest();
         }
-        self.standing = Standing::Active;
+        self.state = MemberState::Active;
         self.withdrawn = ConfigNum(0);
         self.learner = false;
         self.origin = Origin::Held;
@@ -343,46 +375,45 @@ impl Replica {
 }
 
 /// Checks that the replica serves clients at `version`.
-pub(crate) fn check_standing(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
-    match replica.standing {
-        Standing::Active if replica.version == version => Ok(()),
-        Standing::Active if replica.version > version => Err(Status::WrongChunkVersion),
-        // The master knows a newer config than we were told of; it is on its way.
-        Standing::Active => Err(Status::Recovering),
-        Standing::Fenced => Err(Status::Recovering),
-        Standing::Removed => Err(Status::WrongChunkVersion),
-        Standing::Unconfirmed | Standing::Unsure | Standing::Learner | Standing::Failed => {
+pub(crate) fn check_serving(replica: &Replica, version: ChunkVersion) -> Result<(), Status> {
+    match replica.state {
+        MemberState::Active if replica.version == version => Ok(()),
+        MemberState::Active if replica.version > version => Err(Status::WrongChunkVersion),
+        // The master has a newer configuration, which is on its way.
+        MemberState::Active => Err(Status::Recovering),
+        MemberState::Fenced => Err(Status::Recovering),
+        MemberState::Removed => Err(Status::WrongChunkVersion),
+        MemberState::Unconfirmed | MemberState::Reconfirming | MemberState::Learner | MemberState::Failed => {
             Err(Status::NotServing)
         }
     }
 }
 
+/// Checks that the replica serves `version` as its primary, and has `config` or a newer configuration.
+pub(crate) fn check_primary(
+    replica: &Replica,
+    me: ServerNum,
+    version: ChunkVersion,
+    config: ConfigNum,
+) -> Result<(), Status> {
+    check_serving(replica, version)?;
+    if !replica.is_primary(me) {
+        return Err(Status::Redirect);
+    }
+    if config > replica.config {
+        // A change must reach the members of the newest configuration.
+        return Err(Status::Recovering);
+    }
+    Ok(())
+}
+
 /// Returns the FORWARD that backfill and repair messages are built from. If `record` is set, the message carries that
 /// entry of the op table, with its size epoch in `done`.
-pub(crate) fn opening(replica: &Replica, record: Option<OpRecord>) -> ForwardMeta {
-    let last = replica.lead.as_ref().map_or(replica.applied.highest(), |lead| lead.last);
+pub(crate) fn base_forward(replica: &Replica, record: Option<OpRecord>) -> ForwardMeta {
+    let last = replica.primary.as_ref().map_or(replica.applied.highest(), |primary| primary.last);
     let (session, op, done, seq) = record.map_or((SessionId(0), OpId(0), OpId(0), last), |record| {
         (record.session, record.op, OpId(record.size_epoch.0.into()), record.seq)
     });
-    ForwardMeta {
-        kind: ForwardKind::Zero,
-        chunk: replica.chunk,
-        session,
-        ino: replica.ino,
-        index: replica.index,
-        op,
-        done,
-        seq,
-        committed: Seq(0),
-        to: BootId(0),
-        version: replica.version,
-        config: replica.config,
-        open_num: replica.open_num,
-        size_epoch: replica.size_epoch,
-        ranges: vec![Range { offset: 0, len: BLOCK_SIZE }],
-        crcs: Vec::new(),
-        create: Vec::new(),
-        note: None,
-        given: Given::default(),
-    }
+    let ranges = vec![Range { offset: 0, len: BLOCK_SIZE }];
+    ForwardMeta { session, op, done, ranges, ..replica.forward_meta(ForwardKind::Zero, seq) }
 }

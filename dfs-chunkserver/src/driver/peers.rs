@@ -22,39 +22,39 @@ use dfs_proto::status::Status;
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
-use crate::core::io::PeerAnswer;
+use crate::core::io::PeerReply;
 use crate::core::relay::SOURCE_LIMIT_MS;
 
-/// How long a member may take for a FORWARD or a sync (the I/O deadline of one try).
+/// The deadline for one attempt of a FORWARD or a sync.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Time limit for a learner to fetch a part. It is only a backstop: the learner replies once its sources stop making
 /// progress, and no write waits for it.
 const PULL_LIMIT: Duration = Duration::from_secs(120);
 const DIAL_LIMIT: Duration = Duration::from_secs(2);
-/// How long the master may take to tell of a server that has joined since the table was fetched.
+/// How long to wait for a new table that lists a recently joined server.
 const TABLE_LIMIT: Duration = Duration::from_secs(1);
-const DOUBT_AGAIN_US: u64 = 1_000_000;
-/// `word0` of a FORWARD_SYNC whose answer shall carry the chunk's digest in its first two words.
+const REFETCH_PAUSE_US: u64 = 1_000_000;
+/// `word0` of a FORWARD_SYNC whose reply must carry the chunk's digest in its first two words.
 pub(crate) const WITH_DIGEST: u64 = 1;
 
-/// The table and the connections.
+/// The table of server addresses, and the connection pool.
 #[derive(Debug)]
 pub(crate) struct Peers {
     pool: Pool,
     resolver: Resolver,
     os_boot: OsBootId,
     addrs: watch::Sender<BTreeMap<ServerNum, Addrs>>,
-    /// Someone was not found.
+    /// Requests a new table, because a server was unknown or unreachable.
     pub(crate) stale: Notify,
-    /// When the table was last doubted because of an answer.
-    doubted: AtomicU64,
+    /// When a reply last caused such a request.
+    suspected: AtomicU64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Addrs {
-    /// Only for a process under the same kernel.
+    /// Set only for a server under the same kernel.
     unix: Option<PeerAddr>,
-    /// As advertised: it may be a name.
+    /// The advertised address, which may be a host name.
     tcp: Arc<str>,
 }
 
@@ -65,16 +65,16 @@ struct Unreachable {
     why: String,
 }
 
-/// A member's blocks, if what came is whole.
-fn stock_of(frame: &Frame) -> PeerAnswer {
+/// Decodes the reply to a fetch, and checks that it is complete.
+fn repair_data_of(frame: &Frame) -> PeerReply {
     match entries_from_bytes(&frame.meta, frame.payload.len()) {
-        Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
-        None => PeerAnswer::Refused(Status::Malformed),
+        Some(entries) => PeerReply::RepairData { entries, data: frame.payload.clone() },
+        None => PeerReply::Refused(Status::Malformed),
     }
 }
 
 impl Peers {
-    /// No peer is known yet.
+    /// Creates an empty table.
     #[must_use]
     pub(crate) fn new(hello: Hello, handler: Arc<dyn Handler>, os_boot: OsBootId) -> Peers {
         let pool = Pool::new(hello, handler, DIAL_LIMIT);
@@ -84,16 +84,16 @@ impl Peers {
             os_boot,
             addrs: watch::Sender::default(),
             stale: Notify::new(),
-            doubted: AtomicU64::new(0),
+            suspected: AtomicU64::new(0),
         }
     }
 
-    /// Introduces itself so from the next dial on.
+    /// Sets the hello for future connections.
     pub(crate) fn set_hello(&self, hello: Hello) {
         self.pool.set_hello(hello);
     }
 
-    /// Takes the master's table.
+    /// Replaces the table with the master's.
     pub(crate) fn set_servers(&self, servers: &Servers) {
         let table = servers.list.iter().map(|server| {
             let same_kernel = server.os_boot == self.os_boot;
@@ -109,18 +109,19 @@ impl Peers {
         self.addrs.borrow().get(&server).cloned()
     }
 
-    /// Of a server that is not in the table, after a new one has come: it is not silent for being new.
+    /// Returns a server's addresses. For an unknown server, waits for a new table, so that a new server does not count
+    /// as unresponsive.
     async fn find(&self, server: ServerNum) -> Option<Addrs> {
         if self.addrs(server).is_none() {
             self.stale.notify_one();
             let mut tables = self.addrs.subscribe();
-            let told = tables.wait_for(|table| table.contains_key(&server));
-            tokio::time::timeout(TABLE_LIMIT, told).await.ok()?.ok()?;
+            let listed = tables.wait_for(|table| table.contains_key(&server));
+            tokio::time::timeout(TABLE_LIMIT, listed).await.ok()?.ok()?;
         }
         self.addrs(server)
     }
 
-    /// The connection that stands, without dialling.
+    /// Returns the existing connection, without dialling.
     fn live(&self, server: ServerNum) -> Option<Conn> {
         let addrs = self.addrs(server)?;
         let local = addrs.unix.and_then(|unix| self.pool.live(&unix));
@@ -128,14 +129,14 @@ impl Peers {
     }
 
     /// Returns a connection, or the failure in the form that the core takes.
-    async fn conn(&self, server: ServerNum) -> Result<Conn, PeerAnswer> {
+    async fn conn(&self, server: ServerNum) -> Result<Conn, PeerReply> {
         if let Some(conn) = self.live(server) {
             return Ok(conn);
         }
         self.dial(server).await.map_err(|Unreachable { dead, why }| {
             log::debug!(server:%; "{why}");
             self.stale.notify_one();
-            if dead { PeerAnswer::Dead } else { PeerAnswer::Silent }
+            if dead { PeerReply::Dead } else { PeerReply::Unresponsive }
         })
     }
 
@@ -178,8 +179,8 @@ impl Peers {
         conn.peer().boot().ok_or_else(|| "the peer did not identify itself".to_owned())
     }
 
-    /// Sends a FORWARD and waits for its answer.
-    pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerAnswer {
+    /// Sends a FORWARD and waits for its reply.
+    pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerReply {
         let words = Words {
             word0: meta.chunk.0,
             word1: dfs_proto::chunk::version_word(meta.version, meta.config),
@@ -190,70 +191,70 @@ impl Peers {
         let out = out.with_meta(Bytes::from(meta.to_bytes())).with_payload(payload);
         let limit = if meta.kind == ForwardKind::Pull { PULL_LIMIT } else { CALL_LIMIT };
         match self.call(to.server, out, limit).await {
-            Ok(frame) if !frame.meta.is_empty() => stock_of(&frame),
-            Ok(frame) if !frame.payload.is_empty() => PeerAnswer::Compared(frame.payload),
-            Ok(_) => PeerAnswer::Ok,
-            Err(answer) => answer,
+            Ok(frame) if !frame.meta.is_empty() => repair_data_of(&frame),
+            Ok(frame) if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
+            Ok(_) => PeerReply::Ok,
+            Err(reply) => reply,
         }
     }
 
-    /// Has a member sync chunks.
-    pub(crate) async fn sync(&self, to: Member, chunks: Vec<ForwardSyncChunk>, digest: bool) -> PeerAnswer {
+    /// Sends a FORWARD_SYNC and waits for its reply.
+    pub(crate) async fn sync(&self, to: Member, chunks: Vec<ForwardSyncChunk>, digest: bool) -> PeerReply {
         let Ok(out) = Outgoing::request(&ForwardSync { chunks }) else {
-            return PeerAnswer::Refused(Status::Malformed);
+            return PeerReply::Refused(Status::Malformed);
         };
         let words = Words { word0: if digest { WITH_DIGEST } else { 0 }, ..Words::default() };
         let frame = match self.call(to.server, out.with_words(words), CALL_LIMIT).await {
             Ok(frame) => frame,
-            Err(answer) => return answer,
+            Err(reply) => return reply,
         };
         match frame.decode::<Synced>() {
             Ok(Synced { results }) => {
                 let Words { word0, word1, .. } = frame.header.words;
                 let digest = digest.then_some(u128::from(word1) << 64 | u128::from(word0));
-                PeerAnswer::Synced { results, digest }
+                PeerReply::Synced { results, digest }
             }
             Err(error) => {
                 log::warn!("{error}");
-                PeerAnswer::Refused(Status::Malformed)
+                PeerReply::Refused(Status::Malformed)
             }
         }
     }
 
-    /// Reads the source of a copy, which may be here; `None` when that is refused or takes too long.
+    /// Reads the source of a range copy, which may be this server. Returns `None` on a refusal or timeout.
     pub(crate) async fn read(&self, from: ServerNum, out: Outgoing) -> Option<Frame> {
         let limit = Duration::from_millis(SOURCE_LIMIT_MS);
         tokio::time::timeout(limit, self.call(from, out, limit)).await.ok()?.ok()
     }
 
-    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerAnswer> {
+    async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerReply> {
         let conn = self.conn(to).await?;
         conn.call_frame(out, limit).await.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
             CallError::Status(status, _) => {
                 if status == Status::NotServing {
-                    self.doubt();
+                    self.suspect_stale_table();
                 }
-                PeerAnswer::Refused(status)
+                PeerReply::Refused(status)
             }
-            CallError::Deadline | CallError::Closed | CallError::Connect(_) => PeerAnswer::Silent,
+            CallError::Deadline | CallError::Closed | CallError::Connect(_) => PeerReply::Unresponsive,
             CallError::Decode(_) | CallError::Encode(_) | CallError::TooLong(_) => {
-                PeerAnswer::Refused(Status::Malformed)
+                PeerReply::Refused(Status::Malformed)
             }
         })
     }
 
-    /// Another process may have the address by now, and the member another one. Mostly it only starts, so not too often.
-    fn doubt(&self) {
+    /// Requests a new table, because the member may have moved and another process may have its address. This is
+    /// rate-limited, because usually the member is only starting.
+    fn suspect_stale_table(&self) {
         let now_us = clock::now().0;
-        let last = self.doubted.load(Ordering::Relaxed);
-        if now_us.saturating_sub(last) >= DOUBT_AGAIN_US {
-            self.doubted.store(now_us, Ordering::Relaxed);
+        let last = self.suspected.load(Ordering::Relaxed);
+        if now_us.saturating_sub(last) >= REFETCH_PAUSE_US {
+            self.suspected.store(now_us, Ordering::Relaxed);
             self.stale.notify_one();
         }
     }
 
-    /// Tells a member what is committed, if a connection stands. A member that misses it learns with the
-    /// next write.
+    /// Sends a commit notice, if a connection exists. A member that misses it gets the commit with the next write.
     pub(crate) fn committed(&self, to: Member, message: Committed) {
         let Some(conn) = self.live(to.server) else { return };
         match Outgoing::request(&message) {
@@ -266,17 +267,17 @@ impl Peers {
         }
     }
 
-    /// Asks a primary for good blocks. What does not reach it is asked again.
-    pub(crate) async fn ask_mend(&self, to: Member, ask: AskMend) {
+    /// Requests block repair from a primary. The core repeats a request that is lost.
+    pub(crate) async fn request_repair(&self, to: Member, request: AskMend) {
         let Ok(conn) = self.conn(to.server).await else { return };
-        match Outgoing::request(&ask).map(|out| conn.notify(out)) {
+        match Outgoing::request(&request).map(|out| conn.notify(out)) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => log::debug!("cannot request block repair from {}: {error}", to.server),
             Err(error) => log::error!("{error}"),
         }
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(crate) fn close(&self) {
         self.pool.close_all();
     }
@@ -291,7 +292,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_that_joined_since_the_table_was_fetched_is_dialled_once_the_master_has_told() {
+    async fn new_server_is_dialled_after_the_table_is_refetched() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (num, os_boot, tcp) = (ServerNum(3), OsBootId(1), listener.local_addr().unwrap().to_string());
         let list = vec![ServerAddr { num, id: ServerId(3), tcp, unix: None, os_boot }];
@@ -303,7 +304,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            found = peers.conn(num) => panic!("given up: {:?}", found.err()),
+            found = peers.conn(num) => panic!("the dial ended early: {:?}", found.err()),
             _ = master => {}
         }
     }

@@ -22,14 +22,14 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::clock;
 use crate::core::Core;
-use crate::core::io::{CallToken, DiskOp, DiskTask, Effect, Input, PeerAnswer, PeerToken, Reply};
+use crate::core::io::{CallToken, DiskOp, DiskTask, Effect, Input, PeerReply, PeerToken, Reply};
 use crate::driver::disks::{DiskHandle, Inline};
 use crate::driver::load::LoadMeter;
 use crate::driver::peers::Peers;
 use crate::driver::reads::ReadCall;
 use crate::driver::startup::disk_ix;
 
-/// Most reports to the master that wait to be sent; what stands is reported again.
+/// Most reports queued for the master. The core repeats unresolved ones.
 pub(crate) const REPORTS_MAX: usize = 1024;
 
 /// One chunk server process.
@@ -40,17 +40,17 @@ pub(crate) struct Server {
     peers: OnceLock<Peers>,
     pub(crate) load: LoadMeter,
     reports: mpsc::Sender<Report>,
-    /// The master has to be registered with again.
+    /// The server must register again.
     pub(crate) reregister: AtomicBool,
     /// Asks for an early measurement of the disks' free space.
     pub(crate) remeasure: Notify,
     pub(crate) runtime: tokio::runtime::Handle,
-    /// When the timer task wakes by itself.
+    /// The time at which the timer task next wakes.
     armed: AtomicU64,
     rearm: Notify,
 }
 
-/// What the core wants the master to know.
+/// A report from the core to the master.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Report {
     Trouble(ReportTrouble),
@@ -60,17 +60,17 @@ pub(crate) enum Report {
 struct State {
     core: Core,
     next_call: u64,
-    calls: HashMap<CallToken, Owed>,
+    calls: HashMap<CallToken, Pending>,
 }
 
-/// A request that the core has.
-pub(crate) enum Owed {
-    Call(OwedCall),
+/// A request that awaits the core's reply.
+pub(crate) enum Pending {
+    Call(PendingCall),
     Read(ReadCall),
 }
 
-/// What is needed to answer.
-pub(crate) struct OwedCall {
+/// The state needed to reply to a call.
+pub(crate) struct PendingCall {
     pub(crate) reply: Responder,
     pub(crate) header: Header,
     pub(crate) began: Micros,
@@ -110,9 +110,9 @@ impl Server {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks the core something.
-    pub(crate) fn with_core<T>(&self, ask: impl FnOnce(&mut Core) -> T) -> T {
-        ask(&mut self.state().core)
+    /// Runs a closure under the core's lock.
+    pub(crate) fn with_core<T>(&self, action: impl FnOnce(&mut Core) -> T) -> T {
+        action(&mut self.state().core)
     }
 
     /// Applies [`Core::unbind`]. Plaintext peers do not take the core's lock for it.
@@ -122,7 +122,7 @@ impl Server {
         }
     }
 
-    /// Takes a request to the core.
+    /// Passes a request to the core.
     pub(crate) fn request(
         self: &Arc<Self>,
         reply: Responder,
@@ -131,41 +131,41 @@ impl Server {
     ) {
         let began = clock::now();
         let mut effects = Vec::new();
-        let owed = {
+        let pending = {
             let mut state = self.state();
-            let call = state.own(Owed::Call(OwedCall { reply, header, began }));
+            let call = state.add_pending(Pending::Call(PendingCall { reply, header, began }));
             state.step(began, input(call), &mut effects)
         };
-        self.perform_all(effects, owed);
+        self.perform_all(effects, pending);
     }
 
-    /// Takes anything else to the core.
+    /// Passes an input that needs no reply to the core.
     pub(crate) fn input(self: &Arc<Self>, input: Input) {
         let mut effects = Vec::new();
-        let owed = self.state().step(clock::now(), input, &mut effects);
-        self.perform_all(effects, owed);
+        let pending = self.state().step(clock::now(), input, &mut effects);
+        self.perform_all(effects, pending);
     }
 
-    /// Carries out effects, and what follows from those that were done at once.
-    pub(crate) fn perform_all(self: &Arc<Self>, effects: Vec<Effect>, owed: Vec<Owed>) {
+    /// Performs effects, and the further effects of those that complete inline.
+    pub(crate) fn perform_all(self: &Arc<Self>, effects: Vec<Effect>, pending: Vec<Pending>) {
         self.arm();
         let mut inputs = Vec::new();
-        self.perform(effects, owed, &mut inputs);
+        self.perform(effects, pending, &mut inputs);
         while !inputs.is_empty() {
-            let (mut effects, mut owed) = (Vec::new(), Vec::new());
+            let (mut effects, mut pending) = (Vec::new(), Vec::new());
             {
                 let mut state = self.state();
                 for input in inputs.drain(..) {
-                    owed.append(&mut state.step(clock::now(), input, &mut effects));
+                    pending.append(&mut state.step(clock::now(), input, &mut effects));
                 }
             }
             self.arm();
-            self.perform(effects, owed, &mut inputs);
+            self.perform(effects, pending, &mut inputs);
         }
     }
 
-    fn perform(self: &Arc<Self>, effects: Vec<Effect>, owed: Vec<Owed>, inputs: &mut Vec<Input>) {
-        let mut owed = owed.into_iter();
+    fn perform(self: &Arc<Self>, effects: Vec<Effect>, pending: Vec<Pending>, inputs: &mut Vec<Input>) {
+        let mut pending = pending.into_iter();
         for effect in effects {
             match effect {
                 Effect::Disk(task) => inputs.extend(self.disk(task)),
@@ -177,42 +177,42 @@ impl Server {
                     let call = async move {
                         match server.peers() {
                             Some(peers) => peers.forward(to, meta, payload).await,
-                            None => PeerAnswer::Silent,
+                            None => PeerReply::Unresponsive,
                         }
                     };
-                    inputs.extend(self.ask_peer(token, Box::pin(call)));
+                    inputs.extend(self.call_peer(token, Box::pin(call)));
                 }
                 Effect::ForwardSync { to, token, chunks, digest } => {
                     let server = Arc::clone(self);
                     let call = async move {
                         match server.peers() {
                             Some(peers) => peers.sync(to, chunks, digest).await,
-                            None => PeerAnswer::Silent,
+                            None => PeerReply::Unresponsive,
                         }
                     };
-                    inputs.extend(self.ask_peer(token, Box::pin(call)));
+                    inputs.extend(self.call_peer(token, Box::pin(call)));
                 }
                 Effect::Committed { to, chunks } => {
                     if let Some(peers) = self.peers() {
                         peers.committed(to, Committed { chunks });
                     }
                 }
-                Effect::AskMend { to, ask } => {
+                Effect::RequestRepair { to, request } => {
                     let server = Arc::clone(self);
                     self.runtime.spawn(async move {
                         if let Some(peers) = server.peers() {
-                            peers.ask_mend(to, ask).await;
+                            peers.request_repair(to, request).await;
                         }
                     });
                 }
-                Effect::Reply { call: _, reply } => match owed.next() {
-                    Some(Owed::Call(call)) => self.reply(call, &reply),
-                    Some(Owed::Read(read)) => self.refuse_read(read, &reply),
+                Effect::Reply { call: _, reply } => match pending.next() {
+                    Some(Pending::Call(call)) => self.reply(call, &reply),
+                    Some(Pending::Read(read)) => self.refuse_read(read, &reply),
                     None => {}
                 },
-                Effect::RetryRead { call: _ } => match owed.next() {
-                    Some(Owed::Read(read)) => self.serve_read(read),
-                    Some(Owed::Call(_)) | None => {}
+                Effect::RetryRead { call: _ } => match pending.next() {
+                    Some(Pending::Read(read)) => self.serve_read(read),
+                    Some(Pending::Call(_)) | None => {}
                 },
                 Effect::Trouble(report) => self.report(Report::Trouble(report)),
                 Effect::LearnerReady(report) => self.report(Report::Learner(report)),
@@ -227,37 +227,37 @@ impl Server {
         }
     }
 
-    /// Tells the core of disks that turned read-only by what it did not ask for, closing files or failing too often,
-    /// and of those that hang.
-    pub(crate) fn look_at_disks(self: &Arc<Self>) {
+    /// Notifies the core of hung disks, and of disks that became read-only outside its own operations: while closing
+    /// files, or after repeated failures.
+    pub(crate) fn check_disk_health(self: &Arc<Self>) {
         let now = clock::now();
         let one_works = self.disks.iter().any(|disk| disk.works(now));
         for (at, disk) in self.disks.iter().enumerate() {
-            disk.look_at_failures();
+            disk.check_failures();
             if disk.turned_read_only() {
                 self.input(Input::DiskReadOnly { disk: disk_ix(at) });
             }
-            if disk.is_left_out(now, one_works) {
+            if disk.is_excluded(now, one_works) {
                 self.input(Input::DiskHangs { disk: disk_ix(at) });
             }
         }
     }
 
-    /// Does the operation now if it is quick, else on the disk's threads.
+    /// Runs the operation inline if it is quick, and otherwise on the disk's threads.
     fn disk(self: &Arc<Self>, task: DiskTask) -> Option<Input> {
         let DiskTask { disk: at, token, op } = task;
         let disk = self.disks.get(usize::from(at.0))?;
         let then = {
             let (server, handle) = (Arc::clone(self), Arc::clone(disk));
             move |done| {
-                // Before what follows from the operation that found out.
+                // The core must learn this before the result of the operation that caused it.
                 if handle.turned_read_only() {
                     server.input(Input::DiskReadOnly { disk: at });
                 }
                 server.input(Input::Disk { token, done });
             }
         };
-        if matches!(op, DiskOp::Scrub { hurried: false, .. }) {
+        if matches!(op, DiskOp::Scrub { forced: false, .. }) {
             disk.submit_idle(op, then);
             return None;
         }
@@ -270,29 +270,29 @@ impl Server {
         }
     }
 
-    /// Sends at once, on this thread; a task only waits for the answer.
-    fn ask_peer(
+    /// Sends a request from this thread at once. A task only waits for the reply.
+    fn call_peer(
         self: &Arc<Self>,
         token: PeerToken,
-        mut call: Pin<Box<dyn Future<Output = PeerAnswer> + Send>>,
+        mut call: Pin<Box<dyn Future<Output = PeerReply> + Send>>,
     ) -> Option<Input> {
         match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(answer) => Some(Input::Peer { token, answer }),
+            Poll::Ready(reply) => Some(Input::Peer { token, reply }),
             Poll::Pending => {
                 let server = Arc::clone(self);
                 self.runtime.spawn(trace::carry(async move {
-                    let answer = call.await;
-                    server.input(Input::Peer { token, answer });
+                    let reply = call.await;
+                    server.input(Input::Peer { token, reply });
                 }));
                 None
             }
         }
     }
 
-    fn reply(&self, call: OwedCall, reply: &Reply) {
+    fn reply(&self, call: PendingCall, reply: &Reply) {
         let took = Micros(clock::now().0.saturating_sub(call.began.0));
         self.load.end(call.header.op, took, !matches!(reply, Reply::Failed(_)));
-        if let Reply::Stock { data, priority_sources, .. } = reply {
+        if let Reply::RepairData { data, priority_sources, .. } = reply {
             self.load.backfill_queued(clock::now(), data.len(), *priority_sources);
         }
         if matches!(reply, Reply::Deleted(_) | Reply::Failed(Status::NoSpace | Status::Overloaded)) {
@@ -301,17 +301,17 @@ impl Server {
         crate::driver::requests::send_reply(call, reply, self.load.header());
     }
 
-    /// Keeps a read that waits for a write; gives it back when too many do.
+    /// Parks a read that waits for a write. Returns the read if too many are parked.
     pub(crate) fn park(&self, read: ReadCall) -> Option<ReadCall> {
         let mut state = self.state();
         let request = read.request;
-        let call = state.own(Owed::Read(read));
+        let call = state.add_pending(Pending::Read(read));
         if state.core.park_read(call, &request) {
             return None;
         }
         match state.calls.remove(&call) {
-            Some(Owed::Read(read)) => Some(read),
-            Some(Owed::Call(_)) | None => None,
+            Some(Pending::Read(read)) => Some(read),
+            Some(Pending::Call(_)) | None => None,
         }
     }
 
@@ -322,7 +322,7 @@ impl Server {
         }
     }
 
-    /// Ticks the core when it is due, for ever.
+    /// Delivers [`Input::Tick`] whenever a timer is due. Never returns.
     pub(crate) async fn run_timers(self: Arc<Self>) {
         loop {
             let next = self.state().core.next_wake();
@@ -344,25 +344,25 @@ impl Server {
 }
 
 impl State {
-    fn own(&mut self, owed: Owed) -> CallToken {
+    fn add_pending(&mut self, pending: Pending) -> CallToken {
         self.next_call += 1;
         let call = CallToken(self.next_call);
-        self.calls.insert(call, owed);
+        self.calls.insert(call, pending);
         call
     }
 
-    /// One step of the core, with whoever its effects answer, in their order.
-    fn step(&mut self, now: Micros, input: Input, effects: &mut Vec<Effect>) -> Vec<Owed> {
+    /// Runs one step of the core. Returns the requests that its effects reply to, in order.
+    fn step(&mut self, now: Micros, input: Input, effects: &mut Vec<Effect>) -> Vec<Pending> {
         let from = effects.len();
         self.core.step(now, input, effects);
-        let mut owed = Vec::new();
+        let mut pending = Vec::new();
         for effect in &effects[from..] {
             if let Effect::Reply { call, .. } | Effect::RetryRead { call } = effect {
-                // Every call is answered once, so its entry is there.
-                owed.extend(self.calls.remove(call));
+                // Every call gets exactly one reply, so its entry exists.
+                pending.extend(self.calls.remove(call));
             }
         }
-        owed
+        pending
     }
 }
 

@@ -16,15 +16,15 @@ use dfs_proto::listing::CopyAbout;
 use serde::{Deserialize, Serialize};
 
 use super::FIRST_MASTER;
-use super::plan::{CHECKPOINTS, Fetch, Held};
+use super::plan::{CHECKPOINTS, Contents, Fetch};
 
 const ABOUT: &str = "copy.json";
 const SOURCE: &str = "source.json";
-/// A whole one takes 400 bytes.
+/// A valid file takes about 400 bytes.
 const ABOUT_MAX: usize = 4096;
 const FORMAT: u32 = 1;
 const ARRIVING: &str = "snapshot/arriving.tmp";
-/// One read when a checkpoint is read back.
+/// The size of each read when a checkpoint is read back.
 const READ_AT_ONCE: usize = 1 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -32,7 +32,7 @@ const READ_AT_ONCE: usize = 1 << 20;
 struct AboutFile {
     format: u32,
     copy: CopyAbout,
-    /// Of the file as it is with a checksum of 0.
+    /// The checksum of the file as rendered with this field set to 0.
     crc: Crc,
 }
 
@@ -45,7 +45,7 @@ fn render(about: &CopyAbout) -> io::Result<Vec<u8>> {
     text(crc32c(&text(Crc::default())?))
 }
 
-/// What the copy in `dir` says of itself; `None` when there is none.
+/// Reads the description of the mirror in `dir`. Returns `None` if there is no mirror.
 pub(super) fn read_about<D: Disk>(disk: &D, dir: &str) -> io::Result<Option<CopyAbout>> {
     let path = format!("{dir}/{ABOUT}");
     if !disk.exists(&path)? {
@@ -55,7 +55,7 @@ pub(super) fn read_about<D: Disk>(disk: &D, dir: &str) -> io::Result<Option<Copy
     let damaged =
         || io::Error::new(io::ErrorKind::InvalidData, format!("{path} is corrupt or has a newer format"));
     let file: AboutFile = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
-    // Byte for byte what we would write.
+    // The file must equal a fresh rendering byte for byte.
     if file.format != FORMAT || render(&file.copy)? != bytes {
         return Err(damaged());
     }
@@ -79,12 +79,12 @@ fn read_source<D: Disk>(disk: &D, dir: &str) -> Option<NodeId> {
     }
 }
 
-/// Why a file of a copy does not come to be.
+/// Why a fetched piece could not be stored.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SlotError {
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// What is here is of another log.
+    /// The mirror belongs to a different log.
     #[error("{0}")]
     Differs(String),
     #[error("checkpoint {0} failed verification after it was written")]
@@ -96,55 +96,55 @@ struct Arriving<F> {
     crc: Crc,
 }
 
-/// One copy.
+/// One mirror.
 pub(super) struct Slot<D: Disk> {
     disk: D,
-    /// Which of the server's disks that is.
-    pub(super) on: usize,
+    /// The index of `disk` among the server's disks.
+    pub(super) disk_index: usize,
     pub(super) dir: String,
     pub(super) about: CopyAbout,
     /// The master whose files these are, if that is known.
     pub(super) source: Option<NodeId>,
-    /// It was found to be other than what was copied.
+    /// Verification found that it no longer matches the master's files.
     pub(super) damaged: bool,
-    held: Held,
+    contents: Contents,
     arriving: Option<Arriving<D::File>>,
 }
 
 impl<D: Disk> Slot<D> {
-    /// The copy that is in `dir`.
-    pub(super) fn open(disk: &D, on: usize, dir: &str) -> io::Result<Option<Slot<D>>> {
+    /// Opens the mirror in `dir`, if there is one.
+    pub(super) fn open(disk: &D, disk_index: usize, dir: &str) -> io::Result<Option<Slot<D>>> {
         let Some(about) = read_about(disk, dir)? else { return Ok(None) };
-        let mut held = Held::default();
+        let mut contents = Contents::default();
         for entry in disk.list(&format!("{dir}/log"))? {
             if let Some(first) = hex_name(&entry.name, ".seg") {
-                held.segments.insert(first, entry.len);
+                contents.segments.insert(first, entry.len);
             }
         }
         for entry in disk.list(&format!("{dir}/snapshot"))? {
             if let Some(index) = hex_name(&entry.name, ".snap") {
-                held.checkpoints.insert(LogIndex(index), entry.len);
+                contents.checkpoints.insert(LogIndex(index), entry.len);
             }
         }
-        held.covered = held.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
+        contents.covered = contents.checkpoints.last_key_value().map(|(index, _)| *index).unwrap_or_default();
         let source = read_source(disk, dir);
         let slot = Slot {
             disk: disk.clone(),
-            on,
+            disk_index,
             dir: dir.to_owned(),
             about,
             source,
             damaged: false,
-            held,
+            contents,
             arriving: None,
         };
         Ok(Some(slot))
     }
 
-    /// Begins a copy in `dir`, of which nothing is kept.
+    /// Starts a new mirror in `dir`, and deletes any previous one there.
     pub(super) fn begin(
         disk: &D,
-        on: usize,
+        disk_index: usize,
         dir: &str,
         about: CopyAbout,
         master: NodeId,
@@ -162,33 +162,33 @@ impl<D: Disk> Slot<D> {
             replace_file(disk, &format!("{dir}/{SOURCE}"), &text)?;
         }
         replace_file(disk, &format!("{dir}/{ABOUT}"), &render(&about)?)?;
-        // Nothing is here that a power cut could have touched.
-        let held = Held { compared: true, ..Held::default() };
+        // An empty mirror has no tail that a power cut could have damaged.
+        let contents = Contents { compared: true, ..Contents::default() };
         let source = Some(master);
         Ok(Slot {
             disk: disk.clone(),
-            on,
+            disk_index,
             dir: dir.to_owned(),
             about,
             source,
             damaged: false,
-            held,
+            contents,
             arriving: None,
         })
     }
 
-    pub(super) fn held(&self) -> &Held {
-        &self.held
+    pub(super) fn contents(&self) -> &Contents {
+        &self.contents
     }
 
-    /// Whether it has as many checkpoints as a master keeps that were made after it began.
+    /// Returns whether the mirror has a full set of checkpoints that were written since it began.
     pub(super) fn has_own_checkpoints(&self) -> bool {
-        self.held.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
+        self.contents.checkpoints.range(self.about.began..).count() >= CHECKPOINTS
     }
 
     /// Records that the log is here up to `index`.
     pub(super) fn cover(&mut self, index: LogIndex) {
-        self.held.covered = index;
+        self.contents.covered = index;
     }
 
     /// Returns whether `other` is a later, complete mirror of the same history, copied from another master.
@@ -197,13 +197,13 @@ impl<D: Disk> Slot<D> {
         other.source != self.source
             && theirs.generation == ours.generation
             && theirs.serial > ours.serial
-            && theirs.began >= ours.began.max(self.held.covered)
+            && theirs.began >= ours.began.max(self.contents.covered)
             && theirs.whole
             && !other.damaged
     }
 
-    /// Notes, once, that all that the master had was here.
-    pub(super) fn mark_whole(&mut self) -> io::Result<()> {
+    /// Records durably, the first time only, that the mirror has been complete.
+    pub(super) fn mark_complete(&mut self) -> io::Result<()> {
         if !self.about.whole {
             let about = CopyAbout { whole: true, ..self.about };
             replace_file(&self.disk, &self.path(ABOUT), &render(&about)?)?;
@@ -216,7 +216,8 @@ impl<D: Disk> Slot<D> {
         format!("{}/{name}", self.dir)
     }
 
-    /// The checksum by which the master knows the file again at `fetch`'s offset.
+    /// Returns the checksum of the bytes just before `fetch`'s offset, by which the master checks that it has the same
+    /// segment.
     pub(super) fn before(&self, fetch: &Fetch) -> io::Result<Option<Crc>> {
         let LogFile::Segment(first) = fetch.file else { return Ok(None) };
         let tail = fetch.offset.min(LOG_TAIL);
@@ -227,7 +228,7 @@ impl<D: Disk> Slot<D> {
         Ok(Some(crc32c(&read(&file, fetch.offset - tail, tail)?)))
     }
 
-    /// Bytes as they are on the device, where the filesystem can tell.
+    /// Reads from the device, bypassing the page cache if the filesystem allows it.
     pub(super) fn read_past_cache(&self, file: LogFile, offset: u64, len: u64) -> io::Result<Vec<u8>> {
         let name = match file {
             LogFile::Segment(first) => segment(first),
@@ -236,7 +237,8 @@ impl<D: Disk> Slot<D> {
         read(&self.disk.open_past_cache(&self.path(&name))?, offset, len)
     }
 
-    /// Takes what came for `fetch`. What it returns Ok for is on the disk.
+    /// Stores the bytes received for `fetch`. A piece of a segment is durable on success, and a checkpoint after its
+    /// last piece.
     pub(super) fn take(&mut self, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
         match fetch.file {
             LogFile::Segment(first) => self.take_segment(first, fetch.offset, bytes),
@@ -245,10 +247,10 @@ impl<D: Disk> Slot<D> {
     }
 
     fn take_segment(&mut self, first: u64, offset: u64, bytes: &[u8]) -> Result<(), SlotError> {
-        let here = self.held.segments.get(&first).copied();
+        let local_len = self.contents.segments.get(&first).copied();
         let path = self.path(&segment(first));
-        let file = self.disk.open(&path, if here.is_some() { Open::Existing } else { Open::OrNew })?;
-        let overlap = here.unwrap_or(0).saturating_sub(offset);
+        let file = self.disk.open(&path, if local_len.is_some() { Open::Existing } else { Open::OrNew })?;
+        let overlap = local_len.unwrap_or(0).saturating_sub(offset);
         let ours = read(&file, offset, overlap)?;
         if bytes.len() < ours.len() {
             return Err(SlotError::Differs(format!("{path} is longer than the master's file")));
@@ -257,24 +259,24 @@ impl<D: Disk> Slot<D> {
         if ours == known {
             file.write_at(&[IoSlice::new(new)], offset + overlap)?;
         } else if ours.iter().zip(known).all(|(ours, theirs)| ours == theirs || *ours == 0) {
-            // A power cut took pages of it: its length was on the disk already.
+            // A power cut lost some pages after the file's length had reached the disk.
             file.write_at(&[IoSlice::new(bytes)], offset)?;
         } else {
             return Err(SlotError::Differs(format!("the end of {path} differs from the master's file")));
         }
         file.sync_data()?;
-        if here.is_none() {
+        if local_len.is_none() {
             self.disk.sync_dir(&self.path("log"))?;
         }
-        self.held.segments.insert(first, offset + bytes.len() as u64);
-        self.held.compared = true;
+        self.contents.segments.insert(first, offset + bytes.len() as u64);
+        self.contents.compared = true;
         Ok(())
     }
 
     fn take_checkpoint(&mut self, index: LogIndex, fetch: &Fetch, bytes: &[u8]) -> Result<(), SlotError> {
         let temp = self.path(ARRIVING);
         if fetch.offset == 0 {
-            (self.held.arriving, self.arriving) = (None, None);
+            (self.contents.arriving, self.arriving) = (None, None);
             if self.disk.exists(&temp)? {
                 self.disk.remove(&temp)?;
             }
@@ -286,42 +288,43 @@ impl<D: Disk> Slot<D> {
         arriving.file.write_at(&[IoSlice::new(bytes)], fetch.offset)?;
         arriving.crc = arriving.crc.followed_by(bytes);
         let at = fetch.offset + bytes.len() as u64;
-        self.held.arriving = Some((index, at));
-        if at < fetch.whole {
+        self.contents.arriving = Some((index, at));
+        if at < fetch.file_len {
             return Ok(());
         }
         arriving.file.sync_data()?;
         let crc = arriving.crc;
-        (self.held.arriving, self.arriving) = (None, None);
+        (self.contents.arriving, self.arriving) = (None, None);
         if checksum_of(&self.disk, &temp, at)? != crc {
             return Err(SlotError::ReadBack(index));
         }
         self.disk.rename(&temp, &self.path(&checkpoint(index)))?;
         self.disk.sync_dir(&self.path("snapshot"))?;
-        self.held.checkpoints.insert(index, at);
+        self.contents.checkpoints.insert(index, at);
         Ok(())
     }
 
-    /// Removes what the master has no more. Only for a copy that has the log of `listing` and one of its checkpoints.
+    /// Removes the files that the master no longer has. The mirror must have the log of `listing` and one of its
+    /// checkpoints.
     pub(super) fn prune(&mut self, listing: &LogListing) -> io::Result<()> {
         let oldest = listing.segments.first().map_or(0, |segment| segment.first);
-        let segments: Vec<u64> = self.held.segments.range(..oldest).map(|(first, _)| *first).collect();
+        let segments: Vec<u64> = self.contents.segments.range(..oldest).map(|(first, _)| *first).collect();
         let oldest = listing.snapshots.first().map(|checkpoint| checkpoint.index).unwrap_or_default();
         let checkpoints: Vec<LogIndex> =
-            self.held.checkpoints.range(..oldest).map(|(index, _)| *index).collect();
+            self.contents.checkpoints.range(..oldest).map(|(index, _)| *index).collect();
         for first in segments {
             self.disk.remove(&self.path(&segment(first)))?;
-            self.held.segments.remove(&first);
+            self.contents.segments.remove(&first);
         }
         for index in checkpoints {
             self.disk.remove(&self.path(&checkpoint(index)))?;
-            self.held.checkpoints.remove(&index);
+            self.contents.checkpoints.remove(&index);
         }
         Ok(())
     }
 }
 
-/// Empties a copy's directory. A crash within leaves one that nobody takes for a copy.
+/// Empties a mirror's directory. After a crash in the middle, the remains are not taken for a mirror.
 pub(super) fn clear<D: Disk>(disk: &D, dir: &str) -> io::Result<()> {
     for name in [ABOUT, SOURCE] {
         let path = format!("{dir}/{name}");
@@ -361,7 +364,7 @@ fn read<F: DiskFile>(file: &F, offset: u64, len: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Of the file as it is on the device, where the filesystem can tell.
+/// Returns the checksum of a file, bypassing the page cache if the filesystem allows it.
 fn checksum_of<D: Disk>(disk: &D, path: &str, len: u64) -> io::Result<Crc> {
     let file = disk.open_past_cache(path)?;
     let (mut at, mut crc) = (0, Crc::default());

@@ -1,5 +1,7 @@
-//! Making a disk, and taking one into use. A file that is no chunk of ours is moved to `strays`, never deleted, never
-//! served; what can't be moved, or can't be read, stays where it is. Neither ends a start.
+//! Initializes and opens a disk.
+//!
+//! A file that is not a valid replica is moved to `strays`, and is never deleted or served. A file that cannot be moved
+//! or read stays in place. Neither case aborts a start.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +13,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ClusterId, OsBootId, ServerId};
 use dfs_proto::planted;
 
 use super::chunk::{Chunk, Holes, Shared};
-use super::error::{OpenError, is_ours};
+use super::error::{OpenError, is_resource_exhaustion};
 use super::fence::Fences;
 use super::header::Header;
 use super::index::Index;
@@ -22,43 +24,42 @@ use super::pack::{Listed, Packs};
 use super::record::{self, Label, Mhwm};
 use super::replicas::Replicas;
 use super::resting::Home;
-use super::scan::{Found, Pace, Scan, Stray, Unfit};
+use super::scan::{Found, Scan, ScanOptions, Stray, Unfit};
 use super::summary::Summary;
 use super::trash::trashed_bytes;
 use super::{Store, StoreConfig};
 
-/// What a disk must be to be opened.
+/// The identity that a disk must have to be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expect {
     pub cluster: ClusterId,
     /// `None` when this process learns its identity from its first disk.
     pub server: Option<ServerId>,
-    /// The kernel that runs.
+    /// The boot id of the running kernel.
     pub os_boot: OsBootId,
 }
 
-/// What opening a disk found.
+/// The findings of opening a disk.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// Every replica's header, in the order of their ids. Failed ones are marked so. Those of idle replicas may lack
-    /// the note, the extent and the member count; [`Store::header`] has them.
+    /// The headers of all replicas in id order, with failed ones marked. Those of idle replicas may lack the
+    /// back-reference, the extent and the member count; [`Store::header`] has them.
     pub replicas: Vec<Header>,
-    /// Everything written before was synced: the last server said so when it ended.
+    /// The previous process synced everything and wrote the clean-shutdown marker.
     pub clean: bool,
-    /// A sync failed under this kernel: what is read may be in its cache alone.
+    /// A sync failed under this kernel, so data that reads back may exist only in the page cache.
     pub suspect: bool,
-    /// Files moved to `strays` just now, with why.
+    /// The files that this start moved to `strays`, each with the reason.
     pub quarantined: Vec<(String, Unfit)>,
-    /// Files that are no replicas either, or can't be read, and stay where they are. Those that are named as chunks are
-    /// failed replicas.
+    /// Invalid or unreadable files that stay in place. Those with a chunk's name count as failed replicas.
     pub left: Vec<(String, Unfit)>,
-    /// A directory can't be listed, or a pack can't be read: there may be replicas that are not named here.
+    /// A directory or a pack is unreadable, so there may be replicas that are not listed here.
     pub unlisted: bool,
-    /// Header slots found damaged; the chunk's other slot served.
+    /// The number of corrupt header slots found.
     pub damaged_slots: u32,
 }
 
-/// Makes an empty disk of the directory. The label is written last: without it there is no dfs disk.
+/// Initializes the directory as an empty disk. The label is written last, because it makes the directory a dfs disk.
 pub(super) fn init<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenError> {
     take_lock(disk)?;
     match record::read_label(disk) {
@@ -93,8 +94,8 @@ pub(super) fn take_lock<D: Disk>(disk: &D) -> Result<(), OpenError> {
     })
 }
 
-/// Whose the disk is, and how its server's last process left it.
-struct Left {
+/// The disk's label, and the state in which the previous process left it.
+struct PreviousState {
     label: Label,
     mhwm: Mhwm,
     hb_ctr: u64,
@@ -102,7 +103,7 @@ struct Left {
     suspect: bool,
 }
 
-fn look_whose<D: Disk>(disk: &D, expect: Expect) -> Result<Left, OpenError> {
+fn read_previous_state<D: Disk>(disk: &D, expect: Expect) -> Result<PreviousState, OpenError> {
     let label = record::read_label(disk)?;
     if label.cluster != expect.cluster {
         return Err(OpenError::ForeignCluster { found: label.cluster, expected: expect.cluster });
@@ -113,23 +114,23 @@ fn look_whose<D: Disk>(disk: &D, expect: Expect) -> Result<Left, OpenError> {
     let mhwm = Mhwm { generation: label.generation, ..Mhwm::default() }.raised_to(record::read_mhwm(disk)?);
     let hb_ctr = record::read_hb_ctr(disk)?;
     let clean = record::was_clean(disk, hb_ctr);
-    let noted = record::is_suspect(disk, expect.os_boot)
+    let has_marker = record::is_suspect(disk, expect.os_boot)
         .map_err(OpenError::io("cannot read the disk state markers"))?;
-    Ok(Left { label, mhwm, hb_ctr, clean, suspect: noted && !planted!(SuspectForgotten) })
+    Ok(PreviousState { label, mhwm, hb_ctr, clean, suspect: has_marker && !planted!(SuspectForgotten) })
 }
 
-/// Everything but the start counter: until that is raised, the marker of a clean end holds, and nothing may be written to
-/// a replica.
+/// Opens the disk without raising the start counter. Until that is raised, the clean-shutdown marker stays valid, so no
+/// replica may be written.
 pub(super) fn load<D: Disk>(
     disk: D,
     expect: Expect,
     config: StoreConfig,
-    pace: Pace<'_>,
+    scan_options: ScanOptions<'_>,
 ) -> Result<(Store<D>, Opened), OpenError> {
     take_lock(&disk)?;
-    let Left { label, mhwm, hb_ctr, clean, mut suspect } = look_whose(&disk, expect)?;
+    let PreviousState { label, mhwm, hb_ctr, clean, mut suspect } = read_previous_state(&disk, expect)?;
     if !clean {
-        // What a killed process left in the page cache must not be taken for synced by this one.
+        // A killed process may have left dirty pages, which this process would otherwise take for synced.
         if let Err(error) = disk.sync_all() {
             log::error!(
                 "cannot sync the disk: {error}; some unsynced writes of the previous process are lost"
@@ -142,27 +143,28 @@ pub(super) fn load<D: Disk>(
     let mut fences = Fences::read(&disk)?;
     let (index, mut summaries) = Index::load(&disk, label.disk)?;
     let scan = Scan { disk: &disk, cluster: label.cluster, os_boot: Some(expect.os_boot) };
-    let Found { replicas: mut chunks, idle, strays, damaged_slots } = scan.run(&summaries, pace)?;
+    let Found { replicas: mut chunks, idle, strays, damaged_slots } = scan.run(&summaries, scan_options)?;
     for summary in &idle {
         summaries.remove(&summary.chunk());
     }
     summaries.into_keys().for_each(|removed| index.forget(removed));
-    let Apart { quarantined, left, failed, ill } = set_apart(&disk, strays);
+    let StrayOutcome { quarantined, left, failed, dir_failed } = quarantine_strays(&disk, strays);
     chunks.extend(failed);
     if !clean {
-        // A write that was cut short may have left bytes where the tables have holes.
+        // An interrupted write may have left data where a table has holes.
         chunks.iter().for_each(|chunk| chunk.write().holes = Holes::Dirty);
     }
-    let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, pace.step)?;
+    let (packs, packed) = Packs::load(&disk, label, config.pack_size, suspect, scan_options.step)?;
     let (table, mut replicas) = gather(chunks, &idle, &packs, &packed, expect.os_boot)?;
     let has_lost_packs = !packs.lost().is_empty();
-    // Headers written since may say as much: those fences have served. Not of replicas that can't be looked at now.
+    // Drops the fences that headers have caught up with. Keeps those of replicas that may exist but cannot be listed
+    // now.
     let lags = |id: &ChunkId, version: &ChunkVersion| {
         let found = replicas.binary_search_by_key(id, |header| header.chunk);
-        found.map_or(ill || has_lost_packs, |at| replicas[at].version < *version)
+        found.map_or(dir_failed || has_lost_packs, |at| replicas[at].version < *version)
     };
     fences.retain(|id, version| lags(id, version));
-    Fences::lend_room(&disk);
+    Fences::release_preallocation(&disk);
     let log = Fences::start(&disk, fences.clone()).map_err(OpenError::io("cannot write the fence log"))?;
     let store = Store {
         replicas: table,
@@ -176,13 +178,13 @@ pub(super) fn load<D: Disk>(
         hb_ctr: Mutex::new(hb_ctr),
         open: OpenFiles::new(config.open_files),
         fences: Mutex::new(log),
-        room: Default::default(),
+        space_budget: Default::default(),
         pool: Default::default(),
         counters: Counters::default(),
         trash: Default::default(),
         evidence: Mutex::default(),
         suspect: AtomicBool::new(suspect),
-        cache_alone: suspect,
+        suspect_at_start: suspect,
         os_boot: expect.os_boot,
         whole_sync: Default::default(),
         config,
@@ -190,11 +192,11 @@ pub(super) fn load<D: Disk>(
     };
     store.trash.bytes.store(trash_bytes(&store.disk), Ordering::Relaxed);
     store.apply_fences(&fences, &mut replicas);
-    if ill {
-        // What is there is read, and nothing new comes to it.
-        store.distrust();
+    if dir_failed {
+        // The disk still serves reads, but takes no new data.
+        store.mark_suspect();
     }
-    let unlisted = ill || has_lost_packs;
+    let unlisted = dir_failed || has_lost_packs;
     Ok((store, Opened { replicas, clean, suspect, quarantined, left, unlisted, damaged_slots }))
 }
 
@@ -243,10 +245,12 @@ fn gather<D: Disk>(
                 }
                 Chunk::packed(record.header, location)
             }
-            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot read a pack")(error)),
+            Err(error) if is_resource_exhaustion(&error) => {
+                return Err(OpenError::io("cannot read a pack")(error));
+            }
             Err(error) => {
                 log::error!(chunk:% = id; "{error}; the replica has failed");
-                Chunk::unread(id, Some(location))
+                Chunk::unreadable(id, Some(location))
             }
         };
         headers.push(activate(Arc::new(chunk)));
@@ -255,7 +259,8 @@ fn gather<D: Disk>(
     Ok((table, headers))
 }
 
-/// What the trash would give back. It is only a figure: a trash that can't be listed is none.
+/// Returns the bytes that emptying the trash would free. The value is only informational, so an unreadable trash counts
+/// as empty.
 fn trash_bytes<D: Disk>(disk: &D) -> u64 {
     let entries = disk.list(TRASH).unwrap_or_else(|error| {
         log::error!("cannot list the trash, so it will not be emptied: {error}");
@@ -265,45 +270,46 @@ fn trash_bytes<D: Disk>(disk: &D) -> u64 {
     ours.map(trashed_bytes).sum()
 }
 
-/// What became of files that are no replicas.
-struct Apart<F> {
+/// The outcome for the files that are not replicas.
+struct StrayOutcome<F> {
     quarantined: Vec<(String, Unfit)>,
     left: Vec<(String, Unfit)>,
-    /// Those that stay under a chunk's name: no other file can take it.
+    /// Files that stay under a chunk's name, which a new replica therefore cannot use.
     failed: Vec<Shared<F>>,
-    /// The disk can't list a directory, or sync one.
-    ill: bool,
+    /// A directory could not be listed or synced.
+    dir_failed: bool,
 }
 
-/// Moves strays out of the way. What the device can't read may be read one day, under the name that it has.
-fn set_apart<D: Disk>(disk: &D, strays: Vec<Stray>) -> Apart<D::File> {
-    let mut apart = Apart { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), ill: false };
-    let goes = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
-    let made = !strays.iter().any(goes)
+/// Moves stray files to `strays`. An unreadable file keeps its name, because it may become readable again.
+fn quarantine_strays<D: Disk>(disk: &D, strays: Vec<Stray>) -> StrayOutcome<D::File> {
+    let mut outcome =
+        StrayOutcome { quarantined: Vec::new(), left: Vec::new(), failed: Vec::new(), dir_failed: false };
+    let is_movable = |stray: &Stray| !stray.is_dir && stray.unfit != Unfit::Unreadable;
+    let has_dir = !strays.iter().any(is_movable)
         || make_strays(disk).inspect_err(|error| log::error!("cannot create {STRAYS}: {error}")).is_ok();
     for stray in strays {
-        let moved = made && goes(&stray) && quarantine(disk, &stray.path);
+        let moved = has_dir && is_movable(&stray) && quarantine(disk, &stray.path);
         let Stray { path, is_dir, chunk, unfit } = stray;
         if moved {
-            apart.quarantined.push((path, unfit));
+            outcome.quarantined.push((path, unfit));
             continue;
         }
         if let Some(id) = chunk.filter(|_| !is_dir) {
-            apart.failed.push(Arc::new(Chunk::unread(id, None)));
+            outcome.failed.push(Arc::new(Chunk::unreadable(id, None)));
         }
-        apart.ill |= is_dir && unfit == Unfit::Unreadable;
-        apart.left.push((path, unfit));
+        outcome.dir_failed |= is_dir && unfit == Unfit::Unreadable;
+        outcome.left.push((path, unfit));
     }
-    if !apart.quarantined.is_empty()
+    if !outcome.quarantined.is_empty()
         && let Err(error) = disk.sync_dir(STRAYS)
     {
         log::error!("cannot sync {STRAYS}: {error}");
-        apart.ill = true;
+        outcome.dir_failed = true;
     }
-    apart
+    outcome
 }
 
-/// Moves a file to `strays`, under a name that none has there. Whether it could.
+/// Moves a file to `strays` under an unused name. Returns whether it succeeded.
 fn quarantine<D: Disk>(disk: &D, path: &str) -> bool {
     let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
     let rename = || -> io::Result<()> {
@@ -319,15 +325,15 @@ fn quarantine<D: Disk>(disk: &D, path: &str) -> bool {
         .is_ok()
 }
 
-/// Makes the directory for strays, if it is not there. Its name is durable before anything is moved there: what lies in a
-/// directory that a power cut takes away is gone with it.
+/// Creates the `strays` directory if necessary, and makes it durable. If a power cut lost the directory, the files
+/// moved into it would be lost too.
 pub(super) fn make_strays<D: Disk>(disk: &D) -> io::Result<()> {
     disk.create_dir_all(STRAYS)?;
     disk.sync_dir("")
 }
 
 impl<D: Disk> Store<D> {
-    /// Brings the headers in memory up to what the fence log says. Their slots follow with the next sync.
+    /// Applies the fence log to the headers in memory. Each header slot catches up with its chunk's next sync.
     fn apply_fences(&self, fences: &BTreeMap<ChunkId, ChunkVersion>, replicas: &mut [Header]) {
         for header in replicas {
             let Some(version) = fences.get(&header.chunk) else { continue };

@@ -1,7 +1,6 @@
-//! The pass over all chunk files of a disk: what is there is learned from names, the index and headers. Nothing is changed
-//! here.
+//! Scans all chunk files of a disk, using their names, the index and their headers. Changes nothing.
 //!
-//! An error of one file is that file's, and one of a directory is that directory's: the others are found all the same.
+//! An error on one file or directory does not prevent the others from being found.
 
 use std::io;
 use std::sync::Arc;
@@ -10,8 +9,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use dfs_disk::{Disk, DiskFile, Entry, Open};
 use dfs_proto::ids::{ChunkId, ClusterId, OsBootId};
 
-use super::chunk::{Chunk, Place, Shared, blocks_of_len};
-use super::error::{OpenError, is_ours};
+use super::chunk::{Chunk, Lifecycle, Shared, blocks_of_len};
+use super::error::{OpenError, is_resource_exhaustion};
 use super::header::{self, SlotContent, Slots};
 use super::index::Summaries;
 use super::layout::{CHUNKS, SECTOR, SLOTS, chunk_of, chunk_path};
@@ -20,58 +19,58 @@ use super::summary::Summary;
 /// Why a file under `chunks/` is not a replica of this server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unfit {
-    /// Not named as a chunk, or in the wrong directory.
+    /// The name is not a chunk's, or the file is in the wrong directory.
     #[error("invalid chunk file name for this directory")]
     Name,
-    /// No header was ever written: its creation was cut short.
+    /// Its creation was interrupted before a header was written.
     #[error("no header was ever written")]
     NoHeader,
     /// No slot has a header of this chunk and cluster.
     #[error("no valid header for this chunk and cluster")]
     Header,
-    /// The device can't read it.
+    /// The device cannot read it.
     #[error("the file is unreadable")]
     Unreadable,
 }
 
-/// How fast a disk is looked through, and who hears of it.
+/// The parallelism and the progress callback of a scan.
 #[derive(Clone, Copy)]
-pub struct Pace<'a> {
-    /// Directories that are looked through at a time: a disk that seeks finds a better way among several.
+pub struct ScanOptions<'a> {
+    /// The number of directories scanned concurrently. A rotating disk can reorder concurrent requests to seek less.
     pub threads: usize,
     /// Called after each of the 256 directories, on any thread.
     pub step: &'a (dyn Fn() + Sync),
 }
 
-impl Pace<'_> {
-    /// One directory after the other, in their order.
-    pub(super) const ALONE: Pace<'static> = Pace { threads: 1, step: &|| {} };
+impl ScanOptions<'_> {
+    /// Scans the directories in order on one thread.
+    pub(super) const SERIAL: ScanOptions<'static> = ScanOptions { threads: 1, step: &|| {} };
 }
 
-impl std::fmt::Debug for Pace<'_> {
+impl std::fmt::Debug for ScanOptions<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Pace").field("threads", &self.threads).finish_non_exhaustive()
     }
 }
 
-/// A file that is no replica, or can't be told to be one; or a directory that can't be listed.
+/// A file that is not a replica or cannot be identified as one, or a directory that cannot be listed.
 #[derive(Debug)]
 pub(super) struct Stray {
     pub(super) path: String,
     pub(super) is_dir: bool,
-    /// The chunk that it is named for.
+    /// The chunk that its name refers to.
     pub(super) chunk: Option<ChunkId>,
     pub(super) unfit: Unfit,
 }
 
-/// What a pass found, directory by directory.
+/// The findings of a scan, accumulated over the directories.
 #[derive(Debug)]
 pub(super) struct Found<F> {
     pub(super) replicas: Vec<Shared<F>>,
     /// Files that the index describes. They were not opened.
     pub(super) idle: Vec<Summary>,
     pub(super) strays: Vec<Stray>,
-    /// Header slots found damaged; the chunk's other slot served.
+    /// The number of corrupt header slots found.
     pub(super) damaged_slots: u32,
 }
 
@@ -93,29 +92,36 @@ impl<F> Found<F> {
 pub(super) struct Scan<'a, D: Disk> {
     pub(super) disk: &'a D,
     pub(super) cluster: ClusterId,
-    /// Replicas that failed under another kernel are as a crash left them.
+    /// The running kernel's boot id. A failure recorded under another kernel is treated as a crash.
     pub(super) os_boot: Option<OsBootId>,
 }
 
 impl<D: Disk> Scan<'_, D> {
+    /// Scans all 256 chunk directories.
+    ///
     /// # Errors
-    /// What is no single file's: there are no chunks at all, this process may open no more files, or has no memory.
-    pub(super) fn run(&self, index: &Summaries, pace: Pace<'_>) -> Result<Found<D::File>, OpenError> {
+    /// Only for failures that concern no single file: `chunks/` cannot be listed, or the process is out of descriptors
+    /// or memory.
+    pub(super) fn run(
+        &self,
+        index: &Summaries,
+        scan_options: ScanOptions<'_>,
+    ) -> Result<Found<D::File>, OpenError> {
         self.disk.list(CHUNKS).map_err(OpenError::io("cannot list the chunks"))?;
         let next = AtomicU16::new(0);
         let work = || -> Result<Found<D::File>, OpenError> {
             let mut found = Found::default();
             while let Ok(low) = u8::try_from(next.fetch_add(1, Ordering::Relaxed)) {
-                self.look_through(low, index, &mut found)?;
-                (pace.step)();
+                self.scan_dir(low, index, &mut found)?;
+                (scan_options.step)();
             }
             Ok(found)
         };
         std::thread::scope(|scope| {
-            // Without as many threads it takes longer.
+            // A thread that cannot be spawned only makes the scan slower.
             let spawn =
                 |_| std::thread::Builder::new().name("scan".to_owned()).spawn_scoped(scope, work).ok();
-            let others: Vec<_> = (1..pace.threads).filter_map(spawn).collect();
+            let others: Vec<_> = (1..scan_options.threads).filter_map(spawn).collect();
             let mut found = work();
             for other in others {
                 let other = other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -128,11 +134,13 @@ impl<D: Disk> Scan<'_, D> {
         })
     }
 
-    fn look_through(&self, low: u8, index: &Summaries, found: &mut Found<D::File>) -> Result<(), OpenError> {
+    fn scan_dir(&self, low: u8, index: &Summaries, found: &mut Found<D::File>) -> Result<(), OpenError> {
         let dir = format!("{CHUNKS}/{low:02x}");
         let entries = match self.disk.names(&dir) {
             Ok(entries) => entries,
-            Err(error) if is_ours(&error) => return Err(OpenError::io("cannot list a directory")(error)),
+            Err(error) if is_resource_exhaustion(&error) => {
+                return Err(OpenError::io("cannot list a directory")(error));
+            }
             Err(error) => {
                 log::error!("cannot list {dir}: {error}");
                 found.strays.push(Stray { path: dir, is_dir: true, chunk: None, unfit: Unfit::Unreadable });
@@ -145,13 +153,13 @@ impl<D: Disk> Scan<'_, D> {
                 found.idle.push(*summary);
                 continue;
             }
-            let looked = match chunk {
-                Some(id) if !is_dir => {
-                    self.look(id, &mut found.damaged_slots).map_err(OpenError::io("cannot open a chunk"))?
-                }
+            let scanned = match chunk {
+                Some(id) if !is_dir => self
+                    .read_header(id, &mut found.damaged_slots)
+                    .map_err(OpenError::io("cannot open a chunk"))?,
                 Some(_) | None => Err(Unfit::Name),
             };
-            match looked {
+            match scanned {
                 Ok(replica) => found.replicas.push(Arc::new(replica)),
                 Err(unfit) => {
                     found.strays.push(Stray { path: format!("{dir}/{name}"), is_dir, chunk, unfit });
@@ -162,7 +170,7 @@ impl<D: Disk> Scan<'_, D> {
     }
 
     /// Reads a chunk file's header slots.
-    pub(super) fn look(
+    pub(super) fn read_header(
         &self,
         id: ChunkId,
         damaged_slots: &mut u32,
@@ -171,7 +179,7 @@ impl<D: Disk> Scan<'_, D> {
         let opened = self.disk.open(&path, Open::Existing).and_then(|file| Ok((file.len()?, file)));
         let (len, file) = match opened {
             Ok(opened) => opened,
-            Err(error) if is_ours(&error) => return Err(error),
+            Err(error) if is_resource_exhaustion(&error) => return Err(error),
             Err(error) => {
                 log::error!(file:% = path; "{error}");
                 return Ok(Err(Unfit::Unreadable));
@@ -196,8 +204,8 @@ impl<D: Disk> Scan<'_, D> {
         Ok(match header {
             Some((mut header, slots)) => {
                 header.failed &= self.os_boot.is_none_or(|now| now == header.os_boot);
-                let place = if header.failed { Place::Failed } else { Place::Here };
-                Ok(Chunk::new(header, place, slots, blocks_of_len(len)))
+                let lifecycle = if header.failed { Lifecycle::Failed } else { Lifecycle::Present };
+                Ok(Chunk::new(header, lifecycle, slots, blocks_of_len(len)))
             }
             None if unreadable => Err(Unfit::Unreadable),
             None if empty => Err(Unfit::NoHeader),

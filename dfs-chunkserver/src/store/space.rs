@@ -3,25 +3,26 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dfs_disk::{Disk, Space};
+use dfs_proto::units::RESERVE_PARTS;
 
 use super::error::StoreError;
 
-/// The reserve is this part of the disk: 5 %, the design's refusal at 95 %.
-const RESERVE_DIVISOR: u64 = 20;
-/// How much may be written before the filesystem is asked again. A disk that others fill meanwhile is
-/// noticed this late; 256 MiB is 0.1 % of a small disk's reserve of 5 %.
-const UNASKED_MAX: u64 = 256 << 20;
+/// A disk is short of space if less than this many reserves are free, which is 10 % of it.
+pub(crate) const SHORT_RESERVES: u64 = 2;
+/// The most bytes written between two queries of the free space. This bounds how late the store notices that another
+/// process has filled the disk.
+const BUDGET_MAX: u64 = 256 << 20;
 
-/// How much may be written before the filesystem has to be asked again.
+/// The bytes that may be written before the free space must be queried again.
 #[derive(Debug, Default)]
-pub(super) struct Room(AtomicU64);
+pub(super) struct SpaceBudget(AtomicU64);
 
 pub(crate) fn reserve_of(space: Space) -> u64 {
-    space.total / RESERVE_DIVISOR
+    space.total / RESERVE_PARTS
 }
 
-impl Room {
-    /// Counts `bytes` as about to be written, or refuses.
+impl SpaceBudget {
+    /// Accounts for `bytes` that are about to be written, or returns `NoSpace`.
     pub(super) fn take<D: Disk>(&self, disk: &D, bytes: u64) -> Result<(), StoreError> {
         if bytes == 0 {
             return Ok(());
@@ -35,8 +36,8 @@ impl Room {
         if above < bytes {
             return Err(StoreError::NoSpace);
         }
-        // An eighth, so that a disk that gets full is asked ever more often.
-        self.0.store((above / 8).min(UNASKED_MAX).saturating_sub(bytes), Ordering::Relaxed);
+        // Grants only an eighth, so that queries become more frequent as the disk fills.
+        self.0.store((above / 8).min(BUDGET_MAX).saturating_sub(bytes), Ordering::Relaxed);
         Ok(())
     }
 }

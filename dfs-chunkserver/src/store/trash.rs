@@ -1,5 +1,5 @@
-//! Taking replicas away: into the trash, from which they are unlinked later, or into quarantine, from
-//! which only a person takes them. That they may go is the caller's knowledge (I17); nothing here infers.
+//! Removes replicas: to the trash, which is emptied later, or to quarantine, which only an operator empties. The caller
+//! decides that a replica may be removed (I17); this module never infers it.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,28 +9,28 @@ use dfs_disk::{Disk, Entry, Space};
 use dfs_proto::ids::ChunkId;
 
 use super::Store;
-use super::chunk::{Place, blocks_of_len, locked};
+use super::chunk::{Lifecycle, blocks_of_len, locked};
 use super::error::StoreError;
 use super::layout::{STRAYS, TRASH, chunk_dir, chunk_path, trash_name, trash_number};
 use super::recover::make_strays;
 use super::space::reserve_of;
 
-/// Bytes of a disk as its owner sees them.
+/// The space of a disk, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StoreSpace {
     pub total: u64,
-    /// Free now, the reserve included.
+    /// Includes the reserve.
     pub free: u64,
-    /// What the trash would give back.
+    /// The space that emptying the trash would free.
     pub trash: u64,
-    /// Kept for headers and repair: writes stop when `free` is down to this.
+    /// Reserved for headers and repairs. Writes stop when `free` falls to this.
     pub reserve: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Trash {
     pub(super) bytes: AtomicU64,
-    /// Files put there by this process: keeps its names apart, and the disk's boot counter keeps processes apart.
+    /// Numbers the files that this process removes. Combined with the start counter, this makes their names unique.
     next: AtomicU64,
     /// Held while the trash is emptied, so that this occupies only one disk thread.
     emptying: Mutex<()>,
@@ -43,38 +43,41 @@ pub(super) fn trashed_bytes(entry: &Entry) -> u64 {
 }
 
 impl<D: Disk> Store<D> {
-    /// Moves the replica into the trash. `now_s`, a wall-clock time, tells people when that was.
-    /// A packed replica gets there with its pack, when that is compacted.
-    /// After a power cut it may be back: the deletion is then ordered again.
+    /// Moves the replica to the trash. `now_s` is the wall-clock time, recorded in the name for operators.
+    ///
+    /// A packed replica reaches the trash with its pack, when that is compacted. A power cut may bring the replica
+    /// back, and the deletion is then ordered again.
     ///
     /// # Errors
-    /// When it is not here, or could not be moved: it then stays.
+    /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn trash(&self, id: ChunkId, now_s: u64) -> Result<(), StoreError> {
-        let blocks = self.take_away(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
+        let blocks =
+            self.remove_replica(id, &format!("{TRASH}/{}", self.new_name(now_s, id)), true)?.unwrap_or(0);
         self.trash
             .bytes
             .fetch_add(u64::from(blocks) * u64::from(dfs_proto::units::BLOCK_SIZE), Ordering::Relaxed);
         Ok(())
     }
 
-    /// Unlinks the replica: others are as good, and enough.
+    /// Unlinks the replica at once. For use when enough equally good replicas exist elsewhere.
     ///
     /// # Errors
-    /// When it is not here, or could not be moved: it then stays. One that could be moved goes with the trash.
+    /// If the replica is missing or cannot be moved. In the second case it stays. A file that was moved but not
+    /// unlinked is removed with the trash.
     pub fn discard(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{TRASH}/{}", self.new_name(0, id));
-        if self.take_away(id, &name, false)?.is_none() {
+        if self.remove_replica(id, &name, false)?.is_none() {
             return Ok(());
         }
-        // As in `empty_trash`.
+        // The move must be durable before the unlink, as in `empty_trash`.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
         self.disk.remove(&name).map_err(StoreError::io("cannot unlink a chunk"))
     }
 
-    /// Moves the replica into `strays`, durably.
+    /// Moves the replica to `strays`, durably.
     ///
     /// # Errors
-    /// When it is not here, or could not be moved: it then stays.
+    /// If the replica is missing or cannot be moved. In the second case it stays.
     pub fn quarantine(&self, id: ChunkId) -> Result<(), StoreError> {
         let name = format!("{STRAYS}/{}", self.new_name(0, id));
         make_strays(&self.disk).map_err(StoreError::io("cannot create a directory"))?;
@@ -86,13 +89,16 @@ impl<D: Disk> Store<D> {
             self.unpack(&mut state)?;
         }
         drop(state);
-        self.take_away(id, &name, true)?;
-        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))?;
+        self.remove_replica(id, &name, true)?;
+        self.packs
+            .sync()
+            .inspect_err(|_| self.mark_suspect())
+            .map_err(StoreError::io("cannot sync a pack"))?;
         log::warn!(chunk:% = id, file = name; "moved a replica to quarantine");
         self.disk.sync_dir(STRAYS).map_err(StoreError::io("cannot sync a directory"))
     }
 
-    /// A name that no file that was taken away has.
+    /// Returns a unique name for a removed file.
     fn new_name(&self, at_s: u64, id: ChunkId) -> String {
         trash_name(at_s, id, self.next_trash_number())
     }
@@ -101,18 +107,20 @@ impl<D: Disk> Store<D> {
         self.hb_ctr() << 32 | self.trash.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// What is put into the trash from now on has this number or a higher one; all that is there has a lower one.
+    /// Returns a mark that is above the numbers of all files now in the trash. Files trashed later get this number or a
+    /// higher one.
     #[must_use]
     pub fn trash_mark(&self) -> u64 {
         self.hb_ctr() << 32 | self.trash.next.load(Ordering::Relaxed)
     }
 
-    /// Its blocks, if it had its own file: a copy that was broken off may have brought nothing.
-    fn take_away(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
+    /// Removes a replica, and moves its own file to `to`. Returns the file's block count, or `None` if it had no own
+    /// file, as after an aborted backfill that wrote nothing.
+    fn remove_replica(&self, id: ChunkId, to: &str, keep: bool) -> Result<Option<u32>, StoreError> {
         let chunk = self.find_to_remove(id)?;
         let _one = locked(&chunk.syncing);
         let mut state = chunk.write();
-        if state.place == Place::Gone {
+        if state.lifecycle == Lifecycle::Removed {
             return Err(StoreError::NoChunk(id));
         }
         if let Some(location) = state.location() {
@@ -120,7 +128,7 @@ impl<D: Disk> Store<D> {
                 .delete(id, location, keep)
                 .map_err(StoreError::full_or_io("cannot delete a packed chunk"))?;
         }
-        let mut moved = state.packed.take().is_none() && state.place != Place::Unborn;
+        let mut moved = state.packed.take().is_none() && state.lifecycle != Lifecycle::Uncreated;
         if moved {
             // A failing disk must still delete. If a record comes back, the deletion is ordered again.
             if let Err(error) = self.packs.sync_deferred() {
@@ -137,27 +145,28 @@ impl<D: Disk> Store<D> {
                 self.index.forget(id);
             }
         }
-        state.place = Place::Gone;
+        state.lifecycle = Lifecycle::Removed;
         state.body = None;
         state.synced = state.writes;
         self.replicas.shard(id).write().active.remove(&id);
         Ok(moved.then_some(state.blocks))
     }
 
-    /// Unlinks what was put into the trash before [`Store::trash_mark`] said `mark`. No clock says how old that is: one
-    /// that is set ahead would empty the trash at once. Names that are not ours are left alone. Says how many files
-    /// went. Does nothing while another thread empties the trash.
+    /// Unlinks the files that were trashed before [`Store::trash_mark`] returned `mark`, and returns their number.
+    /// Leaves foreign files alone. Does nothing while another thread empties the trash.
+    ///
+    /// Age is not taken from the wall clock, because a clock that is set forward would empty the trash at once.
     ///
     /// # Errors
-    /// The first failure; the rest is left for the next time.
+    /// The first failure. The remaining files are left for the next call.
     pub fn empty_trash(&self, mark: u64) -> Result<u64, StoreError> {
         let emptying = self.trash.emptying.try_lock();
         if matches!(emptying, Err(TryLockError::WouldBlock)) {
             return Ok(0);
         }
-        // The moves first: a name unlinked here must not come back elsewhere after a power cut.
+        // The moves must be durable first, or a power cut could bring an unlinked file back under its old name.
         self.disk.sync_dir(TRASH).map_err(StoreError::io("cannot sync the trash"))?;
-        let mut gone = 0;
+        let mut unlinked = 0;
         for entry in self.disk.list(TRASH).map_err(StoreError::io("cannot list the trash"))? {
             if trash_number(&entry.name).is_some_and(|number| number < mark) {
                 self.disk
@@ -166,16 +175,16 @@ impl<D: Disk> Store<D> {
                 let data = trashed_bytes(&entry);
                 let less = |bytes: u64| Some(bytes.saturating_sub(data));
                 let _ = self.trash.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
-                gone += 1;
+                unlinked += 1;
             }
         }
-        Ok(gone)
+        Ok(unlinked)
     }
 
-    /// The disk's space.
+    /// Returns the disk's space.
     ///
     /// # Errors
-    /// When the filesystem can't say.
+    /// If the filesystem cannot report it.
     pub fn space(&self) -> Result<StoreSpace, StoreError> {
         let space = self.disk.space().map_err(StoreError::io("cannot query free space"))?;
         let Space { total, free } = space;
@@ -187,16 +196,16 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Syncs the directory of a chunk that was moved away, for a caller that wants the move durable.
+    /// Makes the removal of a replica durable.
     ///
     /// # Errors
-    /// When the sync fails.
+    /// If a sync fails.
     pub fn sync_removal(&self, id: ChunkId) -> Result<(), StoreError> {
         self.sync_moves(id).map_err(StoreError::io("cannot sync a chunk directory"))?;
         let deferred = self.packs.sync_deferred();
         self.check_packs();
         deferred.map_err(StoreError::full_or_io("cannot sync a pack"))?;
-        self.packs.sync().inspect_err(|_| self.distrust()).map_err(StoreError::io("cannot sync a pack"))
+        self.packs.sync().inspect_err(|_| self.mark_suspect()).map_err(StoreError::io("cannot sync a pack"))
     }
 
     /// Makes the removal of files from a chunk's directory durable.

@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail, ensure};
 use dfs_auth::MasterFiles;
 use dfs_auth::paths::MASTER_DATA;
-use dfs_proto::conn::MasterList;
+use dfs_proto::conn::{MasterList, host_name};
 use dfs_proto::security::{Fingerprint, Token};
 
 use super::{Args, advise_owner, already_joined, enrol, show};
-use crate::connect::{Target, host_name};
+use crate::connect::Target;
 use crate::discover::LocalMaster;
 use crate::master_dir::MasterDir;
 use crate::output::{say, shown};
@@ -95,11 +95,11 @@ fn register(
     master.args(["join", &format!("--master={masters}"), &format!("--name={name}"), "--data"]).arg(&dir.0);
     master.args(args.advertise.as_ref().map(|address| format!("--advertise={address}")));
     let output = master.stdin(Stdio::null()).output().context("cannot start dfs-master")?;
-    let [said, complaint] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     ensure!(
         output.status.success(),
         "{}; the credential is stored, so repeat this command with the same token once that is solved",
-        complaint.trim().trim_start_matches("dfs-master: ")
+        stderr.trim().trim_start_matches("dfs-master: ")
     );
-    Ok(said.trim().to_owned())
+    Ok(stdout.trim().to_owned())
 }

@@ -13,39 +13,39 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
+use crate::chunk::ChunkOps;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::net::{Net, NetError};
 use crate::rpc::{Backoff, ChunkNext, Refused, after_chunk};
-use crate::shared::Shared;
 
-/// How often a primary may say that no member has a good copy of a block before the program is told.
-const ROTTEN_TRIES: u32 = 8;
+/// Attempts in which the primary may report an unrecoverable block before the write fails.
+const CORRUPT_TRIES: u32 = 8;
 
-/// How often a write asks for other members because the primary's disk is full: each time one goes, and a chunk has
-/// three as a rule.
+/// How often a write requests other members because the primary's disk is full. Each request excludes one member, and a
+/// chunk usually has three.
 const FULL_TRIES: u32 = 4;
 
 /// How often a write returns to the same full primary. The master sends it back while deletions free space there.
 const RECLAIM_TRIES: u32 = 40;
 
-/// Bytes, or zeros, for one chunk.
+/// A write of data or zeros to one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Put {
     pub(crate) index: ChunkIndex,
     pub(crate) ranges: Vec<Range>,
     pub(crate) crcs: Vec<u32>,
     pub(crate) parts: Vec<Bytes>,
-    /// Zeros, without checksums and parts, for no other chunk than this: one in its place has them but for what was
-    /// written since.
+    /// Set for a write of zeros, which has no checksums or parts and applies only to this chunk. A new chunk in its
+    /// slot already reads as zeros, apart from later writes.
     pub(crate) zeros_in: Option<ChunkId>,
     /// The only size epoch in which the offset is valid. Set for appends, which fail with `OldEpoch` after a truncation.
     pub(crate) epoch: Option<SizeEpoch>,
 }
 
 impl Put {
-    /// One range of bytes.
+    /// Creates a write of one range.
     pub(crate) fn of(index: ChunkIndex, range: Range, bytes: Bytes) -> Put {
         let (parts, mut crcs) = (vec![bytes], Vec::new());
         part_crcs(range.offset, &parts, &mut crcs);
@@ -53,46 +53,51 @@ impl Put {
     }
 }
 
-/// What the master was told of primaries without room.
+/// The last full primary that was reported to the master, and the remaining attempts.
 struct Full {
-    told: Option<FailedPlace>,
+    reported: Option<FailedPlace>,
     tries: u32,
     reclaim_tries: u32,
 }
 
 impl Full {
-    /// Zeros take no room.
+    /// Allows no retries for zeros, which need no space.
     fn of(put: &Put) -> Full {
         Full {
-            told: None,
+            reported: None,
             tries: if put.zeros_in.is_some() { 0 } else { FULL_TRIES },
             reclaim_tries: RECLAIM_TRIES,
         }
     }
 
     /// Refers a refusal for lack of space to the master, which can expedite deletions or choose other servers.
-    fn look(&mut self, next: ChunkNext, place: &ChunkPlace, server: ServerNum) -> (ChunkNext, FailedPlace) {
+    fn after_refusal(
+        &mut self,
+        next: ChunkNext,
+        place: &ChunkPlace,
+        server: ServerNum,
+    ) -> (ChunkNext, FailedPlace) {
         let (chunk, version) = (place.chunk(), place.capability.version);
         let this = FailedPlace { chunk, version, server, full: false };
-        let tries = if self.told == Some(this) { &mut self.reclaim_tries } else { &mut self.tries };
+        let tries = if self.reported == Some(this) { &mut self.reclaim_tries } else { &mut self.tries };
         if next != ChunkNext::Fail(Error::NoSpace) || *tries == 0 {
             return (next, this);
         }
         *tries -= 1;
-        self.told = Some(this);
+        self.reported = Some(this);
         (ChunkNext::NewPlace, FailedPlace { full: true, ..this })
     }
 }
 
-/// An operation id that was taken. Dropped, it will never be sent again, which makes the members drop a
-/// copy that is still under way once they hear from this mount.
+/// A reserved operation id. Once this is dropped, the id is never sent again. The client's next write then makes the
+/// members discard any attempt that is still in flight.
 pub(crate) struct Taken<'a> {
     inode: &'a Inode,
     index: ChunkIndex,
     /// The chunk of the latest attempt.
     chunk: ChunkId,
     pub(crate) op: OpId,
-    /// It was sent, and not acknowledged.
+    /// The operation was sent and is not acknowledged.
     pub(crate) sent: bool,
 }
 
@@ -121,11 +126,11 @@ impl Drop for Taken<'_> {
     }
 }
 
-impl<N: Net> Shared<N> {
-    /// Writes on all members. Returns the place at which it was acknowledged, with the size epoch of the try that was
-    /// applied. Zeros are `Stale` where their chunk is no more.
+impl<N: Net> ChunkOps<N> {
+    /// Writes to all members. Returns the location that acknowledged the write, with the size epoch of the attempt that
+    /// was applied. A write of zeros fails with `Stale` if its chunk has left the file.
     pub(crate) async fn put(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         put: &Put,
         until: Until,
@@ -145,9 +150,9 @@ impl<N: Net> Shared<N> {
         Ok(Taken { inode, index, chunk, op: op.ok_or(Refused::SessionLost)?, sent: false })
     }
 
-    /// Writes like [`Shared::put`], under the id in `taken` if the operation was tried before.
+    /// Writes like [`ChunkOps::put`], under the id in `taken` if the operation was tried before.
     pub(crate) async fn put_as<'a>(
-        self: &Arc<Self>,
+        &self,
         inode: &'a Inode,
         put: &Put,
         taken: &mut Option<Taken<'a>>,
@@ -155,7 +160,7 @@ impl<N: Net> Shared<N> {
     ) -> Result<Arc<ChunkPlace>, Refused> {
         let mut failed = None;
         let mut backoff = Backoff::default();
-        let (mut tries, mut rotten) = (0u32, 0u32);
+        let (mut tries, mut corrupt) = (0u32, 0u32);
         let mut full = Full::of(put);
         loop {
             let place = self.write_place(inode, put.index, failed.take(), put.zeros_in, until).await?;
@@ -169,58 +174,61 @@ impl<N: Net> Shared<N> {
             };
             let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
-            let deadline = until.cap(self.config.chunk_deadline);
+            let deadline = until.cap(self.env.config.chunk_deadline);
             let in_doubt = op.begin_attempt(chunk);
-            let call = self.call_server(primary.server, message(&place, primary.server, put, op), deadline);
+            let call =
+                self.rpc.call_server(primary.server, message(&place, primary.server, put, op), deadline);
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                     continue;
                 }
-                Some(Ok(answer)) => {
+                Some(Ok(reply)) => {
                     op.sent = false;
-                    return Ok(written_at(place, cut_of(&answer.header.words)));
+                    return Ok(written_at(place, cut_of(&reply.header.words)));
                 }
                 Some(Err(error)) => error,
-                // The new members know the operation if one of the old ones took it.
+                // The new members recognise the operation if one of the old ones applied it.
                 None => continue,
             };
             // A finalized chunk refuses the capability, and has not applied this attempt.
             op.sent = in_doubt || !matches!(error, NetError::Status(Status::BadCapability, _));
             log::debug!("cannot write chunk {chunk} on server {}: {error}", primary.server);
-            let (next, this) = full.look(self.after_write(inode, &place, &error), &place, primary.server);
+            let (next, this) =
+                full.after_refusal(self.after_write(inode, &place, &error), &place, primary.server);
             match next {
                 ChunkNext::Again => {}
                 // The chunk was truncated after the location was issued.
-                ChunkNext::OldEpoch => inode.forget_place(&place),
+                ChunkNext::OldEpoch => inode.invalidate_place(&place),
                 ChunkNext::Fail(error) => return Err(error.into()),
-                // It is to be merged with bytes that no member has; where one had them, the primary would have waited.
+                // The write must be merged with a block that no member has intact. Otherwise the primary would have
+                // waited for the repair.
                 ChunkNext::Corrupt => {
-                    rotten += 1;
-                    if rotten >= ROTTEN_TRIES {
+                    corrupt += 1;
+                    if corrupt >= CORRUPT_TRIES {
                         log::error!(chunk:%; "write failed: it overlaps an unrecoverable block; see `dfs damaged`");
                         return Err(Error::Io.into());
                     }
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                 }
                 ChunkNext::Elsewhere
                 | ChunkNext::Primary
                 | ChunkNext::Suspect { .. }
                 | ChunkNext::NewPlace => {
-                    inode.forget_place(&place);
+                    inode.invalidate_place(&place);
                     failed = Some(this);
                 }
             }
             until.check()?;
             tries += 1;
-            // The first question to the master waits for nothing: after a change of config that is all it takes.
+            // The first retry has no backoff: after a reconfiguration, a new location is all that it needs.
             if tries > 1 {
-                self.pause(&mut backoff, until).await?;
+                self.rpc.pause(&mut backoff, until).await?;
             }
         }
     }
 
-    fn after_write(self: &Arc<Self>, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {
+    fn after_write(&self, inode: &Inode, place: &ChunkPlace, error: &NetError) -> ChunkNext {
         let next = after_chunk(error);
         if inode.lock().is_dead() {
             return ChunkNext::Fail(Error::Io);
@@ -228,16 +236,17 @@ impl<N: Net> Shared<N> {
         if let ChunkNext::Suspect { dead } = next
             && let Some(primary) = place.members.first()
         {
-            let what = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
-            self.report(*primary, place.chunk(), what);
+            let suspicion = if dead { Suspicion::RefusedUnix } else { Suspicion::Silent };
+            self.rpc.report(*primary, place.chunk(), suspicion);
         }
         next
     }
 }
 
-/// An earlier try can have been applied, and cut by a truncation since: then it was before that truncation.
-pub(crate) fn written_at(place: Arc<ChunkPlace>, cut: Option<SizeEpoch>) -> Arc<ChunkPlace> {
-    let Some(size_epoch) = cut else { return place };
+/// Returns the location with the size epoch in which the write took effect. If an earlier attempt was applied and then
+/// truncated, the write is ordered before that truncation.
+pub(crate) fn written_at(place: Arc<ChunkPlace>, truncated_in: Option<SizeEpoch>) -> Arc<ChunkPlace> {
+    let Some(size_epoch) = truncated_in else { return place };
     let mut place = ChunkPlace::clone(&place);
     place.capability.size_epoch = size_epoch;
     Arc::new(place)

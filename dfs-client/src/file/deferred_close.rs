@@ -11,19 +11,19 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Attr};
 
 use crate::config::Caller;
+use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
-/// Most handles that are kept: the headers of a large build. Each is looked at four times a second, for as long as a promise
-/// holds.
-const KEPT_MAX: usize = 2048;
+/// The most deferred closes: enough for the headers of a large build. Each is checked four times a second while its
+/// lease holds.
+const DEFERRED_MAX: usize = 2048;
 
 /// The inodes with a deferred close, by handle and therefore oldest first. Changed under the inode's lock.
-pub(super) type Kept = BTreeMap<Handle, Arc<Inode>>;
+pub(super) type DeferredCloses = BTreeMap<Handle, Arc<Inode>>;
 
-/// Whether the master would let the caller read, whatever its other groups are.
+/// Returns whether the master is certain to let the caller read, regardless of its supplementary groups.
 fn surely_reads(attr: &Attr, caller: Caller) -> bool {
     let needed = match caller.uid {
         0 => 0,
@@ -36,69 +36,70 @@ fn surely_reads(attr: &Attr, caller: Caller) -> bool {
     attr.mode & needed == needed
 }
 
-impl<N: Net> Shared<N> {
-    /// Keeps a handle that its program has closed. False: it is to be closed.
-    pub(super) fn keep(self: &Arc<Self>, open: &OpenFile) -> bool {
+impl<N: Net> Files<N> {
+    /// Defers the close of a handle that the application has released. Returns false if it must be closed now.
+    pub(super) fn defer_close(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
         let mut state = inode.lock();
-        if open.access.write || state.handles.has_kept() || self.unchanged(&state).is_none() {
+        if open.access.write || state.handles.has_deferred() || self.unchanged(&state).is_none() {
             return false;
         }
-        state.handles.keep(open.id);
+        state.handles.defer_close(open.id);
         if state.handles.len() == 1 {
-            self.memory.free(state.drop_ahead());
+            self.env.memory.free(state.drop_ahead());
         }
         let oldest = {
-            let mut kept = lock(&self.files.kept);
-            kept.insert(open.id, Arc::clone(inode));
-            kept.values().next().filter(|_| kept.len() > KEPT_MAX).cloned()
+            let mut deferred = lock(&self.deferred);
+            deferred.insert(open.id, Arc::clone(inode));
+            deferred.values().next().filter(|_| deferred.len() > DEFERRED_MAX).cloned()
         };
         drop(state);
         if let Some(oldest) = oldest {
-            self.close_kept(&oldest);
+            self.close_deferred(&oldest);
         }
         true
     }
 
-    /// The file open for reading, if that takes no question.
-    pub(crate) fn open_kept(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
-        let inode = self.inode(ino)?;
+    /// Opens the file for reading through a deferred close, if that needs no request.
+    pub(crate) fn reuse_deferred(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
+        let inode = self.inodes.get(ino)?;
         let mut state = inode.lock();
         let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
-        let id = self.take_kept(&mut state)?;
+        let id = self.take_deferred(&mut state)?;
         Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
     }
 
-    /// The attributes of a file that has a name, while nobody can have changed it or them.
+    /// Returns the attributes of a linked file, while a grant and a lease guarantee that its data and attributes are
+    /// unchanged.
     fn unchanged(&self, state: &State) -> Option<Attr> {
         let known = state
             .attrs
             .cached()
             .filter(|attr| attr.nlink > 0 && state.may_cache() && state.grant.gate() == Gate::Open)?;
-        let left = self.trust(known.ino, known.told).min(self.session.cache_left(self.now()));
+        let left = self.cache.trust(known.ino, known.told).min(self.session.cache_left(self.env.now()));
         (!left.is_zero()).then_some(known.attr)
     }
 
-    fn take_kept(&self, state: &mut State) -> Option<Handle> {
-        let id = state.handles.take_kept()?;
-        lock(&self.files.kept).remove(&id);
+    fn take_deferred(&self, state: &mut State) -> Option<Handle> {
+        let id = state.handles.take_deferred()?;
+        lock(&self.deferred).remove(&id);
         Some(id)
     }
 
-    pub(crate) fn close_kept(self: &Arc<Self>, inode: &Arc<Inode>) {
-        let id = self.take_kept(&mut inode.lock());
+    pub(crate) fn close_deferred(self: &Arc<Self>, inode: &Arc<Inode>) {
+        let id = self.take_deferred(&mut inode.lock());
         if let Some(id) = id {
             self.closed(inode, id);
         }
     }
 
-    /// Closes those that no open could use any more.
-    pub(crate) fn sweep_kept(self: &Arc<Self>) {
-        let inodes: Vec<_> = lock(&self.files.kept).values().cloned().collect();
+    /// Closes the handles that no open could reuse any more.
+    pub(crate) fn sweep_deferred(self: &Arc<Self>) {
+        let inodes: Vec<_> = lock(&self.deferred).values().cloned().collect();
         for inode in inodes {
             let is_over = self.unchanged(&inode.lock()).is_none();
             if is_over {
-                self.close_kept(&inode);
+                self.close_deferred(&inode);
             }
         }
     }
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_depend_on_groups_or_a_list_is_the_masters_to_say() {
+    fn access_that_depends_on_groups_or_an_acl_is_left_to_the_master() {
         let reads = |mode, xattrs, uid, gid| {
             let attr = Attr { mode, uid: 5, gid: 6, xattrs, ..Attr::new(Ino(2), FileKind::File) };
             surely_reads(&attr, Caller { uid, gid, pid: 1 })

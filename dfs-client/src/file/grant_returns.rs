@@ -10,24 +10,25 @@ use dfs_proto::ids::{GrantId, Ino};
 /// The returned grants and the opens in flight.
 #[derive(Debug, Default)]
 pub(super) struct Returns {
-    /// Opens under way, numbered as they began.
+    /// The opens in flight, numbered in order of their start.
     opens: BTreeSet<u64>,
     next_open: u64,
-    given: BTreeMap<Ino, Given>,
-    /// Grants that the master has, each with the first open that can't bring it any more. In order.
+    returned: BTreeMap<Ino, Returned>,
+    /// The returns that the master has received, in order. Each has the number of the first open that cannot carry its
+    /// grant.
     taken: VecDeque<(u64, Ino, GrantId)>,
 }
 
-/// The last grant of an inode that was given up.
+/// The last returned grant of an inode.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Given {
+pub(super) struct Returned {
     id: GrantId,
-    /// See [`Back::left`](super::recall::Back::left).
+    /// See [`GrantReturn::left`](super::recall::GrantReturn::left).
     pub(super) left: Option<u64>,
 }
 
 impl Returns {
-    /// An open begins. Its number, for [`Returns::end_open`].
+    /// Registers an open. Returns its number for [`Returns::end_open`].
     pub(super) fn begin_open(&mut self) -> u64 {
         let number = self.next_open;
         self.next_open += 1;
@@ -37,38 +38,38 @@ impl Returns {
 
     pub(super) fn end_open(&mut self, number: u64) {
         self.opens.remove(&number);
-        self.tidy();
+        self.prune();
     }
 
-    /// From now on no open brings this grant, or one before it.
-    pub(super) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Given {
-        let given = self.given.entry(ino).or_insert(Given { id, left: None });
-        given.id = given.id.max(id);
-        given
+    /// Voids this grant and all earlier ones in the replies to opens.
+    pub(super) fn refuse(&mut self, ino: Ino, id: GrantId) -> &mut Returned {
+        let returned = self.returned.entry(ino).or_insert(Returned { id, left: None });
+        returned.id = returned.id.max(id);
+        returned
     }
 
-    /// Whether this grant, or one that came after it, was given up.
+    /// Returns whether this grant or a later one was returned.
     pub(super) fn is_refused(&self, ino: Ino, id: GrantId) -> bool {
-        self.given.get(&ino).is_some_and(|given| id <= given.id)
+        self.returned.get(&ino).is_some_and(|returned| id <= returned.id)
     }
 
-    /// The master has it.
+    /// Records that the master has received the return.
     pub(super) fn taken(&mut self, ino: Ino, id: GrantId) {
         self.taken.push_back((self.next_open, ino, id));
-        self.tidy();
+        self.prune();
     }
 
-    /// The session is over, and its grants with it.
-    pub(super) fn forget_all(&mut self) {
-        self.given.clear();
+    /// Drops all returns at the end of a session.
+    pub(super) fn clear(&mut self) {
+        self.returned.clear();
         self.taken.clear();
     }
 
-    fn tidy(&mut self) {
+    fn prune(&mut self) {
         let oldest = self.opens.first().copied().unwrap_or(self.next_open);
         while let Some((_, ino, id)) = self.taken.pop_front_if(|(behind, _, _)| *behind <= oldest) {
-            if self.given.get(&ino).is_some_and(|given| given.id == id) {
-                self.given.remove(&ino);
+            if self.returned.get(&ino).is_some_and(|returned| returned.id == id) {
+                self.returned.remove(&ino);
             }
         }
     }
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_is_refused_until_the_opens_of_before_have_ended() {
+    fn returned_grant_is_void_until_earlier_opens_end() {
         let (mut returns, ino) = (Returns::default(), Ino(7));
         let first = returns.begin_open();
         returns.refuse(ino, GrantId(5));
@@ -89,18 +90,18 @@ mod tests {
         returns.end_open(first);
         assert!(returns.is_refused(ino, GrantId(5)) && !returns.is_refused(ino, GrantId(6)));
         returns.end_open(second);
-        assert!(!returns.is_refused(ino, GrantId(5)), "the third can't bring it");
-        // A later one of the same file is another matter.
+        assert!(!returns.is_refused(ino, GrantId(5)), "the third open cannot carry the grant");
+        // The earlier return does not affect a later grant of the same file.
         returns.refuse(ino, GrantId(8));
         returns.taken(ino, GrantId(5));
         returns.end_open(third);
         assert!(returns.is_refused(ino, GrantId(8)));
         returns.taken(ino, GrantId(8));
-        assert!(returns.given.is_empty() && returns.taken.is_empty());
+        assert!(returns.returned.is_empty() && returns.taken.is_empty());
     }
 
     #[test]
-    fn what_is_remembered_does_not_grow_while_there_is_always_an_open_under_way() {
+    fn state_stays_bounded_with_an_open_always_in_flight() {
         let mut returns = Returns::default();
         let mut before = returns.begin_open();
         for n in 0..1000 {
@@ -108,7 +109,7 @@ mod tests {
             returns.refuse(Ino(n), GrantId(n));
             returns.taken(Ino(n), GrantId(n));
             returns.end_open(std::mem::replace(&mut before, next));
-            assert!(returns.given.len() <= 2, "{}", returns.given.len());
+            assert!(returns.returned.len() <= 2, "{}", returns.returned.len());
         }
     }
 }

@@ -9,11 +9,11 @@ use dfs_proto::meta::{Grant, GrantKind, LockClaim, OpenClaim, SessionResumed};
 use dfs_proto::planted;
 
 use crate::config::Ack;
+use crate::file::Files;
 use crate::mutex::lock;
 use crate::net::Net;
-use crate::shared::Shared;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Files<N> {
     /// Returns the session's open handles and locks, for a resume.
     pub(crate) fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
         let inodes = self.inodes.all();
@@ -36,7 +36,12 @@ impl<N: Net> Shared<N> {
 
     /// Applies the reply to a resume to every inode. `durable` is the last record that was known to be on the master's
     /// disk.
-    pub(crate) fn take_up(self: &Arc<Self>, resumed: &SessionResumed, durable: LogIndex, new_term: bool) {
+    pub(crate) fn apply_resume(
+        self: &Arc<Self>,
+        resumed: &SessionResumed,
+        durable: LogIndex,
+        new_term: bool,
+    ) {
         let grants: BTreeMap<Ino, Grant> = resumed.grants.iter().copied().collect();
         for inode in self.inodes.all() {
             let mut state = inode.lock();
@@ -44,10 +49,10 @@ impl<N: Net> Shared<N> {
                 state.change_master();
             }
             if resumed.tail_lost {
-                self.memory.free(state.lose_tail(durable));
+                self.env.memory.free(state.lose_tail(durable));
             }
-            // The master answered before it had heard that a grant is given back.
-            match grants.get(&inode.ino).filter(|grant| !self.is_on_its_way_back(inode.ino, grant.id)) {
+            // The master may have replied before it learned that a grant was returned.
+            match grants.get(&inode.ino).filter(|grant| !self.is_returned(inode.ino, grant.id)) {
                 Some(grant) if grant.kind >= state.grant.kind() => {
                     if !state.may_cache() {
                         // Without a grant, other clients' writes may have replaced the chunks.
@@ -58,7 +63,7 @@ impl<N: Net> Shared<N> {
                 Some(_) | None if state.grant.kind() == GrantKind::None => {}
                 Some(_) | None => {
                     state.grant.lapse();
-                    // During a truncation what is buffered is cut, or leaves afterwards.
+                    // During a truncation, buffered data is either truncated or sent afterwards.
                     self.drain_grant(&inode, &mut state, None);
                 }
             }
@@ -66,12 +71,12 @@ impl<N: Net> Shared<N> {
     }
 
     /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
-    pub(crate) fn lose_everything(&self) {
+    pub(crate) fn drop_session(&self) {
         let inodes = self.inodes.take_all();
         self.io.clear_dirty();
-        lock(&self.files.idle).clear();
+        lock(&self.idle).clear();
         let durable = self.session.log_seen().1;
-        lock(&self.files.returns).forget_all();
+        lock(&self.returns).clear();
         for inode in inodes.values() {
             let mut state = inode.lock();
             state.drop_flushed_mtime();
@@ -79,10 +84,10 @@ impl<N: Net> Shared<N> {
             let freed = state.end_session(self.session.capabilities_expire());
             self.io.keep_unsynced(inode.ino, &mut state, durable);
             drop(state);
-            self.memory.free(freed);
+            self.env.memory.free(freed);
             inode.changed.notify_waiters();
             let (ack, _) = Ack::new();
-            self.upcalls.invalidate(inode.ino, ack);
+            self.env.upcalls.invalidate(inode.ino, ack);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! - The next write reports it once, also without consuming it. If that write is a later part of a long write(2) or
 //!   copy, the application sees only a short count.
 //! - A handle that is opened while the last error is unreported reports it too. Otherwise a close and reopen would let
-//!   the next fsync vouch for lost data.
+//!   the next fsync succeed despite lost data.
 
 use dfs_proto::planted;
 
@@ -18,17 +18,18 @@ use crate::error::{Error, Result};
 pub(crate) struct ErrSeq {
     count: u64,
     last: Option<Error>,
-    /// Some handle has reported the last one, or was released after its close had.
-    heard: bool,
+    /// A handle has reported the last error, or was released after its close had reported it.
+    is_reported: bool,
 }
 
 /// How many of the file's errors a handle has reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Seen {
     reported: u64,
-    /// As of its last close: of one copy of the descriptor, and not necessarily the last.
+    /// The count at the last close. That close was of one duplicate of the descriptor, and not necessarily the final
+    /// one.
     at_close: u64,
-    /// As of its last write.
+    /// The count at the last write.
     at_write: u64,
     /// An unreported error from an earlier session.
     inherited: Option<Error>,
@@ -45,17 +46,17 @@ impl ErrSeq {
     pub(crate) fn set(&mut self, error: Error) {
         self.count += 1;
         self.last = Some(error);
-        self.heard = false;
+        self.is_reported = false;
     }
 
-    /// Whether an error was set that no handle has reported.
-    pub(crate) fn is_unheard(&self) -> bool {
-        self.last.is_some() && !self.heard
+    /// Returns whether the last error has not been reported through any handle.
+    pub(crate) fn is_unreported(&self) -> bool {
+        self.last.is_some() && !self.is_reported
     }
 
-    /// What a handle opened now has to do with: nothing that was reported before.
+    /// Returns the state of a handle that is opened now. It skips the errors that were already reported.
     pub(crate) fn now(&self) -> Seen {
-        let before = self.count - u64::from(self.is_unheard());
+        let before = self.count - u64::from(self.is_unreported());
         Seen { reported: before, at_close: before, at_write: before, inherited: None }
     }
 
@@ -69,7 +70,7 @@ impl ErrSeq {
         Seen { inherited: self.due(seen).err(), ..Seen::default() }
     }
 
-    /// What the handle has not reported yet.
+    /// Returns the error that the handle has not reported yet.
     fn due(&self, seen: Seen) -> Result<(), Error> {
         self.last.filter(|_| seen.reported < self.count).or(seen.inherited).map_or(Ok(()), Err)
     }
@@ -77,18 +78,18 @@ impl ErrSeq {
     /// Reports an error that the handle has not reported yet.
     pub(crate) fn check(&mut self, seen: &mut Seen) -> Result<(), Error> {
         let due = self.due(*seen);
-        self.heard |= due.is_err();
+        self.is_reported |= due.is_err();
         (seen.reported, seen.inherited) = (self.count, None);
         due
     }
 
-    /// What a write says, once: an error that the handle has not reported yet, which it still has to.
+    /// Returns an unreported error to a write, once. The next fsync still reports it.
     pub(crate) fn at_write(&self, seen: &mut Seen) -> Result<(), Error> {
-        let said = std::mem::replace(&mut seen.at_write, self.count) == self.count;
-        if said { Ok(()) } else { self.due(*seen) }
+        let was_reported = std::mem::replace(&mut seen.at_write, self.count) == self.count;
+        if was_reported { Ok(()) } else { self.due(*seen) }
     }
 
-    /// What a close says: an error that the handle has not reported yet, which it still has to.
+    /// Returns an unreported error to a close. The next fsync still reports it.
     pub(crate) fn at_close(&self, seen: &mut Seen) -> Result<(), Error> {
         let due = self.due(*seen);
         seen.at_close = self.count;
@@ -98,9 +99,9 @@ impl ErrSeq {
         due
     }
 
-    /// There is no copy of the descriptor any more: what its last close said was heard.
+    /// Records the release of a handle. An error that its final close returned now counts as reported.
     pub(crate) fn released(&mut self, seen: Seen) {
-        self.heard |= seen.at_close == self.count;
+        self.is_reported |= seen.at_close == self.count;
     }
 }
 
@@ -109,37 +110,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_per_handle() {
+    fn error_is_reported_once_per_handle() {
         let mut latch = ErrSeq::default();
         let (mut a, mut b) = (latch.now(), latch.now());
         latch.set(Error::NoSpace);
         latch.set(Error::Io);
-        let mut unheard = latch.now();
+        let mut unreported = latch.now();
         assert_eq!(latch.check(&mut a), Err(Error::Io));
         assert_eq!(latch.check(&mut a), Ok(()));
         let mut late = latch.now();
         assert_eq!(latch.check(&mut b), Err(Error::Io));
         assert_eq!(latch.check(&mut late), Ok(()));
-        assert_eq!(latch.check(&mut unheard), Err(Error::Io));
-        assert_eq!(latch.check(&mut unheard), Ok(()));
+        assert_eq!(latch.check(&mut unreported), Err(Error::Io));
+        assert_eq!(latch.check(&mut unreported), Ok(()));
     }
 
     #[test]
-    fn a_close_takes_it_from_nobody() {
+    fn close_reports_an_error_without_consuming_it() {
         let mut latch = ErrSeq::default();
         let (mut first, mut second) = (latch.now(), latch.now());
         latch.set(Error::Io);
         assert_eq!(latch.at_close(&mut first), Err(Error::Io));
-        assert_eq!(latch.at_close(&mut first), Err(Error::Io), "another copy's");
+        assert_eq!(latch.at_close(&mut first), Err(Error::Io), "the close of a duplicate descriptor");
         assert_eq!(latch.check(&mut latch.now()), Err(Error::Io), "it may not have been the last");
         assert_eq!(latch.check(&mut first), Err(Error::Io));
         assert_eq!(latch.at_close(&mut first), Ok(()));
         latch.set(Error::NoSpace);
         latch.released(first);
-        assert!(latch.is_unheard(), "it came after the close");
+        assert!(latch.is_unreported(), "it came after the close");
         assert_eq!(latch.at_close(&mut second), Err(Error::NoSpace));
         latch.released(second);
-        assert!(!latch.is_unheard());
+        assert!(!latch.is_unreported());
         assert_eq!(latch.check(&mut latch.now()), Ok(()));
     }
 }

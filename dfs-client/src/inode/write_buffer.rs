@@ -16,30 +16,30 @@ use dfs_proto::units::{ChunkIndex, ChunkSize};
 
 use crate::split::window;
 
-/// What an extent takes besides its bytes: its place in the tree, its buffer's head, and what the allocator rounds up.
+/// The memory overhead of an extent: its tree node, its buffer header and the allocator's rounding.
 const EXTENT_COST: u64 = 128;
 
-/// Names a batch that is flying.
-pub(crate) type FlightId = u64;
+/// Identifies a batch in flight.
+pub(crate) type BatchId = u64;
 
-/// A request's worth of dirty bytes, all of one chunk.
+/// The dirty data of one request, within one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Batch {
-    pub(crate) flight: FlightId,
+    pub(crate) id: BatchId,
     pub(crate) index: ChunkIndex,
     /// Ascending, disjoint, not adjacent.
     pub(crate) ranges: Vec<Range>,
-    /// The ranges' bytes, one behind the other.
+    /// The ranges' data, in order.
     pub(crate) parts: Vec<Bytes>,
-    /// Of each range, which part is its first.
+    /// The index of each range's first part.
     firsts: Vec<usize>,
     pub(crate) bytes: u64,
-    /// Where in the file the last byte ends.
+    /// The file offset after the last byte.
     pub(crate) end: u64,
 }
 
 impl Batch {
-    /// One checksum for every part of a block that a range covers. Takes its time: not under a lock.
+    /// Computes a checksum for each part of a block that a range covers. This is slow, so do not call it under a lock.
     pub(crate) fn crcs(&self) -> Vec<u32> {
         let mut crcs = Vec::new();
         for (nth, range) in self.ranges.iter().enumerate() {
@@ -59,28 +59,28 @@ pub(crate) struct WriteBuffer {
     bytes: u64,
     /// Dirty bytes of each window that has any.
     windows: BTreeMap<u64, u64>,
-    /// How many windows are wholly dirty.
+    /// The number of completely dirty windows.
     full: usize,
-    flying: BTreeMap<u64, Bytes>,
-    flights: BTreeMap<FlightId, Vec<u64>>,
-    flying_bytes: u64,
-    /// Extents, dirty and flying, that were charged for.
+    in_flight: BTreeMap<u64, Bytes>,
+    batches_in_flight: BTreeMap<BatchId, Vec<u64>>,
+    in_flight_bytes: u64,
+    /// The number of extents, dirty or in flight, that are charged to the memory budget.
     charged: usize,
-    next_flight: FlightId,
-    /// Flights before this one are to end.
-    given_up: FlightId,
+    next_id: BatchId,
+    /// Batches with a lower id are abandoned.
+    abandoned_below: BatchId,
 }
 
 fn len_of(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-/// What so many extents take besides their bytes.
+/// Returns the memory overhead of `count` extents.
 fn cost_of(count: usize) -> u64 {
     EXTENT_COST.saturating_mul(u64::try_from(count).unwrap_or(u64::MAX))
 }
 
-/// A distance within one buffer.
+/// Converts a distance within one buffer to an index.
 fn index_of(distance: u64) -> usize {
     usize::try_from(distance).unwrap_or(usize::MAX)
 }
@@ -94,61 +94,61 @@ impl WriteBuffer {
             bytes: 0,
             windows: BTreeMap::new(),
             full: 0,
-            flying: BTreeMap::new(),
-            flights: BTreeMap::new(),
-            flying_bytes: 0,
+            in_flight: BTreeMap::new(),
+            batches_in_flight: BTreeMap::new(),
+            in_flight_bytes: 0,
             charged: 0,
-            next_flight: 1,
-            given_up: 0,
+            next_id: 1,
+            abandoned_below: 0,
         }
     }
 
-    /// Bytes that no request carries yet.
+    /// Returns the dirty bytes that are not in flight.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Dirty and flying.
+    /// Returns the bytes that are dirty or in flight.
     pub(crate) fn bytes_held(&self) -> u64 {
-        self.bytes + self.flying_bytes
+        self.bytes + self.in_flight_bytes
     }
 
-    /// Nothing dirty, nothing flying.
+    /// Returns whether nothing is dirty or in flight.
     pub(crate) fn is_clean(&self) -> bool {
-        self.extents.is_empty() && self.flying.is_empty()
+        self.extents.is_empty() && self.in_flight.is_empty()
     }
 
-    /// Requests under way.
-    pub(crate) fn flights(&self) -> usize {
-        self.flights.len()
+    /// Returns the number of batches in flight.
+    pub(crate) fn batches_in_flight(&self) -> usize {
+        self.batches_in_flight.len()
     }
 
-    /// Windows that are wholly dirty: worth sending before anybody asks.
+    /// Returns the number of completely dirty windows, which are sent without waiting for a flush.
     pub(crate) fn full_windows(&self) -> usize {
         self.full
     }
 
-    /// Where the last byte held ends.
+    /// Returns the file offset after the last buffered byte.
     pub(crate) fn end(&self) -> Option<u64> {
         let dirty = self.extents.last_key_value().map(|(at, data)| at + len_of(data));
-        let flying = self.flying.last_key_value().map(|(at, data)| at + len_of(data));
-        dirty.max(flying)
+        let in_flight = self.in_flight.last_key_value().map(|(at, data)| at + len_of(data));
+        dirty.max(in_flight)
     }
 
-    /// Whether any byte held lies within.
+    /// Returns whether the range contains a buffered byte.
     pub(crate) fn overlaps(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
-        hits(&self.extents, offset, end) || hits(&self.flying, offset, end)
+        hits(&self.extents, offset, end) || hits(&self.in_flight, offset, end)
     }
 
-    /// Charges for new extents. Returns what they take.
+    /// Returns the overhead of the extents that were added since the last charge.
     fn charge(&mut self) -> u64 {
         let new = self.count_extents().saturating_sub(self.charged);
         self.charged += new;
         cost_of(new)
     }
 
-    /// Gives back what was charged for extents that are gone. One that a hole has split stays charged as one.
+    /// Returns the overhead of the extents that were removed. An extent that a hole has split stays charged as one.
     fn discharge(&mut self) -> u64 {
         let gone = self.charged.saturating_sub(self.count_extents());
         self.charged -= gone;
@@ -156,17 +156,17 @@ impl WriteBuffer {
     }
 
     fn count_extents(&self) -> usize {
-        self.extents.len() + self.flying.len()
+        self.extents.len() + self.in_flight.len()
     }
 
-    /// Takes a copy of `data`. Returns by how much the memory held grew.
+    /// Copies `data` into the buffer. Returns the growth in memory use.
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> u64 {
         let before = self.bytes;
         let mut at = offset;
         let mut rest = data;
         while !rest.is_empty() {
-            let room = index_of(self.window - at % self.window);
-            let (head, tail) = rest.split_at(rest.len().min(room));
+            let window_left = index_of(self.window - at % self.window);
+            let (head, tail) = rest.split_at(rest.len().min(window_left));
             self.write_window(at, head);
             at += len_of(head);
             rest = tail;
@@ -174,7 +174,7 @@ impl WriteBuffer {
         self.bytes - before + self.charge()
     }
 
-    /// A write within one window: over what is there in place, into gaps by new bytes.
+    /// Writes within one window: overwrites existing extents in place, and fills the gaps.
     fn write_window(&mut self, offset: u64, data: &[u8]) {
         let end = offset + len_of(data);
         let mut at = offset;
@@ -197,7 +197,7 @@ impl WriteBuffer {
         }
     }
 
-    /// New bytes where there are none: into spare room of the extent before, or as a new one.
+    /// Fills a gap, using the spare capacity of the preceding extent before creating a new one.
     fn fill_gap(&mut self, at: u64, data: &[u8]) {
         self.count(at, len_of(data));
         let window_start = at / self.window * self.window;
@@ -241,27 +241,27 @@ impl WriteBuffer {
         }
     }
 
-    /// What is held of a stretch, as it is now.
+    /// Returns a snapshot of the buffered data in a range.
     pub(crate) fn held(&self, offset: u64, len: u64) -> Held {
         let end = offset.saturating_add(len);
         let mut parts = Vec::new();
-        for (start, extent) in self.flying.range(first_hit(&self.flying, offset)..end) {
-            parts.extend(cut(*start, extent, offset, end, |bytes, from, to| bytes.slice(from..to)));
+        for (start, extent) in self.in_flight.range(first_hit(&self.in_flight, offset)..end) {
+            parts.extend(clip(*start, extent, offset, end, |bytes, from, to| bytes.slice(from..to)));
         }
         for (start, extent) in self.extents.range(first_hit(&self.extents, offset)..end) {
             let copy = |bytes: &BytesMut, from, to| Bytes::copy_from_slice(&bytes[from..to]);
-            parts.extend(cut(*start, extent, offset, end, copy));
+            parts.extend(clip(*start, extent, offset, end, copy));
         }
         Held { parts }
     }
 
-    /// Whether anything of the stretch is dirty or flying.
+    /// Returns whether any part of the range is dirty or in flight.
     pub(crate) fn has_any(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
-        reaches(&self.flying, offset, end) || reaches(&self.extents, offset, end)
+        reaches(&self.in_flight, offset, end) || reaches(&self.extents, offset, end)
     }
 
-    /// Drops dirty bytes from `size` on. Nothing may be flying there. Returns how much memory that frees.
+    /// Drops the dirty data from `size` on, where nothing may be in flight. Returns the bytes freed.
     pub(crate) fn truncate(&mut self, size: u64) -> u64 {
         let before = self.bytes;
         while let Some((&start, extent)) = self.extents.last_key_value() {
@@ -280,7 +280,7 @@ impl WriteBuffer {
         before - self.bytes + self.discharge()
     }
 
-    /// Drops dirty bytes within `from..to`. Nothing may be flying there. Returns how much memory that frees.
+    /// Drops the dirty data in `from..to`, where nothing may be in flight. Returns the bytes freed.
     pub(crate) fn punch(&mut self, from: u64, to: u64) -> u64 {
         let before = self.bytes;
         let candidates = self.extents.range(first_hit(&self.extents, from)..to);
@@ -302,19 +302,19 @@ impl WriteBuffer {
         before - self.bytes + self.discharge()
     }
 
-    /// Drops everything dirty, and gives up what is flying, which fails by itself. Returns how much memory that frees.
+    /// Drops all dirty data and abandons the batches in flight, whose tasks then fail. Returns the bytes freed.
     pub(crate) fn drop_dirty(&mut self) -> u64 {
-        self.given_up = self.next_flight;
+        self.abandoned_below = self.next_id;
         self.truncate(0)
     }
 
-    /// Whether a batch is not to be sent again.
-    pub(crate) fn is_given_up(&self, flight: FlightId) -> bool {
-        flight < self.given_up
+    /// Returns whether a batch must not be sent again.
+    pub(crate) fn is_abandoned(&self, id: BatchId) -> bool {
+        id < self.abandoned_below
     }
 
-    /// The next request: of the first window that is wholly dirty, or (`all`) of the first dirty bytes
-    /// with those behind them in the same chunk, as far as one request carries them.
+    /// Takes the next batch: the first completely dirty window. With `all`, takes the first dirty extent instead, and
+    /// as many later ones of the same chunk as fit in one request.
     pub(crate) fn take(&mut self, all: bool) -> Option<Batch> {
         if all { self.take_from(0, u64::MAX) } else { self.take_full() }
     }
@@ -328,16 +328,16 @@ impl WriteBuffer {
         full.into_iter().find_map(|key| {
             let start = key * self.window;
             let stop = start.saturating_add(self.window);
-            if hits(&self.flying, start, stop) { None } else { self.take_from(start, stop) }
+            if hits(&self.in_flight, start, stop) { None } else { self.take_from(start, stop) }
         })
     }
 
     fn take_from(&mut self, from: u64, to: u64) -> Option<Batch> {
         let (starts, index) = self.choose(from, to)?;
-        let flight = self.next_flight;
-        self.next_flight += 1;
+        let id = self.next_id;
+        self.next_id += 1;
         let mut batch = Batch {
-            flight,
+            id,
             index,
             ranges: Vec::new(),
             parts: Vec::with_capacity(starts.len()),
@@ -350,7 +350,7 @@ impl WriteBuffer {
             let bytes = extent.freeze();
             let len = len_of(&bytes);
             self.uncount(*start, len);
-            self.flying_bytes += len;
+            self.in_flight_bytes += len;
             let (_, offset) = self.chunk.locate(*start);
             let len32 = u32::try_from(len).unwrap_or(u32::MAX);
             match batch.ranges.last_mut() {
@@ -363,20 +363,20 @@ impl WriteBuffer {
             batch.bytes += len;
             batch.end = start + len;
             batch.parts.push(bytes.clone());
-            self.flying.insert(*start, bytes);
+            self.in_flight.insert(*start, bytes);
         }
-        self.flights.insert(flight, starts);
+        self.batches_in_flight.insert(id, starts);
         Some(batch)
     }
 
-    /// Which extents one request takes from those that begin in `from..to`.
+    /// Selects the extents for one request from those that begin in `from..to`.
     fn choose(&self, from: u64, to: u64) -> Option<(Vec<u64>, ChunkIndex)> {
         let mut starts: Vec<u64> = Vec::new();
         let mut index = None;
         let (mut bytes, mut ranges, mut last_end) = (0, 0, None);
         for (&start, extent) in self.extents.range(from..to) {
             let end = start + len_of(extent);
-            if hits(&self.flying, start, end) {
+            if hits(&self.in_flight, start, end) {
                 continue;
             }
             let (chunk, _) = self.chunk.locate(start);
@@ -395,37 +395,37 @@ impl WriteBuffer {
         if starts.is_empty() { None } else { index.map(|index| (starts, index)) }
     }
 
-    /// A request has its final answer, good or bad: its bytes are the servers' or lost. Returns how much memory that frees.
-    pub(crate) fn landed(&mut self, flight: FlightId) -> u64 {
+    /// Removes a batch that has succeeded or failed for good. Returns the bytes freed.
+    pub(crate) fn complete(&mut self, id: BatchId) -> u64 {
         let mut bytes = 0;
-        for start in self.flights.remove(&flight).unwrap_or_default() {
-            if let Some(extent) = self.flying.remove(&start) {
+        for start in self.batches_in_flight.remove(&id).unwrap_or_default() {
+            if let Some(extent) = self.in_flight.remove(&start) {
                 bytes += len_of(&extent);
             }
         }
-        self.flying_bytes -= bytes;
+        self.in_flight_bytes -= bytes;
         bytes + self.discharge()
     }
 }
 
-/// Whether any extent has a byte in `offset..end`.
+/// Returns whether any extent has a byte in `offset..end`.
 fn hits<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) -> bool {
     let before = extents.range(..end).next_back();
     before.is_some_and(|(start, extent)| offset < end && start + len_of(extent.as_ref()) > offset)
 }
 
-/// Where to begin looking for extents with bytes from `offset` on.
+/// Returns the key from which to search for extents with data at or after `offset`.
 fn first_hit<T>(extents: &BTreeMap<u64, T>, offset: u64) -> u64 {
     extents.range(..=offset).next_back().map_or(offset, |(start, _)| *start)
 }
 
-/// Whether an extent has bytes of `offset..end`.
+/// Returns whether an extent starts before `end` and ends after `offset`.
 fn reaches<T: AsRef<[u8]>>(extents: &BTreeMap<u64, T>, offset: u64, end: u64) -> bool {
     extents.range(..end).next_back().is_some_and(|(start, extent)| start + len_of(extent.as_ref()) > offset)
 }
 
-/// The part of an extent within `offset..end`, with its place in the file.
-fn cut<T: AsRef<[u8]>>(
+/// Returns the part of an extent within `offset..end`, with its file offset.
+fn clip<T: AsRef<[u8]>>(
     start: u64,
     extent: &T,
     offset: u64,
@@ -437,7 +437,7 @@ fn cut<T: AsRef<[u8]>>(
     (from < stop).then(|| (from, take(extent, index_of(from - start), index_of(stop - start))))
 }
 
-/// Bytes that lie over those of the servers; later parts over earlier ones.
+/// Buffered data that overlays the servers' data. Later parts take precedence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Held {
     parts: Vec<(u64, Bytes)>,
@@ -448,7 +448,7 @@ impl Held {
         self.parts.is_empty()
     }
 
-    /// Lays them over `out`, which was read from `offset`.
+    /// Copies the parts over `out`, which was read from `offset`.
     pub(crate) fn lay(&self, offset: u64, out: &mut [u8]) {
         for (start, part) in &self.parts {
             let at = index_of(start.saturating_sub(offset));
@@ -456,7 +456,7 @@ impl Held {
         }
     }
 
-    /// Those of them that lie below `end`.
+    /// Returns the data below `end`.
     pub(crate) fn below(&self, end: u64) -> Held {
         let clip = |(start, part): &(u64, Bytes)| {
             let len = len_of(part).min(end.saturating_sub(*start));
@@ -465,7 +465,7 @@ impl Held {
         Held { parts: self.parts.iter().filter_map(clip).collect() }
     }
 
-    /// Whether they leave nothing of the stretch to be read.
+    /// Returns whether the parts cover the whole range.
     pub(crate) fn covers(&self, offset: u64, len: u64) -> bool {
         let mut spans: Vec<(u64, u64)> =
             self.parts.iter().map(|(start, part)| (*start, start + len_of(part))).collect();

@@ -17,14 +17,15 @@ use tokio::task::JoinSet;
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{FLIGHTS_MAX, Inode, OpenFile};
+use crate::inode::{IN_FLIGHT_MAX, Inode, OpenFile};
+use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
-use crate::shared::Shared;
 use crate::split::within;
 
-impl<N: Net> Shared<N> {
-    /// Makes what the file has of `offset..end` zeros on all replicas. Returns the chunks that have nothing else of it.
+impl<N: Net> Io<N> {
+    /// Zeroes the part of `offset..end` that lies within the file, on all replicas. Returns the chunks that are now
+    /// empty.
     async fn put_zeros(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -37,20 +38,20 @@ impl<N: Net> Shared<N> {
         let (mut next, _) = chunk_size.locate(offset);
         let mut backoff = Backoff::default();
         loop {
-            // Also proves that the session stands, and with it a grant.
-            let map = self.ask_map(inode, next, MAP_MAX, until).await?;
+            // The reply also proves that the session, and so any grant, is still valid.
+            let map = self.chunks.fetch_map(inode, next, MAP_MAX, until).await?;
             if map.size_epoch > inode.size_epoch() {
-                // Cut while an open of ours was under way, which brought a grant and the places of before: what is a hole
-                // now is not one there.
-                self.take_epoch(inode, until).await?;
-                self.pause(&mut backoff, until).await?;
+                // The file was truncated during a local open, whose reply brought a grant and outdated locations. A
+                // slot that is now a hole still has a chunk in that cache.
+                self.chunks.take_epoch(inode, until).await?;
+                self.rpc.pause(&mut backoff, until).await?;
                 continue;
             }
             let (size, reach) = {
                 let state = inode.lock();
                 if state.may_buffer() {
                     let size = state.size.visible().max(map.size);
-                    // Nobody else has bytes in the rest of the file's last block: all of it becomes a hole.
+                    // No other client has data in the rest of the file's last block, so the whole block becomes a hole.
                     (size, size.next_multiple_of(BLOCK_SIZE.into()))
                 } else {
                     (map.size, map.size)
@@ -59,7 +60,7 @@ impl<N: Net> Shared<N> {
             let end = if offset < size && end >= size { reach } else { end.min(size) };
             let places: Vec<ChunkPlace> =
                 map.places.into_iter().filter(|place| chunk_size.start_of(place.index) < end).collect();
-            for group in places.chunks(FLIGHTS_MAX) {
+            for group in places.chunks(IN_FLIGHT_MAX) {
                 let mut tasks = JoinSet::new();
                 for place in group {
                     let Some(range) = within(chunk_size, place.index, offset, end) else { continue };
@@ -67,15 +68,15 @@ impl<N: Net> Shared<N> {
                     let (ranges, crcs, parts) = (vec![range], Vec::new(), Vec::new());
                     let zeros_in = Some(place.chunk());
                     let put = Put { index: place.index, ranges, crcs, parts, zeros_in, epoch: None };
-                    let (shared, inode) = (Arc::clone(self), Arc::clone(inode));
+                    let (io, inode) = (Arc::clone(self), Arc::clone(inode));
                     let task = async move {
-                        let place = shared.put_hole(&inode, put, until).await?;
+                        let place = io.put_hole(&inode, put, until).await?;
                         Ok::<_, Refused>(place.filter(|_| whole))
                     };
-                    tasks.spawn_on(trace::carry(task), &self.runtime);
+                    tasks.spawn_on(trace::carry(task), &self.env.runtime);
                 }
                 while let Some(done) = tasks.join_next().await {
-                    // A task that panicked has done nothing for certain.
+                    // A task that panicked may not have written its zeros.
                     emptied.extend(done.map_err(|_| Error::Io)??.map(|place| HoleChunk {
                         index: place.index,
                         chunk: place.chunk(),
@@ -92,7 +93,7 @@ impl<N: Net> Shared<N> {
 
     /// Zeroes a range of one chunk. Returns the location that acknowledged it, or `None` if the chunk was truncated away.
     async fn put_hole(
-        self: &Arc<Self>,
+        &self,
         inode: &Inode,
         mut put: Put,
         until: Until,
@@ -100,17 +101,17 @@ impl<N: Net> Shared<N> {
         let mut backoff = Backoff::default();
         let mut taken = None;
         let place = loop {
-            match self.put_as(inode, &put, &mut taken, until).await {
+            match self.chunks.put_as(inode, &put, &mut taken, until).await {
                 Err(Refused::Final(Error::Stale)) if !inode.lock().is_dead() => {}
                 place => break Some(place?),
             }
             // The chunk has left the file. If a copy or a snapshot shared it, a private clone now holds the same data.
-            let map = self.ask_map(inode, put.index, 1, until).await?;
+            let map = self.chunks.fetch_map(inode, put.index, 1, until).await?;
             let Some(successor) = map.places.iter().find(|place| place.index == put.index) else {
                 break None;
             };
             put.zeros_in = Some(successor.chunk());
-            self.pause(&mut backoff, until).await?;
+            self.rpc.pause(&mut backoff, until).await?;
         };
         drop(taken);
         let mut state = inode.lock();
@@ -121,17 +122,18 @@ impl<N: Net> Shared<N> {
         Ok(place)
     }
 
-    /// Has chunks that are holes leave the file's map. What comes of it changes no byte, so a refusal is no failure.
+    /// Asks the master to remove empty chunks from the file's map. This changes no data, so a refusal is not an error.
     async fn drop_holes(&self, inode: &Inode, mut emptied: Vec<HoleChunk>, until: Until) {
         {
-            // With a chunk goes the answer to a write that is still being repeated: it would take effect once more.
+            // Removing a chunk also removes its cached replies, so a write that is still being retried would be applied
+            // twice.
             let state = inode.lock();
             emptied.retain(|hole| state.ops.is_idle(hole.index));
         }
         for part in emptied.chunks(DROP_MAX) {
             let request = DropHoles { ino: inode.ino, chunks: part.to_vec() };
-            let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-                Ok(answer) => answer,
+            let reply = match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
+                Ok(reply) => reply,
                 Err(refused) => {
                     log::debug!("inode {}: cannot free the chunks of a hole: {refused}", inode.ino);
                     return;
@@ -141,25 +143,20 @@ impl<N: Net> Shared<N> {
             for hole in part {
                 state.locations.remove(hole.index);
             }
-            state.ops.forget_idle();
+            state.ops.remove_idle();
             state.attrs.note_change();
-            state.take_answer(&answer);
+            state.take_reply(&reply);
         }
     }
 
-    /// Commits a time of change, and how long the file is at least.
-    async fn commit_size(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        size: Option<u64>,
-        until: Until,
-    ) -> Result<()> {
+    /// Commits the mtime and an optional minimum size.
+    async fn commit_size(&self, inode: &Arc<Inode>, size: Option<u64>, until: Until) -> Result<()> {
         let _turn = inode.turn.lock().await;
         loop {
             let epoch = inode.size_epoch();
             match self.commit_through(inode, size, size.is_some(), epoch, until).await {
                 Ok(()) => return Ok(()),
-                Err(Refused::OldEpoch) => self.take_epoch(inode, until).await?,
+                Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 Err(refused) => return Err(refused.into()),
             }
             until.check()?;
@@ -177,14 +174,14 @@ impl<N: Net> Shared<N> {
         let inode = &open.inode;
         self.check_writer(&open, offset, len, false)?;
         let end = offset.saturating_add(len);
-        let cut = self.close_gate(inode, until).await?;
+        let barrier = self.close_gate(inode, until).await?;
         let emptied = self.put_zeros(inode, offset, end, until).await?;
         let buffers = {
             let mut state = inode.lock();
-            self.memory.free(state.punch_buffer(offset, end));
+            self.env.memory.free(state.punch_buffer(offset, end));
             let buffers = state.may_buffer();
             if buffers {
-                self.memory.free(state.note_write());
+                self.env.memory.free(state.note_write());
                 open.note_write(&state);
                 self.write_back_later(inode, &mut state);
             }
@@ -196,7 +193,7 @@ impl<N: Net> Shared<N> {
         } else {
             self.commit_size(inode, None, until).await?;
         }
-        drop(cut);
+        drop(barrier);
         Ok(())
     }
 
@@ -209,7 +206,7 @@ impl<N: Net> Shared<N> {
     ) -> Result<()> {
         let inode = &open.inode;
         self.check_writer(&open, 0, size, false)?;
-        let cut = self.close_gate(inode, until).await?;
+        let barrier = self.close_gate(inode, until).await?;
         {
             let mut state = inode.lock();
             state.attrs.drop_pending_mtime();
@@ -218,7 +215,7 @@ impl<N: Net> Shared<N> {
             }
         }
         self.commit_size(inode, Some(size), until).await?;
-        drop(cut);
+        drop(barrier);
         Ok(())
     }
 }

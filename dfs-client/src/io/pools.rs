@@ -9,18 +9,18 @@ use tokio::task::JoinSet;
 
 use crate::deadline::Until;
 use crate::inode::{Inode, Pool};
+use crate::io::Io;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
 pub(super) type Pools = BTreeMap<PoolId, Arc<Pool>>;
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Returns the shared pool with this id, or without one a pool for one file.
     pub(crate) fn pool(&self, id: Option<PoolId>) -> Arc<Pool> {
         let new = || Arc::new(Pool::new(id));
-        id.map_or_else(new, |id| Arc::clone(lock(&self.io.pools).entry(id).or_insert_with(new)))
+        id.map_or_else(new, |id| Arc::clone(lock(&self.pools).entry(id).or_insert_with(new)))
     }
 
     /// Returns the bytes that a shared pool's files have accepted, and that the master does not count yet.
@@ -35,35 +35,35 @@ impl<N: Net> Shared<N> {
 
     pub(crate) fn quotas_changed(self: &Arc<Self>, link: LinkId, notice: QuotaNotice) {
         for (ino, id) in notice.files {
-            if let Some(inode) = self.inode(ino) {
+            if let Some(inode) = self.inodes.get(ino) {
                 inode.lock().budget.join(Some(self.pool(id)));
             }
         }
         for id in notice.recall {
             let pool = self.pool(Some(id));
             pool.revoke();
-            self.spawn(Arc::clone(self).recall_pool(link, pool));
+            self.env.spawn(Arc::clone(self).recall_pool(link, pool));
         }
         if !notice.flush.is_empty() {
-            self.spawn(Arc::clone(self).flush_for_master(link, notice.flush));
+            self.env.spawn(Arc::clone(self).flush_for_master(link, notice.flush));
         }
     }
 
     async fn recall_pool(self: Arc<Self>, link: LinkId, pool: Arc<Pool>) {
         // Other clients can use the spare bytes before the flush ends.
-        if self.give_back(link, &pool).await == Some(0) {
+        if self.return_allowance(link, &pool).await == Some(0) {
             return;
         }
         let Ok(_turn) = pool.flush_turn.try_lock() else { return };
         let mut inodes = self.inodes.all();
         inodes.retain(|inode| inode.lock().budget.is_in(&pool));
         self.flush_all(inodes).await;
-        self.give_back(link, &pool).await;
+        self.return_allowance(link, &pool).await;
     }
 
     async fn flush_for_master(self: Arc<Self>, link: LinkId, flushed: Vec<Ino>) {
-        let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inode(*ino)).collect();
-        inodes.retain(|inode| !inode.lock().is_settled());
+        let mut inodes: Vec<_> = flushed.iter().filter_map(|ino| self.inodes.get(*ino)).collect();
+        inodes.retain(|inode| !inode.lock().is_flushed());
         if !inodes.is_empty() {
             // The master waits longer for a client that has answered.
             self.send_return(link, &ReturnAllowances::default()).await;
@@ -75,9 +75,12 @@ impl<N: Net> Shared<N> {
     /// Flushes files in parallel. Their handles report any failure.
     async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
         let mut tasks = JoinSet::new();
-        for inode in inodes.into_iter().filter(|inode| !inode.lock().is_settled()) {
-            let shared = Arc::clone(self);
-            tasks.spawn_on(async move { shared.settle(&inode, shared.patience()).await }, &self.runtime);
+        for inode in inodes.into_iter().filter(|inode| !inode.lock().is_flushed()) {
+            let io = Arc::clone(self);
+            tasks.spawn_on(
+                async move { io.flush(&inode, io.env.default_deadline()).await },
+                &self.env.runtime,
+            );
         }
         while let Some(flushed) = tasks.join_next().await {
             if let Ok(Err(error)) = flushed {
@@ -87,7 +90,7 @@ impl<N: Net> Shared<N> {
     }
 
     /// Ends a pool's allowance, and reports its uncommitted bytes. Returns them if the master has answered.
-    async fn give_back(&self, link: LinkId, pool: &Arc<Pool>) -> Option<u64> {
+    async fn return_allowance(&self, link: LinkId, pool: &Arc<Pool>) -> Option<u64> {
         let _turn = pool.turn.lock().await;
         pool.revoke();
         self.report_use(link, pool, self.pool_use(pool)?).await
@@ -95,36 +98,36 @@ impl<N: Net> Shared<N> {
 
     /// The caller holds the pool's turn.
     async fn report_use(&self, link: LinkId, pool: &Pool, used: PoolUse) -> Option<u64> {
-        let is_answered =
+        let has_reply =
             self.send_return(link, &ReturnAllowances { pools: vec![used], flushed: Vec::new() }).await;
-        pool.set_reserved_on((!is_answered || used.uncommitted > 0).then_some(link));
-        is_answered.then_some(used.uncommitted)
+        pool.set_reserved_on((!has_reply || used.uncommitted > 0).then_some(link));
+        has_reply.then_some(used.uncommitted)
     }
 
     /// Sends the message once, unless the link has changed: the next master may not know it. A master repeats its recalls.
     async fn send_return(&self, link: LinkId, request: &ReturnAllowances) -> bool {
-        let until = Until::within(self.config.master_deadline);
+        let until = Until::within(self.env.config.master_deadline);
         self.session.view().link == Some(link)
-            && matches!(self.ask_once(request, Scope::Any, until).await, Ok(Some(_)))
+            && matches!(self.rpc.call_once(request, Scope::Any, until).await, Ok(Some(_)))
     }
 
-    /// Returns the expired allowances, so that nobody waits for this client if it dies. Drops unused pools.
+    /// Returns the expired allowances, so that no other client waits for this one if it dies. Drops unused pools.
     pub(crate) fn sweep_pools(self: &Arc<Self>) {
-        let (now, link) = (self.now(), self.session.view().link);
+        let (now, link) = (self.env.now(), self.session.view().link);
         let is_reserved = |pool: &Pool| link.is_some() && pool.reserved_on() == link;
         let expired: Vec<Arc<Pool>> = {
-            let mut pools = lock(&self.io.pools);
+            let mut pools = lock(&self.pools);
             pools.retain(|_, pool| Arc::strong_count(pool) > 1 || is_reserved(pool));
             pools.values().filter(|pool| is_reserved(pool) && pool.has_expired(now)).cloned().collect()
         };
         for (pool, link) in expired.into_iter().zip(link.into_iter().cycle()) {
-            let shared = Arc::clone(self);
-            self.spawn(async move {
+            let io = Arc::clone(self);
+            self.env.spawn(async move {
                 let Ok(_turn) = pool.turn.try_lock() else { return };
-                if pool.has_expired(shared.now())
-                    && let Some(used) = shared.pool_use(&pool).filter(|used| used.uncommitted == 0)
+                if pool.has_expired(io.env.now())
+                    && let Some(used) = io.pool_use(&pool).filter(|used| used.uncommitted == 0)
                 {
-                    shared.report_use(link, &pool, used).await;
+                    io.report_use(link, &pool, used).await;
                 }
             });
         }

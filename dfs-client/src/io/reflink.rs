@@ -10,28 +10,29 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::error::{Error, Result};
 use crate::inode::OpenFile;
+use crate::io::Io;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
-use crate::shared::Shared;
 
-/// Less than such a part of a chunk (1 MiB at the default size) is copied: a write to one of the two would cost more later than
-/// sharing saves now. And by this mount, with fewer round trips than the servers would need.
+/// Less than this fraction of a chunk (1 MiB at the default size) is copied instead of cloned, because a later write to
+/// either file would cost more than the clone saves. The client copies it, with fewer round trips than the servers
+/// would need.
 pub(crate) const PARTS: u32 = 64;
 
 /// A [`Place`](crate::Place) within one session.
 pub(crate) type OpenPlace<'a> = (&'a Arc<OpenFile>, u64);
 
-/// What a copy moves of one chunk.
+/// The part of a copy that one cloned chunk covers.
 #[derive(Clone, Copy, Debug)]
 struct SharedPiece {
     from_index: ChunkIndex,
     index: ChunkIndex,
-    /// In the file that is written.
+    /// The offset in the target file.
     start: u64,
     end: u64,
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Io<N> {
     /// Clones the source chunk at which the copy begins, if possible. Returns the number of bytes cloned, or 0.
     pub(crate) async fn share(
         self: &Arc<Self>,
@@ -39,12 +40,12 @@ impl<N: Net> Shared<N> {
         (to, to_at): OpenPlace<'_>,
         len: u64,
     ) -> Result<u64> {
-        let until = self.patience();
+        let until = self.env.default_deadline();
         let inode = &to.inode;
         let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
         self.check_writer(to, to_at, piece.end - piece.start, false)?;
-        self.settle_pending(to.inode.ino, until).await?;
-        let cut = self.begin_cut(inode, until).await?;
+        self.commit_deferred(to.inode.ino, until).await?;
+        let barrier = self.begin_truncate(inode, until).await?;
         let _turn = inode.turn.lock().await;
         // Both may have been written to before the gate was closed.
         let Some(piece) = self.shareable((from, from_at), (to, to_at), len) else { return Ok(0) };
@@ -56,8 +57,8 @@ impl<N: Net> Shared<N> {
             from: from.inode.ino,
             from_index: piece.from_index,
         };
-        let answer = match self.ask_in(&request, Scope::Session(inode.incarnation), until).await {
-            Ok(answer) => answer,
+        let reply = match self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await {
+            Ok(reply) => reply,
             // An ordinary copy may still work, and under a quota a part of it may fit.
             Err(Refused::OldEpoch | Refused::Final(Error::Busy | Error::NotSupported | Error::Quota)) => {
                 return Ok(0);
@@ -65,17 +66,19 @@ impl<N: Net> Shared<N> {
             Err(refused) => return Err(refused.into()),
         };
         let mut state = inode.lock();
-        self.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
+        self.env.memory.free(state.buffer.punch(piece.start, piece.end) + state.drop_ahead());
         state.replace_chunks(|index| index == piece.index);
-        state.sync.note_change(answer.index);
-        state.take_answer(&answer);
+        state.sync.note_change(reply.index);
+        state.take_reply(&reply);
         drop(state);
-        drop(cut);
+        drop(barrier);
         Ok(piece.end - piece.start)
     }
 
-    /// The chunk that the copy begins with, if both files have it at a border, all that the first has of it is copied, and
-    /// nothing that the second has behind it is lost.
+    /// Returns the copy's first chunk if it can be cloned:
+    /// - The copy starts at a chunk boundary in both files.
+    /// - It covers all of the source's data in that chunk.
+    /// - The target has no later data in that chunk, which the clone would lose.
     fn shareable(
         &self,
         (from, from_at): OpenPlace<'_>,
@@ -90,7 +93,7 @@ impl<N: Net> Shared<N> {
         let whole = u64::from(chunk_size.bytes());
         let bytes = {
             let state = from.inode.lock();
-            let known = state.may_cache() && state.is_settled();
+            let known = state.may_cache() && state.is_flushed();
             if known { state.size.visible().saturating_sub(from_at).min(whole) } else { 0 }
         };
         let end = to_at.checked_add(bytes)?;

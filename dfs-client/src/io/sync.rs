@@ -10,13 +10,13 @@ use dfs_proto::units::ChunkIndex;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Unsynced};
+use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::net::Net;
 use crate::rpc::Scope;
-use crate::shared::Shared;
 
-impl<N: Net> Shared<N> {
-    /// F1 to F4 of the specification.
+impl<N: Net> Io<N> {
+    /// Makes a file durable (F1 to F4).
     pub(crate) async fn sync_inode(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -32,7 +32,7 @@ impl<N: Net> Shared<N> {
             .sync_open(inode, datasync, until)
             .await
             .inspect(|()| inode.lock().writeback.note_flushed(writes));
-        // With the session its capabilities ended: whatever was owed was not synced through this handle.
+        // The session's capabilities ended with it, so this handle has not synced the remaining writes.
         if inode.lock().is_dead() { Err(Error::Io) } else { synced }
     }
 
@@ -48,52 +48,47 @@ impl<N: Net> Shared<N> {
             let shared = state.is_shared();
             (state.sync.last_change() <= durable, chunks, known, grows, state.attrs.need_commit(), shared)
         };
-        let own: BTreeSet<ChunkId> = chunks.iter().map(|owed| owed.chunk).collect();
+        let own: BTreeSet<ChunkId> = chunks.iter().map(|unsynced| unsynced.chunk).collect();
         let others = async { if shared { self.sync_others(inode, own, until).await } else { Ok(()) } };
-        // What others have committed, we may not have seen the number of.
+        // This client may not have seen the log index of other clients' commits.
         let metadata = grows || shared || !seen_durable || (touched && !datasync);
         if known && !grows {
-            // The master's record says nothing about these bytes, so the three need not wait for each other.
+            // The commit does not depend on this data, so the three steps can run concurrently.
             let durable = Extra { durable: true, synced: Vec::new() };
             let commit = async { if metadata { self.commit(inode, durable, until).await } else { Ok(()) } };
-            let sync = self.sync_chunks(inode, chunks, until);
+            let sync = self.chunks.sync_chunks(inode, chunks, until);
             let (synced, committed, others) = tokio::join!(biased; sync, commit, others);
             return synced.map(drop).and(committed).and(others);
         }
-        let (synced, others) = tokio::join!(biased; self.sync_chunks(inode, chunks, until), others);
+        let (synced, others) = tokio::join!(biased; self.chunks.sync_chunks(inode, chunks, until), others);
         others?;
         let synced = [inode.lock().sync.unrecorded(), synced?].concat();
         self.commit(inode, Extra { durable: true, synced }, until).await
     }
 
-    /// F3: syncs what other mounts wrote and have not synced. The chunks in `own` are synced by the caller.
-    async fn sync_others(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        own: BTreeSet<ChunkId>,
-        until: Until,
-    ) -> Result<()> {
+    /// Syncs the unsynced writes of other clients (F3). The caller syncs the chunks in `own`.
+    async fn sync_others(&self, inode: &Arc<Inode>, own: BTreeSet<ChunkId>, until: Until) -> Result<()> {
         let grant = inode.lock().grant.id();
         let mut chunks = Vec::new();
         let mut first = Some(ChunkIndex(0));
         while let Some(from) = first {
             let request = OpenChunks { ino: inode.ino, first: from };
-            let answer = self.ask_in(&request, Scope::Session(inode.incarnation), until).await?;
-            let OpenChunkList { chunks: found, next } = answer.body;
+            let reply = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
+            let OpenChunkList { chunks: found, next } = reply.body;
             chunks.extend(found.into_iter().filter(|(_, chunk)| !own.contains(chunk)));
             first = next;
         }
         {
-            // A place of before a truncation by another mount says nothing of the chunk that is there now.
+            // A location from before another client's truncation does not describe the slot's current chunk.
             let locations = &mut inode.lock().locations;
             for (index, chunk) in &chunks {
                 locations.invalidate_unless(*index, *chunk);
             }
         }
-        // What was lost of theirs is not ours to report.
-        let owed = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
-        let others = chunks.into_iter().map(owed).collect();
-        self.sync_chunks(inode, others, until).await?;
+        // This client does not report the loss of other clients' writes.
+        let unsynced = |(index, chunk)| Unsynced { chunk, index, since: ChunkVersion(u32::MAX), last: 0 };
+        let others = chunks.into_iter().map(unsynced).collect();
+        self.chunks.sync_chunks(inode, others, until).await?;
         let mut state = inode.lock();
         if state.may_buffer() && state.grant.id() == grant {
             state.sync.note_alone(grant);

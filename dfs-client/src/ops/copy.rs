@@ -9,16 +9,16 @@ use crate::inode::FileHandle;
 use crate::io::{OpenPlace, Prepared};
 use crate::net::Net;
 
-/// An open file, and a byte in it.
+/// An open file and an offset in it.
 pub type Place<'a> = (&'a FileHandle, u64);
 
-/// Who moves the next bytes of a copy.
+/// The party that copies the next bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mover {
     Servers,
-    /// This mount has just written a block so that they can.
+    /// The servers, after the client has written one block to create the target chunk.
     ServersAtLast,
-    /// They failed, and are not asked again in this call.
+    /// The client. The servers failed, and are not tried again in this call.
     Mount,
 }
 
@@ -55,7 +55,7 @@ impl<N: Net> Client<N> {
             let (source, target) = (from.0.open(), to.0.open());
             let ends = ((&source, from.1), (&target, to.1));
             // Not cancelled by `stop`: the file's next writer waits for the outcome.
-            let step = match self.shared.share(ends.0, ends.1, len).await {
+            let step = match self.shared.io.share(ends.0, ends.1, len).await {
                 Ok(0) => self.offload(ends.0, ends.1, len, &mut mover, stop).await,
                 shared => shared.map(Step::Copied),
             };
@@ -95,14 +95,14 @@ impl<N: Net> Client<N> {
             let prepared = tokio::select! {
                 biased;
                 _ = &mut *stop => return Ok(Step::Copied(0)),
-                prepared = Box::pin(self.shared.prepare_relay(from, to, len)) => prepared?,
+                prepared = Box::pin(self.shared.io.prepare_relay(from, to, len)) => prepared?,
             };
             *mover = Mover::Servers;
             match prepared {
                 Prepared::Ready(relay) => {
-                    // As a chunk that is shared, this goes to its end.
-                    let relayed = Box::pin(self.shared.relay(relay)).await?;
-                    if !relayed.smoothly {
+                    // Like a clone, this is not cancelled by `stop`.
+                    let relayed = Box::pin(self.shared.io.relay(relay)).await?;
+                    if !relayed.without_fallback {
                         *mover = Mover::Mount;
                     }
                     if relayed.bytes > 0 {

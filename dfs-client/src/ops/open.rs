@@ -9,10 +9,10 @@ use crate::config::Caller;
 use crate::error::{Error, Result, check_live};
 use crate::file::{Installed, OpenMode, OpenTurn, Opening, Truncate};
 use crate::inode::FileHandle;
-use crate::io::Cut;
+use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::net::Net;
-use crate::rpc::{Answer, Scope};
+use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Client<N> {
     /// Creates and opens a file that has no name and inherits from the directory `parent`. The file is freed at its
@@ -24,7 +24,7 @@ impl<N: Net> Client<N> {
         access: Access,
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
-        self.shared.require_format_2().await?;
+        self.shared.namespace.require_format_2().await?;
         let mode = mode.into();
         let make = |handle, creds| CreateUnnamed { parent, mode, handle, access, creds };
         self.open_unnamed(parent, access, caller, make).await
@@ -38,16 +38,16 @@ impl<N: Net> Client<N> {
         caller: Caller,
         request: impl Fn(Handle, Creds) -> R + Send + Sync,
     ) -> Result<(ToldAttr, FileHandle)> {
-        let (shared, until) = (&self.shared, self.shared.patience());
-        let _turn = OpenTurn::begin(shared);
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
+        let _turn = OpenTurn::begin(&shared.files);
         // A file whose handle was lost with the connection is invisible and gets freed, so starting over is safe.
         loop {
             let (handle, incarnation) = (shared.session.handle(), shared.session.incarnation());
-            match shared.ask_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
-                Ok(answer) => {
-                    shared.note_attr(&answer.body.attr, answer.told);
+            match shared.rpc.call_as(caller, Scope::Any, until, |creds| request(handle, creds)).await {
+                Ok(reply) => {
+                    shared.cache.note_attr(&reply.body.attr, reply.told);
                     let opening = Opening { handle, access, truncate: None };
-                    if let Installed::Open(attr, file) = shared.install(opening, answer) {
+                    if let Installed::Open(attr, file) = shared.files.install(opening, reply) {
                         return Ok((attr, file));
                     }
                 }
@@ -74,58 +74,61 @@ impl<N: Net> Client<N> {
         caller: Caller,
     ) -> Result<(ToldAttr, FileHandle)> {
         let shared = &self.shared;
-        let until = shared.patience();
+        let until = shared.env.default_deadline();
         let handle = shared.session.handle();
-        let _turn = OpenTurn::begin(shared);
-        shared.may_come(parent, name);
+        let _turn = OpenTurn::begin(&shared.files);
+        shared.cache.note_may_exist(parent, name);
         let (name, mode) = (Name::from(name), mode.into());
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
         };
-        let answer = shared.ask_as(caller, Scope::Any, until, make).await?;
-        let (made, dirs_told) = (answer.body.new, shared.note_dirs(&answer));
-        // Of a file that was there the name is not promised.
+        let reply = shared.rpc.call_as(caller, Scope::Any, until, make).await?;
+        let (made, dirs_lease) = (reply.body.new, shared.cache.note_dirs(&reply));
+        // The name of an existing file is not leased.
         let told = if made {
-            shared.told_of_new(answer.body.opened.attr, answer.told, dirs_told).told
+            shared.cache.lease_of_new(reply.body.opened.attr, reply.told, dirs_lease).told
         } else {
             Told::default()
         };
-        let Answer { body: Created { opened, .. }, index, link, sent, .. } = answer;
+        let Reply { body: Created { opened, .. }, index, link, sent, .. } = reply;
         if made {
-            shared.dir_was_changed(parent, index);
+            shared.namespace.dir_was_changed(parent, index);
         }
-        if made && dirs_told.is_none() {
-            shared.changed_attrs(parent);
+        if made && dirs_lease.is_none() {
+            shared.cache.changed_attrs(parent);
         }
         let ino = opened.attr.ino;
-        shared.note_attr(&opened.attr, told);
+        shared.cache.note_attr(&opened.attr, told);
         let truncate = truncate.then_some(Truncate::Blind);
         let new = Opening { handle, access, truncate };
-        let cut = match shared.install(new, Answer { body: opened, index, link, sent, dirs: None, told }) {
-            Installed::Open(attr, file) => {
-                let open = file.open();
-                let mut state = open.inode.lock();
-                state.attrs.set_newly_created(made && access.write);
-                if made {
-                    let grant = state.grant.id();
-                    state.sync.note_alone(grant);
+        let to_truncate =
+            match shared.files.install(new, Reply { body: opened, index, link, sent, dirs: None, told }) {
+                Installed::Open(attr, file) => {
+                    let open = file.open();
+                    let mut state = open.inode.lock();
+                    state.attrs.set_newly_created(made && access.write);
+                    if made {
+                        let grant = state.grant.id();
+                        state.sync.note_alone(grant);
+                    }
+                    drop(state);
+                    shared.namespace.note_writer(caller, Some(parent), Some(&file));
+                    return Ok((attr, file));
                 }
-                drop(state);
-                shared.note_writer(caller, Some(parent), Some(&file));
-                return Ok((attr, file));
-            }
-            Installed::CutAgain(file) => Some(file),
-            Installed::Again => None,
-        };
-        // Awaited in one place: the future would have room for the answer twice else.
+                Installed::TruncateAgain(file) => Some(file),
+                Installed::Again => None,
+            };
+        // One await for both cases. Otherwise the future would need space for two results.
         let again = async {
-            match cut {
-                Some(file) => shared.cut_again(file, caller, until).await,
-                None => shared.open_file(ino, access, OpenMode::Plain, caller, until).await,
+            match to_truncate {
+                Some(file) => shared.files.truncate_again(file, caller, until).await,
+                None => shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await,
             }
         };
-        Box::pin(again).await.inspect(|(_, file)| shared.note_writer(caller, Some(parent), Some(file)))
+        Box::pin(again)
+            .await
+            .inspect(|(_, file)| shared.namespace.note_writer(caller, Some(parent), Some(file)))
     }
 
     /// Opens a regular file. `truncate` is O_TRUNC. The caller must pass the handle to [`Client::release`] when it is
@@ -135,38 +138,41 @@ impl<N: Net> Client<N> {
             check_live(ino)?;
         }
         let shared = &self.shared;
-        let (until, caller) = (shared.patience(), shared.mapped(caller));
-        shared.settle_pending(ino, until).await?;
+        let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
+        shared.io.commit_deferred(ino, until).await?;
         if !access.write
             && !truncate
-            && let Some(file) =
-                shared.opened_early(ino, caller).await.or_else(|| shared.open_kept(ino, access, caller))
+            && let Some(file) = shared
+                .prefetch
+                .take_open(ino, caller)
+                .await
+                .or_else(|| shared.files.reuse_deferred(ino, access, caller))
         {
             return Ok(file);
         }
-        let cut = if truncate { shared.cut_for_open(ino, until).await? } else { None };
-        let _turn = OpenTurn::begin(shared);
-        if access.write && cut.as_ref().is_some_and(Cut::holds_data) {
+        let barrier = if truncate { shared.files.barrier_for_open(ino, until).await? } else { None };
+        let _turn = OpenTurn::begin(&shared.files);
+        if access.write && barrier.as_ref().is_some_and(Barrier::holds_data) {
             // A snapshot delays write opens until the buffered data is flushed, which the closed gate would prevent.
-            drop(cut);
+            drop(barrier);
             let in_two_steps = async {
-                let (_, file) = shared.open_file(ino, access, OpenMode::Plain, caller, until).await?;
-                shared.cut_again(file, caller, until).await
+                let (_, file) = shared.files.open_file(ino, access, OpenMode::Plain, caller, until).await?;
+                shared.files.truncate_again(file, caller, until).await
             };
             let (_, file) = Box::pin(in_two_steps).await?;
-            shared.note_writer(caller, None, Some(&file));
+            shared.namespace.note_writer(caller, None, Some(&file));
             return Ok(file);
         }
-        let how = if cut.is_some() { Truncate::Gated } else { Truncate::Blind };
+        let how = if barrier.is_some() { Truncate::Gated } else { Truncate::Blind };
         let mode = if truncate { OpenMode::Truncate(how) } else { OpenMode::Plain };
-        let (_, file) = shared.open_file(ino, access, mode, caller, until).await?;
-        drop(cut);
-        shared.note_writer(caller, None, Some(&file));
+        let (_, file) = shared.files.open_file(ino, access, mode, caller, until).await?;
+        drop(barrier);
+        shared.namespace.note_writer(caller, None, Some(&file));
         Ok(file)
     }
 
     /// Releases a handle after its last use. Does not wait: remaining writes are flushed in the background.
     pub fn release(&self, handle: FileHandle) {
-        self.shared.release(handle);
+        self.shared.files.release(handle);
     }
 }

@@ -16,16 +16,16 @@ use crate::error::Result;
 use crate::mutex::lock;
 use crate::net::{Net, NetError, Peer};
 use crate::rng::Rng;
+use crate::rpc::Rpc;
 use crate::rpc::admission::window::ReadWindows;
 use crate::rpc::hedge::budget::Hedges;
 use crate::rpc::route::Routes;
-use crate::shared::Shared;
 
-/// How long a server's silence, once told, is not told again.
-const SILENT_AGAIN_US: u64 = 10_000_000;
+/// The minimum interval between two equal reports about a server.
+const REPORT_AGAIN_US: u64 = 10_000_000;
 
-/// How often a server that does not answer as it should has the list asked for again.
-const LOOK_AGAIN_US: u64 = 1_000_000;
+/// The minimum interval between checks of the server list that failed requests trigger.
+const RECHECK_US: u64 = 1_000_000;
 
 /// The known chunk servers and their statistics.
 #[derive(Debug)]
@@ -36,11 +36,11 @@ pub(super) struct Directory {
     pub(super) hedges: Hedges,
     pub(super) windows: ReadWindows,
     os_boot: OsBootId,
-    /// What was last told to the master of each server, and when.
+    /// The last report to the master about each server, and its time.
     reported: BTreeMap<ServerNum, (BootId, Suspicion, Micros)>,
 
-    /// When the list was last doubted.
-    doubted: Option<Micros>,
+    /// When a failed request last triggered a check of the list.
+    rechecked: Option<Micros>,
 }
 
 impl Directory {
@@ -54,7 +54,7 @@ impl Directory {
             os_boot,
             reported: BTreeMap::new(),
 
-            doubted: None,
+            rechecked: None,
         }
     }
 
@@ -71,43 +71,43 @@ impl Directory {
         self.list.get(&num).cloned()
     }
 
-    /// Whether the master has yet to hear this. A proof is told once; silence now and then, since one
-    /// client's broken path is not to weigh more by being tried often.
-    fn is_news(&mut self, member: Member, what: Suspicion, now: Micros) -> bool {
-        let told = self.reported.get(&member.server).is_some_and(|(boot, before, at)| {
-            let recent = now.0.saturating_sub(at.0) < SILENT_AGAIN_US;
+    /// Returns whether a suspicion must be reported, and records it if so. A proof of death is reported once. Other
+    /// suspicions are rate-limited, so that one client's broken path does not gain weight through retries.
+    fn should_report(&mut self, member: Member, what: Suspicion, now: Micros) -> bool {
+        let is_reported = self.reported.get(&member.server).is_some_and(|(boot, before, at)| {
+            let recent = now.0.saturating_sub(at.0) < REPORT_AGAIN_US;
             *boot == member.boot && *before == what && (recent || what == Suspicion::RefusedUnix)
         });
-        if !told {
+        if !is_reported {
             self.reported.insert(member.server, (member.boot, what, now));
         }
-        !told
+        !is_reported
     }
 
-    /// Whether an answer says that the server is not where the list has it, or may be elsewhere: its address can be another's by
-    /// now. Once in a while, since mostly it is only down.
-    fn is_doubted(&mut self, error: &NetError, now: Micros) -> bool {
+    /// Returns whether a failure suggests that the server list is outdated: the server may have moved, and another may
+    /// have its address. Rate-limited, because the server is usually just down.
+    fn should_recheck(&mut self, error: &NetError, now: Micros) -> bool {
         let strange = match error {
             NetError::Status(status, _) => matches!(status, Status::NotServing | Status::BadCapability),
             NetError::Unreachable { .. } | NetError::Closed | NetError::Deadline => true,
             NetError::Malformed => false,
         };
-        let again = self.doubted.is_none_or(|at| now.0.saturating_sub(at.0) >= LOOK_AGAIN_US);
+        let again = self.rechecked.is_none_or(|at| now.0.saturating_sub(at.0) >= RECHECK_US);
         if strange && again {
-            self.doubted = Some(now);
+            self.rechecked = Some(now);
         }
         strange && again
     }
 
-    /// Whether the server runs under our kernel.
+    /// Returns whether the server runs on this host.
     pub(super) fn is_local(&self, num: ServerNum) -> bool {
         self.list.get(&num).is_some_and(|server| server.os_boot == self.os_boot)
     }
 }
 
-/// Counts a request as under way until it ended.
+/// Counts a request as in flight until it ends or is dropped.
 struct Running<'a, N: Net> {
-    shared: &'a Shared<N>,
+    rpc: &'a Rpc<N>,
     server: ServerNum,
     ended: bool,
 }
@@ -115,37 +115,37 @@ struct Running<'a, N: Net> {
 impl<N: Net> Drop for Running<'_, N> {
     fn drop(&mut self) {
         if !self.ended {
-            lock(&self.shared.rpc.servers).routes.dropped(self.server);
+            lock(&self.rpc.servers).routes.dropped(self.server);
         }
     }
 }
 
-impl<N: Net> Shared<N> {
+impl<N: Net> Rpc<N> {
     async fn refresh_servers(&self) {
-        match self.ask(&GetServers {}).await {
-            Ok(servers) => self.rpc.replace_servers(servers),
+        match self.call(&GetServers {}).await {
+            Ok(servers) => self.replace_servers(servers),
             Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),
         }
     }
 
-    /// The member to read from, none of `tried`.
+    /// Chooses a member to read from that is not in `tried`.
     pub(crate) fn choose(&self, members: &[Member], tried: &[ServerNum]) -> Option<Member> {
-        let now = self.now();
-        let mut rng = Rng::new(lock(&self.rng).next());
-        let directory = lock(&self.rpc.servers);
+        let now = self.env.now();
+        let mut rng = Rng::new(lock(&self.env.rng).next());
+        let directory = lock(&self.servers);
         directory.routes.choose(members, tried, |num| directory.is_local(num), now, &mut rng)
     }
 
     /// Returns a server's addresses. Asks the master if the server is unknown.
     pub(crate) async fn server_addr(&self, num: ServerNum) -> Option<Arc<ServerAddr>> {
-        if let Some(addr) = lock(&self.rpc.servers).get(num) {
+        if let Some(addr) = lock(&self.servers).get(num) {
             return Some(addr);
         }
         Box::pin(self.refresh_servers()).await;
-        lock(&self.rpc.servers).get(num)
+        lock(&self.servers).get(num)
     }
 
-    /// One request to a chunk server, whose time is remembered.
+    /// Sends one request to a chunk server, and records its latency.
     pub(crate) async fn call_server(
         &self,
         num: ServerNum,
@@ -154,44 +154,45 @@ impl<N: Net> Shared<N> {
     ) -> Result<Frame, NetError> {
         let addr = self.server_addr(num).await.ok_or(NetError::Unreachable { dead: false })?;
         let sent_bytes = out.payload.len();
-        lock(&self.rpc.servers).routes.started(num);
-        let mut running = Running { shared: self, server: num, ended: false };
-        let sent = self.now();
-        let answer = self.net.call(&Peer::Server(addr), out, deadline).await;
-        let now = self.now();
+        lock(&self.servers).routes.started(num);
+        let mut running = Running { rpc: self, server: num, ended: false };
+        let sent = self.env.now();
+        let reply = self.env.net.call(&Peer::Server(addr), out, deadline).await;
+        let now = self.env.now();
         let took = now.0.saturating_sub(sent.0);
         running.ended = true;
-        if answer.as_ref().is_err_and(|error| lock(&self.rpc.servers).is_doubted(error, now)) {
-            // Its answer says whether the list is another by now; a busy session asks by itself for nothing.
+        if reply.as_ref().is_err_and(|error| lock(&self.servers).should_recheck(error, now)) {
+            // The probe's reply says whether the list has changed. A busy session would otherwise send no keepalive.
             self.session.suspect_link();
         }
-        let routes = &mut lock(&self.rpc.servers).routes;
-        match &answer {
+        let routes = &mut lock(&self.servers).routes;
+        match &reply {
             Ok(frame) => {
                 let bytes = u64::try_from(sent_bytes + frame.payload.len()).unwrap_or(u64::MAX);
-                routes.answered(num, took, bytes, frame.header.load, now);
+                routes.note_reply(num, took, bytes, frame.header.load, now);
             }
             Err(NetError::Status(Status::Overloaded, _)) => routes.overloaded(num, now),
-            // It answered, so it is neither slow nor gone; but whoever serves nothing is not to be asked first.
+            // The server replied, so it is neither slow nor down. One that is not serving counts as failed, so that it
+            // is not chosen first.
             Err(NetError::Status(status, _)) if *status != Status::NotServing => routes.dropped(num),
             Err(_) => routes.failed(num, now),
         }
-        answer
+        reply
     }
 
-    /// [`Shared::tell`], if it is news.
+    /// Runs [`Rpc::send_report`], unless the same suspicion was reported recently.
     pub(crate) fn report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
-        if lock(&self.rpc.servers).is_news(member, what, self.now()) {
-            self.tell(member, chunk, what);
+        if lock(&self.servers).should_report(member, what, self.env.now()) {
+            self.send_report(member, chunk, what);
         }
     }
 
-    /// Tells the master, without waiting for its answer.
-    pub(crate) fn tell(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
+    /// Reports a suspicion to the master in the background.
+    pub(crate) fn send_report(self: &Arc<Self>, member: Member, chunk: ChunkId, what: Suspicion) {
         let report = SuspectReport { server: member.server, boot: member.boot, chunk: Some(chunk), what };
-        let shared = Arc::clone(self);
-        self.spawn(async move {
-            if let Err(error) = shared.ask(&Suspect { reports: vec![report] }).await {
+        let rpc = Arc::clone(self);
+        self.env.spawn(async move {
+            if let Err(error) = rpc.call(&Suspect { reports: vec![report] }).await {
                 log::debug!("cannot report the failure of server {}: {error}", report.server);
             }
         });

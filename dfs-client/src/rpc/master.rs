@@ -17,11 +17,10 @@ use crate::error::{Error, Result};
 use crate::lease::Told;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net, NetError, Peer};
-use crate::rpc::RpcEvents;
+use crate::rpc::Rpc;
 use crate::rpc::retry::{Backoff, MasterNext, after_master};
-use crate::shared::Shared;
 
-/// Whether a request makes sense in another session than the one it began in.
+/// The sessions in which a request is valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope {
     Any,
@@ -29,7 +28,7 @@ pub(crate) enum Scope {
     Session(u64),
 }
 
-/// Why the master gave no answer.
+/// The failure of a request to the master.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("{0}")]
@@ -62,7 +61,7 @@ impl From<Error> for Refused {
 
 /// A reply, with the log index that it reflects and the link that delivered it.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer<T> {
+pub(crate) struct Reply<T> {
     pub(crate) body: T,
     pub(crate) index: LogIndex,
     pub(crate) link: LinkId,
@@ -70,38 +69,38 @@ pub(crate) struct Answer<T> {
     pub(crate) sent: Micros,
     /// The attributes of the directories that the request changed. The caller passes them to the cache.
     pub(crate) dirs: Option<Vec<Attr>>,
-    /// Whether what it tells may be believed.
+    /// The lease on the reply's metadata.
     pub(crate) told: Told,
 }
 
 /// Reports a mutation that is dropped or fails while its outcome is unknown.
-struct Unanswered<'a, N: Net>(Option<&'a Shared<N>>);
+struct Unanswered<'a, N: Net>(Option<&'a Rpc<N>>);
 
 impl<N: Net> Drop for Unanswered<'_, N> {
     fn drop(&mut self) {
-        if let Some(shared) = self.0 {
-            shared.on_outcome_unknown();
+        if let Some(rpc) = self.0 {
+            rpc.events.on_outcome_unknown();
         }
     }
 }
 
-impl<N: Net> Shared<N> {
-    /// Asks in whatever session there is.
-    pub(crate) async fn ask<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
-        Ok(self.ask_in(request, Scope::Any, self.patience()).await?.body)
+impl<N: Net> Rpc<N> {
+    /// Sends a request in any session, with the default deadline.
+    pub(crate) async fn call<R: Request>(&self, request: &R) -> Result<R::Reply, Refused> {
+        Ok(self.call_in(request, Scope::Any, self.env.default_deadline()).await?.body)
     }
 
     /// Sends a request and retries until there is a reply, the deadline passes, or the session of `scope` ends.
-    pub(crate) async fn ask_in<R: Request>(
+    pub(crate) async fn call_in<R: Request>(
         &self,
         request: &R,
         scope: Scope,
         until: Until,
-    ) -> Result<Answer<R::Reply>, Refused> {
+    ) -> Result<Reply<R::Reply>, Refused> {
         let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
         let mut backoff = Backoff::default();
         let mut ticket = None;
-        // The incarnation in which a try may have taken effect.
+        // The incarnation in which an attempt may have taken effect.
         let mut unknown_in = None;
         let mut unanswered = Unanswered(None);
         loop {
@@ -116,24 +115,24 @@ impl<N: Net> Shared<N> {
                 ticket = Some(until.bound(self.session.take_request_id()).await?);
             }
             let out = out.clone().with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
-            let sent = self.now();
+            let sent = self.env.now();
             let count = lock(&self.leases).count();
-            let deadline = until.cap(self.config.master_deadline);
-            let error = match self.net.call(&Peer::Master(link), out, deadline).await {
+            let deadline = until.cap(self.env.config.master_deadline);
+            let error = match self.env.net.call(&Peer::Master(link), out, deadline).await {
                 Ok(frame) => {
                     unanswered.0 = None;
-                    self.session.heard(&frame.header, sent, self.now());
+                    self.session.note_reply(&frame.header, sent, self.env.now());
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
-                    let promised = frame.header.flags.contains(PROMISED);
-                    let told = lock(&self.leases).told(count, sent, promised);
-                    return Ok(Answer { body, index, link, sent, dirs: changed_dirs(&frame.payload), told });
+                    let is_leased = frame.header.flags.contains(PROMISED);
+                    let told = lock(&self.leases).stamp(count, sent, is_leased);
+                    return Ok(Reply { body, index, link, sent, dirs: changed_dirs(&frame.payload), told });
                 }
                 Err(error) => error,
             };
             log::debug!("{:?} request failed: {error}", R::OP);
             match &error {
-                // An earlier try may still be under way.
+                // An earlier attempt may still be in flight.
                 NetError::Status(..) | NetError::Unreachable { .. } if unknown_in.is_some() => {}
                 NetError::Status(..) | NetError::Unreachable { .. } => ticket = None,
                 NetError::Deadline | NetError::Closed | NetError::Malformed => unknown_in = Some(incarnation),
@@ -144,8 +143,9 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Asks once; `None` when there was no answer this time. For what may take effect twice.
-    pub(crate) async fn ask_once<R: Request>(
+    /// Sends a request once, and returns `None` after a retryable failure. Each call takes a new request id, so the
+    /// request must be safe to apply twice.
+    pub(crate) async fn call_once<R: Request>(
         &self,
         request: &R,
         scope: Scope,
@@ -159,11 +159,11 @@ impl<N: Net> Shared<N> {
         let ticket =
             if R::MUTATION { Some(until.bound(self.session.take_request_id()).await?) } else { None };
         let out = out.with_words(self.words(ticket.as_ref().map(|ticket| ticket.id)));
-        let sent = self.now();
-        let deadline = until.cap(self.config.master_deadline);
-        match self.net.call(&Peer::Master(link), out, deadline).await {
+        let sent = self.env.now();
+        let deadline = until.cap(self.env.config.master_deadline);
+        match self.env.net.call(&Peer::Master(link), out, deadline).await {
             Ok(frame) => {
-                self.session.heard(&frame.header, sent, self.now());
+                self.session.note_reply(&frame.header, sent, self.env.now());
                 Ok(Some(frame.decode().map_err(|_| Error::Io)?))
             }
             Err(error) => {
@@ -182,7 +182,7 @@ impl<N: Net> Shared<N> {
         }
     }
 
-    /// Whether to go on trying.
+    /// Handles a failed attempt. Returns `Ok` if the request may be retried.
     fn after_failure(&self, error: &NetError, link: LinkId) -> Result<(), Refused> {
         match after_master(error) {
             MasterNext::Again => {
@@ -212,55 +212,55 @@ impl<N: Net> Shared<N> {
         until.bound(found).await?
     }
 
-    /// Renews the lease and the clock's bounds by a question that costs nothing.
+    /// Renews the lease and the bounds on the master's clock with a keepalive.
     pub(crate) async fn renew(&self, until: Until) -> Result<()> {
-        let servers_epoch = self.rpc.servers_epoch();
+        let servers_epoch = self.servers_epoch();
         let request = dfs_proto::meta::KeepAlive { servers_epoch };
-        self.ask_in(&request, Scope::Any, until).await?;
+        self.call_in(&request, Scope::Any, until).await?;
         Ok(())
     }
 
     /// Closes a link that has failed.
     pub(crate) fn drop_link(&self, link: LinkId) {
         self.session.link_down(link);
-        self.on_link_lost();
-        self.net.hang_up(link);
+        self.events.on_link_lost();
+        self.env.net.hang_up(link);
     }
 
     /// Sends a request as the caller. Repeats it with the caller's groups if the master needs them, or if it refused
     /// a call that a kernel has authorized. The master ignores a kernel's authorization if it maps users.
-    pub(crate) async fn ask_as<R: Request>(
+    pub(crate) async fn call_as<R: Request>(
         &self,
         caller: Caller,
         scope: Scope,
         until: Until,
         make: impl Fn(Creds) -> R + Send,
-    ) -> Result<Answer<R::Reply>> {
+    ) -> Result<Reply<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
-        let checked = self.upcalls.kernel_checks_permissions() && !self.squashes();
+        let checked = self.env.upcalls.kernel_checks_permissions() && !self.env.squashes();
         {
-            // Gone before the second question: the future of every request would have room for both.
+            // Dropped before the second request. Otherwise the future of every request would need space for both.
             let request = make(creds.clone());
-            let answer = self.ask_in(&request, scope, until).await;
-            match answer {
+            let reply = self.call_in(&request, scope, until).await;
+            match reply {
                 Err(Refused::Groups) => {}
                 Err(Refused::Final(Error::Access | Error::NotPermitted)) if checked => {}
-                answer => return Ok(answer?),
+                reply => return Ok(reply?),
             }
         }
-        let mut groups = self.upcalls.groups(caller.pid).unwrap_or_default();
+        let mut groups = self.env.upcalls.groups(caller.pid).unwrap_or_default();
         groups.retain(|group| *group != Creds::KERNEL_CHECKED);
         groups.extend(checked.then_some(Creds::KERNEL_CHECKED));
         let request = make(Creds { groups: Some(groups), ..creds });
-        Ok(self.ask_in(&request, scope, until).await?)
+        Ok(self.call_in(&request, scope, until).await?)
     }
 
-    /// [`Shared::ask_as`] in whatever session there is.
-    pub(crate) async fn ask_for<R: Request>(
+    /// Runs [`Rpc::call_as`] in any session, with the default deadline.
+    pub(crate) async fn call_for<R: Request>(
         &self,
         caller: Caller,
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<R::Reply> {
-        Ok(self.ask_as(caller, Scope::Any, self.patience(), make).await?.body)
+        Ok(self.call_as(caller, Scope::Any, self.env.default_deadline(), make).await?.body)
     }
 }

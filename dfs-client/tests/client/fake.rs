@@ -1,5 +1,5 @@
-//! A cluster in memory behind the library's network seam: one master, chunk servers that share one store
-//! (replication is not what is tested here), and faults on demand. Time is tokio's paused clock.
+//! An in-memory cluster behind the library's `Net` trait: one master, chunk servers, and injected faults. The servers
+//! share one store, because replication is not under test. Time is tokio's paused clock.
 
 mod master;
 mod protection;
@@ -27,22 +27,22 @@ pub(crate) use servers::Servers;
 pub(crate) const CHUNK: u32 = 64 << 10;
 const TRIP: Duration = Duration::from_micros(100);
 
-/// What happens to the next request of an operation.
+/// A fault for the next request of an operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// It is done, but the link breaks before the answer.
+    /// The request is applied, but the link breaks before the reply.
     LoseReply,
-    /// It never arrives, and the connection breaks.
+    /// The request never arrives, and the connection breaks.
     LoseRequest,
-    Answer(Status),
+    Refuse(Status),
     Unreachable {
         dead: bool,
     },
-    /// It takes so much longer, before it is done.
+    /// The request is delayed before it is applied.
     Slow(Duration),
-    /// The answer takes so much longer.
+    /// The reply is delayed.
     LateReply(Duration),
-    /// The answer is altered.
+    /// The reply is altered.
     Spoil(fn(&mut Outgoing)),
 }
 
@@ -92,7 +92,7 @@ impl FakeNet {
         self.world().faults.entry(op).or_default().push_back(fault);
     }
 
-    /// The operations since the last call, those of the background left out.
+    /// Returns the operations since the last call, without background requests.
     pub(crate) fn take_log(&self) -> Vec<Op> {
         let background = [Op::KeepAlive, Op::OpenSession, Op::Suspect];
         let log = std::mem::take(&mut self.world().log);
@@ -105,7 +105,7 @@ impl FakeNet {
         }
     }
 
-    /// A one-way request of the master to the only client there is.
+    /// Sends a one-way message from the master over the newest link.
     pub(crate) fn notify<R: Request>(&self, request: &R) {
         let mut out = Outgoing::request(request).unwrap();
         out.flags = out.flags.with(Flags::ONE_WAY);
@@ -129,22 +129,22 @@ impl FakeNet {
             net: self.clone(),
             invalidated: Mutex::default(),
             changed: Mutex::default(),
-            forgotten: Mutex::default(),
+            full_invalidations: Mutex::default(),
         });
         let upcalls: Arc<dyn Upcalls> = Arc::clone(&kernel) as Arc<dyn Upcalls>;
         (Client::connect(config, self.clone(), upcalls).await.unwrap(), kernel)
     }
 }
 
-/// The mount's side.
+/// Records the upcalls that a kernel would receive.
 pub(crate) struct Kernel {
     net: FakeNet,
-    /// What was invalidated, and how many requests had arrived by then.
+    /// The invalidated inodes, each with the number of requests that had arrived by then.
     pub(crate) invalidated: Mutex<Vec<(Ino, usize)>>,
-    /// What others had changed.
+    /// The changes by other clients.
     pub(crate) changed: Mutex<Vec<Changed>>,
-    /// How often everything was.
-    pub(crate) forgotten: Mutex<usize>,
+    /// The number of complete invalidations.
+    pub(crate) full_invalidations: Mutex<usize>,
 }
 
 impl Upcalls for Kernel {
@@ -160,7 +160,7 @@ impl Upcalls for Kernel {
     }
 
     fn forget_all(&self, done: Ack) {
-        *self.forgotten.lock().unwrap() += 1;
+        *self.full_invalidations.lock().unwrap() += 1;
         done.ack();
     }
 
@@ -169,7 +169,7 @@ impl Upcalls for Kernel {
     }
 }
 
-/// What a frame is on the other side of a wire.
+/// Converts an outgoing message to the frame that its peer receives.
 fn arrive(out: Outgoing) -> Frame {
     let payload = Bytes::from(out.payload.parts().concat());
     let header = Header {
@@ -215,7 +215,7 @@ impl Net for FakeNet {
             if let (Op::Read, Peer::Server(addr)) = (op, to) {
                 let slow = {
                     let servers = &mut self.world().servers;
-                    *servers.asked.entry(addr.num).or_default() += 1;
+                    *servers.requests.entry(addr.num).or_default() += 1;
                     servers.slow.get(&addr.num).copied().unwrap_or_default()
                 };
                 tokio::time::sleep(slow).await;
@@ -224,7 +224,7 @@ impl Net for FakeNet {
             match &fault {
                 Some(Fault::LoseRequest) => return Err(self.broken(to)),
                 Some(Fault::Unreachable { dead }) => return Err(NetError::Unreachable { dead: *dead }),
-                Some(Fault::Answer(status)) => {
+                Some(Fault::Refuse(status)) => {
                     self.world().log.push(op);
                     return Err(NetError::Status(*status, "as planned".into()));
                 }
@@ -247,7 +247,7 @@ impl Net for FakeNet {
             }
         };
         match tokio::time::timeout(deadline, work).await {
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(_) => Err(NetError::Deadline),
         }
     }
@@ -301,7 +301,7 @@ impl FakeNet {
     }
 }
 
-pub(crate) const WHO: Caller = Caller { uid: 0, gid: 0, pid: 1 };
+pub(crate) const CALLER: Caller = Caller { uid: 0, gid: 0, pid: 1 };
 
 pub(crate) fn pattern(len: usize, seed: u8) -> Bytes {
     let period: Vec<u8> = (0..251).map(|byte| byte ^ seed).collect();

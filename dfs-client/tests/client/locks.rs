@@ -1,4 +1,4 @@
-//! Locks: what is asked for, what a mount takes for held, and what it says of it to a master that comes anew.
+//! Locks: the requests, the client's record of held locks, and its claims when the session resumes.
 
 use std::future::pending;
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn lock(client: &Client<FakeNet>, file: &FileHandle, ask: LockAsk) -> Resu
     client.lock(file, ask, None::<std::future::Pending<()>>).await
 }
 
-/// Of the last session that was taken up.
+/// Returns the claims of the last resumed session.
 fn claims(net: &FakeNet) -> Vec<(u64, u64, LockKind)> {
     let world = net.world();
     world.master.lock_claims.iter().map(|claim| (claim.range.start, claim.range.end, claim.kind)).collect()
@@ -35,7 +35,7 @@ async fn reconnect(net: &FakeNet) {
 /// Replays the requests that the master received.
 fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
     let mut locks = RecordLocks::default();
-    for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_asks {
+    for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_requests {
         match kind {
             Some(kind) => locks.lock(*owner, *pid, *range, *kind),
             None => drop(locks.unlock(*owner, *range)),
@@ -45,7 +45,7 @@ fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_without_locks_asks_nobody() {
+async fn close_without_locks_sends_no_request() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -62,7 +62,7 @@ async fn a_close_without_locks_asks_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_is_taken_up_says_what_it_holds() {
+async fn resumed_session_claims_its_locks() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -76,13 +76,13 @@ async fn a_session_that_is_taken_up_says_what_it_holds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_given_up_is_not_claimed_and_what_has_no_answer_is_asked_again() {
+async fn unlocked_range_is_not_claimed_and_a_lost_reply_is_retried() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 99, LockKind::Write)).await.unwrap();
     net.take_log();
-    // The master unlocks, and its answer is lost with the connection.
+    // The master unlocks, and its reply is lost with the connection.
     net.fault(Op::SetLock, Fault::LoseReply);
     client.unlock(&file, OWNER, Range::new(0, 9).unwrap()).await.unwrap();
     assert_eq!(claims(&net), [(10, 99, LockKind::Write)]);
@@ -96,7 +96,7 @@ async fn what_is_given_up_is_not_claimed_and_what_has_no_answer_is_asked_again()
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_is_called() {
+async fn waiter_is_notified_of_its_lock() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -108,7 +108,7 @@ async fn who_waits_is_called() {
         let wait = {
             let mut world = net.world();
             world.master.locked = false;
-            world.master.lock_asks.last().and_then(|ask: &SetLock| ask.wait).unwrap()
+            world.master.lock_requests.last().and_then(|ask: &SetLock| ask.wait).unwrap()
         };
         net.notify(&LockGiven { ino: file.ino(), wait });
     };
@@ -120,7 +120,7 @@ async fn who_waits_is_called() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_was_lost_is_made_up_for() {
+async fn lost_lock_notification_is_recovered_by_polling() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -138,7 +138,7 @@ async fn a_call_that_was_lost_is_made_up_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_ends_the_wait() {
+async fn signal_ends_a_lock_wait() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -148,37 +148,37 @@ async fn a_signal_ends_the_wait() {
     assert_eq!(wait().await, Err(Error::Interrupted));
     assert_eq!(net.world().master.cancels.len(), 1);
     assert!(!client.has_locked(&file, OWNER));
-    // It came with the signal: then it is held.
-    net.world().master.given_meanwhile = true;
+    // A lock that was granted together with the signal is held.
+    net.world().master.granted_meanwhile = true;
     assert_eq!(wait().await, Ok(()));
     assert!(client.has_locked(&file, OWNER));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_ends_the_wait_also_where_no_master_answers() {
+async fn signal_ends_a_lock_wait_while_the_master_is_unresponsive() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
     lock(&client, &file, ask(0, 3, LockKind::Read)).await.unwrap();
     {
         let mut world = net.world();
-        (world.master.locked, world.master.given_meanwhile) = (true, true);
+        (world.master.locked, world.master.granted_meanwhile) = (true, true);
     }
     net.fault(Op::CancelLock, Fault::Slow(Duration::from_millis(700)));
     let began = tokio::time::Instant::now();
     let signal = tokio::time::sleep(Duration::from_millis(200));
     assert_eq!(client.lock(&file, ask(0, 9, LockKind::Write), Some(signal)).await, Err(Error::Interrupted));
     assert!(began.elapsed() < Duration::from_millis(260), "{:?}", began.elapsed());
-    // It had come by then. What the program was told that it does not hold goes back, and what it held stays.
+    // The lock was granted by then. The interrupted part is released, and the earlier lock stays.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let last: Vec<_> =
-        net.world().master.lock_asks.iter().rev().take(2).map(|ask| (ask.range, ask.kind)).collect();
+        net.world().master.lock_requests.iter().rev().take(2).map(|ask| (ask.range, ask.kind)).collect();
     let range = |start, end| Range::new(start, end).unwrap();
     assert_eq!(last, [(range(4, 9), None), (range(0, 3), Some(LockKind::Read))]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_gives_up_what_was_locked_through_it() {
+async fn close_releases_the_locks_of_its_handle() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (file, other) = (make(&client, "a").await, make(&client, "a").await);
@@ -188,7 +188,7 @@ async fn a_close_gives_up_what_was_locked_through_it() {
     }
     client.release(file);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // 3 has the file open through another handle.
+    // Owner 3 has the file open through another handle.
     assert_eq!([1, 2, 3].map(|owner| client.has_locked(&other, owner)), [false, true, true]);
     net.take_log();
     client.release(other);
@@ -198,7 +198,7 @@ async fn a_close_gives_up_what_was_locked_through_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_leaves_what_its_owner_has_locked_since() {
+async fn close_keeps_later_locks_of_the_same_owner() {
     for unlocks in [true, false] {
         let net = FakeNet::new();
         let client = net.client().await;
@@ -211,14 +211,14 @@ async fn a_close_leaves_what_its_owner_has_locked_since() {
         client.lock(&file, ask(5, 14, LockKind::Write), Some(pending())).await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert!(client.has_locked(&file, OWNER));
-        // At the master too.
+        // The master holds it too.
         let held = ranges_at_master(&net);
         assert_eq!(held, [(5, 14)], "unlocked before its close: {unlocks}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_is_told_also_where_the_master_is_away_for_longer_than_a_soft_mount_waits() {
+async fn unlock_on_close_outlasts_the_soft_timeout() {
     for by_process in [true, false] {
         let net = FakeNet::new();
         let soft = |config: &mut dfs_client::Config| config.patience = Patience::Soft(Duration::from_secs(2));
@@ -236,17 +236,17 @@ async fn a_close_is_told_also_where_the_master_is_away_for_longer_than_a_soft_mo
         }
         net.world().master_down = false;
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(net.world().master.lock_asks.last().unwrap().kind, None, "{by_process}");
+        assert_eq!(net.world().master.lock_requests.last().unwrap().kind, None, "{by_process}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_unlocked_keeps_nothing_of_a_later_owner_of_the_number() {
+async fn unlocked_handle_does_not_keep_locks_of_a_reused_owner_number() {
     let net = FakeNet::new();
     let client = net.client().await;
     let (late, file) = (make(&client, "a").await, make(&client, "a").await);
     client.release(late.clone());
-    // Its program was killed while it waited, and what it got is undone.
+    // The process was killed while it waited, and the lock that it got is released.
     lock(&client, &late, ask(0, 9, LockKind::Write)).await.unwrap();
     client.unlock(&late, OWNER, Range::ALL).await.unwrap();
     lock(&client, &file, ask(0, 9, LockKind::Write)).await.unwrap();
@@ -257,7 +257,7 @@ async fn what_was_unlocked_keeps_nothing_of_a_later_owner_of_the_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_go_with_the_session_and_the_file_with_them() {
+async fn handle_with_a_lock_fails_with_its_session() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -270,7 +270,7 @@ async fn locks_go_with_the_session_and_the_file_with_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signal_interrupts_a_blocking_request_during_an_outage() {
+async fn signal_interrupts_a_blocking_request_during_an_outage() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
@@ -282,7 +282,7 @@ async fn a_signal_interrupts_a_blocking_request_during_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_request_is_withdrawn_and_spares_other_locks_of_its_owner() {
+async fn dropped_request_is_withdrawn_and_spares_other_locks_of_its_owner() {
     for (restarted, end) in [(false, 3), (true, 9)] {
         let net = FakeNet::new();
         let client = net.client().await;

@@ -9,7 +9,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, CHUNK_SIZE_MAX, CHUNK_SIZE_MIN, IO_MAX};
 
-use crate::fake::{FakeNet, Fault, WHO, pattern, resize};
+use crate::fake::{CALLER, FakeNet, Fault, pattern, resize};
 use crate::{RW, get, make};
 
 struct Dice(u64);
@@ -85,7 +85,7 @@ fn plan_fault(net: &FakeNet, dice: &mut Dice) {
     let fault = match dice.below(5) {
         0 => Fault::LoseReply,
         1 => Fault::LoseRequest,
-        2 => Fault::Answer(Status::Recovering),
+        2 => Fault::Refuse(Status::Recovering),
         3 => Fault::Slow(Duration::from_millis(30)),
         _ => Fault::Unreachable { dead: false },
     };
@@ -153,7 +153,7 @@ async fn run(seed: u64, faults: bool, recalls: bool) {
             10 => punch(&client, &file, &mut model, (at, len), &mut dice).await,
             7 => {
                 let set = SetAttrs { size: Some(at), ..SetAttrs::default() };
-                let attr = client.setattr(ino, None, set, WHO).await.unwrap();
+                let attr = client.setattr(ino, None, set, CALLER).await.unwrap();
                 assert_eq!(attr.size, at);
                 resize(&mut model, at as usize);
             }
@@ -164,7 +164,7 @@ async fn run(seed: u64, faults: bool, recalls: bool) {
                     client.flush(&file).await.unwrap();
                     client.release(file);
                     tokio::time::sleep(Duration::from_millis(dice.below(30))).await;
-                    file = client.open(ino, RW, false, WHO).await.unwrap();
+                    file = client.open(ino, RW, false, CALLER).await.unwrap();
                 }
                 assert_eq!(client.getattr(ino).await.unwrap().size, model.len() as u64);
             }
@@ -187,28 +187,28 @@ async fn run(seed: u64, faults: bool, recalls: bool) {
     assert_eq!(client.memory_used(), 0, "seed {seed}");
 }
 
-/// An hour of the paused clock is far more than any run needs: whoever is not done then waits for ever.
+/// No run needs an hour of the paused clock, so a timeout means a hang.
 async fn bounded(seed: u64, faults: bool, recalls: bool) {
     let done = tokio::time::timeout(Duration::from_secs(3600), run(seed, faults, recalls)).await;
     assert!(done.is_ok(), "seed {seed} hangs");
 }
 
 #[tokio::test(start_paused = true)]
-async fn like_an_array() {
+async fn matches_a_byte_array() {
     for seed in 1..30 {
         bounded(seed, false, false).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn like_an_array_under_faults() {
+async fn matches_a_byte_array_under_faults() {
     for seed in 30..70 {
         bounded(seed, true, false).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn like_an_array_under_faults_and_recalls() {
+async fn matches_a_byte_array_under_faults_and_recalls() {
     for seed in 70..110 {
         bounded(seed, true, true).await;
     }

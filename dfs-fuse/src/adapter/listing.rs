@@ -1,10 +1,11 @@
-//! A directory being listed: what was fetched, where the reader is, and which of the attributes fetched
-//! along may still be shown.
+//! The state of a directory listing: the fetched page, the reader's position, and the validity of the fetched
+//! attributes.
 //!
-//! Attributes in a listing are as dangerous as they are cheap: the kernel takes them for the inode's newest,
-//! size included. So they are shown only while they are young, and never for an inode that this mount has open or has changed
-//! since they were asked for; those are asked for one by one.
-//! No I/O here: [`Listing::fill`] says what it lacks.
+//! Attributes in a listing are cheap but dangerous, because the kernel treats them as the inode's newest, including the
+//! size. They are therefore shown only while fresh, and never for an inode that this client has open or has changed
+//! since the request. The attributes of such inodes are fetched individually.
+//!
+//! This module does no I/O: [`Listing::fill`] reports the data that it lacks.
 
 use std::sync::Mutex;
 use std::time::Instant;
@@ -19,28 +20,28 @@ pub(crate) struct OpenDir {
     pub(crate) dir: DirHandle,
     /// Held while a reply is filled.
     pub(crate) listing: Mutex<Listing>,
-    /// To list it moves its time of access.
+    /// Listing the directory updates its atime.
     pub(crate) notes_access: bool,
-    /// It has the list that the kernel keeps ([`super::listed`]).
+    /// This descriptor has claimed the kernel's readdir cache ([`super::listed`]).
     pub(crate) caches: bool,
 }
 
-/// See the module.
+/// The listing state of one descriptor.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     page: Option<Page>,
-    /// Asked for by itself, for the next entry only.
+    /// Attributes that were fetched individually. They apply to the next entry only.
     verified: Option<ToldAttr>,
 }
 
 #[derive(Debug)]
 struct Page {
-    /// The cookie that it was fetched from behind.
+    /// The cookie after which the page starts.
     from: u64,
     content: DirPage,
-    /// When the master was asked for it, or before.
-    asked: Instant,
-    /// Where the reader went on last.
+    /// The time of the request to the master, or an earlier time.
+    requested: Instant,
+    /// The index of the reader's next entry.
     next: usize,
 }
 
@@ -51,32 +52,32 @@ pub(crate) enum Line<'a> {
     This,
     /// `..`
     Parent(Ino),
-    /// `told` is what was promised of the name. What was promised with the attributes may be older than the directory's last
-    /// change.
-    Entry { entry: &'a DirEntry, told: Told, attr: &'a ToldAttr },
+    /// `stamp` is the lease stamp of the name. The stamp in `attr` may predate the directory's last change.
+    Entry { entry: &'a DirEntry, stamp: Told, attr: &'a ToldAttr },
 }
 
 /// A reply being filled.
 pub(crate) trait Sink {
-    /// Adds a line, from behind which the listing goes on at `next`; false when there is no room for it.
+    /// Adds a line, after which the listing continues at offset `next`. Returns false if the reply is full.
     fn add(&mut self, line: Line<'_>, next: u64) -> bool;
-    /// Attributes that were at hand all the time; `listed`, which were asked for at `asked`, if those may be shown.
-    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, asked: Instant) -> Option<ToldAttr>;
+    /// Returns an inode's attributes without I/O: `listed`, which were requested at `requested`, if they may be shown,
+    /// or else cached ones.
+    fn attr(&self, ino: Ino, listed: Option<ToldAttr>, requested: Instant) -> Option<ToldAttr>;
 }
 
-/// What came of filling.
+/// The result of [`Listing::fill`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fill {
     /// Send the reply; if nothing was added, the directory ends here.
     Done,
-    /// Nothing was added: fetch a page from behind this cookie.
+    /// Nothing was added: fetch the page after this cookie.
     Fetch { cookie: u64 },
-    /// Nothing was added: ask for this inode's attributes.
+    /// Nothing was added: fetch this inode's attributes.
     Verify { ino: Ino },
 }
 
-/// Where the kernel's offset stands: 0 is the start, 1 behind `.`, 2 behind `..`, and then two more than the
-/// last entry's cookie.
+/// Converts a kernel offset to a cookie. Offset 0 is the start, 1 follows `.`, 2 follows `..`, and each later offset is
+/// the previous entry's cookie plus 2.
 fn cookie_at(offset: u64) -> u64 {
     offset.saturating_sub(OFFSET_OF_COOKIE_0)
 }
@@ -84,13 +85,13 @@ fn cookie_at(offset: u64) -> u64 {
 const OFFSET_OF_COOKIE_0: u64 = 2;
 
 impl Listing {
-    /// A page arrived; the library was called for it at `called`.
+    /// Stores a page that was requested from the library at `called`.
     pub(crate) fn fetched(&mut self, from: u64, content: DirPage, called: Instant) {
-        let asked = called - content.age;
-        self.page = Some(Page { from, content, asked, next: 0 });
+        let requested = called - content.age;
+        self.page = Some(Page { from, content, requested, next: 0 });
     }
 
-    /// Attributes arrived; `None`: the inode is gone, and its entry with it.
+    /// Stores individually fetched attributes. `None` means that the inode is gone, and removes its entry.
     pub(crate) fn verified(&mut self, ino: Ino, attr: Option<ToldAttr>) {
         self.verified = attr;
         if attr.is_none()
@@ -100,20 +101,21 @@ impl Listing {
         }
     }
 
-    /// Adds lines from `offset` on. `restart`: the reader is at the start and wants what is there now. `began`: when the kernel
-    /// asked for them. What was asked for since then is shown however long it took.
+    /// Adds lines from `offset` on. `restart` means that the reader is at the start and needs the current contents.
+    /// `began` is the time of the kernel's request. A page that was requested since then is shown however long it took
+    /// to arrive.
     pub(crate) fn fill(&mut self, offset: u64, restart: bool, began: Instant, sink: &mut impl Sink) -> Fill {
         let cookie = cookie_at(offset);
         let verified = self.verified.take();
         let Some(page) = self.page.as_mut().filter(|_| !restart) else { return Fill::Fetch { cookie } };
         let Some(start) = page.index_after(cookie) else { return Fill::Fetch { cookie } };
-        // That nothing follows needs no attributes.
-        let holds = if start == page.content.entries.len() {
+        // Reporting the end of the directory needs no fresh attributes.
+        let is_valid = if start == page.content.entries.len() {
             page.content.end
         } else {
-            began.duration_since(page.asked) <= FRESH
+            began.duration_since(page.requested) <= FRESH
         };
-        if !holds {
+        if !is_valid {
             return Fill::Fetch { cookie };
         }
         let mut added = false;
@@ -125,13 +127,14 @@ impl Listing {
                 added = true;
             }
         }
-        let (told, asked) = (page.content.told, page.asked);
+        let (stamp, requested) = (page.content.told, page.requested);
         for entry in &page.content.entries[start..] {
-            let listed = || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told }), asked);
+            let listed =
+                || sink.attr(entry.ino, entry.attr.map(|attr| ToldAttr { attr, told: stamp }), requested);
             let Some(attr) = verified.filter(|attr| attr.ino == entry.ino).or_else(listed) else {
                 return if added { Fill::Done } else { Fill::Verify { ino: entry.ino } };
             };
-            let line = Line::Entry { entry, told, attr: &attr };
+            let line = Line::Entry { entry, stamp, attr: &attr };
             if !sink.add(line, entry.cookie.saturating_add(OFFSET_OF_COOKIE_0)) {
                 return Fill::Done;
             }
@@ -143,7 +146,8 @@ impl Listing {
 }
 
 impl Page {
-    /// Which entry follows the cookie; the length when it is the last one's. Moves the reader there.
+    /// Moves the reader to the entry after the cookie, and returns its index. That is the page's length after the last
+    /// entry.
     fn index_after(&mut self, cookie: u64) -> Option<usize> {
         let entries = &self.content.entries;
         let is_before = |at: usize| match at.checked_sub(1) {
@@ -153,7 +157,7 @@ impl Page {
         let found = if is_before(self.next) {
             Some(self.next)
         } else {
-            // Someone sought back.
+            // The reader has moved with a seek.
             (0..=entries.len()).find(|at| is_before(*at))
         };
         self.next = found?;
@@ -172,7 +176,7 @@ mod tests {
         Attr { mode: 0o644, ..Attr::new(ino, FileKind::File) }
     }
 
-    /// Entries named by their cookies, with inodes 100 above.
+    /// Returns a page whose entries are named by their cookies. Each inode number is the cookie plus 100.
     fn page(cookies: std::ops::Range<u64>, end: bool) -> DirPage {
         let entry = |cookie: u64| DirEntry {
             name: Name::from(cookie.to_string()),
@@ -181,21 +185,21 @@ mod tests {
             cookie,
             attr: Some(attr(Ino(100 + cookie))),
         };
-        let (told, age) = (Told::default(), std::time::Duration::ZERO);
-        DirPage { parent: Ino(4), entries: cookies.map(entry).collect(), end, told, age }
+        let (stamp, age) = (Told::default(), std::time::Duration::ZERO);
+        DirPage { parent: Ino(4), entries: cookies.map(entry).collect(), end, told: stamp, age }
     }
 
     #[derive(Default)]
     struct Reply {
         lines: Vec<(String, u64)>,
-        room: usize,
-        unsure: Vec<Ino>,
+        capacity: usize,
+        stale: Vec<Ino>,
     }
 
     impl Sink for Reply {
         fn add(&mut self, line: Line<'_>, next: u64) -> bool {
-            let room = self.lines.len() < self.room;
-            if room {
+            let capacity = self.lines.len() < self.capacity;
+            if capacity {
                 let name = match line {
                     Line::This => ".".to_owned(),
                     Line::Parent(_) => "..".to_owned(),
@@ -203,11 +207,11 @@ mod tests {
                 };
                 self.lines.push((name, next));
             }
-            room
+            capacity
         }
 
         fn attr(&self, ino: Ino, listed: Option<ToldAttr>, _asked: Instant) -> Option<ToldAttr> {
-            listed.filter(|_| !self.unsure.contains(&ino))
+            listed.filter(|_| !self.stale.contains(&ino))
         }
     }
 
@@ -216,14 +220,14 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_pages_and_small_replies() {
+    fn listing_spans_pages_and_small_replies() {
         let (mut listing, now) = (Listing::default(), clock::now());
         assert_eq!(listing.fill(0, true, now, &mut Reply::default()), Fill::Fetch { cookie: 0 });
         listing.fetched(0, page(1..5, false), now);
         let mut offset = 0;
         let mut seen = Vec::new();
         loop {
-            let mut reply = Reply { room: 3, ..Reply::default() };
+            let mut reply = Reply { capacity: 3, ..Reply::default() };
             match listing.fill(offset, false, now, &mut reply) {
                 Fill::Done if reply.lines.is_empty() => break,
                 Fill::Done => {}
@@ -240,35 +244,35 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_directory_has_its_two_names() {
+    fn empty_directory_lists_dot_and_dotdot() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..1, true), now);
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(0, false, now, &mut reply), Fill::Done);
         assert_eq!(names(&reply), [".", ".."]);
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Done);
         assert!(reply.lines.is_empty());
     }
 
     #[test]
-    fn seeking_back_finds_its_place() {
+    fn backward_seek_resumes_at_the_cookie() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..9, true), now);
         for (offset, wanted) in [(2 + 6, vec!["7", "8"]), (2 + 3, vec!["4", "5", "6", "7", "8"])] {
-            let mut reply = Reply { room: 9, ..Reply::default() };
+            let mut reply = Reply { capacity: 9, ..Reply::default() };
             assert_eq!(listing.fill(offset, false, now, &mut reply), Fill::Done);
             assert_eq!(names(&reply), wanted);
         }
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(2 + 77, false, now, &mut reply), Fill::Fetch { cookie: 77 });
     }
 
     #[test]
-    fn attributes_that_are_not_sure_are_asked_for() {
+    fn stale_attributes_are_fetched_individually() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
-        let reply = || Reply { room: 9, unsure: vec![Ino(102)], ..Reply::default() };
+        let reply = || Reply { capacity: 9, stale: vec![Ino(102)], ..Reply::default() };
         let mut first = reply();
         assert_eq!(listing.fill(2, false, now, &mut first), Fill::Done);
         assert_eq!(names(&first), ["1"]);
@@ -281,10 +285,10 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_whose_inode_is_gone_is_left_out() {
+    fn entry_of_a_removed_inode_is_omitted() {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
-        let mut reply = Reply { room: 9, unsure: vec![Ino(101)], ..Reply::default() };
+        let mut reply = Reply { capacity: 9, stale: vec![Ino(101)], ..Reply::default() };
         assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Verify { ino: Ino(101) });
         listing.verified(Ino(101), None);
         assert_eq!(listing.fill(2, false, now, &mut reply), Fill::Done);
@@ -292,10 +296,10 @@ mod tests {
     }
 
     #[test]
-    fn what_the_master_took_long_for_is_shown() {
+    fn page_fetched_for_this_request_is_shown_however_late() {
         let (mut listing, began) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), began + 2 * FRESH);
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(0, false, began, &mut reply), Fill::Done);
         assert_eq!(names(&reply), [".", "..", "1", "2", "3"]);
     }
@@ -305,9 +309,9 @@ mod tests {
         let (mut listing, now) = (Listing::default(), clock::now());
         listing.fetched(0, page(1..4, true), now);
         let late = now + 2 * FRESH;
-        let mut reply = Reply { room: 9, ..Reply::default() };
+        let mut reply = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(3, false, late, &mut reply), Fill::Fetch { cookie: 1 });
-        let mut end = Reply { room: 9, ..Reply::default() };
+        let mut end = Reply { capacity: 9, ..Reply::default() };
         assert_eq!(listing.fill(5, false, late, &mut end), Fill::Done);
         assert!(end.lines.is_empty());
     }

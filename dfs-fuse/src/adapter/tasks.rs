@@ -1,18 +1,17 @@
-//! Running what can't be answered at once, so that every request is answered exactly once and in time.
+//! Runs operations that cannot complete at once, so that every request gets exactly one reply, in time.
 //!
 //! The kernel keeps a caller waiting until it has a reply, even after SIGKILL. The caller is released here when it was
 //! killed, when a signal ends its call ([`interrupts`]), or when a `soft` mount times out. The operation still runs to
 //! completion, so its effect is unknown to the caller, as on NFS. A write is cancelled instead, because it could
 //! overwrite a later write.
 //!
-//! An operation begins on the thread that read it: most send a request to a server at their first step, and a
-//! hand-over to another thread before that costs as much as the request's own way there. What then waits is
-//! kept in [`parked`] and goes on on the runtime.
+//! An operation starts on the thread that read its request. Most operations begin by sending an RPC, and a handoff to
+//! another thread before that would cost as much as the RPC's trip to the server. An operation that must wait is kept
+//! in [`parked`] and resumes on the runtime.
 //!
-//! A panic in an operation or a handler is answered with EIO (fuser does so for an answer that is dropped)
-//! and the mount goes on: ending the process would take the buffered bytes of every other program with
-//! it. Operations share only maps, whose locks are held for map operations alone, so that a panic
-//! elsewhere leaves none of them half changed.
+//! A panic in an operation or a handler causes EIO, which fuser sends for a dropped reply. The mount keeps running,
+//! because exiting would lose the buffered writes of all other applications. Operations share only maps whose locks are
+//! held just for map operations, so a panic elsewhere leaves none of them half updated.
 
 mod interrupts;
 mod parked;
@@ -29,7 +28,7 @@ use fuser::Errno;
 use tokio::runtime::Handle;
 
 use super::retries::Retries;
-use crate::config::Patience;
+use crate::config::RetryMode;
 use crate::inodes::Inodes;
 use crate::procfs;
 use crate::stats::{Kind, Stats};
@@ -41,15 +40,15 @@ use told::Call;
 /// The interval at which a waiting caller is checked for signals. Shorter calls are never interrupted.
 const CHECK: Duration = Duration::from_secs(1);
 
-/// How much longer than the library's own limit a `soft` mount waits: the library's answer says more, and
-/// this is for what it fails to bound.
+/// How much longer than the library's timeout a `soft` mount waits. The library's error is more specific, so this
+/// timeout is only a backstop for waits that the library fails to bound.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Where operations run.
+/// Runs the operations of one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct Tasks {
     runtime: Handle,
-    patience: Patience,
+    retry_mode: RetryMode,
     parked: Arc<Parked>,
     stats: Arc<Stats>,
     pub(super) retries: Arc<Retries>,
@@ -71,61 +70,73 @@ impl From<u32> for Waiter {
     }
 }
 
-/// Why an operation has no result yet.
+/// The reason for releasing a caller before its operation has finished.
 #[derive(Clone, Copy, Debug)]
-enum GaveUp {
+enum ReleaseReason {
     Interrupted,
     TimedOut,
 }
 
 impl Tasks {
-    /// Runs on `runtime`.
-    pub(crate) fn new(runtime: Handle, patience: Patience, stats: Arc<Stats>, inodes: Arc<Inodes>) -> Tasks {
+    /// Creates a runner whose tasks run on `runtime`.
+    pub(crate) fn new(
+        runtime: Handle,
+        retry_mode: RetryMode,
+        stats: Arc<Stats>,
+        inodes: Arc<Inodes>,
+    ) -> Tasks {
         let parked = Arc::new(Parked::default());
         // Only a task checks for signals, so parked operations become tasks well before the first check is due.
         runtime.spawn(Arc::clone(&parked).resume_old(CHECK / 4));
-        Tasks { runtime, patience, parked, stats, retries: Retries::new(inodes), interrupts: Arc::default() }
+        Tasks {
+            runtime,
+            retry_mode,
+            parked,
+            stats,
+            retries: Retries::new(inodes),
+            interrupts: Arc::default(),
+        }
     }
 
-    /// Runs `operation` for the thread `pid` and hands its outcome to `answer`.
+    /// Runs `operation` for the thread `pid` and passes its result to `respond`.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_or_undo(pid, operation, answer, drop);
+        self.run_or_undo(pid, operation, respond, drop);
     }
 
-    /// [`Tasks::run`]; `undo` gets the result that came when the program had been let go already.
+    /// Like [`Tasks::run`], but passes the result to `undo` if it arrives after the caller was released.
     pub(crate) fn run_or_undo<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: impl FnOnce(T) + Send + 'static,
     ) {
-        self.run_for(self.patience, pid.into(), operation, answer, Some(undo));
+        self.run_for(self.retry_mode, pid.into(), operation, respond, Some(undo));
     }
 
-    /// [`Tasks::run`], and nothing of the operation happens after its program was let go.
-    pub(crate) fn run_or_stop<T: Send + 'static>(
+    /// Like [`Tasks::run`], but cancels the operation before the caller is released.
+    pub(crate) fn run_or_cancel<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.patience, pid.into(), operation, answer, None::<fn(T)>);
+        self.run_for(self.retry_mode, pid.into(), operation, respond, None::<fn(T)>);
     }
 
-    /// [`Tasks::run_or_stop`] without the `soft` timeout, for an operation that waits for other applications.
-    pub(crate) fn run_patiently<T: Send + 'static>(
+    /// [`Tasks::run_or_cancel`] without the `soft` timeout, for an operation that waits for other applications.
+    pub(crate) fn run_without_timeout<T: Send + 'static>(
         &self,
         pid: u32,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(Patience::Hard, pid.into(), operation, answer, None::<fn(T)>);
+        self.run_for(RetryMode::Hard, pid.into(), operation, respond, None::<fn(T)>);
     }
 
     /// [`Tasks::run`] for a read. One that fills the page cache also ends when its reader has exited.
@@ -134,13 +145,13 @@ impl Tasks {
         pid: u32,
         fills_pages: bool,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.patience, Waiter { pid, fills_pages }, operation, answer, Some(drop));
+        self.run_for(self.retry_mode, Waiter { pid, fills_pages }, operation, respond, Some(drop));
     }
 
-    /// Runs what goes on after a request was answered, beginning here as an operation does.
-    pub(crate) fn run_on(&self, rest: impl Future<Output = ()> + Send + 'static) {
+    /// Runs work that continues after the reply was sent. Like an operation, it starts on this thread.
+    pub(crate) fn run_after_reply(&self, rest: impl Future<Output = ()> + Send + 'static) {
         self.stats.leave();
         let _entered = self.runtime.enter();
         if let Started::Waits(rest, parking) = begin(Box::pin(trace::carry(Box::pin(rest)))) {
@@ -150,40 +161,42 @@ impl Tasks {
 
     fn run_for<T: Send + 'static>(
         &self,
-        patience: Patience,
+        retry_mode: RetryMode,
         waiter: Waiter,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-        answer: impl FnOnce(Result<T, Errno>) + Send + 'static,
+        respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
         undo: Option<impl FnOnce(T) + Send + 'static>,
     ) {
         let _entered = self.runtime.enter();
         let pid = waiter.pid;
-        let call = Call { what: Stats::at(), pid };
+        let call = Call { request: Stats::current(), pid };
         let (operation, parking) = match begin(Box::pin(operation)) {
-            Started::Done(result) => return answer(result.map_err(|error| call.told(error, &self.retries))),
+            Started::Done(result) => {
+                return respond(result.map_err(|error| call.report(error, &self.retries)));
+            }
             Started::Waits(operation, parking) => (operation, parking),
         };
-        let (stats, place) = (Arc::clone(&self.stats), self.stats.take_along(pid));
+        let (stats, deferred) = (Arc::clone(&self.stats), self.stats.defer(pid));
         let registration = self.interrupts.register();
         let retries = Arc::clone(&self.retries);
-        let answered = move || place.into_iter().for_each(|place| stats.late_answer(place));
+        let replied = move || deferred.into_iter().for_each(|deferred| stats.finish_deferred(deferred));
         let rest = async move {
             let mut operation = operation;
             let waited = tokio::select! {
-                // The result first: it is what most were woken for, and then no timer is made.
+                // Poll the result first: it causes most wake-ups, and then no timer is created.
                 biased;
                 result = &mut operation => Ok(result),
-                reason = let_go(waiter, call.what.map(|what| what.kind), &registration, patience) => Err(reason),
+                reason = wait_for_release(waiter, call.request.map(|request| request.kind), &registration, retry_mode) => Err(reason),
             };
             match waited {
                 Ok(result) => {
-                    answer(result.map_err(|error| call.told(error, &retries)));
-                    answered();
+                    respond(result.map_err(|error| call.report(error, &retries)));
+                    replied();
                 }
                 Err(reason) => {
                     let rest = undo.map(|undo| (undo, operation));
-                    answer(Err(reason.code()));
-                    answered();
+                    respond(Err(reason.code()));
+                    replied();
                     if let Some((undo, operation)) = rest
                         && let Ok(late) = operation.await
                     {
@@ -217,47 +230,47 @@ impl Waiter {
 }
 
 /// Resolves when the caller must stop waiting.
-async fn let_go(
+async fn wait_for_release(
     waiter: Waiter,
     kind: Option<Kind>,
     registration: &Registration,
-    patience: Patience,
-) -> GaveUp {
+    retry_mode: RetryMode,
+) -> ReleaseReason {
     let released = async {
         let since = tokio::time::Instant::now();
         loop {
             let follows = kind.is_some_and(|kind| registration.follows_signal(waiter.pid, kind));
             tokio::time::sleep(if follows { CHECK / 4 } else { CHECK }).await;
             if waiter.is_released(kind, registration, since.elapsed()) {
-                return GaveUp::Interrupted;
+                return ReleaseReason::Interrupted;
             }
         }
     };
-    match patience {
-        Patience::Hard => released.await,
-        Patience::Soft { timeo } => {
-            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(GaveUp::TimedOut)
+    match retry_mode {
+        RetryMode::Hard => released.await,
+        RetryMode::Soft { timeo } => {
+            tokio::time::timeout(timeo + GRACE, released).await.unwrap_or(ReleaseReason::TimedOut)
         }
     }
 }
 
-impl GaveUp {
+impl ReleaseReason {
     fn code(self) -> Errno {
         match self {
-            GaveUp::Interrupted => Errno::EINTR,
-            GaveUp::TimedOut => Errno::ETIMEDOUT,
+            ReleaseReason::Interrupted => Errno::EINTR,
+            ReleaseReason::TimedOut => Errno::ETIMEDOUT,
         }
     }
 }
 
-/// The errno of a failed operation.
+/// Returns the errno of a failed operation.
 pub(crate) fn code(error: Error) -> Errno {
     Errno::from_i32(errno(error.status()))
 }
 
-/// Runs a handler on fuser's own thread, which a panic would end.
+/// Runs a handler on a fuser thread, and catches a panic so that the thread survives.
 pub(crate) fn guarded(handler: impl FnOnce()) {
-    // The panic hook has logged it; the handler's reply was dropped, which answered EIO.
+    // The panic hook has logged the panic. Dropping the handler's reply has sent EIO.
     drop(catch_unwind(AssertUnwindSafe(handler)));
 }
 
@@ -268,55 +281,55 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_soft_mount_lets_go_and_undoes_what_came_late() {
-        let patience = Patience::Soft { timeo: Duration::from_secs(2) };
-        let tasks = Tasks::new(Handle::current(), patience, Arc::default(), Arc::new(Inodes::new()));
-        let (answers, answered) = mpsc::channel();
+    async fn soft_mount_times_out_and_undoes_the_late_result() {
+        let retry_mode = RetryMode::Soft { timeo: Duration::from_secs(2) };
+        let tasks = Tasks::new(Handle::current(), retry_mode, Arc::default(), Arc::new(Inodes::new()));
+        let (replies, replied) = mpsc::channel();
         let (undone, undo) = tokio::sync::oneshot::channel();
         let slow = async {
             tokio::time::sleep(Duration::from_secs(60)).await;
             Ok(7)
         };
-        let answer = move |result: Result<i32, Errno>| answers.send(result).unwrap();
-        tasks.run_or_undo(0, slow, answer, move |late| undone.send(late).unwrap());
+        let respond = move |result: Result<i32, Errno>| replies.send(result).unwrap();
+        tasks.run_or_undo(0, slow, respond, move |late| undone.send(late).unwrap());
         assert_eq!(undo.await.unwrap(), 7);
-        assert_eq!(answered.recv().unwrap(), Err(Errno::ETIMEDOUT));
+        assert_eq!(replied.recv().unwrap(), Err(Errno::ETIMEDOUT));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_to_stop_has_stopped_when_the_program_is_let_go() {
-        let patience = Patience::Soft { timeo: Duration::from_secs(2) };
-        let tasks = Tasks::new(Handle::current(), patience, Arc::default(), Arc::new(Inodes::new()));
+    async fn operation_is_cancelled_before_the_caller_is_released() {
+        let retry_mode = RetryMode::Soft { timeo: Duration::from_secs(2) };
+        let tasks = Tasks::new(Handle::current(), retry_mode, Arc::default(), Arc::new(Inodes::new()));
         let alive = Arc::new(());
-        let (answers, answered) = tokio::sync::oneshot::channel();
+        let (replies, replied) = tokio::sync::oneshot::channel();
         let seen = Arc::downgrade(&alive);
         let slow = async move {
             tokio::time::sleep(Duration::from_secs(60)).await;
             drop(alive);
             Ok(())
         };
-        let answer = move |result: Result<(), Errno>| answers.send((result, seen.strong_count())).unwrap();
-        tasks.run_or_stop(0, slow, answer);
-        assert_eq!(answered.await.unwrap(), (Err(Errno::ETIMEDOUT), 0));
+        let respond = move |result: Result<(), Errno>| replies.send((result, seen.strong_count())).unwrap();
+        tasks.run_or_cancel(0, slow, respond);
+        assert_eq!(replied.await.unwrap(), (Err(Errno::ETIMEDOUT), 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hard_mount_waits() {
-        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default(), Arc::new(Inodes::new()));
-        let (answers, answered) = tokio::sync::oneshot::channel();
+    async fn hard_mount_never_times_out() {
+        let tasks = Tasks::new(Handle::current(), RetryMode::Hard, Arc::default(), Arc::new(Inodes::new()));
+        let (replies, replied) = tokio::sync::oneshot::channel();
         let slow = async {
             tokio::time::sleep(Duration::from_secs(86_400)).await;
             Err::<(), Error>(Error::NoSpace)
         };
-        tasks.run(std::process::id(), slow, |result| answers.send(result).unwrap());
-        assert_eq!(answered.await.unwrap(), Err(Errno::ENOSPC));
+        tasks.run(std::process::id(), slow, |result| replies.send(result).unwrap());
+        assert_eq!(replied.await.unwrap(), Err(Errno::ENOSPC));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_goes_on_after_an_answer_comes_to_its_end() {
-        let tasks = Tasks::new(Handle::current(), Patience::Hard, Arc::default(), Arc::new(Inodes::new()));
+    async fn work_after_the_reply_runs_to_completion() {
+        let tasks = Tasks::new(Handle::current(), RetryMode::Hard, Arc::default(), Arc::new(Inodes::new()));
         let (ends, ended) = tokio::sync::oneshot::channel();
-        tasks.run_on(async {
+        tasks.run_after_reply(async {
             tokio::time::sleep(Duration::from_millis(10)).await;
             ends.send(()).unwrap();
         });
@@ -324,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_stays_in_the_handler() {
+    fn handler_panic_is_caught() {
         guarded(|| panic!("expected by this test"));
     }
 }

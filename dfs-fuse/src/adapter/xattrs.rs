@@ -1,4 +1,4 @@
-//! Extended attributes. A size of 0 asks how large the answer would be.
+//! Serves extended attributes. A request with size 0 queries the size of the value.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +15,7 @@ use fuser::{Errno, ReplyEmpty, ReplyXattr};
 use super::{Shared, empty};
 use crate::procfs::{self, Capability};
 
-/// What the mount's own watch asks for. Of this namespace the kernel asks nothing else first.
+/// The attribute that the mount's health check reads. For this namespace, the kernel sends no other request first.
 pub(crate) const PROBE: &str = "security.dfs-alive";
 
 /// The option list of this client, on the root of the mount. See [`crate::remount`].
@@ -37,7 +37,7 @@ const INODE: &[u8] = b"system.dfs.inode";
 /// and unlisted so that copies omit it.
 const BIRTH: &[u8] = b"dfs.btime";
 
-/// Whether the attribute is one of the two that say who may use a file.
+/// Returns whether the name is that of the access ACL or the default ACL.
 pub(crate) fn is_acl(name: &OsStr) -> bool {
     matches!(name.as_bytes(), acl::ACCESS | acl::DEFAULT)
 }
@@ -56,10 +56,10 @@ pub(crate) fn get(
     }
     if name == OPTIONS_XATTR.as_bytes() && ino == shared.numbers.root {
         shared.mount_flags.refresh();
-        return answer(Ok(shared.published_options.clone()), size, reply);
+        return respond(Ok(shared.published_options.clone()), size, reply);
     }
     if name == MASTER {
-        return answer(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
+        return respond(Ok(shared.client.masters().join(",").into_bytes()), size, reply);
     }
     if name == CREDENTIAL {
         let path = if shared.client.is_authenticated() {
@@ -67,13 +67,13 @@ pub(crate) fn get(
         } else {
             dfs_auth::NONE.as_ref()
         };
-        return answer(Ok(path.as_bytes().to_vec()), size, reply);
+        return respond(Ok(path.as_bytes().to_vec()), size, reply);
     }
     if name == ROOT {
-        return answer(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
+        return respond(Ok(shared.numbers.root.0.to_string().into_bytes()), size, reply);
     }
     if name == INODE {
-        return answer(Ok(ino.0.to_string().into_bytes()), size, reply);
+        return respond(Ok(ino.0.to_string().into_bytes()), size, reply);
     }
     if name == BIRTH {
         let client = shared.client.clone();
@@ -81,35 +81,36 @@ pub(crate) fn get(
             let born = client.getattr(ino).await?.btime;
             Ok(format!("{}.{:09}", born.sec, born.nsec).into_bytes())
         };
-        return shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
+        return shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
     }
-    // The kernel asks for security.capability before a first write, and for the ACL of whatever somebody else than its owner
-    // uses; almost no file has any attribute.
+    // The kernel reads security.capability before a first write, and the ACL of every inode that a non-owner uses.
+    // Almost no file has any attribute.
     if name != USAGE_XATTR && shared.client.is_bare(ino) {
         return reply.error(Errno::ENODATA);
     }
-    let (asker, name) = (Arc::clone(shared), name.to_vec());
+    let (fetcher, name) = (Arc::clone(shared), name.to_vec());
     let operation = async move {
-        if name.starts_with(b"user.") && asker.is_mapped(caller) {
-            Box::pin(asker.check_mapped(caller, ino, READ)).await?;
+        if name.starts_with(b"user.") && fetcher.is_mapped(caller) {
+            Box::pin(fetcher.check_mapped(caller, ino, READ)).await?;
         }
-        match asker.client.getxattr(ino, &name).await {
-            // Programs may still be in it, and the kernel asks for its ACL before all that they do there.
+        match fetcher.client.getxattr(ino, &name).await {
+            // A removed directory may still be a working directory, and the kernel reads its ACL before every operation
+            // in it.
             Err(Error::Stale)
-                if asker.inodes.without_names(ino).is_some_and(|attr| attr.kind == FileKind::Dir) =>
+                if fetcher.inodes.unlinked_attr(ino).is_some_and(|attr| attr.kind == FileKind::Dir) =>
             {
                 Err(Error::NoData)
             }
             value => value,
         }
     };
-    shared.tasks.run(pid, operation, move |result| answer(result, size, reply));
+    shared.tasks.run(pid, operation, move |result| respond(result, size, reply));
 }
 
 pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, reply: ReplyXattr) {
-    // Programs that copy files ask this of each, twice.
+    // Tools that copy files send this request twice for each file.
     if let Some(names) = shared.client.try_listxattr(ino) {
-        return answer(Ok(joined(&names)), size, reply);
+        return respond(Ok(joined(&names)), size, reply);
     }
     let client = shared.client.clone();
     let operation = async move {
@@ -122,15 +123,15 @@ pub(crate) fn list(shared: &Arc<Shared>, caller: Caller, ino: Ino, size: u32, re
     };
     shared
         .tasks
-        .run(caller.pid, operation, move |result| answer(result.map(|names| joined(&names)), size, reply));
+        .run(caller.pid, operation, move |result| respond(result.map(|names| joined(&names)), size, reply));
 }
 
-/// Each name with a NUL behind it.
+/// Joins the names, each terminated by a NUL.
 fn joined(names: &[Vec<u8>]) -> Vec<u8> {
     names.iter().flat_map(|name| name.iter().copied().chain([0])).collect()
 }
 
-fn answer(result: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
+fn respond(result: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
     let value = match result {
         Ok(value) => value,
         Err(code) => return reply.error(code),
@@ -159,18 +160,18 @@ pub(crate) fn set(
         shared.inodes.changed(ino);
         return reply.ok();
     }
-    let (client, then) = (shared.client.clone(), Arc::clone(shared));
+    let (client, fs) = (shared.client.clone(), Arc::clone(shared));
     let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
     let operation = async move {
         let set = |by| client.setxattr(ino, &name, &value, mode, by);
         if name == acl::ACCESS {
             let before = current_attr(&client, ino).await?;
-            Box::pin(then.change_setgid_inode(&before, caller, Capability::Fowner, set)).await?;
+            Box::pin(fs.change_setgid_inode(&before, caller, Capability::Fowner, set)).await?;
         } else {
-            then.as_owner(ino, caller, Capability::Fowner, set).await?;
+            fs.as_owner(ino, caller, Capability::Fowner, set).await?;
         }
-        then.inodes.changed(ino);
-        then.sync_inode(ino, None).await
+        fs.inodes.changed(ino);
+        fs.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }
@@ -188,11 +189,11 @@ pub(crate) fn remove(shared: &Arc<Shared>, caller: Caller, ino: Ino, name: &OsSt
     if name.as_bytes() == InodeFlags::XATTR {
         return reply.error(Errno::EOPNOTSUPP);
     }
-    let (client, then, name) = (shared.client.clone(), Arc::clone(shared), name.as_bytes().to_vec());
+    let (client, fs, name) = (shared.client.clone(), Arc::clone(shared), name.as_bytes().to_vec());
     let operation = async move {
-        then.as_owner(ino, caller, Capability::Fowner, |by| client.removexattr(ino, &name, by)).await?;
-        then.inodes.changed(ino);
-        then.sync_inode(ino, None).await
+        fs.as_owner(ino, caller, Capability::Fowner, |by| client.removexattr(ino, &name, by)).await?;
+        fs.inodes.changed(ino);
+        fs.sync_inode(ino, None).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));
 }

@@ -1,62 +1,65 @@
-//! How far the kernel may be behind a file that other mounts change.
+//! Tracks how stale the kernel's pages and size may be for a file that other clients change.
 //!
-//! A descriptor that was opened before the file was shared goes on reading through the kernel's pages. Before each read the
-//! kernel asks for the attributes, to take the size and to drop its pages if the mtime has moved. But it throws the answer away
-//! if anything else touched the inode while it waited (`fuse_change_attributes`: another answer, a write, a notification), and
-//! then reads by what it had. So the answer is not relied on: before it, pages are dropped and the size is raised by notifications,
-//! which the kernel always obeys.
+//! A descriptor that was opened before the file became shared keeps reading through the page cache. Before each read
+//! the kernel requests the attributes, to update the size and to drop its pages if the mtime has changed. But it
+//! discards the reply if anything else touched the inode while it waited (`fuse_change_attributes`: another reply, a
+//! write, a notification), and then reads from its stale cache. The client therefore does not rely on the reply. It
+//! first drops the pages and raises the size with notifications, which the kernel always obeys.
 //!
-//! No notification lowers the size, and each makes the kernel throw the answer away. Of a file that became shorter the answer
-//! is therefore left to do all, unless it is lost anyway. Once the pages were dropped for the callback of a truncation, all answers are
-//! left alone until the file changes again: the kernel takes one of them ([`Cut`]; docs/reference/semantics.md has what remains).
+//! No notification can lower the size, and each one makes the kernel discard the pending reply. If the file has shrunk,
+//! the client therefore sends only the reply, unless the kernel will discard it anyway. Once the callback of a
+//! truncation has dropped the pages, no notification precedes a reply until the file changes again, so the kernel
+//! applies one of the replies ([`RemoteTruncation`]). docs/reference/semantics.md describes the remaining gap.
 //!
-//! The answer to a setattr or a link is the opposite: the kernel takes its size whatever it has learned since it asked, when the
-//! program's thread runs next. So that answer gets the size that was raised meanwhile, and what is raised after it waits for that
-//! thread ([`Forced`]). They come one at a time, under the kernel's lock of the inode.
+//! The reply to a setattr or a link is the opposite case. The kernel applies its size when the calling thread next
+//! runs, regardless of anything that it has learned since the request. That reply therefore carries any size that was
+//! raised in the meantime, and a later raise waits for that thread ([`ForcedReply`]). The kernel's inode lock
+//! serializes these requests.
 
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Timespec;
 
-/// See the module. Of one inode.
+/// The possible staleness of one inode in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Lag {
     pages: Pages,
-    /// The size that the kernel has lies within these.
+    /// The bounds of the size that the kernel has cached.
     size_min: u64,
     size_max: u64,
-    /// The most that it was told since the last refresh. Unlike `size_max` it does not count on an answer to be taken.
+    /// The largest size reported since the last refresh. Unlike `size_max`, it does not assume that a reply is applied.
     longest: u64,
-    /// An open found the kernel with attributes that are no longer so.
-    is_corrected: bool,
+    /// An open found stale attributes in the kernel.
+    was_stale: bool,
     mark: Mark,
-    /// The most that the size was to be raised to since the last setattr or link was asked for.
-    reaches: u64,
-    /// The answer to that, until the kernel is known to have taken it.
-    forced: Option<Forced>,
-    cut: Option<Cut>,
+    /// The largest size that was to be raised since the last setattr or link request.
+    raised_to: u64,
+    /// The reply to that request, until the kernel is known to have applied it.
+    forced: Option<ForcedReply>,
+    truncation: Option<RemoteTruncation>,
 }
 
-/// Another mount has made the file shorter than the kernel may take it for, and its pages were dropped since.
+/// Another client has truncated the file below the size that the kernel may have, and the pages have been dropped
+/// since.
 #[derive(Clone, Copy, Debug)]
-struct Cut {
+struct RemoteTruncation {
     size: u64,
-    /// Of the first answer since.
+    /// The ctime in the first reply after the truncation.
     ctime: Option<Timespec>,
 }
 
-/// An answer whose size the kernel takes in any case.
+/// A reply whose size the kernel applies unconditionally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Forced {
-    /// Tells it from the inode's others.
+pub(crate) struct ForcedReply {
+    /// Distinguishes the reply from others for the same inode.
     number: u32,
     pub(crate) size: u64,
-    /// Which takes it in.
+    /// The thread that applies the reply.
     pub(crate) thread: u32,
-    /// That thread was woken for it.
+    /// The reply was sent, which woke that thread.
     pub(crate) is_sent: bool,
 }
 
-/// What is known of the kernel's pages.
+/// The freshness of the kernel's cached pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Pages {
     /// They were read under a grant, whose recall drops them.
@@ -67,106 +70,110 @@ enum Pages {
     Unknown,
 }
 
-/// What had happened to an inode when the kernel asked about it. The counts wrap.
+/// An inode's event counters at the time of a kernel request. They wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Mark {
-    /// What makes the kernel throw away answers that it waits for.
+    /// Events that make the kernel discard pending replies.
     touches: u32,
-    /// By this mount.
+    /// Truncations by this client.
     truncations: u32,
-    /// By others.
-    cuts: u32,
+    /// Truncations by other clients.
+    remote_truncations: u32,
 }
 
 impl Lag {
-    /// To be taken when the kernel asks, before the answer is looked for.
+    /// Returns the current counters. Call it when the request arrives, before fetching the attributes.
     pub(crate) fn mark(&self) -> Mark {
         self.mark
     }
 
-    /// Whether it may be behind although the file is not shared now.
+    /// Returns whether the kernel's cache may be stale even if the file is not shared now.
     pub(crate) fn may_be_behind(&self) -> bool {
-        self.pages != Pages::Granted || self.is_corrected
+        self.pages != Pages::Granted || self.was_stale
     }
 
-    /// The kernel hears of the inode, and may take the file to reach so far.
+    /// Records an event after which the kernel may assume that the file extends to `end`.
     pub(super) fn touch(&mut self, end: u64) {
         self.size_max = self.size_max.max(end);
         self.longest = self.longest.max(end);
         self.mark.touches = self.mark.touches.wrapping_add(1);
     }
 
-    /// An answer has this size, which the kernel may take or not.
-    pub(super) fn told(&mut self, size: u64) {
+    /// Records a reply with this size, which the kernel may apply or discard.
+    pub(super) fn record_reply(&mut self, size: u64) {
         self.size_min = self.size_min.min(size);
         self.touch(size);
     }
 
-    pub(super) fn forgets_attributes(&mut self) {
-        self.is_corrected = true;
+    pub(super) fn attrs_invalidated(&mut self) {
+        self.was_stale = true;
         self.touch(0);
     }
 
-    /// The kernel is about to hear that this mount has set the size.
+    /// Records that this client has set the size, before the reply is sent.
     pub(crate) fn truncated(&mut self) {
         self.mark.truncations = self.mark.truncations.wrapping_add(1);
-        (self.cut, self.longest) = (None, 0);
+        (self.truncation, self.longest) = (None, 0);
     }
 
-    /// Whether what was found after `asked` may be of before another mount's truncation. The kernel has thrown the answer away then,
-    /// and is to be told nothing for it.
-    pub(crate) fn is_cut_since(&self, asked: Mark) -> bool {
-        self.mark.cuts != asked.cuts
+    /// Returns whether attributes fetched after `requested` may predate another client's truncation. If so, the kernel
+    /// discards the reply, and no notification must be sent for it.
+    pub(crate) fn is_truncated_since(&self, requested: Mark) -> bool {
+        self.mark.remote_truncations != requested.remote_truncations
     }
 
-    /// The kernel asks for a setattr or a link; so it has taken the answer to the last one.
-    pub(crate) fn change_asked(&mut self) {
-        (self.reaches, self.forced) = (0, None);
+    /// Records a setattr or link request, which proves that the kernel has applied the reply to the previous one.
+    pub(crate) fn change_requested(&mut self) {
+        (self.raised_to, self.forced) = (0, None);
     }
 
-    /// That is about to be answered, and has found or made the file so long.
-    pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> Forced {
-        // Whether another mount's write came before a truncation or after is not known here.
-        let size = if truncates { size } else { size.max(self.reaches) };
-        self.told(size);
-        *self.forced.insert(Forced { number: self.mark.touches, size, thread, is_sent: false })
+    /// Records the reply to a setattr or link that found or set this size, before it is sent.
+    pub(crate) fn force(&mut self, size: u64, truncates: bool, thread: u32) -> ForcedReply {
+        // The order of another client's write and this truncation is unknown here.
+        let size = if truncates { size } else { size.max(self.raised_to) };
+        self.record_reply(size);
+        *self.forced.insert(ForcedReply { number: self.mark.touches, size, thread, is_sent: false })
     }
 
-    pub(crate) fn sent(&mut self, answer: Forced) {
-        if let Some(forced) = self.forced.as_mut().filter(|forced| forced.number == answer.number) {
+    pub(crate) fn sent(&mut self, reply: ForcedReply) {
+        if let Some(forced) = self.forced.as_mut().filter(|forced| forced.number == reply.number) {
             forced.is_sent = true;
         }
     }
 
-    /// What has become of it, unless the kernel has taken it.
-    pub(crate) fn untaken(&self, answer: Forced) -> Option<Forced> {
-        self.forced.filter(|forced| forced.number == answer.number)
+    /// Returns the reply's current state, or `None` if the kernel has applied it.
+    pub(crate) fn unapplied(&self, reply: ForcedReply) -> Option<ForcedReply> {
+        self.forced.filter(|forced| forced.number == reply.number)
     }
 
-    pub(crate) fn taken(&mut self, answer: Forced) {
-        self.forced.take_if(|forced| forced.number == answer.number);
+    pub(crate) fn applied(&mut self, reply: ForcedReply) {
+        self.forced.take_if(|forced| forced.number == reply.number);
     }
 
-    /// The size is going to be raised to one that was found after `asked`. The answer that could lower it again.
-    pub(crate) fn will_raise(&mut self, size: u64, asked: Mark) -> Option<Forced> {
-        if self.mark.truncations != asked.truncations {
+    /// Announces a raise to a size that was fetched after `requested`. Returns the pending reply that could lower it
+    /// again.
+    pub(crate) fn will_raise(&mut self, size: u64, requested: Mark) -> Option<ForcedReply> {
+        if self.mark.truncations != requested.truncations {
             return None;
         }
-        self.reaches = self.reaches.max(size);
+        self.raised_to = self.raised_to.max(size);
         self.forced.filter(|forced| forced.size < size)
     }
 
-    /// Whether pages have to be dropped before `attr` is answered.
-    pub(crate) fn must_drop(&mut self, attr: &Attr, asked: Mark, is_shared: bool) -> bool {
+    /// Returns whether pages must be dropped before replying with `attr`.
+    pub(crate) fn must_drop(&mut self, attr: &Attr, requested: Mark, is_shared: bool) -> bool {
         if self.pages == Pages::Granted && !is_shared {
             return false;
         }
-        self.cut.take_if(|cut| attr.size != cut.size || *cut.ctime.get_or_insert(attr.ctime) != attr.ctime);
-        if self.cut.is_none() && self.pages != Pages::Since(attr.ctime) {
+        self.truncation.take_if(|truncation| {
+            attr.size != truncation.size || *truncation.ctime.get_or_insert(attr.ctime) != attr.ctime
+        });
+        if self.truncation.is_none() && self.pages != Pages::Since(attr.ctime) {
             self.pages = Pages::Unknown;
-            if attr.size >= self.size_max || self.mark != asked {
-                // The answer is spoiled, and a short read or a late answer to a setattr may have lowered the size unseen.
-                self.told(0);
+            if attr.size >= self.size_max || self.mark != requested {
+                // The kernel will discard the reply, and a short read or a late setattr reply may have lowered the size
+                // unnoticed.
+                self.record_reply(0);
                 return true;
             }
         }
@@ -174,47 +181,48 @@ impl Lag {
         false
     }
 
-    /// They were, after `attr` was found.
+    /// Records that the pages were dropped after `attr` was fetched.
     pub(crate) fn dropped(&mut self, attr: &Attr) {
         self.pages = Pages::Since(attr.ctime);
     }
 
-    /// Pages are about to be dropped although the kernel has not asked.
-    pub(crate) fn drops_unasked(&mut self) {
-        self.cut = None;
-        self.told(0);
+    /// Records that pages are about to be dropped without a request from the kernel.
+    pub(crate) fn refresh_begins(&mut self) {
+        self.truncation = None;
+        self.record_reply(0);
     }
 
-    /// They were, for a file that is so long now.
-    pub(crate) fn dropped_unasked(&mut self, size: u64) {
+    /// Records that a refresh has dropped the pages of a file that now has this size.
+    pub(crate) fn refresh_dropped(&mut self, size: u64) {
         if size < std::mem::replace(&mut self.longest, size).max(self.size_max) {
-            self.mark.cuts = self.mark.cuts.wrapping_add(1);
-            self.cut = Some(Cut { size, ctime: None });
+            self.mark.remote_truncations = self.mark.remote_truncations.wrapping_add(1);
+            self.truncation = Some(RemoteTruncation { size, ctime: None });
         }
     }
 
-    /// Whether the size has to be raised to one that was found after `asked`. Not over a truncation that may have come after.
-    pub(crate) fn must_raise(&mut self, size: u64, asked: Mark, is_shared: bool) -> bool {
+    /// Returns whether the size must be raised to one that was fetched after `requested`. It is never raised over a
+    /// truncation that may be newer.
+    pub(crate) fn must_raise(&mut self, size: u64, requested: Mark, is_shared: bool) -> bool {
         let may_be_short = size > self.size_min && (is_shared || self.may_be_behind());
-        let raises = may_be_short && self.mark.truncations == asked.truncations;
+        let raises = may_be_short && self.mark.truncations == requested.truncations;
         if raises {
             self.touch(size);
         }
         raises
     }
 
-    /// It was.
-    pub(crate) fn raised(&mut self, size: u64, asked: Mark) {
-        if self.mark.truncations == asked.truncations {
+    /// Records that the size was raised.
+    pub(crate) fn raised(&mut self, size: u64, requested: Mark) {
+        if self.mark.truncations == requested.truncations {
             self.size_min = self.size_min.max(size);
         }
     }
 
-    /// The kernel was brought up to `attr`, which was found under a grant.
+    /// Records that the kernel has caught up with `attr`, which was fetched under a grant.
     pub(crate) fn granted(&mut self, attr: &Attr) {
-        self.is_corrected = false;
-        // With it goes what kept pages from being dropped once more.
-        self.cut = None;
+        self.was_stale = false;
+        // This also lifts the truncation's ban on dropping the pages again.
+        self.truncation = None;
         if self.pages == Pages::Since(attr.ctime) {
             self.pages = Pages::Granted;
         }
@@ -233,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_go_once_for_each_change_until_there_is_a_grant() {
+    fn pages_are_dropped_once_per_change_until_a_grant() {
         let mut lag = Lag::default();
         for changed in [attr(10, 1), attr(10, 2), attr(20, 3)] {
             assert!(lag.must_drop(&changed, lag.mark(), true));
@@ -248,66 +256,66 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_raised_where_another_mount_may_have_added_and_this_one_has_not_cut() {
+    fn size_is_raised_after_remote_growth_unless_truncated_locally() {
         let (mut lag, long) = (Lag::default(), 20);
         assert!(!lag.must_raise(long, lag.mark(), false));
-        lag.forgets_attributes();
+        lag.attrs_invalidated();
         assert!(lag.must_raise(long, lag.mark(), false));
         lag.raised(long, lag.mark());
         assert!(!lag.must_raise(long, lag.mark(), true));
-        let asked = lag.mark();
+        let requested = lag.mark();
         lag.truncated();
-        lag.told(5);
-        assert!(!lag.must_raise(long, asked, true));
+        lag.record_reply(5);
+        assert!(!lag.must_raise(long, requested, true));
         assert!(lag.must_raise(long, lag.mark(), true));
     }
 
     #[test]
-    fn a_forced_answer_has_the_size_that_was_raised_before_it_and_is_waited_for_by_a_later_one() {
+    fn forced_reply_includes_earlier_raises_and_delays_later_ones() {
         let mut lag = Lag::default();
-        lag.change_asked();
+        lag.change_requested();
         assert_eq!(lag.will_raise(20, lag.mark()), None);
         let first = lag.force(10, false, 1);
         assert_eq!(first.size, 20);
         assert_eq!([20, 30].map(|size| lag.will_raise(size, lag.mark())), [None, Some(first)]);
-        lag.change_asked();
+        lag.change_requested();
         assert_eq!(lag.will_raise(40, lag.mark()), None);
         let second = lag.force(5, true, 1);
-        assert_eq!(second.size, 5, "a truncation says its own");
+        assert_eq!(second.size, 5, "a truncation keeps its own size");
         lag.sent(first);
-        lag.taken(first);
-        assert_eq!([lag.untaken(first), lag.untaken(second)], [None, Some(second)]);
+        lag.applied(first);
+        assert_eq!([lag.unapplied(first), lag.unapplied(second)], [None, Some(second)]);
     }
 
     #[test]
-    fn an_answer_that_makes_the_file_shorter_is_not_spoiled() {
+    fn shrinking_reply_is_not_preceded_by_an_invalidation() {
         let mut lag = Lag::default();
         lag.touch(20);
         assert!(!lag.must_drop(&attr(10, 1), lag.mark(), true));
-        assert!(lag.must_drop(&attr(10, 1), lag.mark(), true), "the kernel may not have taken it");
-        let asked = lag.mark();
+        assert!(lag.must_drop(&attr(10, 1), lag.mark(), true), "the kernel may not have applied the reply");
+        let requested = lag.mark();
         lag.touch(0);
-        assert!(lag.must_drop(&attr(5, 2), asked, true), "it is lost anyway");
+        assert!(lag.must_drop(&attr(5, 2), requested, true), "the reply is discarded anyway");
     }
 
     #[test]
-    fn after_the_refresh_for_a_cut_no_answer_is_spoiled_until_the_file_changes_again() {
+    fn no_invalidation_after_remote_truncation_until_the_next_change() {
         let mut lag = Lag::default();
         lag.touch(20);
-        assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may not take it");
+        assert!(!lag.must_drop(&attr(10, 2), lag.mark(), true), "the kernel may discard the reply");
         let before = lag.mark();
-        lag.dropped_unasked(10);
-        let asked = lag.mark();
-        assert!(lag.is_cut_since(before) && !lag.is_cut_since(asked));
+        lag.refresh_dropped(10);
+        let requested = lag.mark();
+        assert!(lag.is_truncated_since(before) && !lag.is_truncated_since(requested));
         for _ in 0..2 {
-            assert!(!lag.must_drop(&attr(10, 2), asked, true));
-            lag.told(10);
+            assert!(!lag.must_drop(&attr(10, 2), requested, true));
+            lag.record_reply(10);
         }
         assert!(lag.must_drop(&attr(10, 3), lag.mark(), true));
-        lag.dropped_unasked(10);
-        assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "that was no cut");
-        lag.dropped_unasked(5);
-        lag.drops_unasked();
-        assert!(lag.must_drop(&attr(5, 6), before, true), "they are not gone yet");
+        lag.refresh_dropped(10);
+        assert!(lag.must_drop(&attr(10, 4), lag.mark(), true), "the size did not shrink");
+        lag.refresh_dropped(5);
+        lag.refresh_begins();
+        assert!(lag.must_drop(&attr(5, 6), before, true), "the pages are not dropped yet");
     }
 }

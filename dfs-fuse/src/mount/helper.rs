@@ -10,18 +10,18 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 
-use super::{Manner, MountError, MountPoint};
+use super::{MountError, MountPoint, UnmountMode};
 use crate::config::{Atime, Options, escape};
 
 const PROGRAM: &str = "fusermount3";
 /// Tells fusermount3 which inherited socket to send the opened device through.
 const SOCKET_VARIABLE: &str = "_FUSE_COMMFD";
 
-/// Has fusermount3 mount, and takes the opened device from it.
+/// Mounts through fusermount3, and receives the opened device from it.
 pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) -> Result<OwnedFd, MountError> {
     let failed = |error: io::Error| MountError::Helper(error.to_string());
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
-    // The program inherits this socket alone; nothing else is started meanwhile that could inherit it too.
+    // Only this socket is inheritable, and no other process is started meanwhile that could inherit it too.
     rustix::io::fcntl_setfd(&theirs, rustix::io::FdFlags::empty()).map_err(|error| failed(error.into()))?;
     let child = Command::new(PROGRAM)
         .arg("-o")
@@ -41,22 +41,22 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
         Some(device) if output.status.success() => {
             // It drops suid and dev for unprivileged users, with a warning.
             if !output.stderr.is_empty() {
-                crate::print_error(&format!("warning: {PROGRAM}: {}", complaint(&output)));
+                crate::print_error(&format!("warning: {PROGRAM}: {}", error_output(&output)));
             }
             Ok(device)
         }
-        Some(_) | None => Err(MountError::Helper(complaint(&output))),
+        Some(_) | None => Err(MountError::Helper(error_output(&output))),
     }
 }
 
-/// Has fusermount3 unmount.
-pub(crate) fn unmount(path: &Path, manner: Manner) -> io::Result<()> {
-    let flags = match manner {
-        Manner::Gentle => "-u",
-        Manner::Lazy => "-uz",
+/// Unmounts through fusermount3.
+pub(crate) fn unmount(path: &Path, mode: UnmountMode) -> io::Result<()> {
+    let flags = match mode {
+        UnmountMode::Gentle => "-u",
+        UnmountMode::Lazy => "-uz",
     };
     let output = Command::new(PROGRAM).arg(flags).arg("--").arg(path).stdin(Stdio::null()).output()?;
-    if output.status.success() { Ok(()) } else { Err(io::Error::other(complaint(&output))) }
+    if output.status.success() { Ok(()) } else { Err(io::Error::other(error_output(&output))) }
 }
 
 fn missing(error: io::Error) -> MountError {
@@ -67,8 +67,8 @@ fn missing(error: io::Error) -> MountError {
     }
 }
 
-/// What the program said, as one line without its own name.
-fn complaint(output: &Output) -> String {
+/// Returns the error output of fusermount3 as one line, without the program's name.
+fn error_output(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let line = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     let line = line.strip_prefix("fusermount3: ").unwrap_or(&line);
@@ -100,7 +100,7 @@ fn option_list(options: &Options, allow_other: bool) -> OsString {
     list
 }
 
-/// The device, if the program sends one before it closes its end.
+/// Receives the device, unless fusermount3 closes its end first.
 fn receive(socket: &UnixStream) -> Option<OwnedFd> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -126,7 +126,7 @@ mod tests {
     use crate::config::Spec;
 
     #[test]
-    fn a_comma_in_the_source_cannot_become_an_option() {
+    fn comma_in_the_source_cannot_become_an_option() {
         let spec = Spec::parse("a:1,b:2").unwrap();
         let options = Options::parse(&["noatime".into()], &spec, crate::config::Unknown::Refuse).unwrap();
         assert_eq!(

@@ -1,8 +1,8 @@
-//! The end of a mount: by a signal, by somebody's unmount, or because the device failed.
+//! Ends a mount after a signal, an external unmount or a device failure.
 //!
-//! A signal ends the process within 10 s, whatever the cluster does: 3 s to unmount as umount(8) would, 1 s
-//! to take a busy mount out of the tree instead, 4 s to write back, and an abort of the connection in the
-//! kernel, which lets go every program and thread that still hangs in the mount.
+//! A signal ends the process within 10 s, regardless of the cluster's state. A normal unmount gets 3 s, a lazy unmount
+//! of a busy mount 1 s, and writeback 4 s. Finally, an abort of the FUSE connection releases every application and
+//! thread that still hangs in the mount.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::Live;
-use crate::mount::{Manner, Mount};
+use crate::mount::{Mount, UnmountMode};
 
 const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);
@@ -21,28 +21,28 @@ const LAZY_LIMIT: Duration = Duration::from_secs(1);
 const DETACH_WAIT: Duration = Duration::from_millis(200);
 const WRITE_BACK_LIMIT: Duration = Duration::from_secs(4);
 
-/// The signals that ask for the end.
+/// The termination signals.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// `None` where it means something else.
+    /// `None` if SIGHUP reloads the configuration instead.
     hangup: Option<Signal>,
 }
 
-/// How it came to an end.
+/// How the mount ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
     Clean,
-    /// What programs wrote may not have reached the cluster.
+    /// Buffered writes may not have reached the cluster.
     BytesLost,
-    /// The mount broke, and was taken out of the tree.
+    /// The mount broke and was detached.
     MountLost,
     /// The connection was aborted. The dead mount stays for the supervisor to replace.
     Aborted,
 }
 
 impl Signals {
-    /// From now on they no longer end the process by themselves.
+    /// Installs the handlers. From then on, these signals no longer kill the process.
     pub(crate) fn new(ends_by_hangup: bool) -> io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
@@ -51,7 +51,7 @@ impl Signals {
         })
     }
 
-    /// Waits for one.
+    /// Waits for any of the signals.
     pub(crate) async fn any(&mut self) {
         let hung_up = async {
             match &mut self.hangup {
@@ -68,13 +68,13 @@ impl Signals {
 }
 
 /// Serves until the mount is gone or a signal comes, then cleans up.
-pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> End {
+pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -> End {
     let served = tokio::select! {
-            ended = &mut live.ended => gone(&live.mount, live.supervised, ended).await,
+            ended = &mut live.ended => diagnose_exit(&live.mount, live.supervised, ended).await,
             () = signals.any() => {
                 log::info!("received a termination signal; unmounting");
                 manager::stopping();
-                // A second signal does not wait for the polite part.
+                // A second signal skips the orderly unmount.
                 tokio::select! {
                     () = unmount(&live.mount, &mut live.ended) => {}
                     () = signals.any() => live.mount.abort(),
@@ -84,14 +84,14 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
     if let Err(error) = &written {
         log::error!("final flush failed: {error}; buffered writes may be lost");
     }
-    // One that was only taken out of the tree ends here for those who still use it, and for threads of this
-    // process that wait in the kernel. Never when the threads ended: the mount is gone then, and its number
-    // in the kernel may be another's.
+    // A mount that was only detached must be aborted for its remaining users, and for this process's threads that wait
+    // in the kernel. Never abort after the reader threads have ended: the mount is gone then, and another one may have
+    // its connection number.
     if !live.ended.is_terminated() && live.ended.is_empty() {
         live.mount.abort();
     }
     if let Some(path) = &live.pid_file {
-        // Whoever removed it first had the right to.
+        // Another process may have removed the file already.
         let _ = std::fs::remove_file(path);
     }
     match (served, written) {
@@ -101,7 +101,7 @@ pub(crate) async fn serve_until_over(mut live: Live, signals: &mut Signals) -> E
 }
 
 /// Finds out why the reader threads ended: an unmount, an aborted connection or a device failure.
-async fn gone(
+async fn diagnose_exit(
     mount: &Arc<Mount>,
     supervised: bool,
     ended: Result<io::Result<()>, oneshot::error::RecvError>,
@@ -122,13 +122,13 @@ async fn gone(
         Ok(Err(error)) => log::error!("the FUSE device failed: {error}"),
         Err(_) => log::error!("the FUSE reader threads exited unexpectedly"),
     }
-    let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
+    try_unmount(mount, UnmountMode::Lazy, LAZY_LIMIT).await;
     End::MountLost
 }
 
 /// Tells an abort from an unmount, which fuser reports alike.
 async fn was_aborted(mount: &Arc<Mount>) -> bool {
-    if !mount.is_seen() {
+    if !mount.is_visible() {
         return false;
     }
     tokio::time::sleep(DETACH_WAIT).await;
@@ -139,31 +139,31 @@ async fn was_aborted(mount: &Arc<Mount>) -> bool {
 }
 
 async fn unmount(mount: &Arc<Mount>, ended: &mut oneshot::Receiver<io::Result<()>>) {
-    if let_go(mount, Manner::Gentle, GENTLE_LIMIT).await {
-        // What the kernel still sends at an unmount is answered before the session with the cluster ends.
+    if try_unmount(mount, UnmountMode::Gentle, GENTLE_LIMIT).await {
+        // Serve the kernel's last requests of the unmount before the cluster session closes.
         let _ = tokio::time::timeout(LAZY_LIMIT, ended).await;
         return;
     }
     log::info!("the mount is busy; detaching it lazily");
-    let_go(mount, Manner::Lazy, LAZY_LIMIT).await;
+    try_unmount(mount, UnmountMode::Lazy, LAZY_LIMIT).await;
 }
 
-/// Unmounts on a thread of its own: the kernel may want bytes written back first, by this very process.
-async fn let_go(mount: &Arc<Mount>, manner: Manner, limit: Duration) -> bool {
+/// Unmounts on a separate thread, because the kernel may first need this very process to write back data.
+async fn try_unmount(mount: &Arc<Mount>, mode: UnmountMode, limit: Duration) -> bool {
     let mount = Arc::clone(mount);
-    let unmounting = tokio::task::spawn_blocking(move || mount.unmount(manner));
+    let unmounting = tokio::task::spawn_blocking(move || mount.unmount(mode));
     match tokio::time::timeout(limit, unmounting).await {
         Ok(Ok(Ok(()))) => true,
         Ok(Ok(Err(error))) => {
-            log::debug!("unmount ({manner:?}): {error}");
+            log::debug!("unmount ({mode:?}): {error}");
             false
         }
         Ok(Err(panicked)) => {
-            log::error!("unmount ({manner:?}): {panicked}");
+            log::error!("unmount ({mode:?}): {panicked}");
             false
         }
         Err(_elapsed) => {
-            log::debug!("unmount ({manner:?}): timed out after {limit:?}");
+            log::debug!("unmount ({mode:?}): timed out after {limit:?}");
             false
         }
     }

@@ -16,12 +16,10 @@ use dfs_auth::{Authority, MasterFiles};
 use dfs_disk::real::RealDisk;
 use dfs_disk::{Disk, DiskFile, Open, replace_file};
 use dfs_master::wal::{self, RecordNum, checkpoint, segment};
-use dfs_proto::checksum::crc32c;
-use dfs_proto::conn::{CallError, Conn, GROUPS, Hello, LeaderDial, Masters, PeerAddr, Reply, Role, Welcome};
-use dfs_proto::control::{LOG_READ_MAX, ListLog, LogBytes, LogFile, LogListing, ReadLog};
+use dfs_proto::conn::{CallError, Conn, GROUPS, Hello, LeaderDial, Masters, PeerAddr, Role, Welcome};
+use dfs_proto::control::{LOG_READ_MAX, ListLog, LogFile, LogListing, ReadLog};
 use dfs_proto::ids::LogIndex;
 use dfs_proto::listing::{BACKUP, Backup, CopyAbout, ListedCopy};
-use dfs_proto::request::Request;
 use dfs_proto::security::{Authn, ExportAuthority, PrincipalRole};
 use dfs_proto::status::Status;
 use serde::Serialize;
@@ -30,16 +28,14 @@ use super::output::print_escaped;
 use super::rebuild::check_empty;
 use super::restore::checked;
 use crate::config::Backup as Args;
-use crate::driver::clock;
+use crate::driver::{clock, log_reader};
 
 const FORMAT: u32 = 1;
 const UNVERIFIED: &str = "the backup failed verification";
-/// For a master that reads its disk beside other work.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// The master gives so many bytes a second to all who copy its log, chunk servers first of all.
-const OVERLOADED: Duration = Duration::from_millis(100);
+/// Generous, because the master reads its disk alongside other work.
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Attempts at a copy that is interrupted by pruning or a failover. Either is rare, so this many indicate another fault.
-const TIMES: usize = 5;
+const ATTEMPTS: usize = 5;
 
 /// Why one attempt failed.
 #[derive(Debug)]
@@ -78,9 +74,9 @@ struct Copied {
 
 /// The report of a finished backup.
 #[derive(Debug, Serialize)]
-struct Made {
+struct Report {
     path: String,
-    /// The last record that is in it.
+    /// The last record in the backup.
     index: LogIndex,
     bytes: u64,
     /// Whether it contains the CA's private key.
@@ -107,9 +103,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut text = serde_json::to_vec_pretty(&about)?;
     text.push(b'\n');
     replace_file(&disk, BACKUP, &text)?;
-    let made = Made { path: args.to.display().to_string(), index, bytes, ca };
+    let report = Report { path: args.to.display().to_string(), index, bytes, ca };
     if args.json {
-        println!("{}", serde_json::to_string_pretty(&made)?);
+        println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
         print_escaped!("{}: backup verified, {bytes} bytes, up to log record {index}", args.to.display());
         if ca {
@@ -128,7 +124,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The backup in `dir`.
+/// Reads the description of the backup in `dir`.
 pub(crate) fn read(dir: &Path) -> anyhow::Result<ListedCopy> {
     let path = dir.join(BACKUP);
     let text = match std::fs::read(&path) {
@@ -155,10 +151,10 @@ fn listed(dir: &Path, backup: &Backup) -> ListedCopy {
 async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<Copied> {
     let keyring = dfs_auth::keyring(args.credential.as_deref(), &default_credential(PrincipalRole::Admin))?;
     let hello = Hello::new(Role::Tool, "dfs-master backup", None).with_keyring(&keyring);
-    let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, PATIENCE) };
+    let mut dial = LeaderDial { follow: true, ..LeaderDial::calls_only(hello, TIMEOUT) };
     let masters = Masters::new(args.from.clone());
     let mut last = String::new();
-    for _ in 0..TIMES {
+    for _ in 0..ATTEMPTS {
         let dialled = masters.connect(&dial).await;
         let (conn, welcome) = dialled.map_err(|error| anyhow!("cannot reach the master: {error}"))?;
         dial.hello.cluster = Some(welcome.cluster);
@@ -172,11 +168,11 @@ async fn copy(args: &Args, disk: &RealDisk) -> anyhow::Result<Copied> {
         }
         clear(disk)?;
     }
-    bail!("all {TIMES} attempts were interrupted; in the last one, {last}")
+    bail!("all {ATTEMPTS} attempts were interrupted; in the last one, {last}")
 }
 
 async fn copy_once(conn: &Conn, welcome: &Welcome, disk: &RealDisk) -> Result<Copied, Failed> {
-    let listing = ask(conn, &ListLog {}).await?.body;
+    let listing = log_reader::call(conn, &ListLog {}, TIMEOUT).await?.body;
     let bytes = fetch_all(conn, disk, &listing).await?;
     let copy = CopyAbout {
         cluster: welcome.cluster,
@@ -198,7 +194,7 @@ async fn fetch_authority(conn: &Conn, welcome: &Welcome) -> Result<Option<Author
     if conn.peer().authn == Authn::Plaintext && !is_local {
         return Ok(None);
     }
-    match ask(conn, &ExportAuthority {}).await {
+    match log_reader::call(conn, &ExportAuthority {}, TIMEOUT).await {
         Err(CallError::Status(Status::Access | Status::Io, _)) => Ok(None),
         reply => Ok(reply?.body.map(Authority)),
     }
@@ -221,11 +217,9 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result
         while offset < len {
             let most = u32::try_from(len - offset).unwrap_or(u32::MAX).min(LOG_READ_MAX);
             let read = ReadLog { generation: listing.generation, file, offset, len: most, before: None };
-            let reply: Reply<LogBytes> = ask(conn, &read).await?;
+            let reply = log_reader::read_part(conn, &read, TIMEOUT).await?;
+            let reply = reply.with_context(|| format!("{path}: checksum mismatch in transfer"))?;
             let bytes = &reply.payload;
-            if crc32c(bytes) != reply.body.crc {
-                return Err(anyhow!("{path}: checksum mismatch in transfer").into());
-            }
             if !reply.body.same || bytes.is_empty() {
                 return Err(anyhow!("{path} was truncated during the backup").into());
             }
@@ -239,15 +233,6 @@ async fn fetch_all(conn: &Conn, disk: &RealDisk, listing: &LogListing) -> Result
         disk.sync_dir(dir).context(dir)?;
     }
     Ok(written)
-}
-
-async fn ask<R: Request>(conn: &Conn, request: &R) -> Result<Reply<R::Reply>, CallError> {
-    loop {
-        match conn.call(request, PATIENCE).await {
-            Err(CallError::Status(Status::Overloaded, _)) => tokio::time::sleep(OVERLOADED).await,
-            reply => return reply,
-        }
-    }
 }
 
 /// Removes all segments and checkpoints.

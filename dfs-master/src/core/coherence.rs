@@ -1,5 +1,4 @@
-//! Client sessions and what they hold: open handles, grants, locks and metadata leases. Keeps the clients'
-//! caches coherent.
+//! Client sessions with their open handles, grants, locks and metadata leases. Keeps the clients' caches coherent.
 //!
 //! May use `cluster` and `engine`. Knows nothing of replicas.
 
@@ -21,19 +20,19 @@ use dfs_proto::ids::{ChunkId, Handle, Ino, SessionId, Term};
 use dfs_proto::meta::{Access, Grant};
 use dfs_proto::units::Micros;
 
-use self::abandoned_writes::Unsettled;
+use self::abandoned_writes::AbandonedWrites;
 use self::claims::ClaimReleases;
-use self::complete_dirs::Watched;
+use self::complete_dirs::CompleteDirs;
 use self::grace::Grace;
 use self::grants::{Grants, Refresh};
 use self::locks::FileLocks;
-use self::metadata_leases::Promises;
+use self::metadata_leases::MetadataLeases;
 use self::session_table::LiveSessions;
 use crate::core::config::CoreConfig;
 use crate::core::state::State;
-use crate::core::state::chunks::Pointer;
+use crate::core::state::chunks::ChunkSlot;
 
-/// Grant numbers of a term begin here, so that none is ever given twice.
+/// A term's grant ids start at the term shifted left by this many bits, so that no id is issued twice.
 const GRANT_TERM_SHIFT: u32 = 40;
 
 /// Client sessions and everything that they hold.
@@ -42,9 +41,9 @@ pub(crate) struct Coherence {
     sessions: LiveSessions,
     grants: Grants,
     locks: FileLocks,
-    leases: Promises,
-    complete_dirs: Watched,
-    abandoned: Unsettled,
+    leases: MetadataLeases,
+    complete_dirs: CompleteDirs,
+    abandoned: AbandonedWrites,
     grace: Grace,
     releases: ClaimReleases,
 }
@@ -63,16 +62,16 @@ impl Coherence {
             sessions,
             grants: Grants::new(term.0 << GRANT_TERM_SHIFT),
             locks: FileLocks::default(),
-            leases: Promises::default(),
-            complete_dirs: Watched::default(),
-            abandoned: Unsettled::default(),
+            leases: MetadataLeases::default(),
+            complete_dirs: CompleteDirs::default(),
+            abandoned: AbandonedWrites::default(),
             grace: Grace::new(state.ns.next_ino(), leases, elected),
             releases: ClaimReleases::default(),
         }
     }
 
     /// Remembers a new chunk, so that it can be dropped if the session ends without writing it.
-    pub(crate) fn note_allocation(&mut self, session: SessionId, at: Pointer, chunk: ChunkId) {
+    pub(crate) fn note_allocation(&mut self, session: SessionId, at: ChunkSlot, chunk: ChunkId) {
         if let Some(live) = self.sessions.get_mut(session) {
             live.allocated(at.ino, at.index, chunk);
         }
@@ -90,22 +89,22 @@ impl Coherence {
         &self.locks
     }
 
-    pub(crate) fn leases(&self) -> &Promises {
+    pub(crate) fn leases(&self) -> &MetadataLeases {
         &self.leases
     }
 
-    pub(crate) fn abandoned(&self) -> &Unsettled {
+    pub(crate) fn abandoned(&self) -> &AbandonedWrites {
         &self.abandoned
     }
 
     /// Extends all session leases after the master has stalled for `ms`.
     pub(crate) fn extend_leases(&mut self, ms: u64) {
-        self.sessions.stood_still(ms);
+        self.sessions.extend_leases(ms);
     }
 
     /// Gives every session a fresh lease.
     pub(crate) fn restart_leases(&mut self, now: Micros) {
-        self.sessions.begin_anew(now);
+        self.sessions.restart_leases(now);
     }
 
     /// Records that the session has written a chunk that was allocated for it.
@@ -127,7 +126,7 @@ impl Coherence {
 
     /// Records that the session no longer waits for other sessions' grants.
     pub(crate) fn end_grant_wait(&mut self, ino: Ino, session: SessionId, write: bool) {
-        self.grants.passes(ino, session, write);
+        self.grants.remove_waiter(ino, session, write);
     }
 
     /// Drops the waiters that have stopped retrying.
@@ -148,7 +147,7 @@ impl Coherence {
     }
 
     /// Records that no abandoned write can reach the chunk any more.
-    pub(crate) fn settle_chunk(&mut self, chunk: ChunkId) {
-        self.abandoned.settled(chunk);
+    pub(crate) fn resolve_abandoned_writes(&mut self, chunk: ChunkId) {
+        self.abandoned.resolve(chunk);
     }
 }

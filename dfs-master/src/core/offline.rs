@@ -7,11 +7,12 @@ use dfs_proto::ids::{LogIndex, NodeId, Term};
 
 use crate::core::config::{Recovered, StartError};
 use crate::core::state::State;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::Record;
 use crate::wal::entry::{ConfState, EntryId, EntryKind, LogEntry};
 
-/// A checkpoint keeps the first entries of this many terms. A peer that was away for more is taken to have seen lost records.
+/// A checkpoint keeps the first entries of this many terms. A peer that was offline for more terms is assumed to have
+/// seen lost records.
 pub(crate) const TERMS_KEPT: usize = 4096;
 
 /// A state, and the part of the log that it covers.
@@ -89,7 +90,10 @@ pub fn replay(recovered: Recovered) -> Result<State, StartError> {
 ///
 /// # Errors
 /// As [`replay`].
-pub fn detach(recovered: Recovered, term_skip: u64) -> Result<Option<(EntryId, StateImage)>, StartError> {
+pub fn detach(
+    recovered: Recovered,
+    term_skip: u64,
+) -> Result<Option<(EntryId, StateCheckpoint)>, StartError> {
     let voted_in = recovered.hard_state.term;
     let mut replayed = replay_all(recovered)?;
     if !replayed.state.group.is_formed() {
@@ -103,5 +107,5 @@ pub fn detach(recovered: Recovered, term_skip: u64) -> Result<Option<(EntryId, S
     state.claims.clear();
     state.applied = id.index;
     terms.drain(..terms.len().saturating_sub(TERMS_KEPT));
-    Ok(Some((id, StateImage::new(state, ConfState::of(&[NodeId(1)])).with_terms(terms))))
+    Ok(Some((id, StateCheckpoint::new(state, ConfState::of(&[NodeId(1)])).with_terms(terms))))
 }

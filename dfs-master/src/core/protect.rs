@@ -33,7 +33,7 @@ use self::schedules::Scheduler;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
-use crate::core::state::command::{Answer, Command, PROTECTION_VERSION, SAFETY_VERSION};
+use crate::core::state::command::{Command, CommandResult, PROTECTION_VERSION, SAFETY_VERSION};
 use crate::core::state::namespace::Caller as User;
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
@@ -194,13 +194,13 @@ impl Core {
     }
 
     /// Resumes the continuation of an applied record.
-    pub(crate) fn protect_step(&mut self, step: Step, answer: &Answer) {
-        let result = if let Answer::Failed(status) = answer { Err(*status) } else { Ok(()) };
+    pub(crate) fn protect_step(&mut self, step: Step, answer: &CommandResult) {
+        let result = if let CommandResult::Failed(status) = answer { Err(*status) } else { Ok(()) };
         match (step, result) {
             (Step::Background, _) => self.protection.in_flight -= 1,
             (Step::Reply(caller, event), Ok(())) => {
                 self.command_event(caller, &event);
-                self.answer(caller, answer, self.state.applied, true);
+                self.reply_with_result(caller, answer, self.state.applied, true);
             }
             (Step::Reply(caller, _), Err(status)) => self.fail(caller, status),
             (Step::Restored(request, entries), _) => self.trash_restored(&request, &entries),
@@ -237,7 +237,8 @@ impl Core {
     pub(crate) fn protect_tick(&mut self) {
         self.protection.barrier.wake();
         self.charges_tick();
-        if self.engine.hold().stands() || !self.state.ns.uses_protection() || self.protection.in_flight > 0 {
+        if self.engine.hold().is_active() || !self.state.ns.uses_protection() || self.protection.in_flight > 0
+        {
             return;
         }
         self.trash_tick();

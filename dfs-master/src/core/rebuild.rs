@@ -1,7 +1,7 @@
 //! Reconstructs the namespace from replica headers when no master survives. Determines each chunk's members and each
 //! file's chunks, name and size, and builds a state that a new master can start from.
 //!
-//! It is a pure function from headers to a state and a report. It does not guess what headers do not record: modes and
+//! It is a pure function from headers to a state and a report. It does not guess facts that the headers lack: modes and
 //! owners are the most restrictive, and empty files and links are lost.
 //!
 //! No replica is discarded. One that the new state does not use stays on disk, because the new generation is above its
@@ -23,17 +23,17 @@ use dfs_proto::listing::{ListedDisk, ListedReplica, ListedUnfit};
 use dfs_proto::units::{ChunkSize, Timespec};
 
 use super::state::State;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::chunks::MEMBERS_MAX;
 use crate::wal::entry::EntryId;
 
 pub use report::{Remark, RemarkKind, Report};
 
-use choose::Held;
+use choose::FoundReplica;
 use files::Files;
 use report::Remarks;
 
-/// A disk's whole listing.
+/// A disk's complete listing.
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub disk: ListedDisk,
@@ -42,16 +42,16 @@ pub struct Disk {
     pub damaged_slots: u32,
 }
 
-/// What no header says, or not each.
+/// Settings that the headers may not record.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// For a cluster none of whose headers names it.
+    /// The chunk size. It is required if the headers record none, or disagree.
     pub chunk_size: Option<ChunkSize>,
-    /// Replicas that chunks should have; else as most of them have.
+    /// The cluster's goal. The default is the most common number of members.
     pub goal: Option<u8>,
 }
 
-/// Why no state comes of a listing.
+/// Why no state can be rebuilt from the listings.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
     #[error("no disk was given")]
@@ -74,23 +74,23 @@ pub enum RebuildError {
     #[error("inode numbers are exhausted at {0}")]
     Inodes(Ino),
     #[error("the rebuilt metadata is inconsistent: {}", first(.0))]
-    NotWhole(Vec<Finding>),
+    Inconsistent(Vec<Finding>),
 }
 
 fn first(found: &[Finding]) -> String {
     found.first().map(ToString::to_string).unwrap_or_default()
 }
 
-/// What came of a listing.
+/// The result of a rebuild.
 #[derive(Clone, Debug)]
 pub struct Rebuilt {
-    /// The entry that the state stands at: above all that any disk heard of.
+    /// The state's log entry. It is above any entry that the disks have seen.
     pub at: EntryId,
-    pub image: StateImage,
+    pub checkpoint: StateCheckpoint,
     pub report: Report,
 }
 
-/// Numbers that hold for all of it.
+/// The cluster-wide parameters of the rebuilt state.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     cluster: ClusterId,
@@ -103,7 +103,7 @@ struct Frame {
     now: Timespec,
 }
 
-/// Makes a state of what disks hold.
+/// Rebuilds a state from the disks' listings.
 ///
 /// # Errors
 /// See [`RebuildError`].
@@ -114,11 +114,11 @@ pub fn rebuild(disks: &[Disk], options: Options, now: Timespec) -> Result<Rebuil
     for disk in disks {
         remarks.unfit(disk);
     }
-    let mut chunks: BTreeMap<ChunkId, Vec<Held<'_>>> = BTreeMap::new();
+    let mut chunks: BTreeMap<ChunkId, Vec<FoundReplica<'_>>> = BTreeMap::new();
     for disk in disks {
         let server = servers[&disk.disk.server];
         for replica in &disk.replicas {
-            let held = Held { server, disk: &disk.disk.path, replica };
+            let held = FoundReplica { server, disk: &disk.disk.path, replica };
             chunks.entry(replica.chunk).or_default().push(held);
         }
     }
@@ -127,12 +127,12 @@ pub fn rebuild(disks: &[Disk], options: Options, now: Timespec) -> Result<Rebuil
     let goal = options.goal.unwrap_or_else(|| usual_members(&chosen));
     let frame = Frame { goal, ..frame };
     let files = files::gather(chosen, frame.chunk_size, &mut remarks);
-    let names = names::place(&files, &mut remarks);
+    let names = names::assign_paths(&files, &mut remarks);
     let state = state::build(&frame, &files, &names, &servers, disks)?;
-    state.check().map_err(RebuildError::NotWhole)?;
+    state.check().map_err(RebuildError::Inconsistent)?;
     let report = report(&frame, disks, &servers, &files, &state, remarks);
-    let image = state::image(frame.cluster, state);
-    Ok(Rebuilt { at: frame.at, image, report })
+    let checkpoint = state::checkpoint(frame.cluster, state);
+    Ok(Rebuilt { at: frame.at, checkpoint, report })
 }
 
 fn check_disks(disks: &[Disk]) -> Result<(), RebuildError> {
@@ -153,7 +153,7 @@ fn check_disks(disks: &[Disk]) -> Result<(), RebuildError> {
     Ok(())
 }
 
-/// Servers get their numbers in the order of their disks. What they had is in no header.
+/// Numbers the servers in the order of their disks. No header records their former numbers.
 fn number_servers(disks: &[Disk]) -> Result<BTreeMap<ServerId, ServerNum>, RebuildError> {
     let mut servers = BTreeMap::new();
     let mut last = 0_u16;
@@ -168,7 +168,7 @@ fn number_servers(disks: &[Disk]) -> Result<BTreeMap<ServerId, ServerNum>, Rebui
 
 fn frame(
     disks: &[Disk],
-    chunks: &BTreeMap<ChunkId, Vec<Held<'_>>>,
+    chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'_>>>,
     options: Options,
     now: Timespec,
 ) -> Result<Frame, RebuildError> {
@@ -189,7 +189,7 @@ fn frame(
 }
 
 fn chunk_size(
-    chunks: &BTreeMap<ChunkId, Vec<Held<'_>>>,
+    chunks: &BTreeMap<ChunkId, Vec<FoundReplica<'_>>>,
     options: Options,
 ) -> Result<ChunkSize, RebuildError> {
     if let Some(given) = options.chunk_size {
@@ -208,11 +208,12 @@ fn chunk_size(
     found.ok_or(RebuildError::NoChunkSize)
 }
 
-/// As many members as most chunks' configurations have; of two numbers that as many have, the higher. Files with a goal of
-/// their own say nothing of the cluster's, unless there are no others.
+/// Returns the most common number of members, and the higher one in a tie. Ignores files with an explicit goal unless
+/// there are no others, because they do not reflect the cluster's goal.
 fn usual_members(chosen: &choose::Chosen<'_>) -> u8 {
-    let has_own =
-        |chunk: &&choose::Chunk<'_>| chunk.notes.iter().any(|(_, note)| note.goals.file.goal.is_some());
+    let has_own = |chunk: &&choose::Chunk<'_>| {
+        chunk.backrefs.iter().any(|(_, backref)| backref.goals.file.goal.is_some())
+    };
     let (own, others): (Vec<&choose::Chunk<'_>>, Vec<_>) = chosen.chunks.iter().partition(has_own);
     let mut counts: BTreeMap<usize, u64> = BTreeMap::new();
     for chunk in if others.is_empty() { own } else { others } {

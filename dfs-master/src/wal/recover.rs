@@ -25,26 +25,27 @@ use super::segment;
 use super::writer::{LogWriter, Tail};
 use super::{DIR, LogConfig};
 
-/// Bytes that are written again in one go. They are few, but for a log that was not synced for long.
-const AT_ONCE: usize = 1 << 20;
+/// The maximum size of one write in [`rewrite`]. The range is small unless the log was not synced for a long time.
+const REWRITE_BYTES: usize = 1 << 20;
 
-/// What an operator may allow.
+/// Operator overrides for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Options {
-    /// Treat damage that leaves entries up to exactly this index as a torn tail. What follows is lost.
+    /// Treats corruption as a torn tail if exactly this index is the last intact entry. All later entries are lost.
     pub accept_loss: Option<LogIndex>,
 }
 
-/// A tail that a crash tore, and that is gone now.
+/// A torn tail that recovery has removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TornTail {
-    /// Where it began.
+    /// The segment and offset at which the tail began.
     pub segment: String,
     pub offset: u64,
-    /// The first record that is missing, and the last entry that is not.
+    /// The first missing record and the last surviving entry.
     pub record: RecordNum,
     pub last: LogIndex,
-    /// Whole records behind the tear, dropped with it: none was durable.
+    /// The number of intact records after the tear that were dropped with it. None was proven durable, unless the
+    /// operator accepted their loss.
     pub dropped: u64,
 }
 
@@ -54,21 +55,21 @@ pub struct Recovered<D: Disk> {
     disk: D,
     identity: Identity,
     options: Options,
-    /// Checkpoints not to be used, and why.
+    /// The unusable checkpoints, each with its error.
     skipped: Vec<(LogIndex, CheckpointError)>,
     checkpoint: Option<CheckpointMeta>,
     scan: Scan,
     torn: Option<TornTail>,
-    /// The last segment's end of records, and its length.
+    /// The end of the records in the last segment, and that segment's length.
     at: u64,
     len: u64,
 }
 
-/// Recovers the log in `disk`. Takes the directory's lock, drops a torn tail, and syncs the rest, so that
-/// all that it returns is durable.
+/// Recovers the log in `disk`. Locks the directory, drops a torn tail and syncs the rest, so all recovered records are
+/// durable.
 ///
 /// # Errors
-/// See [`RecoverError`]; each says what to do.
+/// See [`RecoverError`]. Each message gives the remedy.
 pub fn recover<D: Disk>(disk: &D, options: Options) -> Result<Recovered<D>, RecoverError> {
     disk.lock().map_err(|source| {
         if source.kind() == io::ErrorKind::WouldBlock {
@@ -81,8 +82,8 @@ pub fn recover<D: Disk>(disk: &D, options: Options) -> Result<Recovered<D>, Reco
     recover_as(disk, identity, options)
 }
 
-/// Recovers the log in `disk`, a directory that is no master's (it has no identity) or whose lock is held. The caller
-/// sees to it that nobody writes there.
+/// Recovers the log in a directory that has no identity file or is already locked. The caller must ensure that there is
+/// no other writer.
 ///
 /// # Errors
 /// As [`recover`].
@@ -105,7 +106,7 @@ fn recover_without<D: Disk>(
     let mut scan = Scan::open(disk, identity.cluster)?;
     let start = scan.start_for(base.index).map_err(|error| error.with_skipped(&skipped))?;
     let stop = scan.walk(disk, start, base)?;
-    let torn = match scan.judge(disk, &stop)? {
+    let torn = match scan.classify_tail(disk, &stop)? {
         Verdict::Clean => None,
         Verdict::Torn { dropped, used_to } => Some(repair(disk, &mut scan, &stop, dropped, used_to)?),
         Verdict::Damaged(damage) if options.accept_loss == Some(damage.last) => {
@@ -117,11 +118,11 @@ fn recover_without<D: Disk>(
         scan.yield_to(&base);
     }
     scan.check_against(&base).map_err(|error| error.with_skipped(&skipped))?;
-    let (at, len) = settle(disk, &scan)?;
+    let (at, len) = make_durable(disk, &scan)?;
     Ok(Recovered { disk: disk.clone(), identity, options, skipped, checkpoint, scan, torn, at, len })
 }
 
-/// The newest checkpoint that looks whole and was not found wanting.
+/// Returns the newest checkpoint that has a valid header and footer and is not in `skipped`.
 fn newest_usable<D: Disk>(
     disk: &D,
     identity: &Identity,
@@ -146,8 +147,8 @@ fn newest_usable<D: Disk>(
     Ok(None)
 }
 
-/// Takes the torn tail away: later segments, and the rest of the one it began in. If the power fails
-/// before [`settle`] has made that durable, whatever part is left is a torn tail again.
+/// Removes the torn tail: deletes later segments and zeroes the rest of the segment in which it began. If the power
+/// fails before [`make_durable`] has made this durable, the next recovery treats any remainder as a torn tail again.
 fn repair<D: Disk>(
     disk: &D,
     scan: &mut Scan,
@@ -163,11 +164,11 @@ fn repair<D: Disk>(
     let torn = TornTail {
         segment: path.clone(),
         offset: stop.offset,
-        record: scan.shape.record.next(),
-        last: scan.shape.last.index,
+        record: scan.log_state.record.next(),
+        last: scan.log_state.last.index,
         dropped,
     };
-    // A segment with a torn header has not begun; the tail then starts at the end of the one before.
+    // A segment with a torn header counts as never started. The tail then begins at the end of the previous segment.
     let keep = if stop.offset == 0 { stop.segment } else { stop.segment + 1 };
     for later in scan.drop_from(keep).into_iter().rev() {
         let path = segment::path(later);
@@ -181,19 +182,19 @@ fn repair<D: Disk>(
     Ok(torn)
 }
 
-/// Makes durable the repair, and what a process that ended may have left in memory only. Returns the end of the records in
-/// the last segment, and its length.
+/// Makes the repair durable, along with any records that the previous process left only in the page cache. Returns the
+/// end of the records in the last segment, and that segment's length.
 ///
-/// What nobody vouches for is written once more first. The process before may have ended because its sync failed: the
-/// kernel then takes pages for clean that never reached the disk, and a sync alone finds nothing to do and says Ok.
-fn settle<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
+/// Records that no later record proves durable are rewritten first. The previous process may have exited because a sync
+/// failed. The kernel then marks the unwritten pages clean, so a sync alone would write nothing and still succeed.
+fn make_durable<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
     let mut len = 0;
-    for at in 0..scan.known.len() {
+    for at in 0..scan.infos.len() {
         let path = scan.path(at);
         let io = |source| RecoverError::Io { what: path.clone(), source };
         let file = disk.open(&path, Open::Existing).map_err(io)?;
-        if let Some(unvouched) = scan.unvouched(at) {
-            write_again(&file, unvouched).map_err(io)?;
+        if let Some(unproven) = scan.unproven(at) {
+            rewrite(&file, unproven).map_err(io)?;
         }
         file.sync_data().map_err(io)?;
         len = file.len().map_err(io)?;
@@ -203,11 +204,12 @@ fn settle<D: Disk>(disk: &D, scan: &Scan) -> Result<(u64, u64), RecoverError> {
     Ok((at, len))
 }
 
-/// Writes what a file has of the range to where it is.
-fn write_again<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
+/// Reads `range` and writes it back in place, which marks its pages dirty.
+fn rewrite<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
     let mut at = range.start;
     while at < range.end {
-        let mut bytes = vec![0; usize::try_from(range.end - at).map_or(AT_ONCE, |left| left.min(AT_ONCE))];
+        let mut bytes =
+            vec![0; usize::try_from(range.end - at).map_or(REWRITE_BYTES, |left| left.min(REWRITE_BYTES))];
         let read = file.read_at(&mut bytes, at)?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -219,20 +221,20 @@ fn write_again<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
 }
 
 impl<D: Disk> Recovered<D> {
-    /// Which cluster this is.
+    /// Returns the cluster's identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The checkpoint to load before the replay; `None` to start from nothing.
+    /// Returns the checkpoint to load before the replay, or `None` to start from the empty state.
     #[must_use]
     pub fn checkpoint(&self) -> Option<&CheckpointMeta> {
         self.checkpoint.as_ref()
     }
 
-    /// Opens the checkpoint's blocks. Each is verified as it is read; if one is damaged, throw away what
-    /// was loaded and go on with [`Recovered::fall_back`].
+    /// Opens the checkpoint for reading. Each block is verified as it is read. If one is corrupt, discard the loaded
+    /// state and call [`Recovered::fall_back`].
     ///
     /// # Errors
     /// As [`CheckpointReader::next_block`].
@@ -241,46 +243,46 @@ impl<D: Disk> Recovered<D> {
         self.checkpoint.as_ref().map(|meta| store.open(meta.id.index)).transpose()
     }
 
-    /// The same log without its present checkpoint, which turned out to be damaged.
+    /// Repeats recovery without the current checkpoint, which has turned out to be corrupt.
     ///
     /// # Errors
-    /// As [`recover`]; `Missing` when the log does not reach back to an older checkpoint.
+    /// As [`recover`]. `Missing` if the log does not reach back to an older checkpoint.
     pub fn fall_back(self, why: CheckpointError) -> Result<Recovered<D>, RecoverError> {
         let mut skipped = self.skipped;
         skipped.extend(self.checkpoint.map(|meta| (meta.id.index, why)));
         recover_without(&self.disk, self.identity, self.options, skipped)
     }
 
-    /// Checkpoints that were passed over, newest first: for the log and the status page.
+    /// Returns the skipped checkpoints, newest first, for logging and the status page.
     #[must_use]
     pub fn skipped(&self) -> &[(LogIndex, CheckpointError)] {
         &self.skipped
     }
 
-    /// The tail that was dropped, if one was.
+    /// Returns the torn tail that was dropped, if any.
     #[must_use]
     pub fn torn(&self) -> Option<&TornTail> {
         self.torn.as_ref()
     }
 
-    /// The entry that the replay continues from: the checkpoint's.
+    /// Returns the checkpoint's entry, after which the replay starts.
     #[must_use]
     pub fn base(&self) -> EntryId {
         self.checkpoint.as_ref().map_or(EntryId::default(), |meta| meta.id)
     }
 
-    /// Where the log ends. All of it is durable.
+    /// Returns the end of the log. The entire log is durable.
     #[must_use]
     pub fn last(&self) -> Position {
-        let (base, last) = (self.base(), self.scan.shape.last);
+        let (base, last) = (self.base(), self.scan.log_state.last);
         let entry = if base.index > last.index || self.scan.is_void { base } else { last };
-        Position { record: self.scan.shape.record, entry }
+        Position { record: self.scan.log_state.record, entry }
     }
 
-    /// Term, vote and commit, brought into line with the checkpoint and the entries that are there.
+    /// Returns the hard state, adjusted to agree with the checkpoint and the surviving entries.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
-        let (hard, base, last) = (self.scan.shape.hard, self.base(), self.last().entry);
+        let (hard, base, last) = (self.scan.log_state.hard, self.base(), self.last().entry);
         let commit = hard.commit.min(last.index).max(base.index);
         // A checkpoint can be ahead of the hard state if it came from the leader, or if a sole voter lost the end of
         // its log. Neither has voted for another master in that term.
@@ -291,10 +293,10 @@ impl<D: Disk> Recovered<D> {
         }
     }
 
-    /// The entries after `after` (at least the checkpoint's index), in order, read as they are asked for.
+    /// Returns an iterator that lazily reads the entries after `after`, in order.
     ///
     /// # Panics
-    /// When `after` is before the checkpoint: those entries may be gone.
+    /// If `after` precedes the checkpoint, because those entries may have been pruned.
     #[must_use]
     pub fn replay(&self, after: LogIndex) -> Replay<'_, D> {
         assert!(after >= self.base().index, "a replay from before the checkpoint");
@@ -303,15 +305,15 @@ impl<D: Disk> Recovered<D> {
             disk: &self.disk,
             cluster: self.identity.cluster,
             segments: &self.scan.firsts[start..],
-            cuts: &self.scan.cuts,
+            truncations: &self.scan.truncations,
             after,
-            due: self.scan.firsts[start],
-            end: self.scan.shape.record,
+            expected: self.scan.firsts[start],
+            end: self.scan.log_state.record,
             cursor: None,
         }
     }
 
-    /// Goes over to writing. Leaves a record that says that all before is durable.
+    /// Opens the log for writing, and appends a marker that proves all earlier records durable.
     ///
     /// # Errors
     /// As [`LogWriter::append`].
@@ -320,24 +322,24 @@ impl<D: Disk> Recovered<D> {
         remove_temps(&self.disk).map_err(io)?;
         let (hard, last, base) = (self.hard_state(), self.last().entry, self.base());
         let Recovered { disk, identity, scan, at, len, .. } = self;
-        let file = disk.open(&scan.path(scan.known.len() - 1), Open::Existing).map_err(io)?;
+        let file = disk.open(&scan.path(scan.infos.len() - 1), Open::Existing).map_err(io)?;
         let mut opening = vec![Record::Marker(Marker::Opened)];
         // Before the commit index, which must not cover the replaced entries if this write is torn.
-        if last == base && scan.shape.last != base {
+        if last == base && scan.log_state.last != base {
             opening.push(Record::Marker(Marker::Installed(base)));
         }
-        if hard != scan.shape.hard {
+        if hard != scan.log_state.hard {
             opening.push(Record::HardState(hard));
         }
-        let tail = Tail { segments: scan.known, file, at, len, shape: scan.shape };
+        let tail = Tail { segments: scan.infos, file, at, len, log_state: scan.log_state };
         let mut writer = LogWriter::resume(disk, identity.cluster, config, tail);
         writer.append(&opening).map_err(io)?;
         Ok(writer)
     }
 }
 
-/// Removes files that were to become segments or a checkpoint: nobody needs them, and what is written next may need their
-/// room.
+/// Removes unfinished segment and checkpoint files. They are never used again, and the next writes may need their
+/// space.
 fn remove_temps<D: Disk>(disk: &D) -> io::Result<()> {
     for (dir, temp) in [(DIR, segment::TEMP), (checkpoint::DIR, checkpoint::TEMP)] {
         for entry in disk.list(dir)? {

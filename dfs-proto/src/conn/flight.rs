@@ -1,9 +1,8 @@
-//! What is under way on the connections of this process: requests that peers wait for, and calls that wait for peers. Each
-//! end answers [`InFlight`] with it where frames are taken in, so that a daemon which hangs behind that still tells
-//! what it hangs at.
+//! Tracks the requests in flight on this process's connections, both served and sent. The reader task replies to
+//! [`InFlight`] itself, so a daemon whose handler hangs can still report the stuck requests.
 //!
-//! What took long is remembered for a while. On the way of a request this costs a look at the clock at either end of
-//! it, and a slot of a table that its connection has for itself.
+//! Recent slow requests are remembered too. Tracking costs each request two clock reads and a slot in a per-connection
+//! table.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -14,28 +13,29 @@ use tokio::time::Instant;
 use super::{Inner, PeerAddr, PeerInfo, PeerSaid};
 use crate::admin::{Flight, Flights, InFlight, Side};
 use crate::ids::{ChunkId, Ino};
-use crate::request::Op;
+use crate::request::{Op, columns};
 use crate::trace::Trace;
 
-/// What took longer is remembered: the second that a read may stall while a server dies.
+/// The duration from which a request counts as slow. A read may stall this long when a server dies.
 const SLOW: Duration = Duration::from_secs(1);
-/// So many of them, the last.
-const SLOW_KEPT: usize = 64;
-/// Most of one answer, whatever is asked for.
+/// The number of recent slow requests that are remembered.
+const RECENT_SLOW_MAX: usize = 64;
+/// The most entries in each list of a reply, regardless of the request.
 const REPORT_MAX: usize = 1000;
 
-/// Connections of this process. Taken alone, when one begins and when somebody asks.
+/// All connections of this process. Locked only to register a connection or to build a report, and never with another
+/// lock.
 static CONNS: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
-/// The last that took long. Taken alone.
-static LATE: Mutex<VecDeque<Late>> = Mutex::new(VecDeque::new());
-/// What else is under way here, if the process told.
-static MORE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
+/// The most recent slow requests. Never locked together with another lock.
+static RECENT_SLOW: Mutex<VecDeque<SlowRequest>> = Mutex::new(VecDeque::new());
+/// An additional source of requests in flight; see [`tell_more`].
+static EXTRA_SOURCE: OnceLock<Box<dyn Fn() -> Vec<Flight> + Send + Sync>> = OnceLock::new();
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What a request is about, as far as its first bytes tell.
+/// The inode and chunk of a request, as far as its first bytes show them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Subject {
     ino: Option<Ino>,
@@ -44,59 +44,22 @@ struct Subject {
 
 impl Subject {
     fn of(op: Op, meta: &[u8]) -> Subject {
-        match op {
-            // A capability, or what a forward says in its place: chunk, session, inode.
-            Op::Read | Op::Write | Op::DataMap | Op::Forward => {
+        match op.row().subject {
+            // A capability and a FORWARD's metadata both start with the chunk, the session and the inode.
+            columns::Subject::Chunk => {
                 let word = |at: usize| {
                     let bytes = meta.get(at..at + 8)?;
                     Some(u64::from_le_bytes(bytes.try_into().ok()?))
                 };
                 Subject { chunk: word(0).map(ChunkId), ino: word(16).map(Ino) }
             }
-            Op::Lookup
-            | Op::Getattr
-            | Op::Setattr
-            | Op::Create
-            | Op::Mkdir
-            | Op::Mknod
-            | Op::Symlink
-            | Op::Readlink
-            | Op::Link
-            | Op::Unlink
-            | Op::Rmdir
-            | Op::Rename
-            | Op::CreateUnnamed
-            | Op::LinkUnnamed
-            | Op::RenameWhiteout
-            | Op::CreateStaged
-            | Op::Publish
-            | Op::PathOf
-            | Op::ReaddirXattr
-            | Op::Readdir
-            | Op::Getxattr
-            | Op::Setxattr
-            | Op::Listxattr
-            | Op::Removexattr
-            | Op::Open
-            | Op::MapRead
-            | Op::MapWrite
-            | Op::Commit
-            | Op::OpenChunks
-            | Op::DropHoles
-            | Op::ShareChunk
-            | Op::SetLock
-            | Op::TestLock
-            | Op::CancelLock
-            | Op::LockGiven
-            | Op::AskSize
-            | Op::TellSize
-            | Op::Recall => Subject { ino: first_number(meta).map(Ino), chunk: None },
-            _ => Subject::default(),
+            columns::Subject::Inode => Subject { ino: first_number(meta).map(Ino), chunk: None },
+            columns::Subject::No => Subject::default(),
         }
     }
 }
 
-/// The first field of a message, which is a map with names in MessagePack, if it is a number.
+/// Returns the first field of a MessagePack map with named fields, if it is an unsigned number.
 fn first_number(meta: &[u8]) -> Option<u64> {
     let (head, rest) = meta.split_first()?;
     if !(0x81..=0x8f).contains(head) {
@@ -118,12 +81,12 @@ fn first_number(meta: &[u8]) -> Option<u64> {
     Some(rest.get(..len)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
-/// Whether it is this that is asked: it is under way itself then.
-fn is_question(op: Op) -> bool {
+/// Returns whether the operation lists requests in flight. It is then left out, because it would always list itself.
+fn is_introspection(op: Op) -> bool {
     matches!(op, Op::InFlight | Op::Ops)
 }
 
-/// One that is under way.
+/// A request in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     op: Op,
@@ -150,24 +113,24 @@ impl Entry {
         }
     }
 
-    /// It is over: remembered if it took long.
-    pub(crate) fn over(&self, side: Side, peer: &PeerInfo) {
+    /// Records the completed request if it was slow.
+    pub(crate) fn complete(&self, side: Side, peer: &PeerInfo) {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
-        if took < SLOW || is_question(self.op) {
+        if took < SLOW || is_introspection(self.op) {
             return;
         }
         let flight = self.flight(side, peer, took);
-        let mut late = lock(&LATE);
-        if late.len() >= SLOW_KEPT {
-            late.pop_front();
+        let mut recent = lock(&RECENT_SLOW);
+        if recent.len() >= RECENT_SLOW_MAX {
+            recent.pop_front();
         }
-        late.push_back(Late { flight, at: now });
+        recent.push_back(SlowRequest { flight, at: now });
     }
 }
 
 #[derive(Debug)]
-struct Late {
+struct SlowRequest {
     flight: Flight,
     at: Instant,
 }
@@ -175,7 +138,7 @@ struct Late {
 /// Requests of one peer that are being served.
 #[derive(Debug, Default)]
 pub(crate) struct Serving {
-    /// Held for some loads and stores only. No other lock is taken under it.
+    /// Held only for a few loads and stores. No other lock is taken under it.
     table: Mutex<Table>,
 }
 
@@ -212,7 +175,7 @@ impl Serving {
     }
 }
 
-/// What is kept of a connection's requests, alone, for the benchmark that says what it costs.
+/// A connection's request tracking in isolation, for the benchmark of its cost.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Book {
@@ -226,17 +189,17 @@ impl Book {
         Book { serving: Serving::default(), peer }
     }
 
-    /// All that is done for one request that is served, from its arrival to its answer.
+    /// Performs all tracking for one served request, from its arrival to its reply.
     pub fn request(&self, op: Op, meta: &[u8]) {
         let slot = self.serving.begin(Entry::new(op, meta, Instant::now(), Some(Trace::new())));
         if let Some(entry) = self.serving.end(slot) {
-            entry.over(Side::Serves, &self.peer);
+            entry.complete(Side::Serves, &self.peer);
         }
     }
 }
 
-/// A connection begins.
-pub(crate) fn enter(inner: Weak<Inner>) {
+/// Registers a new connection.
+pub(crate) fn register(inner: Weak<Inner>) {
     let mut conns = lock(&CONNS);
     if conns.len() == conns.capacity() {
         conns.retain(|conn| conn.strong_count() > 0);
@@ -244,52 +207,52 @@ pub(crate) fn enter(inner: Weak<Inner>) {
     conns.push(inner);
 }
 
-/// Has what `more` names told as well, by whoever asks this process. Once; later calls change nothing.
+/// Registers an additional source of requests for [`in_flight`] to report. Only the first call has an effect.
 pub fn tell_more(more: impl Fn() -> Vec<Flight> + Send + Sync + 'static) {
-    drop(MORE.set(Box::new(more)));
+    drop(EXTRA_SOURCE.set(Box::new(more)));
 }
 
-/// What is under way here and has taken as long as is asked for, the oldest first, and what took long lately.
+/// Returns this process's requests in flight that have the minimum age, oldest first, and its recent slow requests.
 #[must_use]
-pub fn in_flight(asked: &InFlight) -> Flights {
-    let most = usize::try_from(asked.most).unwrap_or(REPORT_MAX).min(REPORT_MAX);
+pub fn in_flight(request: &InFlight) -> Flights {
+    let most = usize::try_from(request.most).unwrap_or(REPORT_MAX).min(REPORT_MAX);
     let conns: Vec<_> = lock(&CONNS).iter().filter_map(Weak::upgrade).collect();
     let now = Instant::now();
-    let mut flights = MORE.get().map_or_else(Vec::new, |more| more());
+    let mut flights = EXTRA_SOURCE.get().map_or_else(Vec::new, |more| more());
     for inner in conns {
         let age = |entry: &Entry| now.saturating_duration_since(entry.began);
         let served = inner.serving_now.entries();
-        let served = served.iter().filter(|entry| !is_question(entry.op));
+        let served = served.iter().filter(|entry| !is_introspection(entry.op));
         flights.extend(served.map(|entry| entry.flight(Side::Serves, &inner.peer, age(entry))));
         let called = inner.calls.entries();
-        let called = called.iter().filter(|entry| !is_question(entry.op));
+        let called = called.iter().filter(|entry| !is_introspection(entry.op));
         flights.extend(called.map(|entry| entry.flight(Side::Calls, &inner.peer, age(entry))));
     }
-    flights.retain(|flight| flight.age_us >= asked.min_us);
+    flights.retain(|flight| flight.age_us >= request.min_us);
     flights.sort_by_key(|flight| std::cmp::Reverse(flight.age_us));
     let count = u64::try_from(flights.len()).unwrap_or(u64::MAX);
     flights.truncate(most);
     let ended_ms =
         |at: Instant| u64::try_from(now.saturating_duration_since(at).as_millis()).unwrap_or(u64::MAX);
-    let slow = lock(&LATE)
+    let slow = lock(&RECENT_SLOW)
         .iter()
         .rev()
         .take(most)
-        .map(|late| Flight { ended_ms: Some(ended_ms(late.at)), ..late.flight.clone() })
+        .map(|recent| Flight { ended_ms: Some(ended_ms(recent.at)), ..recent.flight.clone() })
         .collect();
     Flights { count, flights, slow }
 }
 
-/// A peer as people know it.
+/// Formats a peer for display.
 fn name_of(peer: &PeerInfo) -> String {
     let PeerInfo { addr, said, .. } = peer;
     let name = match said {
         PeerSaid::Hello(hello) => format!("{} {}", hello.role.word(), hello.name),
-        // Whoever was dialled says no role.
+        // A listener does not announce its role.
         PeerSaid::Welcome(welcome) => welcome.name.clone(),
     };
     match addr {
-        // Who dials over a socket of this machine has no address there.
+        // A peer that dials a Unix socket has no address of its own.
         PeerAddr::Unix(path) if path.as_os_str().is_empty() => name,
         addr => format!("{name} {addr}"),
     }
@@ -303,7 +266,7 @@ mod tests {
     use crate::units::ChunkIndex;
 
     #[test]
-    fn the_first_number_of_a_message_is_found() {
+    fn inode_is_parsed_from_first_field() {
         for ino in [1, 127, 128, 255, 256, 70_000, u64::MAX] {
             let out = Outgoing::request(&Getattr { ino: Ino(ino) }).unwrap();
             assert_eq!(Subject::of(out.op, &out.meta).ino, Some(Ino(ino)));
@@ -319,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_used_again() {
+    fn freed_slots_are_reused() {
         let serving = Serving::default();
         let entry = Entry::new(Op::Ping, b"", Instant::now(), None);
         let (a, b) = (serving.begin(entry), serving.begin(entry));

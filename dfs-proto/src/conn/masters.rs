@@ -88,7 +88,7 @@ impl fmt::Debug for LeaderDial {
     }
 }
 
-/// The configured addresses of the masters, and those learned from a leader. Clones share what they learn.
+/// The configured addresses of the masters, and those learned from a leader. Clones share the learned addresses.
 #[derive(Clone, Debug)]
 pub struct Masters {
     configured: MasterList,
@@ -169,7 +169,8 @@ impl Masters {
     }
 }
 
-fn endpoint_of(address: &str) -> Option<Endpoint> {
+/// Parses the address that a master advertises. A single master may have none.
+pub fn endpoint_of(address: &str) -> Option<Endpoint> {
     Endpoint::parse(address, port::MASTER).ok()
 }
 

@@ -1,9 +1,10 @@
-//! What leaves a connection: written at once by whoever sends, as long as the socket takes it.
+//! A connection's send queue. The sending thread writes directly, for as long as the socket accepts data.
 //!
-//! One thread writes at a time. While it does, and while the socket is full, others only queue; the writer
-//! takes along what they left. A full socket hands the queue to the connection's flusher task. While the
-//! reader works through the frames of one read, its own sends are corked: they queue and leave together. So are
-//! those of whoever has much to say at once.
+//! One thread writes at a time. During its write, and while the socket is full, other threads only queue their frames,
+//! and the writer sends those too. When the socket is full, the connection's flusher task takes over.
+//!
+//! While the reader handles the frames of one read, its sends are corked: they are queued and written together. Other
+//! senders can cork a batch in the same way.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -18,26 +19,26 @@ use crate::conn::stream::WriteHalf;
 use crate::frame::wire::WireFrame;
 use crate::planted;
 
-/// Queued bytes from which on new calls wait.
+/// The queue size in bytes at which new calls wait.
 const CALLS_WAIT_AT: usize = 32 << 20;
-/// Queued bytes from which on no more requests are read. Higher than [`CALLS_WAIT_AT`], so that calls alone
-/// never keep replies from being read, which could leave both ends waiting for each other.
+/// The queue size in bytes at which the reader pauses. It exceeds [`CALLS_WAIT_AT`], so that calls alone never prevent
+/// replies from being read, which could deadlock the two ends.
 const READING_STOPS_AT: usize = 64 << 20;
-/// Queued bytes below which those who wait go on.
-const GO_ON_BELOW: usize = 16 << 20;
-/// Corked bytes that leave without waiting for the end of the batch.
+/// The queue size in bytes below which waiters resume.
+const RESUME_BELOW: usize = 16 << 20;
+/// The queue size in bytes at which corked frames are written without waiting for the end of the batch.
 const CORK_MAX: usize = 256 << 10;
-/// Pieces given to one system call: some twenty small frames.
+/// The most buffers in one system call, enough for about twenty small frames.
 const SLICES: usize = 64;
-/// Batches that a sender writes on behalf of others before the flusher takes over.
+/// The most batches that a sender writes before the flusher takes over.
 const BATCHES: usize = 16;
 
 thread_local! {
-    /// The connection whose sends from this thread queue; 0 when none.
+    /// The ID of the connection that this thread has corked; 0 if none.
     static CORKED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Corks a connection for sends of this thread, until dropped.
+/// Corks this thread's sends on one connection until it is dropped.
 pub(crate) struct Cork {
     before: u64,
 }
@@ -54,24 +55,24 @@ impl Drop for Cork {
     }
 }
 
-/// Why something waits for the queue to drain.
+/// A task that waits for the queue to drain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waiter {
-    /// It wants to send a request.
+    /// It waits to send a request.
     Caller,
-    /// It wants to read from the peer.
+    /// It waits to read from the peer.
     Reader,
 }
 
-/// How a send or a flush left the queue.
+/// The outcome of a send or a flush.
 #[derive(Debug)]
 #[must_use]
-pub(crate) enum Left {
-    /// Written, or in the hands of another writer.
+pub(crate) enum SendOutcome {
+    /// The frames were written, or left to another writer.
     Done,
-    /// The socket is full: the flusher has to be told.
+    /// The socket is full, and the flusher must be woken.
     Blocked,
-    /// The connection is over already; the frame was dropped.
+    /// The connection is already closed, and the frame was dropped.
     Closed,
     /// The socket failed.
     Broken(io::Error),
@@ -83,41 +84,41 @@ pub(crate) struct Outbox {
     write: WriteHalf,
     /// Never held during a system call. No other lock is taken under it.
     state: Mutex<State>,
-    /// Bytes of all frames not yet written whole.
+    /// The total size of the frames that are not completely written.
     bytes: AtomicUsize,
-    /// Bytes that sockets took, of this connection and others.
+    /// Counts the bytes written. Other connections may share it.
     sent: Option<Arc<AtomicU64>>,
-    room: Notify,
+    space: Notify,
     blocked: Notify,
 }
 
 #[derive(Debug)]
 struct State {
     phase: Phase,
-    /// Nothing more is accepted, and the socket is shut for writing once all is written.
+    /// No more frames are accepted. The socket is shut down for writing once the queue is empty.
     ending: bool,
     queue: Batch,
-    /// An empty queue with its memory, for the next exchange.
+    /// An empty queue whose allocation the next swap reuses.
     spare: VecDeque<WireFrame>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Nobody writes. The queue is empty, or corked.
+    /// No thread is writing. The queue is empty or corked.
     Idle,
-    /// A thread writes and will take the queue along.
+    /// A thread is writing, and will also send the queued frames.
     Writing,
     /// The flusher waits for the socket.
     Blocked,
     Closed,
 }
 
-/// Frames in order, the first of them perhaps begun.
+/// Frames in send order. The first may be partly written.
 #[derive(Debug, Default)]
 struct Batch {
     frames: VecDeque<WireFrame>,
-    /// Bytes of the first frame that are written.
-    begun: usize,
+    /// The bytes of the first frame that are already written.
+    offset: usize,
 }
 
 impl Outbox {
@@ -130,7 +131,7 @@ impl Outbox {
             state: Mutex::new(state),
             bytes: AtomicUsize::new(0),
             sent,
-            room: Notify::new(),
+            space: Notify::new(),
             blocked: Notify::new(),
         }
     }
@@ -143,50 +144,50 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a frame and writes, unless another does or the connection is corked.
-    pub(crate) fn send(&self, frame: WireFrame) -> Left {
+    /// Queues a frame. Also writes the queue, unless another thread is writing or the connection is corked.
+    pub(crate) fn send(&self, frame: WireFrame) -> SendOutcome {
         let batch = {
             let mut state = self.state();
             if state.phase == Phase::Closed || state.ending {
-                return Left::Closed;
+                return SendOutcome::Closed;
             }
             let queued = self.bytes.fetch_add(frame.len(), Ordering::Relaxed) + frame.len();
             state.queue.frames.push_back(frame);
             let corked = CORKED.get() == self.conn && queued < CORK_MAX;
             if state.phase != Phase::Idle || corked {
-                return Left::Done;
+                return SendOutcome::Done;
             }
             state.start_writing()
         };
         self.write_out(batch)
     }
 
-    /// Writes what was corked.
-    pub(crate) fn flush(&self) -> Left {
+    /// Writes the corked frames.
+    pub(crate) fn flush(&self) -> SendOutcome {
         let batch = {
             let mut state = self.state();
             if state.phase != Phase::Idle || state.queue.frames.is_empty() {
-                return Left::Done;
+                return SendOutcome::Done;
             }
             state.start_writing()
         };
         self.write_out(batch)
     }
 
-    /// The flusher's turn: the socket takes bytes again.
-    pub(crate) fn resume(&self) -> Left {
+    /// Continues writing once the socket is writable again. The flusher calls this.
+    pub(crate) fn resume(&self) -> SendOutcome {
         let batch = {
             let mut state = self.state();
             if state.phase != Phase::Blocked {
-                return Left::Done;
+                return SendOutcome::Done;
             }
             state.start_writing()
         };
         self.write_out(batch)
     }
 
-    /// Accepts nothing more, and shuts the socket for writing once the queue is out.
-    pub(crate) fn end(&self) -> Left {
+    /// Stops accepting frames, and shuts the socket down for writing once the queue is empty.
+    pub(crate) fn end(&self) -> SendOutcome {
         let shut = {
             let mut state = self.state();
             state.ending = true;
@@ -198,7 +199,7 @@ impl Outbox {
         self.flush()
     }
 
-    /// Drops the queue and shuts the socket both ways.
+    /// Drops the queue and shuts the socket down in both directions.
     pub(crate) fn close(&self) {
         let queue = {
             let mut state = self.state();
@@ -207,26 +208,25 @@ impl Outbox {
         };
         drop(queue);
         self.write.shutdown_both();
-        self.room.notify_waiters();
+        self.space.notify_waiters();
         self.blocked.notify_one();
     }
 
-    /// Returns once the flusher is needed or the connection is closed.
+    /// Waits until the flusher is needed or the connection is closed.
     pub(crate) async fn flusher_wanted(&self) {
         self.blocked.notified().await;
     }
 
-    /// Tells the flusher.
     pub(crate) fn wake_flusher(&self) {
         self.blocked.notify_one();
     }
 
-    /// Waits until the socket takes bytes.
+    /// Waits until the socket is writable.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         self.write.writable().await
     }
 
-    /// Whether so much is queued that `waiter` has to wait.
+    /// Returns whether the queue is so long that `waiter` must wait.
     pub(crate) fn is_full(&self, waiter: Waiter) -> bool {
         let limit = match waiter {
             Waiter::Caller => CALLS_WAIT_AT,
@@ -235,25 +235,25 @@ impl Outbox {
         self.bytes.load(Ordering::Relaxed) >= limit
     }
 
-    /// Waits until there is room or the connection is closed.
-    pub(crate) async fn wait_room(&self, waiter: Waiter) {
+    /// Waits until the queue has space or the connection is closed.
+    pub(crate) async fn wait_for_space(&self, waiter: Waiter) {
         loop {
-            let mut room = std::pin::pin!(self.room.notified());
-            room.as_mut().enable();
+            let mut space = std::pin::pin!(self.space.notified());
+            space.as_mut().enable();
             if !self.is_full(waiter) || self.state().phase == Phase::Closed {
                 return;
             }
-            room.await;
+            space.await;
         }
     }
 
-    /// Writes `batch` and whatever is queued meanwhile.
-    fn write_out(&self, mut batch: Batch) -> Left {
+    /// Writes `batch` and any frames that are queued meanwhile.
+    fn write_out(&self, mut batch: Batch) -> SendOutcome {
         for _ in 0..BATCHES {
             match self.write_batch(&mut batch) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Left::Broken(error),
+                Err(error) => return SendOutcome::Broken(error),
             }
             let mut state = self.state();
             if state.queue.frames.is_empty() {
@@ -263,7 +263,7 @@ impl Outbox {
         }
         let mut state = self.state();
         if state.phase == Phase::Closed {
-            return Left::Closed;
+            return SendOutcome::Closed;
         }
         // An empty batch can still have ciphertext that waits for the socket.
         if batch.frames.is_empty() && state.queue.frames.is_empty() && planted!(CiphertextNotFlushed) {
@@ -272,13 +272,13 @@ impl Outbox {
         batch.frames.append(&mut state.queue.frames);
         state.queue = batch;
         state.phase = Phase::Blocked;
-        Left::Blocked
+        SendOutcome::Blocked
     }
 
-    fn stop_writing(&self, mut state: MutexGuard<'_, State>, batch: Batch) -> Left {
+    fn stop_writing(&self, mut state: MutexGuard<'_, State>, batch: Batch) -> SendOutcome {
         state.spare = batch.frames;
         if state.phase == Phase::Closed {
-            return Left::Closed;
+            return SendOutcome::Closed;
         }
         state.phase = Phase::Idle;
         let ending = state.ending;
@@ -286,7 +286,7 @@ impl Outbox {
         if ending {
             self.write.shutdown_write();
         }
-        Left::Done
+        SendOutcome::Done
     }
 
     /// Writes until the batch is empty or the socket is full.
@@ -310,8 +310,8 @@ impl Outbox {
         }
         let out = batch.advance(written);
         let before = self.bytes.fetch_sub(out, Ordering::Relaxed);
-        if before >= GO_ON_BELOW && before - out < GO_ON_BELOW {
-            self.room.notify_waiters();
+        if before >= RESUME_BELOW && before - out < RESUME_BELOW {
+            self.space.notify_waiters();
         }
     }
 }
@@ -319,7 +319,7 @@ impl Outbox {
 impl State {
     fn start_writing(&mut self) -> Batch {
         self.phase = Phase::Writing;
-        let next = Batch { frames: std::mem::take(&mut self.spare), begun: 0 };
+        let next = Batch { frames: std::mem::take(&mut self.spare), offset: 0 };
         std::mem::replace(&mut self.queue, next)
     }
 }
@@ -327,10 +327,10 @@ impl State {
 impl Batch {
     fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut used = 0;
-        let mut begun = self.begun;
+        let mut offset = self.offset;
         for frame in &self.frames {
-            used += frame.slices_after(begun, &mut slices[used..]);
-            begun = 0;
+            used += frame.slices_after(offset, &mut slices[used..]);
+            offset = 0;
             if used == slices.len() {
                 break;
             }
@@ -338,14 +338,14 @@ impl Batch {
         used
     }
 
-    /// Removes the frames that `written` more bytes complete, and returns their bytes.
+    /// Advances by `written` bytes. Removes the completed frames and returns their total size.
     fn advance(&mut self, written: usize) -> usize {
         let mut out = 0;
-        self.begun += written;
+        self.offset += written;
         while let Some(frame) = self.frames.front()
-            && self.begun >= frame.len()
+            && self.offset >= frame.len()
         {
-            self.begun -= frame.len();
+            self.offset -= frame.len();
             out += frame.len();
             self.frames.pop_front();
         }

@@ -1,8 +1,7 @@
-//! One live connection per chunk server address.
+//! Keeps one live connection per chunk server address.
 //!
-//! Who asks for an address at the same time shares one dial. After a failed dial the address rests for a
-//! while, longer each time, and who asks meanwhile is told so at once instead of waiting: it may have
-//! another address to try.
+//! Concurrent callers for an address share one dial. After a failed dial, the address has an exponential backoff.
+//! Callers fail at once during the backoff, because they may have another address to try.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,17 +12,17 @@ use tokio::time::Instant;
 
 use crate::conn::{Conn, ConnError, Handler, Hello, PeerAddr, Target};
 
-/// Rest after the first failed dial.
-const REST_MIN: Duration = Duration::from_millis(20);
-/// Longest rest: a server that came back is found within it.
-const REST_MAX: Duration = Duration::from_secs(1);
+/// The backoff after the first failed dial.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+/// The longest backoff. A restarted server is found within this time.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Dials on demand and keeps what lives.
+/// Dials on demand and caches live connections.
 pub struct Pool {
     handler: Arc<dyn Handler>,
     limit: Duration,
     hello: Mutex<Hello>,
-    /// As many entries as the cluster has addresses. Held for look-ups only, never together with another.
+    /// One entry per address in the cluster. Locked only for lookups, and never together with another lock.
     peers: Mutex<HashMap<PeerAddr, Arc<Peer>>>,
 }
 
@@ -35,54 +34,54 @@ struct Peer {
 
 enum Link {
     None,
-    /// Perhaps broken by now.
-    Made(Conn),
-    /// The pool has dropped the address: a dial that still runs is in vain.
-    Forgotten,
+    /// The connection may have broken since.
+    Connected(Conn),
+    /// The pool has removed the address. A dial in progress must discard its connection.
+    Removed,
 }
 
-/// What dialling an address came to lately.
+/// The recent failed dials of an address.
 #[derive(Default)]
 struct Failures {
-    in_a_row: u32,
+    consecutive: u32,
     last: Option<Failure>,
 }
 
 struct Failure {
     at: Instant,
-    rest: Duration,
+    backoff: Duration,
     error: ConnError,
 }
 
 impl Pool {
-    /// A pool whose connections introduce themselves with `hello` and serve with `handler`; each dial may
-    /// take `limit`.
+    /// Creates a pool whose connections send `hello` and serve requests with `handler`. `limit` is the timeout of each
+    /// dial.
     #[must_use]
     pub fn new(hello: Hello, handler: Arc<dyn Handler>, limit: Duration) -> Pool {
         Pool { handler, limit, hello: Mutex::new(hello), peers: Mutex::new(HashMap::new()) }
     }
 
-    /// Says something else from the next dial on.
+    /// Replaces the HELLO for future dials.
     pub fn set_hello(&self, hello: Hello) {
         *lock(&self.hello) = hello;
     }
 
-    /// The live connection to `addr`, or a new one.
+    /// Returns the live connection to `addr`, or dials a new one.
     pub async fn get(&self, addr: &PeerAddr) -> Result<Conn, ConnError> {
         let peer = self.peer(addr);
         if let Some(conn) = peer.live() {
             return Ok(conn);
         }
-        let asked = Instant::now();
+        let arrived = Instant::now();
         let failures = Arc::clone(&peer.dial).lock_owned().await;
         if let Some(conn) = peer.live() {
             return Ok(conn);
         }
-        if let Some(error) = failures.stands(asked) {
+        if let Some(error) = failures.cached_error(arrived) {
             return Err(error);
         }
-        // In a task of its own: a caller that gives up must not take the dial, and what it would teach the
-        // next caller, with it.
+        // Dial in a separate task, so that a cancelled caller does not cancel the dial. The next caller can use its
+        // result.
         let dialling = tokio::spawn(peer.dial(failures, addr.clone(), self.introduction(), self.limit));
         dialling.await.unwrap_or_else(|_ended| Err(ConnError::Closed { addr: addr.clone() }))
     }
@@ -91,26 +90,26 @@ impl Pool {
         (lock(&self.hello).clone().with_target(Target::DataPath), Arc::clone(&self.handler))
     }
 
-    /// The live connection to `addr`, without dialling.
+    /// Returns the live connection to `addr`, without dialling.
     #[must_use]
     pub fn live(&self, addr: &PeerAddr) -> Option<Conn> {
         let peer = lock(&self.peers).get(addr).map(Arc::clone);
         peer.and_then(|peer| peer.live())
     }
 
-    /// Closes and forgets the connection to `addr`, and its failures.
+    /// Closes and removes the connection to `addr`, and resets its backoff.
     pub fn forget(&self, addr: &PeerAddr) {
         let peer = lock(&self.peers).remove(addr);
         if let Some(peer) = peer {
-            peer.forget();
+            peer.close();
         }
     }
 
-    /// Closes and forgets all connections.
+    /// Closes and removes all connections.
     pub fn close_all(&self) {
         let peers = std::mem::take(&mut *lock(&self.peers));
         for peer in peers.values() {
-            peer.forget();
+            peer.close();
         }
     }
 
@@ -128,19 +127,19 @@ impl Pool {
 impl Peer {
     fn live(&self) -> Option<Conn> {
         match &*lock(&self.link) {
-            Link::Made(conn) if !conn.is_closed() => Some(conn.clone()),
-            Link::None | Link::Made(_) | Link::Forgotten => None,
+            Link::Connected(conn) if !conn.is_closed() => Some(conn.clone()),
+            Link::None | Link::Connected(_) | Link::Removed => None,
         }
     }
 
-    fn forget(&self) {
-        let link = std::mem::replace(&mut *lock(&self.link), Link::Forgotten);
-        if let Link::Made(conn) = link {
+    fn close(&self) {
+        let link = std::mem::replace(&mut *lock(&self.link), Link::Removed);
+        if let Link::Connected(conn) = link {
             conn.close();
         }
     }
 
-    /// Dials and keeps the outcome.
+    /// Dials and records the outcome.
     async fn dial(
         self: Arc<Self>,
         mut failures: OwnedMutexGuard<Failures>,
@@ -151,7 +150,7 @@ impl Peer {
         match Conn::connect(&addr, hello, handler, limit).await {
             Ok((conn, _welcome)) => {
                 *failures = Failures::default();
-                self.made(conn.clone()).map(|()| conn).ok_or(ConnError::Closed { addr })
+                self.store(conn.clone()).map(|()| conn).ok_or(ConnError::Closed { addr })
             }
             Err(error) => {
                 failures.add(error.clone());
@@ -160,15 +159,15 @@ impl Peer {
         }
     }
 
-    /// Keeps the connection, or closes it if nobody is going to ask for it any more.
-    fn made(&self, conn: Conn) -> Option<()> {
+    /// Stores the connection, or closes it if the address was removed from the pool.
+    fn store(&self, conn: Conn) -> Option<()> {
         let mut link = lock(&self.link);
         match &*link {
-            Link::None | Link::Made(_) => {
-                *link = Link::Made(conn);
+            Link::None | Link::Connected(_) => {
+                *link = Link::Connected(conn);
                 Some(())
             }
-            Link::Forgotten => {
+            Link::Removed => {
                 drop(link);
                 conn.close();
                 None
@@ -179,19 +178,19 @@ impl Peer {
 
 impl Failures {
     fn add(&mut self, error: ConnError) {
-        let rest = REST_MIN.saturating_mul(1 << self.in_a_row.min(16)).min(REST_MAX);
-        self.in_a_row = self.in_a_row.saturating_add(1);
-        self.last = Some(Failure { at: Instant::now(), rest, error });
+        let backoff = BACKOFF_MIN.saturating_mul(1 << self.consecutive.min(16)).min(BACKOFF_MAX);
+        self.consecutive = self.consecutive.saturating_add(1);
+        self.last = Some(Failure { at: Instant::now(), backoff, error });
     }
 
-    /// The error of one who asked at `asked`, if no new dial is due: the last failure itself where it came
-    /// after the question.
-    fn stands(&self, asked: Instant) -> Option<ConnError> {
+    /// Returns the error for a caller that arrived at `arrived`, or `None` if a new dial is due. A failure after the
+    /// caller's arrival is returned unwrapped.
+    fn cached_error(&self, arrived: Instant) -> Option<ConnError> {
         let last = self.last.as_ref()?;
-        if last.at >= asked {
+        if last.at >= arrived {
             return Some(last.error.clone());
         }
-        let retry_in = last.rest.saturating_sub(last.at.elapsed());
+        let retry_in = last.backoff.saturating_sub(last.at.elapsed());
         (!retry_in.is_zero()).then(|| ConnError::BackedOff { retry_in, last: Box::new(last.error.clone()) })
     }
 }

@@ -1,4 +1,4 @@
-//! The right, and the duty, to answer one request once.
+//! The handle that sends exactly one reply to a request.
 
 use tokio::time::Instant;
 
@@ -10,23 +10,23 @@ use crate::header::{CallId, Flags};
 use crate::request::Op;
 use crate::status::Status;
 
-/// Answers one request, from any thread. Dropped without an answer it sends [`Status::Io`], so that no
-/// caller waits for nothing. For a one-way request it sends nothing.
+/// Replies to one request, from any thread. If it is dropped unused, it sends [`Status::Io`], so that the caller does
+/// not wait in vain. For a one-way request it sends nothing.
 #[must_use]
 #[derive(Debug)]
 pub struct Responder {
-    open: Option<Open>,
+    pending: Option<PendingRequest>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct PendingRequest {
     conn: Conn,
     op: Op,
     call: CallId,
-    /// What the request counts as against the connection's bound on bytes being served.
+    /// The request's share of the connection's limit on bytes being served.
     bytes: usize,
     one_way: bool,
-    /// Its place in the connection's table.
+    /// The request's slot in the connection's table.
     slot: usize,
 }
 
@@ -36,47 +36,49 @@ impl Responder {
         let slot =
             conn.inner.serving_now.begin(Entry::new(header.op, &frame.meta, Instant::now(), header.trace()));
         let one_way = header.flags.contains(Flags::ONE_WAY);
-        Responder { open: Some(Open { conn, op: header.op, call: header.call, bytes, one_way, slot }) }
+        Responder {
+            pending: Some(PendingRequest { conn, op: header.op, call: header.call, bytes, one_way, slot }),
+        }
     }
 
-    /// Sends the answer. It does not block: what the socket does not take now is queued. On a broken
-    /// connection the answer is dropped.
+    /// Sends the reply without blocking. The reply is queued if the socket is full, and dropped if the connection is
+    /// broken.
     pub fn send(mut self, out: Outgoing) {
-        if let Some(open) = self.open.take() {
-            open.answer(out);
+        if let Some(pending) = self.pending.take() {
+            pending.finish(out);
         }
     }
 
     /// Sends an error.
     pub fn fail(mut self, status: Status, detail: &str) {
-        if let Some(open) = self.open.take() {
-            let out = Outgoing::failure(open.op, status, detail);
-            open.answer(out);
+        if let Some(pending) = self.pending.take() {
+            let out = Outgoing::failure(pending.op, status, detail);
+            pending.finish(out);
         }
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        if let Some(open) = self.open.take() {
-            if !open.one_way {
+        if let Some(pending) = self.pending.take() {
+            if !pending.one_way {
                 log::warn!(
-                    op:? = open.op, peer:% = open.conn.peer().addr;
+                    op:? = pending.op, peer:% = pending.conn.peer().addr;
                     "a request was dropped without a reply"
                 );
             }
-            let out = Outgoing::failure(open.op, Status::Io, "the request was dropped without a reply");
-            open.answer(out);
+            let out = Outgoing::failure(pending.op, Status::Io, "the request was dropped without a reply");
+            pending.finish(out);
         }
     }
 }
 
-impl Open {
-    fn answer(self, out: Outgoing) {
+impl PendingRequest {
+    fn finish(self, out: Outgoing) {
         let inner = &self.conn.inner;
         inner.done_serving(self.bytes);
         if let Some(entry) = inner.serving_now.end(self.slot) {
-            entry.over(Side::Serves, &inner.peer);
+            entry.complete(Side::Serves, &inner.peer);
         }
         if !self.one_way {
             self.conn.inner.send_reply(self.op, self.call, out);

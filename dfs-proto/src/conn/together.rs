@@ -1,4 +1,4 @@
-//! Many calls at once: one system call for each connection, and one wake-up of its peer.
+//! Batches calls, so that each connection needs one system call and its peer one wake-up.
 
 use std::cell::RefCell;
 
@@ -7,30 +7,31 @@ use super::{CallError, Conn};
 use crate::frame::wire::WireFrame;
 
 thread_local! {
-    /// Within [`together`]: the connections that were called on.
+    /// Inside [`together`], the connections that have corked requests.
     static CALLED: RefCell<Option<Vec<Conn>>> = const { RefCell::new(None) };
 }
 
-/// Sends what waits, also after a panic.
-struct Gathering {
+/// Flushes the corked requests on drop, even after a panic.
+struct FlushGuard {
     outer: Option<Vec<Conn>>,
 }
 
-impl Drop for Gathering {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         for conn in CALLED.replace(self.outer.take()).into_iter().flatten() {
-            conn.inner.after(conn.inner.outbox.flush());
+            conn.inner.handle_outcome(conn.inner.outbox.flush());
         }
     }
 }
 
-/// Does all of `calls`; the requests that it begins on this thread leave at its end, those of one connection together.
+/// Runs `calls`, and holds back the requests that it starts on this thread until it returns. Each connection's requests
+/// are then written together.
 pub fn together(calls: impl FnOnce()) {
-    let _gathering = Gathering { outer: CALLED.replace(Some(Vec::new())) };
+    let _guard = FlushGuard { outer: CALLED.replace(Some(Vec::new())) };
     calls();
 }
 
-/// Sends a call's request: at once, unless that is within [`together`].
+/// Sends a call's request, or corks it inside [`together`].
 pub(super) fn send(conn: &Conn, frame: WireFrame) -> Result<(), CallError> {
     let _cork = CALLED.with_borrow_mut(|called| {
         let called = called.as_mut()?;

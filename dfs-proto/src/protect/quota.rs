@@ -40,7 +40,7 @@ pub struct UsageReport {
     pub next: Option<u64>,
 }
 
-/// What a quota applies to. The master's log stores this type, so variants are append-only.
+/// The owner or tree that a quota limits. The master's log stores this type, so variants are append-only.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Subject {
     /// Everything below the directory.
@@ -139,10 +139,10 @@ pub struct PoolId {
     pub gid: Option<u32>,
 }
 
-/// What an open for writing tells the client about quotas. Older masters send the default.
+/// Quota information in the reply to an open for writing. Older masters send the default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaHints {
-    /// `None` if no byte quota applies, or if the file has no name and so counts against nobody.
+    /// `None` if no byte quota applies, or if the file has no name and so counts against no quota.
     pub pool: Option<PoolId>,
     /// The file is under a byte quota, and its block count contains no estimate.
     pub is_counted: bool,
@@ -189,7 +189,7 @@ pub struct Reserved {
     pub pool: Option<PoolId>,
 }
 
-/// Tells a client about changed or short quotas. The client answers `recall` and `flush` with [`ReturnAllowances`].
+/// Tells a client about changed or short quotas. The client responds to `recall` and `flush` with [`ReturnAllowances`].
 ///
 /// It extends [`LocationsChanged`](crate::meta::LocationsChanged) and travels as that operation, so that every client can
 /// decode it. Older clients read only `chunks`, and learn of a new quota from the next location.

@@ -1,6 +1,7 @@
-//! Work on a chunk store, and what must hold of it after a cut: what was synced is there, byte for byte, and is
-//! never called corrupt; each sector of what was not synced is one that was written there since, or the one before;
-//! fences, versions and marks are where their acknowledgement said.
+//! The workload and oracle for a chunk store. After a power cut:
+//! - synced data is intact, and is never reported as corrupt;
+//! - each unsynced sector holds its last synced contents, or a later write;
+//! - acknowledged fences, versions and high-water marks are in effect.
 
 mod oracle;
 
@@ -24,23 +25,23 @@ use super::device::Device;
 
 pub use self::oracle::judge;
 
-/// Bytes of a chunk: the smallest size, so that a block is hit more than once.
+/// The smallest chunk size, so that blocks are overwritten.
 const SIZE: u32 = 64 << 10;
 const BLOCK: usize = 4096;
 const SECTOR: usize = 512;
-/// Chunks that are written; a sync of all takes the way of a whole disk's.
+/// The number of chunks. It is large enough that syncing all of them syncs the whole filesystem.
 const CHUNKS: u64 = 20;
-/// Most of the work is on so many of them.
+/// The number of chunks that get most of the operations.
 const BUSY: u64 = 4;
 
 const LABEL: Label =
     Label { cluster: ClusterId(0xc1), generation: Generation(1), disk: DiskId(0xd1), server: ServerId(0x51) };
 const EXPECT: Expect = Expect { cluster: LABEL.cluster, server: Some(LABEL.server), os_boot: OsBootId(1) };
 
-/// What was asked of the store.
+/// An operation on the store.
 #[derive(Clone, Debug)]
 pub enum StoreStep {
-    /// The first write makes the chunk.
+    /// The first write creates the chunk.
     Write {
         chunk: ChunkId,
         offset: u32,
@@ -66,14 +67,14 @@ pub enum StoreStep {
         version: ChunkVersion,
     },
     Marks(Mhwm),
-    /// A clean end, and a start; with the boot counter of the start.
+    /// A clean shutdown and a start, with the new boot counter.
     Restart {
         hb_ctr: u64,
     },
 }
 
 fn config() -> anyhow::Result<StoreConfig> {
-    // Fewer than the chunks: files are closed and opened again.
+    // Fewer open files than chunks, so that files are closed and reopened.
     Ok(StoreConfig {
         chunk_size: ChunkSize::try_from(SIZE)?,
         open_files: 3,
@@ -82,20 +83,20 @@ fn config() -> anyhow::Result<StoreConfig> {
     })
 }
 
-/// An empty disk.
+/// Initializes an empty disk.
 ///
 /// # Errors
-/// The failing call's.
+/// When the store cannot be created.
 pub fn prepare(disk: &RealDisk) -> anyhow::Result<()> {
     Ok(Store::init(disk, &LABEL)?)
 }
 
-/// The work under way.
+/// The state of the running workload.
 struct Work<'a> {
     disk: RealDisk,
     device: &'a Device,
     store: Option<Store<RealDisk>>,
-    /// Version and size epoch of each chunk that was made.
+    /// The version and size epoch of each created chunk.
     chunks: BTreeMap<ChunkId, (u32, u32)>,
     steps: Vec<Step<StoreStep>>,
     rng: Rng,
@@ -104,18 +105,18 @@ struct Work<'a> {
 impl Work<'_> {
     fn step(
         &mut self,
-        what: StoreStep,
+        op: StoreStep,
         work: impl FnOnce(&Store<RealDisk>) -> Result<(), StoreError>,
     ) -> anyhow::Result<()> {
         let Some(store) = &self.store else { anyhow::bail!("the store is closed") };
         let begin = self.device.position();
         work(store)?;
-        self.steps.push(Step { begin, end: self.device.position(), what });
+        self.steps.push(Step { begin, end: self.device.position(), op });
         Ok(())
     }
 
     fn write(&mut self, chunk: ChunkId) -> anyhow::Result<()> {
-        let make = !self.chunks.contains_key(&chunk);
+        let is_new = !self.chunks.contains_key(&chunk);
         self.chunks.entry(chunk).or_insert((1, 0));
         // Odd chunks stay within the pack limit.
         let span = if chunk.0 % 2 == 1 { SIZE / 8 } else { SIZE };
@@ -124,32 +125,31 @@ impl Work<'_> {
         let len = (1 + u32::try_from(self.rng.below(5 * 4096))?).min(SIZE - offset);
         let fill = self.rng.bits();
         let bytes: Vec<u8> = (0..u64::from(len)).map(|at| (fill ^ (at >> 7)).to_le_bytes()[0]).collect();
-        let what = StoreStep::Write { chunk, offset, bytes: bytes.clone() };
-        self.step(what, |store| {
-            if make {
+        let op = StoreStep::Write { chunk, offset, bytes: bytes.clone() };
+        self.step(op, |store| {
+            if is_new {
                 store.create(Header::new(chunk, ChunkVersion(1), ConfigNum(1), OpenNum(1)))?;
             }
             write(store, chunk, offset, &bytes)
         })
     }
 
-    fn raise(&mut self, chunk: ChunkId, fence: bool) -> anyhow::Result<()> {
+    fn bump_version(&mut self, chunk: ChunkId, fence: bool) -> anyhow::Result<()> {
         let Some((version, _)) = self.chunks.get_mut(&chunk) else { return Ok(()) };
         *version += 1;
         let version = ChunkVersion(*version);
         if fence {
             let fence = [(chunk, version)];
-            let what = StoreStep::Fence { chunk, version };
-            return self
-                .step(what, |store| store.fence(&fence)?.into_iter().try_for_each(|one| one.map(drop)));
+            let op = StoreStep::Fence { chunk, version };
+            return self.step(op, |store| store.fence(&fence)?.into_iter().try_for_each(|one| one.map(drop)));
         }
         let change = HeaderChange {
             version: Some(version),
             config: Some(ConfigNum(version.0)),
             ..HeaderChange::default()
         };
-        let what = StoreStep::Version { chunk, version };
-        self.step(what, |store| store.set_header(chunk, &change, Durability::Later).map(drop))
+        let op = StoreStep::Version { chunk, version };
+        self.step(op, |store| store.set_header(chunk, &change, Durability::Later).map(drop))
     }
 
     fn zero(&mut self, chunk: ChunkId) -> anyhow::Result<()> {
@@ -157,8 +157,8 @@ impl Work<'_> {
         let Some((_, epoch)) = self.chunks.get_mut(&chunk) else { return Ok(()) };
         *epoch += 1;
         let epoch = SizeEpoch(*epoch);
-        let what = StoreStep::Zero { chunk, from, epoch };
-        self.step(what, |store| store.zero(chunk, from, SIZE, epoch).map(drop))
+        let op = StoreStep::Zero { chunk, from, epoch };
+        self.step(op, |store| store.zero(chunk, from, SIZE, epoch).map(drop))
     }
 
     fn sync_all(&mut self) -> anyhow::Result<()> {
@@ -173,13 +173,13 @@ impl Work<'_> {
             store.mark_clean_shutdown()?;
         }
         let (store, _) = Store::open(self.disk.clone(), EXPECT, config()?)?;
-        let what = StoreStep::Restart { hb_ctr: store.hb_ctr() };
+        let op = StoreStep::Restart { hb_ctr: store.hb_ctr() };
         self.store = Some(store);
-        self.steps.push(Step { begin, end: self.device.position(), what });
+        self.steps.push(Step { begin, end: self.device.position(), op });
         Ok(())
     }
 
-    fn one(&mut self, round: u64) -> anyhow::Result<()> {
+    fn run_round(&mut self, round: u64) -> anyhow::Result<()> {
         let among = if self.rng.below(4) == 0 { CHUNKS } else { BUSY };
         let chunk = ChunkId(1 << ChunkId::COUNTER_BITS | self.rng.below(among));
         self.write(chunk)?;
@@ -189,8 +189,8 @@ impl Work<'_> {
                 self.step(StoreStep::Sync { chunk }, |store| store.sync(chunk, seq))
             }
             6 | 7 => self.zero(chunk),
-            8 => self.raise(chunk, true),
-            9 => self.raise(chunk, false),
+            8 => self.bump_version(chunk, true),
+            9 => self.bump_version(chunk, false),
             10 => {
                 let marks = Mhwm {
                     generation: Generation(1),
@@ -206,7 +206,7 @@ impl Work<'_> {
     }
 }
 
-/// A write with the checksums of its parts.
+/// Writes `bytes`, with a checksum for each part that lies in one block.
 fn write(store: &Store<RealDisk>, chunk: ChunkId, offset: u32, bytes: &[u8]) -> Result<(), StoreError> {
     let len = u32::try_from(bytes.len()).map_err(|_| StoreError::Invalid)?;
     let first = (BLOCK - usize::try_from(offset).map_err(|_| StoreError::Invalid)? % BLOCK).min(bytes.len());
@@ -215,10 +215,10 @@ fn write(store: &Store<RealDisk>, chunk: ChunkId, offset: u32, bytes: &[u8]) -> 
     store.write(chunk, &Write { ranges: &[Range { offset, len }], data: bytes, crcs: &crcs })
 }
 
-/// `rounds` of writes, syncs, truncations, fences, compactions and restarts.
+/// Runs `rounds` of writes, syncs, truncations, fences, compactions and restarts.
 ///
 /// # Errors
-/// The failing call's.
+/// When a store operation fails.
 pub fn work(
     disk: &RealDisk,
     device: &Device,
@@ -229,7 +229,7 @@ pub fn work(
     let mut work = Work { disk, device, store: None, chunks: BTreeMap::new(), steps: Vec::new(), rng };
     work.restart()?;
     for round in 0..rounds {
-        work.one(round)?;
+        work.run_round(round)?;
     }
     work.sync_all()?;
     Ok(work.steps)

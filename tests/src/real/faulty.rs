@@ -1,8 +1,7 @@
-//! A directory that fails on demand: a FUSE server of this process shows a directory of a real filesystem, and
-//! answers reads, writes or syncs with EIO, says that the disk is full, or hangs, when told to. A daemon that keeps
-//! its state in it takes it for a disk that goes bad.
+//! A directory that fails on demand. A FUSE server in this process passes calls through to a real directory. It can
+//! fail reads, writes or syncs with EIO, report a full disk, or hang. To a daemon, it behaves like a failing disk.
 //!
-//! It serves what `dfs-disk` asks of a filesystem and nothing else: files and directories, no links.
+//! It supports only the calls that `dfs-disk` makes: files and directories, but no links.
 
 mod tree;
 
@@ -25,12 +24,12 @@ use rustix::fs::FallocateFlags;
 
 use self::tree::Tree;
 
-/// Names change behind nobody's back, but faults come and go.
+/// Disables caching. Names change only through this mount, but faults come and go.
 const TTL: Duration = Duration::ZERO;
 /// How often a blocked sync checks whether the fault has ended.
 const HANG_POLL: Duration = Duration::from_millis(10);
 
-/// What goes wrong.
+/// The injected fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     None = 0,
@@ -40,60 +39,60 @@ pub enum Fault {
     Write = 2,
     /// fsync and fdatasync fail with EIO.
     Sync = 3,
-    /// Everything that takes space fails with ENOSPC, and no space is free. Overwriting goes on, and filling
-    /// what was allocated, as on a filesystem that writes blocks in place.
+    /// No space is free, and every call that needs space fails with ENOSPC. Overwrites and writes to preallocated space
+    /// still succeed, as on a filesystem that updates blocks in place.
     Full = 4,
     /// The next sync blocks until the fault ends, and all later calls wait behind it.
     Hang = 5,
 }
 
-/// What the server and those who break it share.
+/// The state that the FUSE server shares with the test.
 #[derive(Debug)]
-struct Shown {
+struct Shared {
     tree: Tree,
     fault: AtomicU8,
-    /// Calls that failed by it.
+    /// The number of calls that a fault has affected.
     failed: AtomicU64,
 }
 
-/// A directory that can be broken, mounted.
+/// A mounted directory with fault injection.
 #[derive(Debug)]
 pub struct Faulty {
-    shown: Arc<Shown>,
+    shared: Arc<Shared>,
     session: Option<BackgroundSession>,
     at: PathBuf,
 }
 
 impl Faulty {
-    /// Shows `under` at `at`; both are directories.
+    /// Mounts a passthrough of the directory `under` on the directory `at`.
     ///
     /// # Errors
-    /// When there is no FUSE to mount.
+    /// When the FUSE mount fails.
     pub fn new(under: &Path, at: &Path) -> anyhow::Result<Faulty> {
         let fault = AtomicU8::new(Fault::None as u8);
-        let shown = Arc::new(Shown { tree: Tree::new(under), fault, failed: AtomicU64::new(0) });
+        let shared = Arc::new(Shared { tree: Tree::new(under), fault, failed: AtomicU64::new(0) });
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("dfs-faulty".to_owned())];
-        let session = fuser::spawn_mount(Server(Arc::clone(&shown)), at, &config);
+        let session = fuser::spawn_mount(Server(Arc::clone(&shared)), at, &config);
         let session = Some(session.with_context(|| format!("cannot mount {}", at.display()))?);
-        Ok(Faulty { shown, session, at: at.to_owned() })
+        Ok(Faulty { shared, session, at: at.to_owned() })
     }
 
-    /// How many calls it has made fail or hang.
+    /// Returns the number of calls that a fault has failed or blocked.
     #[must_use]
     pub fn failed(&self) -> u64 {
-        self.shown.failed.load(Ordering::Relaxed)
+        self.shared.failed.load(Ordering::Relaxed)
     }
 
-    /// Breaks it, or mends it.
+    /// Sets the fault. [`Fault::None`] heals the directory.
     pub fn set(&self, fault: Fault) {
-        self.shown.fault.store(fault as u8, Ordering::Relaxed);
+        self.shared.fault.store(fault as u8, Ordering::Relaxed);
     }
 }
 
 impl Faulty {
-    /// Has the kernel end the connection, which otherwise lives as long as any mount namespace has the mount: one that was
-    /// copied meanwhile, by somebody else's test, may.
+    /// Aborts the FUSE connection. It would otherwise live as long as any mount namespace has the mount, and another
+    /// test may have copied this namespace.
     fn abort(&self) -> io::Result<()> {
         let connection = libc::minor(std::fs::metadata(&self.at)?.dev());
         File::options()
@@ -106,7 +105,7 @@ impl Faulty {
 impl Drop for Faulty {
     fn drop(&mut self) {
         self.set(Fault::None);
-        // Where the kernel's list of connections is not mounted, it ends with the last mount.
+        // If the FUSE control filesystem is not mounted, the connection ends with the last mount.
         drop(self.abort());
         if let Some(Err(error)) = self.session.take().map(BackgroundSession::umount_and_join) {
             eprintln!("left behind: {}: {error}", self.at.display());
@@ -114,7 +113,7 @@ impl Drop for Faulty {
     }
 }
 
-impl Shown {
+impl Shared {
     fn has(&self, fault: Fault) -> bool {
         self.fault.load(Ordering::Relaxed) == fault as u8
     }
@@ -126,8 +125,8 @@ impl Shown {
         }
     }
 
-    /// Fails if that is the fault.
-    fn pass(&self, fault: Fault) -> io::Result<()> {
+    /// Fails if `fault` is active.
+    fn fail_if(&self, fault: Fault) -> io::Result<()> {
         if !self.has(fault) {
             return Ok(());
         }
@@ -137,7 +136,7 @@ impl Shown {
     }
 }
 
-struct Server(Arc<Shown>);
+struct Server(Arc<Shared>);
 
 fn errno(error: &io::Error) -> Errno {
     Errno::from_i32(error.raw_os_error().unwrap_or(libc::EIO))
@@ -189,7 +188,7 @@ impl Filesystem for Server {
         reply: ReplyAttr,
     ) {
         let set = || {
-            self.0.pass(Fault::Write)?;
+            self.0.fail_if(Fault::Write)?;
             if let Some(size) = size {
                 self.0.tree.file(ino)?.set_len(size)?;
             }
@@ -211,15 +210,15 @@ impl Filesystem for Server {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
-        let made = self.0.pass(Fault::Full).and_then(|()| self.0.pass(Fault::Write));
-        match made.and_then(|()| self.0.tree.mkdir(parent, name)) {
+        let allowed = self.0.fail_if(Fault::Full).and_then(|()| self.0.fail_if(Fault::Write));
+        match allowed.and_then(|()| self.0.tree.mkdir(parent, name)) {
             Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
     fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(reply, self.0.pass(Fault::Write).and_then(|()| self.0.tree.unlink(parent, name)));
+        empty(reply, self.0.fail_if(Fault::Write).and_then(|()| self.0.tree.unlink(parent, name)));
     }
 
     fn rename(
@@ -233,13 +232,13 @@ impl Filesystem for Server {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let passed = self.0.pass(Fault::Write);
+        let passed = self.0.fail_if(Fault::Write);
         empty(reply, passed.and_then(|()| self.0.tree.rename((parent, name), (newparent, newname))));
     }
 
     fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         match self.0.tree.file(ino) {
-            // Every read comes to us, so that it can fail.
+            // Direct I/O sends every read to this server, so that it can fail.
             Ok(_) => reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO),
             Err(error) => reply.error(errno(&error)),
         }
@@ -257,8 +256,8 @@ impl Filesystem for Server {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let made = self.0.pass(Fault::Full).and_then(|()| self.0.pass(Fault::Write));
-        match made.and_then(|()| self.0.tree.create(parent, name)) {
+        let allowed = self.0.fail_if(Fault::Full).and_then(|()| self.0.fail_if(Fault::Write));
+        match allowed.and_then(|()| self.0.tree.create(parent, name)) {
             Ok(attr) => {
                 reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
             }
@@ -278,7 +277,7 @@ impl Filesystem for Server {
         reply: ReplyData,
     ) {
         let read = || {
-            self.0.pass(Fault::Read)?;
+            self.0.fail_if(Fault::Read)?;
             read_up_to(&*self.0.tree.file(ino)?, offset, usize::try_from(size).unwrap_or(0))
         };
         match read() {
@@ -300,9 +299,9 @@ impl Filesystem for Server {
         reply: ReplyWrite,
     ) {
         let write = || {
-            self.0.pass(Fault::Write)?;
-            if offset + data.len() as u64 > self.0.tree.room(ino)? {
-                self.0.pass(Fault::Full)?;
+            self.0.fail_if(Fault::Write)?;
+            if offset + data.len() as u64 > self.0.tree.allocated_end(ino)? {
+                self.0.fail_if(Fault::Full)?;
             }
             self.0.tree.file(ino)?.write_all_at(data, offset)
         };
@@ -318,12 +317,12 @@ impl Filesystem for Server {
 
     fn fsync(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         self.0.wait_while_hung();
-        let synced = self.0.pass(Fault::Sync);
+        let synced = self.0.fail_if(Fault::Sync);
         empty(reply, synced.and_then(|()| self.0.tree.file(ino)?.sync_data()));
     }
 
     fn fsyncdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let synced = self.0.pass(Fault::Sync);
+        let synced = self.0.fail_if(Fault::Sync);
         empty(reply, synced.and_then(|()| File::open(self.0.tree.path(ino)?)?.sync_all()));
     }
 
@@ -338,10 +337,10 @@ impl Filesystem for Server {
         reply: ReplyEmpty,
     ) {
         let allocate = || {
-            self.0.pass(Fault::Write)?;
+            self.0.fail_if(Fault::Write)?;
             let how = FallocateFlags::from_bits_retain(mode.cast_unsigned());
             if !how.contains(FallocateFlags::PUNCH_HOLE) {
-                self.0.pass(Fault::Full)?;
+                self.0.fail_if(Fault::Full)?;
             }
             rustix::fs::fallocate(&*self.0.tree.file(ino)?, how, offset, length)?;
             if !how.contains(FallocateFlags::PUNCH_HOLE) {
@@ -370,7 +369,7 @@ impl Filesystem for Server {
     fn statfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         match rustix::fs::statvfs(self.0.tree.root()) {
             Ok(stat) => {
-                let full = self.0.pass(Fault::Full).is_err();
+                let full = self.0.fail_if(Fault::Full).is_err();
                 let free = |blocks: u64| if full { 0 } else { blocks };
                 let block = u32::try_from(stat.f_frsize).unwrap_or(4096);
                 let (bfree, bavail) = (free(stat.f_bfree), free(stat.f_bavail));
@@ -381,7 +380,7 @@ impl Filesystem for Server {
     }
 }
 
-/// Fewer bytes only at the end of the file.
+/// Reads `size` bytes, or fewer at the end of the file.
 fn read_up_to(file: &File, offset: u64, size: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; size];
     let mut done = 0;

@@ -1,4 +1,4 @@
-//! Files kept open on mounts, so that what is shared stays shared, by a thread of their own.
+//! Keeps files open on several mounts from a separate thread, so that they stay shared.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -9,7 +9,8 @@ use anyhow::{Context, anyhow};
 
 use super::threads;
 
-/// Open files. Dropping it lets go of them without waiting: closing asks the cluster, or ends with the mounts.
+/// Open files. Dropping this closes them without waiting, because a close can block until the cluster replies or the
+/// mount ends.
 #[derive(Debug)]
 pub struct Held {
     thread: JoinHandle<()>,
@@ -17,10 +18,10 @@ pub struct Held {
 }
 
 impl Held {
-    /// Opens all of them for both.
+    /// Opens all files for reading and writing.
     ///
     /// # Errors
-    /// When one does not open.
+    /// When a file cannot be opened.
     pub fn open(paths: Vec<PathBuf>) -> anyhow::Result<Held> {
         let (opened, result) = channel();
         let (release, released) = channel::<()>();
@@ -30,12 +31,12 @@ impl Held {
                 file.with_context(|| path.display().to_string())
             };
             let files: anyhow::Result<Vec<File>> = paths.iter().map(open).collect();
-            let (files, told) = match files {
+            let (files, outcome) = match files {
                 Ok(files) => (files, Ok(())),
                 Err(error) => (Vec::new(), Err(error)),
             };
-            // Both ends at once when nobody is there any more.
-            if opened.send(told).is_ok() {
+            // If the owner is gone, the send or the receive fails at once.
+            if opened.send(outcome).is_ok() {
                 released.recv().ok();
             }
             drop(files);
@@ -44,7 +45,7 @@ impl Held {
         Ok(Held { thread, release })
     }
 
-    /// Closes them, and waits for it.
+    /// Closes the files and waits for the thread.
     ///
     /// # Errors
     /// When the thread panicked.

@@ -1,5 +1,5 @@
-//! A look at everything that programs wrote, through a mount that knows nothing from before: it is made durable,
-//! read, judged by the models, and what was found is where the next record begins.
+//! Verifies the workload's data through a new client with an empty cache. The data is read, made durable and checked
+//! against the models. It then becomes the initial state of the next history.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,38 +17,38 @@ use crate::model::register;
 use crate::model::stamp::SECTOR;
 use crate::model::{Actor, FileNum};
 
-/// Who looks. No program has this number.
-const EYES: Actor = Actor { client: u16::MAX, stream: 0 };
+/// The verifying actor. No workload uses its client number.
+const VERIFY_ACTOR: Actor = Actor { client: u16::MAX, stream: 0 };
 
-/// What is to be looked at, and by which rules.
+/// The files to verify, and the parameters of the check.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct VerifyOptions {
     pub files: Vec<FileNum>,
-    /// How many servers have every acknowledged write.
+    /// The number of servers that have every acknowledged write.
     pub min_write: usize,
-    /// Reading everything takes at most this.
+    /// The time limit for reading everything.
     pub limit: Duration,
 }
 
-/// What there was.
+/// The results of a verification.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
-    /// What the programs saw and what was found now against the models.
+pub struct Verified {
+    /// Violations in the workload's results, and in the data that was just read.
     pub violations: Vec<String>,
     pub operations: u64,
-    /// fsyncs that were acknowledged.
+    /// The number of acknowledged fsyncs.
     pub synced: u64,
-    /// Bytes that were read just now.
+    /// The bytes that the verification read.
     pub bytes: u64,
-    /// All that happened, if something is wrong with it.
-    pub story: Option<String>,
+    /// The whole history, if there is a violation.
+    pub timeline: Option<String>,
 }
 
-/// What a call of the cluster's gives, if that is in time. Else its thread is left: it ends when the mounts go.
+/// Runs `call` on a new thread with a time limit. After a timeout the thread is abandoned, and ends with the mounts.
 ///
 /// # Errors
-/// The call's, or that it took too long.
-pub fn in_time<T: Send + 'static>(
+/// When the call fails or times out.
+pub fn with_timeout<T: Send + 'static>(
     what: &str,
     limit: Duration,
     call: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
@@ -61,53 +61,54 @@ pub fn in_time<T: Send + 'static>(
     result.with_context(|| what.to_owned())
 }
 
-impl Seen {
-    /// Leaves the story beside what else is kept of a run that failed.
+impl Verified {
+    /// Saves the history among the files that a failed run leaves in `dir`.
     ///
     /// # Errors
-    /// When it can't be written.
-    pub fn leave_story(&self, dir: &Path) -> anyhow::Result<()> {
-        if let Some(story) = &self.story {
-            File::create(dir.join("story"))?.write_all(story.as_bytes())?;
+    /// When the file cannot be written.
+    pub fn save_timeline(&self, dir: &Path) -> anyhow::Result<()> {
+        if let Some(timeline) = &self.timeline {
+            File::create(dir.join("story"))?.write_all(timeline.as_bytes())?;
         }
         Ok(())
     }
 }
 
-/// Looks. No program may be running.
+/// Verifies the files and directories. The workload must have ended.
 ///
 /// # Errors
-/// When something can't be synced or read in time.
-pub fn look(shared: &Arc<Shared>, mount: &Path, look: &Look) -> anyhow::Result<Seen> {
-    let files = look.files.clone();
+/// When a sync or a read fails or times out.
+pub fn verify(shared: &Arc<Shared>, mount: &Path, options: &VerifyOptions) -> anyhow::Result<Verified> {
+    let files = options.files.clone();
     let owners: Vec<Actor> = shared.record().directories.keys().copied().collect();
     let (theirs, mount) = (Arc::clone(shared), mount.to_owned());
-    let (found, held) = in_time("everything is read", look.limit, move || {
+    let (found, held) = with_timeout("everything is read", options.limit, move || {
         let mut found = Vec::new();
         for file in files {
-            let read = read_whole(&theirs, EYES, &mount, file);
+            let read = read_whole(&theirs, VERIFY_ACTOR, &mount, file);
             found.push((file, read.with_context(|| format!("{file:?}"))?));
         }
         let mut held = Vec::new();
         for owner in owners {
-            held.push((owner, look_up_all(&theirs, EYES, &mount, owner)?));
+            held.push((owner, look_up_all(&theirs, VERIFY_ACTOR, &mount, owner)?));
         }
         Ok((found, held))
     })?;
     let mut record = shared.record();
     let mut wrong = std::mem::take(&mut record.violations);
-    wrong.extend(register::check(&record.history, look.min_write));
+    wrong.extend(register::check(&record.history, options.min_write));
     let sectors: usize = found.iter().map(|(_, found)| found.len()).sum();
-    let seen = Seen {
+    let verified = Verified {
         violations: wrong.iter().map(ToString::to_string).collect(),
         operations: std::mem::take(&mut record.operations),
         synced: synced(&record.history),
         bytes: (sectors * SECTOR) as u64,
-        story: (!wrong.is_empty()).then(|| record.history.story()),
+        timeline: (!wrong.is_empty()).then(|| record.history.timeline()),
     };
-    record.history = record.history.continued(EYES, &found);
-    record.directories = held.into_iter().map(|(owner, names)| (owner, Directory::holding(names))).collect();
-    Ok(seen)
+    record.history = record.history.continued(VERIFY_ACTOR, &found);
+    record.directories =
+        held.into_iter().map(|(owner, names)| (owner, Directory::with_names(names))).collect();
+    Ok(verified)
 }
 
 fn synced(history: &History) -> u64 {

@@ -1,7 +1,7 @@
-//! A client's place in the simulation: the library's [`Net`] over the simulated network. The library itself
-//! is the production one and runs as tasks on a runtime whose time is the simulation's.
+//! A simulated client: the library's [`Net`] on the simulated network. The production library runs as tasks on a
+//! runtime that uses simulated time.
 //!
-//! A client that was killed never hears anything again: its tasks wait for ever and go with the run.
+//! A killed client receives no more events. Its tasks wait forever, and are dropped at the end of the run.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -18,33 +18,33 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Happening, Links, Node, Who};
+use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::{Shared, node_of_address};
 
 pub(super) const TOOL_DEADLINE: Duration = Duration::from_secs(2);
 
 type CallResult = Result<Frame, NetError>;
 
-/// What the simulation keeps of a client.
+/// The simulation's state for one client.
 #[derive(Debug)]
 pub struct ClientNode {
-    who: Who,
+    origin: Origin,
     servers: Links,
     calls: BTreeMap<CallRef, oneshot::Sender<CallResult>>,
     dials: BTreeMap<DialRef, (oneshot::Sender<Result<LinkId, NetError>>, Notices)>,
     links: BTreeMap<ConnRef, Notices>,
-    /// Dropped when the client is killed, which tells the program that runs on it.
+    /// Dropped when the client is killed, which notifies the program that runs on it.
     _alive: oneshot::Sender<()>,
 }
 
 impl ClientNode {
-    /// With what resolves when it is killed.
+    /// Returns the client, and a receiver that resolves when it is killed.
     #[must_use]
     pub fn new(node: Node, role: Role) -> (ClientNode, oneshot::Receiver<()>) {
         let name = format!("{node:?}");
         let (alive, killed) = oneshot::channel();
         let client = ClientNode {
-            who: Who { node, role, name, server: None, boot: None },
+            origin: Origin { node, role, name, server: None, boot: None },
             servers: Links::default(),
             calls: BTreeMap::new(),
             dials: BTreeMap::new(),
@@ -54,24 +54,24 @@ impl ClientNode {
         (client, killed)
     }
 
-    /// Something happened to the client's connections.
-    pub fn happening(&mut self, fabric: &mut Fabric, what: Happening) {
-        let me = self.who.node;
+    /// Handles an event on the client's connections.
+    pub fn handle_event(&mut self, fabric: &mut Fabric, what: NodeEvent) {
+        let me = self.origin.node;
         match what {
-            Happening::Dialled { dial, conn, refused } => match self.dials.remove(&dial) {
+            NodeEvent::Dialled { dial, conn, refused } => match self.dials.remove(&dial) {
                 Some((waiter, notices)) => {
                     let link = conn.map(|conn| LinkId(conn.0)).ok_or(NetError::Unreachable { dead: false });
                     if let Some(conn) = conn {
                         self.links.insert(conn, notices);
                     }
-                    // Who asked may have given up.
+                    // The caller may have stopped waiting.
                     let _ = waiter.send(link);
                 }
                 None => {
                     self.servers.dialled(fabric, me, dial, conn, refused);
                 }
             },
-            Happening::Answered { call, end } => {
+            NodeEvent::CallEnded { call, end } => {
                 if let CallEnd::Reply(frame) = &end
                     && (frame.header.op, frame.header.status) == (Op::ResumeSession, Status::Ok)
                 {
@@ -82,20 +82,20 @@ impl ClientNode {
                     let _ = waiter.send(result_of(end));
                 }
             }
-            Happening::Frame { frame, .. } if frame.header.op == Op::GroupChanged => {}
-            Happening::Frame { conn, frame } => {
+            NodeEvent::Frame { frame, .. } if frame.header.op == Op::GroupChanged => {}
+            NodeEvent::Frame { conn, frame } => {
                 if let Some(notices) = self.links.get(&conn) {
                     let _ = notices.try_send(Notice::Frame(LinkId(conn.0), frame));
                 }
             }
-            Happening::Closed { conn } => {
+            NodeEvent::Closed { conn } => {
                 if let Some(notices) = self.links.remove(&conn) {
                     let _ = notices.try_send(Notice::Closed(LinkId(conn.0)));
                 }
                 self.servers.closed(conn);
             }
-            Happening::Opened { conn, .. } => fabric.close(me, conn),
-            Happening::Timer(_) => {}
+            NodeEvent::Opened { conn, .. } => fabric.close(me, conn),
+            NodeEvent::Timer(_) => {}
         }
     }
 
@@ -106,7 +106,7 @@ impl ClientNode {
         out: Outgoing,
         deadline: Duration,
     ) -> Result<oneshot::Receiver<CallResult>, NetError> {
-        let me = self.who.node;
+        let me = self.origin.node;
         let deadline_us = u64::try_from(deadline.as_micros()).unwrap_or(u64::MAX);
         let call = match to {
             Peer::Master(link) => {
@@ -118,7 +118,7 @@ impl ClientNode {
             }
             Peer::Server(addr) => {
                 let node = node_of_address(&addr.tcp).ok_or(NetError::Unreachable { dead: false })?;
-                self.servers.call(fabric, &self.who, node, out, deadline_us)
+                self.servers.call(fabric, &self.origin, node, out, deadline_us)
             }
         };
         let (waiter, result) = oneshot::channel();
@@ -137,7 +137,7 @@ fn result_of(end: CallEnd) -> CallResult {
     }
 }
 
-/// The simulated network as one client has it.
+/// One client's view of the simulated network.
 #[derive(Clone, Debug)]
 pub struct SimNet {
     shared: Arc<Shared>,
@@ -150,14 +150,14 @@ impl SimNet {
         SimNet { shared, node }
     }
 
-    /// Acts on this client's part of the simulation. `None` once it was killed.
+    /// Runs `act` on this client's state. Returns `None` once the client was killed.
     fn act<R>(&self, act: impl FnOnce(&mut ClientNode, &mut Fabric) -> R) -> Option<R> {
         self.shared.act(|world| world.with_client(self.node, act))
     }
 
-    /// Answers come over a connection in order, but each is taken in by a task of its own, when a busy machine gets
-    /// round to it.
-    async fn get_round_to_it(&self) {
+    /// Sometimes delays a reply. Replies arrive in order, but a separate task handles each, and a busy machine may run
+    /// those tasks late.
+    async fn delay_reply(&self) {
         let late_us = self.shared.act(|world| {
             let late = world.shape.crowded && world.fabric.one_in(8);
             if late { world.fabric.rng.below(4_000) } else { 0 }
@@ -167,21 +167,21 @@ impl SimNet {
         }
     }
 
-    /// Some time, as long as a busy machine's kernel takes.
-    pub(super) async fn rest(&self) {
+    /// Sleeps for a random time, like the kernel of a busy machine.
+    pub(super) async fn busy_delay(&self) {
         let us = self.shared.act(|world| world.fabric.rng.below(3_000));
         self.shared.sleep_us(us).await;
     }
 
-    /// Asks the master, as a tool does.
+    /// Sends a request to the master, as a tool does.
     ///
     /// # Errors
-    /// As the call failed.
-    pub async fn ask<R: Request>(&self, link: LinkId, request: &R) -> Result<R::Reply, NetError> {
-        self.ask_within(link, request, TOOL_DEADLINE).await
+    /// When the call fails.
+    pub async fn request<R: Request>(&self, link: LinkId, request: &R) -> Result<R::Reply, NetError> {
+        self.request_within(link, request, TOOL_DEADLINE).await
     }
 
-    pub(super) async fn ask_within<R: Request>(
+    pub(super) async fn request_within<R: Request>(
         &self,
         link: LinkId,
         request: &R,
@@ -202,7 +202,7 @@ impl Net for SimNet {
         let dialled = self.act(|client, fabric| {
             let (waiter, result) = oneshot::channel();
             let leader = fabric.find_leader();
-            let dial = fabric.dial(client.who.clone(), leader);
+            let dial = fabric.dial(client.origin.clone(), leader);
             client.dials.insert(dial, (waiter, notices));
             result
         });
@@ -210,7 +210,7 @@ impl Net for SimNet {
         let Ok(link) = result.await else { return pending().await };
         let link = link?;
         let is_single = self.shared.act(|world| world.shape.masters == 1);
-        if is_single || self.ask(link, &FindLeader {}).await.is_ok_and(|view| view.serving) {
+        if is_single || self.request(link, &FindLeader {}).await.is_ok_and(|view| view.serving) {
             return Ok(link);
         }
         self.hang_up(link);
@@ -221,7 +221,7 @@ impl Net for SimNet {
         self.act(|client, fabric| {
             let conn = ConnRef(link.0);
             client.links.remove(&conn);
-            fabric.close(client.who.node, conn);
+            fabric.close(client.origin.node, conn);
         });
     }
 
@@ -229,7 +229,7 @@ impl Net for SimNet {
         match self.act(|client, fabric| client.call(fabric, to, out, deadline)) {
             Some(Ok(result)) => match result.await {
                 Ok(result) => {
-                    self.get_round_to_it().await;
+                    self.delay_reply().await;
                     result
                 }
                 Err(_) => pending().await,

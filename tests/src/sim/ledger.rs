@@ -7,7 +7,8 @@ use dfs_master::core::Core;
 use dfs_master::wal::{ConfState, LogEntry};
 use dfs_proto::ids::LogIndex;
 
-/// What the first master to get there applied. A master without other members is exempt, because it may lose its tail.
+/// The entries and members as the first master applied them. A master without other members is exempt, because it may
+/// lose its tail.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     entries: BTreeMap<LogIndex, LogEntry>,
@@ -50,7 +51,7 @@ impl Ledger {
             None if is_group => drop(self.members.insert(applied, members.clone())),
             Some(_) | None => {}
         }
-        if let Some(index) = core.state().trail.differs().filter(|_| is_group) {
+        if let Some(index) = core.state().running_hash.mismatch().filter(|_| is_group) {
             self.broken = Some(("I25", format!("a master's state differs from the leader's since {index}")));
         }
     }

@@ -1,6 +1,5 @@
-//! A chunk server's process: the production core over the production store on a simulated disk. It does
-//! what the binary's driver does; disk operations take effect at times drawn by chance, in any order, as
-//! they do on a disk's threads.
+//! A chunk server's process: the production core and store on a simulated disk. This module replaces the binary's
+//! driver. Disk operations take effect at random times and in any order, as they do on a disk's threads.
 
 mod master_link;
 mod oracle;
@@ -11,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use dfs_chunkserver::core::io::{
     CallToken, DiskDone, DiskFault, DiskIx, DiskOp, DiskSetup, DiskTask, DiskToken, Effect, Identity, Input,
-    PeerAnswer, PeerToken,
+    PeerReply, PeerToken,
 };
 use dfs_chunkserver::core::{Core, ReadTicket};
 use dfs_chunkserver::exec::{self, Context};
@@ -32,20 +31,20 @@ use dfs_proto::security::Trust;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Happening, Links, Node, Who};
+use super::fabric::{CallEnd, CallRef, ConnRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::geometry::Geometry;
 use super::world::DISK_BYTES;
 use master_link::MasterLink;
 use oracle::Oracle;
 
-/// One try of a message to another server.
+/// The deadline of one call to another server.
 const PEER_DEADLINE_US: u64 = 2_000_000;
-/// That of a learner which fetches from members.
+/// The deadline of a call that makes a learner fetch from the members.
 const PULL_DEADLINE_US: u64 = 8_000_000;
 /// The simulated time that a store takes for a second.
 const MAINTENANCE_ROUND_US: u64 = 200_000;
 
-/// What never changes about a server.
+/// A server's fixed settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub num: u16,
@@ -53,7 +52,7 @@ pub struct Setup {
     pub geometry: Geometry,
 }
 
-/// A chunk server across its restarts.
+/// A chunk server's machine, which outlives its processes.
 #[derive(Debug)]
 pub struct Server {
     setup: Setup,
@@ -67,14 +66,14 @@ pub struct Server {
 #[derive(Debug)]
 struct Running {
     node: Node,
-    who: Who,
+    origin: Origin,
     core: Core,
     store: Store<SimDisk>,
     /// Syncs of its disk fail.
     failing: bool,
-    /// Its disk does nothing before this time.
+    /// Its disk hangs until this time.
     hangs_until: u64,
-    told_read_only: bool,
+    reported_read_only: bool,
     context: Context,
     disk_id: DiskId,
     server: ServerId,
@@ -87,17 +86,17 @@ struct Running {
     peer_calls: BTreeMap<CallRef, PeerCall>,
     /// Copies whose sources are being read, with the client that asked.
     copies: BTreeMap<CallRef, (CallToken, CopyRange, Option<PrincipalId>)>,
-    /// Requests that are owed a reply.
+    /// Requests whose replies are pending.
     calls: BTreeMap<CallToken, (ConnRef, Header)>,
     next: u64,
     reads: BTreeMap<CallToken, ReadRequest>,
     todo: BTreeMap<u64, Todo>,
-    /// When the core is woken next.
+    /// The time of the core's next wakeup.
     wake: Option<Micros>,
     oracle: Oracle,
 }
 
-/// What a timer is for.
+/// The action of a timer.
 #[derive(Debug)]
 enum Todo {
     Disk(DiskTask),
@@ -119,10 +118,10 @@ enum PeerCall {
 }
 
 impl Server {
-    /// A server with an empty disk, made and not yet started.
+    /// Creates a server with an empty disk, without starting it.
     ///
     /// # Errors
-    /// When the disk can't be made.
+    /// When the disk cannot be initialized.
     pub fn init(setup: Setup, disk: SimDisk, fabric: &mut Fabric) -> Result<Server, String> {
         let id = ServerId(u128::from(setup.num) + 1);
         let label = Label {
@@ -132,13 +131,13 @@ impl Server {
             server: id,
         };
         Store::init(&disk, &label).map_err(|error| error.to_string())?;
-        // The process that made it is gone, and its lock with it.
+        // End the initializing process, which releases its lock.
         disk.crash_process();
         let os_boot = OsBootId(u128::from(fabric.rng.bits()));
         Ok(Server { setup, node: Node::Server(setup.num), id, disk, os_boot, running: None })
     }
 
-    /// The same server on another disk, which holds what was just made of an equal setup.
+    /// Creates a server on a disk that was just initialized with the same setup.
     #[must_use]
     pub fn with_disk(setup: Setup, disk: SimDisk, fabric: &mut Fabric) -> Server {
         let os_boot = OsBootId(u128::from(fabric.rng.bits()));
@@ -161,7 +160,7 @@ impl Server {
         &self.disk
     }
 
-    /// The store of the running process, for oracles.
+    /// Returns the store of the running process, for oracles.
     #[must_use]
     pub fn store(&self) -> Option<&Store<SimDisk>> {
         self.running.as_ref().map(|running| &running.store)
@@ -172,35 +171,36 @@ impl Server {
         self.running.is_some()
     }
 
-    /// The version at which clients are served of a chunk now, by a lease that is valid; `None` too where the machine
-    /// stood still since that was asked for, which only R4 makes up for.
+    /// Returns the version at which the server serves a chunk under a valid lease. Returns `None` if the machine has
+    /// been stalled since it requested the lease, because only R4 covers that case.
     #[must_use]
     pub fn serves(&self, fabric: &Fabric, chunk: ChunkId) -> Option<ChunkVersion> {
         let running = self.running.as_ref()?;
-        let asked = running.oracle.serves_by(running.now(fabric))?;
-        running.core.serves(chunk).filter(|_| !fabric.stood_still(self.node, asked))
+        let requested = running.oracle.lease_sent_at(running.now(fabric))?;
+        running.core.serves(chunk).filter(|_| !fabric.stalled_since(self.node, requested))
     }
 
-    /// Whether it may serve, by its own clock, which did not stand still.
+    /// Returns whether the server has a valid lease by its own clock, and that clock has not been stalled.
     #[must_use]
     pub fn has_lease(&self, fabric: &Fabric) -> bool {
-        let asked = self.running.as_ref().and_then(|running| running.oracle.serves_by(running.now(fabric)));
-        asked.is_some_and(|asked| !fabric.stood_still(self.node, asked))
+        let requested =
+            self.running.as_ref().and_then(|running| running.oracle.lease_sent_at(running.now(fabric)));
+        requested.is_some_and(|requested| !fabric.stalled_since(self.node, requested))
     }
 
-    /// Its number, while it runs and once a master gave it one.
+    /// Returns the server's number, if it is running and a master has assigned one.
     #[must_use]
     pub fn server_num(&self) -> Option<ServerNum> {
         self.running.as_ref()?.core.server_num()
     }
 
-    /// Its number, and the replicas that it deleted since this was asked last.
+    /// Returns the server's number, and the replicas that it has deleted since the last call.
     pub fn take_trashed(&mut self) -> Option<(ServerNum, Vec<ChunkId>)> {
         let running = self.running.as_mut()?;
         Some((running.core.server_num()?, std::mem::take(&mut running.oracle.trashed)))
     }
 
-    /// Whether its disk failed replicas since this was asked last: with them went what of them was not synced.
+    /// Returns whether the disk has failed replicas or a sync since the last call, which loses unsynced data.
     pub fn lost_replicas(&mut self) -> bool {
         let Some(running) = self.running.as_mut() else { return false };
         let failed = running.store.metrics().failed;
@@ -208,7 +208,7 @@ impl Server {
         std::mem::replace(&mut running.oracle.failed, failed) < failed || sync_failed
     }
 
-    /// From now on every sync of its disk fails, until its next process starts.
+    /// Makes every sync of the disk fail until the next process starts.
     pub fn fail_syncs(&mut self) {
         self.disk.fail(Call::Sync, "");
         if let Some(running) = &mut self.running {
@@ -216,40 +216,40 @@ impl Server {
         }
     }
 
-    /// Its disk does nothing before this time, or until its next process starts.
+    /// Makes the disk hang until `until_us`, or until the next process starts.
     pub fn hang_disk(&mut self, until_us: u64) {
         if let Some(running) = &mut self.running {
             running.hangs_until = until_us;
         }
     }
 
-    /// Whether a fault has filled its disk.
+    /// Returns whether a fault has filled the disk.
     #[must_use]
     pub fn is_filled(&self) -> bool {
         self.disk.reopen().space().is_ok_and(|space| space.total < DISK_BYTES)
     }
 
-    /// Its disk is full no more.
-    pub fn make_room(&self) {
+    /// Restores the disk's full capacity.
+    pub fn restore_capacity(&self) {
         self.disk.set_capacity(DISK_BYTES);
     }
 
-    /// Whether its process, or one before it under the same kernel, saw a sync fail, or may see it.
+    /// Returns whether syncs are set to fail, or one has failed for any process since the machine booted.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.failing || running.store.suspect())
     }
 
-    /// Whether its disk stopped under it, as a fault had it.
+    /// Returns whether an injected crash has stopped the disk under the running process.
     #[must_use]
-    pub fn struck(&self) -> bool {
+    pub fn has_crashed(&self) -> bool {
         self.running.is_some() && self.disk.stopped()
     }
 
     /// Opens the disk and starts the process.
     ///
     /// # Errors
-    /// When the disk is refused.
+    /// When the store rejects the disk.
     pub fn start(&mut self, fabric: &mut Fabric) -> Result<(), String> {
         let clock = match fabric.has_kernel(self.node) {
             true => fabric.clock(self.node),
@@ -271,7 +271,7 @@ impl Server {
         let disks = vec![DiskSetup { id: disk_id, free_bytes: space.free, scrub }];
         let mut core = Core::new(identity, disks, exec::found(&opened, DiskIx(0), self.os_boot));
         core.set_recent_max(self.setup.geometry.recent_replicas);
-        let who = Who {
+        let origin = Origin {
             node: self.node,
             role: Role::ChunkServer,
             name: self.num(),
@@ -280,12 +280,12 @@ impl Server {
         };
         self.running = Some(Box::new(Running {
             node: self.node,
-            who,
+            origin,
             core,
             store,
             failing: false,
             hangs_until: 0,
-            told_read_only: false,
+            reported_read_only: false,
             context: Context { os_boot: self.os_boot, now_s: fabric.now_us() / 1_000_000 },
             disk_id,
             server: self.id,
@@ -304,7 +304,7 @@ impl Server {
             oracle: Oracle::default(),
         }));
         if let Some(running) = &mut self.running {
-            running.look_at_disk(fabric);
+            running.check_disk(fabric);
             running.measure(fabric);
             running.maintain(fabric);
             running.dial_master(fabric);
@@ -316,7 +316,7 @@ impl Server {
         format!("server-{}", self.setup.num)
     }
 
-    /// kill -9, or the power fails.
+    /// Kills the process, or cuts its power.
     pub fn stop(&mut self, fabric: &mut Fabric, power: bool) {
         fabric.stop(self.node, !power);
         self.running = None;
@@ -328,24 +328,24 @@ impl Server {
         }
     }
 
-    /// Something happened to the process.
-    pub fn happening(&mut self, fabric: &mut Fabric, what: Happening) {
+    /// Handles an event.
+    pub fn handle_event(&mut self, fabric: &mut Fabric, what: NodeEvent) {
         let Some(running) = &mut self.running else { return };
         match what {
-            Happening::Opened { conn, .. } => fabric.welcome(self.node, conn),
-            Happening::Dialled { dial, conn, refused } => {
+            NodeEvent::Opened { conn, .. } => fabric.welcome(self.node, conn),
+            NodeEvent::Dialled { dial, conn, refused } => {
                 if !running.master_dialled(fabric, dial, conn) {
                     running.peers.dialled(fabric, self.node, dial, conn, refused);
                 }
             }
-            Happening::Frame { conn, frame } => running.request(fabric, conn, frame),
-            Happening::Answered { call, end } => running.answered(fabric, call, end),
-            Happening::Closed { conn } => {
+            NodeEvent::Frame { conn, frame } => running.request(fabric, conn, frame),
+            NodeEvent::CallEnded { call, end } => running.on_call_end(fabric, call, end),
+            NodeEvent::Closed { conn } => {
                 running.peers.closed(conn);
                 running.master_closed(fabric, conn);
                 running.calls.retain(|_, (of, _)| *of != conn);
             }
-            Happening::Timer(number) => {
+            NodeEvent::Timer(number) => {
                 if let Some(todo) = running.todo.remove(&number) {
                     running.due(fabric, todo);
                 }
@@ -383,8 +383,8 @@ impl Running {
         }
     }
 
-    fn look_at_disk(&mut self, fabric: &mut Fabric) {
-        if self.store.suspect() && !std::mem::replace(&mut self.told_read_only, true) {
+    fn check_disk(&mut self, fabric: &mut Fabric) {
+        if self.store.suspect() && !std::mem::replace(&mut self.reported_read_only, true) {
             self.step(fabric, Input::DiskReadOnly { disk: DiskIx(0) });
         }
     }
@@ -406,7 +406,7 @@ impl Running {
         if !suspects.is_empty() {
             self.step(fabric, Input::Suspects(suspects));
         }
-        self.look_at_disk(fabric);
+        self.check_disk(fabric);
         let delay = fabric.between(1_000, if has_more { 20_000 } else { 2 * MAINTENANCE_ROUND_US });
         self.later(fabric, delay, Todo::Maintain);
     }
@@ -415,7 +415,7 @@ impl Running {
         if matches!(todo, Todo::Disk(_) | Todo::Read(..) | Todo::Maintain)
             && fabric.now_us() < self.hangs_until
         {
-            // Short steps: it may end before its time.
+            // Poll in short steps, because healing may end the hang early.
             let delay = fabric.between(1_000, 100_000);
             return self.later(fabric, delay, todo);
         }
@@ -432,7 +432,7 @@ impl Running {
                 self.later(fabric, delay, Todo::DiskDone(task.token, done));
             }
             Todo::DiskDone(token, done) => {
-                self.look_at_disk(fabric);
+                self.check_disk(fabric);
                 self.step(fabric, Input::Disk { token, done });
             }
             Todo::Read(call, ticket) => self.read_disk(fabric, call, ticket),
@@ -462,19 +462,19 @@ impl Running {
                 self.call_peer(fabric, to, out.with_payload(payload), PeerCall::Forward(token), limit);
             }
             Effect::ForwardSync { to, token, chunks, digest } => {
-                // Whether the digest is wanted, and the digest, travel in the words of this driver.
+                // This driver carries the digest, and the request for it, in the frame's words.
                 let words = Words { word2: u32::from(digest), ..Words::default() };
                 let out = encoded(&ForwardSync { chunks }).with_words(words);
                 self.call_peer(fabric, to, out, PeerCall::Sync(token), PEER_DEADLINE_US);
             }
             Effect::Committed { to, chunks } => {
                 if let Some(node) = fabric.server_of(to.server) {
-                    self.peers.notify(fabric, &self.who, node, encoded(&Committed { chunks }));
+                    self.peers.notify(fabric, &self.origin, node, encoded(&Committed { chunks }));
                 }
             }
-            Effect::AskMend { to, ask } => {
+            Effect::RequestRepair { to, request: ask } => {
                 if let Some(node) = fabric.server_of(to.server) {
-                    self.peers.notify(fabric, &self.who, node, encoded(&ask));
+                    self.peers.notify(fabric, &self.origin, node, encoded(&ask));
                 }
             }
             Effect::Reply { call, reply } => self.reply(fabric, call, reply),
@@ -483,7 +483,7 @@ impl Running {
                     self.begin_read(fabric, call, request);
                 }
             }
-            Effect::Trouble(report) => self.tell_master(fabric, encoded(&report)),
+            Effect::Trouble(report) => self.report_to_master(fabric, encoded(&report)),
             Effect::LearnerReady(ready) => self.learner_ready(fabric, ready),
             Effect::Reregister => self.register(fabric),
         }
@@ -494,68 +494,68 @@ impl Running {
             let token = match what {
                 PeerCall::Forward(token) | PeerCall::Sync(token) => token,
             };
-            self.step(fabric, Input::Peer { token, answer: PeerAnswer::Silent });
+            self.step(fabric, Input::Peer { token, reply: PeerReply::Unresponsive });
             return;
         };
-        let call = self.peers.call(fabric, &self.who, node, out, limit_us);
+        let call = self.peers.call(fabric, &self.origin, node, out, limit_us);
         self.peer_calls.insert(call, what);
     }
 
-    fn answered(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
-        if let Some((asked, copy, holder)) = self.copies.remove(&call) {
-            return self.source_answered(fabric, asked, (&copy, holder), end);
+    fn on_call_end(&mut self, fabric: &mut Fabric, call: CallRef, end: CallEnd) {
+        if let Some((token, copy, holder)) = self.copies.remove(&call) {
+            return self.on_source_reply(fabric, token, (&copy, holder), end);
         }
         let Some(what) = self.peer_calls.remove(&call) else {
-            self.master_answered(fabric, call, end);
+            self.on_master_reply(fabric, call, end);
             return;
         };
         let (token, answer) = match (what, end) {
             (PeerCall::Forward(token), CallEnd::Reply(frame)) => (
                 token,
                 match frame.header.status {
-                    Status::Ok if !frame.meta.is_empty() => stock_of(&frame),
-                    Status::Ok if !frame.payload.is_empty() => PeerAnswer::Compared(frame.payload),
-                    Status::Ok => PeerAnswer::Ok,
-                    status => PeerAnswer::Refused(status),
+                    Status::Ok if !frame.meta.is_empty() => repair_data_of(&frame),
+                    Status::Ok if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
+                    Status::Ok => PeerReply::Ok,
+                    status => PeerReply::Refused(status),
                 },
             ),
             (PeerCall::Sync(token), CallEnd::Reply(frame)) => (token, synced(&frame)),
             (PeerCall::Forward(token) | PeerCall::Sync(token), CallEnd::Unreachable { dead: true }) => {
-                (token, PeerAnswer::Dead)
+                (token, PeerReply::Dead)
             }
             (
                 PeerCall::Forward(token) | PeerCall::Sync(token),
                 CallEnd::Deadline | CallEnd::Closed | CallEnd::Unreachable { dead: false },
-            ) => (token, PeerAnswer::Silent),
+            ) => (token, PeerReply::Unresponsive),
         };
-        self.step(fabric, Input::Peer { token, answer });
+        self.step(fabric, Input::Peer { token, reply: answer });
     }
 }
 
-/// A member's blocks, if what came is whole.
-fn stock_of(frame: &dfs_proto::frame::Frame) -> PeerAnswer {
+/// Decodes a member's repair data. A malformed reply counts as a refusal.
+fn repair_data_of(frame: &dfs_proto::frame::Frame) -> PeerReply {
     match entries_from_bytes(&frame.meta, frame.payload.len()) {
-        Some(entries) => PeerAnswer::Stock { entries, data: frame.payload.clone() },
-        None => PeerAnswer::Refused(Status::Malformed),
+        Some(entries) => PeerReply::RepairData { entries, data: frame.payload.clone() },
+        None => PeerReply::Refused(Status::Malformed),
     }
 }
 
-fn synced(frame: &dfs_proto::frame::Frame) -> PeerAnswer {
+fn synced(frame: &dfs_proto::frame::Frame) -> PeerReply {
     if frame.header.status != Status::Ok {
-        return PeerAnswer::Refused(frame.header.status);
+        return PeerReply::Refused(frame.header.status);
     }
-    let Ok(Synced { results }) = frame.decode() else { return PeerAnswer::Refused(Status::Malformed) };
+    let Ok(Synced { results }) = frame.decode() else { return PeerReply::Refused(Status::Malformed) };
     let words = frame.header.words;
     let digest = (words.word2 == 1).then(|| u128::from(words.word0) << 64 | u128::from(words.word1));
-    PeerAnswer::Synced { results, digest }
+    PeerReply::Synced { results, digest }
 }
 
-/// A message as it travels. Messages of this process always encode.
+/// Encodes a request. This process's own messages always encode.
 fn encoded<R: Request>(request: &R) -> Outgoing {
     Outgoing::request(request).expect("a message of our own encodes")
 }
 
-/// How long a disk takes: mostly its cache, now and then the platter, seldom a stall.
+/// Draws a disk latency: usually a cache hit, sometimes a seek, and rarely a stall.
 fn disk_delay_us(fabric: &mut Fabric) -> u64 {
     match fabric.rng.below(400) {
         0 => fabric.between(20_000, 400_000),

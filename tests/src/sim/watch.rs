@@ -1,4 +1,5 @@
-//! What must hold at every moment, judged with the whole cluster in view: I7, I8, I17, and what a node was seen to break.
+//! Checks invariants across the whole cluster after every event: I7, I8, I17, and those that the nodes' own oracles
+//! report.
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
 
@@ -7,14 +8,14 @@ use super::server::Server;
 use super::world::World;
 
 impl World {
-    /// Something happened at `node`.
+    /// Checks the invariants after an event at `node`.
     pub(super) fn watch(&mut self, node: Node) {
         let broken = match node {
             Node::Master(_) => {
-                self.follow_copies();
-                self.note_who_is_alone();
-                let broken = self.watch_group(node).or_else(|| self.outlived());
-                broken.or_else(|| self.taken_for_gone(node)).or_else(|| self.check_state())
+                self.track_backfills();
+                self.record_sole_members();
+                let broken = self.watch_group(node).or_else(|| self.unfenced_server());
+                broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
             }
             Node::Server(num) => {
                 if self.servers[usize::from(num)].lost_replicas() {
@@ -29,20 +30,24 @@ impl World {
         }
     }
 
-    /// Tells the history of servers that are all of a config, if the log has moved: what they forget, nobody knows.
-    fn note_who_is_alone(&mut self) {
+    /// Records the servers that are the only member of a config, if the log has advanced. No other server has their
+    /// record of completed writes.
+    fn record_sole_members(&mut self) {
         let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
-        for (_, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.members.len() == 1) {
-            let only = self.servers.iter().find(|server| server.server_num() == meta.members.primary());
+        for (_, meta) in
+            state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.layout.replicas().len() == 1)
+        {
+            let only =
+                self.servers.iter().find(|server| server.server_num() == meta.layout.replicas().primary());
             if let Some(Node::Server(num)) = only.map(Server::node) {
                 self.history.server_is_alone(num);
             }
         }
     }
 
-    /// A server that may serve a chunk under an older version than the one that the log has made active, or is no member
-    /// of: it was left out, or left behind, before it was fenced.
-    fn outlived(&mut self) -> Option<(&'static str, String)> {
+    /// Finds a server that may serve a chunk at a version older than the log's active one, or without being a member.
+    /// Such a server was excluded or superseded before it was fenced.
+    fn unfenced_server(&mut self) -> Option<(&'static str, String)> {
         let state = self.masters.state()?;
         if state.applied == self.watched {
             return None;
@@ -51,7 +56,7 @@ impl World {
         for (chunk, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.is_active()) {
             for server in &self.servers {
                 let serves = server.serves(&self.fabric, chunk);
-                let member = server.server_num().is_some_and(|num| meta.members.contains(num));
+                let member = server.server_num().is_some_and(|num| meta.layout.replicas().contains(num));
                 let wrong =
                     |version: &ChunkVersion| *version < meta.version || (*version == meta.version && !member);
                 if let Some(version) = serves.filter(wrong) {
@@ -66,8 +71,8 @@ impl World {
         None
     }
 
-    /// A server whose lease the master takes for over, and that has one.
-    fn taken_for_gone(&self, master: Node) -> Option<(&'static str, String)> {
+    /// Finds a server that has a valid lease which the master considers expired.
+    fn lease_wrongly_expired(&self, master: Node) -> Option<(&'static str, String)> {
         let core = self.masters.get(master)?.core()?;
         core.serves_at(self.fabric.clock_of(master))?;
         let wrong = |server: &&Server| {
@@ -77,13 +82,12 @@ impl World {
         Some(("I8", format!("{:?} has a lease that the master takes for over", server.node())))
     }
 
-    /// A replica that went away although its chunk is in the log and counts on it, or although no tombstone says that
-    /// its chunk is gone.
+    /// Finds a deleted replica that was still a member of its chunk, or whose chunk is unknown and has no tombstone.
     fn wrongly_deleted(&mut self, at: usize) -> Option<(&'static str, String)> {
         let (server, trashed) = self.servers[at].take_trashed()?;
         let state = self.masters.state()?;
         let wrong = |chunk: &ChunkId| match state.chunks.get(*chunk) {
-            Some(meta) => meta.members.contains(server),
+            Some(meta) => meta.layout.replicas().contains(server),
             // A clock that jumps ahead can expire the tombstone while its deletion is in flight.
             None => state.tombstones.get(*chunk).is_none() && !self.shape.wrong_clocks,
         };

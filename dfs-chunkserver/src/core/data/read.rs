@@ -15,16 +15,16 @@ use crate::core::io::{CallToken, DiskFault, DiskIx, Effect};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::map::ReplicaRef;
 use crate::core::replica::primary_state::PARKED_MAX;
-use crate::core::replica::{Replica, check_standing};
+use crate::core::replica::{Replica, check_serving};
 
-/// How a read goes on.
+/// The result of [`Core::begin_read`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReadStart {
     /// Read the ticket's range from its disk, then call [`Core::end_read`].
     Go(ReadTicket),
-    /// The chunk has no file here: answer zero blocks, with this stamp.
+    /// The replica has no file: reply with zero blocks and this stamp.
     Nothing(Stamp),
-    /// A write holds the range: `Core::park_read`, and try again when told.
+    /// A write locks the range: call `Core::park_read`, and retry on `Effect::RetryRead`.
     Wait,
     Refused(Status),
 }
@@ -43,13 +43,13 @@ pub struct ReadTicket {
     pending: bool,
 }
 
-/// What becomes of a read's data.
+/// The result of [`Core::end_read`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadEnd {
-    /// Send it, with this stamp.
+    /// Send the data with this stamp.
     Send(Stamp),
-    /// A write overtook it: throw it away and begin again.
-    Again,
+    /// A write overtook the read: discard the data and start again.
+    Retry,
     Refused(Status),
 }
 
@@ -92,17 +92,17 @@ impl Core {
         let blocks = Blocks::of(&[request.range]);
         let mut pending = false;
         if replica.is_primary(me.server) {
-            if replica.lead.as_ref().is_some_and(|lead| lead.is_written(&blocks)) {
+            if replica.primary.as_ref().is_some_and(|primary| primary.is_written(&blocks)) {
                 return Ok(ReadStart::Wait);
             }
         } else if replica.is_pending(&blocks) && !planted!(ShowPending) {
-            // The reader's word is for what this member has acknowledged.
+            // The reader's `at_rest` claim covers only writes that this member has acknowledged.
             if !request.at_rest || !replica.applying.is_empty() {
                 return Err(Status::Redirect);
             }
             pending = true;
         }
-        let start = if replica.made {
+        let start = if replica.has_file {
             ReadStart::Go(ReadTicket {
                 disk: replica.disk,
                 chunk: cap.chunk,
@@ -110,13 +110,13 @@ impl Core {
                 version: replica.version,
                 blocks,
                 begun: replica.begun.count(),
-                readers: self.data.streams.note(now, cap.chunk, cap.session, request.range.len),
+                readers: self.data.streams.record(now, cap.chunk, cap.session, request.range.len),
                 pending,
             })
         } else {
             ReadStart::Nothing(Stamp { pending, ..stamp })
         };
-        self.heat.note(now, cap.chunk, Access::Read, request.range.len);
+        self.heat.record(now, cap.chunk, Access::Read, request.range.len);
         Ok(start)
     }
 
@@ -128,34 +128,36 @@ impl Core {
 
     fn readable(&self, cap: &Capability) -> Result<ReplicaRef<'_>, Status> {
         let replica = self.replicas.get(&cap.chunk).ok_or_else(|| self.why_missing(cap))?;
-        check_standing(&replica, cap.version)?;
-        // The reader has the size of before a truncation, behind which somebody may be writing. The epochs of another file
-        // that has the chunk say nothing, and nobody writes it then.
+        check_serving(&replica, cap.version)?;
+        // The reader has the size from before a truncation, and a writer may be writing beyond the new end. The epochs
+        // of another file that shares the chunk are not comparable, and a shared chunk is never written.
         let of_file = (cap.ino, cap.index) == (replica.ino, replica.index);
         if of_file && cap.size_epoch < replica.size_epoch { Err(Status::OldEpoch) } else { Ok(replica) }
     }
 
-    /// Whether it may be told which blocks of a replica hold data, and on which disk that is; `None` while the replica has no
-    /// file. To be asked before the disk is, and again after. What was acknowledged is on every member, and what is under way
-    /// may show or not: nobody waits.
+    /// Checks a DATA_MAP request. Returns the stamp and the replica's disk, or `None` while the replica has no file.
+    ///
+    /// Call it both before and after the disk access. It never waits: acknowledged writes are on every member, and
+    /// writes in flight may or may not show.
     ///
     /// # Errors
-    /// As of a read.
-    pub fn may_tell_data(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
+    /// The same as for a read.
+    pub fn check_data_map(&self, now: Micros, cap: &Capability) -> Result<(Stamp, Option<DiskIx>), Status> {
         let stamp = self.may_read(now, cap)?;
         let replica = self.readable(cap)?;
-        Ok((stamp, replica.made.then_some(replica.disk)))
+        Ok((stamp, replica.has_file.then_some(replica.disk)))
     }
 
-    /// Keeps a read that was told to wait until the writes before it are done. False when too many wait.
+    /// Parks a read until the writes before it have finished. Returns false if too many are parked.
     pub fn park_read(&mut self, call: CallToken, request: &ReadRequest) -> bool {
-        let lead = self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.lead.as_mut());
-        let Some(lead) = lead.filter(|lead| lead.parked.len() < PARKED_MAX) else { return false };
-        lead.parked.push((call, Blocks::of(&[request.range])));
+        let primary =
+            self.replicas.get_mut(&request.capability.chunk).and_then(|replica| replica.primary.as_mut());
+        let Some(primary) = primary.filter(|primary| primary.parked.len() < PARKED_MAX) else { return false };
+        primary.parked.push((call, Blocks::of(&[request.range])));
         true
     }
 
-    /// Checks a read after the disk was read and just before the answer goes out.
+    /// Checks a read after the disk access, just before the reply is sent.
     pub fn end_read(
         &mut self,
         now: Micros,
@@ -168,11 +170,11 @@ impl Core {
         let Some(replica) = self.replicas.get(&ticket.chunk) else {
             return ReadEnd::Refused(Status::NoChunk);
         };
-        if let Err(status) = check_standing(&replica, ticket.version) {
+        if let Err(status) = check_serving(&replica, ticket.version) {
             return ReadEnd::Refused(status);
         }
         if replica.begun.since(ticket.begun, &ticket.blocks) && !planted!(OvertakenRead) {
-            return ReadEnd::Again;
+            return ReadEnd::Retry;
         }
         match read {
             Ok(()) => ReadEnd::Send(Stamp { pending: ticket.pending, ..stamp }),
@@ -183,26 +185,29 @@ impl Core {
         }
     }
 
-    /// What a capability for a replica that is not here is told. That there is none, which a reader may take for zeros, is
-    /// said only where there never was one: not to a capability that was given before this server registered, since what was
-    /// here then may have gone with the power, and not where others may have gone on without us.
+    /// Returns the status for a capability whose replica is not here.
+    ///
+    /// A reader may treat `NoChunk` as zeros, so it is returned only if there never was a replica. That is not certain
+    /// if:
+    /// - the capability predates this server's registration, because a power cut may have lost the replica;
+    /// - the replica set may have excluded this server.
     pub(super) fn why_missing(&self, cap: &Capability) -> Status {
         let left = self.replicas.removed().contains(cap.chunk)
             || self.replicas.is_fenced_out(cap.chunk, cap.version);
         if left && !planted!(GoneIsEmpty) {
             return Status::WrongChunkVersion;
         }
-        if self.node.lease().was_given_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
+        if self.node.lease().was_issued_since(cap.given()) { Status::NoChunk } else { Status::BadCapability }
     }
 }
 
-/// Reads that waited for writes that are done now.
+/// Resumes the parked reads whose writes have finished.
 pub(crate) fn wake_reads(replica: &mut Replica, out: &mut Vec<Effect>) {
-    let Some(lead) = replica.lead.as_mut() else { return };
-    let parked = std::mem::take(&mut lead.parked);
+    let Some(primary) = replica.primary.as_mut() else { return };
+    let parked = std::mem::take(&mut primary.parked);
     for (call, blocks) in parked {
-        if lead.is_written(&blocks) {
-            lead.parked.push((call, blocks));
+        if primary.is_written(&blocks) {
+            primary.parked.push((call, blocks));
         } else {
             out.push(Effect::RetryRead { call });
         }

@@ -9,13 +9,13 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::io::{CallToken, Effect, Reply, answer, refuse};
+use crate::core::io::{CallToken, Effect, Reply, refuse, send_reply};
 use crate::core::work::timers::Timer;
 
-/// How long an ended session is remembered, and a replica that was removed: longer than the longest lease that a
-/// session can have (the master's `--session-lease-ms`), after which no capability of before is valid anyway.
-const CAPABILITIES_OVER_US: u64 = 120_000_000;
-/// The durable index moves with every heartbeat; the disks hear of it this often.
+/// How long ended sessions and removed replicas are remembered. It exceeds the longest session lease (the master's
+/// `--session-lease-ms`), after which all earlier capabilities have expired.
+const CAPABILITIES_EXPIRED_US: u64 = 120_000_000;
+/// Interval at which the durable index is persisted. It changes with every heartbeat.
 const HIGH_WATER_MS: u64 = 10_000;
 
 impl Core {
@@ -28,8 +28,8 @@ impl Core {
         if !(body.continued && planted!(ContinueSkipsEvent)) {
             self.replicas.require_confirmation();
         }
-        self.keep_high_water(out);
-        self.forget_what_is_over(now);
+        self.persist_high_water(out);
+        self.evict_expired(now);
         self.start_scrubs(now);
     }
 
@@ -45,17 +45,16 @@ impl Core {
         for (number, event) in &body.events {
             self.take_event(now, *number, event, out);
         }
-        // A full batch may leave some for the next reply, and the lease must not be used before all are
-        // applied.
+        // A full batch may leave events for the next reply. The lease must not be used before all are applied.
         if body.events.len() < COMMAND_BATCH {
             self.node.renew_lease(body);
         }
-        self.faults.heartbeat_answered(body.t_send);
+        self.faults.heartbeat_replied(body.t_send);
         if self.node.raise_durable_index(body.durable) {
             self.timers.add(now.plus_ms(HIGH_WATER_MS), Timer::HighWater);
         }
         self.replicas.pack_idle();
-        self.forget_what_is_over(now);
+        self.evict_expired(now);
     }
 
     /// Applies pushed events. Those after a gap are left to the next heartbeat reply, which carries them all.
@@ -72,7 +71,7 @@ impl Core {
             }
             self.take_event(now, *number, event, out);
         }
-        answer(call, Reply::Applied { applied: self.applied_events() }, out);
+        send_reply(call, Reply::Applied { applied: self.applied_events() }, out);
     }
 
     fn take_event(&mut self, now: Micros, number: u64, event: &ServerEvent, out: &mut Vec<Effect>) {
@@ -98,8 +97,8 @@ impl Core {
         self.replicas.end_session(session);
     }
 
-    fn forget_what_is_over(&mut self, now: Micros) {
-        let is_recent = |at: Micros| now.0.saturating_sub(at.0) < CAPABILITIES_OVER_US;
+    fn evict_expired(&mut self, now: Micros) {
+        let is_recent = |at: Micros| now.0.saturating_sub(at.0) < CAPABILITIES_EXPIRED_US;
         self.node.expire_sessions(is_recent);
         self.replicas.expire_removed(is_recent);
     }

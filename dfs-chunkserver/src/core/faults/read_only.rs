@@ -13,42 +13,46 @@ use crate::core::Core;
 use crate::core::io::{CallToken, DiskIx, Effect, refuse};
 use crate::core::work::timers::Timer;
 
-/// A writer that waits tries again many times a second; the master needs to hear it once, and again if it
-/// forgot.
-const TELL_EVERY_MS: u64 = 1_000;
-/// Replicas that nobody writes to, told at once and looked at for it, and how long it takes until the first is told again:
-/// what it is told is gone with its process, and nobody answers.
+/// Interval between reports of a chunk. A waiting writer retries many times a second, but the master needs only one
+/// report, and a repeat in case it lost that.
+const REPORT_EVERY_MS: u64 = 1_000;
+/// For idle replicas on read-only disks: how many one step reports, how many it scans, and the pause between passes.
+/// Passes repeat because the master neither persists nor acknowledges the reports.
 const STRANDED_BATCH: usize = 512;
-const STRANDED_LOOK: usize = 8_192;
-const STRANDED_AGAIN_MS: u64 = 30_000;
+const STRANDED_SCAN: usize = 8_192;
+const STRANDED_REPEAT_MS: u64 = 30_000;
 
 impl Core {
-    /// A sync of the disk failed. It gets no new replicas.
+    /// Handles a disk whose sync failed. It gets no new replicas.
     pub(crate) fn disk_is_read_only(&mut self, now: Micros, disk: DiskIx) {
         if self.disks.mark_read_only(disk) {
-            self.timers.add(now.plus_ms(TELL_EVERY_MS), Timer::Stranded);
+            self.timers.add(now.plus_ms(REPORT_EVERY_MS), Timer::Stranded);
         }
     }
 
-    /// Names the next replicas on such disks, so that they come to be elsewhere. When no disk takes writes the master knows by
-    /// that alone, and counts these twice at worst.
-    pub(crate) fn tell_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
-        let looked: Vec<(ChunkId, DiskIx)> = self
+    /// Reports the next batch of replicas on read-only disks, so that the master re-replicates them. If no disk is
+    /// writable, the master already knows, and at worst counts these twice.
+    pub(crate) fn report_stranded(&mut self, now: Micros, out: &mut Vec<Effect>) {
+        let scanned: Vec<(ChunkId, DiskIx)> = self
             .replicas
             .ascending(self.faults.stranded_cursor)
-            .take(STRANDED_LOOK)
+            .take(STRANDED_SCAN)
             .map(|replica| (replica.chunk, replica.disk))
             .collect();
-        let told = looked.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
-        let told: Vec<ChunkId> = told.take(STRANDED_BATCH).collect();
-        let last =
-            if told.len() == STRANDED_BATCH { told.last() } else { looked.last().map(|(chunk, _)| chunk) };
-        // A pass may end within a batch: then the next begins with nothing left to look at.
+        let stranded =
+            scanned.iter().filter(|(_, disk)| self.disks.has_failed(*disk)).map(|(chunk, _)| *chunk);
+        let stranded: Vec<ChunkId> = stranded.take(STRANDED_BATCH).collect();
+        let last = if stranded.len() == STRANDED_BATCH {
+            stranded.last()
+        } else {
+            scanned.last().map(|(chunk, _)| chunk)
+        };
+        // If a full batch ends at the last replica, the next step scans nothing and ends the pass.
         let (next, wait) = match last {
-            Some(last) if looked.len() == STRANDED_LOOK || told.len() == STRANDED_BATCH => {
-                (ChunkId(last.0.saturating_add(1)), TELL_EVERY_MS)
+            Some(last) if scanned.len() == STRANDED_SCAN || stranded.len() == STRANDED_BATCH => {
+                (ChunkId(last.0.saturating_add(1)), REPORT_EVERY_MS)
             }
-            Some(_) | None => (ChunkId(0), STRANDED_AGAIN_MS),
+            Some(_) | None => (ChunkId(0), STRANDED_REPEAT_MS),
         };
         self.faults.stranded_cursor = next;
         self.timers.add(now.plus_ms(wait), Timer::Stranded);
@@ -59,8 +63,8 @@ impl Core {
             chunk: Some(chunk),
             what: Suspicion::Stranded,
         };
-        if !told.is_empty() {
-            let reports = told.into_iter().map(report).collect();
+        if !stranded.is_empty() {
+            let reports = stranded.into_iter().map(report).collect();
             out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
         }
     }
@@ -71,13 +75,15 @@ impl Core {
         self.replicas.get(&chunk).is_some_and(|replica| self.disks.is_read_only(replica.disk))
     }
 
+    /// Checks that the replica's disk is writable.
+    ///
     /// # Errors
-    /// `DiskFailed` when the replica's disk takes no writes.
+    /// `DiskFailed` if the disk is read-only.
     pub(crate) fn check_writable(&self, chunk: ChunkId) -> Result<(), Status> {
         if self.is_read_only(chunk) { Err(Status::DiskFailed) } else { Ok(()) }
     }
 
-    /// Refuses a write of the chunk. If that is for its disk, the master is told.
+    /// Refuses a write. If the cause is a read-only disk, also reports that to the master.
     pub(crate) fn refuse_write(
         &mut self,
         now: Micros,
@@ -87,14 +93,14 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         if status == Status::DiskFailed {
-            self.tell_read_only(now, chunk, out);
+            self.report_read_only(now, chunk, out);
         }
         refuse(call, status, out);
     }
 
-    fn tell_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
+    fn report_read_only(&mut self, now: Micros, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(me) = self.node.me() else { return };
-        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < TELL_EVERY_MS) {
+        if self.faults.reported_read_only.get(&chunk).is_some_and(|at| now.ms_since(*at) < REPORT_EVERY_MS) {
             return;
         }
         self.faults.reported_read_only.insert(chunk, now);

@@ -14,14 +14,15 @@ use dfs_proto::units::Micros;
 
 use crate::core::Core;
 use crate::core::io::{
-    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, answer, refuse,
+    CallToken, DiskDone, DiskFault, DiskIx, DiskOp, Effect, FenceItem, FencedReplica, Reply, refuse,
+    send_reply,
 };
-use crate::core::replica::{Origin, Replica, Standing};
+use crate::core::replica::{MemberState, Origin, Replica};
 use crate::core::work::DiskWork;
 use crate::core::work::jobs::JobId;
 use crate::core::work::timers::Timer;
 
-/// A FENCE is answered with what is known by then; the master waits ten seconds.
+/// The time after which a FENCE is answered with the results so far. The master waits ten seconds.
 const FENCE_LIMIT_MS: u64 = 8_000;
 
 #[derive(Debug)]
@@ -40,13 +41,13 @@ struct FencePart {
 
 #[derive(Clone, Debug)]
 enum FenceState {
-    /// Until the disk is done with what it had of the chunk.
+    /// Waits for the chunk's disk operations to finish.
     Draining,
-    /// The disk has the fence.
+    /// The disk is writing the fence.
     Fencing,
-    /// Until the replica's blocks were compared with their checksums.
+    /// Waits until the replica's blocks are verified against their checksums.
     Verifying,
-    Answered(FenceAnswer),
+    Done(FenceAnswer),
 }
 
 /// One disk's fenced replicas whose blocks must be verified against their checksums.
@@ -64,21 +65,21 @@ impl Core {
         if self.node.is_stopped() {
             return refuse(call, Status::NotServing, out);
         }
-        self.keep_high_water(out);
+        self.persist_high_water(out);
         let mut parts = Vec::with_capacity(body.chunks.len());
-        for asked in &body.chunks {
-            let state = self.fence_chunk(asked.chunk, asked.version, out);
-            parts.push(FencePart { chunk: asked.chunk, version: asked.version, state });
+        for request in &body.chunks {
+            let state = self.fence_chunk(request.chunk, request.version, out);
+            parts.push(FencePart { chunk: request.chunk, version: request.version, state });
         }
         let job = self.membership.fence_jobs.add(FenceJob { call, chunks: parts });
-        self.timers.add(now.plus_ms(FENCE_LIMIT_MS), Timer::FenceOver { job });
+        self.timers.add(now.plus_ms(FENCE_LIMIT_MS), Timer::FenceDeadline { job });
         self.start_fencing(job, out);
-        self.settle_fence(job, out);
+        self.complete_fence(job, out);
     }
 
-    /// Refuses everything of the chunk below `version` from now on.
+    /// Refuses all further requests for the chunk below `version`.
     fn fence_chunk(&mut self, chunk: ChunkId, version: ChunkVersion, out: &mut Vec<Effect>) -> FenceState {
-        let refused = |status| FenceState::Answered(FenceAnswer::Refused(status));
+        let refused = |status| FenceState::Done(FenceAnswer::Refused(status));
         if self.replicas.is_fenced_out(chunk, version) {
             return refused(Status::WrongChunkVersion);
         }
@@ -87,47 +88,48 @@ impl Core {
             return if self.is_incomplete() {
                 refused(Status::NoChunk)
             } else {
-                FenceState::Answered(FenceAnswer::Missing)
+                FenceState::Done(FenceAnswer::Missing)
             };
         };
-        let serves = matches!(replica.standing, Standing::Active | Standing::Unsure | Standing::Learner);
+        let serves =
+            matches!(replica.state, MemberState::Active | MemberState::Reconfirming | MemberState::Learner);
         if replica.version > version || (replica.version == version && serves && !planted!(SameVersion)) {
             return refused(Status::WrongChunkVersion);
         }
         self.replicas.raise_fence(chunk, version);
         let Some(replica) =
-            self.replicas.get_mut(&chunk).filter(|replica| replica.standing != Standing::Failed)
+            self.replicas.get_mut(&chunk).filter(|replica| replica.state != MemberState::Failed)
         else {
             return refused(Status::DiskFailed);
         };
-        // Only members are fenced. One that was being filled is a member once it was full and the log said so:
-        // it has all that was acknowledged, though it was not told yet.
-        replica.standing = Standing::Fenced;
+        // Only members are fenced. A learner is a member once its backfill has completed and the master has logged
+        // that. It then has all acknowledged writes, even if it has not been notified yet.
+        replica.state = MemberState::Fenced;
         self.replicas.step_down(chunk, Status::Recovering, out);
         FenceState::Draining
     }
 
-    /// Gives the disks what has drained.
+    /// Submits the fences of the drained replicas to their disks.
     fn start_fencing(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let mut items: BTreeMap<DiskIx, Vec<FenceItem>> = BTreeMap::new();
         let Some(fence) = self.membership.fence_jobs.get_mut(job) else { return };
         for part in fence.chunks.iter_mut().filter(|part| matches!(part.state, FenceState::Draining)) {
             let is_current = self.replicas.fence(part.chunk) == Some(part.version);
             match self.replicas.get_mut(&part.chunk) {
-                None => part.state = FenceState::Answered(FenceAnswer::Missing),
-                Some(replica) if replica.standing == Standing::Failed => {
-                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::DiskFailed));
+                None => part.state = FenceState::Done(FenceAnswer::Missing),
+                Some(replica) if replica.state == MemberState::Failed => {
+                    part.state = FenceState::Done(FenceAnswer::Refused(Status::DiskFailed));
                 }
-                // The chunk went on while this waited, and the store would refuse a version that is behind. A master
-                // that still cares asks again.
-                Some(replica) if replica.standing != Standing::Fenced || !is_current => {
-                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::NotServing));
+                // The chunk has moved on during the wait, and the store would refuse an outdated version. The master
+                // retries if it still needs the fence.
+                Some(replica) if replica.state != MemberState::Fenced || !is_current => {
+                    part.state = FenceState::Done(FenceAnswer::Refused(Status::NotServing));
                 }
                 Some(replica) if replica.disk_ops > 0 => {}
-                Some(replica) if !replica.made => part.state = FenceState::Answered(FenceAnswer::Missing),
+                Some(replica) if !replica.has_file => part.state = FenceState::Done(FenceAnswer::Missing),
                 Some(replica) => {
                     part.state = FenceState::Fencing;
-                    // A disk that hangs gets no second one.
+                    // Counting it keeps a retry from queueing a second fence on a hung disk.
                     replica.disk_ops += 1;
                     let item = FenceItem { chunk: part.chunk, version: part.version };
                     items.entry(replica.disk).or_default().push(item);
@@ -144,19 +146,19 @@ impl Core {
     pub(crate) fn drained(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let waits = self.replicas.get(&chunk).is_none_or(|replica| {
             replica.disk_ops == 0
-                && matches!(replica.standing, Standing::Fenced | Standing::Failed | Standing::Removed)
+                && matches!(replica.state, MemberState::Fenced | MemberState::Failed | MemberState::Removed)
         });
         if !waits {
             return;
         }
         for job in self.fences_waiting_for(chunk) {
             self.start_fencing(job, out);
-            self.settle_fence(job, out);
+            self.complete_fence(job, out);
         }
     }
 
     fn fences_waiting_for(&self, chunk: ChunkId) -> Vec<JobId> {
-        let waits = |part: &FencePart| part.chunk == chunk && !matches!(part.state, FenceState::Answered(_));
+        let waits = |part: &FencePart| part.chunk == chunk && !matches!(part.state, FenceState::Done(_));
         self.membership.fence_jobs.matching(|fence| fence.chunks.iter().any(waits))
     }
 
@@ -168,7 +170,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         for (at, &chunk) in chunks.iter().enumerate() {
-            self.replicas.disk_op_over(chunk);
+            self.replicas.finish_disk_op(chunk);
             let result = match done {
                 DiskDone::Fenced(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
                 DiskDone::Failed(fault) => Err(*fault),
@@ -179,12 +181,12 @@ impl Core {
                     self.verify(chunk, out);
                     FenceState::Verifying
                 }
-                Ok(held) => FenceState::Answered(self.state_of(chunk, held)),
-                // It is as good as before, and fenced in memory: the master asks again.
-                Err(DiskFault::NoSpace) => FenceState::Answered(FenceAnswer::Refused(Status::NoSpace)),
+                Ok(held) => FenceState::Done(self.state_of(chunk, held)),
+                // The replica is unchanged and fenced in memory. The master retries.
+                Err(DiskFault::NoSpace) => FenceState::Done(FenceAnswer::Refused(Status::NoSpace)),
                 Err(fault) => {
                     self.fail_replica(chunk, fault, out);
-                    FenceState::Answered(FenceAnswer::Refused(fault.status()))
+                    FenceState::Done(FenceAnswer::Refused(fault.status()))
                 }
             };
             if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
@@ -193,12 +195,12 @@ impl Core {
                 }
             }
         }
-        self.settle_fence(job, out);
+        self.complete_fence(job, out);
         chunks.iter().for_each(|chunk| self.drained(*chunk, out));
     }
 
-    /// Has the blocks of a replica compared with their checksums, before those that were asked for earlier: after a crash a disk
-    /// can be at those for minutes, and this one may be what a client waits for.
+    /// Queues a replica's verification ahead of earlier ones. After a crash those can take minutes, and a client may be
+    /// waiting for this one.
     fn verify(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get(&chunk) else { return };
         let on = replica.disk;
@@ -225,8 +227,8 @@ impl Core {
                     out,
                 );
             }
-            // It is gone by now, or has gone on.
-            self.answer_verified(chunk, out);
+            // The replica was deleted or is no longer fenced.
+            self.reply_verified(chunk, out);
         }
     }
 
@@ -249,12 +251,12 @@ impl Core {
                     self.fail_replica(chunk, DiskFault::Io, out)
                 }
                 DiskDone::Examined { synced, good, bad, digest, is_unchanged, .. } => {
-                    // The master takes bad blocks for torn. Corrupt ones are repaired among the members that it keeps.
+                    // The master treats bad blocks as torn. Corrupt ones are repaired among the members that it keeps.
                     let bad_blocks =
                         if *is_unchanged { 0 } else { u32::try_from(bad.len()).unwrap_or(u32::MAX) };
                     let held =
                         FencedReplica { synced: *synced, good_blocks: *good, bad_blocks, digest: *digest };
-                    replica.keep_verified(Some(held));
+                    replica.set_verified(Some(held));
                     if !bad.is_empty() {
                         self.recheck(now, chunk);
                     }
@@ -263,17 +265,17 @@ impl Core {
                 _ => self.fail_replica(chunk, DiskFault::Io, out),
             }
         }
-        self.answer_verified(chunk, out);
+        self.reply_verified(chunk, out);
         self.verify_next(on, out);
     }
 
-    /// Answers fences that waited for the comparison.
-    fn answer_verified(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
+    /// Replies to the fences that waited for the verification.
+    fn reply_verified(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let replica = self.replicas.get(&chunk);
-        let reply = match replica.map(|replica| (replica.standing, replica.verified())) {
+        let reply = match replica.map(|replica| (replica.state, replica.verified())) {
             None => FenceAnswer::Missing,
-            Some((Standing::Fenced, Some(held))) => self.state_of(chunk, held),
-            Some((Standing::Failed, _)) => FenceAnswer::Refused(Status::DiskFailed),
+            Some((MemberState::Fenced, Some(held))) => self.state_of(chunk, held),
+            Some((MemberState::Failed, _)) => FenceAnswer::Refused(Status::DiskFailed),
             Some(_) => FenceAnswer::Refused(Status::WrongChunkVersion),
         };
         for job in self.fences_waiting_for(chunk) {
@@ -285,10 +287,10 @@ impl Core {
                 .unwrap_or_default();
             for part in parts.iter_mut().filter(|part| part.chunk == chunk) {
                 if matches!(part.state, FenceState::Verifying) {
-                    part.state = FenceState::Answered(reply.clone());
+                    part.state = FenceState::Done(reply.clone());
                 }
             }
-            self.settle_fence(job, out);
+            self.complete_fence(job, out);
         }
     }
 
@@ -301,7 +303,7 @@ impl Core {
             applied: replica.applied.highest(),
             synced: held.synced,
             good_blocks: held.good_blocks,
-            // Where every block was compared just now, that is what counts.
+            // A found replica has just been verified in full, so that count is exact.
             bad_blocks: match replica.origin {
                 Origin::Held => held.bad_blocks.max(self.damage.count(chunk)),
                 Origin::Found { .. } => held.bad_blocks,
@@ -311,41 +313,41 @@ impl Core {
         })
     }
 
-    /// Time is up: what has not answered by now counts as failed this time.
-    pub(crate) fn fence_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    /// Handles a FENCE's deadline: chunks without a result fail this attempt.
+    pub(crate) fn fence_deadline(&mut self, job: JobId, out: &mut Vec<Effect>) {
         if let Some(fence) = self.membership.fence_jobs.get_mut(job) {
             for part in &mut fence.chunks {
-                if !matches!(part.state, FenceState::Answered(_)) {
-                    part.state = FenceState::Answered(FenceAnswer::Refused(Status::Deadline));
+                if !matches!(part.state, FenceState::Done(_)) {
+                    part.state = FenceState::Done(FenceAnswer::Refused(Status::Deadline));
                 }
             }
         }
-        self.settle_fence(job, out);
+        self.complete_fence(job, out);
     }
 
-    fn settle_fence(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    fn complete_fence(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(fence) = self.membership.fence_jobs.get_mut(job) else { return };
-        if fence.chunks.iter().any(|part| !matches!(part.state, FenceState::Answered(_))) {
+        if fence.chunks.iter().any(|part| !matches!(part.state, FenceState::Done(_))) {
             return;
         }
         if let Some(fence) = self.membership.fence_jobs.remove(job) {
             let answers = fence.chunks.into_iter().filter_map(|part| match part.state {
-                FenceState::Answered(reply) => Some(reply),
+                FenceState::Done(reply) => Some(reply),
                 FenceState::Draining | FenceState::Fencing | FenceState::Verifying => None,
             });
-            answer(fence.call, Reply::Fenced(Fenced { answers: answers.collect() }), out);
+            send_reply(fence.call, Reply::Fenced(Fenced { answers: answers.collect() }), out);
         }
     }
 
-    /// Syncs a replica that goes on without enough others, and settles blocks that no survivor has whole. Only of a
-    /// fenced one: nobody reads or writes it now.
+    /// Syncs a replica that continues without enough other members, and resolves blocks that no survivor has intact.
+    /// The replica must be fenced, so that it has no readers or writers.
     pub(crate) fn reconcile(&mut self, call: CallToken, body: &Reconcile, out: &mut Vec<Effect>) {
         if let Err(status) = self.node.obey(body.term) {
             return refuse(call, status, out);
         }
         let fenced = self.replicas.fence(body.chunk) == Some(body.version);
         let Some(replica) = self.replicas.get(&body.chunk) else { return refuse(call, Status::NoChunk, out) };
-        if !fenced || replica.standing != Standing::Fenced {
+        if !fenced || replica.state != MemberState::Fenced {
             return refuse(call, Status::WrongChunkVersion, out);
         }
         let work = DiskWork::Reconcile { call, chunk: body.chunk };
@@ -360,18 +362,22 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         if let Some(replica) = self.replicas.get_mut(&chunk) {
-            replica.keep_verified(None);
+            replica.set_verified(None);
         }
         match done {
             DiskDone::Resolved { digest, torn } => {
                 if *torn > 0 {
-                    // What was found damaged is settled; what is not, the next read or scrub finds again.
-                    self.damage.forget(chunk);
+                    // The known corrupt blocks are resolved. The next read or scrub finds any that remain.
+                    self.damage.remove(chunk);
                 }
-                answer(call, Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }), out);
+                send_reply(
+                    call,
+                    Reply::Reconciled(Reconciled { digest: *digest, torn_resolved: *torn }),
+                    out,
+                );
             }
             DiskDone::Failed(fault) => {
-                // Without room to keep what was damaged nothing was changed.
+                // Without space for the evidence, nothing was changed.
                 if *fault != DiskFault::NoSpace {
                     self.fail_replica(chunk, *fault, out);
                 }

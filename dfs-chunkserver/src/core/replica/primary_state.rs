@@ -12,62 +12,62 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::io::{CallToken, DiskFault};
-use crate::core::replica::backfill::Fill;
+use crate::core::replica::backfill::Backfill;
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::comparison::Comparison;
-use crate::core::replica::repair::Mend;
-use crate::core::work::FillId;
+use crate::core::replica::repair::BlockRepair;
+use crate::core::work::BackfillId;
 
-/// Writes of one chunk in flight, and as many again waiting for blocks: four full op windows.
-pub(crate) const FLIGHTS_MAX: usize = 256;
-/// Reads of one chunk that wait for writes.
+/// Most writes in flight per chunk, which is four full op windows. As many again may wait for locks.
+pub(crate) const IN_FLIGHT_MAX: usize = 256;
+/// Most reads per chunk that wait for writes.
 pub(crate) const PARKED_MAX: usize = 256;
 
 #[derive(Debug)]
-pub(crate) struct Lead {
-    /// The last sequence number given out.
+pub(crate) struct PrimaryState {
+    /// The last sequence number assigned.
     pub(crate) last: Seq,
-    /// What the others were told of `committed`.
-    pub(crate) told: Seq,
-    /// Boxed: an emptied map keeps room for eleven, and there is one for each chunk that was written lately.
-    pub(crate) flights: BTreeMap<Seq, Box<Flight>>,
+    /// The `committed` that was last sent to the other members.
+    pub(crate) sent_commit: Seq,
+    /// Boxed, because an emptied map keeps space for eleven entries, and every recently written chunk has such a map.
+    pub(crate) in_flight: BTreeMap<Seq, Box<InFlightWrite>>,
     /// In order of arrival.
     pub(crate) queue: VecDeque<Waiting>,
     pub(crate) parked: Vec<(CallToken, Blocks)>,
-    /// Members of a new chunk that have not acknowledged a write yet: FORWARDs to them say how to make it.
-    pub(crate) unmade: BTreeSet<ServerNum>,
-    pub(crate) fills: Vec<Fill>,
-    /// Members with damaged blocks that wait for them.
-    pub(crate) asks: Vec<(Member, Range)>,
-    pub(crate) mend: Option<Mend>,
+    /// Members of a new chunk that have not acknowledged a write yet. Their FORWARDs say how to create the replica.
+    pub(crate) uncreated: BTreeSet<ServerNum>,
+    pub(crate) backfills: Vec<Backfill>,
+    /// Secondaries' queued requests for block repair.
+    pub(crate) repair_requests: Vec<(Member, Range)>,
+    pub(crate) repair: Option<BlockRepair>,
     pub(crate) comparison: Option<Comparison>,
 }
 
-/// A write, or a zeroing, that has its number.
+/// A write or truncation that has a sequence number and is in flight.
 #[derive(Debug)]
-pub(crate) struct Flight {
+pub(crate) struct InFlightWrite {
     pub(crate) blocks: Blocks,
-    /// What the others are sent, but for `to`, `committed` and `create`.
+    /// The FORWARD for the other members, except for `to`, `committed` and `create`.
     pub(crate) meta: ForwardMeta,
     pub(crate) payload: Bytes,
     pub(crate) local: Local,
     pub(crate) acks: Vec<Ack>,
-    /// Who asked; a retry joins.
+    /// The calls that await the reply: the original and its retries.
     pub(crate) calls: Vec<CallToken>,
 }
 
-/// How far the primary's own disk is.
+/// The state of a write on the primary's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Local {
     Running,
     Applied,
-    /// Not applied: it brings a part of a block that is damaged here, and is applied once that is mended.
+    /// Not applied, because it covers part of a corrupt block. It is retried after the repair.
     Damaged,
-    /// Not applied, and nothing changed: the bytes do not match their checksums, or the disk is full.
+    /// Not applied, and nothing changed: the data does not match its checksums, or the disk is full.
     Refused(DiskFault),
 }
 
-/// One other member's part in a flight.
+/// The state of a write at one other member.
 #[derive(Debug)]
 pub(crate) struct Ack {
     pub(crate) member: Member,
@@ -79,19 +79,19 @@ pub(crate) enum AckState {
     Sent {
         tries: u32,
     },
-    /// To be sent again at that time.
-    Again {
+    /// To be resent at `at`.
+    Retry {
         tries: u32,
         at: Micros,
-        /// What it answered; `None` when it did not.
+        /// The member's refusal, or `None` if it did not reply.
         why: Option<Status>,
     },
     Acked,
-    /// It answered that it can't: only a new config helps.
+    /// The member refused permanently, so only a new configuration helps.
     Refused(Status),
 }
 
-/// What waits until the blocks it needs are free.
+/// A request that waits for its blocks to be unlocked.
 #[derive(Debug)]
 pub(crate) enum Waiting {
     Write {
@@ -107,77 +107,84 @@ pub(crate) enum Waiting {
         blocks: Blocks,
     },
     /// One part of a backfill, or its final comparison.
-    Fill {
+    Backfill {
         blocks: Blocks,
-        id: FillId,
+        id: BackfillId,
     },
 }
 
 impl Waiting {
     pub(crate) fn blocks(&self) -> &Blocks {
         match self {
-            Waiting::Write { blocks, .. } | Waiting::Zero { blocks, .. } | Waiting::Fill { blocks, .. } => {
-                blocks
-            }
+            Waiting::Write { blocks, .. }
+            | Waiting::Zero { blocks, .. }
+            | Waiting::Backfill { blocks, .. } => blocks,
         }
     }
 }
 
-impl Lead {
-    pub(crate) fn starting_at(seq: Seq) -> Lead {
-        Lead {
+impl PrimaryState {
+    pub(crate) fn starting_at(seq: Seq) -> PrimaryState {
+        PrimaryState {
             last: seq,
-            told: seq,
-            flights: BTreeMap::new(),
+            sent_commit: seq,
+            in_flight: BTreeMap::new(),
             queue: VecDeque::new(),
             parked: Vec::new(),
-            unmade: BTreeSet::new(),
-            fills: Vec::new(),
-            asks: Vec::new(),
-            mend: None,
+            uncreated: BTreeSet::new(),
+            backfills: Vec::new(),
+            repair_requests: Vec::new(),
+            repair: None,
             comparison: None,
         }
     }
 
     /// Returns the learners that receive new writes.
     pub(crate) fn learners(&self) -> Vec<Member> {
-        self.fills.iter().filter(|fill| fill.takes_writes()).map(|fill| fill.learner()).collect()
+        self.backfills
+            .iter()
+            .filter(|backfill| backfill.takes_writes())
+            .map(|backfill| backfill.learner())
+            .collect()
     }
 
-    /// Whether nothing is under way that changes a replica's bytes.
+    /// Returns whether no operation that changes a replica's data is in progress.
     pub(crate) fn is_at_rest(&self) -> bool {
-        self.flights.is_empty() && self.queue.is_empty() && self.fills.is_empty() && self.mend.is_none()
+        self.in_flight.is_empty()
+            && self.queue.is_empty()
+            && self.backfills.is_empty()
+            && self.repair.is_none()
     }
 
-    /// Returns whether it holds nothing but `last` and `told`.
+    /// Returns whether it holds nothing but `last` and `sent_commit`.
     pub(super) fn is_idle(&self) -> bool {
-        let waits = !self.parked.is_empty() || !self.asks.is_empty() || self.comparison.is_some();
-        self.is_at_rest() && !waits && self.unmade.is_empty()
+        let waits = !self.parked.is_empty() || !self.repair_requests.is_empty() || self.comparison.is_some();
+        self.is_at_rest() && !waits && self.uncreated.is_empty()
     }
 
-    /// Whether one that begins at `seq` is no different.
-    pub(crate) fn is_as_begun(&self, seq: Seq) -> bool {
-        self.is_idle() && (self.last, self.told) == (seq, seq)
+    /// Returns whether it equals a new state that starts at `seq`.
+    pub(crate) fn is_initial(&self, seq: Seq) -> bool {
+        self.is_idle() && (self.last, self.sent_commit) == (seq, seq)
     }
 
-    /// Whether a write in flight touches `blocks`.
+    /// Returns whether a write in flight touches `blocks`.
     pub(crate) fn is_written(&self, blocks: &Blocks) -> bool {
-        self.flights.values().any(|flight| flight.blocks.overlaps(blocks))
+        self.in_flight.values().any(|write| write.blocks.overlaps(blocks))
     }
 
-    /// Whether something that changes or copies `blocks` holds them.
+    /// Returns whether a write, backfill or repair has locked any of `blocks`.
     pub(crate) fn is_locked(&self, blocks: &Blocks) -> bool {
         self.is_written(blocks)
-            || self.fills.iter().any(|fill| fill.locks(blocks))
-            || self.mend.as_ref().is_some_and(|mend| mend.blocks().overlaps(blocks))
+            || self.backfills.iter().any(|backfill| backfill.locks(blocks))
+            || self.repair.as_ref().is_some_and(|repair| repair.blocks().overlaps(blocks))
     }
 
-    /// Whether a newcomer has to wait: for what holds its blocks, or behind who waits for them.
+    /// Returns whether a new request must wait, because its blocks are locked or an earlier request waits for them.
     pub(crate) fn must_wait(&self, blocks: &Blocks) -> bool {
         self.is_locked(blocks) || self.queue.iter().any(|waiting| waiting.blocks().overlaps(blocks))
     }
 
-    /// The first waiting one that can go on now; one behind another with common blocks can't.
+    /// Dequeues the first request that can run now. A request never overtakes an earlier one that shares a block.
     pub(crate) fn next_runnable(&mut self) -> Option<Waiting> {
         let at = (0..self.queue.len()).find(|&at| {
             let blocks = self.queue[at].blocks();
@@ -187,43 +194,43 @@ impl Lead {
         self.queue.remove(at)
     }
 
-    /// The calls of a write on its way, so that its retry can join.
+    /// Returns the calls of a queued or in-flight write, so that its retry can join them.
     pub(crate) fn calls_of(&mut self, session: SessionId, op: OpId) -> Option<&mut Vec<CallToken>> {
-        let flight = self
-            .flights
+        let write = self
+            .in_flight
             .values_mut()
-            .find(|flight| flight.meta.session == session && flight.meta.op == op)
-            .map(|flight| &mut flight.calls);
-        if flight.is_some() {
-            return flight;
+            .find(|write| write.meta.session == session && write.meta.op == op)
+            .map(|write| &mut write.calls);
+        if write.is_some() {
+            return write;
         }
         self.queue.iter_mut().find_map(|waiting| match waiting {
             Waiting::Write { calls, meta, .. } if meta.capability.session == session && meta.op == op => {
                 Some(calls)
             }
-            Waiting::Write { .. } | Waiting::Zero { .. } | Waiting::Fill { .. } => None,
+            Waiting::Write { .. } | Waiting::Zero { .. } | Waiting::Backfill { .. } => None,
         })
     }
 
-    /// The highest number up to which every write is on all members.
+    /// Returns the highest sequence number up to which every write is on all members.
     pub(crate) fn committed(&self) -> Seq {
-        self.flights.first_key_value().map_or(self.last, |(first, _)| Seq(first.0 - 1))
+        self.in_flight.first_key_value().map_or(self.last, |(first, _)| Seq(first.0 - 1))
     }
 }
 
 impl Ack {
-    /// What it last answered, if that was an error.
+    /// Returns the member's last reply, if it was an error.
     pub(crate) fn refused(&self) -> Option<Status> {
         match self.state {
             AckState::Refused(status) => Some(status),
-            AckState::Again { why, .. } => why,
+            AckState::Retry { why, .. } => why,
             AckState::Sent { .. } | AckState::Acked => None,
         }
     }
 }
 
-impl Flight {
-    /// Applied here and by every other member.
+impl InFlightWrite {
+    /// Returns whether the primary and every other member have applied the write.
     pub(crate) fn is_done(&self) -> bool {
         let missing = self.acks.iter().filter(|ack| ack.state != AckState::Acked).count();
         self.local == Local::Applied && missing <= usize::from(planted!(AckOneShort))
@@ -233,7 +240,7 @@ impl Flight {
         self.acks.iter().any(|ack| ack.member.server == server && ack.state == AckState::Acked)
     }
 
-    /// What everyone refused it for: it took effect nowhere.
+    /// Returns the status with which all members refused the write, which then took effect nowhere.
     pub(crate) fn refused_by_all(&self) -> Option<Status> {
         let status = self.refused_here()?.status();
         self.acks.iter().all(|ack| ack.refused() == Some(status)).then_some(status)

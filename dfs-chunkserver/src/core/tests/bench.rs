@@ -1,4 +1,4 @@
-//! The bench itself.
+//! The test bench: cores, their stores, and the message queue between them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,7 +20,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, MasterMs, Micros};
 
 use crate::core::data::primary::COMMIT_DELAY_US;
 use crate::core::io::{
-    CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerAnswer, PeerToken, Reply,
+    CallToken, DiskIx, DiskSetup, DiskTask, Effect, Identity, Input, PeerReply, PeerToken, Reply,
 };
 use crate::core::{Core, ReadEnd, ReadStart};
 use crate::exec::{self, Context};
@@ -39,17 +39,17 @@ pub(crate) struct Node {
     pub(crate) disk: SimDisk,
     pub(crate) boot: BootId,
     events: u64,
-    told_read_only: bool,
+    reported_read_only: bool,
 }
 
-/// Something on its way.
+/// A message or disk operation in flight.
 #[derive(Clone, Debug)]
 pub(crate) enum Packet {
     Disk {
         on: ServerNum,
         task: DiskTask,
     },
-    /// Any message between servers; `call` is what it is at the receiver.
+    /// A request between servers. `input` is its form at the receiver.
     Peer {
         from: ServerNum,
         to: Member,
@@ -60,10 +60,10 @@ pub(crate) enum Packet {
         to: Member,
         input: Input,
     },
-    Answer {
+    Reply {
         to: ServerNum,
         token: PeerToken,
-        answer: PeerAnswer,
+        reply: PeerReply,
     },
 }
 
@@ -75,26 +75,26 @@ pub(crate) struct Bench {
     queue: VecDeque<Packet>,
     pub(crate) held: Vec<Packet>,
     hold: Option<fn(&Packet) -> bool>,
-    /// Whose messages reach nobody.
-    pub(crate) cut: Vec<ServerNum>,
+    /// Servers that are partitioned from all others.
+    pub(crate) partitioned: Vec<ServerNum>,
     next_call: u64,
-    /// Peer calls at their receiver.
+    /// The sender of each peer request that is being served.
     calls: BTreeMap<CallToken, (ServerNum, PeerToken)>,
     pub(crate) replies: BTreeMap<CallToken, Reply>,
     pub(crate) retry_reads: Vec<CallToken>,
     pub(crate) troubles: Vec<(ServerNum, ReportTrouble)>,
     pub(crate) learners: Vec<LearnerReady>,
-    /// What registrations say: capabilities that end by then are of before.
+    /// Sent in registration replies. Capabilities that expire by then predate the registration.
     pub(crate) given_since: MasterMs,
-    /// Bytes that fills sent.
-    pub(crate) filled: usize,
+    /// Bytes that primaries sent to learners.
+    pub(crate) pushed: usize,
     /// Bytes that learners fetched.
     pub(crate) pulled: usize,
-    /// Bytes of checksums that fills sent to be compared.
+    /// Bytes of checksums that primaries sent for comparison.
     pub(crate) compared: usize,
 }
 
-/// The same of all servers here; that each has its own, other tests see to.
+/// Returns the key that all servers share here. Other tests check that each has its own.
 pub(crate) fn key() -> IssuedKey {
     IssuedKey::derive(&[3; 16], ServerNum(1), KeyId(1))
 }
@@ -126,7 +126,7 @@ pub(crate) fn num(n: u16) -> ServerNum {
 }
 
 impl Bench {
-    /// `n` servers, numbered from 1, registered and with a lease.
+    /// Creates `n` registered servers with leases, numbered from 1.
     pub(crate) fn new(n: u16) -> Bench {
         Bench::with_chunks_of(CHUNK_SIZE, n)
     }
@@ -149,7 +149,7 @@ impl Bench {
             queue: VecDeque::new(),
             held: Vec::new(),
             hold: None,
-            cut: Vec::new(),
+            partitioned: Vec::new(),
             next_call: 0,
             calls: BTreeMap::new(),
             replies: BTreeMap::new(),
@@ -157,7 +157,7 @@ impl Bench {
             troubles: Vec::new(),
             learners: Vec::new(),
             given_since: MasterMs(0),
-            filled: 0,
+            pushed: 0,
             pulled: 0,
             compared: 0,
         };
@@ -192,7 +192,7 @@ impl Bench {
         let setup = DiskSetup { id: label.disk, free_bytes: 1 << 30, scrub };
         let mut core = Core::new(identity, vec![setup], found);
         core.set_recent_max(0);
-        self.nodes.insert(server, Node { core, store, disk, boot, events: 0, told_read_only: false });
+        self.nodes.insert(server, Node { core, store, disk, boot, events: 0, reported_read_only: false });
         self.register(server);
         self.beat(server);
     }
@@ -224,7 +224,7 @@ impl Bench {
         self.step(server, Input::Registered(body));
     }
 
-    /// A heartbeat, answered.
+    /// Delivers a heartbeat reply that grants a lease.
     pub(crate) fn beat(&mut self, server: ServerNum) {
         let body = HeartbeatReply {
             t_send: self.now,
@@ -268,15 +268,15 @@ impl Bench {
         CallToken(self.next_call)
     }
 
-    /// Sends something that is answered, and lets everything run.
-    pub(crate) fn ask(&mut self, server: u16, input: impl FnOnce(CallToken) -> Input) -> CallToken {
+    /// Sends a request, and runs the bench until it is idle.
+    pub(crate) fn request(&mut self, server: u16, input: impl FnOnce(CallToken) -> Input) -> CallToken {
         let call = self.call();
         self.step(num(server), input(call));
         self.run();
         call
     }
 
-    /// A write of one byte value, with its op id.
+    /// Fills a range with one byte value, under op id `op`.
     pub(crate) fn write(&mut self, at: u16, cap: Capability, op: u64, range: Range, byte: u8) -> CallToken {
         self.write_new(at, cap, op, range, byte, Vec::new())
     }
@@ -303,10 +303,10 @@ impl Bench {
             create,
             note: None,
         };
-        self.ask(at, |call| Input::Write { call, meta, payload })
+        self.request(at, |call| Input::Write { call, meta, payload })
     }
 
-    /// A write of zeros, with its op id.
+    /// Zeroes a range, under op id `op`.
     pub(crate) fn punch(&mut self, at: u16, cap: Capability, op: u64, range: Range) -> CallToken {
         let meta = WriteMeta {
             capability: sealed(cap),
@@ -318,25 +318,25 @@ impl Bench {
             create: Vec::new(),
             note: None,
         };
-        self.ask(at, |call| Input::Write { call, meta, payload: Bytes::new() })
+        self.request(at, |call| Input::Write { call, meta, payload: Bytes::new() })
     }
 
-    /// The first write of a chunk on these servers.
+    /// Sends the first write of a chunk with these members.
     pub(crate) fn create(&mut self, members: &[u16]) {
         let create = self.members(members);
         let call =
             self.write_new(members[0], self.cap(1, 1), 1, Range { offset: 0, len: CHUNK_SIZE }, 1, create);
-        assert_eq!(self.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(1), cut: None });
+        assert_eq!(self.replies[&call], Reply::Written { chunk: CHUNK, seq: Seq(1), truncated: None });
     }
 
     pub(crate) fn sync(&mut self, at: u16, cap: Capability) -> CallToken {
         let chunks = vec![SyncChunk { capability: sealed(cap), since: cap.version }];
-        self.ask(at, |call| Input::Sync { call, chunks })
+        self.request(at, |call| Input::Sync { call, chunks })
     }
 
     pub(crate) fn fence(&mut self, at: u16, version: u32) -> Option<FenceAnswer> {
         let chunks = vec![FenceChunk { chunk: CHUNK, version: ChunkVersion(version) }];
-        let call = self.ask(at, |call| Input::Fence { call, body: Fence { term: TERM, chunks } });
+        let call = self.request(at, |call| Input::Fence { call, body: Fence { term: TERM, chunks } });
         match self.replies.get(&call) {
             Some(Reply::Fenced(fenced)) => Some(fenced.answers[0].clone()),
             Some(other) => panic!("{other:?}"),
@@ -348,8 +348,8 @@ impl Bench {
         self.active_with(to, version, config, members, Vec::new(), Seq(0));
     }
 
-    /// The members are what they were, and the chunk is closed.
-    pub(crate) fn confirm_closed(&mut self, to: &[u16], members: Vec<Member>) {
+    /// Confirms the chunk as finalized, in its first configuration.
+    pub(crate) fn confirm_finalized(&mut self, to: &[u16], members: Vec<Member>) {
         let body = ActiveConfig { closed: true, ..active(1, 1, members) };
         for n in to {
             self.event(*n, ServerEvent::Active(body.clone()));
@@ -376,7 +376,7 @@ impl Bench {
         node.events += 1;
         let events = vec![(node.events, event)];
         let applied = node.events;
-        let call = self.ask(to, |call| Input::Apply { call, body: Apply { term: TERM, events } });
+        let call = self.request(to, |call| Input::Apply { call, body: Apply { term: TERM, events } });
         assert_eq!(self.replies[&call], Reply::Applied { applied });
     }
 
@@ -399,7 +399,7 @@ impl Bench {
             config: ConfigNum(config),
             learner: self.member(learner),
         };
-        let call = self.ask(at, |call| Input::AddLearner { call, body });
+        let call = self.request(at, |call| Input::AddLearner { call, body });
         assert_eq!(self.replies[&call], Reply::Done);
     }
 
@@ -413,10 +413,10 @@ impl Bench {
             offset,
             size_epoch: SizeEpoch(epoch),
         };
-        self.ask(at, |call| Input::Zero { call, body })
+        self.request(at, |call| Input::Zero { call, body })
     }
 
-    /// A whole read of a block: its first byte, or why not.
+    /// Reads a block with both checks, and returns its first byte.
     pub(crate) fn read(&mut self, at: u16, cap: Capability, block: u32) -> Result<u8, Status> {
         let request = read_of(cap, block);
         let now = self.now;
@@ -434,19 +434,19 @@ impl Bench {
                 effects.into_iter().for_each(|effect| self.effect(num(at), effect));
                 match end {
                     ReadEnd::Send(_) => Ok(blocks.unwrap().data.first().copied().unwrap_or(0)),
-                    ReadEnd::Again => Err(Status::Overloaded),
+                    ReadEnd::Retry => Err(Status::Overloaded),
                     ReadEnd::Refused(status) => Err(status),
                 }
             }
         }
     }
 
-    /// Keeps back what fits, from now on.
+    /// Holds back all further packets that match.
     pub(crate) fn hold(&mut self, what: fn(&Packet) -> bool) {
         self.hold = Some(what);
     }
 
-    /// Lets what was kept back go.
+    /// Delivers the held packets, and stops holding.
     pub(crate) fn release(&mut self) {
         self.hold = None;
         let held = std::mem::take(&mut self.held);
@@ -454,12 +454,12 @@ impl Bench {
         self.run();
     }
 
-    /// Until the other members have heard what is committed.
+    /// Advances time until the secondaries have received their commit notices.
     pub(crate) fn pass_commits(&mut self) {
         self.pass(COMMIT_DELAY_US.div_ceil(1000), &[]);
     }
 
-    /// Lets time pass, with heartbeats for these.
+    /// Advances time, with heartbeats for the servers in `beating`.
     pub(crate) fn pass(&mut self, ms: u64, beating: &[u16]) {
         for _ in 0..ms {
             self.now = self.now.plus_ms(1);
@@ -491,7 +491,7 @@ impl Bench {
             Effect::Disk(task) => self.queue.push_back(Packet::Disk { on: from, task }),
             Effect::Forward { to, token, meta, payload } => {
                 if meta.kind == ForwardKind::Fill {
-                    self.filled += payload.len();
+                    self.pushed += payload.len();
                 }
                 if meta.kind == ForwardKind::Compare {
                     self.compared += meta.crcs.len() * 4;
@@ -508,8 +508,8 @@ impl Bench {
             Effect::Committed { to, chunks } => {
                 self.queue.push_back(Packet::Committed { to, input: Input::Committed(chunks) });
             }
-            Effect::AskMend { to, ask } => {
-                self.queue.push_back(Packet::Committed { to, input: Input::AskMend(ask) });
+            Effect::RequestRepair { to, request } => {
+                self.queue.push_back(Packet::Committed { to, input: Input::RequestRepair(request) });
             }
             Effect::Reply { call, reply } => self.reply(call, reply),
             Effect::RetryRead { call } => self.retry_reads.push(call),
@@ -527,23 +527,23 @@ impl Bench {
 
     fn reply(&mut self, call: CallToken, reply: Reply) {
         let Some((to, token)) = self.calls.remove(&call) else {
-            assert!(self.replies.insert(call, reply).is_none(), "answered twice");
+            assert!(self.replies.insert(call, reply).is_none(), "replied twice");
             return;
         };
-        let answer = match reply {
-            Reply::Failed(status) => PeerAnswer::Refused(status),
-            Reply::Synced { results, digest } => PeerAnswer::Synced { results, digest },
-            Reply::Compared(bits) => PeerAnswer::Compared(bits),
-            Reply::Stock { entries, data, .. } => {
+        let reply = match reply {
+            Reply::Failed(status) => PeerReply::Refused(status),
+            Reply::Synced { results, digest } => PeerReply::Synced { results, digest },
+            Reply::Compared(bits) => PeerReply::Compared(bits),
+            Reply::RepairData { entries, data, .. } => {
                 self.pulled += data.len();
-                PeerAnswer::Stock { entries, data }
+                PeerReply::RepairData { entries, data }
             }
-            _ => PeerAnswer::Ok,
+            _ => PeerReply::Ok,
         };
-        self.queue.push_back(Packet::Answer { to, token, answer });
+        self.queue.push_back(Packet::Reply { to, token, reply });
     }
 
-    /// Until nothing is on its way but what is held.
+    /// Delivers packets until only held ones remain.
     pub(crate) fn run(&mut self) {
         while let Some(packet) = self.queue.pop_front() {
             if self.hold.is_some_and(|hold| hold(&packet)) {
@@ -559,31 +559,31 @@ impl Bench {
             Packet::Disk { on, task } => {
                 let node = self.nodes.get_mut(&on).unwrap();
                 let done = exec::execute(&node.store, CONTEXT, &task.op);
-                if node.store.suspect() && !std::mem::replace(&mut node.told_read_only, true) {
+                if node.store.suspect() && !std::mem::replace(&mut node.reported_read_only, true) {
                     self.step(on, Input::DiskReadOnly { disk: DiskIx(0) });
                 }
                 self.step(on, Input::Disk { token: task.token, done });
             }
             Packet::Peer { from, to, token, input } => {
-                if self.cut.contains(&from)
-                    || self.cut.contains(&to.server)
+                if self.partitioned.contains(&from)
+                    || self.partitioned.contains(&to.server)
                     || !self.nodes.contains_key(&to.server)
                 {
-                    self.step(from, Input::Peer { token, answer: PeerAnswer::Silent });
+                    self.step(from, Input::Peer { token, reply: PeerReply::Unresponsive });
                 } else {
                     self.step(to.server, input);
                 }
             }
             Packet::Committed { to, input } => {
-                if !self.cut.contains(&to.server) {
+                if !self.partitioned.contains(&to.server) {
                     self.step(to.server, input);
                 }
             }
-            Packet::Answer { to, token, answer } => self.step(to, Input::Peer { token, answer }),
+            Packet::Reply { to, token, reply } => self.step(to, Input::Peer { token, reply }),
         }
     }
 
-    /// All replicas of these servers, byte for byte.
+    /// Asserts that these servers' replicas are identical and intact.
     pub(crate) fn assert_equal(&self, servers: &[u16]) {
         let tables: Vec<_> =
             servers.iter().map(|n| self.nodes[&num(*n)].store.table(CHUNK).unwrap()).collect();

@@ -16,64 +16,68 @@ use dfs_proto::conn::descriptor_limit;
 use dfs_proto::ids::{ClusterId, DiskId, OsBootId};
 use dfs_proto::units::CHUNK_SIZE_MAX;
 
-use super::{RETRY, StartError, Taken, random};
+use super::{OpenedStore, RETRY, StartError, random};
 use crate::clock;
 use crate::config::Config;
 use crate::driver::saved_masters::{self, Saved};
-use crate::store::{Expect, Fleet, LABEL, Label, OpenError, Opened, Pace, Store, StoreConfig, load_all};
+use crate::store::{
+    Expect, LABEL, Label, LoadedDisks, OpenError, Opened, ScanOptions, Store, StoreConfig, load_all,
+};
 
-/// A disk that the server goes on without, and why.
+/// An excluded disk, and the reason.
 type Missing = (PathBuf, StartError);
 
 /// A disk smaller than a few chunks would be full before it held any.
 pub(super) const DISK_MIN: u64 = 4 * CHUNK_SIZE_MAX as u64;
-/// What may lie on a disk that has no label yet.
+/// The entries that a disk without a label may contain.
 const NEW_DISK_HAS: [&str; 9] =
     [".lock", "lost+found", "chunks", "trash", "mhwm", "boot", "clean", "fence.log", "disk.json.tmp"];
-/// The longest step of looking through a disk: to sync what a killed process left, or to read the headers of one of its
-/// 256 directories, a million of them on a disk that seeks 300 times a second.
+/// The time limit for one step of opening a disk. A step syncs the data that a killed process left, or reads the
+/// headers in one of 256 directories: up to a million, on a disk that seeks 300 times a second.
 const STEP_LIMIT: Duration = Duration::from_secs(3600);
-/// A directory that is not ours may be where a disk is mounted in a moment: with `nofail` no service waits for that. Well
-/// below the time after which the master makes anew what a silent server has.
+/// How long to wait for an inaccessible directory, where a disk may be about to be mounted. With `nofail`, no service
+/// waits for the mount. It is well below the time after which the master re-replicates an unresponsive server's chunks.
 const MOUNTED_WITHIN_MS: u64 = 10_000;
 
-/// The disks whose directories can be used, and the others.
+/// The usable disks, and the excluded ones.
 pub(super) struct Disks<'a> {
     config: &'a Config,
     paths: Vec<PathBuf>,
     disks: Vec<RealDisk>,
-    /// Left out, with why.
     missing: Vec<Missing>,
 }
 
-/// Looks at all directories, before the master is asked: whoever named a wrong one is told at once.
-pub(super) async fn look_at_all<'a>(config: &'a Config, startup: &Startup) -> Result<Disks<'a>, StartError> {
+/// Checks and locks all directories before the master is contacted, so that a wrong path is reported at once.
+pub(super) async fn check_directories<'a>(
+    config: &'a Config,
+    startup: &Startup,
+) -> Result<Disks<'a>, StartError> {
     let began = clock::now();
     loop {
-        let looked: Vec<_> = config.disks.iter().map(|path| look_at(path)).collect();
+        let checked: Vec<_> = config.disks.iter().map(|path| check_directory(path)).collect();
         let is_late = |error: &StartError| match error {
             StartError::Unusable { source, .. } => source.kind() == ErrorKind::PermissionDenied,
             _ => false,
         };
-        let waits = looked.iter().any(Result::is_ok)
-            && looked.iter().filter_map(|looked| looked.as_ref().err()).any(is_late);
+        let waits = checked.iter().any(Result::is_ok)
+            && checked.iter().filter_map(|checked| checked.as_ref().err()).any(is_late);
         if waits && clock::now().ms_since(began) < MOUNTED_WITHIN_MS {
-            drop(looked);
+            drop(checked);
             startup.stage("waiting for a disk that may not be mounted yet");
             tokio::time::sleep(RETRY).await;
             continue;
         }
         let mut disks = Disks { config, paths: Vec::new(), disks: Vec::new(), missing: Vec::new() };
-        for (path, looked) in config.disks.iter().zip(looked) {
-            match looked {
+        for (path, checked) in config.disks.iter().zip(checked) {
+            match checked {
                 Ok(disk) => {
                     disks.paths.push(path.clone());
                     disks.disks.push(disk);
                 }
-                Err(error) => disks.leave_out(path, error)?,
+                Err(error) => disks.exclude(path, error)?,
             }
         }
-        return if disks.disks.is_empty() { Err(disks.why_none()) } else { Ok(disks) };
+        return if disks.disks.is_empty() { Err(disks.first_error()) } else { Ok(disks) };
     }
 }
 
@@ -88,24 +92,24 @@ impl Disks<'_> {
         self.paths.iter().any(|path| path.join(LABEL).exists())
     }
 
-    /// Looks through all disks. Those without a label are empty.
+    /// Loads all disks. Those without a label must be empty.
     pub(super) fn load(
         &mut self,
         cluster: ClusterId,
         os_boot: OsBootId,
         startup: &Startup,
-    ) -> Result<Fleet<RealDisk>, StartError> {
+    ) -> Result<LoadedDisks<RealDisk>, StartError> {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
         startup.long_stage(&format!("opening disk {}", paths.join(", ")), STEP_LIMIT);
-        let pace = Pace { threads: self.config.io_threads, step: &|| startup.step() };
+        let pace = ScanOptions { threads: self.config.io_threads, step: &|| startup.step() };
         let loaded = load_all(&self.disks, (cluster, os_boot), store_config(self.config), pace);
         let mut fleet = loaded.map_err(|(at, error)| self.named(at, error))?;
         for (at, error) in std::mem::take(&mut fleet.failed) {
-            self.leave_out(&self.paths[at].clone(), self.named(at, error))?;
+            self.exclude(&self.paths[at].clone(), self.named(at, error))?;
         }
         if fleet.loaded.is_empty() && !self.missing.is_empty() {
-            // One of them may say that this is another server than the empty ones would make.
-            return Err(self.why_none());
+            // A failed disk may hold this server's id, and labelling the empty ones would create a different server.
+            return Err(self.first_error());
         }
         for at in &fleet.new {
             check_empty(&self.paths[*at], &self.disks[*at])?;
@@ -113,59 +117,59 @@ impl Disks<'_> {
         Ok(fleet)
     }
 
-    /// Gives the empty disks labels of this server, and takes all into use.
+    /// Labels the empty disks for this server, and puts all disks into service.
     pub(super) fn take(
         mut self,
-        fleet: Fleet<RealDisk>,
+        fleet: LoadedDisks<RealDisk>,
         label: Label,
         os_boot: OsBootId,
-    ) -> Result<(Vec<Taken>, Vec<Missing>), StartError> {
-        let Fleet { mut loaded, new, .. } = fleet;
+    ) -> Result<(Vec<OpenedStore>, Vec<Missing>), StartError> {
+        let LoadedDisks { mut loaded, new, .. } = fleet;
         let known = !loaded.is_empty();
-        // The same for all: it says how often the server was started, also while one of them is missing.
+        // All disks get the same start count, which includes starts during which one was missing.
         let starts = 1 + loaded.iter().map(|(_, store, _)| store.hb_ctr()).max().unwrap_or(0);
         for at in new {
             let label = Label { disk: DiskId(random()?), ..label };
-            match self.make(at, &label, os_boot) {
+            match self.init_disk(at, &label, os_boot) {
                 Ok((store, opened)) => loaded.push((at, store, opened)),
-                Err(error) if known => self.leave_out(&self.paths[at].clone(), error)?,
+                Err(error) if known => self.exclude(&self.paths[at].clone(), error)?,
                 Err(error) => return Err(error),
             }
         }
         loaded.sort_by_key(|(at, ..)| *at);
-        let mut taken = Vec::with_capacity(loaded.len());
+        let mut stores = Vec::with_capacity(loaded.len());
         for (at, store, opened) in loaded {
             let path = self.paths[at].clone();
             match store.begin(starts) {
                 Ok(()) => {
-                    tell_found(&path, &opened);
-                    taken.push((path, Arc::new(store), opened));
+                    log_found(&path, &opened);
+                    stores.push((path, Arc::new(store), opened));
                 }
-                Err(error) => self.leave_out(&path, self.named(at, error))?,
+                Err(error) => self.exclude(&path, self.named(at, error))?,
             }
         }
-        if taken.is_empty() { Err(self.why_none()) } else { Ok((taken, self.missing)) }
+        if stores.is_empty() { Err(self.first_error()) } else { Ok((stores, self.missing)) }
     }
 
-    fn make(
+    fn init_disk(
         &self,
         at: usize,
         label: &Label,
         os_boot: OsBootId,
     ) -> Result<(Store<RealDisk>, Opened), StartError> {
         let expect = Expect { cluster: label.cluster, server: Some(label.server), os_boot };
-        let pace = Pace { threads: 1, step: &|| {} };
+        let pace = ScanOptions { threads: 1, step: &|| {} };
         Store::init(&self.disks[at], label)
             .and_then(|()| Store::load(self.disks[at].clone(), expect, store_config(self.config), pace))
             .map_err(|error| self.named(at, error))
     }
 
-    /// Goes on without a disk.
+    /// Excludes a failed disk.
     ///
     /// # Errors
-    /// The one given, if it is none of the disk itself.
-    fn leave_out(&mut self, path: &Path, error: StartError) -> Result<(), StartError> {
-        if !error.is_of_disk() {
+    /// Returns `error` if it is not a disk failure.
+    fn exclude(&mut self, path: &Path, error: StartError) -> Result<(), StartError> {
+        if !error.is_disk_fault() {
             return Err(error);
         }
         log::error!("{error}");
@@ -173,8 +177,8 @@ impl Disks<'_> {
         Ok(())
     }
 
-    /// Why there is no disk to go on with.
-    fn why_none(&mut self) -> StartError {
+    /// Returns the error to report when no usable disk is left.
+    fn first_error(&mut self) -> StartError {
         self.missing.swap_remove(0).1
     }
 
@@ -194,7 +198,7 @@ impl Disks<'_> {
     }
 }
 
-fn tell_found(path: &Path, opened: &Opened) {
+fn log_found(path: &Path, opened: &Opened) {
     for (file, why) in &opened.quarantined {
         log::warn!(disk:% = path.display(), file:%; "moved an unrecognized file to strays: {why}");
     }
@@ -218,7 +222,7 @@ fn store_config(config: &Config) -> StoreConfig {
     StoreConfig { open_files: (most / config.disks.len().max(1)).max(4), ..all }
 }
 
-fn look_at(path: &Path) -> Result<RealDisk, StartError> {
+fn check_directory(path: &Path) -> Result<RealDisk, StartError> {
     let unusable = |source| StartError::Unusable { path: path.to_owned(), source };
     let disk = RealDisk::new(path).map_err(|source| match source.kind() {
         ErrorKind::NotFound => StartError::NoDisk(path.to_owned()),
@@ -238,8 +242,8 @@ fn look_at(path: &Path) -> Result<RealDisk, StartError> {
     Ok(disk)
 }
 
-/// A new disk holds nothing of anyone's: what a filesystem makes itself, and what a first start that was cut
-/// short left, do not count.
+/// Checks that a new disk holds no foreign data. Ignores the filesystem's own entries, and those left by an interrupted
+/// first start.
 fn check_empty(path: &Path, disk: &RealDisk) -> Result<(), StartError> {
     let entries = disk.list("").map_err(|source| StartError::Unusable { path: path.to_owned(), source })?;
     match entries.into_iter().find(|entry| !NEW_DISK_HAS.contains(&entry.name.as_str())) {

@@ -7,32 +7,32 @@ use std::collections::BTreeMap;
 
 use dfs_proto::ids::Ino;
 
-/// Directories that are named ahead: one would do if each were read for as long as the way to the master takes.
+/// The most directories that are predicted ahead. One would suffice if each took a round trip to the master to process.
 const AHEAD_MAX: usize = 8;
-/// Files of those that are named ahead, some at a time.
+/// The most files that are predicted in those directories, in batches.
 const FILES_AHEAD: usize = 64;
-/// Of deeper trees the upper directories are forgotten.
+/// The most tracked levels. In deeper trees, the upper ones are dropped.
 const DEPTH_MAX: usize = 32;
-/// Directories that were seen into and that the program has not come to; beyond, those that are far off are forgotten.
+/// The most prefetched directories that the application has not reached. Beyond that, the distant ones are dropped.
 const SEEN_MAX: usize = 8 * AHEAD_MAX;
 
-/// A directory that was listed, and has not been left.
+/// A directory that the walk has listed and not left.
 #[derive(Debug)]
 struct Level {
     dir: Ino,
-    /// The directories in it, in their order.
+    /// Its subdirectories, in order.
     dirs: Vec<Ino>,
-    /// Which of them comes next.
+    /// The index of the next subdirectory.
     next: usize,
 }
 
-/// What is in a directory that the program has not come to.
+/// The contents of a prefetched directory that the application has not reached.
 #[derive(Debug)]
 struct Seen {
     dirs: Vec<Ino>,
     files: Vec<Ino>,
-    /// So many of them.
-    named: usize,
+    /// The number of `files` that were predicted.
+    predicted: usize,
 }
 
 /// The position of a tree walk.
@@ -40,14 +40,14 @@ struct Seen {
 pub(crate) struct Walk {
     levels: Vec<Level>,
     seen: BTreeMap<Ino, Seen>,
-    /// Directories listed in their turn, one after the other.
+    /// The number of consecutive directories that were listed in their predicted turn.
     run: usize,
-    /// Nothing has happened since [`Walk::files`] was called.
-    is_named: bool,
+    /// Nothing has changed since [`Walk::files`] was called.
+    is_predicted: bool,
 }
 
 impl Walk {
-    /// A program lists the directory, which has these in it.
+    /// Records that the application lists `dir`, which has the subdirectories `dirs`.
     pub(crate) fn listed(&mut self, dir: Ino, dirs: Vec<Ino>) {
         self.levels.pop_if(|level| level.dir == dir);
         self.run = if self.in_levels().next() == Some(dir) { self.run + 1 } else { 0 };
@@ -63,28 +63,28 @@ impl Walk {
         }
         self.levels.push(Level { dir, dirs, next: 0 });
         self.seen.retain(|seen, _| self.run > 0 && *seen != dir);
-        self.is_named = false;
+        self.is_predicted = false;
     }
 
-    /// One of [`Walk::dirs`] has these in it.
+    /// Records the contents of a directory from [`Walk::dirs`].
     pub(crate) fn seen(&mut self, dir: Ino, dirs: Vec<Ino>, mut files: Vec<Ino>) {
         if self.seen.len() >= SEEN_MAX {
             let near = self.dirs();
             self.seen.retain(|seen, _| near.contains(seen));
         }
         files.truncate(FILES_AHEAD);
-        self.seen.insert(dir, Seen { dirs, files, named: 0 });
-        self.is_named = false;
+        self.seen.insert(dir, Seen { dirs, files, predicted: 0 });
+        self.is_predicted = false;
     }
 
     pub(crate) fn is_seen(&self, dir: Ino) -> bool {
         self.seen.contains_key(&dir)
     }
 
-    /// The directories that the program will list next.
+    /// Returns the directories that the application is expected to list next.
     pub(crate) fn dirs(&self) -> Vec<Ino> {
         let (mut coming, mut outer) = (Vec::new(), self.in_levels());
-        // The last comes first.
+        // A stack: the last entry is visited first.
         let mut below = Vec::new();
         while coming.len() < self.run.min(AHEAD_MAX)
             && let Some(dir) = below.pop().or_else(|| outer.next())
@@ -97,22 +97,23 @@ impl Walk {
         coming
     }
 
-    /// Files of those that are to be opened now, for a program that reads all. Each is named once.
+    /// Returns the files of those directories to open now, for an application that reads every file. Each is returned
+    /// once.
     pub(crate) fn files(&mut self) -> Vec<Ino> {
-        if std::mem::replace(&mut self.is_named, true) {
+        if std::mem::replace(&mut self.is_predicted, true) {
             return Vec::new();
         }
-        let (mut files, mut room) = (Vec::new(), FILES_AHEAD);
+        let (mut files, mut capacity) = (Vec::new(), FILES_AHEAD);
         for dir in self.dirs() {
             let Some(seen) = self.seen.get_mut(&dir) else { continue };
-            // Some at a time: they share their way.
-            if files.is_empty() && room <= FILES_AHEAD / 2 {
+            // Predict in batches, so that the requests are sent together.
+            if files.is_empty() && capacity <= FILES_AHEAD / 2 {
                 break;
             }
-            let to = seen.files.len().min(room);
-            files.extend(seen.files.get(seen.named..to).unwrap_or_default());
-            seen.named = seen.named.max(to);
-            room -= to;
+            let to = seen.files.len().min(capacity);
+            files.extend(seen.files.get(seen.predicted..to).unwrap_or_default());
+            seen.predicted = seen.predicted.max(to);
+            capacity -= to;
         }
         files
     }
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_seen_below_comes_first_and_its_files_are_named_once() {
+    fn prefetched_subdirectories_come_first_and_files_are_predicted_once() {
         let walk = &mut Walk::default();
         listed(walk, 1, &[2, 3, 4, 5, 6, 7, 8]);
         (2..6).for_each(|dir| drop(listed(walk, dir, &[])));
@@ -148,13 +149,13 @@ mod tests {
         assert_eq!(walk.files(), []);
         assert_eq!(listed(walk, 6, &[60, 61]), [60, 61, 7, 8]);
         listed(walk, 60, &[]);
-        assert_eq!(walk.files(), inos(224..264), "the others when it is there");
+        assert_eq!(walk.files(), inos(224..264), "the rest once the walk is closer");
         listed(walk, 99, &[]);
         assert!(walk.seen.is_empty() && walk.files().is_empty(), "another walk");
     }
 
     #[test]
-    fn a_tree_is_walked_depth_first() {
+    fn prediction_is_depth_first() {
         let walk = &mut Walk::default();
         assert!(listed(walk, 1, &[2, 3, 4, 5, 6]).is_empty());
         assert_eq!(listed(walk, 2, &[20, 21]), [20]);
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_listed_again_is_where_it_was() {
+    fn relisting_a_directory_keeps_the_position() {
         let walk = &mut Walk::default();
         listed(walk, 1, &[2, 3]);
         assert_eq!(listed(walk, 2, &[]), [3]);
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deep_tree_is_bounded() {
+    fn state_of_a_deep_tree_is_bounded() {
         let walk = &mut Walk::default();
         for dir in 1..1000 {
             assert_eq!(listed(walk, dir, &[dir + 1]), if dir == 1 { vec![] } else { vec![dir + 1] });

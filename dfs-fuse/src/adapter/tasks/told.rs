@@ -1,4 +1,4 @@
-//! What a program is told of a failure, and one log line where that is the cluster's fault, and not its own.
+//! Maps a failure to the application's errno, and logs it if the cluster is at fault rather than the application.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,39 +9,39 @@ use fuser::Errno;
 use crate::adapter::retries::Retries;
 use crate::clock;
 use crate::procfs;
-use crate::stats::{Kind, Waiting};
+use crate::stats::{Kind, RequestInfo};
 
-/// Most lines in a while: a program may try a thousand times a second.
+/// The most log lines per period. An application may retry a thousand times a second.
 const LINES: u32 = 10;
-const WHILE: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(10);
 
-/// Taken alone.
-static PACE: Mutex<Option<Pace>> = Mutex::new(None);
+/// Never held together with another lock.
+static RATE_LIMIT: Mutex<Option<RateLimit>> = Mutex::new(None);
 
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct RateLimit {
     since: Instant,
     lines: u32,
 }
 
-/// A program's call.
+/// An application's system call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
-    /// Nothing in tests.
-    pub(super) what: Option<Waiting>,
+    /// `None` in tests.
+    pub(super) request: Option<RequestInfo>,
     pub(super) pid: u32,
 }
 
 impl Call {
-    /// The errno for the program.
-    pub(super) fn told(self, error: Error, retries: &Retries) -> Errno {
-        let error = match self.what {
-            Some(what) if error == Error::Stale => self.gone(what, retries),
+    /// Returns the errno for the application, and logs a fault of the cluster.
+    pub(super) fn report(self, error: Error, retries: &Retries) -> Errno {
+        let error = match self.request {
+            Some(request) if error == Error::Stale => self.gone(request, retries),
             Some(_) | None => error,
         };
         let code = super::code(error);
         let fault = [Errno::EIO, Errno::ETIMEDOUT, Errno::ESTALE, Errno::ENOSPC].contains(&code);
-        if let Some(Waiting { kind, ino, .. }) = self.what
+        if let Some(RequestInfo { kind, ino, .. }) = self.request
             && fault
             && let Some(more) = may_log(clock::now())
         {
@@ -52,28 +52,29 @@ impl Call {
         code
     }
 
-    /// The error for a request whose inode is gone. Notes the call where the kernel will repeat it.
+    /// Returns the error for a request whose inode is gone, and records the call if the kernel will retry it.
     ///
-    /// The master forgets a removed directory, also while programs are in it. On a local disk they find nothing there.
-    fn gone(self, what: Waiting, retries: &Retries) -> Error {
-        match what.kind {
+    /// The master drops a removed directory even while it is a working directory. On a local disk, lookups in it find
+    /// nothing.
+    fn gone(self, request: RequestInfo, retries: &Retries) -> Error {
+        match request.kind {
             Kind::Lookup | Kind::Readdir | Kind::Mknod | Kind::Mkdir | Kind::Symlink => Error::NotFound,
             Kind::Link | Kind::Unlink | Kind::Rmdir | Kind::Rename => Error::NotFound,
             kind => {
-                let again = retries.gone(self.pid, what.ino);
-                // At first it may be the file of that name that went, and then the next try makes one.
+                let again = retries.gone(self.pid, request.ino);
+                // The first time, the missing inode may be the file of that name, and then the retry creates a new one.
                 if again && kind == Kind::Create { Error::NotFound } else { Error::Stale }
             }
         }
     }
 }
 
-/// Whether one more may be logged, and what it has to say about those that come next.
+/// Returns the suffix for the next log line, or `None` if the line must be suppressed.
 fn may_log(now: Instant) -> Option<&'static str> {
-    let mut pace = PACE.lock().unwrap_or_else(PoisonError::into_inner);
-    let old = pace.filter(|pace| now.saturating_duration_since(pace.since) < WHILE);
-    let Pace { since, lines } = old.unwrap_or(Pace { since: now, lines: 0 });
-    *pace = Some(Pace { since, lines: lines.saturating_add(1) });
+    let mut limit = RATE_LIMIT.lock().unwrap_or_else(PoisonError::into_inner);
+    let old = limit.filter(|limit| now.saturating_duration_since(limit.since) < PERIOD);
+    let RateLimit { since, lines } = old.unwrap_or(RateLimit { since: now, lines: 0 });
+    *limit = Some(RateLimit { since, lines: lines.saturating_add(1) });
     match lines + 1 {
         ..LINES => Some(""),
         LINES => Some("; suppressing further failures for up to 10 s"),
@@ -86,11 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_cut_and_said_to_be() {
+    fn failure_log_is_rate_limited_with_one_notice() {
         let now = clock::now();
         let lines: Vec<_> = (0..LINES + 5).map(|_| may_log(now)).collect();
         assert_eq!(lines.iter().flatten().count(), 10);
         assert_eq!(lines.iter().flatten().filter(|more| !more.is_empty()).count(), 1);
-        assert_eq!(may_log(now + WHILE), Some(""));
+        assert_eq!(may_log(now + PERIOD), Some(""));
     }
 }

@@ -11,56 +11,56 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::Caller;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, GiveUp};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{AcceptDataLoss, Command, CommandResult};
 
-/// Chunks looked at in one question.
+/// Chunks examined per request.
 const SLICE: usize = 4096;
-/// Chunks named in one answer.
-const NAMED_MAX: usize = 512;
+/// A reply ends once it lists this many chunks.
+const LISTED_MAX: usize = 512;
 
 impl Core {
-    /// Which chunks have no good replica, a slice of all or of one file's.
+    /// Lists the chunks without a good replica, in one slice of the cluster's chunks or of one file's.
     pub(crate) fn damaged(&self, request: Damaged) -> Result<DamagedPart, Status> {
         let chunk_size = self.state.ns.chunk_size();
         let mut part = DamagedPart { chunk_size, chunks: Vec::new(), next: None };
         match request.ino {
             Some(ino) => {
                 let all = self.state.ns.chunks(ino, ChunkIndex(request.from), u64::MAX)?;
-                let looked = all.into_iter().enumerate().filter_map(|(at, (index, chunk))| {
+                let scanned = all.into_iter().enumerate().filter_map(|(at, (index, chunk))| {
                     Some((at, index.0, chunk, self.state.chunks.get(chunk)?))
                 });
-                self.name_damaged(&mut part, Some(ino), looked);
+                self.collect_damaged(&mut part, Some(ino), scanned);
             }
             None => {
                 let all = self.state.chunks.iter_from(ChunkId(request.from)).enumerate();
-                let looked = all.map(|(at, (chunk, meta))| (at, chunk.0, chunk, meta));
-                self.name_damaged(&mut part, None, looked);
+                let scanned = all.map(|(at, (chunk, meta))| (at, chunk.0, chunk, meta));
+                self.collect_damaged(&mut part, None, scanned);
             }
         }
         Ok(part)
     }
 
-    fn name_damaged(
+    fn collect_damaged(
         &self,
         part: &mut DamagedPart,
         of: Option<Ino>,
         chunks: impl Iterator<Item = (usize, u64, ChunkId, ChunkMeta)>,
     ) {
         for (at, key, chunk, meta) in chunks {
-            if at >= SLICE || part.chunks.len() >= NAMED_MAX {
+            if at >= SLICE || part.chunks.len() >= LISTED_MAX {
                 part.next = Some(key);
                 return;
             }
             let Some(replicas) = self.faults(chunk, &meta) else { continue };
-            // Every file that has it is told of.
-            let places: Vec<Pointer> = match of {
-                Some(ino) => vec![Pointer { ino, index: ChunkIndex(key) }],
+            // Report every file that references the chunk.
+            let slots: Vec<ChunkSlot> = match of {
+                Some(ino) => vec![ChunkSlot { ino, index: ChunkIndex(key) }],
                 None => self.state.visible_slots(chunk, &meta).collect(),
             };
-            part.chunks.extend(places.into_iter().map(|Pointer { ino, index }| DamagedChunk {
+            part.chunks.extend(slots.into_iter().map(|ChunkSlot { ino, index }| DamagedChunk {
                 ino,
                 index,
                 chunk,
@@ -73,12 +73,12 @@ impl Core {
         }
     }
 
-    /// Has a server read and compare the blocks of a replica.
+    /// Asks a server to read and verify the blocks of a replica.
     pub(crate) fn examine_chunk(&mut self, caller: Caller, request: ExamineChunk) -> Result<(), Status> {
         let ExamineChunk { chunk, server } = request;
         let request = Examine { term: self.term(), chunk };
-        let asked = Asked::Examine { caller };
-        if self.call(server, &request, asked, COMMAND_DEADLINE_MS, self.state.applied) {
+        let pending_call = PendingCall::Examine { caller };
+        if self.call(server, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
             Ok(())
         } else {
             Err(Status::Disconnected)
@@ -92,20 +92,20 @@ impl Core {
         }
     }
 
-    /// An operator gives up what a chunk held.
+    /// Discards a damaged chunk's data at an operator's request.
     pub(crate) fn repair_chunk(&mut self, caller: Caller, request: RepairChunk) -> Result<(), Status> {
         let RepairChunk { chunk, version, config, way } = request;
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
         if (meta.fence(), meta.config) != (version, config) {
             return Err(Status::WrongChunkVersion);
         }
-        // Not what somebody can still serve.
+        // Refuse if a good replica still exists.
         let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
-        if self.engine.hold().stands() {
+        if self.engine.hold().is_active() {
             return Err(Status::Hold);
         }
         let corrupt = |fault: &DamagedReplica| matches!(fault.why, ReplicaFault::Corrupt { .. });
-        // One that has corrupt blocks serves the others: it is not given up while it may.
+        // A replica with corrupt blocks still serves its other blocks, so only the corrupt ones may be discarded.
         if faults.iter().any(corrupt) != (way == RepairWay::BadBlocks) {
             return Err(Status::Invalid);
         }
@@ -130,28 +130,30 @@ impl Core {
             }
         };
         let filled = matches!(way, RepairWay::Stale(_));
-        let give_up = GiveUp { chunk, version, config, members, filled };
-        self.propose(None, Command::GiveUp(give_up), Then::ReplyDurable(caller))?;
+        let give_up = AcceptDataLoss { chunk, version, config, members, has_replica: filled };
+        self.propose(None, Command::AcceptDataLoss(give_up), Then::ReplyDurable(caller))?;
         Ok(())
     }
 
-    /// Servers that a chunk can begin anew on: none with a replica that would be taken for it.
+    /// Chooses servers for an empty replacement of the chunk. None may hold an old replica that could be mistaken for
+    /// it.
     fn empty_members(
         &mut self,
         chunk: ChunkId,
         meta: &ChunkMeta,
         faults: &[DamagedReplica],
     ) -> Result<Vec<ServerNum>, Status> {
-        let kept = self.keeps_given_up(chunk);
+        let kept = self.discarded_holders(chunk);
         let now = self.now.mono;
-        let bare = |fault: &&DamagedReplica| {
+        let is_empty_member = |fault: &&DamagedReplica| {
             fault.why == ReplicaFault::Missing
                 && self.cluster.servers().is_up(fault.server, now)
                 && !kept.contains(&fault.server)
         };
-        let mut members: Vec<ServerNum> = faults.iter().filter(bare).map(|fault| fault.server).collect();
+        let mut members: Vec<ServerNum> =
+            faults.iter().filter(is_empty_member).map(|fault| fault.server).collect();
         let mut holders = kept;
-        holders.extend(meta.members.iter().chain(meta.learners.iter().copied()));
+        holders.extend(meta.layout.holders().chain(meta.learners.iter().copied()));
         holders.extend(self.replication.gc().stale_holders(chunk));
         let want = self.state.goal_of(meta).saturating_sub(members.len());
         match self.cluster.choose(&holders, want, 1) {
@@ -162,26 +164,33 @@ impl Core {
         Ok(members)
     }
 
-    /// The chunk has its new members: they are asked, and the others told.
-    pub(crate) fn chunk_given_up(&mut self, index: LogIndex, give_up: &GiveUp, answer: &Answer) {
+    /// Handles an applied `AcceptDataLoss` record: starts a recovery on the new members, and notifies the former ones.
+    pub(crate) fn data_loss_accepted(
+        &mut self,
+        index: LogIndex,
+        give_up: &AcceptDataLoss,
+        answer: &CommandResult,
+    ) {
         let chunk = give_up.chunk;
-        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == Answer::Done) else { return };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| *answer == CommandResult::Done) else {
+            return;
+        };
         log::warn!(
-            chunk:%, members:? = meta.members;
+            chunk:%, members:? = meta.layout.replicas();
             "discarded the chunk's unavailable replicas at an operator's request"
         );
-        self.forget_chunk(chunk);
+        self.remove_chunk(chunk);
         for server in &give_up.members {
             self.replication.unmark_stale(*server, chunk);
         }
         let (version, config) = (meta.version, meta.config);
-        for server in self.state.given_up.get(&chunk).cloned().unwrap_or_default() {
-            self.cluster.tell(server, index, ServerEvent::NotMember { chunk, version, config });
+        for server in self.state.accepted_losses.get(&chunk).cloned().unwrap_or_default() {
+            self.cluster.queue_event(server, index, ServerEvent::NotMember { chunk, version, config });
         }
-        self.recover_anew(chunk);
-        // What mounts have cached of it is no longer what the file holds. Nobody waits for them: who has to write
-        // first can do so only after this.
-        for Pointer { ino, .. } in meta.pointers() {
+        self.restart_recovery(chunk);
+        // The clients' cached data of the chunk is now stale. The reply does not wait for the recalls, because a client
+        // that must flush first can do so only after this.
+        for ChunkSlot { ino, .. } in meta.slots() {
             if self.clear_grants(ino, SessionId(0), true).is_err() {
                 log::info!("inode {ino}: recalling grants");
             }

@@ -16,7 +16,7 @@ use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
 
 impl Core {
-    /// An operator wants a server empty, or no longer.
+    /// Starts or cancels the drain of a server.
     pub(crate) fn drain_server(&mut self, caller: Caller, order: DrainServer) -> Result<(), Status> {
         let DrainServer { server, drain, force } = order;
         self.state.servers.get(server).ok_or(Status::NotFound)?;
@@ -29,11 +29,11 @@ impl Core {
         Ok(())
     }
 
-    /// Why the cluster can't do without a server, and what would help.
+    /// Returns why the cluster cannot spare the server, and a remedy.
     fn why_not_drained(&self, server: ServerNum, force: bool) -> Option<String> {
-        let (others, goal) = (self.takers_beside(server), self.state.highest_goal());
+        let (others, goal) = (self.other_targets(server), self.state.highest_goal());
         let least = min_write_for(goal);
-        let (accept, besides) = (others_accept(others), self.who_takes_nothing(server));
+        let (accept, besides) = (others_accept(others), self.describe_excluded_servers(server));
         if others < least {
             return Some(format!(
                 "{accept} replicas{besides}, and new chunks need {least}; start or add servers"
@@ -48,13 +48,13 @@ impl Core {
                  add servers, or use --force to move as many replicas as possible"
             ));
         }
-        self.why_spread_is_worse(server, goal).or_else(|| self.why_no_room(server))
+        self.why_spread_is_worse(server, goal).or_else(|| self.why_no_space(server))
     }
 
-    /// Servers that are up and take nothing, in words.
-    fn who_takes_nothing(&self, server: ServerNum) -> String {
+    /// Describes the other servers that are up but accept no replicas.
+    fn describe_excluded_servers(&self, server: ServerNum) -> String {
         let idle = |other: &&crate::core::state::servers::Server| {
-            let kept_out = self.is_emptied(other.num) || self.is_maintained(other.num);
+            let kept_out = self.is_being_emptied(other.num) || self.is_in_maintenance(other.num);
             other.num != server && kept_out && self.cluster.servers().is_up(other.num, self.now.mono)
         };
         let names: Vec<&str> =
@@ -66,7 +66,7 @@ impl Core {
         }
     }
 
-    /// Whether replicas would share a rack, or a host, that do not have to with the server.
+    /// Returns a refusal if the drain would force replicas to share a rack or a host.
     fn why_spread_is_worse(&self, server: ServerNum, goal: usize) -> Option<String> {
         let all = self.cluster.candidates();
         let racks = |of: &Candidate| of.rack.clone();
@@ -87,10 +87,10 @@ impl Core {
         worse("racks", &racks).or_else(|| worse("hosts", &hosts))
     }
 
-    fn why_no_room(&self, server: ServerNum) -> Option<String> {
-        let bytes = self.cluster.census().stake(server)?.bytes;
+    fn why_no_space(&self, server: ServerNum) -> Option<String> {
+        let bytes = self.cluster.census().impact(server)?.bytes;
         let others = self.cluster.candidates().iter().filter(|other| other.server != server);
-        let free: u64 = others.map(Candidate::room).sum();
+        let free: u64 = others.map(Candidate::usable_bytes).sum();
         (bytes > free).then(|| {
             format!(
                 "it stores {} MiB, but the other servers have only {} MiB free; add a disk or a server, \

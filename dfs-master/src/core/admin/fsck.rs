@@ -10,18 +10,18 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::Asked;
+use crate::core::dispatch::continuations::PendingCall;
 use crate::core::engine::request::Caller;
 use crate::core::io::ConnId;
 use crate::core::state::State;
-use crate::core::state::check::{Checker, Held, end_of};
+use crate::core::state::check::{Checker, Inventory, comparison_end};
 
-/// Entries looked at in one question: about two milliseconds in which nobody else is served.
+/// Entries checked per request. This blocks all other requests for about two milliseconds.
 const SLICE: usize = 4096;
-/// Checks at a time: each counts every inode in memory of its own.
+/// The most concurrent checks. Each keeps its own counters for every inode in memory.
 const CHECKS_MAX: usize = 4;
 
-/// Checks under way, by the connection that asks. They end with it.
+/// Checks in progress, by connection. A check ends when its connection closes.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     table: BTreeMap<ConnId, Checker>,
@@ -33,13 +33,13 @@ impl Checks {
     }
 }
 
-/// A server that was asked what it has.
+/// A pending request for a server's inventory.
 #[derive(Clone, Debug)]
-pub(crate) struct Looking {
+pub(crate) struct InventoryCheck {
     caller: Caller,
     server: ServerNum,
     from: ChunkId,
-    /// What it should have had then.
+    /// The state when the request was sent.
     before: State,
 }
 
@@ -57,7 +57,7 @@ impl Core {
         let (mut found, more) = checker.take(FINDINGS_MAX);
         let part = FsckPart {
             index: checker.index(),
-            done: ended && !checker.has_found(),
+            done: ended && !checker.has_findings(),
             more,
             looked: checker.looked(),
             found: Vec::new(),
@@ -70,7 +70,7 @@ impl Core {
         Ok(())
     }
 
-    /// What sessions have open, against the sessions and inodes that are there.
+    /// Checks that the session and the inode of each open handle exist.
     fn check_opens(&self) -> Vec<Finding> {
         let mut gone = BTreeSet::new();
         for (session, ino) in self.coherence.grants().opens() {
@@ -96,9 +96,9 @@ impl Core {
             return Err(Status::NotFound);
         }
         let term = self.term();
-        let looking = Looking { caller, server, from, before: self.state.clone() };
-        let asked = Asked::Look(Box::new(looking));
-        if self.call(server, &Look { term, from }, asked, COMMAND_DEADLINE_MS, self.state.applied) {
+        let inventory_check = InventoryCheck { caller, server, from, before: self.state.clone() };
+        let pending_call = PendingCall::Inventory(Box::new(inventory_check));
+        if self.call(server, &Look { term, from }, pending_call, COMMAND_DEADLINE_MS, self.state.applied) {
             Ok(())
         } else {
             Err(Status::Disconnected)
@@ -106,11 +106,11 @@ impl Core {
     }
 
     /// Returns a finding for each of these replicas that has blocks which no member can supply.
-    fn unrecoverable(&self, held: &Held<'_>) -> Vec<Finding> {
+    fn unrecoverable(&self, held: &Inventory<'_>) -> Vec<Finding> {
         let blocks = self.cluster.servers().get(held.server).into_iter().flat_map(|live| &live.scrub.blocks);
         let chunks: BTreeSet<ChunkId> = blocks.map(|(chunk, _)| *chunk).collect();
         let finding = |chunk: ChunkId| {
-            let meta = self.state.chunks.get(chunk).filter(|meta| meta.members.contains(held.server))?;
+            let meta = self.state.chunks.get(chunk).filter(|meta| meta.layout.is_held_by(held.server))?;
             Some(Finding {
                 kind: FindingKind::Replica,
                 object: format!("chunk {chunk} on {}", held.server),
@@ -121,18 +121,22 @@ impl Core {
         listed.filter(|chunk| chunks.contains(chunk)).filter_map(finding).collect()
     }
 
-    /// A server has told what it has.
-    pub(crate) fn looked(&mut self, looking: &Looking, result: Result<Holdings, Status>) {
-        let Looking { caller, server, from, before } = looking;
+    /// Compares a server's inventory with the state, and replies with the findings.
+    pub(crate) fn check_inventory(
+        &mut self,
+        inventory_check: &InventoryCheck,
+        result: Result<Holdings, Status>,
+    ) {
+        let InventoryCheck { caller, server, from, before } = inventory_check;
         let Holdings { mut replicas, next } = match result {
             Ok(holdings) => holdings,
             Err(status) => return self.fail(*caller, status),
         };
-        let next = end_of(&self.state, *from, next);
+        let next = comparison_end(&self.state, *from, next);
         replicas.retain(|replica| next.is_none_or(|next| replica.chunk < next));
-        let held = Held { server: *server, from: *from, to: next, replicas: &replicas };
+        let held = Inventory { server: *server, from: *from, to: next, replicas: &replicas };
         let now = held.compare(&self.state);
-        // The answer is of some moment in between: what is wrong by both states was wrong by that one's.
+        // The inventory was taken between the two states, so only a finding that both states produce is real.
         let then = if now.is_empty() { Vec::new() } else { held.compare(before) };
         let then: BTreeSet<Finding> = then.into_iter().collect();
         let lasting = now.into_iter().filter(|finding| then.contains(finding));

@@ -11,7 +11,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::core::Core;
 use crate::core::state::servers::{Server, address};
 
-/// Chunks of one file that a report names.
+/// The most chunks in one file report.
 const FILE_CHUNKS_MAX: usize = 1_000;
 
 impl Core {
@@ -21,10 +21,10 @@ impl Core {
         let (blocks_damaged, blocks_hopeless) = self.damaged_blocks();
         let known: Vec<&Server> =
             self.state.servers.iter().filter(|server| !self.is_gone(server.num)).collect();
-        let away = known.iter().filter(|server| !self.cluster.servers().is_up(server.num, self.now.mono));
+        let offline = known.iter().filter(|server| !self.cluster.servers().is_up(server.num, self.now.mono));
         let waiting = known.iter().filter(|server| self.is_waiting(server.num)).count();
-        let away = away.filter(|server| !self.is_waiting(server.num));
-        let replicas_away = away.map(|server| self.state.chunks.replicas_on(server.num)).sum();
+        let offline = offline.filter(|server| !self.is_waiting(server.num));
+        let replicas_away = offline.map(|server| self.state.chunks.replicas_on(server.num)).sum();
         ClusterReport {
             cluster: self.config.cluster,
             generation: self.generation(),
@@ -72,11 +72,11 @@ impl Core {
 
     fn log_copy(&self, server: &Server) -> LogCopy {
         let live = self.cluster.servers().get(server.num);
-        let said = live.map(|live| &live.copy);
+        let reported = live.map(|live| &live.copy);
         let up = self.cluster.servers().is_up(server.num, self.now.mono);
         // The report of a server that is down keeps ageing.
         let report_age_ms = live.filter(|_| !up).map_or(0, |live| self.now.mono.ms_since(live.heard));
-        let ours = said.filter(|copy| copy.generation == self.generation());
+        let ours = reported.filter(|copy| copy.generation == self.generation());
         let index = ours.map_or(LogIndex(0), |copy| copy.index);
         LogCopy {
             server: server.info.name.clone(),
@@ -84,7 +84,7 @@ impl Core {
             index,
             behind: self.engine.log().durable.0.saturating_sub(index.0),
             whole_ms: ours.and_then(|copy| copy.whole_ms).map(|ms| ms.saturating_add(report_age_ms)),
-            trouble: said.and_then(|copy| copy.trouble.clone()),
+            trouble: reported.and_then(|copy| copy.trouble.clone()),
         }
     }
 
@@ -97,7 +97,7 @@ impl Core {
                 addr: address(server),
                 name: server.info.name.clone(),
                 up: self.cluster.servers().is_up(server.num, now),
-                silent_ms: live.filter(|live| live.spoke).map(|live| now.ms_since(live.heard)),
+                silent_ms: live.filter(|live| live.has_heartbeat).map(|live| now.ms_since(live.heard)),
                 labels: server.info.labels.clone(),
                 version: server.info.version.clone(),
                 disks: live.map(|live| live.disks.clone()).unwrap_or_default(),
@@ -112,9 +112,9 @@ impl Core {
                 waiting: self.is_waiting(server.num),
                 removed: self.state.servers.is_removed(server.num),
                 maintenance_ms: self.maintenance_left_ms(server.num),
-                stake: self.cluster.census().stake(server.num),
+                stake: self.cluster.census().impact(server.num),
                 removable: self.is_removable(server.num),
-                given_up: self.given_up_on(server.num),
+                given_up: self.discarded_replicas_on(server.num),
                 traffic: Traffic {
                     bytes_in_per_s: load.bytes_in_per_s,
                     bytes_out_per_s: load.bytes_out_per_s,
@@ -164,7 +164,7 @@ impl Core {
                 open_num: meta.open_num,
                 open: meta.open,
                 recovering: !meta.is_active(),
-                members: meta.members.iter().map(member).collect(),
+                members: meta.layout.holders().map(member).collect(),
                 learners: meta.learners.iter().map(|server| self.replica_report(*server)).collect(),
                 places: u32::try_from(meta.refs()).unwrap_or(u32::MAX),
             })

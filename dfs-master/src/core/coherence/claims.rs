@@ -8,7 +8,7 @@ use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
-use crate::core::engine::lease::surely_over;
+use crate::core::engine::lease::expiry_bound;
 use crate::core::io::ConnId;
 use crate::core::state::command::Command;
 use crate::core::state::group::GroupCommand;
@@ -18,7 +18,7 @@ const RELEASE_EVERY_MS: u64 = 250;
 /// The most releases in one record.
 const RELEASES_MAX: usize = 16_384;
 
-/// Claims on their way out of the log.
+/// Claims that are about to be released from the log.
 #[derive(Debug, Default)]
 pub(super) struct ClaimReleases {
     /// Claims that may no longer be needed.
@@ -35,13 +35,13 @@ impl Core {
         if obeys && self.state.group.is_replicated() { self.config.cache_lease_ms } else { 0 }
     }
 
-    /// Schedules the tracking of a session that has just been told its cache lease. If it `has_caches` from before, the
+    /// Schedules the tracking of a session that has just received its cache lease. If it `has_caches` from before, the
     /// kernel may use those until the longer leases end.
     pub(super) fn schedule_tracking(&mut self, session: SessionId, conn: ConnId, has_caches: bool) {
         self.coherence.releases.candidates.extend(self.state.claims.of(session).map(|ino| (session, ino)));
         let wanted = self.cache_lease_ms(conn) > 0 && !self.state.claims.tracks(session);
         let wait_ms = self.state.group.leases.max(self.config.leases()).longest_ms();
-        let due = if has_caches { surely_over(self.now.mono, wait_ms) } else { self.now.mono };
+        let due = if has_caches { expiry_bound(self.now.mono, wait_ms) } else { self.now.mono };
         if let Some(live) = self.coherence.sessions.get_mut(session) {
             live.tracking_due = wanted.then(|| live.tracking_due.unwrap_or(due));
         }

@@ -19,11 +19,11 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 
-/// The limit for unlocks that split a range. It is higher than that for locks, because the client has already forgotten the
-/// range: after a refusal it stays locked until the client closes the file.
+/// The limit for unlocks that split a range. It is higher than that for locks, because the client has already dropped
+/// the range: after a refusal it stays locked until the client closes the file.
 const SESSION_SPLITS_MAX: usize = 2 * SESSION_LOCKS_MAX;
 
-/// Who locks: an owner of a mount's kernel.
+/// A lock owner, as identified by a client's kernel.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Owner {
     session: SessionId,
@@ -46,40 +46,45 @@ impl Waiting {
 }
 
 /// Returns the lock that F_GETLK asks about.
-fn tested_lock(session: SessionId, ask: &TestLock) -> Locked<Owner> {
-    let owner = Owner { session, owner: ask.owner };
-    Locked { owner, pid: LockClass::Fcntl.tag(0), range: ask.range, kind: ask.kind }
+fn tested_lock(session: SessionId, lock_request: &TestLock) -> Locked<Owner> {
+    let owner = Owner { session, owner: lock_request.owner };
+    Locked { owner, pid: LockClass::Fcntl.tag(0), range: lock_request.range, kind: lock_request.kind }
 }
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
     held: RecordLocks<Owner>,
-    /// First come, first.
+    /// In arrival order.
     waiting: Vec<Waiting>,
 }
 
-/// A lock came to one who waited.
+/// A lock that was granted to a waiter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Given {
+pub(crate) struct GrantedLock {
     session: SessionId,
     notice: LockGiven,
 }
 
-/// The table.
+/// The locks and waiters of all inodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileLocks {
     inodes: BTreeMap<Ino, Inode>,
-    /// Which inodes a session has locked, or waits at.
+    /// The inodes on which each session holds or awaits a lock.
     by_session: BTreeSet<(SessionId, Ino)>,
-    /// How much of it a session has, of locks and of requests that wait.
+    /// The number of locks and waiting requests of each session.
     counts: BTreeMap<SessionId, usize>,
     closing: Closing,
 }
 
 impl FileLocks {
-    /// See [`SetLock`]. What it brought to others is added to `given`.
-    fn set(&mut self, session: SessionId, ask: &SetLock, given: &mut Vec<Given>) -> Result<LockSet, Status> {
-        let SetLock { ino, owner, pid, range, kind, wait } = *ask;
+    /// Serves [`SetLock`]. Locks that this grants to waiters are appended to `granted`.
+    fn set(
+        &mut self,
+        session: SessionId,
+        lock_request: &SetLock,
+        granted: &mut Vec<GrantedLock>,
+    ) -> Result<LockSet, Status> {
+        let SetLock { ino, owner, pid, range, kind, wait } = *lock_request;
         let owner = Owner { session, owner };
         let Some(kind) = kind else {
             if self.count(session) >= SESSION_SPLITS_MAX
@@ -87,7 +92,7 @@ impl FileLocks {
             {
                 return Err(Status::NoLocks);
             }
-            self.change(ino, session, given, |inode| inode.held.unlock(owner, range));
+            self.change(ino, session, granted, |inode| inode.held.unlock(owner, range));
             return Ok(LockSet { held: true });
         };
         if self.blockers(ino, Locked { owner, pid, range, kind }).next().is_some() {
@@ -97,22 +102,22 @@ impl FileLocks {
                 return Ok(LockSet { held: false });
             }
             // As on Linux, flock has no deadlock detection.
-            if LockClass::of(pid) != LockClass::Flock && self.would_wait_for_ever(ino, &new) {
+            if LockClass::of(pid) != LockClass::Flock && self.would_deadlock(ino, &new) {
                 return Err(Status::Deadlock);
             }
-            self.has_room(session)?;
-            self.change(ino, session, given, |inode| {
+            self.check_lock_limit(session)?;
+            self.change(ino, session, granted, |inode| {
                 inode.waiting.push(new);
                 false
             });
             return Ok(LockSet { held: false });
         }
-        if self.has_room(session).is_err()
+        if self.check_lock_limit(session).is_err()
             && !self.inodes.get(&ino).is_some_and(|inode| inode.held.would_replace(owner, range, kind))
         {
             return Err(Status::NoLocks);
         }
-        self.change(ino, session, given, |inode| {
+        self.change(ino, session, granted, |inode| {
             let weaker = kind == LockKind::Read && inode.held.has_any(owner, range);
             inode.held.lock(owner, pid, range, kind);
             inode.waiting.retain(|waiting| waiting.owner.session != session || Some(waiting.number) != wait);
@@ -121,34 +126,44 @@ impl FileLocks {
         Ok(LockSet { held: true })
     }
 
-    /// See [`CancelLock`].
-    fn cancel(&mut self, session: SessionId, ask: &CancelLock) -> LockSet {
-        let owner = Owner { session, owner: ask.owner };
+    /// Serves [`CancelLock`].
+    fn cancel(&mut self, session: SessionId, lock_request: &CancelLock) -> LockSet {
+        let owner = Owner { session, owner: lock_request.owner };
         let mut held = false;
-        self.change(ask.ino, session, &mut Vec::new(), |inode| {
+        self.change(lock_request.ino, session, &mut Vec::new(), |inode| {
             let before = inode.waiting.len();
-            inode.waiting.retain(|waiting| (waiting.owner.session, waiting.number) != (session, ask.wait));
-            held = inode.waiting.len() == before && inode.held.has(owner, ask.range, ask.kind);
+            inode
+                .waiting
+                .retain(|waiting| (waiting.owner.session, waiting.number) != (session, lock_request.wait));
+            held =
+                inode.waiting.len() == before && inode.held.has(owner, lock_request.range, lock_request.kind);
             false
         });
         LockSet { held }
     }
 
-    fn test(&self, session: SessionId, ask: &TestLock) -> LockTested {
-        let first = self.blockers(ask.ino, tested_lock(session, ask)).min_by_key(|held| held.range.start);
-        let told = |held: &Locked<Owner>| LockHeld {
+    fn test(&self, session: SessionId, lock_request: &TestLock) -> LockTested {
+        let first = self
+            .blockers(lock_request.ino, tested_lock(session, lock_request))
+            .min_by_key(|held| held.range.start);
+        let to_reply = |held: &Locked<Owner>| LockHeld {
             range: held.range,
             kind: held.kind,
             pid: if held.owner.session == session { held.pid } else { 0 },
         };
-        LockTested { held: first.map(told) }
+        LockTested { held: first.map(to_reply) }
     }
 
-    /// Makes what the session has locked be what it says; what waited for it asks again.
+    /// Replaces the session's locks with those that it claims. Its waiters are dropped and repeat their requests.
     ///
     /// # Errors
-    /// When another's lock stands against one of them: the session cannot go on as if it held it.
-    fn claim(&mut self, session: SessionId, claims: &[LockClaim], given: &mut Vec<Given>) -> Result<(), ()> {
+    /// If a claim conflicts with another session's lock. The session must not continue as if it held the lock.
+    fn claim(
+        &mut self,
+        session: SessionId,
+        claims: &[LockClaim],
+        granted: &mut Vec<GrantedLock>,
+    ) -> Result<(), ()> {
         let had = self.inodes_of(session);
         for ino in &had {
             self.change(*ino, session, &mut Vec::new(), |inode| {
@@ -167,40 +182,40 @@ impl FileLocks {
             });
         }
         for (ino, claimed) in by_inode {
-            let mut kept_out = false;
+            let mut has_conflict = false;
             self.change(ino, session, &mut Vec::new(), |inode| {
-                kept_out = !inode.held.merge(&claimed);
+                has_conflict = !inode.held.merge(&claimed);
                 false
             });
-            if kept_out {
+            if has_conflict {
                 return Err(());
             }
         }
-        // Only now: what it named was its own all along.
+        // Serve the waiters only now, because the session has held the claimed ranges throughout.
         for ino in had {
-            self.change(ino, session, given, |_| true);
+            self.change(ino, session, granted, |_| true);
         }
         Ok(())
     }
 
-    /// The session has the inode open no more.
-    pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, given: &mut Vec<Given>) {
+    /// Drops the session's locks and waiters on an inode that it has closed.
+    pub(crate) fn closed(&mut self, ino: Ino, session: SessionId, granted: &mut Vec<GrantedLock>) {
         if self.by_session.contains(&(session, ino)) {
-            self.change(ino, session, given, |inode| {
+            self.change(ino, session, granted, |inode| {
                 inode.waiting.retain(|waiting| waiting.owner.session != session);
                 inode.held.retain(|held| held.owner.session != session)
             });
         }
     }
 
-    /// All that it had, others may have.
-    pub(super) fn end_session(&mut self, session: SessionId, given: &mut Vec<Given>) {
+    /// Releases all locks of a session and drops its waiters.
+    pub(super) fn end_session(&mut self, session: SessionId, granted: &mut Vec<GrantedLock>) {
         for ino in self.inodes_of(session) {
-            self.closed(ino, session, given);
+            self.closed(ino, session, granted);
         }
     }
 
-    /// Locks that the session holds, and its requests that wait.
+    /// Returns the number of the session's locks and waiting requests.
     #[must_use]
     pub(crate) fn count(&self, session: SessionId) -> usize {
         self.counts.get(&session).copied().unwrap_or(0)
@@ -214,16 +229,17 @@ impl FileLocks {
         self.by_session.range((session, Ino(0))..=(session, Ino(u64::MAX))).map(|(_, ino)| *ino).collect()
     }
 
-    fn has_room(&self, session: SessionId) -> Result<(), Status> {
+    fn check_lock_limit(&self, session: SessionId) -> Result<(), Status> {
         if self.count(session) < SESSION_LOCKS_MAX { Ok(()) } else { Err(Status::NoLocks) }
     }
 
-    /// Changes what `session` has of an inode; where that may have freed something, those who wait get it.
+    /// Applies `how` to the locks of `session` on an inode. If it returns true, a range may be free and the waiters are
+    /// served.
     fn change(
         &mut self,
         ino: Ino,
         session: SessionId,
-        given: &mut Vec<Given>,
+        granted: &mut Vec<GrantedLock>,
         how: impl FnOnce(&mut Inode) -> bool,
     ) {
         let inode = self.inodes.entry(ino).or_default();
@@ -232,7 +248,7 @@ impl FileLocks {
         let after = inode.count_of(session);
         self.note(ino, session, before, after);
         if freed {
-            self.pump(ino, given);
+            self.grant_to_waiters(ino, granted);
         }
         if self.inodes.get(&ino).is_some_and(|inode| inode.held.is_empty() && inode.waiting.is_empty()) {
             self.inodes.remove(&ino);
@@ -252,7 +268,7 @@ impl FileLocks {
         }
     }
 
-    fn pump(&mut self, ino: Ino, given: &mut Vec<Given>) {
+    fn grant_to_waiters(&mut self, ino: Ino, granted: &mut Vec<GrantedLock>) {
         loop {
             let Some(inode) = self.inodes.get_mut(&ino) else { return };
             let free = |next: &Waiting| inode.held.blockers(next.wanted()).next().is_none();
@@ -264,12 +280,12 @@ impl FileLocks {
             inode.held.lock(next.owner, next.pid, next.range, next.kind);
             let after = inode.count_of(session);
             self.note(ino, session, before, after);
-            given.push(Given { session, notice: LockGiven { ino, wait: next.number } });
+            granted.push(GrantedLock { session, notice: LockGiven { ino, wait: next.number } });
         }
     }
 
-    /// Whether those whom it would wait for wait, in the end, for its own owner.
-    fn would_wait_for_ever(&self, ino: Ino, new: &Waiting) -> bool {
+    /// Returns whether the request would deadlock: its blockers wait, directly or indirectly, for its own owner.
+    fn would_deadlock(&self, ino: Ino, new: &Waiting) -> bool {
         let mut waits: BTreeMap<Owner, Vec<(Ino, &Waiting)>> = BTreeMap::new();
         for (at, inode) in self.inodes.iter().filter(|(_, inode)| !inode.waiting.is_empty()) {
             for waiting in &inode.waiting {
@@ -277,7 +293,7 @@ impl FileLocks {
             }
         }
         let mut seen = BTreeSet::new();
-        let mut next: Vec<Owner> = self.in_the_way(ino, new);
+        let mut next: Vec<Owner> = self.blocking_owners(ino, new);
         while let Some(owner) = next.pop() {
             if owner == new.owner {
                 return true;
@@ -286,13 +302,13 @@ impl FileLocks {
                 continue;
             }
             for (at, waiting) in waits.get(&owner).into_iter().flatten() {
-                next.extend(self.in_the_way(*at, waiting));
+                next.extend(self.blocking_owners(*at, waiting));
             }
         }
         false
     }
 
-    fn in_the_way(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
+    fn blocking_owners(&self, ino: Ino, waiting: &Waiting) -> Vec<Owner> {
         self.blockers(ino, waiting.wanted()).map(|held| held.owner).collect()
     }
 
@@ -324,9 +340,9 @@ impl Core {
                 return Ok(());
             }
         }
-        let mut given = Vec::new();
-        let set = self.coherence.locks.set(client.session, request, &mut given)?;
-        self.locks_given(given);
+        let mut granted = Vec::new();
+        let set = self.coherence.locks.set(client.session, request, &mut granted)?;
+        self.notify_lock_waiters(granted);
         self.reply(client.caller, &set);
         Ok(())
     }
@@ -352,12 +368,12 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a request about locks counts. `more`: it may ask for what others hold.
+    /// Validates a lock request. `more`: the request acquires or tests a lock, so it depends on other sessions' locks.
     fn may_lock(&self, client: &Client, ino: Ino, range: Range, more: bool) -> Result<(), Status> {
         if !range.is_lockable() {
             return Err(Status::Invalid);
         }
-        // What was under way on a connection of before was asked again since, or given up.
+        // A request from an earlier connection has since been retried or abandoned.
         let live = self.coherence.sessions.get(client.session).ok_or(Status::NoSession)?;
         if live.conn != Some(client.caller.conn) {
             return Err(Status::Overloaded);
@@ -368,25 +384,25 @@ impl Core {
         if !self.coherence.grants.is_open(ino, client.session, false) {
             return Err(Status::Stale);
         }
-        // A session that has not come back yet may have locked any file of the time before.
+        // A session that has not resumed yet may hold a lock on any file that predates the election.
         if self.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
         Ok(())
     }
 
-    /// Takes up the locks of a session that resumes; its opens are known.
+    /// Restores the locks of a resuming session. Its opens must be restored first.
     ///
     /// # Errors
-    /// `NoSession` when another's lock stands against one of them.
+    /// `NoSession` if one of them conflicts with another session's lock.
     pub(super) fn claim_locks(&mut self, session: SessionId, claims: &[LockClaim]) -> Result<(), Status> {
         let open = |claim: &&LockClaim| {
             self.coherence.grants.is_open(claim.ino, session, false) && claim.range.is_lockable()
         };
         let claims: Vec<LockClaim> = claims.iter().filter(open).copied().collect();
-        let mut given = Vec::new();
-        let claimed = self.coherence.locks.claim(session, &claims, &mut given);
-        self.locks_given(given);
+        let mut granted = Vec::new();
+        let claimed = self.coherence.locks.claim(session, &claims, &mut granted);
+        self.notify_lock_waiters(granted);
         claimed.map_err(|()| {
             log::error!(
                 session:%;
@@ -397,9 +413,9 @@ impl Core {
     }
 
     /// Notifies waiting and deferred requests after locks have changed.
-    pub(super) fn locks_given(&mut self, given: Vec<Given>) {
-        self.answer_deferred_locks();
-        for Given { session, notice } in given {
+    pub(super) fn notify_lock_waiters(&mut self, granted: Vec<GrantedLock>) {
+        self.serve_deferred_locks();
+        for GrantedLock { session, notice } in granted {
             self.notify_session(session, &notice);
         }
     }

@@ -15,12 +15,12 @@ use crate::core::engine::lease;
 use crate::core::engine::reply::low_half;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::io::ConnId;
-use crate::core::state::command::{Answer, Command, Unused};
+use crate::core::state::command::{Command, CommandResult, Unused};
 use crate::core::state::group::GroupCommand;
 use crate::core::state::security::SecurityCommand;
 
-/// Session ids that no log gives out.
-const LOOK_ONLY: u64 = 1 << 63;
+/// Marks the ids of recovery sessions. The log never assigns an id with this bit.
+const RECOVERY_SESSION_BIT: u64 = 1 << 63;
 
 impl Core {
     pub(crate) fn open_session(&mut self, caller: Caller, request: &OpenSession) -> Result<(), Status> {
@@ -28,8 +28,8 @@ impl Core {
             request.clone();
         self.engine.set_cache_lease(caller.conn, cache_lease);
         self.engine.set_client_options(caller.conn, recover, promises);
-        if recover && self.engine.hold().stands() {
-            self.look_only_session(caller);
+        if recover && self.engine.hold().is_active() {
+            self.open_recovery_session(caller);
             return Ok(());
         }
         let then = Then::OpenSession { caller, tail_kept: !self.lost_tail(seen_term, seen_index) };
@@ -41,25 +41,25 @@ impl Core {
         Ok(())
     }
 
-    /// Answers once the record is on the disk: a session number that a power cut takes back could be
-    /// given to another client. All records before it are there then, too.
+    /// Replies to an open once its record is durable. A power cut could otherwise lose the session id, and another
+    /// client could receive it. All earlier records are then durable too.
     pub(crate) fn session_opened(
         &mut self,
         caller: Caller,
         tail_kept: bool,
-        answer: &Answer,
+        answer: &CommandResult,
         index: LogIndex,
     ) {
-        let Answer::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
+        let CommandResult::Session(session) = answer else { return self.fail(caller, Status::NoSession) };
         let Some(link) = self.engine.bind_session(caller.conn, *session) else {
-            // Nobody will ever use it.
+            // The connection has closed, so no client will use the session.
             self.propose_own(Command::EndSession { session: *session });
             return;
         };
 
-        let promises = link.promises;
+        let answers_callbacks = link.answers_callbacks;
         self.coherence.sessions.opened(*session, caller.conn, self.now.mono);
-        self.listens(*session, promises);
+        self.set_listening(*session, answers_callbacks);
         let after = self.after_durable(index);
         let opened =
             SessionOpened { tail_kept, cache_ms: self.cache_lease_ms(caller.conn), ..self.opened(*session) };
@@ -77,7 +77,7 @@ impl Core {
             goal: u8::try_from(self.state.goal()).unwrap_or(u8::MAX),
             lease_ms: self.config.session_lease_ms,
             server_lease_ms: self.config.server_lease_ms,
-            promise_ms: self.config.promise_ms,
+            promise_ms: self.config.metadata_lease_ms,
             tail_kept: false,
             cache_ms: 0,
             servers: self.state.servers.directory(),
@@ -92,19 +92,19 @@ impl Core {
         is_owner: bool,
     ) -> Result<(), Status> {
         let session = request.session;
-        if self.may_be_of_a_later_log(session) && !request.recover {
+        if self.may_belong_to_newer_log(session) && !request.recover {
             return Err(Status::Hold);
         }
         let logged = self.state.sessions.get(session).ok_or(Status::NoSession)?;
-        let is_theirs = request.name.is_empty() || logged.is_of(&request.name, request.os_boot);
-        if !is_theirs || !is_owner {
+        let is_same_client = request.name.is_empty() || logged.is_of(&request.name, request.os_boot);
+        if !is_same_client || !is_owner {
             return Err(Status::NoSession);
         }
         self.check_newest(session, caller)?;
         let resumed = self.coherence.sessions.resumed(session, caller.conn, self.now.mono);
         let first = resumed.ok_or(Status::NoSession)?;
         self.engine.bind_resumed_session(caller.conn, session, request.recover);
-        self.listens(session, request.promises);
+        self.set_listening(session, request.promises);
         self.engine.set_cache_lease(caller.conn, request.cache_lease);
         if first {
             self.restore_opens(session, &request);
@@ -127,31 +127,32 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a newer log may know of the session what this one does not. Its client would drop all that it has when
-    /// it heard that there is no such session. So it waits as long as the hold stands, and one that no record gave, until
-    /// servers had time to say that this log is an old one.
-    fn may_be_of_a_later_log(&self, session: SessionId) -> bool {
-        let was_never_given = session > self.state.sessions.last();
-        let servers_come = lease::surely_over(self.engine.elected(), self.config.server_lease_ms);
-        self.engine.hold().stands() || (was_never_given && self.now.mono < servers_come)
+    /// Returns whether the session may belong to a newer log than this one. `NoSession` would make its client drop all
+    /// its state, so the client waits instead:
+    /// - Any session waits while the master is on hold.
+    /// - An id that this log never assigned waits until the servers have had time to report that the log is old.
+    fn may_belong_to_newer_log(&self, session: SessionId) -> bool {
+        let was_never_assigned = session > self.state.sessions.last();
+        let servers_deadline = lease::expiry_bound(self.engine.elected(), self.config.server_lease_ms);
+        self.engine.hold().is_active() || (was_never_assigned && self.now.mono < servers_deadline)
     }
 
-    /// What was delayed on a connection that the client has given up is not done: a change that was answered since over a newer
-    /// one would be made again, and what it has opened and locked since would be forgotten.
+    /// Refuses a request that was delayed on a connection which the client has replaced. Serving it could repeat a
+    /// change that was answered on the newer connection, or drop the opens and locks acquired since.
     ///
     /// # Errors
-    /// `Overloaded`, which nobody hears.
+    /// `Overloaded`. The client no longer reads that connection.
     pub(crate) fn check_newest(&self, session: SessionId, caller: Caller) -> Result<(), Status> {
         let late = self.coherence.sessions.get(session).is_some_and(|live| live.last_conn > caller.conn);
         if late { Err(Status::Overloaded) } else { Ok(()) }
     }
 
-    /// A session whose connection broke, with this leader all along: what the client names is open, what
-    /// it does not name it has closed, and grants are as this leader knows them.
+    /// Reconciles a session that reconnects to the same leader. The handles that the client lists are open and all
+    /// others are closed. For grants, the leader's table is authoritative.
     fn reclaim(&mut self, session: SessionId, request: &ResumeSession) {
         for ino in self.coherence.grants.keep_opens(session, &request.opens) {
-            // What it said of their writes when it closed them was lost with the connection.
-            self.unsettle(ino);
+            // The release that reported the outcome of the file's writes was lost with the connection.
+            self.mark_writes_in_doubt(ino);
         }
     }
 
@@ -163,10 +164,10 @@ impl Core {
         held.filter(|(_, grant)| grant.kind != GrantKind::None).collect()
     }
 
-    /// Whether the client saw a record that this log does not have.
+    /// Returns whether the client has seen a record that this log lacks.
     fn lost_tail(&self, term: Term, index: LogIndex) -> bool {
-        // What the leader of that term had there is there still, unless a later one has put something else in its
-        // place, whose term is higher. Of terms that are forgotten, only that they are not higher than the first known.
+        // The record that the leader of `term` wrote at `index` is still there, unless a later leader replaced it with
+        // one of a higher term. Compacted terms are only known not to exceed the first retained one.
         index > self.engine.raft().last()
             || low_half(self.engine.log().term_at(index).0) > low_half(term.0)
             || !self.engine.log().may_have_had(term)
@@ -188,42 +189,42 @@ impl Core {
     }
 
     pub(crate) fn release(&mut self, client: &Client, request: &Release) -> Result<(), Status> {
-        let mut given = Vec::new();
-        request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
+        let mut granted = Vec::new();
+        request.unsettled.iter().for_each(|ino| self.mark_writes_in_doubt(*ino));
         for (ino, handle) in &request.handles {
             self.coherence.grants.release(*ino, client.session, *handle);
             if !self.coherence.grants.is_open(*ino, client.session, false) {
-                self.coherence.locks.closed(*ino, client.session, &mut given);
+                self.coherence.locks.closed(*ino, client.session, &mut granted);
             }
         }
-        self.locks_given(given);
+        self.notify_lock_waiters(granted);
         self.reply(client.caller, &Done {});
         Ok(())
     }
 
     pub(crate) fn grant_back(&mut self, client: &Client, request: &GrantBack) -> Result<(), Status> {
-        request.unsettled.iter().for_each(|ino| self.unsettle(*ino));
+        request.unsettled.iter().for_each(|ino| self.mark_writes_in_doubt(*ino));
         for (ino, grant) in &request.grants {
-            self.coherence.grants.give_back(*ino, client.session, *grant);
+            self.coherence.grants.return_grant(*ino, client.session, *grant);
         }
         self.reply(client.caller, &Done {});
         Ok(())
     }
 
-    /// A request of several records may outlive its session: what it would still be given, nobody would ever
-    /// give back.
+    /// Checks that the session still exists. A request that spans several records can outlive its session, and a handle
+    /// or grant issued afterwards would never be released.
     ///
     /// # Errors
-    /// `NoSession` when it has ended.
-    pub(crate) fn session_goes_on(&self, session: SessionId) -> Result<(), Status> {
+    /// `NoSession` if it has ended.
+    pub(crate) fn check_session_exists(&self, session: SessionId) -> Result<(), Status> {
         self.coherence.sessions.get(session).map(|_| ()).ok_or(Status::NoSession)
     }
 
-    /// An operator has a session end: it hears no answer from here on, so that its lease runs out.
+    /// Evicts a session at an operator's request. Its requests are refused from now on, so its lease expires.
     pub(crate) fn evict_session(&mut self, caller: Caller, request: EvictSession) -> Result<(), Status> {
         let session = request.session;
         self.coherence.sessions.get(session).ok_or(Status::NotFound)?;
-        if self.state.group.is_replicated() && !self.engine.hold().stands() {
+        if self.state.group.is_replicated() && !self.engine.hold().is_active() {
             // A failover must not undo it.
             self.propose(None, Command::Group(GroupCommand::Evict { session }), Then::Reply(caller))?;
         } else {
@@ -234,8 +235,8 @@ impl Core {
         Ok(())
     }
 
-    /// Ends sessions whose lease has run out, a few with each tick: what a mount had open takes milliseconds to end, and
-    /// a switch that dies takes very many mounts with it.
+    /// Ends expired sessions, a few per tick. Releasing a client's open files takes milliseconds, and a failed switch
+    /// can disconnect very many clients at once.
     pub(crate) fn expire_sessions(&mut self) {
         const AT_ONCE: usize = 8;
         let expired = self.coherence.sessions.expired(self.now.mono, self.config.session_lease_ms);
@@ -258,32 +259,32 @@ impl Core {
     pub(crate) fn session_ended(&mut self, index: LogIndex, session: SessionId) -> Vec<Unused> {
         let live = self.coherence.sessions.remove(session);
         if !live.as_ref().is_some_and(|live| live.settled) {
-            self.unsettle_all_of(session);
+            self.mark_session_writes_in_doubt(session);
         }
         self.coherence.grants.end_session(session);
         self.end_callbacks(session);
-        let mut given = Vec::new();
-        self.coherence.locks.end_session(session, &mut given);
-        self.locks_given(given);
+        let mut granted = Vec::new();
+        self.coherence.locks.end_session(session, &mut granted);
+        self.notify_lock_waiters(granted);
         self.engine.unbind_session(session);
         let servers: Vec<_> = self.cluster.servers().iter().map(|(server, _)| server).collect();
         for server in servers {
-            self.cluster.tell(server, index, ServerEvent::SessionEnded { session });
+            self.cluster.queue_event(server, index, ServerEvent::SessionEnded { session });
         }
-        live.map(|live| live.fresh.into_values().collect()).unwrap_or_default()
+        live.map(|live| live.unwritten.into_values().collect()).unwrap_or_default()
     }
 
-    /// A client that is to read on hold has a session that no record makes: the log is to stay as it is.
-    fn look_only_session(&mut self, caller: Caller) {
-        let session = SessionId(LOOK_ONLY | caller.conn.0);
+    /// Opens a session for a client that reads during a hold. It is not logged, because the log must not change.
+    fn open_recovery_session(&mut self, caller: Caller) {
+        let session = SessionId(RECOVERY_SESSION_BIT | caller.conn.0);
         self.engine.bind_session(caller.conn, session);
         self.coherence.sessions.opened(session, caller.conn, self.now.mono);
         let opened = self.opened(session);
         self.reply(caller, &opened);
     }
 
-    /// Sessions that are in no log end with the hold that they were opened on.
-    pub(crate) fn end_look_only_sessions(&mut self) {
+    /// Ends the unlogged recovery sessions, which last only as long as their hold.
+    pub(crate) fn end_recovery_sessions(&mut self) {
         let all: Vec<SessionId> = self.coherence.sessions.iter().map(|(session, _)| session).collect();
         for session in all.into_iter().filter(|session| self.state.sessions.get(*session).is_none()) {
             self.coherence.sessions.remove(session);
@@ -300,17 +301,17 @@ impl Core {
             .coherence
             .sessions
             .get_mut(session)
-            .filter(|live| live.goes_on())
+            .filter(|live| live.is_active())
             .ok_or(Status::NoSession)?;
         live.heard = self.now.mono;
-        self.coherence.leases.asks(session);
+        self.coherence.leases.mark_responsive(session);
         Ok(())
     }
 
     /// Detaches a closed connection from its session and its complete directories.
     pub(crate) fn client_disconnected(&mut self, conn: ConnId, session: Option<SessionId>) {
         for (dir, session) in self.coherence.complete_dirs.end_conn(conn) {
-            self.still_believes(session, dir);
+            self.lease_complete_dir(session, dir);
         }
         if let Some(session) = session
             && let Some(live) = self.coherence.sessions.get_mut(session)

@@ -19,12 +19,12 @@ use crate::core::fs::Fs;
 use crate::core::io::Effect;
 use crate::core::protect::Protection;
 use crate::core::scan::Scan;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::core::state::command::{Command, PROTECTION_VERSION};
 use crate::core::state::protect::ProtectCommand;
 use crate::wal::entry::EntryId;
 
-/// More inodes than can have been made in records that a power cut took.
+/// Exceeds the number of inodes that the records lost in a power cut can have created.
 const INOS_LOST_MAX: u64 = 1 << 18;
 
 impl Core {
@@ -54,17 +54,17 @@ impl Core {
             self.propose_own(Command::Genesis { cluster, generation, chunk_size, goal });
         } else {
             let below = Ino(self.state.ns.next_ino().0 + INOS_LOST_MAX);
-            self.propose_own(Command::PassInodes { below });
+            self.propose_own(Command::SkipInodes { below });
         }
         self.enable_default_trash();
         self.reserve_ids();
-        self.hold_if_it_differs();
+        self.hold_on_hash_mismatch();
         if self.state.group.detached {
             self.enter_hold(
                 "this log was taken out of a group of masters, and may lack its last records".to_owned(),
             );
         }
-        self.take_up_truncations();
+        self.resume_truncations();
     }
 
     /// Turns the trash on in a new cluster. The first id reservation follows this record, so a leader that finds none
@@ -103,7 +103,7 @@ impl Core {
     }
 
     /// Replaces a follower's state with the leader's checkpoint.
-    pub(super) fn install(&mut self, id: EntryId, image: StateImage) {
+    pub(super) fn install(&mut self, id: EntryId, image: StateCheckpoint) {
         self.follow_role();
         log::info!("continuing from the leader's checkpoint at record {}", id.index);
         self.engine.checkpoint_installed(id, image.terms());

@@ -8,6 +8,7 @@ use dfs_proto::control::{GracefulStop, Register, ReportTrouble};
 use dfs_proto::ids::{RequestId, ServerId, SessionId};
 use dfs_proto::meta::{self, Done};
 use dfs_proto::request::Op;
+use dfs_proto::request::columns::Route;
 use dfs_proto::status::Status;
 
 use super::continuations::Then;
@@ -16,164 +17,9 @@ use crate::core::engine::reply::SUPERSEDED;
 use crate::core::engine::request::{Caller, Client, decode};
 use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
-use crate::core::state::command::{Answer, Origin};
+use crate::core::state::command::{CommandResult, Origin};
 use crate::core::state::security::Limits;
-use crate::core::state::sessions::{KEPT_MAX, Known};
-
-/// Returns the announced role that an operation is meant for. The connection has checked the verified role.
-#[expect(clippy::too_many_lines, reason = "a table; a new operation has to take its place in it")]
-fn role_of(op: Op) -> Option<Role> {
-    match op {
-        Op::Hello | Op::Ping | Op::InFlight => None,
-        // Any master answers these, before they get here.
-        Op::FindLeader | Op::ListMasters => None,
-        Op::OpenSession
-        | Op::ResumeSession
-        | Op::CloseSession
-        | Op::KeepAlive
-        | Op::Servers
-        | Op::Lookup
-        | Op::Getattr
-        | Op::Setattr
-        | Op::Create
-        | Op::Mkdir
-        | Op::Mknod
-        | Op::Symlink
-        | Op::Readlink
-        | Op::Link
-        | Op::Unlink
-        | Op::Rmdir
-        | Op::Rename
-        | Op::CreateUnnamed
-        | Op::LinkUnnamed
-        | Op::RenameWhiteout
-        | Op::CreateStaged
-        | Op::Publish
-        | Op::PathOf
-        | Op::ReaddirXattr
-        | Op::Readdir
-        | Op::Getxattr
-        | Op::Setxattr
-        | Op::Listxattr
-        | Op::Removexattr
-        | Op::Statfs
-        | Op::Open
-        | Op::Release
-        | Op::MapRead
-        | Op::MapWrite
-        | Op::Commit
-        | Op::Suspect
-        | Op::GrantBack
-        | Op::OpenChunks
-        | Op::DropHoles
-        | Op::ShareChunk
-        | Op::SetLock
-        | Op::TestLock
-        | Op::CancelLock
-        | Op::CalledBack
-        | Op::StatfsAt
-        | Op::Reserve
-        | Op::ReturnAllowances
-        | Op::Paused
-        | Op::TellSize => Some(Role::Client),
-        Op::Register
-        | Op::Inventory
-        | Op::Heartbeat
-        | Op::ReportTrouble
-        | Op::LearnerReady
-        | Op::GracefulStop => Some(Role::ChunkServer),
-        Op::ClusterStatus
-        | Op::ServerList
-        | Op::FileInfo
-        | Op::Recover
-        | Op::ScrubStatus
-        | Op::ScrubNow
-        | Op::Fsck
-        | Op::FsckServer
-        | Op::Damaged
-        | Op::RepairChunk
-        | Op::ExamineChunk
-        | Op::DrainServer
-        | Op::Policy
-        | Op::Heat
-        | Op::ExplainChunk
-        | Op::MaintainServer
-        | Op::SetGoal
-        | Op::ShowGoal
-        | Op::SessionList
-        | Op::EvictSession
-        | Op::Events
-        | Op::RemoveServer
-        | Op::ListUnknown
-        | Op::DeleteUnknown
-        | Op::JoinMaster
-        | Op::RemoveMaster
-        | Op::HandOver
-        | Op::PromoteMasters
-        | Op::Join
-        | Op::Renew
-        | Op::WatchTrust
-        | Op::CreateToken
-        | Op::ListCredentials
-        | Op::Revoke
-        | Op::SetSecurity
-        | Op::ShowUsage
-        | Op::SetQuota
-        | Op::ListQuotas
-        | Op::SetTrash
-        | Op::ListTrash
-        | Op::RestoreTrash
-        | Op::PurgeTrash
-        | Op::CreateSnapshot
-        | Op::DeleteSnapshot
-        | Op::ListSnapshots
-        | Op::SetSchedule
-        | Op::CopyTree
-        | Op::SnapshotLimit
-        | Op::ChunkChanges => Some(Role::Tool),
-        // The driver serves the first five, which need files or other processes. The master does not serve the rest.
-        Op::ListLog
-        | Op::ReadLog
-        | Op::Ops
-        | Op::ExportAuthority
-        | Op::IssueTicket
-        | Op::TrustChanged
-        | Op::Recall
-        | Op::LocationsChanged
-        | Op::LockGiven
-        | Op::Callback
-        | Op::AskSize
-        | Op::Pause
-        | Op::Unpause
-        | Op::Read
-        | Op::Write
-        | Op::Sync
-        | Op::DataMap
-        | Op::CopyRange
-        | Op::Forward
-        | Op::Committed
-        | Op::ForwardSync
-        | Op::AskMend
-        | Op::Apply
-        | Op::Fence
-        | Op::Reconcile
-        | Op::AddLearner
-        | Op::Delete
-        | Op::Zero
-        | Op::Close
-        | Op::Withdraw
-        | Op::CloneChunk
-        | Op::ReportReplicas
-        | Op::Replicate
-        | Op::GroupChanged
-        | Op::StartScrub
-        | Op::Look
-        | Op::Examine
-        | Op::ListHeaders
-        | Op::ListCopies
-        | Op::ReadCopy => None,
-    }
-}
+use crate::core::state::sessions::{CacheLookup, REPLY_CACHE_MAX};
 
 impl Core {
     /// Serves a request, now or when its record is applied.
@@ -184,21 +30,22 @@ impl Core {
             Ok(limits) => limits,
             Err((status, why)) => return self.fail_with(caller, status, why),
         };
-        let result = match role_of(caller.op) {
-            None => Err(Status::UnknownOp),
-            // Who is where is for everybody.
+        // The connection has checked the verified role. `peer` is the announced one.
+        let result = match caller.op.row().route {
+            Route::Other => Err(Status::UnknownOp),
+            // Peers of every role may read the server directory.
             _ if caller.op == Op::Servers => {
                 let directory = self.state.servers.directory();
                 self.reply(caller, &directory);
                 Ok(())
             }
-            Some(Role::Tool) => self.tool_request(caller, limits, body),
-            Some(Role::ChunkServer) if peer == Role::ChunkServer => self.server_request(caller, body),
-            // The directory and a look at names are for the operator's tools too.
-            Some(Role::Client) if peer == Role::Client || peer == Role::Tool => {
+            Route::Tool => self.tool_request(caller, limits, body),
+            Route::Server if peer == Role::ChunkServer => self.server_request(caller, body),
+            // Operator tools also send client requests, to resolve paths.
+            Route::Client if peer == Role::Client || peer == Role::Tool => {
                 self.client_request(caller, (session, limits), rid, done, body)
             }
-            Some(Role::Client | Role::ChunkServer | Role::Master) => Err(Status::WrongRole),
+            Route::Client | Route::Server => Err(Status::WrongRole),
         };
         if let Err(status) = result {
             self.fail(caller, status);
@@ -231,15 +78,15 @@ impl Core {
         let body = rewritten.as_deref().unwrap_or(body);
         let origin = (rid.0 != 0).then_some(Origin { session, rid, done });
         let client = Client { caller, session, origin };
-        if origin.is_some() && self.old_promises_stand() {
+        if origin.is_some() && self.may_have_old_leases() {
             return Err(Status::Recalling);
         }
         if let Some(origin) = origin
-            && self.asked_before(&client, limits, origin, body)?
+            && self.handle_retry(&client, limits, origin, body)?
         {
             return Ok(());
         }
-        if self.waits_for_cut(&client, body) {
+        if self.queue_behind_truncation(&client, body) {
             return Ok(());
         }
         self.check_freeze(caller.op, body)?;
@@ -263,7 +110,7 @@ impl Core {
 
     /// Returns whether the mutation is a retry. If so, it is answered from the reply cache or when its record
     /// is applied.
-    fn asked_before(
+    fn handle_retry(
         &mut self,
         client: &Client,
         limits: Limits,
@@ -271,33 +118,34 @@ impl Core {
         body: &[u8],
     ) -> Result<bool, Status> {
         let session = self.state.sessions.get(client.session).ok_or(Status::NoSession)?;
-        let answer = match session.known(origin.rid) {
+        let answer = match session.lookup(origin.rid) {
             // An unnamed file lost its handle with the connection and may be freed already. The client starts over.
-            Known::Answered(Answer::Attr(attr))
+            CacheLookup::Cached(CommandResult::Attr(attr))
                 if matches!(client.caller.op, Op::CreateUnnamed | Op::CreateStaged)
                     && self.may_be_freed(attr) =>
             {
                 return Err(Status::Stale);
             }
-            // Attributes as of the record that the reply will name: by them clients tell newer from older.
-            Known::Answered(Answer::Attr(attr)) => {
-                Answer::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
+            // Return the attributes as of the record that the reply names, because clients order attributes by that
+            // index.
+            CacheLookup::Cached(CommandResult::Attr(attr)) => {
+                CommandResult::Attr(self.state.ns.getattr(attr.ino).unwrap_or(*attr))
             }
-            Known::Answered(answer) => answer.clone(),
-            // The client has had its answer; this copy was late, and nobody waits for it.
-            Known::Over => return Err(Status::Invalid),
-            Known::New => {
-                let under_way = match self.engine.continuation_of(origin) {
+            CacheLookup::Cached(answer) => answer.clone(),
+            // The client has already acknowledged the reply. This is a late duplicate.
+            CacheLookup::Acknowledged => return Err(Status::Invalid),
+            CacheLookup::New => {
+                let in_flight = match self.engine.continuation_of(origin) {
                     Some(then) => {
                         Some(then.caller_mut().map(|caller| std::mem::replace(caller, client.caller)))
                     }
                     None => self.fs.truncation_caller(origin).map(|caller| caller.replace(client.caller)),
                 };
-                if let Some(before) = under_way {
+                if let Some(before) = in_flight {
                     before.into_iter().for_each(|before| self.fail(before, SUPERSEDED));
                     return Ok(true);
                 }
-                return if origin.rid.0 >= origin.done.0.saturating_add(KEPT_MAX) {
+                return if origin.rid.0 >= origin.done.0.saturating_add(REPLY_CACHE_MAX) {
                     Err(Status::Overloaded)
                 } else {
                     Ok(false)
@@ -306,15 +154,16 @@ impl Core {
         };
         let then = self.then_of(client, body)?;
         // The cached answer may be that of another operation, and must not open its file unchecked.
-        if let (Then::Open(flow), Answer::Attr(attr) | Answer::Created(attr)) = (&then, &answer) {
+        if let (Then::Open(flow), CommandResult::Attr(attr) | CommandResult::Created(attr)) = (&then, &answer)
+        {
             self.confinement(limits, client.session).open(attr.ino, flow.access(), flow.writes())?;
         }
-        let outcome = Outcome { answer, dropped: Vec::new() };
+        let outcome = Outcome { result: answer, dropped: Vec::new() };
         self.then(self.state.applied, client.origin, then, &outcome);
         Ok(true)
     }
 
-    /// What follows a mutation's record, for an answer that was kept.
+    /// Rebuilds a mutation's continuation, for a result from the reply cache.
     fn then_of(&mut self, client: &Client, body: &[u8]) -> Result<Then, Status> {
         Ok(match client.caller.op {
             Op::Open => Then::Open(Box::new(OpenFlow::of_open(client, &decode(body)?))),
@@ -324,7 +173,7 @@ impl Core {
             Op::Publish => Then::ReplyDurable(client.caller),
             Op::MapWrite => {
                 let meta::MapWrite { ino, index, only, .. } = decode(body)?;
-                Then::Place { caller: client.caller, session: client.session, ino, index, only }
+                Then::WriteLocation { caller: client.caller, session: client.session, ino, index, only }
             }
             Op::Commit if decode::<meta::Commit>(body)?.durable => Then::ReplyDurable(client.caller),
             _ => Then::Reply(client.caller),
@@ -360,7 +209,7 @@ impl Core {
             Op::TestLock => self.test_lock(client, &decode(body)?),
             Op::CancelLock => self.cancel_lock(client, &decode(body)?),
             Op::CalledBack => self.called_back(client, &decode(body)?),
-            Op::TellSize => self.size_told(client, decode(body)?),
+            Op::TellSize => self.size_reported(client, decode(body)?),
             Op::Reserve => self.reserve(client, decode(body)?),
             Op::ReturnAllowances => self.return_allowances(client, &decode(body)?),
             Op::Paused => self.paused(client, decode(body)?),
@@ -397,7 +246,8 @@ impl Core {
         }
         let server = self.engine.link(caller.conn).and_then(|link| link.server).ok_or(Status::NotServing)?;
         if self.cluster.servers().get(server).is_some_and(|live| live.last_conn > caller.conn) {
-            // It has registered since, over another connection. What it had applied of events then is not what it has now.
+            // The server has since registered on a newer connection. This request's position in the event stream is
+            // stale.
             return Err(Status::NotServing);
         }
         match caller.op {
@@ -412,7 +262,7 @@ impl Core {
                 self.screen_server_reports(caller.conn, server, &mut trouble);
                 let ReportTrouble { reports, failed } = trouble;
                 self.suspected(Some(server), &reports);
-                failed.iter().for_each(|chunk| self.lost_at(*chunk, server));
+                failed.iter().for_each(|chunk| self.replica_lost(*chunk, server));
                 self.reply(caller, &Done {});
                 Ok(())
             }

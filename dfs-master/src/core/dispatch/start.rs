@@ -25,8 +25,8 @@ use crate::core::security::Guard;
 use crate::core::state::command::{BadCommand, version_of};
 use crate::wal::entry::{ConfState, EntryKind, HardState, LogEntry};
 
-/// Where a sole voter goes on from. Nobody else counts its vote.
-fn pass_terms(old: HardState, skip: u64) -> HardState {
+/// Returns the hard state with which a sole voter starts, `skip` terms later. No other member counts its vote.
+fn skip_terms(old: HardState, skip: u64) -> HardState {
     if skip == 0 { old } else { HardState { term: Term(old.term.0 + skip), vote: None, ..old } }
 }
 
@@ -58,11 +58,12 @@ impl Core {
         let checkpoint = replayed.last;
         let Recovered { mut entries, mut hard_state, .. } = recovered;
         if conf.is_sole_voter(config.node) {
-            // What a sole voter has written is committed. Replayed here, it need not be held in memory a second time.
+            // All entries that a sole voter has written are committed. Replaying them here avoids a second copy in
+            // memory.
             let plain = entries.iter().take_while(|entry| entry.kind != EntryKind::ConfChange).count();
             entries.drain(..plain).try_for_each(|entry| replayed.apply(&entry))?;
             if entries.is_empty() {
-                hard_state = pass_terms(hard_state, config.term_skip);
+                hard_state = skip_terms(hard_state, config.term_skip);
             }
         }
         check_versions(&entries, config.record_version)?;

@@ -7,12 +7,12 @@ use super::Engine;
 use crate::core::Core;
 use crate::core::config::CoreConfig;
 use crate::core::io::Effect;
-use crate::core::state::checkpoint::StateImage;
+use crate::core::state::checkpoint::StateCheckpoint;
 use crate::wal::entry::EntryId;
 
-/// A checkpoint that is wanted early, to free space, waits for a millisecond for so many inodes since the last: each server
-/// copies every one.
-const INODES_A_MS: u64 = 100;
+/// An early checkpoint, which frees space, waits one millisecond after the last for this many inodes. Every server
+/// copies every checkpoint.
+const INODES_PER_MS: u64 = 100;
 /// That pause is this many times shorter while a writer needs the space.
 const URGENT_SPEEDUP: u64 = 10;
 
@@ -35,7 +35,7 @@ impl Engine {
 impl Core {
     /// Returns the minimum time between a checkpoint and an early one that deletions need.
     pub(crate) fn checkpoint_pause_ms(&self) -> u64 {
-        self.state.ns.counts().inodes / INODES_A_MS
+        self.state.ns.counts().inodes / INODES_PER_MS
     }
 
     /// Takes a checkpoint if enough was logged since the last one, or on request. `is_urgent`: a writer waits for deletions
@@ -65,7 +65,7 @@ impl Core {
         self.engine.log.bytes = 0;
         self.engine.log.records = 0;
         let terms = self.engine.log.terms_up_to(self.state.applied);
-        let image = StateImage::new(self.state.clone(), members).with_terms(terms);
+        let image = StateCheckpoint::new(self.state.clone(), members).with_terms(terms);
         self.engine.log.held = Some((self.state.applied, self.engine.log.applied_term, image));
         self.release_checkpoint();
     }

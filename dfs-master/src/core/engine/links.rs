@@ -5,25 +5,25 @@ use dfs_proto::ids::{Ino, ServerNum, SessionId};
 use super::Engine;
 use crate::core::io::{ConnId, Peer};
 
-/// A connection, and what its peer turned out to be.
+/// A connection, and the facts known about its peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) peer: Peer,
     pub(crate) session: Option<SessionId>,
     pub(crate) server: Option<ServerNum>,
-    /// Its client reads on hold, too.
+    /// Its client may also read during a hold.
     pub(crate) recover: bool,
     /// Its client answers callbacks.
-    pub(crate) promises: bool,
+    pub(crate) answers_callbacks: bool,
     /// Its last goal request was part of a recursive change.
     pub(crate) in_goal_walk: bool,
     /// Its client obeys the cache lease.
     pub(crate) cache_lease: bool,
-    /// Its peer is told of changes of the group, and so can follow a failover.
+    /// Its peer is notified of changes of the group, and so can follow a failover.
     pub(crate) subscribed: bool,
     /// It has sent a request to this master as the leader.
     pub(crate) served: bool,
-    /// Its peer is told of changes of the security settings.
+    /// Its peer is notified of changes of the security settings.
     pub(crate) watches_trust: bool,
     /// The root of its client's export, whose parent is hidden.
     pub(crate) root: Ino,
@@ -40,7 +40,7 @@ impl Engine {
             session: None,
             server: None,
             recover: false,
-            promises: false,
+            answers_callbacks: false,
             in_goal_walk: false,
             cache_lease: false,
             subscribed: false,
@@ -80,9 +80,9 @@ impl Engine {
     }
 
     /// Records the options of a client that opens a session.
-    pub(crate) fn set_client_options(&mut self, conn: ConnId, recover: bool, promises: bool) {
+    pub(crate) fn set_client_options(&mut self, conn: ConnId, recover: bool, answers_callbacks: bool) {
         if let Some(link) = self.links.get_mut(&conn) {
-            (link.recover, link.promises) = (recover, promises);
+            (link.recover, link.answers_callbacks) = (recover, answers_callbacks);
         }
     }
 

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use dfs_proto::admin::{RecoverReport, ServerAhead, Severity};
 use dfs_proto::control::Register;
 use dfs_proto::ids::{Generation, LogIndex, ServerId, ServerNum};
-use dfs_proto::request::Op;
+use dfs_proto::request::columns;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -23,7 +23,7 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::state::command::Command;
 use crate::core::state::sessions::session_base;
 
-/// See the module.
+/// The state of safe mode.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hold {
     why: Option<String>,
@@ -33,7 +33,7 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    pub(crate) fn stands(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.why.is_some()
     }
 
@@ -41,7 +41,7 @@ impl Hold {
         self.why.as_deref()
     }
 
-    /// A server was refused for having seen more.
+    /// Records a server that was refused because it has seen a newer log.
     pub(super) fn ahead(&mut self, server: &Register, why: String) {
         let ahead = ServerAhead {
             name: server.name.clone(),
@@ -56,7 +56,7 @@ impl Hold {
     }
 
     pub(super) fn note_attempt(&mut self, server: ServerNum, now: Micros) {
-        if self.stands() {
+        if self.is_active() {
             self.attempts.insert(server, now);
         }
     }
@@ -77,41 +77,25 @@ impl Hold {
 
 impl Core {
     pub(crate) fn enter_hold(&mut self, why: String) {
-        if !self.engine.hold.stands() {
+        if !self.engine.hold.is_active() {
             self.event(Severity::Error, "hold", &format!("the master is on hold: {why}; run `dfs recover`"));
             self.engine.hold.why = Some(why);
         }
     }
 
-    /// On hold what is known may be old, so nobody is told but who asked to be; to all others it is as if no master were
-    /// there.
+    /// Refuses a session's request during a hold. The metadata may be old, so only recovery sessions may read it. Other
+    /// clients wait, as if the master were down.
     pub(crate) fn check_hold(&self, caller: Caller) -> Result<(), Status> {
-        let looks = self.engine.link(caller.conn).is_some_and(|link| link.recover);
-        match caller.op {
-            _ if !self.engine.hold.stands() => Ok(()),
-            Op::KeepAlive | Op::Release | Op::GrantBack | Op::Suspect => Ok(()),
-            Op::Lookup
-            | Op::Getattr
-            | Op::Readlink
-            | Op::Getxattr
-            | Op::Listxattr
-            | Op::Readdir
-            | Op::ReaddirXattr
-            | Op::PathOf
-            | Op::Statfs
-            | Op::StatfsAt
-            | Op::Open
-            | Op::MapRead
-                if looks =>
-            {
-                Ok(())
-            }
-            _ => Err(Status::Hold),
-        }
+        let is_served = match caller.op.row().hold {
+            columns::Hold::Serve => true,
+            columns::Hold::Recovery => self.engine.link(caller.conn).is_some_and(|link| link.recover),
+            columns::Hold::Refuse => false,
+        };
+        if is_served || !self.engine.hold.is_active() { Ok(()) } else { Err(Status::Hold) }
     }
 
-    pub(crate) fn hold_if_it_differs(&mut self) {
-        if let Some(index) = self.state.trail.differs() {
+    pub(crate) fn hold_on_hash_mismatch(&mut self) {
+        if let Some(index) = self.state.running_hash.mismatch() {
             self.enter_hold(format!(
                 "state hash mismatch at record {index}: this build replays the log differently, or memory is faulty"
             ));
@@ -130,8 +114,8 @@ impl Core {
 
     /// Ends the hold by starting a new generation after record `accepted`.
     pub(crate) fn accept_metadata_loss(&mut self, caller: Caller, accepted: LogIndex) -> Result<(), Status> {
-        // The operator says which log: not one that changed since the screen was read.
-        if !self.engine.hold.stands() || accepted != self.engine.raft.last() {
+        // The operator names the log's last record, so that a log which has changed since the report is not accepted.
+        if !self.engine.hold.is_active() || accepted != self.engine.raft.last() {
             return Err(Status::Invalid);
         }
         let newest = self.engine.hold.newest_generation().unwrap_or_default().max(self.generation());
@@ -140,7 +124,7 @@ impl Core {
         let was = std::mem::replace(&mut self.engine.hold, Hold { attempts, ..Hold::default() });
         // This record comes first, so that no crash leaves the new generation without it.
         let passed =
-            self.propose(None, Command::PassSessions { last: session_base(generation) }, Then::Nothing);
+            self.propose(None, Command::SkipSessions { last: session_base(generation) }, Then::Nothing);
         match passed
             .and_then(|_| self.propose(None, Command::NewGeneration { generation }, Then::Recovered(caller)))
         {

@@ -17,7 +17,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use super::recount::{Asker, Demand};
+use super::recount::{Demand, Requester};
 use crate::core::Core;
 use crate::core::engine::request::Client;
 
@@ -52,7 +52,7 @@ struct PoolReservation {
 /// A file under a byte quota that a session has open for writing.
 #[derive(Clone, Copy, Debug, Default)]
 struct Writer {
-    /// The pool that the client was told.
+    /// The pool that was reported to the client.
     pool: Option<PoolId>,
     /// The allocated bytes that the file may reach under an allowance of its own, until `until`.
     reach: u64,
@@ -83,7 +83,7 @@ impl Core {
     /// Returns the allowance of an open for writing, if the file is under a byte quota.
     pub(super) fn first_allowance(&mut self, ino: Ino, session: SessionId) -> Option<Allowance> {
         let ns = &self.state.ns;
-        let room = ns.byte_quotas(ino).map(|(subject, _)| ns.room(subject)).min()?;
+        let room = ns.byte_quotas(ino).map(|(subject, _)| ns.quota_left(subject)).min()?;
         let pool = ns.pool_of(ino);
         self.fs.allowances.writers.entry((session, ino)).or_default().pool = pool;
         let bytes = match pool {
@@ -146,7 +146,8 @@ impl Core {
         self.set_reservation(holder, uncommitted);
         let needed = uncommitted.saturating_add(request.bytes);
         let bytes = subjects.iter().map(|subject| (*subject, needed)).collect();
-        let demand = Demand { asker: Asker::Client(session, Op::Reserve), bytes, sources: Vec::new() };
+        let demand =
+            Demand { requester: Requester::Client(session, Op::Reserve), bytes, sources: Vec::new() };
         let free = self.make_room(&demand, Some(holder))?;
         // Shares shrink with the number of holders, so that all of them together leave most of the room free.
         let holders = match holder {
@@ -159,7 +160,7 @@ impl Core {
         Ok(request.bytes.saturating_add(spare))
     }
 
-    /// Returns the allowance of a file without a name. It counts against nobody, but must fit by itself.
+    /// Returns the allowance of a file without a name. It reserves nothing, but must fit by itself.
     fn grant_unnamed(
         &mut self,
         session: SessionId,
@@ -170,7 +171,7 @@ impl Core {
         let needed = self.allocated_bytes(ino).saturating_add(uncommitted).saturating_add(bytes);
         let all = subjects.iter().map(|subject| (*subject, needed)).collect();
         let free = self.fit_alone(&Demand {
-            asker: Asker::Client(session, Op::Reserve),
+            requester: Requester::Client(session, Op::Reserve),
             bytes: all,
             sources: vec![ino],
         })?;
@@ -197,7 +198,7 @@ impl Core {
         client: &Client,
         request: &ReturnAllowances,
     ) -> Result<(), Status> {
-        self.session_goes_on(client.session)?;
+        self.check_session_exists(client.session)?;
         for PoolUse { pool, uncommitted } in &request.pools {
             let (key, pools) = ((client.session, *pool), &mut self.fs.allowances.pools);
             if *uncommitted == 0 {
@@ -274,7 +275,8 @@ impl Core {
         let has_allowance = self.fs.allowances.writers.contains_key(&(session, ino));
         let slack = if has_allowance { u64::from(ns.chunk_size().bytes()) } else { 0 };
         let bytes = ns.byte_quotas(ino).map(|(subject, _)| (subject, 1)).collect();
-        let demand = Demand { asker: Asker::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
+        let demand =
+            Demand { requester: Requester::Client(session, Op::MapWrite), bytes, sources: Vec::new() };
         self.check_counted(&demand, slack)
     }
 
@@ -314,7 +316,7 @@ impl Core {
     pub(crate) fn announce_quotas(&mut self) {
         self.assign_pools(self.coherence.grants().opens().collect(), true);
         let (ns, reserved) = (&self.state.ns, self.reserved_bytes(None));
-        let short = reserved.into_iter().filter(|(subject, bytes)| *bytes > ns.room(*subject));
+        let short = reserved.into_iter().filter(|(subject, bytes)| *bytes > ns.quota_left(*subject));
         let short: BTreeSet<Subject> = short.map(|(subject, _)| subject).collect();
         self.recall_allowances(&short, None);
     }
@@ -329,7 +331,7 @@ impl Core {
     /// `Recalling` while their holders may still be reconnecting.
     pub(super) fn inherit_allowances(&mut self) -> Result<(), Status> {
         if !self.fs.allowances.is_inherited {
-            if self.old_promises_stand() {
+            if self.may_have_old_leases() {
                 return Err(Status::Recalling);
             }
             self.fs.allowances.is_inherited = true;

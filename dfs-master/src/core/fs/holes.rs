@@ -18,20 +18,20 @@ use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::finalize::Why;
-use crate::core::state::command::CloseDone;
+use crate::core::replication::finalize::FinalizeReason;
+use crate::core::state::command::FinalizedChunk;
 
-/// A session that waits for what becomes of chunks.
+/// A `DropHoles` request that waits for the finalization of its chunks.
 #[derive(Clone, Debug)]
 struct Waiting {
     caller: Caller,
     ino: Ino,
-    left: BTreeSet<ChunkId>,
+    pending: BTreeSet<ChunkId>,
 }
 
-/// Who waits: at most as many as have requests under way.
+/// The waiting requests. Their number is bounded by the requests in flight.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Drops {
+pub(crate) struct HoleWaiters {
     waiting: Vec<Waiting>,
 }
 
@@ -44,43 +44,43 @@ impl Core {
         self.state.ns.getattr(*ino)?;
         let alone = self.coherence.grants().held(*ino, client.session).kind == GrantKind::Write
             || planted!(DropBesideOthers);
-        let mut asks: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_primary: BTreeMap<ServerNum, Vec<ChunkId>> = BTreeMap::new();
         for hole in chunks.iter().filter(|_| alone) {
             if let Some(primary) = self.begin_drop(*ino, hole) {
-                asks.entry(primary).or_default().push(hole.chunk);
+                by_primary.entry(primary).or_default().push(hole.chunk);
             }
         }
-        self.ask_to_close(asks);
-        let left = chunks.iter().map(|hole| hole.chunk).collect();
-        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, left });
+        self.send_finalize(by_primary);
+        let pending = chunks.iter().map(|hole| hole.chunk).collect();
+        self.fs.hole_waiters.waiting.push(Waiting { caller: client.caller, ino: *ino, pending });
         Ok(())
     }
 
     fn begin_drop(&mut self, ino: Ino, hole: &HoleChunk) -> Option<ServerNum> {
         let HoleChunk { index, chunk, version } = *hole;
-        let there = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
-        let meta = self.state.chunks.get(chunk).filter(|meta| there && meta.version == version)?;
-        let may = meta.closes_at(version, meta.open_num)
-            && !self.replication.finalizer().is_closing(chunk)
+        let is_in_slot = self.state.ns.chunk_at(ino, index) == Ok(Some(chunk));
+        let meta = self.state.chunks.get(chunk).filter(|meta| is_in_slot && meta.version == version)?;
+        let may = meta.can_finalize_at(version, meta.open_num)
+            && !self.replication.finalizer().is_finalizing(chunk)
             && !self.replication.recovery().is_running(chunk)
-            && self.coherence.sessions().all_spoke()
-            && !self.engine.hold().stands()
+            && self.coherence.sessions().all_resumed()
+            && !self.engine.hold().is_active()
             && self.state.ns.intent(ino).is_none();
-        if may { self.begin_close(chunk, &meta, Why::Hole) } else { None }
+        if may { self.begin_finalize(chunk, &meta, FinalizeReason::Hole) } else { None }
     }
 
-    /// Answers those of whose chunks none is being closed any more.
-    pub(crate) fn answer_drops(&mut self) {
+    /// Replies to the requests that have no chunk left in finalization.
+    pub(crate) fn reply_to_hole_waiters(&mut self) {
         if self.fs.hole_waiters.waiting.is_empty() {
             return;
         }
         let closing = self.replication.finalizer();
-        let over = |waiting: &mut Waiting| {
-            waiting.left.retain(|chunk| closing.is_closing(*chunk));
-            waiting.left.is_empty()
+        let finished = |waiting: &mut Waiting| {
+            waiting.pending.retain(|chunk| closing.is_finalizing(*chunk));
+            waiting.pending.is_empty()
         };
-        let over: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., over).collect();
-        for Waiting { caller, ino, .. } in over {
+        let finished: Vec<Waiting> = self.fs.hole_waiters.waiting.extract_if(.., finished).collect();
+        for Waiting { caller, ino, .. } in finished {
             match self.state.ns.getattr(ino) {
                 Ok(attr) => self.reply(caller, &attr),
                 Err(status) => self.fail(caller, status),
@@ -88,11 +88,12 @@ impl Core {
         }
     }
 
-    /// Those that are still there went on meanwhile.
-    pub(crate) fn holes_applied(&mut self, chunks: &[CloseDone]) {
+    /// Handles an applied `DropHoles` record. A chunk that still exists has changed meanwhile, so its finalization
+    /// failed.
+    pub(crate) fn holes_applied(&mut self, chunks: &[FinalizedChunk]) {
         for hole in chunks {
             if self.state.chunks.contains(hole.chunk) {
-                self.close_failed(hole.chunk);
+                self.finalize_failed(hole.chunk);
             }
         }
     }

@@ -16,13 +16,13 @@ use dfs_proto::units::{ChunkIndex, MasterMs};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::replication::recovery::MemberState;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, Unused};
 use crate::core::state::min_write_for;
 
-/// Chunks of a file that one answer about open ones is of: 256 GiB of it.
-const LOOKED_AT: usize = 4096;
+/// The most chunks that one `OpenChunks` request examines: 256 GiB of a file.
+const OPEN_CHUNKS_SCAN_MAX: usize = 4096;
 /// Preceding chunks whose servers a new chunk avoids. Clients prefetch from about as many.
 const SPREAD_CHUNKS: u64 = 11;
 
@@ -33,16 +33,16 @@ impl Core {
         self.await_buffered_writes(ino, client.session)?;
         let mut chunks = self.state.ns.chunks(ino, first, u64::from(count.min(MAP_MAX)))?;
         if let Some(intent) = self.state.ns.intent(ino) {
-            // Like the size, the map is that of the new epoch: whoever cuts the file keeps its grant, and remembers what
-            // a map of that epoch says for longer than the cut takes.
+            // Like the size, the map must be that of the new epoch. The truncating client keeps its grant, and caches
+            // this map beyond the end of the truncation.
             let end = self.state.ns.chunk_size().chunks_for(intent.size);
             chunks.retain(|(index, _)| index.0 < end);
         }
         let mut places = Vec::with_capacity(chunks.len());
         for (index, chunk) in chunks {
-            // What the log's file table names is in the chunk map (I18).
+            // Every chunk in the file table is in the chunk map (I18).
             let place =
-                self.place_to_read(client.session, Pointer { ino, index }, chunk).ok_or(Status::Io)?;
+                self.read_location(client.session, ChunkSlot { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
                 let failed = |meta: ChunkMeta| self.is_failed_everywhere(chunk, &meta);
                 if self.state.chunks.get(chunk).is_some_and(failed) {
@@ -54,27 +54,27 @@ impl Core {
             }
             places.push(place);
         }
-        // What it reads may go into its kernel's pages.
+        // The data that the client reads may enter its page cache.
         self.coherence.note_refresh(ino, client.session, None);
         let map = ReadMap { size: attr.size, size_epoch: attr.size_epoch, places };
         self.reply(client.caller, &map);
         Ok(())
     }
 
-    /// F3: what an fsync has to sync besides what its own mount wrote.
+    /// Lists the open chunks that an fsync must sync in addition to its own client's writes (F3).
     pub(crate) fn open_chunks(&mut self, client: &Client, request: &OpenChunks) -> Result<(), Status> {
         let OpenChunks { ino, first } = *request;
-        let found = self.state.ns.chunks_after(ino, first, LOOKED_AT + 1)?;
-        let next = found.get(LOOKED_AT).map(|(index, _)| *index);
+        let found = self.state.ns.chunks_after(ino, first, OPEN_CHUNKS_SCAN_MAX + 1)?;
+        let next = found.get(OPEN_CHUNKS_SCAN_MAX).map(|(index, _)| *index);
         let mut chunks = Vec::new();
-        for (index, chunk) in found.into_iter().take(LOOKED_AT) {
+        for (index, chunk) in found.into_iter().take(OPEN_CHUNKS_SCAN_MAX) {
             let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.open) else { continue };
             if !self.replication.finalizer().others_wrote(chunk, client.session) {
                 continue;
             }
             chunks.push((index, chunk));
             // Every member has to sync.
-            if self.serving(chunk, &meta).len() < meta.members.len() {
+            if self.serving(chunk, &meta).len() < meta.layout.replicas().len() {
                 self.recover_on_demand(chunk, &meta);
             }
         }
@@ -94,7 +94,7 @@ impl Core {
             return Err(Status::ReadOnly);
         }
         if let Some((chunk, since)) = only.zip(since) {
-            self.check_needs_sync(Pointer { ino, index }, chunk, since)?;
+            self.check_needs_sync(ChunkSlot { ino, index }, chunk, since)?;
         }
         let grant = self.coherence.grants().held(ino, session);
         if !self.coherence.grants().is_open(ino, session, true)
@@ -106,18 +106,18 @@ impl Core {
         if self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
-        let there = self.state.ns.chunk_at(ino, index)?;
-        if only.is_some() && there != only {
+        let current = self.state.ns.chunk_at(ino, index)?;
+        if only.is_some() && current != only {
             return Err(Status::Stale);
         }
-        if failed.is_some_and(|failed| Some(failed.chunk) != there) {
-            self.write_is_lost(ino, session);
+        if failed.is_some_and(|failed| Some(failed.chunk) != current) {
+            self.give_writer_turn(ino, session);
         }
-        match there {
+        match current {
             Some(chunk) => {
                 match failed.filter(|failed| failed.chunk == chunk) {
                     Some(failed) if failed.full => self.leave_full(&failed)?,
-                    Some(failed) => self.place_failed(&failed),
+                    Some(failed) => self.location_failed(&failed),
                     None => {}
                 }
                 if acked.is_some_and(|acked| acked < chunk)
@@ -125,13 +125,14 @@ impl Core {
                 {
                     return Err(Status::Recovering);
                 }
-                let place = self.write_place(client.caller, session, ino, (index, only), self.state.applied);
+                let place =
+                    self.reply_write_location(client.caller, session, ino, (index, only), self.state.applied);
                 if place == Err(Status::DiskFailed)
                     && acked.is_none()
                     && self.is_unwritten(ino, index, chunk)?
                     && self.has_servers_for(ino)
                 {
-                    // With the next question it says what it has written, and may get another chunk.
+                    // The retry reports the client's acknowledged writes, and may then get another chunk.
                     return Err(Status::Recovering);
                 }
                 place
@@ -141,7 +142,7 @@ impl Core {
                 self.check_quota_for_chunk(ino, session)?;
                 let before = self.servers_before(ino, index)?;
                 let chunk = self.new_chunk(self.state.goal_at(ino), &before)?;
-                let then = Then::Place { caller: client.caller, session, ino, index, only };
+                let then = Then::WriteLocation { caller: client.caller, session, ino, index, only };
                 self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
                 Ok(())
             }
@@ -149,8 +150,13 @@ impl Core {
     }
 
     /// Ends a sync of a chunk that is immutable or has left its slot. See [`MapWrite::since`].
-    fn check_needs_sync(&mut self, slot: Pointer, chunk: ChunkId, since: ChunkVersion) -> Result<(), Status> {
-        let made_here = |meta: &ChunkMeta| meta.headed() == slot || meta.pointers().any(|at| at == slot);
+    fn check_needs_sync(
+        &mut self,
+        slot: ChunkSlot,
+        chunk: ChunkId,
+        since: ChunkVersion,
+    ) -> Result<(), Status> {
+        let made_here = |meta: &ChunkMeta| meta.header_slot() == slot || meta.slots().any(|at| at == slot);
         let Some(meta) = self.state.chunks.get(chunk).filter(made_here) else { return Ok(()) };
         let is_immutable = self.state.is_immutable(chunk, &meta);
         let has_left = self.state.ns.chunk_at(slot.ino, slot.index)? != Some(chunk);
@@ -164,7 +170,7 @@ impl Core {
             return Err(Status::Recovering);
         }
         // A truncation moves a chunk to the trash without finalizing it, so a write may have reached it afterwards.
-        let is_of_slot = meta.pointers().any(|at| at == slot);
+        let is_of_slot = meta.slots().any(|at| at == slot);
         if is_immutable && is_of_slot { Err(Status::Exists) } else { Ok(()) }
     }
 
@@ -173,48 +179,49 @@ impl Core {
         let count = index.0.min(SPREAD_CHUNKS);
         let chunks = self.state.ns.chunks(ino, ChunkIndex(index.0 - count), count)?;
         let metas = chunks.into_iter().rev().filter_map(|(_, chunk)| self.state.chunks.get(chunk));
-        Ok(metas.flat_map(|meta| meta.members.as_slice().to_vec()).collect())
+        Ok(metas.flat_map(|meta| meta.layout.replicas().as_slice().to_vec()).collect())
     }
 
-    /// Whether a new chunk of the file would find a place.
+    /// Returns whether enough servers could take a new chunk of the file.
     fn has_servers_for(&mut self, ino: Ino) -> bool {
         let goal = self.state.goal_at(ino);
         self.cluster.choose(&[], goal, min_write_for(goal)).is_ok()
     }
 
-    /// Whether nobody has committed anything of the chunk.
+    /// Returns whether no write to the chunk has been committed.
     fn is_unwritten(&self, ino: Ino, index: ChunkIndex, chunk: ChunkId) -> Result<bool, Status> {
         let beyond = index.0 >= self.state.ns.chunk_size().chunks_for(self.state.ns.getattr(ino)?.size);
         Ok(beyond && self.state.chunks.get(chunk).is_some_and(|meta| !meta.written && !meta.synced))
     }
 
-    /// Drops a new chunk all of whose servers are gone: its one writer has nothing there, and the next question allocates another
-    /// where there are servers. Whether it does.
+    /// Drops a new chunk whose servers are all unavailable, and returns whether it did. Its only writer has no data
+    /// there. The retry allocates another chunk on available servers.
     fn replace_unwritten(&mut self, unused: Unused, session: SessionId) -> Result<bool, Status> {
         let Unused { ino, index, chunk } = unused;
         let Some(meta) = self.state.chunks.get(chunk) else { return Ok(false) };
         let can_take = |server: ServerNum| {
             self.cluster.servers().is_up(server, self.now.mono) && !self.has_failed(chunk, &meta, server)
         };
-        let gone = !meta.members.iter().any(can_take);
-        // A mount that has not come back since this master began may have written there.
-        let heard = !self.is_in_grace(ino);
-        let is_new = self.is_unwritten(ino, index, chunk)? && heard && self.is_unused(&unused, session);
+        let gone = !meta.layout.holders().any(can_take);
+        // A client that has not resumed with this leader may have written to the chunk.
+        let is_past_grace = !self.is_in_grace(ino);
+        let is_new =
+            self.is_unwritten(ino, index, chunk)? && is_past_grace && self.is_unused(&unused, session);
         let droppable = gone && is_new && !self.fs.dropping.contains(&chunk);
         if !droppable || !self.has_servers_for(ino) {
             return Ok(false);
         }
         let dropped = self.propose_own(Command::DropUnused { chunks: vec![unused] });
         if dropped {
-            let members = meta.members;
+            let members = *meta.layout.replicas();
             log::warn!(chunk:%, members:?; "the servers of an unwritten chunk are down; allocating a replacement");
             self.fs.dropping.extend([chunk]);
         }
         Ok(dropped)
     }
 
-    /// Answers with the place of the chunk that is at `at` now, if it is the one that is meant.
-    pub(crate) fn write_place(
+    /// Replies with the write location of the chunk now at index `at`. If `only` is set, it must be that chunk.
+    pub(crate) fn reply_write_location(
         &mut self,
         caller: Caller,
         session: SessionId,
@@ -222,7 +229,7 @@ impl Core {
         (at, only): (ChunkIndex, Option<ChunkId>),
         index: LogIndex,
     ) -> Result<(), Status> {
-        self.session_goes_on(session)?;
+        self.check_session_exists(session)?;
         if self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
@@ -234,7 +241,7 @@ impl Core {
         self.check_disks(chunk, &meta)?;
         self.check_unfrozen(ino)?;
         if self.state.is_immutable(chunk, &meta) {
-            return Err(self.unshare(Pointer { ino, index: at }, chunk, &meta));
+            return Err(self.unshare(ChunkSlot { ino, index: at }, chunk, &meta));
         }
         if self.shed(chunk, &meta) {
             return Err(Status::Recovering);
@@ -245,21 +252,22 @@ impl Core {
                 self.replication.note_synced(chunk);
             }
             let open_num = OpenNum(meta.open_num.0 + 1);
-            let then = Then::Place { caller, session, ino, index: at, only };
+            let then = Then::WriteLocation { caller, session, ino, index: at, only };
             self.propose(None, Command::Reopen { chunk, open_num }, then)?;
             return Ok(());
         }
-        let place = self.place_to_write(session, chunk)?;
-        let after = self.after_opening(chunk);
+        let place = self.write_location(session, chunk)?;
+        let after = self.after_write_epoch(chunk);
         self.reply_at(caller, &place, index, after);
         Ok(())
     }
 
-    /// A place to read from: the members that serve now, which may be none. `None` for no chunk.
-    pub(super) fn place_to_read(
+    /// Returns a read location with the members that serve now, which may be none. Returns `None` if the chunk does not
+    /// exist.
+    pub(super) fn read_location(
         &mut self,
         session: SessionId,
-        at: Pointer,
+        at: ChunkSlot,
         chunk: ChunkId,
     ) -> Option<ChunkPlace> {
         let meta = self.state.chunks.get(chunk)?;
@@ -268,14 +276,14 @@ impl Core {
         if members.is_empty() {
             self.recover_on_demand(chunk, &meta);
         }
-        Some(self.place(session, at, chunk, &meta, members, Rights { read: true, write: false }))
+        Some(self.build_location(session, at, chunk, &meta, members, Rights { read: true, write: false }))
     }
 
-    /// A place to write to. What it is given out after, [`Core::after_opening`] says.
+    /// Returns a write location. [`Core::after_write_epoch`] gives the record that must be durable before it is sent.
     ///
     /// # Errors
-    /// `Recovering` while it is closed, or the members are not all there; `NoServers` when there are too few.
-    pub(super) fn place_to_write(
+    /// `Recovering` while the chunk is finalized or a member does not serve. `NoServers` if there are too few servers.
+    pub(super) fn write_location(
         &mut self,
         session: SessionId,
         chunk: ChunkId,
@@ -290,7 +298,7 @@ impl Core {
         self.check_unfrozen(meta.ino)?;
         self.replication.note_writer(chunk, session);
         let mut members = self.serving(chunk, &meta);
-        if !meta.is_active() || members.len() < meta.members.len() {
+        if !meta.is_active() || members.len() < meta.layout.replicas().len() {
             self.recover_on_demand(chunk, &meta);
             return Err(Status::Recovering);
         }
@@ -303,25 +311,25 @@ impl Core {
         );
         members.retain(|member| meta.leaving != Some(member.server));
         let rights = Rights { read: true, write: true };
-        let at = Pointer { ino: meta.ino, index: meta.index };
-        let mut place = self.place(session, at, chunk, &meta, members, rights);
+        let at = ChunkSlot { ino: meta.ino, index: meta.index };
+        let mut place = self.build_location(session, at, chunk, &meta, members, rights);
         place.under_quota = self.state.ns.byte_quotas(meta.ino).next().is_some();
         if place.new {
-            place.note = self.note_of(meta.ino);
+            place.note = self.backref_of(meta.ino);
             self.coherence.note_allocation(session, at, chunk);
         }
         Ok(place)
     }
 
-    /// The members that serve now, each with the boot it is confirmed for; the primary first if it does.
+    /// Returns the members that serve now, each with its confirmed incarnation. The primary is first if it serves.
     fn serving(&self, chunk: ChunkId, meta: &ChunkMeta) -> Vec<Member> {
-        let standing = meta.members.iter().enumerate().map(|(at, server)| {
-            let standing = self.member_standing(chunk, meta, at, server);
-            (server, standing)
+        let states = meta.layout.replicas().iter().enumerate().map(|(at, server)| {
+            let state = self.member_state(chunk, meta, at, server);
+            (server, state)
         });
-        let serving = standing.filter_map(|(server, standing)| match standing {
-            MemberStanding::Serving(boot) => Some(Member { server, boot }),
-            MemberStanding::Waiting | MemberStanding::Unconfirmed | MemberStanding::Gone => None,
+        let serving = states.filter_map(|(server, state)| match state {
+            MemberState::Serving(boot) => Some(Member { server, boot }),
+            MemberState::Waiting | MemberState::Unconfirmed | MemberState::Gone => None,
         });
         serving.collect()
     }
@@ -338,10 +346,10 @@ impl Core {
         self.state.session_owners.get(&session).copied().or_else(of_link)
     }
 
-    fn place(
+    fn build_location(
         &self,
         session: SessionId,
-        at: Pointer,
+        at: ChunkSlot,
         chunk: ChunkId,
         meta: &ChunkMeta,
         members: Vec<Member>,
@@ -354,7 +362,7 @@ impl Core {
             session,
             ino: at.ino,
             index: at.index,
-            // The client's lease counts from when it sent the message that was heard then, so it ends first.
+            // The client counts its lease from when it sent that message, so its lease ends first.
             expires: MasterMs(heard.ms_since(self.started) + self.config.session_lease_ms),
             version: meta.version,
             config: meta.config,
@@ -364,7 +372,7 @@ impl Core {
             key: KeyId(0),
             mac: [0; 16],
         };
-        // Whoever serves has registered, and so has a key.
+        // A serving member has registered, so it has a key.
         let key = |member: &Member| self.cluster.servers().get(member.server)?.key;
         let holder = self.capability_holder(session);
         let seal = |key: IssuedKey| {

@@ -11,14 +11,14 @@ use dfs_proto::units::ChunkIndex;
 
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::finalize::abandoned::Settling;
-use crate::core::state::chunks::Pointer;
-use crate::core::state::command::{Answer, Command, Origin};
+use crate::core::replication::finalize::abandoned::GrantReadiness;
+use crate::core::state::chunks::ChunkSlot;
+use crate::core::state::command::{Command, CommandResult, Origin};
 use crate::core::state::namespace::{self, Caller as By};
 use crate::core::state::ops::{self, NsCommand, TruncateBy};
 use crate::core::{After, Core, Effect};
 
-/// An open under way.
+/// An open in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenFlow {
     pub(crate) caller: Caller,
@@ -27,14 +27,14 @@ pub(crate) struct OpenFlow {
     handle: Handle,
     access: Access,
     by: By,
-    /// What is still to be cut away.
+    /// The file has yet to be truncated.
     truncate: bool,
-    /// A chunk for index 0 was asked for.
+    /// No allocation for index 0 is to be attempted any more.
     allocated: bool,
     ino: Option<Ino>,
-    /// The request, when it may make the file.
+    /// The request, if it may create the file.
     create: Option<meta::Create>,
-    made: bool,
+    created: bool,
 }
 
 impl OpenFlow {
@@ -50,7 +50,7 @@ impl OpenFlow {
             allocated: false,
             ino: Some(request.ino),
             create: None,
-            made: false,
+            created: false,
         }
     }
 
@@ -66,7 +66,7 @@ impl OpenFlow {
             allocated: false,
             ino: None,
             create: Some(request.clone()),
-            made: false,
+            created: false,
         }
     }
 
@@ -109,8 +109,8 @@ impl OpenFlow {
 impl Core {
     pub(crate) fn open(&mut self, client: &Client, request: &meta::Open) -> Result<(), Status> {
         let flow = OpenFlow::of_open(client, request);
-        if self.engine.hold().stands() {
-            return self.open_to_look(&flow, request.ino);
+        if self.engine.hold().is_active() {
+            return self.open_during_hold(&flow, request.ino);
         }
         self.open_existing(flow, request.ino)
     }
@@ -119,7 +119,7 @@ impl Core {
         let mut flow = OpenFlow::of_create(client, request);
         match self.state.ns.child(request.parent, &request.name) {
             Some((ino, _)) if !request.exclusive => {
-                // Whoever can't search the directory must not learn what is in it.
+                // A user without search permission must not learn the directory's contents.
                 self.state.ns.access(request.parent, namespace::SEARCH, &flow.by)?;
                 self.open_existing(flow, ino)
             }
@@ -130,8 +130,8 @@ impl Core {
                 let command = NsCommand::Create(create.clone());
                 self.state.ns.check(&command)?;
                 flow.caller.dirs[0] = request.parent;
-                // Without servers the file is made all the same, and its first write asks again.
-                // It begins with its directory's goal.
+                // Without servers the file is still created, and its first write requests a chunk.
+                // The file inherits its directory's goal.
                 let goal = self.state.goal_at(request.parent);
                 let first = if request.access.write { self.new_chunk(goal, &[]).ok() } else { None };
                 self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
@@ -163,7 +163,7 @@ impl Core {
             FileKind::File => {}
             FileKind::Dir if flow.access.write || flow.create.is_some() => return Err(Status::IsDir),
             FileKind::Symlink => return Err(Status::Loop),
-            // The kernel opens these without us.
+            // The kernel opens these types itself.
             FileKind::Dir | FileKind::Fifo | FileKind::Socket | FileKind::BlockDev | FileKind::CharDev => {
                 return Err(Status::Invalid);
             }
@@ -187,38 +187,38 @@ impl Core {
         self.open_next(flow, ino)
     }
 
-    /// A record of the flow was applied.
-    pub(crate) fn open_goes_on(&mut self, mut flow: OpenFlow, answer: &Answer) {
+    /// Continues an open after one of its records was applied.
+    pub(crate) fn continue_open(&mut self, mut flow: OpenFlow, answer: &CommandResult) {
         let caller = flow.caller;
         let found = match (answer, &flow.create) {
-            // Somebody else made it between the check and the record.
-            (Answer::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.made => {
+            // Another request created the file between the check and the record.
+            (CommandResult::Failed(Status::Exists), Some(create)) if !create.exclusive && !flow.created => {
                 self.state.ns.child(create.parent, &create.name).map(|(ino, _)| ino)
             }
             _ => None,
         };
         let result = match (answer, found) {
             (_, Some(ino)) => self.open_existing(flow, ino),
-            (Answer::Failed(status), None) => Err(*status),
-            (Answer::Created(attr), None) => {
-                (flow.made, flow.truncate, flow.allocated) = (true, false, true);
+            (CommandResult::Failed(status), None) => Err(*status),
+            (CommandResult::Created(attr), None) => {
+                (flow.created, flow.truncate, flow.allocated) = (true, false, true);
                 flow.ino = Some(attr.ino);
                 self.open_next(flow, attr.ino)
             }
             // The file was truncated or created without a name, now or by an earlier attempt.
-            (Answer::Attr(attr), None) => {
+            (CommandResult::Attr(attr), None) => {
                 flow.truncate = false;
                 flow.ino = Some(attr.ino);
                 self.open_next(flow, attr.ino)
             }
             (
-                Answer::Done
-                | Answer::Placed(_)
-                | Answer::Removed(_)
-                | Answer::Renamed(_)
-                | Answer::Session(_)
-                | Answer::Server(_)
-                | Answer::Intended,
+                CommandResult::Done
+                | CommandResult::Placed(_)
+                | CommandResult::Removed(_)
+                | CommandResult::Renamed(_)
+                | CommandResult::Session(_)
+                | CommandResult::Server(_)
+                | CommandResult::Intended,
                 None,
             ) => match flow.ino {
                 Some(ino) => self.open_next(flow, ino),
@@ -231,14 +231,14 @@ impl Core {
     }
 
     fn open_next(&mut self, mut flow: OpenFlow, ino: Ino) -> Result<(), Status> {
-        self.session_goes_on(flow.session)?;
+        self.check_session_exists(flow.session)?;
         let attr = self.state.ns.getattr(ino)?;
         let writes = flow.access.write || flow.truncate;
         if writes && self.state.ns.intent(ino).is_some() {
             return Err(Status::Recovering);
         }
         self.clear_grants(ino, flow.session, writes)?;
-        // What is cut away is over with its chunks.
+        // The truncation removes the chunks that an abandoned write could reach.
         let cache = flow.truncate || self.may_cache(ino, flow.session, flow.access.write)?;
         if flow.truncate {
             let by = TruncateBy { caller: flow.by.clone(), by_handle: false };
@@ -270,18 +270,18 @@ impl Core {
         self.finish_open(&flow, ino, attr, cache)
     }
 
-    /// Whether a grant may be given.
+    /// Returns whether a grant may be issued.
     ///
     /// # Errors
-    /// `Recalling` while writes that were left under way are waited for.
+    /// `Recalling` while the open waits for writes in doubt.
     fn may_cache(&mut self, ino: Ino, session: SessionId, write: bool) -> Result<bool, Status> {
-        if !self.coherence.grants().would_give(ino, session, write) {
+        if !self.coherence.grants().would_upgrade(ino, session, write) {
             return Ok(true);
         }
-        match self.settle(ino, write) {
-            Settling::Settled => Ok(true),
-            Settling::Wait => Err(Status::Recalling),
-            Settling::InDoubt => Ok(false),
+        match self.prepare_grant(ino, write) {
+            GrantReadiness::Ready => Ok(true),
+            GrantReadiness::Wait => Err(Status::Recalling),
+            GrantReadiness::InDoubt => Ok(false),
         }
     }
 
@@ -296,18 +296,18 @@ impl Core {
         self.coherence.end_grant_wait(ino, flow.session, write);
         let grant = self.coherence.open_handle(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
-            self.writes_hidden(ino, self.asked_by(&flow.caller));
+            self.revoke_leases_for_writer(ino, self.request_key_of(&flow.caller));
         }
         let first = match self.state.ns.chunk_at(ino, ChunkIndex(0))? {
             // The first write asks for its location, which removes the surplus replicas.
-            Some(chunk) if write && self.state.for_load.contains(&chunk) => None,
-            Some(chunk) if write && self.after_opening(chunk) == After::Now => {
-                self.place_to_write(flow.session, chunk).ok()
+            Some(chunk) if write && self.state.hot_chunks.contains(&chunk) => None,
+            Some(chunk) if write && self.after_write_epoch(chunk) == After::Now => {
+                self.write_location(flow.session, chunk).ok()
             }
             Some(_) if write => None,
             Some(chunk) => {
-                let at = Pointer { ino, index: ChunkIndex(0) };
-                self.place_to_read(flow.session, at, chunk).filter(|place| !place.members.is_empty())
+                let at = ChunkSlot { ino, index: ChunkIndex(0) };
+                self.read_location(flow.session, at, chunk).filter(|place| !place.members.is_empty())
             }
             None => None,
         };
@@ -315,15 +315,15 @@ impl Core {
         let quotas = if write { self.quota_hints(ino) } else { None };
         let opened = Opened { attr, grant, first, allowance, quotas };
         if flow.create.is_some() {
-            self.reply_told(flow.caller, &Created { opened, new: flow.made }, [ino]);
+            self.reply_with_lease(flow.caller, &Created { opened, new: flow.created }, [ino]);
         } else {
-            self.reply_told(flow.caller, &opened, [ino]);
+            self.reply_with_lease(flow.caller, &opened, [ino]);
         }
         Ok(())
     }
 
-    /// No grant: nothing is cached of what may be old.
-    fn open_to_look(&mut self, flow: &OpenFlow, ino: Ino) -> Result<(), Status> {
+    /// Opens a file for reading during a hold. It gets no grant, because the metadata may be stale.
+    fn open_during_hold(&mut self, flow: &OpenFlow, ino: Ino) -> Result<(), Status> {
         if flow.writes() {
             return Err(Status::Hold);
         }

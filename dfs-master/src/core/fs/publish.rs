@@ -24,7 +24,7 @@ impl Core {
         let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
         self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
         let goal = self.state.goal_at(stage.replaces(&self.state.ns).unwrap_or(parent));
-        // Without servers the file is created all the same, and its first write asks again.
+        // Without servers the file is still created, and its first write requests a chunk.
         let first = self.new_chunk(goal, &[]).ok();
         self.propose(client.origin, Command::Stage { stage, first }, Then::Open(Box::new(flow)))?;
         Ok(())
@@ -70,7 +70,7 @@ impl Core {
 
     /// Fails with `Recalling` until no other client can have acknowledged writes to the file that are not committed.
     fn recall_buffered_writes(&mut self, ino: Ino, client: &Client) -> Result<(), Status> {
-        if self.is_in_grace(ino) || self.coherence.grants().hidden_writer(ino, client.session).is_some() {
+        if self.is_in_grace(ino) || self.coherence.grants().buffering_writer(ino, client.session).is_some() {
             self.clear_grants(ino, client.session, false)?;
         }
         self.coherence.end_grant_wait(ino, client.session, false);

@@ -8,10 +8,10 @@ use dfs_proto::protect::{Subject, Usage};
 use dfs_proto::status::Status;
 use dfs_proto::units::BLOCK_SIZE;
 
-use super::recount::{Asker, Demand};
+use super::recount::{Demand, Requester};
 use crate::core::Core;
 use crate::core::engine::request::Client;
-use crate::core::state::command::{Answer, Command};
+use crate::core::state::command::{Command, CommandResult};
 use crate::core::state::ops::{NsCommand, Rename};
 
 /// With this much room left, a change does not wait for its files to be flushed. Clients commit every second.
@@ -59,7 +59,7 @@ impl Core {
         }
     }
 
-    /// Checks a client's command. It fails with `Quota` only by exact figures, and takes no room from an allowance.
+    /// Checks a client's command. It fails with `Quota` only by exact usage, and takes no room from an allowance.
     pub(super) fn check_change(&mut self, client: &Client, command: &NsCommand) -> Result<(), Status> {
         self.state.ns.check_without_quotas(command)?;
         let bytes = self.added_bytes(command)?;
@@ -68,9 +68,13 @@ impl Core {
             return Ok(());
         }
         self.inherit_allowances()?;
-        let demand = Demand { asker: Asker::Client(client.session, client.caller.op), bytes, sources };
+        let demand =
+            Demand { requester: Requester::Client(client.session, client.caller.op), bytes, sources };
         let ns = &self.state.ns;
-        if demand.bytes.iter().any(|(subject, bytes)| ns.room(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
+        if demand
+            .bytes
+            .iter()
+            .any(|(subject, bytes)| ns.quota_left(*subject).saturating_sub(*bytes) < AMPLE_BYTES)
         {
             // A client cannot flush a file during its own setattr, and does so before.
             let own = matches!(command, NsCommand::Setattr(_)).then_some(client.session);
@@ -85,7 +89,7 @@ impl Core {
         self.make_room(&demand, None).map(drop)
     }
 
-    /// Makes the figures exact for the publish of a file that its commit will extend to `size`.
+    /// Makes the usage exact for the publish of a file that its commit will extend to `size`.
     pub(super) fn prepare_publish(
         &mut self,
         client: &Client,
@@ -103,31 +107,32 @@ impl Core {
         for bytes in bytes.values_mut() {
             *bytes = bytes.saturating_add(uncommitted.saturating_mul(BLOCK_SIZE.into()));
         }
-        let asker = Asker::Client(client.session, client.caller.op);
-        self.prepare_room(&Demand { asker, bytes, sources: vec![ino] })
+        let requester = Requester::Client(client.session, client.caller.op);
+        self.prepare_room(&Demand { requester, bytes, sources: vec![ino] })
     }
 
     /// Checks the clone of a chunk. Its client cannot flush the file meanwhile, so this never waits: after `Quota` the
     /// client copies the data, and those writes are checked exactly.
     pub(super) fn check_share(&self, command: &NsCommand) -> Result<(), Status> {
         self.state.ns.check_without_quotas(command)?;
-        let demand = Demand { asker: Asker::Leader, bytes: self.added_bytes(command)?, sources: Vec::new() };
+        let demand =
+            Demand { requester: Requester::Leader, bytes: self.added_bytes(command)?, sources: Vec::new() };
         if demand.bytes.is_empty() || self.fits_now(&demand) { Ok(()) } else { Err(Status::Quota) }
     }
 
     /// Tells the writers of the files whose quotas an applied record may have changed.
-    pub(crate) fn follow_quotas(&mut self, command: &Command, answer: &Answer) {
+    pub(crate) fn follow_quotas(&mut self, command: &Command, answer: &CommandResult) {
         if self.state.ns.quotas.is_empty() || !self.has_inherited_allowances() {
             return;
         }
         let opens = match (command, answer) {
-            (_, Answer::Failed(_)) => return,
+            (_, CommandResult::Failed(_)) => return,
             (Command::Ns(NsCommand::Rename(op) | NsCommand::RenameWhiteout(op)), _) => {
                 self.opens_moved_by(op)
             }
             (Command::Ns(NsCommand::Setattr(op)), _) => self.opens_of(op.ino, false),
             (Command::Ns(NsCommand::LinkUnnamed(op)), _) => self.opens_of(op.ino, false),
-            (_, Answer::Removed(removed)) => self.opens_of(removed.ino, false),
+            (_, CommandResult::Removed(removed)) => self.opens_of(removed.ino, false),
             // This also covers the rarer causes, such as a restore from the trash.
             (Command::Commit(file), _) => self.opens_of(file.commit.ino, false),
             _ => return,

@@ -19,59 +19,62 @@ use dfs_proto::units::{BLOCK_SIZE, Micros};
 
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
-use crate::core::dispatch::continuations::{Asked, Then};
+use crate::core::dispatch::continuations::{PendingCall, Then};
 use crate::core::engine::request::{Caller, Client};
-use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, Origin};
+use crate::core::replication::recovery::MemberState;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{Command, CommandResult, Origin};
 use crate::core::state::namespace::Caller as By;
 use crate::core::state::ops::{self, NsCommand, TruncateBy, TruncateStep};
 
-/// How long after a failed ZERO the next is sent.
-const AGAIN_MS: u64 = 200;
+/// The delay before a failed ZERO is retried.
+const ZERO_RETRY_MS: u64 = 200;
 
-/// A change of size between two of its records.
+/// A size change that spans several records.
 #[derive(Clone, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct Truncation {
     pub(crate) caller: Option<Caller>,
     ino: Ino,
-    /// Attributes that were to be set along with the size.
+    /// Attributes to set along with the size.
     rest: Option<ops::Setattr>,
-    /// Whose answer the last record is.
+    /// The request whose result is that of the last record.
     origin: Option<Origin>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Until the first tick from this time on.
+    /// The ZERO is sent at the first tick from this time on.
     Waiting(Micros),
-    /// Asked of the primary of this version.
+    /// The ZERO was sent to the primary of this chunk version.
     Zeroing(ChunkVersion),
     Ending,
 }
 
-/// Cuts whose boundary chunk is being zeroed.
+/// Truncations whose boundary chunk is being zeroed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Truncates {
-    jobs: BTreeMap<Ino, (Cut, Phase)>,
+pub(crate) struct Truncations {
+    jobs: BTreeMap<Ino, (Truncation, Phase)>,
     queues: queue::Queues,
     delays: full_disk::Delays,
 }
 
-impl Truncates {
-    /// Who waits for a request, if it is one of these.
+impl Truncations {
+    /// Returns the caller of the truncation that this request started, if it is in progress.
     pub(super) fn caller_of(&mut self, origin: Origin) -> Option<&mut Option<Caller>> {
-        let same = |cut: &&mut (Cut, Phase)| {
-            cut.0.origin.is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
+        let same = |truncation: &&mut (Truncation, Phase)| {
+            truncation
+                .0
+                .origin
+                .is_some_and(|other| (other.session, other.rid) == (origin.session, origin.rid))
         };
-        self.jobs.values_mut().find(same).map(|(cut, _)| &mut cut.caller)
+        self.jobs.values_mut().find(same).map(|(truncation, _)| &mut truncation.caller)
     }
 
-    /// Takes the job out that `origin` asked for. Another's stays: an intent that came second fails, and the
-    /// first goes on.
-    fn end(&mut self, ino: Ino, origin: Option<Origin>) -> Option<Cut> {
-        let mine = self.jobs.get(&ino).is_some_and(|(cut, _)| cut.origin == origin);
-        if mine { self.jobs.remove(&ino).map(|(cut, _)| cut) } else { None }
+    /// Removes the inode's job if `origin` started it. Another request's job stays: a second intent fails, and the
+    /// first continues.
+    fn end(&mut self, ino: Ino, origin: Option<Origin>) -> Option<Truncation> {
+        let mine = self.jobs.get(&ino).is_some_and(|(truncation, _)| truncation.origin == origin);
+        if mine { self.jobs.remove(&ino).map(|(truncation, _)| truncation) } else { None }
     }
 }
 
@@ -85,13 +88,13 @@ impl Core {
         let rest = ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by: by.clone() };
         let Some(size) = size else {
             let command = NsCommand::Setattr(rest);
-            let hidden = || {
-                let writer = self.coherence.grants().hidden_writer(ino, client.session);
-                writer.is_some() || !self.coherence.sessions().all_spoke()
+            let may_buffer = || {
+                let writer = self.coherence.grants().buffering_writer(ino, client.session);
+                writer.is_some() || !self.coherence.sessions().all_resumed()
             };
-            if matches!(mtime, Some(SetTime::At(_))) && hidden() {
+            if matches!(mtime, Some(SetTime::At(_))) && may_buffer() {
                 self.state.ns.check(&command)?;
-                // Whoever buffers writes of before has yet to say when they were made.
+                // A client with buffered writes must commit them first, or their mtime would overwrite this one.
                 self.clear_grants(ino, client.session, false)?;
             }
             if mtime.is_some() {
@@ -110,16 +113,21 @@ impl Core {
         if let TruncateStep::Boundary { chunk, from, .. } = step
             && let Some(meta) = self.state.chunks.get(chunk)
         {
-            // Once it is in the log, nothing can be done with the file until the chunk was zeroed.
+            // Once the intent is logged, the file is blocked until the chunk is zeroed. Check first that it can be.
             self.check_disks(chunk, &meta)?;
-            if !meta.members.iter().any(|server| self.cluster.servers().is_up(server, self.now.mono)) {
+            if !meta
+                .layout
+                .replicas()
+                .iter()
+                .any(|server| self.cluster.servers().is_up(server, self.now.mono))
+            {
                 return Err(Status::Recovering);
             }
             if self.is_unrecoverable(chunk, &meta, from) {
                 return Err(Status::Io);
             }
         }
-        let (command, cuts) = match step {
+        let (command, needs_zeroing) = match step {
             TruncateStep::Direct => (NsCommand::Truncate(ops::Truncate { ino, size, now, by }), false),
             TruncateStep::Boundary { .. } => {
                 (NsCommand::TruncateIntent(ops::TruncateIntent { ino, size, now, by }), true)
@@ -130,21 +138,21 @@ impl Core {
             && let Some(meta) =
                 self.state.chunks.get(chunk).filter(|meta| self.state.is_immutable(chunk, meta))
         {
-            return Err(self.unshare(Pointer { ino, index }, chunk, &meta));
+            return Err(self.unshare(ChunkSlot { ino, index }, chunk, &meta));
         }
         self.clear_grants(ino, client.session, true)?;
         self.coherence.end_grant_wait(ino, client.session, true);
         self.rewind_future_mtime(ino)?;
-        if alone && !cuts {
+        if alone && !needs_zeroing {
             self.propose(client.origin, Command::Ns(command), Then::Reply(client.caller))?;
             return Ok(());
         }
         let rest = (!alone).then_some(rest);
-        let cut = Cut { caller: Some(client.caller), ino, rest, origin: client.origin };
-        // With attributes to follow, the answer is theirs.
+        let truncation = Truncation { caller: Some(client.caller), ino, rest, origin: client.origin };
+        // If attributes follow, their record carries the request id and provides the reply.
         let origin = if alone { client.origin } else { None };
-        let index = self.propose(origin, Command::Ns(command), Then::Cut(Box::new(cut)))?;
-        self.fs.truncations.queues.cut_begins(ino, index);
+        let index = self.propose(origin, Command::Ns(command), Then::Truncation(Box::new(truncation)))?;
+        self.fs.truncations.queues.begin_truncation(ino, index);
         Ok(())
     }
 
@@ -155,50 +163,58 @@ impl Core {
             && self.faults(chunk, meta).is_some_and(|all| all.iter().any(has_block))
     }
 
-    /// A record of a cut was applied.
-    pub(crate) fn cut_goes_on(&mut self, cut: Cut, _: Option<Origin>, answer: &Answer, index: LogIndex) {
-        let ino = cut.ino;
+    /// Continues a truncation after one of its records was applied.
+    pub(crate) fn continue_truncation(
+        &mut self,
+        truncation: Truncation,
+        _: Option<Origin>,
+        answer: &CommandResult,
+        index: LogIndex,
+    ) {
+        let ino = truncation.ino;
         match answer {
-            Answer::Intended => {
+            CommandResult::Intended => {
                 if let Some(intent) = self.state.ns.intent(ino) {
                     let chunk = intent.boundary.chunk;
                     self.replication.note_reopened(chunk, index);
                 }
-                self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
+                self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
                 self.zero(ino);
                 return;
             }
-            Answer::Failed(status) => {
-                let mine = self.fs.truncations.end(ino, cut.origin).is_some();
+            CommandResult::Failed(status) => {
+                let mine = self.fs.truncations.end(ino, truncation.origin).is_some();
                 if mine && self.state.ns.intent(ino).is_some() {
-                    // The session's end came into the log before the cut's: nobody waits for it, and it ends all the same.
-                    let cut = Cut { caller: None, ino, rest: None, origin: None };
-                    self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(self.now.mono)));
+                    // The session's end was logged before the truncation's last record. The truncation must still
+                    // finish, without a caller.
+                    let truncation = Truncation { caller: None, ino, rest: None, origin: None };
+                    self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(self.now.mono)));
                 }
-                if let Some(caller) = cut.caller {
+                if let Some(caller) = truncation.caller {
                     self.fail(caller, *status);
                 }
                 return;
             }
-            Answer::Attr(_)
-            | Answer::Done
-            | Answer::Created(_)
-            | Answer::Removed(_)
-            | Answer::Renamed(_)
-            | Answer::Placed(_)
-            | Answer::Session(_)
-            | Answer::Server(_) => {}
+            CommandResult::Attr(_)
+            | CommandResult::Done
+            | CommandResult::Created(_)
+            | CommandResult::Removed(_)
+            | CommandResult::Renamed(_)
+            | CommandResult::Placed(_)
+            | CommandResult::Session(_)
+            | CommandResult::Server(_) => {}
         }
-        // A caller that asked again meanwhile waits in the job.
-        let caller = self.fs.truncations.end(ino, cut.origin).and_then(|job| job.caller).or(cut.caller);
-        match (cut.rest, caller) {
+        // If the client has retried meanwhile, the job holds its newest caller.
+        let caller =
+            self.fs.truncations.end(ino, truncation.origin).and_then(|job| job.caller).or(truncation.caller);
+        match (truncation.rest, caller) {
             (Some(rest), Some(caller)) => {
                 let command = Command::Ns(NsCommand::Setattr(rest));
-                if let Err(status) = self.propose(cut.origin, command, Then::Reply(caller)) {
+                if let Err(status) = self.propose(truncation.origin, command, Then::Reply(caller)) {
                     self.fail(caller, status);
                 }
             }
-            (_, Some(caller)) => self.answer(caller, answer, index, false),
+            (_, Some(caller)) => self.reply_with_result(caller, answer, index, false),
             (_, None) => {}
         }
     }
@@ -210,23 +226,22 @@ impl Core {
             return;
         }
         let Some(boundary) = self.state.ns.intent(ino).map(|intent| intent.boundary) else {
-            return self.cut_is_void(ino);
+            return self.abort_truncation(ino);
         };
         let (chunk, size_epoch) = (boundary.chunk, boundary.size_epoch);
         if planted!(SkipZero) {
-            return self.end_cut(ino, size_epoch);
+            return self.finish_truncation(ino, size_epoch);
         }
-        let Some(meta) = self.state.chunks.get(chunk) else { return self.cut_is_void(ino) };
-        let primary = meta.members.primary().filter(|server| {
-            meta.is_active()
-                && matches!(self.member_standing(chunk, &meta, 0, *server), MemberStanding::Serving(_))
+        let Some(meta) = self.state.chunks.get(chunk) else { return self.abort_truncation(ino) };
+        let primary = meta.layout.replicas().primary().filter(|server| {
+            meta.is_active() && matches!(self.member_state(chunk, &meta, 0, *server), MemberState::Serving(_))
         });
         let sent = primary.is_some_and(|primary| {
             let (version, config, open_num) = (meta.version, meta.config, meta.open_num);
             let offset = boundary.from;
             let request = Zero { term: self.term(), chunk, version, config, open_num, offset, size_epoch };
-            let asked = Asked::Zero { ino, size_epoch, version };
-            self.call(primary, &request, asked, COMMAND_DEADLINE_MS, self.state.applied)
+            let pending_call = PendingCall::Zero { ino, size_epoch, version };
+            self.call(primary, &request, pending_call, COMMAND_DEADLINE_MS, self.state.applied)
         });
         if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = if sent { Phase::Zeroing(meta.version) } else { Phase::Waiting(self.now.mono) };
@@ -236,9 +251,9 @@ impl Core {
         }
     }
 
-    /// The inode went while it was being cut.
-    fn cut_is_void(&mut self, ino: Ino) {
-        if let Some((Cut { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
+    /// Ends a truncation whose inode or boundary chunk was deleted meanwhile.
+    fn abort_truncation(&mut self, ino: Ino) {
+        if let Some((Truncation { caller: Some(caller), .. }, _)) = self.fs.truncations.jobs.remove(&ino) {
             self.fail(caller, Status::Stale);
         }
     }
@@ -255,19 +270,20 @@ impl Core {
         if *phase != Phase::Zeroing(version) {
             return;
         }
-        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { AGAIN_MS };
+        let wait_ms = if matches!(result, Err(Status::NoChunk)) { 0 } else { ZERO_RETRY_MS };
         *phase = Phase::Waiting(self.now.mono.plus_ms(wait_ms));
-        let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.cut_is_void(ino) };
-        let is_stuck = match (meta.members.primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
-            (Some(primary), Some(full_disk::Delay::Since(since))) => {
-                self.is_stuck(boundary.chunk, &meta, primary, *since)
-            }
-            _ => false,
-        };
+        let Some(meta) = self.state.chunks.get(boundary.chunk) else { return self.abort_truncation(ino) };
+        let is_stuck =
+            match (meta.layout.replicas().primary(), self.fs.truncations.delays.get(&(ino, size_epoch))) {
+                (Some(primary), Some(full_disk::Delay::Since(since))) => {
+                    self.is_stuck(boundary.chunk, &meta, primary, *since)
+                }
+                _ => false,
+            };
         match result {
-            Ok(Done {}) => self.end_cut(ino, size_epoch),
-            // Nothing was written yet. A recovery voids the old capabilities, so that no late write of an
-            // older epoch makes the file, and the primary then knows the chunk and can zero it.
+            Ok(Done {}) => self.finish_truncation(ino, size_epoch),
+            // The chunk was never written. A recovery revokes the old capabilities, so that no late write of an older
+            // epoch creates the replica file. The primary then knows the chunk and can zero it.
             Err(Status::NoChunk) => self.recover_anyway(boundary.chunk, &meta),
             Err(Status::NoSpace) => {
                 self.defer_zeroing(ino, size_epoch, Status::NoSpace);
@@ -287,14 +303,16 @@ impl Core {
         }
     }
 
-    fn end_cut(&mut self, ino: Ino, size_epoch: SizeEpoch) {
-        let Some((cut, _)) = self.fs.truncations.jobs.get(&ino) else { return };
-        let cut = cut.clone();
-        let origin = if cut.rest.is_none() { cut.origin } else { None };
+    fn finish_truncation(&mut self, ino: Ino, size_epoch: SizeEpoch) {
+        let Some((truncation, _)) = self.fs.truncations.jobs.get(&ino) else { return };
+        let truncation = truncation.clone();
+        let origin = if truncation.rest.is_none() { truncation.origin } else { None };
         let ends = NsCommand::TruncateFinal(ops::TruncateFinal { ino, size_epoch, now: self.now.wall });
-        // The record's answer is the client's, whose session may have ended: the cut ends all the same.
+        // The record carries the client's request id only if its session still exists. The truncation must finish
+        // either way.
         let origin = origin.filter(|origin| self.state.sessions.get(origin.session).is_some());
-        let proposed = self.propose(origin, Command::Ns(ends), Then::Cut(Box::new(cut))).is_ok();
+        let proposed =
+            self.propose(origin, Command::Ns(ends), Then::Truncation(Box::new(truncation))).is_ok();
         if proposed && let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
             *phase = Phase::Ending;
         }
@@ -308,16 +326,17 @@ impl Core {
         for (ino, phase) in jobs {
             match phase {
                 Phase::Waiting(until) if until <= now => self.zero(ino),
-                Phase::Zeroing(version) => self.look_at_zeroing(ino, version),
+                Phase::Zeroing(version) => self.check_zeroing(ino, version),
                 Phase::Waiting(_) | Phase::Ending => {}
             }
         }
     }
 
-    /// A primary that has stopped with its connection open is waited for as long as its lease, not until the ZERO's deadline.
-    fn look_at_zeroing(&mut self, ino: Ino, asked: ChunkVersion) {
+    /// Checks on a ZERO in flight. A primary that hangs with its connection open delays the truncation only until its
+    /// lease expires, not until the ZERO's deadline.
+    fn check_zeroing(&mut self, ino: Ino, version: ChunkVersion) {
         if let Some(chunk) = self.state.ns.intent(ino).map(|intent| intent.boundary.chunk)
-            && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == asked)
+            && let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.version == version)
         {
             self.recover_on_demand(chunk, &meta);
         } else if let Some((_, phase)) = self.fs.truncations.jobs.get_mut(&ino) {
@@ -326,14 +345,14 @@ impl Core {
         }
     }
 
-    /// A new leader goes on where the one before stopped.
-    pub(crate) fn take_up_truncations(&mut self) {
+    /// Resumes the truncations that an earlier leader left unfinished.
+    pub(crate) fn resume_truncations(&mut self) {
         let now = self.now.mono;
         let inos: Vec<Ino> = self.state.ns.intents().map(|(ino, _)| ino).collect();
         for ino in inos {
-            let origin = self.state.cuts.get(&ino).copied();
-            let cut = Cut { caller: None, ino, rest: None, origin };
-            self.fs.truncations.jobs.insert(ino, (cut, Phase::Waiting(now)));
+            let origin = self.state.truncations.get(&ino).copied();
+            let truncation = Truncation { caller: None, ino, rest: None, origin };
+            self.fs.truncations.jobs.insert(ino, (truncation, Phase::Waiting(now)));
         }
     }
 }

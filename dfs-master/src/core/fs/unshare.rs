@@ -21,9 +21,9 @@ use dfs_proto::units::Micros;
 
 use self::plan::{Fault, Plan};
 use crate::core::Core;
-use crate::core::dispatch::continuations::Asked;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
-use crate::core::state::command::{Answer, Command, LearnerChange, NewChunk, Unshare, Unused};
+use crate::core::dispatch::continuations::PendingCall;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::command::{Command, CommandResult, LearnerChange, NewChunk, Unshare, Unused};
 
 /// A disk may have to copy a whole chunk, and to sync it.
 const CLONE_DEADLINE_MS: u32 = 60_000;
@@ -68,7 +68,7 @@ enum SourceState {
 
 #[derive(Debug)]
 enum Phase {
-    /// The next request chooses what to do.
+    /// The next request chooses the next step.
     Planning,
     /// No member can clone, so a replica of the source moves to this server.
     Moving(ServerNum),
@@ -116,7 +116,7 @@ impl Job {
         }
     }
 
-    /// Returns the clone that is being made.
+    /// Returns the clone that is being created.
     fn own(&self) -> Option<ChunkId> {
         match self.phase {
             Phase::Planning | Phase::Moving(_) => None,
@@ -130,14 +130,14 @@ impl Job {
 /// The copies in progress: at most one per slot that a client waits for.
 #[derive(Debug, Default)]
 pub(crate) struct Unsharing {
-    jobs: BTreeMap<Pointer, Job>,
+    jobs: BTreeMap<ChunkSlot, Job>,
     /// Slow servers, and until when they are avoided.
     slow: BTreeMap<ServerNum, Micros>,
 }
 
 impl Core {
     /// Starts or continues the copy of the chunk in a slot. Returns the status for the client that waits for it.
-    pub(super) fn unshare(&mut self, slot: Pointer, source: ChunkId, meta: &ChunkMeta) -> Status {
+    pub(super) fn unshare(&mut self, slot: ChunkSlot, source: ChunkId, meta: &ChunkMeta) -> Status {
         let now = self.now.mono;
         let is_current = |job: &Job| {
             let is_over = job.refused.is_some_and(|at| now.ms_since(at) >= REFUSED_MS);
@@ -156,7 +156,7 @@ impl Core {
         status
     }
 
-    fn begin_attempt(&mut self, slot: Pointer, job: &mut Job, meta: &ChunkMeta) -> Result<(), Status> {
+    fn begin_attempt(&mut self, slot: ChunkSlot, job: &mut Job, meta: &ChunkMeta) -> Result<(), Status> {
         if let Some(discarded) = self.state.ns.chunk_at(slot.ino, slot.index.spare())? {
             self.drop_spare(slot, discarded);
             return Ok(());
@@ -179,7 +179,7 @@ impl Core {
                 job.phase = Phase::Allocating { own, digest: meta.digest };
             }
             Plan::Move { from, to } => {
-                let (chunk, primary) = (job.source, meta.members.primary().unwrap_or(from));
+                let (chunk, primary) = (job.source, meta.layout.replicas().primary().unwrap_or(from));
                 self.replication.track_backfill(chunk, primary, to, self.now.mono);
                 if !self.add_learners(&[LearnerChange { chunk, server: to }]) {
                     return Ok(());
@@ -194,7 +194,7 @@ impl Core {
     }
 
     /// Runs `step` on the slot's job, if there is one, and then advances the job.
-    fn update_unshare(&mut self, slot: Pointer, step: impl FnOnce(&mut Core, &mut Job)) {
+    fn update_unshare(&mut self, slot: ChunkSlot, step: impl FnOnce(&mut Core, &mut Job)) {
         let Some(mut job) = self.fs.unsharing.jobs.remove(&slot) else { return };
         step(self, &mut job);
         if self.advance_unshare(slot, &mut job) {
@@ -217,7 +217,7 @@ impl Core {
     }
 
     /// Returns whether the job is still needed.
-    fn advance_unshare(&mut self, slot: Pointer, job: &mut Job) -> bool {
+    fn advance_unshare(&mut self, slot: ChunkSlot, job: &mut Job) -> bool {
         if matches!(job.phase, Phase::Allocating { .. } | Phase::Placing(_)) {
             return true;
         }
@@ -229,9 +229,10 @@ impl Core {
             return false;
         };
         match &mut job.phase {
-            &mut Phase::Moving(to) if self.replication.backfills().is_copying_to(job.source, to) => {}
+            &mut Phase::Moving(to) if self.replication.backfills().is_running_to(job.source, to) => {}
             &mut Phase::Moving(to) => {
-                job.faults.extend((!source.members.contains(to)).then_some((to, Fault::TakesNoReplica)));
+                job.faults
+                    .extend((!source.layout.replicas().contains(to)).then_some((to, Fault::TakesNoReplica)));
                 job.phase = Phase::Planning;
             }
             Phase::Cloning(attempt) => match self.advance_attempt(slot, attempt, (job.source, &source)) {
@@ -246,14 +247,14 @@ impl Core {
 
     fn advance_attempt(
         &mut self,
-        slot: Pointer,
+        slot: ChunkSlot,
         attempt: &mut Attempt,
         (from, source): (ChunkId, &ChunkMeta),
     ) -> Progress {
         let (now, own, digest) = (self.now.mono, attempt.own, attempt.digest);
         let is_lost = |(server, wait): (&ServerNum, &Wait)| {
             !self.cluster.servers().is_up(*server, now)
-                || (wait.due.is_some() && !source.members.contains(*server))
+                || (wait.due.is_some() && !source.layout.replicas().contains(*server))
         };
         let Some(meta) = self.state.chunks.get(own).filter(|_| !attempt.waits.iter().any(is_lost)) else {
             return Progress::Failed;
@@ -289,10 +290,10 @@ impl Core {
         {
             let mut to = self.active_config(own, &meta, Vec::new(), Seq(1));
             (to.index, to.closed) = (slot.index, true);
-            let (term, version, note) = (self.term(), source.version, self.note_of(slot.ino));
+            let (term, version, note) = (self.term(), source.version, self.backref_of(slot.ino));
             let request = CloneChunk { term, from, version, digest, to, note };
-            let asked = Asked::Clone { place: slot, own, server };
-            if !self.call(server, &request, asked, CLONE_DEADLINE_MS, self.state.applied) {
+            let pending_call = PendingCall::Clone { slot, own, server };
+            if !self.call(server, &request, pending_call, CLONE_DEADLINE_MS, self.state.applied) {
                 return Progress::Failed;
             }
             wait.due = None;
@@ -300,8 +301,8 @@ impl Core {
         Progress::Waiting
     }
 
-    /// Handles an applied allocation. If it is a slot's clone, its members make it.
-    pub(crate) fn spare_allocated(&mut self, slot: Pointer, allocated: ChunkId) {
+    /// Handles an applied allocation. If it is a slot's clone, its members create it.
+    pub(crate) fn spare_allocated(&mut self, slot: ChunkSlot, allocated: ChunkId) {
         self.update_unshare(slot, |core, job| {
             let Phase::Allocating { own, digest } = job.phase else { return };
             if own != allocated {
@@ -309,8 +310,12 @@ impl Core {
             }
             let since = core.now.mono;
             // The members of an empty chunk may have no file to copy, and the slot becomes a hole anyway.
-            let members =
-                core.state.chunks.get(own).filter(|_| !is_of_nothing(digest)).map(|meta| meta.members);
+            let members = core
+                .state
+                .chunks
+                .get(own)
+                .filter(|_| !is_of_nothing(digest))
+                .map(|meta| *meta.layout.replicas());
             let wait = Wait { due: Some(since), first_refusal: None };
             let waits = members.unwrap_or_default().iter().map(|server| (server, wait)).collect();
             job.phase = Phase::Cloning(Attempt { own, digest, since, waits, slow_at: None });
@@ -320,7 +325,7 @@ impl Core {
     /// Handles a member's reply to a clone request.
     pub(crate) fn cloned(
         &mut self,
-        slot: Pointer,
+        slot: ChunkSlot,
         own: ChunkId,
         server: ServerNum,
         result: Result<Done, Status>,
@@ -371,28 +376,28 @@ impl Core {
     }
 
     /// Handles an applied `Unshare` record.
-    pub(crate) fn unshared(&mut self, unshare: &Unshare, answer: &Answer) {
+    pub(crate) fn unshared(&mut self, unshare: &Unshare, answer: &CommandResult) {
         let Unshare { ino, index, own, .. } = *unshare;
-        let slot = Pointer { ino, index };
+        let slot = ChunkSlot { ino, index };
         self.update_unshare(slot, |core, job| match answer {
             _ if job.own() != Some(own) => {}
-            Answer::Done => job.phase = Phase::Planning,
+            CommandResult::Done => job.phase = Phase::Planning,
             _ => core.discard_attempt(slot, job),
         });
-        if let Some(meta) = self.state.chunks.get(own).filter(|_| *answer == Answer::Done)
-            && meta.members.len() < self.state.goal_of(&meta)
+        if let Some(meta) = self.state.chunks.get(own).filter(|_| *answer == CommandResult::Done)
+            && meta.layout.is_below(self.state.goal_of(&meta))
         {
-            let members = meta.members.len();
+            let members = meta.layout.replicas().len();
             self.replication.request_repair(own, members, members < self.state.min_write(&meta));
         }
     }
 
     /// Drops the job's clone, and counts its replicas as space that is about to be free.
-    fn discard_attempt(&mut self, slot: Pointer, job: &mut Job) {
+    fn discard_attempt(&mut self, slot: ChunkSlot, job: &mut Job) {
         let Some(own) = job.own() else { return };
         job.phase = Phase::Planning;
         let Some(meta) = self.state.chunks.get(own) else { return };
-        for server in meta.members.iter().filter(|server| !job.faults.contains_key(server)) {
+        for server in meta.layout.replicas().iter().filter(|server| !job.faults.contains_key(server)) {
             self.expect_deletion(server, own, job.bytes);
         }
         self.drop_spare(slot, own);
@@ -410,7 +415,7 @@ impl Core {
     }
 
     /// Drops an allocation at a spare index, unless a job is making it.
-    pub(crate) fn drop_spare(&mut self, slot: Pointer, own: ChunkId) {
+    pub(crate) fn drop_spare(&mut self, slot: ChunkSlot, own: ChunkId) {
         let is_in_use = self.fs.unsharing.jobs.get(&slot).is_some_and(|job| job.own() == Some(own));
         let unused = Unused { ino: slot.ino, index: slot.index.spare(), chunk: own };
         if !is_in_use

@@ -27,8 +27,8 @@ impl Core {
     pub(crate) fn leader_lease_end(&self) -> Option<Micros> {
         let raft = self.engine.raft();
         // The successor skips the wait for this lease.
-        let is_given_up = self.group.term.transfer.is_some() && !planted!(LeaseSurvivesHandOver);
-        if !raft.leads() || is_given_up {
+        let is_released = self.group.term.transfer.is_some() && !planted!(LeaseSurvivesHandOver);
+        if !raft.leads() || is_released {
             return None;
         }
         if raft.members().is_sole_voter(self.config.node) || planted!(ReadWithoutLeaderLease) {
@@ -80,7 +80,7 @@ impl Core {
 
     /// Returns why this member must not lead.
     pub(super) fn own_trouble(&self) -> Option<String> {
-        let differs = self.state.trail.differs().map(|index| {
+        let differs = self.state.running_hash.mismatch().map(|index| {
             format!("its state differs from the leader's since record {index}; remove it and join it again")
         });
         differs.or_else(|| self.group.trouble.clone())

@@ -137,7 +137,7 @@ impl Core {
             Phase::Proposed => Ok(()),
             _ if now >= job.deadline => Err(self.timeout_reason()),
             // A session that has not resumed since the election may buffer writes to any file.
-            Phase::Idle if now < barrier.rests_until || !self.coherence.sessions().all_spoke() => Ok(()),
+            Phase::Idle if now < barrier.rests_until || !self.coherence.sessions().all_resumed() => Ok(()),
             Phase::Idle => {
                 let may_wait = now.ms_since(*job.turn.get_or_insert(now)) < PREPARE_MAX_MS;
                 self.awaits_truncation(root)?;
@@ -169,7 +169,7 @@ impl Core {
         let unresponsive: Vec<ServerNum> = unresponsive.map(|(server, _)| server).collect();
         !unresponsive.is_empty()
             && self.state.chunks.open().any(|(chunk, meta)| {
-                unresponsive.iter().any(|server| meta.members.contains(*server))
+                unresponsive.iter().any(|server| meta.layout.is_held_by(*server))
                     && self.is_writable_below(root, chunk, &meta)
             })
     }
@@ -263,7 +263,7 @@ impl Core {
     fn is_writable_below(&self, root: Ino, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         self.may_be_written(chunk)
             && !meta.index.is_spare()
-            && meta.pointers().any(|slot| self.state.ns.is_below(root, slot.ino))
+            && meta.slots().any(|slot| self.state.ns.is_below(root, slot.ino))
     }
 
     pub(super) fn snapshot_logged(&mut self, result: Result<(), Status>) {

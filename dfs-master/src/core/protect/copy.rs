@@ -1,6 +1,7 @@
 //! Serves clones and snapshot restores, one batch per request.
 //!
-//! Progress is not logged. A copy compares before it changes anything, so a new leader starts again and skips what is done.
+//! Progress is not logged. A copy compares before it changes anything, so a new leader starts again and skips the
+//! finished entries.
 
 mod forecast;
 mod jobs;
@@ -161,8 +162,11 @@ impl Core {
         }
         if let Ok(usage) = ns.usage(from) {
             // Root's copies keep their owners, whose quotas each step checks.
-            let fits =
-                ns.check_room(parent, (request.user.uid, request.user.gid), Usage { length: 0, ..usage });
+            let fits = ns.check_quota_space(
+                parent,
+                (request.user.uid, request.user.gid),
+                Usage { length: 0, ..usage },
+            );
             fits.map_err(|status| refusal(status, "the clone would exceed a quota; nothing was copied"))?;
         }
         let plan = Plan::new_tree(ns, target);

@@ -180,7 +180,7 @@ impl Core {
         expired
     }
 
-    /// Returns the oldest entries that free the demanded bytes on each server, and reports back what was found.
+    /// Returns the oldest entries that free the demanded bytes on each server, and reports the remaining demand.
     fn entries_for_space(&mut self, mut demand: BTreeMap<ServerNum, u64>) -> Vec<u64> {
         let (from, mut ids) = (std::mem::take(&mut self.protection.expiry.space_cursor), Vec::new());
         if demand.is_empty() {
@@ -194,9 +194,9 @@ impl Core {
             }
             let mut is_useful = false;
             budget -= 1;
-            for (members, bytes) in self.chunks_freed_with(entry.ino) {
+            for (layout, bytes) in self.chunks_freed_with(entry.ino) {
                 budget = budget.saturating_sub(1);
-                for server in members.iter() {
+                for server in layout.holders() {
                     let Some(wanted) = demand.get_mut(&server) else { continue };
                     (*wanted, is_useful) = (wanted.saturating_sub(bytes), true);
                 }

@@ -1,4 +1,4 @@
-//! Serves usage reports, sets and lists quotas, and makes their figures exact for restores and clones.
+//! Serves usage reports, sets and lists quotas, and makes their usage exact for restores and clones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use super::paths::Paths;
 use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::engine::request::decode;
-use crate::core::fs::recount::{Asker, Demand};
+use crate::core::fs::recount::{Demand, Requester};
 use crate::core::state::namespace::{READ, SEARCH, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 
@@ -156,8 +156,8 @@ impl Core {
         Ok(())
     }
 
-    /// Defers a restore or a clone that might not fit, until the quotas that it adds to have exact figures. The request's
-    /// own checks then decide.
+    /// Defers a restore or a clone that might not fit, until the usage of the quotas that it adds to is exact. The
+    /// request's own checks then decide.
     pub(super) fn prepare_quotas(&mut self, request: &Request, body: &[u8]) -> Result<(), Status> {
         let op = request.caller.op;
         let (bytes, sources) = match op {
@@ -169,7 +169,7 @@ impl Core {
             Op::RestoreTrash => self.undelete_bound(request, &decode(body)?),
             _ => return Ok(()),
         };
-        self.prepare_room(&Demand { asker: Asker::Tool(request.caller.conn, op), bytes, sources })
+        self.prepare_room(&Demand { requester: Requester::Tool(request.caller.conn, op), bytes, sources })
     }
 
     fn may_add_to(&self, request: &Request, dir: Ino) -> bool {

@@ -17,28 +17,28 @@ use super::choose::{Chosen, Chunk, Lost};
 use super::report::{RemarkKind, Remarks};
 use crate::core::state::namespace::INO_END;
 
-/// A file as its chunks tell of it.
+/// A file as reconstructed from its chunks.
 #[derive(Clone, Debug)]
 pub(super) struct File<'a> {
     pub(super) ino: Ino,
     pub(super) size: u64,
     pub(super) size_epoch: SizeEpoch,
     pub(super) modified: Timespec,
-    /// By rising index, one at each.
+    /// Sorted by index, with one chunk per index.
     pub(super) chunks: Vec<Chunk<'a>>,
-    /// Indices below the size without a chunk, as first and last.
+    /// The inclusive ranges of indices below the size that have no chunk.
     pub(super) holes: Vec<(u64, u64)>,
-    /// Those of them of which some replica is there that can't be used.
+    /// The indices that have only unusable replicas.
     pub(super) lost: Vec<ChunkIndex>,
-    /// The last known path; not beginning with `/` if only its end is known.
+    /// The last known path. It does not begin with `/` if only a suffix is known.
     pub(super) path: Option<&'a [u8]>,
-    /// What was told with it.
+    /// The goals that were recorded with that path.
     pub(super) goals: NotedGoals,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Files<'a> {
-    /// By rising inode.
+    /// Sorted by inode.
     pub(super) list: Vec<File<'a>>,
     /// The highest inode that any header names.
     pub(super) last: Ino,
@@ -62,7 +62,7 @@ pub(super) fn gather<'a>(chosen: Chosen<'a>, chunk_size: ChunkSize, remarks: &mu
             continue;
         }
         let parts = by_ino.entry(chunk.ino).or_default();
-        // By rising id: the last one at an index stays.
+        // The chunks arrive in id order, so the newest one at each index wins.
         if let Some(old) = parts.chunks.insert(chunk.index, chunk) {
             left(remarks, &old, "a newer chunk replaced it");
         }
@@ -85,7 +85,7 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn into_file(mut self, ino: Ino, chunk_size: ChunkSize, remarks: &mut Remarks) -> Option<File<'a>> {
-        // An older chunk is not what a newer one that is lost held.
+        // An older chunk must not substitute for a newer one that is lost.
         for lost in &self.lost {
             if self.chunks.get(&lost.index).is_some_and(|chunk| chunk.id < lost.id)
                 && let Some(old) = self.chunks.remove(&lost.index)
@@ -93,23 +93,26 @@ impl<'a> Parts<'a> {
                 left(remarks, &old, "a newer chunk replaced it and is lost");
             }
         }
-        let notes: Vec<(Timespec, &'a ListedFile)> =
-            self.chunks.values().flat_map(|chunk| chunk.notes.iter().copied()).collect();
+        let backrefs: Vec<(Timespec, &'a ListedFile)> =
+            self.chunks.values().flat_map(|chunk| chunk.backrefs.iter().copied()).collect();
         let start = |index: ChunkIndex| index.0 * u64::from(chunk_size.bytes());
-        let is_cut = |chunk: &Chunk<'_>| {
-            notes.iter().any(|(_, note)| note.epoch > chunk.size_epoch && note.size <= start(chunk.index))
+        let is_truncated = |chunk: &Chunk<'_>| {
+            backrefs
+                .iter()
+                .any(|(_, backref)| backref.epoch > chunk.size_epoch && backref.size <= start(chunk.index))
         };
-        let cut: Vec<ChunkIndex> =
-            self.chunks.values().filter(|chunk| is_cut(chunk)).map(|chunk| chunk.index).collect();
-        for index in cut {
+        let truncated: Vec<ChunkIndex> =
+            self.chunks.values().filter(|chunk| is_truncated(chunk)).map(|chunk| chunk.index).collect();
+        for index in truncated {
             if let Some(old) = self.chunks.remove(&index) {
                 left(remarks, &old, "a truncation removed it");
             }
         }
         let epochs = self.chunks.values().map(|chunk| chunk.size_epoch);
-        let size_epoch = epochs.chain(notes.iter().map(|(_, note)| note.epoch)).max().unwrap_or_default();
-        let size = size_of(self.chunks.values(), &notes, size_epoch, chunk_size);
-        // One in which nothing is: its first write did not come through, or all of it was cut off.
+        let size_epoch =
+            epochs.chain(backrefs.iter().map(|(_, backref)| backref.epoch)).max().unwrap_or_default();
+        let size = size_of(self.chunks.values(), &backrefs, size_epoch, chunk_size);
+        // Drop chunks without data. Either their first write never arrived, or a truncation removed all of it.
         let empty: Vec<ChunkIndex> =
             self.chunks.keys().copied().filter(|index| start(*index) >= size).collect();
         for index in empty {
@@ -122,7 +125,7 @@ impl<'a> Parts<'a> {
         }
         let last = chunk_size.chunks_for(size);
         let lost = self.lost.iter().filter(|lost| !self.chunks.contains_key(&lost.index));
-        let told = last_told(&notes);
+        let recorded = newest_backref(&backrefs);
         Some(File {
             ino,
             size,
@@ -130,31 +133,33 @@ impl<'a> Parts<'a> {
             modified: self.chunks.values().map(|chunk| chunk.modified).max().unwrap_or_default(),
             holes: holes(self.chunks.keys().copied(), last),
             lost: lost.map(|lost| lost.index).collect(),
-            path: told.map(|note| note.path.as_bytes()).filter(|path| !path.is_empty()),
-            goals: told.map(|note| note.goals).unwrap_or_default(),
+            path: recorded.map(|backref| backref.path.as_bytes()).filter(|path| !path.is_empty()),
+            goals: recorded.map(|backref| backref.goals).unwrap_or_default(),
             chunks: self.chunks.into_values().collect(),
         })
     }
 }
 
-/// Within one size epoch a file only grows, so the largest size that anybody was told is right. Chunks that were written
-/// since they were told know better; of one that was closed the master knew what of it is the file's.
+/// Returns the file's size. Within one size epoch a file only grows, so the largest recorded size is valid. A chunk
+/// that was written after its back-reference can extend the size. A finalized chunk cannot, because the master knew at
+/// finalization how much of it belonged to the file.
 fn size_of<'c, 'a: 'c>(
     chunks: impl Iterator<Item = &'c Chunk<'a>>,
-    notes: &[(Timespec, &'a ListedFile)],
+    backrefs: &[(Timespec, &'a ListedFile)],
     size_epoch: SizeEpoch,
     chunk_size: ChunkSize,
 ) -> u64 {
-    let told = notes.iter().filter(|(_, note)| note.epoch == size_epoch).map(|(_, note)| note.size);
+    let recorded =
+        backrefs.iter().filter(|(_, backref)| backref.epoch == size_epoch).map(|(_, backref)| backref.size);
     let reaches = |chunk: &Chunk<'_>| {
         let end = chunk.index.0 * u64::from(chunk_size.bytes()) + u64::from(chunk.extent);
-        let closed_at = chunk.notes.iter().map(|(_, note)| note.size).max();
-        match (chunk.digest, closed_at) {
+        let finalized_size = chunk.backrefs.iter().map(|(_, backref)| backref.size).max();
+        match (chunk.digest, finalized_size) {
             (Some(_), Some(size)) => end.min(size),
             (Some(_), None) | (None, _) => end,
         }
     };
-    chunks.map(reaches).chain(told).max().unwrap_or(0).min(FILE_SIZE_MAX)
+    chunks.map(reaches).chain(recorded).max().unwrap_or(0).min(FILE_SIZE_MAX)
 }
 
 fn holes(indices: impl Iterator<Item = ChunkIndex>, last: u64) -> Vec<(u64, u64)> {
@@ -169,9 +174,10 @@ fn holes(indices: impl Iterator<Item = ChunkIndex>, last: u64) -> Vec<(u64, u64)
     holes
 }
 
-/// What was told last; of a whole path rather than of an end of one, and of that rather than of none.
-fn last_told<'a>(notes: &[(Timespec, &'a ListedFile)]) -> Option<&'a ListedFile> {
-    let known =
-        |note: &ListedFile| (note.path.as_bytes().starts_with(b"/"), !note.path.as_bytes().is_empty());
-    notes.iter().max_by_key(|(at, note)| (known(note), *at)).map(|(_, note)| *note)
+/// Returns the newest back-reference. Prefers one with a full path, and then one with a partial path.
+fn newest_backref<'a>(backrefs: &[(Timespec, &'a ListedFile)]) -> Option<&'a ListedFile> {
+    let known = |backref: &ListedFile| {
+        (backref.path.as_bytes().starts_with(b"/"), !backref.path.as_bytes().is_empty())
+    };
+    backrefs.iter().max_by_key(|(at, backref)| (known(backref), *at)).map(|(_, backref)| *backref)
 }

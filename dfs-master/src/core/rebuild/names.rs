@@ -15,31 +15,31 @@ use super::report::{RemarkKind, Remarks};
 use crate::core::state::namespace::check_name;
 
 const LOST: &[u8] = b"lost+found";
-/// Of a file of whose path nothing is known.
+/// The name of a file whose path is entirely unknown.
 const NAMELESS: &[u8] = b"file";
 
-/// A path from the root: its parts.
+/// The components of an absolute path.
 pub(super) type Path = Vec<Vec<u8>>;
 
-/// The path as people write it.
+/// Formats a path for display.
 pub(super) fn shown(path: &[Vec<u8>]) -> String {
     path.iter().map(|part| format!("/{}", String::from_utf8_lossy(part))).collect()
 }
 
-/// The files' paths, in their order.
-pub(super) fn place(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
+/// Returns a unique path for each file, in the order of `files`.
+pub(super) fn assign_paths(files: &Files<'_>, remarks: &mut Remarks) -> Vec<Path> {
     let wanted: Vec<Path> = files.list.iter().map(wanted).collect();
     let mut taken = Taken::default();
     taken.dirs.insert(vec![LOST.to_vec()]);
-    wanted.iter().for_each(|path| taken.make_way(path));
+    wanted.iter().for_each(|path| taken.reserve_parents(path));
     let mut placed = vec![Path::new(); wanted.len()];
-    // The highest inode first.
+    // Start with the highest inode, so that the newest file keeps a contested path.
     for (at, file) in files.list.iter().enumerate().rev() {
         let path = taken.find(file.ino, &wanted[at]);
         if path != wanted[at] {
             let what = format!("inode {}: its path {} is taken", file.ino, shown(&wanted[at]));
             remarks.add(RemarkKind::Renamed, shown(&path), what);
-        } else if path.first().is_some_and(|part| part == LOST) && !is_whole(file) {
+        } else if path.first().is_some_and(|part| part == LOST) && !has_full_path(file) {
             let what = match file.path {
                 Some(end) => format!("only the end of its path is known, {}", String::from_utf8_lossy(end)),
                 None => "its path is not known".to_owned(),
@@ -69,7 +69,7 @@ fn parts_of(path: &[u8]) -> Option<Path> {
     parts.iter().all(|part| check_name(part).is_ok()).then_some(parts)
 }
 
-fn is_whole(file: &File<'_>) -> bool {
+fn has_full_path(file: &File<'_>) -> bool {
     file.path.and_then(parts_of).is_some()
 }
 
@@ -87,7 +87,7 @@ fn wanted(file: &File<'_>) -> Path {
     path
 }
 
-/// Paths that are given out.
+/// The paths that are already assigned.
 #[derive(Default)]
 struct Taken {
     dirs: BTreeSet<Path>,
@@ -95,7 +95,7 @@ struct Taken {
 }
 
 impl Taken {
-    fn make_way(&mut self, path: &[Vec<u8>]) {
+    fn reserve_parents(&mut self, path: &[Vec<u8>]) {
         for end in 1..path.len() {
             self.dirs.insert(path[..end].to_vec());
         }
@@ -112,14 +112,14 @@ impl Taken {
         if let Some(last) = beside.last_mut() {
             *last = with_suffix(name, &format!(".dfs-{ino}"));
         }
-        // Somebody may have called a file so. Each of these differs from all before, so one is free.
+        // A real file may have such a name. The candidates are all distinct, so one of them is free.
         let apart = (0_u64..).map(|n| {
             let dir = if n == 0 { format!("ino-{ino}") } else { format!("ino-{ino}.{n}") };
             vec![LOST.to_vec(), dir.into_bytes(), name.to_vec()]
         });
         let mut candidates = [wanted.clone(), beside].into_iter().chain(apart);
         let path = candidates.find(|path| self.is_free(path)).unwrap_or_else(|| wanted.clone());
-        self.make_way(&path);
+        self.reserve_parents(&path);
         self.files.insert(path.clone());
         path
     }

@@ -3,14 +3,14 @@
 use dfs_proto::ids::{ChunkId, ServerNum};
 
 use crate::core::Core;
-use crate::core::replication::recovery::MemberStanding;
+use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, Members};
 
 #[derive(Debug, Default)]
 pub(super) struct Attendance {
     pub(super) serving: Members,
     /// Members that may serve, or whose process runs, and that are not confirmed.
-    pub(super) unsettled: Members,
+    pub(super) unconfirmed: Members,
     pub(super) gone: usize,
     pub(super) needs_recovery: bool,
 }
@@ -19,17 +19,17 @@ impl Core {
     pub(super) fn attendance(&self, chunk: ChunkId, meta: &ChunkMeta) -> Attendance {
         let mut found = Attendance { needs_recovery: !meta.is_active(), ..Attendance::default() };
         let mut in_maintenance = false;
-        for (at, server) in meta.members.iter().enumerate() {
-            match self.member_standing(chunk, meta, at, server) {
-                MemberStanding::Serving(_) => found.serving.push(server),
-                MemberStanding::Waiting => found.unsettled.push(server),
-                MemberStanding::Unconfirmed => {
-                    found.unsettled.push(server);
+        for (at, server) in meta.layout.replicas().iter().enumerate() {
+            match self.member_state(chunk, meta, at, server) {
+                MemberState::Serving(_) => found.serving.push(server),
+                MemberState::Waiting => found.unconfirmed.push(server),
+                MemberState::Unconfirmed => {
+                    found.unconfirmed.push(server);
                     found.needs_recovery = true;
                 }
-                MemberStanding::Gone => {
+                MemberState::Gone => {
                     found.gone += 1;
-                    if self.is_maintained(server) {
+                    if self.is_in_maintenance(server) {
                         in_maintenance |= self.is_overdue(server);
                     } else {
                         found.needs_recovery |= self.is_overdue(server);
@@ -39,7 +39,7 @@ impl Core {
         }
         // A server in maintenance is awaited as long as enough replicas are elsewhere.
         found.needs_recovery |=
-            in_maintenance && meta.members.len() - found.gone < self.state.min_write(meta);
+            in_maintenance && meta.layout.replicas().len() - found.gone < self.state.min_write(meta);
         found
     }
 

@@ -4,7 +4,7 @@
 use dfs_proto::ids::ChunkId;
 use dfs_proto::units::Micros;
 
-use super::CALM_REST_MS;
+use super::CALM_PAUSE_MS;
 use crate::core::Core;
 
 #[derive(Clone, Debug, Default)]
@@ -34,12 +34,12 @@ impl Core {
             let attendance = self.attendance(*chunk, meta);
             if attendance.needs_recovery {
                 self.recover_in_background(*chunk, meta);
-            } else if attendance.serving.len() == meta.members.len() && self.is_idle(*chunk, meta) {
+            } else if attendance.serving.len() == meta.layout.replicas().len() && self.is_idle(*chunk, meta) {
                 // If the queue is full, the next pass offers the chunk again.
                 self.replication.schedule_finalize(*chunk, now.plus_ms(self.config.close_after_ms));
             }
         }
         self.scan.open =
-            OpenPass { cursor, next: now.plus_ms(CALM_REST_MS.min(self.config.close_after_ms / 3)) };
+            OpenPass { cursor, next: now.plus_ms(CALM_PAUSE_MS.min(self.config.close_after_ms / 3)) };
     }
 }

@@ -15,14 +15,14 @@ use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::chunks::{ChunkMeta, Chunks, MEMBERS_MAX, Pointer};
+use super::chunks::{ChunkMeta, ChunkSlot, Chunks, Layout, MEMBERS_MAX, Members};
 use super::command::Origin;
 use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
 use super::servers::{Maintenance, Server};
 use super::sessions::Session;
 use super::tombstones::Tombstone;
-use super::{Cluster, State, Trail};
+use super::{Cluster, RunningHash, State};
 use crate::core::policy::Thresholds;
 use crate::wal::checkpoint::{CheckpointError, CheckpointReader, Section};
 use crate::wal::entry::{ConfState, EntryId};
@@ -33,17 +33,16 @@ const CHUNKS: u16 = 3;
 const TOMBSTONES: u16 = 4;
 const SESSIONS: u16 = 5;
 const SERVERS: u16 = 6;
-const TRAIL: u16 = 7;
-/// Absent from what builds wrote that had no policy, and empty while nobody has set it.
+const RUNNING_HASH: u16 = 7;
+/// The replication thresholds. Absent from older checkpoints, and empty while the thresholds are the defaults.
 const POLICY: u16 = 8;
-/// Absent from what builds wrote that had no maintenance, and empty while no server is in it. 9 is left for tables that
-/// are being made elsewhere.
+/// Servers in maintenance. Absent from older checkpoints. Section 9 is reserved.
 const MAINTENANCE: u16 = 10;
-/// Absent from what builds wrote that did not know for what a chunk had more replicas than its goal.
-const FOR_LOAD: u16 = 11;
-/// Absent from what builds wrote in which every chunk had one place.
+/// Hot chunks. Absent from older checkpoints.
+const HOT_CHUNKS: u16 = 11;
+/// The additional references of shared chunks. Absent from older checkpoints.
 const SHARED: u16 = 12;
-/// Absent from what builds wrote that forgot where terms began. It is of the log, and no part of the state's hash.
+/// The first entry of each term. Absent from older checkpoints. It describes the log, so the state hash excludes it.
 const TERMS: u16 = 13;
 /// The event log. Absent from release 0.2.0.
 const EVENTS: u16 = 14;
@@ -58,9 +57,9 @@ const OF_GROUPS: [u16; 2] = [GROUP, CLAIMS];
 const SECURITY: u16 = 18;
 /// Quotas, the trash and snapshots. Declared only once a record of format 7 was applied.
 const PROTECTION: u16 = 19;
-/// Claims in one entry.
-const CLAIMS_AT_ONCE: usize = 4096;
-/// Of every section as this build writes it.
+/// The maximum number of claims in one entry.
+const CLAIMS_PER_ENTRY: usize = 4096;
+/// The version of every section that this build writes.
 const VERSION: u16 = 1;
 const ALL: [u16; 14] = [
     HEAD,
@@ -69,55 +68,55 @@ const ALL: [u16; 14] = [
     TOMBSTONES,
     SESSIONS,
     SERVERS,
-    TRAIL,
+    RUNNING_HASH,
     POLICY,
     MAINTENANCE,
-    FOR_LOAD,
+    HOT_CHUNKS,
     SHARED,
     EVENTS,
     REMOVED,
     TERMS,
 ];
-/// Later builds made these: a checkpoint without them is an older one.
-const LATER: [u16; 7] = [POLICY, MAINTENANCE, FOR_LOAD, SHARED, EVENTS, REMOVED, TERMS];
+/// The sections that older checkpoints may lack.
+const OPTIONAL: [u16; 7] = [POLICY, MAINTENANCE, HOT_CHUNKS, SHARED, EVENTS, REMOVED, TERMS];
 
-/// A block is closed when it has grown to this: far below a block's limit, whatever one entry takes.
+/// A block is closed at this size. It is far enough below the block limit to leave space for the largest entry.
 const BLOCK_BYTES: usize = 128 << 10;
 
-/// Chunks that were given up, in one head, which must fit a block: each takes 59 bytes if 16 servers had it. Older builds know of
-/// one head only, and would read the last of several.
-const GIVEN_UP_AT_ONCE: usize = 1 << 20;
+/// The maximum number of chunks with accepted data loss in one head. A head must fit a block, and a chunk with 16
+/// servers takes 59 bytes. Older builds expect a single head, and would keep only the last of several.
+const LOSSES_PER_HEAD: usize = 1 << 20;
 
-/// Before the next checkpoint of a large state so many bytes are logged for each inode and chunk that it has, and one record for
-/// so many of them: what is written anew each time stays in proportion to what was changed, and servers that copy a checkpoint are
-/// through before the master drops it. Below 3 million files this is less than what is asked for by default.
-const LOG_BYTES_EACH: u64 = 10;
-const EACH_RECORD: u64 = 16;
+/// The minimum log between two checkpoints: this many bytes per inode and chunk, and one record per [`OBJECTS_PER_RECORD`] of
+/// them. This keeps checkpoint I/O proportional to the changes, and lets servers finish mirroring a checkpoint before
+/// the master prunes it. Below 3 million files, the default limits are higher.
+const LOG_BYTES_PER_OBJECT: u64 = 10;
+const OBJECTS_PER_RECORD: u64 = 16;
 
-/// The state at one index, and the group's members then. Cheap to take: tables are shared until they
-/// are written.
+/// The state and the group's members at one index. It is cheap to take, because the tables are copy-on-write.
 #[derive(Clone, Debug)]
-pub struct StateImage {
+pub struct StateCheckpoint {
     state: Box<State>,
     conf: ConfState,
-    /// The first entries of the last terms up to that index, in their order.
+    /// The first entry of each recent term up to that index, in order.
     terms: Vec<EntryId>,
 }
 
-/// What there is one of. Further heads, of a state where very many chunks were given up, have the rest of these alone.
+/// The state's scalar values and small tables. If `accepted_losses` does not fit in one head, further heads carry the rest of
+/// it.
 #[derive(Serialize, Deserialize)]
 struct Head {
     applied: LogIndex,
     cluster: Option<Cluster>,
     last_session: SessionId,
     servers_epoch: u64,
-    cuts: Vec<(Ino, Origin)>,
-    given_up: Vec<(ChunkId, Vec<ServerNum>)>,
+    truncations: Vec<(Ino, Origin)>,
+    accepted_losses: Vec<(ChunkId, Vec<ServerNum>)>,
 }
 
-/// Why blocks are no image.
+/// Why a checkpoint's blocks cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-pub enum ImageError {
+pub enum CheckpointDecodeError {
     #[error("section {id} has version {version}, which this build does not support")]
     Newer { id: u16, version: u16 },
     #[error("cannot decode a block of section {0}: {1}")]
@@ -132,17 +131,17 @@ pub enum ImageError {
     Namespace(#[from] LoadError),
 }
 
-/// Why a checkpoint file gives no image.
+/// Why a checkpoint file cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file is unreadable or corrupt; another copy may be good.
     #[error(transparent)]
     File(#[from] CheckpointError),
     #[error(transparent)]
-    Image(#[from] ImageError),
+    Decode(#[from] CheckpointDecodeError),
 }
 
-impl StateImage {
+impl StateCheckpoint {
     /// Reads and verifies all blocks of a checkpoint file, and calls `progress` after each.
     ///
     /// # Errors
@@ -150,36 +149,36 @@ impl StateImage {
     pub fn read<D: Disk>(
         mut file: CheckpointReader<D>,
         mut progress: impl FnMut(),
-    ) -> Result<StateImage, ReadError> {
-        let mut image = ImageReader::new(&file.meta().sections)?;
+    ) -> Result<StateCheckpoint, ReadError> {
+        let mut decoder = CheckpointDecoder::new(&file.meta().sections)?;
         while let Some(block) = file.next_block()? {
-            image.block(block.section, &block.bytes)?;
+            decoder.block(block.section, &block.bytes)?;
             progress();
         }
-        Ok(image.finish()?)
+        Ok(decoder.finish()?)
     }
 
     /// Wraps a state and the members at its index.
     #[must_use]
-    pub fn new(state: State, conf: ConfState) -> StateImage {
-        StateImage { state: Box::new(state), conf, terms: Vec::new() }
+    pub fn new(state: State, conf: ConfState) -> StateCheckpoint {
+        StateCheckpoint { state: Box::new(state), conf, terms: Vec::new() }
     }
 
-    pub(crate) fn with_terms(self, terms: Vec<EntryId>) -> StateImage {
-        StateImage { terms, ..self }
+    pub(crate) fn with_terms(self, terms: Vec<EntryId>) -> StateCheckpoint {
+        StateCheckpoint { terms, ..self }
     }
 
     pub(crate) fn terms(&self) -> &[EntryId] {
         &self.terms
     }
 
-    /// The group's members.
+    /// Returns the group's members.
     #[must_use]
     pub fn conf(&self) -> ConfState {
         self.conf.clone()
     }
 
-    /// The sections that [`StateImage::write`] gives blocks of.
+    /// Returns the sections that [`StateCheckpoint::write`] produces.
     #[must_use]
     pub fn sections(&self) -> Vec<Section> {
         let of_groups = OF_GROUPS.into_iter().filter(|_| self.state.group != Group::default());
@@ -193,10 +192,10 @@ impl StateImage {
             .collect()
     }
 
-    /// Gives every block to `sink`, section by section.
+    /// Passes every block to `sink`, section by section.
     ///
     /// # Errors
-    /// The sink's first.
+    /// The sink's first error.
     pub fn write<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
         self.state.write(sink)?;
         let mut terms = Blocks::new(TERMS, sink);
@@ -270,9 +269,9 @@ impl State {
             servers.put(server)?;
         }
         servers.end()?;
-        let mut trail = Blocks::new(TRAIL, sink);
-        trail.put(&self.trail)?;
-        trail.end()?;
+        let mut running_hash = Blocks::new(RUNNING_HASH, sink);
+        running_hash.put(&self.running_hash)?;
+        running_hash.end()?;
         let mut policy = Blocks::new(POLICY, sink);
         if self.policy != Thresholds::default() {
             policy.put(&self.policy)?;
@@ -283,14 +282,14 @@ impl State {
             maintained.put(&entry)?;
         }
         maintained.end()?;
-        let mut for_load = Blocks::new(FOR_LOAD, sink);
-        for chunk in self.for_load.iter() {
-            for_load.put(chunk)?;
+        let mut hot_chunks = Blocks::new(HOT_CHUNKS, sink);
+        for chunk in self.hot_chunks.iter() {
+            hot_chunks.put(chunk)?;
         }
-        for_load.end()?;
+        hot_chunks.end()?;
         let mut shared = Blocks::new(SHARED, sink);
         for (id, meta) in self.chunks.shared() {
-            shared.put(&(id, Places { others: meta.others, made_for: meta.made_for }))?;
+            shared.put(&(id, SharedRefs { others: meta.others, made_for: meta.made_for }))?;
         }
         shared.end()?;
         let mut events = Blocks::new(EVENTS, sink);
@@ -318,7 +317,7 @@ impl State {
         for session in self.claims.sessions() {
             let inos: Vec<Ino> = self.claims.of(session).collect();
             // A tracked session without claims needs an entry too.
-            for part in inos.chunks(CLAIMS_AT_ONCE).chain(inos.is_empty().then_some(&[][..])) {
+            for part in inos.chunks(CLAIMS_PER_ENTRY).chain(inos.is_empty().then_some(&[][..])) {
                 claims.put(&(session, part))?;
             }
         }
@@ -326,8 +325,10 @@ impl State {
     }
 
     fn write_heads<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut given_up = self.given_up.iter().map(|(chunk, servers)| (*chunk, servers.clone())).peekable();
-        let mut cuts: Vec<(Ino, Origin)> = self.cuts.iter().map(|(ino, origin)| (*ino, *origin)).collect();
+        let mut accepted_losses =
+            self.accepted_losses.iter().map(|(chunk, servers)| (*chunk, servers.clone())).peekable();
+        let mut truncations: Vec<(Ino, Origin)> =
+            self.truncations.iter().map(|(ino, origin)| (*ino, *origin)).collect();
         loop {
             let mut head = Blocks::new(HEAD, sink);
             head.put(&Head {
@@ -335,24 +336,25 @@ impl State {
                 cluster: self.cluster,
                 last_session: self.sessions.last(),
                 servers_epoch: self.servers.epoch(),
-                cuts: std::mem::take(&mut cuts),
-                given_up: given_up.by_ref().take(GIVEN_UP_AT_ONCE).collect(),
+                truncations: std::mem::take(&mut truncations),
+                accepted_losses: accepted_losses.by_ref().take(LOSSES_PER_HEAD).collect(),
             })?;
             head.end()?;
-            if given_up.peek().is_none() {
+            if accepted_losses.peek().is_none() {
                 return Ok(());
             }
         }
     }
 
-    /// How many bytes and records are logged before the next checkpoint, where so many are asked for: more for a large state.
+    /// Returns how many bytes and records to log before the next checkpoint: the configured amounts, or more for a
+    /// large state.
     #[must_use]
     pub fn log_between_checkpoints(&self, bytes: u64, records: u64) -> (u64, u64) {
         let entries = self.ns.counts().inodes + self.chunks.len();
-        (bytes.max(entries * LOG_BYTES_EACH), records.max(entries / EACH_RECORD))
+        (bytes.max(entries * LOG_BYTES_PER_OBJECT), records.max(entries / OBJECTS_PER_RECORD))
     }
 
-    /// A number that equal states share.
+    /// Returns a hash of the entire state.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
@@ -380,7 +382,7 @@ struct ChunkEntry {
     open: bool,
     synced: bool,
     written: bool,
-    /// Unused: every chunk once had one place, and counted it.
+    /// Unused and always 1. It remains for format compatibility.
     refs: u8,
     ino: Ino,
     index: dfs_proto::units::ChunkIndex,
@@ -396,7 +398,7 @@ impl From<&ChunkMeta> for ChunkEntry {
             config: meta.config,
             open_num: meta.open_num,
             state: meta.state,
-            members: meta.members.iter().collect(),
+            members: meta.layout.replicas().iter().collect(),
             learners: meta.learners.clone(),
             open: meta.open,
             synced: meta.synced,
@@ -418,7 +420,7 @@ impl From<ChunkEntry> for ChunkMeta {
             config: entry.config,
             open_num: entry.open_num,
             state: entry.state,
-            members: super::chunks::Members::of(&entry.members),
+            layout: Layout::replicated(Members::of(&entry.members)),
             learners: entry.learners,
             leaving: entry.leaving,
             open: entry.open,
@@ -434,16 +436,16 @@ impl From<ChunkEntry> for ChunkMeta {
     }
 }
 
-/// What a checkpoint stores of a chunk that was shared.
+/// The stored references of a chunk that is or was shared.
 #[derive(Serialize, Deserialize)]
-struct Places {
-    others: Vec<Pointer>,
-    made_for: Option<Pointer>,
+struct SharedRefs {
+    others: Vec<ChunkSlot>,
+    made_for: Option<ChunkSlot>,
 }
 
-/// Builds an image from a checkpoint's blocks, in their order.
+/// Decodes a checkpoint from its blocks, which must arrive in order.
 #[derive(Debug)]
-pub struct ImageReader {
+pub struct CheckpointDecoder {
     state: State,
     namespace: NamespaceReader,
     /// The blocks of the protection section, which are decoded once the namespace is complete.
@@ -452,32 +454,32 @@ pub struct ImageReader {
     has_head: bool,
 }
 
-impl ImageReader {
-    /// A reader for a checkpoint of these sections.
+impl CheckpointDecoder {
+    /// Creates a reader for a checkpoint with these sections.
     ///
     /// # Errors
-    /// When a section is of a newer build.
-    pub fn new(sections: &[Section]) -> Result<ImageReader, ImageError> {
+    /// If a section is from a newer build, or a required one is missing.
+    pub fn new(sections: &[Section]) -> Result<CheckpointDecoder, CheckpointDecodeError> {
         for Section { id, version } in sections {
             if *version != VERSION
                 || !(ALL.contains(id) || OF_GROUPS.contains(id) || matches!(*id, SECURITY | PROTECTION))
             {
-                return Err(ImageError::Newer { id: *id, version: *version });
+                return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
             }
         }
-        let mut needed = ALL.into_iter().filter(|id| !LATER.contains(id));
+        let mut needed = ALL.into_iter().filter(|id| !OPTIONAL.contains(id));
         if let Some(missing) = needed.find(|id| !sections.iter().any(|section| section.id == *id)) {
-            return Err(ImageError::Missing(missing));
+            return Err(CheckpointDecodeError::Missing(missing));
         }
         let (state, namespace) = (State::empty(), NamespaceReader::new());
-        Ok(ImageReader { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
+        Ok(CheckpointDecoder { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
     }
 
-    /// Takes the next block.
+    /// Decodes the next block.
     ///
     /// # Errors
-    /// When it is not what [`StateImage::write`] gives.
-    pub fn block(&mut self, section: u16, bytes: &[u8]) -> Result<(), ImageError> {
+    /// If the block is not valid output of [`StateCheckpoint::write`].
+    pub fn block(&mut self, section: u16, bytes: &[u8]) -> Result<(), CheckpointDecodeError> {
         let state = &mut self.state;
         match section {
             HEAD => {
@@ -487,8 +489,8 @@ impl ImageReader {
                     state.cluster = head.cluster;
                     state.sessions.restore_last(head.last_session);
                     state.servers.restore_epoch(head.servers_epoch);
-                    Arc::make_mut(&mut state.cuts).extend(head.cuts);
-                    Arc::make_mut(&mut state.given_up).extend(head.given_up);
+                    Arc::make_mut(&mut state.truncations).extend(head.truncations);
+                    Arc::make_mut(&mut state.accepted_losses).extend(head.accepted_losses);
                 })
             }
             NAMESPACE => Ok(self.namespace.block(bytes)?),
@@ -500,19 +502,21 @@ impl ImageReader {
                 state.sessions.restore(id, session);
             }),
             SERVERS => each(section, bytes, |server: Server| state.servers.restore(server)),
-            TRAIL => each(section, bytes, |trail: Trail| state.trail = trail),
+            RUNNING_HASH => {
+                each(section, bytes, |running_hash: RunningHash| state.running_hash = running_hash)
+            }
             POLICY => each(section, bytes, |policy: Thresholds| state.policy = policy),
             MAINTENANCE => each(section, bytes, |(server, maintenance): (ServerNum, Maintenance)| {
                 state.servers.restore_maintenance(server, maintenance);
             }),
-            FOR_LOAD => each(section, bytes, |chunk: ChunkId| {
-                Arc::make_mut(&mut state.for_load).insert(chunk);
+            HOT_CHUNKS => each(section, bytes, |chunk: ChunkId| {
+                Arc::make_mut(&mut state.hot_chunks).insert(chunk);
             }),
-            SHARED => each(section, bytes, |(id, places): (ChunkId, Places)| {
-                // One that is not there leaves its files pointing to nothing, which `dfs fsck` says.
+            SHARED => each(section, bytes, |(id, refs): (ChunkId, SharedRefs)| {
+                // A missing chunk leaves dangling references in its files, which `dfs fsck` reports.
                 if state.chunks.contains(id) {
                     state.chunks.update(id, |meta| {
-                        (meta.others, meta.made_for) = (places.others, places.made_for);
+                        (meta.others, meta.made_for) = (refs.others, refs.made_for);
                     });
                 }
             }),
@@ -530,17 +534,18 @@ impl ImageReader {
                 Ok(())
             }
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
-            id => Err(ImageError::Newer { id, version: VERSION }),
+            id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }
     }
 
-    /// The image, after the last block. The group's members are the checkpoint's own affair.
+    /// Returns the result after the last block. It lacks the group's members, which are in the checkpoint file's
+    /// header.
     ///
     /// # Errors
     /// When blocks are missing.
-    pub fn finish(self) -> Result<StateImage, ImageError> {
+    pub fn finish(self) -> Result<StateCheckpoint, CheckpointDecodeError> {
         if !self.has_head {
-            return Err(ImageError::Missing(HEAD));
+            return Err(CheckpointDecodeError::Missing(HEAD));
         }
         let mut state = self.state;
         let subtrees = std::mem::take(&mut state.ns.subtrees);
@@ -551,14 +556,14 @@ impl ImageReader {
             each(PROTECTION, &block, |entry: ProtectionEntry| {
                 is_valid &= state.ns.restore_protection(entry).is_some()
             })?;
-            is_valid.then_some(()).ok_or(ImageError::Invalid(PROTECTION))?;
+            is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(PROTECTION))?;
         }
         state.ns.recount();
-        Ok(StateImage::new(state, ConfState::default()).with_terms(self.terms))
+        Ok(StateCheckpoint::new(state, ConfState::default()).with_terms(self.terms))
     }
 }
 
-fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), ImageError> {
+fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), CheckpointDecodeError> {
     let mut invalid = None;
     each(CHUNKS, bytes, |(id, entry): (ChunkId, ChunkEntry)| {
         if chunks.contains(id) || entry.members.len() > MEMBERS_MAX {
@@ -567,15 +572,19 @@ fn restore_chunks(chunks: &mut Chunks, bytes: &[u8]) -> Result<(), ImageError> {
             chunks.insert(id, &ChunkMeta::from(entry));
         }
     })?;
-    invalid.map_or(Ok(()), |id| Err(ImageError::Chunk(id)))
+    invalid.map_or(Ok(()), |id| Err(CheckpointDecodeError::Chunk(id)))
 }
 
 /// Reads the entries of a block.
-fn each<T: DeserializeOwned>(section: u16, bytes: &[u8], mut take: impl FnMut(T)) -> Result<(), ImageError> {
+fn each<T: DeserializeOwned>(
+    section: u16,
+    bytes: &[u8],
+    mut take: impl FnMut(T),
+) -> Result<(), CheckpointDecodeError> {
     let mut rest = bytes;
     while !rest.is_empty() {
         let (entry, after) =
-            postcard::take_from_bytes(rest).map_err(|error| ImageError::Block(section, error))?;
+            postcard::take_from_bytes(rest).map_err(|error| CheckpointDecodeError::Block(section, error))?;
         take(entry);
         rest = after;
     }

@@ -6,6 +6,7 @@
 //! - I3: a configuration's members are fixed; every membership change increments `c`.
 //! - The floor of I15 and I16.
 
+mod layout;
 mod packed;
 
 use std::collections::BTreeMap;
@@ -16,129 +17,63 @@ use dfs_proto::units::ChunkIndex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::layout::{Layout, Members};
 use self::packed::{Packed, Rest};
 use super::table::CowTable;
 
 pub use crate::core::placement::MEMBERS_MAX;
 
-/// A configuration's members; the first is the primary.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct Members {
-    len: u8,
-    list: [ServerNum; MEMBERS_MAX],
-}
-
-impl Members {
-    /// The members of `list`.
-    ///
-    /// # Panics
-    /// When there are more than [`MEMBERS_MAX`]: placement and repair never ask for so many.
-    #[must_use]
-    pub fn of(list: &[ServerNum]) -> Members {
-        let mut members = Members::default();
-        for server in list {
-            members.push(*server);
-        }
-        members
-    }
-
-    /// Appends a member.
-    ///
-    /// # Panics
-    /// As [`Members::of`].
-    pub fn push(&mut self, server: ServerNum) {
-        assert!(self.len() < MEMBERS_MAX, "a configuration of more than {MEMBERS_MAX} members");
-        self.list[self.len()] = server;
-        self.len += 1;
-    }
-
-    #[must_use]
-    pub fn as_slice(&self) -> &[ServerNum] {
-        &self.list[..self.len()]
-    }
-
-    #[must_use]
-    pub fn len(&self) -> usize {
-        usize::from(self.len)
-    }
-
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    #[must_use]
-    pub fn contains(&self, server: ServerNum) -> bool {
-        self.as_slice().contains(&server)
-    }
-
-    #[must_use]
-    pub fn primary(&self) -> Option<ServerNum> {
-        self.as_slice().first().copied()
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = ServerNum> + '_ {
-        self.as_slice().iter().copied()
-    }
-}
-
-impl std::fmt::Debug for Members {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.as_slice()).finish()
-    }
-}
-
-/// A place of a file that has a chunk.
+/// A chunk slot: a file and a chunk index in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Pointer {
+pub struct ChunkSlot {
     pub ino: Ino,
     pub index: ChunkIndex,
 }
 
-/// Most places that have a chunk besides one.
+/// The maximum number of slots that share a chunk, in addition to the first.
 pub const OTHERS_MAX: usize = 254;
 
 /// Whether the chunk may be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ChunkState {
-    /// Under its version and configuration.
+    /// The chunk is usable under its version and configuration.
     Active,
     /// Members are fenced up to this version; the configuration is still the last active one.
     Recovering(ChunkVersion),
 }
 
-/// What the log knows of a chunk.
+/// A chunk's logged metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkMeta {
     pub version: ChunkVersion,
     pub config: ConfigNum,
     pub open_num: OpenNum,
     pub state: ChunkState,
-    pub members: Members,
+    pub layout: Layout,
     pub learners: Vec<ServerNum>,
-    /// A member that is chosen to leave, and may serve nothing any more.
+    /// A member that has been chosen for removal. It may have stopped serving already.
     pub leaving: Option<ServerNum>,
-    /// May hold unsynced or unequal bytes.
+    /// The chunk is not finalized, so its replicas may be unsynced or differ.
     pub open: bool,
-    /// Some fsync of it was acknowledged.
+    /// An fsync of the chunk was acknowledged.
     pub synced: bool,
-    /// Some commit named bytes in it, so a file of it exists.
+    /// A commit covered bytes in the chunk, so a replica file exists.
     pub written: bool,
-    /// What every replica hashes to; means nothing while `open`.
+    /// The digest of every replica. It is meaningless while `open` is set.
     pub digest: u128,
-    /// The last version recovered from a base that may lack what was not synced; 0 if none was.
+    /// The last version that was recovered from a base that may lack unsynced writes, or 0 if there is none.
     pub lossy: ChunkVersion,
     /// A chunk slot that references it, in the live file or in a version that a snapshot keeps.
     pub ino: Ino,
     pub index: ChunkIndex,
-    /// All others, since it was copied without a byte moved.
-    pub others: Vec<Pointer>,
-    /// The place that it was made for, if that has it no longer: what its replicas' headers say.
-    pub made_for: Option<Pointer>,
+    /// The other slots that reference it because it was cloned.
+    pub others: Vec<ChunkSlot>,
+    /// The slot that it was allocated for, if that is no longer its first slot. The replicas' headers still name it.
+    pub made_for: Option<ChunkSlot>,
 }
 
 impl ChunkMeta {
-    /// A chunk that was just allocated.
+    /// Returns the metadata of a newly allocated chunk.
     #[must_use]
     pub fn new(ino: Ino, index: ChunkIndex, members: Members) -> ChunkMeta {
         ChunkMeta {
@@ -146,7 +81,7 @@ impl ChunkMeta {
             config: ConfigNum(1),
             open_num: OpenNum(1),
             state: ChunkState::Active,
-            members,
+            layout: Layout::replicated(members),
             learners: Vec::new(),
             leaving: None,
             open: true,
@@ -161,37 +96,38 @@ impl ChunkMeta {
         }
     }
 
-    /// The places that have it.
-    pub fn pointers(&self) -> impl Iterator<Item = Pointer> + '_ {
-        [Pointer { ino: self.ino, index: self.index }].into_iter().chain(self.others.iter().copied())
+    /// Returns the slots that reference the chunk.
+    pub fn slots(&self) -> impl Iterator<Item = ChunkSlot> + '_ {
+        [ChunkSlot { ino: self.ino, index: self.index }].into_iter().chain(self.others.iter().copied())
     }
 
-    /// How many they are.
+    /// Returns the chunk's reference count.
     #[must_use]
     pub fn refs(&self) -> usize {
         1 + self.others.len()
     }
 
-    /// What its replicas' headers say of the file that they are a part of.
+    /// Returns the slot that the replicas' headers name.
     #[must_use]
-    pub fn headed(&self) -> Pointer {
-        self.made_for.unwrap_or(Pointer { ino: self.ino, index: self.index })
+    pub fn header_slot(&self) -> ChunkSlot {
+        self.made_for.unwrap_or(ChunkSlot { ino: self.ino, index: self.index })
     }
 
-    /// Whether it is never written in place (I19): other places have it, or its replicas know the size epochs of another
-    /// file. See `core/unshare.rs`.
+    /// Returns whether the chunk must not be written in place (I19), because other slots reference it or its replicas
+    /// carry another file's size epochs. See `core/fs/unshare.rs`.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         !self.others.is_empty() || self.made_for.is_some()
     }
 
-    /// Whether another place may have it too: nobody writes it, and its bytes are on the disks.
+    /// Returns whether another slot may reference the chunk. It must be finalized, so its data is durable and has no
+    /// writer.
     #[must_use]
     pub fn can_be_shared(&self) -> bool {
         !self.open && self.is_active() && self.written && self.others.len() < OTHERS_MAX
     }
 
-    /// The highest version that any member may be fenced at.
+    /// Returns the highest version at which any member may be fenced.
     #[must_use]
     pub fn fence(&self) -> ChunkVersion {
         match self.state {
@@ -200,7 +136,7 @@ impl ChunkMeta {
         }
     }
 
-    /// Lets it be written again after a clean close.
+    /// Makes a finalized chunk writable again, under the next write epoch.
     pub fn reopen(&mut self) {
         if !self.open {
             (self.open, self.digest) = (true, 0);
@@ -208,9 +144,9 @@ impl ChunkMeta {
         }
     }
 
-    /// Whether a close under this version and opening is of the chunk as it is now.
+    /// Returns whether a finalization under this version and write epoch still applies to the chunk.
     #[must_use]
-    pub fn closes_at(&self, version: ChunkVersion, open_num: OpenNum) -> bool {
+    pub fn can_finalize_at(&self, version: ChunkVersion, open_num: OpenNum) -> bool {
         let current = self.is_active() && self.version == version && self.open_num == open_num;
         current && self.open && self.learners.is_empty()
     }
@@ -226,7 +162,7 @@ impl ChunkMeta {
             id.0,
             u64::from(self.version.0) << 32 | u64::from(self.fence().0),
             u64::from(self.config.0) << 32 | u64::from(self.open_num.0),
-            // The 1 is of a time when every chunk had one place, which it counted.
+            // The constant 1 stands for the unused reference count. Removing it would change logged state hashes.
             u64::from(self.lossy.0) << 32 | 1 << 8 | flags,
             self.ino.0,
             self.index.0,
@@ -237,9 +173,9 @@ impl ChunkMeta {
         }
         bytes[48..].copy_from_slice(&self.digest.to_le_bytes());
         let others = self.learners.iter().copied().chain(self.leaving.map(|server| ServerNum(!server.0)));
-        let servers = self.members.iter().chain([ServerNum(0)]).chain(others);
-        let places = self.others.iter().chain(&self.made_for).flat_map(|place| [place.ino.0, place.index.0]);
-        let words = servers.map(|server| u64::from(server.0)).chain(places);
+        let servers = self.layout.replicas().iter().chain([ServerNum(0)]).chain(others);
+        let slots = self.others.iter().chain(&self.made_for).flat_map(|slot| [slot.ino.0, slot.index.0]);
+        let words = servers.map(|server| u64::from(server.0)).chain(slots);
         words.fold(xxh3_64(&bytes), |hash, word| {
             (hash.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         })
@@ -250,13 +186,13 @@ impl ChunkMeta {
 #[derive(Clone, Debug, Default)]
 pub struct Chunks {
     table: CowTable<Packed>,
-    /// What few chunks have: learners, a fence, more members than fit, an index past 32 bits, other places.
+    /// Overflow entries for rare fields: learners, a fence, extra members, an index beyond 32 bits, other slots.
     rest: CowTable<Rest>,
-    /// Replicas that the map puts on each server.
+    /// The number of replicas that the map assigns to each server.
     replicas: Arc<BTreeMap<ServerNum, u64>>,
     /// The chunks that are not finalized.
     open: CowTable<()>,
-    /// The entries' hashes, added up.
+    /// The wrapping sum of the entries' hashes.
     sum: u64,
 }
 
@@ -281,24 +217,24 @@ impl Chunks {
         self.table.get(id.0).map(|packed| packed.unpack(self.rest.get(id.0)))
     }
 
-    /// A number that equal maps share, kept from change to change.
+    /// Returns a hash of the map, which is maintained incrementally.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.sum
     }
 
-    /// Replicas that the map puts on `server`.
+    /// Returns the number of replicas that the map assigns to `server`.
     #[must_use]
     pub fn replicas_on(&self, server: ServerNum) -> u64 {
         self.replicas.get(&server).copied().unwrap_or(0)
     }
 
-    /// The same for every server that ever had one.
+    /// Returns the replica count of every server that has ever had a replica.
     pub fn replica_counts(&self) -> impl Iterator<Item = (ServerNum, u64)> + '_ {
         self.replicas.iter().map(|(server, count)| (*server, *count))
     }
 
-    /// The chunks from `from` on, by rising id.
+    /// Returns the chunks from `from` on, in id order.
     pub fn iter_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         self.table.iter_from(from.0).map(|(id, packed)| (ChunkId(id), packed.unpack(self.rest.get(id))))
     }
@@ -308,7 +244,7 @@ impl Chunks {
         self.open_from(ChunkId(0))
     }
 
-    /// Returns the same from `from` on, by rising id.
+    /// Returns the chunks that are not finalized from `from` on, in id order.
     pub fn open_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         self.open.iter_from(from.0).filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
     }
@@ -335,7 +271,7 @@ impl Chunks {
         (found, None)
     }
 
-    /// Those that are shared, by rising id, without a look at all others.
+    /// Returns the shared chunks in id order. Visits only chunks that have an overflow entry.
     pub fn shared(&self) -> impl Iterator<Item = (ChunkId, ChunkMeta)> + '_ {
         let ids = self.rest.iter_from(0).map(|(id, _)| ChunkId(id));
         ids.filter_map(|id| Some((id, self.get(id)?))).filter(|(_, meta)| meta.is_shared())
@@ -347,7 +283,7 @@ impl Chunks {
     /// When the id is taken (I1).
     pub fn insert(&mut self, id: ChunkId, meta: &ChunkMeta) {
         assert!(!self.contains(id), "I1: chunk {id} allocated twice");
-        self.count(&meta.members, 1);
+        self.count(meta.layout.replicas(), 1);
         self.sum = self.sum.wrapping_add(meta.hash(id));
         self.put(id, meta);
     }
@@ -357,7 +293,7 @@ impl Chunks {
     /// # Panics
     /// When there is no such chunk, or the change breaks I2 or I3.
     pub fn update(&mut self, id: ChunkId, change: impl FnOnce(&mut ChunkMeta)) {
-        let old = self.get(id).expect("only a chunk that is there is changed");
+        let old = self.get(id).expect("the chunk to update exists");
         let mut new = old.clone();
         change(&mut new);
         assert!(
@@ -365,41 +301,41 @@ impl Chunks {
             "I2: {id} goes back: {old:?} to {new:?}"
         );
         assert!(new.fence() >= old.fence(), "I2: the fence of {id} goes back: {old:?} to {new:?}");
-        assert!(new.open_num >= old.open_num, "I2: the opening of {id} goes back: {old:?} to {new:?}");
+        assert!(new.open_num >= old.open_num, "I2: the write epoch of {id} goes back: {old:?} to {new:?}");
         assert!(
             old.open || !new.open || new.open_num > old.open_num,
-            "I10: {id} is written again under the opening that was closed"
+            "I10: {id} is written again under a finalized write epoch"
         );
-        let same = new.members == old.members;
+        let same = new.layout == old.layout;
         assert!(same || new.config.0 == old.config.0 + 1, "I3: {id} has other members under the same config");
         if !same {
-            self.count(&old.members, -1);
-            self.count(&new.members, 1);
+            self.count(old.layout.replicas(), -1);
+            self.count(new.layout.replicas(), 1);
         }
         self.sum = self.sum.wrapping_sub(old.hash(id)).wrapping_add(new.hash(id));
         self.put(id, &new);
     }
 
-    /// Takes a chunk out.
+    /// Removes a chunk.
     pub fn remove(&mut self, id: ChunkId) -> Option<ChunkMeta> {
         let meta = self.get(id)?;
         self.table.remove(id.0);
         self.rest.remove(id.0);
         self.open.remove(id.0);
-        self.count(&meta.members, -1);
+        self.count(meta.layout.replicas(), -1);
         self.sum = self.sum.wrapping_sub(meta.hash(id));
         Some(meta)
     }
 
-    /// Puts a chunk there that no record could have made.
+    /// Stores a chunk without checking invariants, to inject an inconsistency.
     #[cfg(test)]
-    pub(crate) fn plant(&mut self, id: ChunkId, meta: &ChunkMeta) {
+    pub(crate) fn inject(&mut self, id: ChunkId, meta: &ChunkMeta) {
         self.put(id, meta);
     }
 
-    /// Makes a counter wrong.
+    /// Overwrites a replica counter, to inject an inconsistency.
     #[cfg(test)]
-    pub(crate) fn plant_count(&mut self, server: ServerNum, count: u64) {
+    pub(crate) fn inject_count(&mut self, server: ServerNum, count: u64) {
         Arc::make_mut(&mut self.replicas).insert(server, count);
     }
 
@@ -433,19 +369,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_comes_back() {
+    fn chunk_metadata_round_trips() {
         let mut chunks = Chunks::default();
         let mut meta = ChunkMeta::new(Ino(1 << 40), ChunkIndex(7), servers(&[1, 2, 3]));
         chunks.insert(ChunkId(9), &meta);
         assert_eq!(chunks.get(ChunkId(9)), Some(meta.clone()));
-        meta.members = servers(&[9, 8, 7, 6, 5, 4]);
+        meta.layout = Layout::replicated(servers(&[9, 8, 7, 6, 5, 4]));
         meta.config = ConfigNum(2);
         meta.learners = vec![ServerNum(3)];
         meta.leaving = Some(ServerNum(8));
         meta.state = ChunkState::Recovering(ChunkVersion(4));
         meta.synced = true;
-        meta.others = vec![Pointer { ino: Ino(3), index: ChunkIndex(1) }];
-        meta.made_for = Some(Pointer { ino: Ino(2), index: ChunkIndex(0) });
+        meta.others = vec![ChunkSlot { ino: Ino(3), index: ChunkIndex(1) }];
+        meta.made_for = Some(ChunkSlot { ino: Ino(2), index: ChunkIndex(0) });
         let wide = meta.clone();
         chunks.update(ChunkId(9), |m| *m = wide);
         assert_eq!(chunks.get(ChunkId(9)), Some(meta));
@@ -476,7 +412,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "I1")]
-    fn an_id_is_given_once() {
+    fn duplicate_id_panics() {
         let mut chunks = Chunks::default();
         let meta = ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1]));
         chunks.insert(ChunkId(1), &meta);
@@ -485,7 +421,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "I2")]
-    fn a_version_never_falls() {
+    fn decreasing_version_panics() {
         let mut chunks = Chunks::default();
         let mut meta = ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1]));
         meta.version = ChunkVersion(3);
@@ -495,9 +431,9 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "I3")]
-    fn members_change_with_the_config() {
+    fn member_change_without_new_config_panics() {
         let mut chunks = Chunks::default();
         chunks.insert(ChunkId(1), &ChunkMeta::new(Ino(2), ChunkIndex(0), servers(&[1, 2])));
-        chunks.update(ChunkId(1), |m| m.members = servers(&[1]));
+        chunks.update(ChunkId(1), |m| m.layout = Layout::replicated(servers(&[1])));
     }
 }

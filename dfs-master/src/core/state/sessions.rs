@@ -9,69 +9,69 @@ use std::sync::Arc;
 use dfs_proto::ids::{Generation, OsBootId, RequestId, SessionId};
 use serde::{Deserialize, Serialize};
 
-use super::command::{Answer, Origin};
+use super::command::{CommandResult, Origin};
 
-/// How far a request id may lie above the lowest unanswered one: the most answers kept for a session. A change can wait for a
-/// mount that is dead for as long as a promise holds, and the session's other changes go on meanwhile.
-pub const KEPT_MAX: u64 = 1 << 16;
+/// The size of a session's reply cache, and thus how far a request id may exceed the lowest one without a reply. It is
+/// large because a change can wait a full metadata lease for a dead client while the session's other changes continue.
+pub const REPLY_CACHE_MAX: u64 = 1 << 16;
 
 /// A session.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Session {
     pub name: String,
     pub os_boot: OsBootId,
-    /// Everything below has arrived at the client.
+    /// The client has received the replies to all lower request ids.
     done: RequestId,
-    kept: BTreeMap<RequestId, Answer>,
+    replies: BTreeMap<RequestId, CommandResult>,
 }
 
-/// What is known of a request id.
+/// The result of looking up a request id in the reply cache.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Known<'a> {
-    /// Not seen: it may take effect.
+pub enum CacheLookup<'a> {
+    /// The request has not been applied, so it may take effect.
     New,
-    /// Its answer.
-    Answered(&'a Answer),
-    /// The client had its answer: a copy that was late.
-    Over,
+    /// The request's cached result.
+    Cached(&'a CommandResult),
+    /// The client has already received the reply, so this is a late duplicate.
+    Acknowledged,
 }
 
 impl Session {
-    /// What became of a request.
+    /// Looks up a request in the reply cache.
     #[must_use]
-    pub fn known(&self, rid: RequestId) -> Known<'_> {
-        match self.kept.get(&rid) {
-            Some(answer) => Known::Answered(answer),
-            None if rid < self.done => Known::Over,
-            None => Known::New,
+    pub fn lookup(&self, rid: RequestId) -> CacheLookup<'_> {
+        match self.replies.get(&rid) {
+            Some(result) => CacheLookup::Cached(result),
+            None if rid < self.done => CacheLookup::Acknowledged,
+            None => CacheLookup::New,
         }
     }
 
-    /// Whether it was opened by that client.
+    /// Returns whether this client opened the session.
     #[must_use]
     pub fn is_of(&self, name: &str, os_boot: OsBootId) -> bool {
         (self.name.as_str(), self.os_boot) == (name, os_boot)
     }
 
-    /// How many answers are kept.
+    /// Returns the number of cached replies.
     #[must_use]
-    pub fn kept_len(&self) -> usize {
-        self.kept.len()
+    pub fn cached_replies(&self) -> usize {
+        self.replies.len()
     }
 
-    /// Whether an answer is kept that the client has: no record leaves one.
+    /// Returns whether the cache holds a reply that the client has acknowledged. Applying records never causes that.
     #[must_use]
-    pub fn keeps_arrived(&self) -> bool {
-        self.kept.first_key_value().is_some_and(|(rid, _)| *rid < self.done)
+    pub fn caches_acknowledged_reply(&self) -> bool {
+        self.replies.first_key_value().is_some_and(|(rid, _)| *rid < self.done)
     }
 
-    fn keep(&mut self, origin: &Origin, answer: Answer) {
+    fn cache_reply(&mut self, origin: &Origin, result: CommandResult) {
         if origin.done > self.done {
             self.done = origin.done;
-            self.kept = self.kept.split_off(&origin.done);
+            self.replies = self.replies.split_off(&origin.done);
         }
         if origin.rid >= self.done {
-            self.kept.insert(origin.rid, answer);
+            self.replies.insert(origin.rid, result);
         }
     }
 }
@@ -80,7 +80,7 @@ impl Session {
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
     table: BTreeMap<SessionId, Arc<Session>>,
-    /// The last id given.
+    /// The last session id allocated.
     last: SessionId,
 }
 
@@ -104,7 +104,7 @@ impl Sessions {
         self.table.iter().map(|(id, session)| (*id, session.as_ref()))
     }
 
-    /// The last id given.
+    /// Returns the last session id allocated.
     #[must_use]
     pub fn last(&self) -> SessionId {
         self.last
@@ -112,24 +112,24 @@ impl Sessions {
 
     pub fn open(&mut self, name: String, os_boot: OsBootId) -> SessionId {
         self.last = SessionId(self.last.0 + 1);
-        let session = Session { name, os_boot, done: RequestId(0), kept: BTreeMap::new() };
+        let session = Session { name, os_boot, done: RequestId(0), replies: BTreeMap::new() };
         self.table.insert(self.last, Arc::new(session));
         self.last
     }
 
-    /// Whether there was one.
+    /// Ends a session. Returns whether it existed.
     pub fn end(&mut self, id: SessionId) -> bool {
         self.table.remove(&id).is_some()
     }
 
-    /// Keeps an answer, if the session still lives.
-    pub fn keep(&mut self, origin: &Origin, answer: &Answer) {
+    /// Caches a result if its session still exists.
+    pub fn cache_reply(&mut self, origin: &Origin, result: &CommandResult) {
         if let Some(session) = self.table.get_mut(&origin.session) {
-            Arc::make_mut(session).keep(origin, answer.clone());
+            Arc::make_mut(session).cache_reply(origin, result.clone());
         }
     }
 
-    /// Puts back what a checkpoint held.
+    /// Restores a session from a checkpoint.
     pub(crate) fn restore(&mut self, id: SessionId, session: Session) {
         self.table.insert(id, Arc::new(session));
     }
@@ -149,22 +149,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_kept_until_they_arrived() {
+    fn replies_are_cached_until_acknowledged() {
         let mut sessions = Sessions::default();
         let id = sessions.open("a".into(), OsBootId(1));
         let origin = |rid, done| Origin { session: id, rid: RequestId(rid), done: RequestId(done) };
-        sessions.keep(&origin(1, 1), &Answer::Done);
-        sessions.keep(&origin(3, 1), &Answer::Done);
-        let known = |sessions: &Sessions, rid| match sessions.get(id).unwrap().known(RequestId(rid)) {
-            Known::New => 'n',
-            Known::Answered(_) => 'a',
-            Known::Over => 'o',
+        sessions.cache_reply(&origin(1, 1), &CommandResult::Done);
+        sessions.cache_reply(&origin(3, 1), &CommandResult::Done);
+        let lookup = |sessions: &Sessions, rid| match sessions.get(id).unwrap().lookup(RequestId(rid)) {
+            CacheLookup::New => 'n',
+            CacheLookup::Cached(_) => 'a',
+            CacheLookup::Acknowledged => 'o',
         };
-        assert_eq!([1, 2, 3].map(|rid| known(&sessions, rid)), ['a', 'n', 'a']);
-        sessions.keep(&origin(4, 3), &Answer::Done);
-        assert_eq!([1, 2, 3, 4].map(|rid| known(&sessions, rid)), ['o', 'o', 'a', 'a']);
+        assert_eq!([1, 2, 3].map(|rid| lookup(&sessions, rid)), ['a', 'n', 'a']);
+        sessions.cache_reply(&origin(4, 3), &CommandResult::Done);
+        assert_eq!([1, 2, 3, 4].map(|rid| lookup(&sessions, rid)), ['o', 'o', 'a', 'a']);
         assert!(sessions.end(id));
-        sessions.keep(&origin(5, 3), &Answer::Done);
+        sessions.cache_reply(&origin(5, 3), &CommandResult::Done);
         assert!(sessions.get(id).is_none());
         assert_eq!(sessions.open("b".into(), OsBootId(1)), SessionId(2));
     }

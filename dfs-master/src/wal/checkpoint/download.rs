@@ -8,7 +8,7 @@ use super::writer::{Temp, WRITEBACK_STEP};
 use super::{CheckpointError, CheckpointReader, CheckpointStore, DIR, TEMP, path};
 use crate::wal::entry::EntryId;
 
-/// A checkpoint being received. Dropped before [`Download::publish`], it leaves nothing.
+/// A checkpoint being received. Dropping it before [`Download::publish`] removes the file.
 #[derive(Debug)]
 pub struct Download<D: Disk> {
     store: CheckpointStore<D>,
@@ -23,7 +23,7 @@ impl<D: Disk> CheckpointStore<D> {
     /// Begins to receive the checkpoint at `id`.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn download(&self, id: EntryId) -> Result<Download<D>, CheckpointError> {
         let path = format!("{DIR}/fetching{TEMP}");
         let io = |source| CheckpointError::Io { path: path.clone(), source };
@@ -31,7 +31,7 @@ impl<D: Disk> CheckpointStore<D> {
             self.disk.remove(&path).map_err(io)?;
         }
         let file = self.disk.open(&path, Open::New).map_err(io)?;
-        let temp = Temp { disk: self.disk.clone(), path, is_there: true };
+        let temp = Temp { disk: self.disk.clone(), path, exists: true };
         Ok(Download { store: self.clone(), id, temp, file, len: 0, written_back: 0 })
     }
 }
@@ -44,7 +44,7 @@ impl<D: Disk> Download<D> {
     }
 
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
         let io = |source| CheckpointError::Io { path: self.temp.path.clone(), source };
         self.file.write_at(&[IoSlice::new(bytes)], self.len).map_err(io)?;
@@ -59,7 +59,7 @@ impl<D: Disk> Download<D> {
     /// Syncs the file and opens it. Read all of its blocks before [`Download::publish`].
     ///
     /// # Errors
-    /// The failing call's, or `Damaged` if it is another checkpoint.
+    /// `Damaged` if the file is not the offered checkpoint, or an I/O error.
     pub fn read_back(&self) -> Result<CheckpointReader<D>, CheckpointError> {
         let path = self.temp.path.clone();
         self.file.sync_data().map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
@@ -75,15 +75,15 @@ impl<D: Disk> Download<D> {
         Ok(reader)
     }
 
-    /// Gives the file its name. From then on a restart continues from it, whatever the log contains.
+    /// Renames the file to its final name. From then on a restart continues from it, regardless of the log's contents.
     ///
     /// # Errors
-    /// The failing call's.
+    /// If a disk operation fails.
     pub fn publish(mut self) -> Result<(), CheckpointError> {
         let path = path(self.id.index);
         let io = |source| CheckpointError::Io { path: path.clone(), source };
         self.store.disk.rename(&self.temp.path, &path).map_err(io)?;
-        self.temp.is_there = false;
+        self.temp.exists = false;
         self.store.disk.sync_dir(DIR).map_err(io)
     }
 }

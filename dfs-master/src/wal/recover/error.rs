@@ -8,23 +8,23 @@ use dfs_proto::ids::{ClusterId, LogIndex};
 use super::super::checkpoint::CheckpointError;
 use super::super::entry::{EntryId, RecordNum};
 use super::super::identity::IdentityError;
-use super::super::order::Disorder;
+use super::super::order::OrderViolation;
 use super::super::record::Fault;
 
-/// What helps when this directory's own files don't: in every text that is about lost ones.
+/// The remedy that every message about lost files offers.
 const FROM_SERVERS: &str = "restore from the chunk servers' log mirrors with `dfs recover --from-servers` \
      (docs/guide/disaster-recovery.md)";
 
-/// Who says that a damaged record was durable.
+/// The record or segment header that proves a corrupt record was durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Witness {
     pub segment: String,
     pub offset: u64,
-    /// Everything up to this record was durable, it says.
+    /// The witness proves all records up to this one durable.
     pub durable: RecordNum,
 }
 
-/// A record that was durable and is not there any more.
+/// A record that was durable and is now corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
     pub segment: String,
@@ -34,7 +34,7 @@ pub struct Damage {
     /// The last entry before the damage.
     pub last: LogIndex,
     pub witness: Witness,
-    /// Whole records found behind the damage.
+    /// The number of intact records after the damage.
     pub later_records: u64,
     pub(super) used_to: u64,
 }
@@ -54,7 +54,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Why there is no starting from this log.
+/// Why the master cannot start from this log.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error("the directory is in use by another process")]
@@ -72,11 +72,11 @@ pub enum RecoverError {
     #[error("{file} at offset {offset} was written by a newer version ({what}); upgrade dfs-master")]
     Newer { file: String, offset: u64, what: String },
     #[error(
-        "{segment} at offset {offset}, record {}: {disorder}. The checksum is valid, so the cause is a \
+        "{segment} at offset {offset}, record {}: {violation}. The checksum is valid, so the cause is a \
          bug or a misplaced file; keep the directory and report this error",
         record.0
     )]
-    OutOfOrder { segment: String, offset: u64, record: RecordNum, disorder: Disorder },
+    OutOfOrder { segment: String, offset: u64, record: RecordNum, violation: OrderViolation },
     #[error("log/{:016x}.seg overlaps the previous segment; check for a misplaced file", .0.0)]
     Overlap(RecordNum),
     #[error(
@@ -107,10 +107,10 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    /// Adds to a gap in the log why no checkpoint covers it.
-    pub(super) fn with_skipped(mut self, passed_over: &[(LogIndex, CheckpointError)]) -> RecoverError {
+    /// Adds to a `Missing` error the reasons why checkpoints that might cover the gap were skipped.
+    pub(super) fn with_skipped(mut self, unusable: &[(LogIndex, CheckpointError)]) -> RecoverError {
         if let RecoverError::Missing { skipped, .. } = &mut self {
-            let texts: Vec<String> = passed_over.iter().map(|(_, why)| why.to_string()).collect();
+            let texts: Vec<String> = unusable.iter().map(|(_, why)| why.to_string()).collect();
             *skipped = if texts.is_empty() { "none".to_owned() } else { texts.join("; ") };
         }
         self

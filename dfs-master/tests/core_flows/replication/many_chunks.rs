@@ -24,13 +24,13 @@ fn cluster_in_a_long_pass() -> (Cluster, ChunkId, ServerNum) {
     cluster.servers[0].free_bytes = Some(0);
     cluster.run(1_100);
     let chunk = cluster.idle_files("new", 1)[0];
-    assert!(cluster.meta(chunk).members.contains(added));
+    assert!(cluster.members(chunk).contains(added));
     cluster.servers[0].free_bytes = None;
     (cluster, chunk, added)
 }
 
 fn is_being_copied(cluster: &mut Cluster, chunk: ChunkId) -> bool {
-    cluster.servers.iter().any(|server| server.learners_asked.iter().any(|asked| asked.chunk == chunk))
+    cluster.servers.iter().any(|server| server.backfill_requests.iter().any(|request| request.chunk == chunk))
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn new_chunk_is_finalized_and_repaired_after_a_death_within_one_pass() {
     cluster.until(delay_ms + delay_ms / 3 + 2_000, |cluster| !cluster.meta(chunk).open);
     cluster.kill(server);
     cluster.run(5_000);
-    assert!(cluster.meta(chunk).members.contains(server), "the repair delay is not over");
+    assert!(cluster.members(chunk).contains(server), "the repair delay is not over");
     cluster.until(4_500, |cluster| is_being_copied(cluster, chunk));
 }
 
@@ -60,20 +60,20 @@ fn repair_follows_the_report_of_a_read_only_disk() {
     cluster.run(1_100);
     let (conn, boot) = (cluster.server(server).conn, cluster.server(server).boot);
     let report = SuspectReport { server, boot, chunk: Some(chunk), what: Suspicion::Stranded };
-    cluster.ask(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
+    cluster.call(conn, &ReportTrouble { reports: vec![report], failed: Vec::new() }).unwrap();
     cluster.until(200, |cluster| is_being_copied(cluster, chunk));
 }
 
 #[test]
-fn the_pass_ends_while_files_are_created_in_every_tick() {
+fn pass_ends_while_files_are_created_in_every_tick() {
     let mut cluster = Cluster::new(2, 2);
     let (client, tool) = (cluster.client(), cluster.connect(Role::Tool));
     for number in 0..600 {
-        let (attr, place) = cluster.written_file(client, &number.to_string());
-        cluster.commit_synced(client, &attr, &place, 100);
+        let (attr, location) = cluster.written_file(client, &number.to_string());
+        cluster.commit_synced(client, &attr, &location, 100);
         cluster.run(50);
     }
     // The counts are at most 10 s old, which is 200 files.
-    let counted = cluster.ask(tool, &ClusterStatus {}).unwrap().chunks_open;
+    let counted = cluster.call(tool, &ClusterStatus {}).unwrap().chunks_open;
     assert!(counted >= 390, "{counted} open chunks");
 }

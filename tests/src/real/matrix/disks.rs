@@ -1,5 +1,5 @@
-//! What happens to disks while their servers run, or between two of their processes; and replicas that come and go all the
-//! time.
+//! The rows that corrupt or replace disks, in a running server or across a restart, and the row that keeps adding and
+//! removing replicas.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use dfs_disk::sim::Rng;
 
 use super::Bounds;
 use super::rig::{Rig, SERVERS};
-use super::rows::{ELSEWHERE, EXCLUDED, USUAL, holder, seconds, two_holders};
+use super::rows::{EXCLUDED, READ_FAILOVER, USUAL, holder, seconds, two_holders};
 use crate::model::stamp::SECTOR;
 use crate::real::clock;
 use crate::real::nodes::Who;
@@ -19,20 +19,20 @@ use crate::real::volume::run as command;
 use crate::real::work::FILE_SECTORS;
 use crate::rot;
 
-/// Bits flipped, and the time between two.
+/// The number of bit flips, and the pause after each.
 const FLIPS: u64 = 1_000;
 const FLIP_EVERY: Duration = Duration::from_millis(8);
 /// The packs are read again after this many flips.
 const FLIPS_PER_LISTING: u64 = 100;
-/// A scrub of everything, or replicas that leave, take at most this.
+/// The time limit for a full scrub, or for the removal of surplus replicas.
 const DONE: Duration = Duration::from_secs(60);
 /// Bytes of data whose checksums fill one table sector.
 const TABLE_SECTOR_SPAN: u64 = 126 * rot::BLOCK;
-/// Rounds of a storm.
+/// The rounds of [`storm`].
 const ROUNDS: u64 = 8;
 
-/// Bits rot on one server's disk, in data, tables and headers alike, while programs use what is there.
-pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
+/// Flips bits in one server's data, checksum tables and headers while the workload uses them.
+pub(super) fn flip_bits(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let (disk, mut packed) = (rig.disk_under(0), Vec::new());
     let (mut rng, mut flipped) = (Rng::new(rig.rng.bits()), 0);
     for flip in 0..FLIPS {
@@ -53,44 +53,45 @@ pub(super) fn rot_away(rig: &mut Rig) -> anyhow::Result<Bounds> {
 pub(super) fn scrub(rig: &Rig) -> anyhow::Result<serde_json::Value> {
     let before = rot::passes(&rig.tool(&["scrub", "status"])?);
     rig.tool(&["scrub", "now"])?;
-    let sound = clock::poll_slowly(DONE, || {
+    let final_status = clock::poll_slowly(DONE, || {
         let status = rig.tool(&["scrub", "status"])?;
         let scrubbed = rot::passes(&status).iter().zip(&before).all(|(now, before)| now > before);
-        let whole = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
-        Ok(whole.then_some(status))
+        let repaired = scrubbed && rig.tool(&["status"])?["blocks_damaged"] == 0;
+        Ok(repaired.then_some(status))
     })?;
-    sound.with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
+    final_status
+        .with_context(|| format!("not within {DONE:?}: a scrub, and the repair of all corrupt blocks"))
 }
 
-/// Whether there was something to flip: files come and go.
+/// Flips a random bit. Returns false if there was none to flip, because files come and go.
 fn flip_any(chunks: &Path, packed: &[rot::packs::Packed], rng: &mut Rng) -> anyhow::Result<bool> {
     let mut files: Vec<PathBuf> = Vec::new();
     for dir in fs::read_dir(chunks)? {
         files.extend(fs::read_dir(dir?.path())?.filter_map(|entry| Some(entry.ok()?.path())));
     }
-    // In the order that a directory has them, the same seed would flip others.
+    // Directory order would make the same seed flip different bits.
     files.sort();
     let at = usize::try_from(rng.below((files.len() + packed.len()).max(1) as u64))?;
     if let Some(replica) = at.checked_sub(files.len()).and_then(|at| packed.get(at)) {
-        let (file, place) = match rng.below(8) {
+        let (file, offset) = match rng.below(8) {
             0 => (&replica.head_file, replica.head_at + rng.below(2 * replica.head_len)),
             _ => (&replica.data_file, replica.data_at + rng.below(replica.data_len.max(1))),
         };
-        return Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok());
+        return Ok(rot::flip(file, offset, u8::try_from(rng.below(8))?).is_ok());
     }
     let Some(file) = files.get(at) else { return Ok(false) };
     let len = fs::metadata(file).map_or(0, |meta| meta.len()).saturating_sub(rot::DATA_AT);
     // The workload's data is at the end of a chunk file, after a hole.
     let byte = len.saturating_sub(1 + rng.below(len.clamp(1, FILE_SECTORS * SECTOR as u64)));
-    let place = match rng.below(8) {
+    let offset = match rng.below(8) {
         0 => rot::SLOTS_AT[usize::from(rng.coin())] + rng.below(512),
         1 => rot::TABLE_AT + byte / TABLE_SECTOR_SPAN * 512 + rng.below(512),
         _ => rot::DATA_AT + byte,
     };
-    Ok(rot::flip(file, place, u8::try_from(rng.below(8))?).is_ok())
+    Ok(rot::flip(file, offset, u8::try_from(rng.below(8))?).is_ok())
 }
 
-/// Two servers end, and each gets the other's disk.
+/// Kills two servers, and restarts each with the other's disk.
 pub(super) fn swap(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let (one, other) = two_holders(rig)?;
     rig.nodes.kill(one)?;
@@ -104,10 +105,10 @@ pub(super) fn swap(rig: &mut Rig) -> anyhow::Result<Bounds> {
         fs::rename(&aside, &b)?;
     }
     let took = rig.start_all()?;
-    Ok(Bounds { still: took + EXCLUDED, others: took + EXCLUDED })
+    Ok(Bounds { idle: took + EXCLUDED, others: took + EXCLUDED })
 }
 
-/// A server ends, and its disk is again what it was some seconds before.
+/// Restarts a server with a copy of its disk that is some seconds old.
 pub(super) fn restore_older(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let who = holder(rig, 1)?;
     let disk = rig.nodes.at(who).join("disk");
@@ -123,18 +124,18 @@ pub(super) fn restore_older(rig: &mut Rig) -> anyhow::Result<Bounds> {
     Ok(USUAL)
 }
 
-/// A server ends, and its disk is empty when it is back.
+/// Restarts a server with an empty disk.
 pub(super) fn empty(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let who = holder(rig, 0)?;
     rig.nodes.kill(who)?;
     fs::remove_dir_all(rig.nodes.at(who).join("disk"))?;
     rig.start_all()?;
-    // Nothing proves the death of a server that nobody comes back as.
+    // The new process has another identity, so it does not prove that the old server is dead.
     sleep(EXCLUDED);
     Ok(USUAL)
 }
 
-/// Each chunk gets a replica more and loses it again, over and over, while servers are killed.
+/// Repeatedly adds and removes a replica of each chunk, while servers are killed.
 pub(super) fn storm(rig: &mut Rig) -> anyhow::Result<Bounds> {
     let replicas = rig.nodes.shape().replicas;
     for _ in 0..ROUNDS {
@@ -149,5 +150,5 @@ pub(super) fn storm(rig: &mut Rig) -> anyhow::Result<Bounds> {
     }
     let gone = clock::poll_slowly(DONE, || Ok((rig.most_members()? <= usize::from(replicas)).then_some(())))?;
     gone.context("replicas above the goal do not leave")?;
-    Ok(Bounds { still: ELSEWHERE, others: EXCLUDED })
+    Ok(Bounds { idle: READ_FAILOVER, others: EXCLUDED })
 }

@@ -1,5 +1,5 @@
-//! Connections as TCP has them: dialled, in order in each direction, broken at both ends at different
-//! times. A cut holds what is on its way until it heals or the connection is given up.
+//! Connections that behave like TCP. Each direction is ordered, and the two ends notice a break at different times. A
+//! partition holds frames back until it heals or the connection is abandoned.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,21 +10,21 @@ use dfs_proto::ids::{BootId, ServerNum};
 use dfs_proto::security::Authn;
 
 use super::queue::Due;
-use super::{Event, Fabric, Happening, Life, Node};
+use super::{Event, Fabric, Incarnation, Node, NodeEvent};
 
-/// A connection; never used again.
+/// Identifies a connection. Numbers are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct ConnRef(pub u64);
-/// A call; its number on the wire as well.
+/// Identifies a call. This is also its call ID on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct CallRef(pub u64);
 /// An attempt to connect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct DialRef(pub u64);
 
-/// What the dialling end says about itself.
+/// The identity that the dialling end presents.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct Origin {
     pub node: Node,
     pub role: Role,
     pub name: String,
@@ -38,17 +38,17 @@ pub enum CallEnd {
     Reply(Frame),
     Deadline,
     Closed,
-    /// No connection; `dead` when that proves that the process is gone.
+    /// No connection could be opened. `dead` means that the failure proves the process dead.
     Unreachable {
         dead: bool,
     },
 }
 
-/// How long a dial waits for an answer.
+/// The timeout of a dial.
 const DIAL_LIMIT_US: u64 = 2_000_000;
-/// A peer whose kernel is gone is noticed after this long at most, by keepalives or retransmission.
+/// Keepalives or retransmissions detect a peer whose machine is down within this time.
 const LOST_PEER_MAX_US: u64 = 10_000_000;
-/// On the way within a host, and between hosts at best.
+/// The minimum latency within a host, and between hosts.
 const LOCAL_US: u64 = 30;
 const NEAR_US: u64 = 100;
 /// The ends of a connection.
@@ -58,18 +58,18 @@ const LISTENER: usize = 1;
 #[derive(Debug)]
 struct Conn {
     nodes: [Node; 2],
-    lives: [Life; 2],
+    incarnations: [Incarnation; 2],
     /// The credential of each end when it was dialled.
     authn: [Authn; 2],
     open: [bool; 2],
-    /// When what was sent last towards this end arrives: nothing overtakes it.
+    /// The arrival time of the last item sent to each end. Later items cannot overtake it.
     last_us: [u64; 2],
-    /// What a cut holds back.
+    /// The items that a partition holds back from each end.
     held: [VecDeque<Item>; 2],
     dial: Option<DialRef>,
 }
 
-/// What travels.
+/// The unit of transmission on a connection.
 #[derive(Debug)]
 enum Item {
     Frame(Frame),
@@ -77,23 +77,23 @@ enum Item {
     End,
 }
 
-/// Something on its way.
+/// A scheduled network event.
 #[derive(Debug)]
 pub struct Transit(Step);
 
 #[derive(Debug)]
 enum Step {
-    /// The first packet of a connection is at its listener.
-    Knock {
+    /// The first packet of a connection reaches the listener.
+    Connect {
         conn: ConnRef,
-        who: Who,
+        origin: Origin,
     },
     Arrive {
         conn: ConnRef,
         to: usize,
         item: Item,
     },
-    /// A dial that nobody answered, or that was refused.
+    /// A dial timed out or was refused.
     DialOver {
         conn: ConnRef,
         dial: DialRef,
@@ -102,7 +102,7 @@ enum Step {
     Deadline {
         call: CallRef,
     },
-    /// One end gives the connection up by itself.
+    /// One end abandons the connection.
     Break {
         conn: ConnRef,
         side: usize,
@@ -112,7 +112,7 @@ enum Step {
 #[derive(Debug)]
 struct Call {
     node: Node,
-    life: Life,
+    incarnation: Incarnation,
     conn: Option<(ConnRef, usize)>,
     deadline: Due,
 }
@@ -152,14 +152,14 @@ fn frame_of(out: Outgoing, call: CallId, flags: Flags, deadline_ms: u32) -> Fram
 }
 
 impl Fabric {
-    /// Dials; [`Happening::Dialled`] follows.
-    pub fn dial(&mut self, who: Who, to: Node) -> DialRef {
+    /// Dials; [`NodeEvent::Dialled`] follows.
+    pub fn dial(&mut self, origin: Origin, to: Node) -> DialRef {
         let dial = DialRef(self.conns.number());
         let conn = ConnRef(self.conns.number());
-        let from = who.node;
+        let from = origin.node;
         let entry = Conn {
             nodes: [from, to],
-            lives: [self.life(from), Life::default()],
+            incarnations: [self.incarnation(from), Incarnation::default()],
             authn: [from, to].map(|node| self.identities.get(&node).copied().unwrap_or_default()),
             open: [true, false],
             last_us: [0, 0],
@@ -169,24 +169,24 @@ impl Fabric {
         self.conns.conns.insert(conn, entry);
         let over = Step::DialOver { conn, dial, refused: false };
         self.at(DIAL_LIMIT_US, Event::Net(Transit(over)));
-        let way = self.way_us(from, to);
-        self.at(way, Event::Net(Transit(Step::Knock { conn, who })));
+        let latency = self.latency_us(from, to);
+        self.at(latency, Event::Net(Transit(Step::Connect { conn, origin })));
         dial
     }
 
-    /// Sends a request; [`Happening::Answered`] follows, within the deadline.
+    /// Sends a request; [`NodeEvent::CallEnded`] follows, within the deadline.
     pub fn call(&mut self, node: Node, conn: ConnRef, out: Outgoing, deadline_us: u64) -> CallRef {
         let call = self.new_call(node, deadline_us);
         self.start_call(call, conn, out, deadline_us);
         call
     }
 
-    /// A call that has no connection yet; its time runs.
+    /// Creates a call that has no connection yet, and starts its deadline.
     pub(super) fn new_call(&mut self, node: Node, deadline_us: u64) -> CallRef {
         let call = CallRef(self.conns.number());
-        let life = self.life(node);
+        let incarnation = self.incarnation(node);
         let deadline = self.add(deadline_us, Event::Net(Transit(Step::Deadline { call })));
-        self.conns.calls.insert(call, Call { node, life, conn: None, deadline });
+        self.conns.calls.insert(call, Call { node, incarnation, conn: None, deadline });
         call
     }
 
@@ -204,13 +204,13 @@ impl Fabric {
 
     /// Ends a call; a late reply is dropped.
     pub(super) fn end_call(&mut self, call: CallRef, end: CallEnd) {
-        if let Some(Call { node, life, deadline, .. }) = self.conns.calls.remove(&call) {
+        if let Some(Call { node, incarnation, deadline, .. }) = self.conns.calls.remove(&call) {
             self.queue.cancel(deadline);
-            self.at(0, Event::To { node, life, what: Happening::Answered { call, end } });
+            self.at(0, Event::To { node, incarnation, what: NodeEvent::CallEnded { call, end } });
         }
     }
 
-    /// Sends a message that wants no reply.
+    /// Sends a one-way message.
     pub fn notify(&mut self, node: Node, conn: ConnRef, out: Outgoing) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
             let frame = frame_of(out, CallId(0), Flags::ONE_WAY, 0);
@@ -218,14 +218,14 @@ impl Fabric {
         }
     }
 
-    /// Answers a request.
+    /// Replies to a request.
     pub fn reply(&mut self, node: Node, conn: ConnRef, call: CallId, out: Outgoing) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
             self.send(conn, side, Item::Frame(frame_of(out, call, Flags::REPLY, 0)));
         }
     }
 
-    /// Whether the node's end of the connection stands, as far as it knows.
+    /// Returns whether the node's own end of the connection is open.
     #[must_use]
     pub fn is_open(&self, node: Node, conn: ConnRef) -> bool {
         self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)).is_some()
@@ -238,14 +238,14 @@ impl Fabric {
         Some(conn.authn[1 - conn.side_of(node)?])
     }
 
-    /// The node closes its end; it is not told of it, but its calls end.
+    /// Closes the node's end, which fails its calls. The node gets no `Closed` event.
     pub fn close(&mut self, node: Node, conn: ConnRef) {
         let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) else { return };
         self.send(conn, side, Item::End);
         self.shut(conn, side, false);
     }
 
-    /// Breaks connections between two nodes, each end by itself within `within_us`.
+    /// Breaks the connections between two nodes. Each end notices independently, within `within_us`.
     pub fn break_between(&mut self, a: Node, b: Node, within_us: u64) {
         let between = |nodes: [Node; 2]| nodes == [a, b] || nodes == [b, a];
         let conns: Vec<ConnRef> =
@@ -258,7 +258,7 @@ impl Fabric {
         }
     }
 
-    /// A way is whole again: what was held goes on.
+    /// Resends the items that a partition held back, after it has healed.
     pub(super) fn release(&mut self, from: Node, to: Node) {
         let mut released = Vec::new();
         for (conn, entry) in &mut self.conns.conns {
@@ -273,10 +273,10 @@ impl Fabric {
         }
     }
 
-    /// Handles something on its way.
+    /// Handles a network event.
     pub fn transit(&mut self, Transit(step): Transit) {
         match step {
-            Step::Knock { conn, who } => self.knock(conn, who),
+            Step::Connect { conn, origin } => self.on_connect(conn, origin),
             Step::Arrive { conn, to, item } => self.arrive(conn, to, item),
             Step::DialOver { conn, dial, refused } => self.dial_over(conn, dial, refused),
             Step::Deadline { call } => self.end_call(call, CallEnd::Deadline),
@@ -284,30 +284,30 @@ impl Fabric {
         }
     }
 
-    fn knock(&mut self, conn: ConnRef, who: Who) {
+    fn on_connect(&mut self, conn: ConnRef, origin: Origin) {
         let Some([from, to]) = self.conns.conns.get(&conn).map(|conn| conn.nodes) else { return };
         if self.cuts.is_cut(from, to) || self.cuts.is_cut(to, from) {
             return;
         }
         if !self.is_up(to) {
-            // Without a kernel nobody answers at all.
+            // A machine that is down does not even refuse the connection.
             if self.has_kernel(to)
                 && let Some(dial) = self.conns.conns.get(&conn).and_then(|conn| conn.dial)
             {
-                let way = self.way_us(to, from);
-                self.at(way, Event::Net(Transit(Step::DialOver { conn, dial, refused: true })));
+                let latency = self.latency_us(to, from);
+                self.at(latency, Event::Net(Transit(Step::DialOver { conn, dial, refused: true })));
             }
             return;
         }
-        let life = self.life(to);
+        let incarnation = self.incarnation(to);
         if let Some(entry) = self.conns.conns.get_mut(&conn) {
-            entry.lives[LISTENER] = life;
+            entry.incarnations[LISTENER] = incarnation;
             entry.open[LISTENER] = true;
         }
-        self.at(0, Event::To { node: to, life, what: Happening::Opened { conn, who } });
+        self.at(0, Event::To { node: to, incarnation, what: NodeEvent::Opened { conn, origin } });
     }
 
-    /// The listener's process took the connection: only now does the dialler hear of it.
+    /// Accepts a connection in the listener's process. Only then does the dial succeed.
     pub fn welcome(&mut self, node: Node, conn: ConnRef) {
         if let Some(side) = self.conns.conns.get(&conn).and_then(|conn| conn.side_of(node)) {
             self.send(conn, side, Item::Welcome);
@@ -319,11 +319,11 @@ impl Fabric {
             return;
         };
         entry.dial = None;
-        let (node, life) = (entry.nodes[DIALLER], entry.lives[DIALLER]);
+        let (node, incarnation) = (entry.nodes[DIALLER], entry.incarnations[DIALLER]);
         self.send(conn, DIALLER, Item::End);
         self.shut(conn, DIALLER, false);
-        let what = Happening::Dialled { dial, conn: None, refused };
-        self.at(0, Event::To { node, life, what });
+        let what = NodeEvent::Dialled { dial, conn: None, refused };
+        self.at(0, Event::To { node, incarnation, what });
     }
 
     fn arrive(&mut self, conn: ConnRef, to: usize, item: Item) {
@@ -336,31 +336,31 @@ impl Fabric {
         if !entry.open[to] {
             return;
         }
-        let life = entry.lives[to];
+        let incarnation = entry.incarnations[to];
         match item {
             Item::Welcome => {
                 let Some(dial) = entry.dial.take() else { return };
-                let what = Happening::Dialled { dial, conn: Some(conn), refused: false };
-                self.at(0, Event::To { node, life, what });
+                let what = NodeEvent::Dialled { dial, conn: Some(conn), refused: false };
+                self.at(0, Event::To { node, incarnation, what });
             }
             Item::End => self.shut(conn, to, true),
             Item::Frame(frame) if frame.header.is_reply() => {
                 self.end_call(CallRef(frame.header.call.0), CallEnd::Reply(frame));
             }
             Item::Frame(frame) => {
-                self.at(0, Event::To { node, life, what: Happening::Frame { conn, frame } })
+                self.at(0, Event::To { node, incarnation, what: NodeEvent::Frame { conn, frame } })
             }
         }
     }
 
-    /// An end is over: its calls end, and the node is told if it did not do it itself.
-    fn shut(&mut self, conn: ConnRef, side: usize, tell: bool) {
+    /// Closes one end and fails its calls. With `report`, the node gets a `Closed` event.
+    fn shut(&mut self, conn: ConnRef, side: usize, report: bool) {
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
         if !entry.open[side] {
             return;
         }
         entry.open[side] = false;
-        let (node, life) = (entry.nodes[side], entry.lives[side]);
+        let (node, incarnation) = (entry.nodes[side], entry.incarnations[side]);
         let dial = if side == DIALLER { entry.dial.take() } else { None };
         if entry.open == [false, false] && entry.dial.is_none() {
             self.conns.conns.remove(&conn);
@@ -372,14 +372,14 @@ impl Fabric {
             self.end_call(call, CallEnd::Closed);
         }
         if let Some(dial) = dial {
-            let what = Happening::Dialled { dial, conn: None, refused: false };
-            self.at(0, Event::To { node, life, what });
-        } else if tell {
-            self.at(0, Event::To { node, life, what: Happening::Closed { conn } });
+            let what = NodeEvent::Dialled { dial, conn: None, refused: false };
+            self.at(0, Event::To { node, incarnation, what });
+        } else if report {
+            self.at(0, Event::To { node, incarnation, what: NodeEvent::Closed { conn } });
         }
     }
 
-    /// A process is gone, and its ends with it.
+    /// Closes all ends of a process that has exited.
     pub(super) fn close_all(&mut self, node: Node, kernel_alive: bool) {
         let ends = |(conn, entry): (&ConnRef, &Conn)| entry.side_of(node).map(|side| (*conn, side));
         let mine: Vec<(ConnRef, usize)> = self.conns.conns.iter().filter_map(ends).collect();
@@ -399,7 +399,7 @@ impl Fabric {
     fn send(&mut self, conn: ConnRef, from: usize, item: Item) {
         let to = 1 - from;
         let Some(nodes) = self.conns.conns.get(&conn).map(|entry| entry.nodes) else { return };
-        let arrives = self.now_us + self.way_us(nodes[from], nodes[to]);
+        let arrives = self.now_us + self.latency_us(nodes[from], nodes[to]);
         let Some(entry) = self.conns.conns.get_mut(&conn) else { return };
         let arrives = arrives.max(entry.last_us[to]);
         entry.last_us[to] = arrives;
@@ -407,14 +407,14 @@ impl Fabric {
         self.at(delay, Event::Net(Transit(Step::Arrive { conn, to, item })));
     }
 
-    /// How long a packet is on its way.
-    fn way_us(&mut self, from: Node, to: Node) -> u64 {
+    /// Draws the latency of a packet.
+    fn latency_us(&mut self, from: Node, to: Node) -> u64 {
         if self.same_host(from, to) {
             return LOCAL_US + self.rng.below(LOCAL_US);
         }
         let slow = [from, to].map(|node| self.processes.get(&node).map_or(0, |process| process.slow_us));
         let spread = match self.rng.below(64) {
-            // Now and then a retransmission.
+            // An occasional retransmission.
             0 => 200_000,
             1..8 => 5_000,
             _ => 400,
@@ -424,7 +424,7 @@ impl Fabric {
 }
 
 impl Conn {
-    /// The node's end, if it stands.
+    /// Returns the node's end, if it is open.
     fn side_of(&self, node: Node) -> Option<usize> {
         [DIALLER, LISTENER].into_iter().find(|side| self.nodes[*side] == node && self.open[*side])
     }

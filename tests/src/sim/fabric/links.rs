@@ -1,10 +1,10 @@
-//! A node's connections to those that it calls: dialled when first needed, one to each.
+//! A node's outgoing connections: one for each peer, dialled on first use.
 
 use std::collections::BTreeMap;
 
 use dfs_proto::frame::Outgoing;
 
-use super::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node, Who};
+use super::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Node, Origin};
 
 #[derive(Debug)]
 enum Link {
@@ -25,37 +25,39 @@ pub struct Links {
 }
 
 impl Links {
-    /// Calls a peer over the connection there is, or a new one.
+    /// Calls a peer, and dials it first if there is no connection.
     pub fn call(
         &mut self,
         fabric: &mut Fabric,
-        who: &Who,
+        origin: &Origin,
         to: Node,
         out: Outgoing,
         deadline_us: u64,
     ) -> CallRef {
-        let call = fabric.new_call(who.node, deadline_us);
-        self.send(fabric, who, to, Waiting::Call { call, out, deadline_us });
+        let call = fabric.new_call(origin.node, deadline_us);
+        self.send(fabric, origin, to, Waiting::Call { call, out, deadline_us });
         call
     }
 
     /// Sends a one-way message.
-    pub fn notify(&mut self, fabric: &mut Fabric, who: &Who, to: Node, out: Outgoing) {
-        self.send(fabric, who, to, Waiting::Notify(out));
+    pub fn notify(&mut self, fabric: &mut Fabric, origin: &Origin, to: Node, out: Outgoing) {
+        self.send(fabric, origin, to, Waiting::Notify(out));
     }
 
-    fn send(&mut self, fabric: &mut Fabric, who: &Who, to: Node, what: Waiting) {
+    fn send(&mut self, fabric: &mut Fabric, origin: &Origin, to: Node, what: Waiting) {
         match self.links.get_mut(&to) {
-            Some(Link::Open(conn)) if fabric.is_open(who.node, *conn) => start(fabric, who.node, *conn, what),
+            Some(Link::Open(conn)) if fabric.is_open(origin.node, *conn) => {
+                start(fabric, origin.node, *conn, what)
+            }
             Some(Link::Dialling { waiting, .. }) => waiting.push(what),
             Some(Link::Open(_)) | None => {
-                let dial = fabric.dial(who.clone(), to);
+                let dial = fabric.dial(origin.clone(), to);
                 self.links.insert(to, Link::Dialling { dial, waiting: vec![what] });
             }
         }
     }
 
-    /// Takes the end of a dial. False when it is none of these.
+    /// Handles the result of a dial. Returns false if the dial is not one of these links'.
     pub fn dialled(
         &mut self,
         fabric: &mut Fabric,
@@ -86,7 +88,7 @@ impl Links {
         true
     }
 
-    /// A connection is over.
+    /// Removes a closed connection.
     pub fn closed(&mut self, conn: ConnRef) {
         self.links.retain(|_, link| !matches!(link, Link::Open(own) if *own == conn));
     }

@@ -8,7 +8,7 @@ use dfs_proto::units::ChunkIndex;
 
 use super::{BOTH, Program, READ, ROOT};
 use crate::model::history::{FlushKind, Outcome, WriteRef};
-use crate::model::stamp::{Found, SECTOR, Stamp, fill, look};
+use crate::model::stamp::{Found, SECTOR, Stamp, fill, parse_sector};
 use crate::model::{FileNum, Tick};
 use crate::sim::geometry::BLOCK_SECTORS;
 
@@ -52,11 +52,11 @@ impl Open {
     }
 }
 
-/// Whether the program goes on with the handle.
+/// Whether the program keeps using the handle.
 #[derive(PartialEq, Eq)]
 enum Next {
     Go,
-    /// It reported a failure: it is closed.
+    /// A call failed, so the handle is closed.
     Close,
 }
 
@@ -67,19 +67,19 @@ pub(super) async fn run(mut program: Program) {
         } else if let Some(open) = open(&mut program).await {
             let count = 1 + program.below(12);
             for _ in 0..count {
-                let elsewhere = program.copied().is_some_and(|copied| copied.ino != open.ino);
-                if program.is_quiet() || elsewhere || one(&mut program, &open).await == Next::Close {
+                let elsewhere = program.backfill().is_some_and(|backfill| backfill.ino != open.ino);
+                if program.is_quiet() || elsewhere || step(&mut program, &open).await == Next::Close {
                     break;
                 }
-                program.rest().await;
+                program.pause().await;
             }
             close(&mut program, open).await;
         }
-        program.rest().await;
+        program.pause().await;
     }
 }
 
-/// Reads the files one after the other, as they are listed: the client has them open before it is asked.
+/// Reads the files in directory order, so that the client prefetches their opens.
 async fn read_all(program: &mut Program) {
     let files = program.shared.act(|world| world.files.clone());
     let Ok(page) = program.client.readdir(&program.client.opendir(Ino::ROOT), 0).await else { return };
@@ -98,8 +98,8 @@ async fn read_all(program: &mut Program) {
 async fn open(program: &mut Program) -> Option<Open> {
     let files = program.shared.act(|world| world.files.clone());
     let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
-    let copied = program.copied().and_then(|copied| files.iter().find(|(_, ino)| *ino == copied.ino));
-    let (file, ino) = *copied.or_else(|| files.get(at))?;
+    let backfill = program.backfill().and_then(|backfill| files.iter().find(|(_, ino)| *ino == backfill.ino));
+    let (file, ino) = *backfill.or_else(|| files.get(at))?;
     let writable = program.below(4) > 0 && !program.only_reads();
     let one_in = if program.crowded { 4 } else { 24 };
     let truncate = writable && program.below(one_in) == 0;
@@ -114,20 +114,20 @@ async fn open_as(
 ) -> Option<Open> {
     let access = if writable { BOTH } else { READ };
     let actor = program.actor;
-    let cut = truncate.then(|| {
+    let truncation = truncate.then(|| {
         program
             .shared
             .act(|world| world.history.write(actor, file, Stamp::ZERO, 0, program.geometry.file_sectors()))
     });
     let session = program.client.session();
     let opened = program.client.open(ino, access, truncate, ROOT).await;
-    // Nobody knows whether the file was cut.
+    // With a truncation, the end of the session leaves the outcome unknown, which excuses an error.
     program.judge("open", &opened, truncate.then_some(session));
     let outcome = outcome_of(&opened);
     program.shared.act(|world| {
         world.operations += 1;
-        if let Some(cut) = cut {
-            world.history.write_returned(cut, outcome, true);
+        if let Some(truncation) = truncation {
+            world.history.write_returned(truncation, outcome, true);
         }
         if outcome == Outcome::Done {
             world.history.opened(actor, file);
@@ -153,17 +153,17 @@ fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
     if result.is_ok() { Outcome::Done } else { Outcome::Failed }
 }
 
-async fn one(program: &mut Program, open: &Open) -> Next {
-    let is_copied = program.copied().is_some_and(|copied| copied.ino == open.ino);
+async fn step(program: &mut Program, open: &Open) -> Next {
+    let is_copied = program.backfill().is_some_and(|backfill| backfill.ino == open.ino);
     match program.below(20) {
-        // Of what is copied the reads matter.
+        // Mostly read a file during its backfill.
         _ if is_copied && program.below(16) > 0 => read(program, open).await,
         0..9 if open.writable => write(program, open).await,
         9 if open.writable => truncate(program, open).await,
         10..12 => flush(program, open, FlushKind::Fsync).await,
         12 if open.writable => flush(program, open, FlushKind::Close).await,
         13 if open.writable => punch(program, open).await,
-        14 if open.writable => unheard_close(program, open).await,
+        14 if open.writable => unchecked_close(program, open).await,
         _ => read(program, open).await,
     }
 }
@@ -220,23 +220,23 @@ async fn truncate(program: &mut Program, open: &Open) -> Next {
         world.history.write(actor, file, Stamp::ZERO, sectors, program.geometry.file_sectors())
     });
     let set = SetAttrs { size: Some(sectors * SECTOR_U64), ..SetAttrs::default() };
-    let cut = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
+    let truncation = program.client.setattr(open.ino, Some(&open.handle), set, ROOT).await;
     // A truncation whose outcome is unknown fails.
-    let outcome = open.judge(program, "truncation", &cut, Some(open.session));
+    let outcome = open.judge(program, "truncation", &truncation, Some(open.session));
     program.shared.act(|world| {
         world.operations += 1;
         world.history.write_returned(record, outcome, true);
         world.note([44, sectors, 0], || {
-            format!("{actor:?} truncated {file:?} to {sectors}: {:?}", cut.as_ref().err())
+            format!("{actor:?} truncated {file:?} to {sectors}: {:?}", truncation.as_ref().err())
         });
     });
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// Zeros, often of whole chunks, and at times a file that is longer for them.
+/// Zeroes a range, often of whole chunks, and sometimes extends the file to the range's end.
 async fn punch(program: &mut Program, open: &Open) -> Next {
     let (first, len) = match program.below(5) {
-        // To the file's end, wherever in its chunk that is.
+        // Up to the end of the file, which may be in the middle of a chunk.
         0 => (program.geometry.chunk_start(&mut program.rng), program.geometry.file_sectors()),
         1 => (program.geometry.chunk_start(&mut program.rng), program.geometry.chunk_sectors()),
         _ => program.geometry.range(&mut program.rng),
@@ -266,8 +266,8 @@ async fn punch(program: &mut Program, open: &Open) -> Next {
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// The program starts another, which closes its copies of the descriptors: nobody hears what that said.
-async fn unheard_close(program: &mut Program, open: &Open) -> Next {
+/// Flushes the handle and ignores the result, as happens when a child process closes its inherited descriptors.
+async fn unchecked_close(program: &mut Program, open: &Open) -> Next {
     let (actor, file) = (program.actor, open.file);
     let closed = program.client.flush(&open.handle).await;
     program.shared.act(|world| {
@@ -303,12 +303,12 @@ async fn flush(program: &mut Program, open: &Open, kind: FlushKind) -> Next {
     if outcome == Outcome::Done { Next::Go } else { Next::Close }
 }
 
-/// What the bytes of a read say, one a sector; what the file did not reach to counts as zeros.
+/// Parses the data of a read, one entry per sector. Sectors beyond the end of the file count as zeros.
 pub(in crate::sim) fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u64) -> Vec<Found> {
     let mut found: Vec<Found> = Vec::new();
     let (sectors, rest) = bytes.as_chunks::<SECTOR>();
     for (sector, bytes) in (first..).zip(sectors) {
-        found.push(look(bytes, file, sector));
+        found.push(parse_sector(bytes, file, sector));
     }
     if !rest.is_empty() {
         found.push(Found::Garbage);
@@ -318,12 +318,12 @@ pub(in crate::sim) fn found_in(bytes: &[u8], file: FileNum, first: u64, count: u
 }
 
 async fn read(program: &mut Program, open: &Open) -> Next {
-    let copied = program.copied().filter(|copied| copied.ino == open.ino);
+    let backfill = program.backfill().filter(|backfill| backfill.ino == open.ino);
     let chunk_sectors = program.geometry.chunk_sectors();
-    let (first, count) = match copied {
-        Some(copied) => {
+    let (first, count) = match backfill {
+        Some(backfill) => {
             let within = (program.geometry.sector(&mut program.rng) % chunk_sectors).min(chunk_sectors - 16);
-            (copied.index.0 * chunk_sectors + within, 1 + program.below(16))
+            (backfill.index.0 * chunk_sectors + within, 1 + program.below(16))
         }
         None => program.geometry.range(&mut program.rng),
     };
@@ -331,7 +331,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     let index = ChunkIndex(first / chunk_sectors);
     let (invoke, met): (Tick, bool) = program.shared.act(|world| {
         world.note([47, first, count], || format!("{actor:?} reads {file:?} at {first}+{count}"));
-        (world.history.tick(), world.copies.are_of(open.ino, index))
+        (world.history.tick(), world.backfills.is_copying(open.ino, index))
     });
     let len = u32::try_from(count * SECTOR_U64).unwrap_or(u32::MAX);
     let before = program.client.cache_state(open.ino);
@@ -340,7 +340,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     let cached = before != CacheState::Shared || program.client.cache_state(open.ino) != CacheState::Shared;
     program.shared.act(|world| {
         world.operations += 1;
-        world.copies.met += u64::from(met || world.copies.are_of(open.ino, index));
+        world.backfills.met += u64::from(met || world.backfills.is_copying(open.ino, index));
         let sum = read.as_ref().map_or(0, |bytes| bytes.len() as u64);
         world.note([48, first, sum], || match &read {
             Ok(bytes) => {
@@ -355,7 +355,7 @@ async fn read(program: &mut Program, open: &Open) -> Next {
     Next::Go
 }
 
-/// Runs of equal stamps, for people.
+/// Formats runs of equal stamps for the trace.
 pub(in crate::sim) fn brief(found: &[Found]) -> String {
     let runs = found.chunk_by(|a, b| a == b).map(|run| match run[0] {
         Found::Stamp(stamp) => format!("{}x{}", stamp.0, run.len()),

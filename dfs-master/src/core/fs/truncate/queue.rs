@@ -21,37 +21,39 @@ use dfs_proto::units::Micros;
 use crate::core::Core;
 use crate::core::engine::request::{Caller, Client, Deferred, decode};
 
-/// Then a request is refused and its client asks again, long before it would take the master for silent. It also bounds how many wait.
+/// After this long a queued request is refused and retried, well before its client would consider the master
+/// unresponsive. This also bounds the queue's length.
 const WAIT_MAX_MS: u64 = 1_000;
-/// Of the writers' turn between two truncations: some have nothing to commit, or are gone.
+/// The longest turn for writers between two truncations. A writer may have nothing to commit, or may be gone.
 const TURN_MAX_MS: u64 = 200;
 
-/// Of the files that are being cut, or whose writers have a turn.
+/// The queues of the files that are being truncated, or whose writers have a turn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queues(BTreeMap<Ino, Queue>);
 
 #[derive(Clone, Debug, Default)]
 struct Queue {
-    /// The record that begins the newest cut.
+    /// The first record of the newest truncation.
     intent: LogIndex,
-    /// The oldest first.
+    /// In arrival order.
     waiting: VecDeque<Waiting>,
-    /// Who has a turn, until its commit.
+    /// The sessions that have a turn. A commit ends a session's turn.
     writers: BTreeSet<SessionId>,
-    /// For the first of them.
+    /// When the first of them got its turn.
     turn_began: Micros,
 }
 
 #[derive(Clone, Debug)]
 struct Waiting {
-    came: Micros,
+    arrived: Micros,
     session: SessionId,
     truncates: bool,
     request: Deferred,
 }
 
 impl Queue {
-    /// Whether a request waits although no cut is under way. Not for its own mount's turn, whose commit may wait for it.
+    /// Returns whether a truncation must wait for another client's turn. It never waits for its own client's, whose
+    /// commit may be waiting for the truncation.
     fn holds_back(&self, session: SessionId, truncates: bool) -> bool {
         truncates && self.writers.iter().any(|writer| *writer != session)
     }
@@ -63,13 +65,13 @@ impl Queue {
         self.writers.insert(session);
     }
 
-    /// Takes out the first that may be served between two cuts.
+    /// Removes and returns the first request that may be served between two truncations.
     fn next(&mut self) -> Option<Deferred> {
         let at = self.waiting.iter().position(|next| !self.holds_back(next.session, next.truncates))?;
         self.waiting.remove(at).map(|next| next.request)
     }
 
-    /// Takes out the truncations that the session has asked for before the request `rid`.
+    /// Removes the truncations that the session requested before `rid`, and returns their callers.
     fn overtaken(&mut self, session: SessionId, rid: RequestId) -> Vec<Caller> {
         let mut callers = Vec::new();
         self.waiting.retain(|older| {
@@ -82,7 +84,7 @@ impl Queue {
 }
 
 impl Queues {
-    pub(super) fn cut_begins(&mut self, ino: Ino, intent: LogIndex) {
+    pub(super) fn begin_truncation(&mut self, ino: Ino, intent: LogIndex) {
         let queue = self.0.entry(ino).or_default();
         queue.intent = intent;
         queue.writers.clear();
@@ -90,8 +92,9 @@ impl Queues {
 }
 
 impl Core {
-    /// Keeps the request for later if a cut or a turn is in its way. Whether it does.
-    pub(crate) fn waits_for_cut(&mut self, client: &Client, body: &[u8]) -> bool {
+    /// Queues a request that a truncation or a turn blocks, or refuses it if the zeroing is deferred. Returns false if
+    /// it can be served now.
+    pub(crate) fn queue_behind_truncation(&mut self, client: &Client, body: &[u8]) -> bool {
         if self.fs.truncations.queues.0.is_empty() && self.fs.truncations.delays.is_empty() {
             return false;
         }
@@ -101,37 +104,38 @@ impl Core {
             self.fail(caller, status);
             return true;
         }
-        let is_being_cut = self.is_being_cut(ino);
+        let is_being_truncated = self.is_being_truncated(ino);
         let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) else { return false };
-        if is_being_cut || queue.holds_back(session, truncates) {
+        if is_being_truncated || queue.holds_back(session, truncates) {
             let done = origin.map(|origin| origin.done).unwrap_or_default();
             let request = Deferred { caller, rid: caller.rid, done, body: Bytes::copy_from_slice(body) };
-            queue.waiting.push_back(Waiting { came: now, session, truncates, request });
+            queue.waiting.push_back(Waiting { arrived: now, session, truncates, request });
             return true;
         }
         if caller.op == Op::MapWrite {
             queue.give_turn(session, now);
         } else if caller.op == Op::Commit {
-            // A soft mount may have given them up, and they would cut what it has written since. If not, it asks again.
+            // A soft mount may have abandoned these truncations, and they would destroy its later writes. Otherwise the
+            // client retries them.
             let overtaken = queue.overtaken(session, caller.rid);
             overtaken.into_iter().for_each(|caller| self.fail(caller, Status::Recovering));
         }
         false
     }
 
-    /// A truncation has made a write of the session void, which is going to be written again.
-    pub(in crate::core::fs) fn write_is_lost(&mut self, ino: Ino, session: SessionId) {
+    /// Gives the session a turn, because a truncation has invalidated a write that it will repeat.
+    pub(in crate::core::fs) fn give_writer_turn(&mut self, ino: Ino, session: SessionId) {
         self.fs.truncations.queues.0.entry(ino).or_default().give_turn(session, self.now.mono);
     }
 
-    /// The session commits under the file's epoch.
-    pub(in crate::core::fs) fn write_counts(&mut self, ino: Ino, session: SessionId) {
+    /// Ends the session's turn, because it commits in the file's current size epoch.
+    pub(in crate::core::fs) fn end_writer_turn(&mut self, ino: Ino, session: SessionId) {
         if let Some(queue) = self.fs.truncations.queues.0.get_mut(&ino) {
             queue.writers.remove(&session);
         }
     }
 
-    /// The file of a request that is not served while that is cut, and whether the request truncates it.
+    /// For a request that a truncation blocks, returns its file and whether it truncates that file itself.
     fn file_to_write(&self, op: Op, body: &[u8]) -> Option<(Ino, bool)> {
         match op {
             Op::Open => {
@@ -150,17 +154,17 @@ impl Core {
         }
     }
 
-    /// From the proposal of a cut's first record until its last is applied.
-    fn is_being_cut(&self, ino: Ino) -> bool {
+    /// Returns whether a truncation's first record is proposed and its last is not applied yet.
+    fn is_being_truncated(&self, ino: Ino) -> bool {
         let queue = self.fs.truncations.queues.0.get(&ino);
         queue.is_some_and(|queue| self.state.applied < queue.intent || self.state.ns.intent(ino).is_some())
     }
 
-    /// Serves who waited for a cut or a turn that is over, up to the one that begins the next cut.
-    pub(crate) fn serve_behind_cuts(&mut self) {
+    /// Serves the requests that waited for a finished truncation or turn, until one starts the next truncation.
+    pub(crate) fn serve_truncation_queues(&mut self) {
         let inos: Vec<Ino> = self.fs.truncations.queues.0.keys().copied().collect();
         for ino in inos {
-            while !self.is_being_cut(ino) {
+            while !self.is_being_truncated(ino) {
                 let Entry::Occupied(mut queue) = self.fs.truncations.queues.0.entry(ino) else { break };
                 let Some(next) = queue.get_mut().next() else {
                     if queue.get().writers.is_empty() {
@@ -173,7 +177,7 @@ impl Core {
         }
     }
 
-    /// Ends the turns and refuses the requests that have had their time.
+    /// Ends the expired turns and refuses the overdue requests.
     pub(super) fn queues_tick(&mut self) {
         let now = self.now.mono;
         let mut overdue = Vec::new();
@@ -181,7 +185,7 @@ impl Core {
             if now.ms_since(queue.turn_began) >= TURN_MAX_MS {
                 queue.writers.clear();
             }
-            let count = queue.waiting.partition_point(|next| now.ms_since(next.came) >= WAIT_MAX_MS);
+            let count = queue.waiting.partition_point(|next| now.ms_since(next.arrived) >= WAIT_MAX_MS);
             overdue.extend(queue.waiting.drain(..count).map(|next| next.request.caller));
         }
         overdue.into_iter().for_each(|caller| self.fail(caller, Status::Recovering));

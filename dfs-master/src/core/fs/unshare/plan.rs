@@ -11,8 +11,8 @@ use dfs_proto::units::Micros;
 
 use super::Job;
 use crate::core::Core;
-use crate::core::replication::recovery::MemberStanding;
-use crate::core::state::chunks::{ChunkMeta, Pointer};
+use crate::core::replication::recovery::MemberState;
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::min_write_for;
 
 /// If the only possible members lack space although their heartbeats show some, they are asked again this often and at
@@ -55,7 +55,7 @@ impl Core {
 
     pub(super) fn plan_unshare(
         &mut self,
-        slot: Pointer,
+        slot: ChunkSlot,
         job: &mut Job,
         meta: &ChunkMeta,
     ) -> Result<Plan, Status> {
@@ -67,7 +67,8 @@ impl Core {
             return Ok(Plan::Wait);
         };
         // A server that has lost its broken replica can take a new one.
-        job.faults.retain(|server, fault| *fault != Fault::Broken || meta.members.contains(*server));
+        job.faults
+            .retain(|server, fault| *fault != Fault::Broken || meta.layout.replicas().contains(*server));
         let retries_soon = self.retry_full_holders(job, &holders);
         let untried = select(&holders, |server| !job.faults.contains_key(&server));
         let roomy = select(&untried, |server| self.fits(server, job.bytes));
@@ -88,7 +89,7 @@ impl Core {
         let quick = select(&roomy, |server| {
             !self.fs.unsharing.slow.contains_key(&server) && !self.is_stalled(server)
         });
-        // A heartbeat's figure is seconds old, so only a member's own refusal can fail the write.
+        // A heartbeat's free space is seconds old, so only a member's own refusal can fail the write.
         let mut members =
             [quick, roomy, untried].into_iter().find(|servers| !servers.is_empty()).unwrap_or_default();
         members.truncate(goal);
@@ -116,12 +117,12 @@ impl Core {
     fn serving_holders(&self, source: ChunkId, meta: &ChunkMeta) -> Option<Vec<ServerNum>> {
         let mut holders = Vec::new();
         for (at, server) in
-            meta.members.iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
+            meta.layout.replicas().iter().enumerate().filter(|(_, server)| meta.leaving != Some(*server))
         {
-            match self.member_standing(source, meta, at, server) {
-                MemberStanding::Serving(_) => holders.push(server),
-                MemberStanding::Waiting => return None,
-                MemberStanding::Unconfirmed | MemberStanding::Gone => {}
+            match self.member_state(source, meta, at, server) {
+                MemberState::Serving(_) => holders.push(server),
+                MemberState::Waiting => return None,
+                MemberState::Unconfirmed | MemberState::Gone => {}
             }
         }
         (!holders.is_empty() && !self.replication.recovery().is_running(source)).then_some(holders)
@@ -169,13 +170,18 @@ impl Core {
         let candidates = self.cluster.candidates().iter().map(|candidate| candidate.server);
         let is_unfit =
             |server: &ServerNum| job.faults.contains_key(server) || !self.fits(*server, 2 * job.bytes);
-        let unfit: Vec<ServerNum> = candidates.filter(is_unfit).chain(meta.members.iter()).collect();
+        let unfit: Vec<ServerNum> =
+            candidates.filter(is_unfit).chain(meta.layout.replicas().iter()).collect();
         let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;
-        let is_busy =
-            self.replication.backfills().copies_to().get(&to).is_some_and(|count| *count >= MOVES_PER_SERVER);
+        let is_busy = self
+            .replication
+            .backfills()
+            .count_by_target()
+            .get(&to)
+            .is_some_and(|count| *count >= MOVES_PER_SERVER);
         // A secondary leaves without a recovery.
         let from = *holders.last()?;
-        Some(if is_busy || !self.can_get(to, job.source, meta) {
+        Some(if is_busy || !self.can_accept_replica(to, job.source, meta) {
             Plan::Wait
         } else {
             Plan::Move { from, to }

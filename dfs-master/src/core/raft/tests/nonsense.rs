@@ -1,4 +1,4 @@
-//! What a peer can send and must not kill us with.
+//! Tests that no message from a peer can crash the node.
 
 use bytes::Bytes;
 use dfs_disk::sim::Rng;
@@ -22,7 +22,7 @@ fn entry(index: u64, term: u64) -> LogEntry {
     }
 }
 
-/// A follower of three with entries 1..=5 of terms 1 and 2, three of them committed.
+/// Returns a follower in a group of three, with entries 1..=5 of terms 1 and 2. Three of them are committed.
 fn follower() -> RaftNode {
     let start = RaftStart {
         base: EntryId::default(),
@@ -43,7 +43,7 @@ fn conf(voters: &[u64], learners: &[u64]) -> ConfState {
 }
 
 #[test]
-fn each_kind_of_nonsense_has_a_name() {
+fn invalid_messages_are_rejected_with_specific_errors() {
     use MessageKind::{Append, Checkpoint, Heartbeat, RequestVote, TimeoutNow};
     let append = |entries: Vec<LogEntry>| RaftMessage {
         index: LogIndex(5),
@@ -81,12 +81,12 @@ fn each_kind_of_nonsense_has_a_name() {
         (append(vec![empty]), BadMessage::Entries),
         (
             RaftMessage { commit: LogIndex(6), ..message(Heartbeat) },
-            BadMessage::BehindItself { said: LogIndex(6), ours: LogIndex(5) },
+            BadMessage::LogRolledBack { claimed: LogIndex(6), ours: LogIndex(5) },
         ),
         (offer(0, 1, conf(&[1], &[])), BadMessage::Number),
         (offer(9, 3, conf(&[1], &[])), BadMessage::Number),
         (offer(9, 2, conf(&[], &[1])), BadMessage::Checkpoint(BadConf::Empty)),
-        (offer(9, 2, conf(&[1, 0], &[])), BadMessage::Checkpoint(BadConf::Nobody)),
+        (offer(9, 2, conf(&[1, 0], &[])), BadMessage::Checkpoint(BadConf::ZeroId)),
         (offer(9, 2, conf(&[1, 1], &[])), BadMessage::Checkpoint(BadConf::Twice(ME))),
         (offer(9, 2, conf(&[1, 2], &[1])), BadMessage::Checkpoint(BadConf::Twice(ME))),
         (offer(9, 2, half), BadMessage::Checkpoint(BadConf::HalfJoint)),
@@ -99,13 +99,13 @@ fn each_kind_of_nonsense_has_a_name() {
         assert_eq!(node.step(message.clone()), Err(expected), "{message:?}");
         assert!(node.ready().is_none());
     }
-    // A leader that would count on an answer to what it never wrote.
+    // A leader must reject an acknowledgement of entries that it never wrote.
     let mut leader = RaftNode::new(ME, RaftStart::empty(ME)).unwrap();
     leader.campaign();
-    let answer =
+    let response =
         RaftMessage { index: LogIndex(9), ..blank(MessageKind::AppendResponse, ME, PEER, leader.term()) };
-    let ahead = BadMessage::AheadOfLeader { said: LogIndex(9), ours: LogIndex(1) };
-    assert_eq!(leader.step(answer), Err(ahead));
+    let ahead = BadMessage::AheadOfLeader { claimed: LogIndex(9), ours: LogIndex(1) };
+    assert_eq!(leader.step(response), Err(ahead));
 }
 
 const KINDS: [MessageKind; 10] = [
@@ -121,7 +121,7 @@ const KINDS: [MessageKind; 10] = [
     MessageKind::RequestPreVoteResponse,
 ];
 
-/// A message whose numbers are near those that matter.
+/// Returns a random message whose numbers are mostly close to the node's.
 fn random(rng: &mut Rng) -> RaftMessage {
     let small = |rng: &mut Rng| if rng.below(20) == 0 { rng.bits() } else { rng.below(9) };
     let kind = KINDS[usize::try_from(rng.below(KINDS.len() as u64)).unwrap()];

@@ -10,7 +10,7 @@ use super::book::Book;
 use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX};
 
-/// Whether all chunks were looked at.
+/// Returns whether all chunks were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
     for (chunk, meta) in state.chunks.iter_from(ChunkId(*at)) {
         if *left == 0 {
@@ -18,26 +18,26 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usiz
         }
         *left -= 1;
         book.looked.chunks += 1;
-        for server in meta.members.iter() {
+        for server in meta.layout.holders() {
             *book.replicas.entry(server).or_default() += 1;
         }
         one(state, book, chunk, &meta);
         let Some(next) = chunk.0.checked_add(1) else { return true };
         *at = next;
     }
-    // Pointers to chunks that are not there were found with their files.
+    // References to missing chunks were already reported with their files.
     true
 }
 
 fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
-    let pointers = book.pointers.get(chunk.0).copied().unwrap_or(0);
-    if usize::try_from(pointers) != Ok(meta.refs()) {
-        let what = match pointers {
+    let ref_count = book.ref_counts.get(chunk.0).copied().unwrap_or(0);
+    if usize::try_from(ref_count) != Ok(meta.refs()) {
+        let what = match ref_count {
             0 => format!(
                 "no file points to it, but its reference count is {} and it has no tombstone (I18)",
                 meta.refs()
             ),
-            _ => format!("has {pointers} references, but its reference count is {} (I18)", meta.refs()),
+            _ => format!("has {ref_count} references, but its reference count is {} (I18)", meta.refs()),
         };
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
@@ -51,80 +51,84 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     for what in versions(meta).into_iter().chain(holders(state, meta)) {
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
-    if !meta.members.is_empty() && meta.members.len() < state.goal_of(meta) {
-        let what =
-            format!("has {} of {} replicas; inode {}", meta.members.len(), state.goal_of(meta), meta.ino);
+    if !meta.layout.replicas().is_empty() && meta.layout.is_below(state.goal_of(meta)) {
+        let what = format!(
+            "has {} of {} replicas; inode {}",
+            meta.layout.replicas().len(),
+            state.goal_of(meta),
+            meta.ino
+        );
         book.find_chunk(FindingKind::BelowGoal, chunk, what);
     }
 }
 
-/// Numbers that fit each other.
+/// Checks that the chunk's versions and flags are consistent.
 fn versions(meta: &ChunkMeta) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let zero = meta.version == ChunkVersion(0) || meta.config == ConfigNum(0) || meta.open_num == OpenNum(0);
     if zero {
         let (v, c, o) = (meta.version, meta.config, meta.open_num);
-        wrong.push(format!("its version, configuration or write epoch is zero: {v} {c} {o} (I2)"));
+        problems.push(format!("its version, configuration or write epoch is zero: {v} {c} {o} (I2)"));
     }
     if let ChunkState::Recovering(fence) = meta.state
         && fence <= meta.version
     {
-        wrong.push(format!("fenced at {fence}, not above its version {} (I2)", meta.version));
+        problems.push(format!("fenced at {fence}, not above its version {} (I2)", meta.version));
     }
     if meta.lossy > meta.fence() {
-        wrong.push(format!("lost writes at {}, above its version {} (I2)", meta.lossy, meta.fence()));
+        problems.push(format!("lost writes at {}, above its version {} (I2)", meta.lossy, meta.fence()));
     }
     if meta.synced && !meta.written {
-        wrong.push("was synced, and never written".to_owned());
+        problems.push("was synced, and never written".to_owned());
     }
     if meta.open && meta.digest != 0 {
-        wrong.push("is open for writing but has a digest (I10)".to_owned());
+        problems.push("is open for writing but has a digest (I10)".to_owned());
     }
     if !meta.open && !meta.is_active() {
-        wrong.push("is finalized but in recovery (I10)".to_owned());
+        problems.push("is finalized but in recovery (I10)".to_owned());
     }
-    wrong
+    problems
 }
 
-/// A configuration and what is being filled for it.
+/// Checks the chunk's members and learners.
 fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
-    let mut wrong = Vec::new();
-    if meta.members.is_empty() {
-        wrong.push("has no replicas".to_owned());
+    let mut problems = Vec::new();
+    if meta.layout.replicas().is_empty() {
+        problems.push("has no replicas".to_owned());
     }
-    if meta.members.len() + meta.learners.len() > MEMBERS_MAX {
-        wrong.push(format!("has more than {MEMBERS_MAX} replicas and backfills"));
+    if meta.layout.replicas().len() + meta.learners.len() > MEMBERS_MAX {
+        problems.push(format!("has more than {MEMBERS_MAX} replicas and backfills"));
     }
     let mut all = BTreeSet::new();
     let unknown = |server: &ServerNum| server.0 == 0 || state.servers.get(*server).is_none();
-    for server in meta.members.iter() {
+    for server in meta.layout.holders() {
         if !all.insert(server) {
-            wrong.push(format!("lists {server} twice as a replica"));
+            problems.push(format!("lists {server} twice as a replica"));
         }
     }
     for server in &meta.learners {
         if !all.insert(*server) {
-            wrong.push(format!("has a backfill to {server}, which is already listed"));
+            problems.push(format!("has a backfill to {server}, which is already listed"));
         }
     }
     for server in all.into_iter().filter(unknown) {
-        wrong.push(format!("is on {server}, which never registered"));
+        problems.push(format!("is on {server}, which never registered"));
     }
     if !meta.is_active() && !meta.learners.is_empty() {
-        wrong.push("has a backfill during recovery (I16)".to_owned());
+        problems.push("has a backfill during recovery (I16)".to_owned());
     }
     if let Some(server) = meta.leaving {
-        if !meta.members.contains(server) || meta.members.primary() == Some(server) {
-            wrong.push(format!("is removing {server}, which is not a secondary"));
+        if !meta.layout.is_held_by(server) || meta.layout.replicas().primary() == Some(server) {
+            problems.push(format!("is removing {server}, which is not a secondary"));
         }
         if !meta.is_active() || !meta.learners.is_empty() {
-            wrong.push(format!("is removing {server} while another change is in progress (I16)"));
+            problems.push(format!("is removing {server} while another change is in progress (I16)"));
         }
     }
-    wrong
+    problems
 }
 
-/// Whether all tombstones were looked at.
+/// Returns whether all tombstones were checked.
 pub(super) fn tombstones(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
     for (chunk, tombstone) in state.tombstones.iter_from(ChunkId(*at)) {
         if *left == 0 {

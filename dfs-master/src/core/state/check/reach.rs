@@ -7,16 +7,16 @@ use dfs_proto::ids::Ino;
 use super::book::{Book, Reached};
 use crate::core::state::State;
 
-/// The directory to begin with next, and the way up that is being followed.
+/// The next directory to start from, and the path being followed upwards.
 #[derive(Debug, Default)]
 pub(super) struct At {
     next: u64,
-    way: Vec<Ino>,
-    /// Where the way goes on; `None` between two ways.
+    path: Vec<Ino>,
+    /// The next ancestor to visit, or `None` between two paths.
     up: Option<Ino>,
 }
 
-/// Whether all directories were looked at.
+/// Returns whether all directories were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize) -> bool {
     while *left > 0 {
         *left -= 1;
@@ -43,24 +43,24 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
     let verdict = match seen.reached {
         Reached::Yes => Some(Reached::Yes),
         Reached::No => Some(Reached::No),
-        Reached::OnWay => {
+        Reached::OnPath => {
             let what = "a directory that is its own ancestor".to_owned();
             book.find(FindingKind::Names, format!("inode {ino}"), what);
             Some(Reached::No)
         }
         Reached::Unknown if ino == Ino::ROOT => {
-            at.way.push(ino);
+            at.path.push(ino);
             Some(Reached::Yes)
         }
         Reached::Unknown => match state.ns.inode(ino) {
             Ok(inode) if seen.is_dir && inode.nlink > 0 => {
-                book.seen_mut(ino).reached = Reached::OnWay;
-                at.way.push(ino);
+                book.seen_mut(ino).reached = Reached::OnPath;
+                at.path.push(ino);
                 at.up = Some(inode.parent);
                 None
             }
             Ok(_) | Err(_) => {
-                let from = at.way.last().copied().unwrap_or(ino);
+                let from = at.path.last().copied().unwrap_or(ino);
                 let what = format!("the path to the root ends at inode {ino}, which is not a live directory");
                 book.find(FindingKind::Names, format!("inode {from}"), what);
                 Some(Reached::No)
@@ -68,8 +68,8 @@ fn follow(state: &State, book: &mut Book, at: &mut At, ino: Ino) {
         },
     };
     if let Some(verdict) = verdict {
-        // As many steps as the way took.
-        for ino in at.way.drain(..) {
+        // This takes no more steps than following the path did.
+        for ino in at.path.drain(..) {
             book.seen_mut(ino).reached = verdict;
         }
         at.up = None;

@@ -7,18 +7,18 @@ use dfs_proto::meta::FileKind;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX};
 
 use super::book::Book;
-use super::inodes::pointer;
+use super::inodes::check_reference;
 use crate::core::state::State;
 use crate::core::state::namespace::{Payload, has_goal};
 
-/// The file and the index to go on from.
+/// The file and chunk index to resume from.
 #[derive(Debug, Default)]
 pub(super) struct ListAt {
     ino: u64,
     index: u64,
 }
 
-/// Whether all lists of chunks were looked at.
+/// Returns whether all chunk lists were checked.
 pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut usize) -> bool {
     let (last, _) = state.ns.chunk_size.locate(FILE_SIZE_MAX - 1);
     while *left > 0 {
@@ -33,7 +33,7 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
                 Some(inode) if inode.payload != Payload::List => {
                     Some("has a chunk list but is marked as having none")
                 }
-                // One chunk at index 0 belongs into the inode.
+                // A sole chunk at index 0 must be stored in the inode.
                 Some(_) if list.is_empty() || (list.len() == 1 && list.contains(0)) => {
                     Some("has an unnecessary chunk list")
                 }
@@ -51,14 +51,14 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
             }
             *left -= 1;
             at.index = index.saturating_add(1);
-            // One that is being made for a place waits behind all of them.
+            // A private copy in progress has a spare index beyond the maximum, so check the index of its target slot.
             if ChunkIndex(index).awaited() > last {
                 let what = format!("has a chunk at index {index}, beyond the maximum file size");
                 book.find_ino(&state.ns, FindingKind::File, Ino(ino), what);
             }
             match &inode {
-                Some(inode) => pointer(state, book, (Ino(ino), inode), ChunkIndex(index), *chunk),
-                None => book.pointed(*chunk),
+                Some(inode) => check_reference(state, book, (Ino(ino), inode), ChunkIndex(index), *chunk),
+                None => book.count_reference(*chunk),
             }
         }
         if ended {
@@ -71,7 +71,7 @@ pub(super) fn lists(state: &State, book: &mut Book, at: &mut ListAt, left: &mut 
     false
 }
 
-/// Which table, and from where.
+/// The table and inode to resume from.
 #[derive(Debug, Default)]
 pub(super) struct At {
     table: Table,
@@ -85,10 +85,10 @@ enum Table {
     Xattrs,
     Goals,
     Orphans,
-    Cuts,
+    Truncations,
 }
 
-/// Whether all these tables were looked at.
+/// Returns whether all side tables were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize) -> bool {
     let ns = &state.ns;
     let next = match at.table {
@@ -135,11 +135,11 @@ pub(super) fn step(state: &State, book: &mut Book, at: &mut At, left: &mut usize
                     book.find_ino(ns, FindingKind::Names, ino, "an orphan that does not exist".to_owned());
                 }
             })
-            .then_some(Table::Cuts)
+            .then_some(Table::Truncations)
         }
-        Table::Cuts => {
-            // A few at a time.
-            cuts(state, book);
+        Table::Truncations => {
+            // This table is always small, so one step checks all of it.
+            truncations(state, book);
             return true;
         }
     };
@@ -164,27 +164,27 @@ fn goal(state: &State, book: &mut Book, ino: Ino) {
     book.find_ino(&state.ns, FindingKind::File, ino, what);
 }
 
-/// Whether the ids ended before the budget did.
+/// Visits ids until the budget is spent. Returns whether all were visited.
 fn walk(
     book: &mut Book,
     ids: impl Iterator<Item = u64>,
     at: &mut u64,
     left: &mut usize,
-    mut look: impl FnMut(&mut Book, Ino),
+    mut visit: impl FnMut(&mut Book, Ino),
 ) -> bool {
     for ino in ids {
         if *left == 0 {
             return false;
         }
         *left -= 1;
-        look(book, Ino(ino));
+        visit(book, Ino(ino));
         let Some(next) = ino.checked_add(1) else { return true };
         *at = next;
     }
     true
 }
 
-fn cuts(state: &State, book: &mut Book) {
+fn truncations(state: &State, book: &mut Book) {
     let ns = &state.ns;
     for (ino, intent) in ns.intents() {
         let boundary = intent.boundary;
@@ -207,7 +207,7 @@ fn cuts(state: &State, book: &mut Book) {
         };
         book.find_ino(ns, FindingKind::File, ino, what);
     }
-    for ino in state.cuts.keys() {
+    for ino in state.truncations.keys() {
         if ns.intent(*ino).is_none() {
             let what = "a client waits for a truncation that is not in progress".to_owned();
             book.find_ino(ns, FindingKind::File, *ino, what);

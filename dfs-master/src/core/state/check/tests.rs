@@ -1,4 +1,4 @@
-//! Every inconsistency that a check is for is planted, and found; and nothing else is.
+//! Tests that the check finds every injected inconsistency, and reports nothing in a consistent state.
 
 mod plants;
 mod replicas;
@@ -11,24 +11,25 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 
 use super::Checker;
 use crate::core::state::State;
-use crate::core::state::command::{Answer, Command, CommitFile, NewChunk, Origin, Record};
+use crate::core::state::chunks::{Layout, Members};
+use crate::core::state::command::{Command, CommandResult, CommitFile, NewChunk, Origin, Record};
 use crate::core::state::namespace::Caller;
 use crate::core::state::ops::{self, NsCommand};
 use crate::core::state::servers::ServerInfo;
 
-/// A state that records made, with some of everything.
+/// A state built by applying records, with objects of every kind.
 pub(super) struct Sample {
     pub(super) state: State,
     pub(super) dir: Ino,
     pub(super) sub: Ino,
-    /// One chunk.
+    /// A file with one chunk.
     pub(super) small: Ino,
-    /// Chunks at 0 and 2.
+    /// A file with chunks at indices 0 and 2.
     pub(super) big: Ino,
-    /// Two names.
+    /// A file with two names.
     pub(super) linked: Ino,
     pub(super) symlink: Ino,
-    /// Lost its name.
+    /// An unlinked file.
     pub(super) orphan: Ino,
 }
 
@@ -46,21 +47,21 @@ struct Maker {
 }
 
 impl Maker {
-    fn apply(&mut self, command: Command) -> Answer {
+    fn apply(&mut self, command: Command) -> CommandResult {
         self.apply_of(None, command)
     }
 
-    fn apply_of(&mut self, origin: Option<Origin>, command: Command) -> Answer {
+    fn apply_of(&mut self, origin: Option<Origin>, command: Command) -> CommandResult {
         self.index += 1;
         let wall = Timespec { sec: 1_795_000_000, nsec: 7 };
-        let answer = self.state.apply(LogIndex(self.index), &Record { origin, wall, command }).answer;
-        assert!(!matches!(answer, Answer::Failed(_)), "{answer:?}");
-        answer
+        let result = self.state.apply(LogIndex(self.index), &Record { origin, wall, command }).result;
+        assert!(!matches!(result, CommandResult::Failed(_)), "{result:?}");
+        result
     }
 
     fn made(&mut self, command: NsCommand) -> Ino {
         match self.apply(Command::Ns(command)) {
-            Answer::Attr(attr) => attr.ino,
+            CommandResult::Attr(attr) => attr.ino,
             other => panic!("{other:?}"),
         }
     }
@@ -157,7 +158,7 @@ pub(super) fn sample() -> Sample {
     let session = make.state.sessions.last();
     let origin = Origin { session, rid: RequestId(3), done: RequestId(3) };
     make.apply_of(Some(origin), unlink("orphan"));
-    // One that is gone, and has its tombstone.
+    // A deleted file, whose chunk has a tombstone.
     let gone = make.file(dir, "gone");
     make.chunk(gone, 0, 5, &[1, 2]);
     make.apply(unlink("gone"));
@@ -165,7 +166,7 @@ pub(super) fn sample() -> Sample {
     Sample { state: make.state, dir, sub, small, big, linked, symlink, orphan }
 }
 
-/// All findings, looked for in steps of `budget`.
+/// Runs a check in steps of `budget`, and returns the sorted findings.
 pub(super) fn findings(state: &State, budget: usize) -> Vec<Finding> {
     let mut checker = Checker::new(state.clone());
     while !checker.step(budget) {}
@@ -176,7 +177,7 @@ pub(super) fn findings(state: &State, budget: usize) -> Vec<Finding> {
 }
 
 #[test]
-fn what_records_made_is_whole() {
+fn state_built_from_records_is_consistent() {
     let sample = sample();
     assert_eq!(findings(&sample.state, 1), []);
     sample.state.check().unwrap();
@@ -190,10 +191,10 @@ fn what_records_made_is_whole() {
 }
 
 #[test]
-fn a_chunk_below_its_goal_is_named_and_no_defect() {
+fn chunk_below_goal_is_reported_but_passes_check() {
     let mut sample = sample();
     let mut meta = sample.state.chunks.get(chunk(1)).unwrap();
-    meta.members = crate::core::state::chunks::Members::of(&[ServerNum(1)]);
+    meta.layout = Layout::replicated(Members::of(&[ServerNum(1)]));
     meta.config.0 += 1;
     sample.state.chunks.update(chunk(1), |at| *at = meta);
     let found = findings(&sample.state, 1 << 20);
@@ -203,7 +204,7 @@ fn a_chunk_below_its_goal_is_named_and_no_defect() {
 }
 
 #[test]
-fn a_finding_says_what_to_do() {
+fn finding_includes_remedy() {
     let mut sample = sample();
     sample.state.ns.directory_count += 1;
     let found = findings(&sample.state, 1 << 20);

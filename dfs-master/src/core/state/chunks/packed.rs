@@ -4,33 +4,33 @@
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
-use super::{ChunkMeta, ChunkState, Members, Pointer};
+use super::{ChunkMeta, ChunkSlot, ChunkState, Layout, Members};
 
-/// Members in the entry itself: goals above 4 are rare.
+/// The number of members stored inline. Goals above 4 are rare.
 const INLINE: usize = 4;
 
 const OPEN: u8 = 1;
 const SYNCED: u8 = 1 << 1;
 const WRITTEN: u8 = 1 << 2;
 
-/// No server has number 0: it marks a free place.
+/// A chunk's entry. Server number 0 is never assigned, so it marks an unused element of `members`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Packed {
-    /// As two halves, so that the entry is aligned to 4 bytes.
+    /// Split in halves, so that the entry needs only 4-byte alignment.
     ino: [u32; 2],
     version: ChunkVersion,
     config: ConfigNum,
     open_num: OpenNum,
     index: u32,
     members: [ServerNum; INLINE],
-    /// As quarters, for the same reason.
+    /// Split in quarters, for the same reason.
     digest: [u32; 4],
     flags: u8,
 }
 
 const _: () = assert!(size_of::<Packed>() == 52);
 
-/// What does not fit.
+/// The overflow entry, for fields that do not fit in [`Packed`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rest {
     fence: Option<ChunkVersion>,
@@ -41,11 +41,11 @@ pub(super) struct Rest {
     /// The upper half of the index.
     index: u32,
     lossy: ChunkVersion,
-    others: Vec<Pointer>,
-    made_for: Option<Pointer>,
+    others: Vec<ChunkSlot>,
+    made_for: Option<ChunkSlot>,
 }
 
-/// The halves of a 64-bit number, low first.
+/// Splits a 64-bit number into halves, low first.
 fn halves(value: u64) -> [u32; 2] {
     let bytes = value.to_le_bytes();
     [
@@ -54,7 +54,7 @@ fn halves(value: u64) -> [u32; 2] {
     ]
 }
 
-/// The quarters of a digest, low first.
+/// Splits a digest into quarters, low first.
 fn quarters(digest: u128) -> [u32; 4] {
     let bytes = digest.to_le_bytes();
     std::array::from_fn(|at| {
@@ -66,14 +66,14 @@ fn joined(quarters: [u32; 4]) -> u128 {
     quarters.iter().rev().fold(0, |digest, quarter| digest << 32 | u128::from(*quarter))
 }
 
-fn whole(low: u32, high: u32) -> u64 {
+fn join_halves(low: u32, high: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
 
 impl Packed {
     pub(super) fn pack(meta: &ChunkMeta) -> (Packed, Option<Rest>) {
         let [index, index_high] = halves(meta.index.0);
-        let list = meta.members.as_slice();
+        let list = meta.layout.replicas().as_slice();
         let (near, far) = list.split_at(list.len().min(INLINE));
         let mut members = [ServerNum(0); INLINE];
         members[..near.len()].copy_from_slice(near);
@@ -127,7 +127,7 @@ impl Packed {
                 None => ChunkState::Active,
                 Some(version) => ChunkState::Recovering(version),
             },
-            members,
+            layout: Layout::replicated(members),
             learners: rest.map(|rest| rest.learners.clone()).unwrap_or_default(),
             leaving: rest.and_then(|rest| rest.leaving),
             open: self.flags & OPEN != 0,
@@ -135,8 +135,8 @@ impl Packed {
             written: self.flags & WRITTEN != 0,
             digest: joined(self.digest),
             lossy: rest.map_or(ChunkVersion(0), |rest| rest.lossy),
-            ino: Ino(whole(self.ino[0], self.ino[1])),
-            index: ChunkIndex(whole(self.index, rest.map_or(0, |rest| rest.index))),
+            ino: Ino(join_halves(self.ino[0], self.ino[1])),
+            index: ChunkIndex(join_halves(self.index, rest.map_or(0, |rest| rest.index))),
             others: rest.map(|rest| rest.others.clone()).unwrap_or_default(),
             made_for: rest.and_then(|rest| rest.made_for),
         }

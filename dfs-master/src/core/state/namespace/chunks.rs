@@ -29,7 +29,7 @@ pub(super) fn stored_chunks<'a>(
 }
 
 impl Namespace {
-    /// A regular file's inode.
+    /// Returns a regular file's inode.
     pub(crate) fn file(&self, ino: Ino) -> Result<Inode, Status> {
         let inode = self.inode(ino)?;
         match inode.kind {
@@ -43,7 +43,7 @@ impl Namespace {
         }
     }
 
-    /// The chunks from `first` on, by rising index.
+    /// Returns the chunks from `first` on, in index order.
     pub(crate) fn chunks_from(
         &self,
         ino: Ino,
@@ -64,21 +64,22 @@ impl Namespace {
         }
     }
 
-    /// Bytes that the file's chunks hold below its size, in whole blocks; what they can hold, where that is not known.
+    /// Returns the bytes allocated below the file's size, in whole blocks. A chunk without a block count is taken to
+    /// have no holes.
     pub(crate) fn allocated_bytes(&self, ino: Ino, inode: &Inode) -> u64 {
-        let (each, filled) = (self.chunk_size.blocks(), self.blocks_of(ino));
+        let (each, allocated) = (self.chunk_size.blocks(), self.blocks_of(ino));
         let mut blocks = self.allocated_chunks(ino, inode) * u64::from(each)
-            - filled.map_or(0, |filled| filled.holes(each));
-        // Chunks behind the last byte are few: allocated, and not yet committed to.
+            - allocated.map_or(0, |allocated| allocated.holes(each));
+        // Only a few chunks lie beyond the last byte: those that are allocated but not committed yet.
         let (last, _) = self.chunk_size.locate(inode.size);
         for (index, _) in stored_chunks(inode, self.list_of(ino), last) {
-            let counted = filled.and_then(|filled| filled.get(index)).unwrap_or(each);
+            let counted = allocated.and_then(|allocated| allocated.get(index)).unwrap_or(each);
             blocks -= u64::from(counted.saturating_sub(self.blocks_below(inode.size, index)));
         }
         blocks * u64::from(BLOCK_SIZE)
     }
 
-    /// How many blocks of the chunk at `index` a file of that size reaches.
+    /// Returns how many blocks of the chunk at `index` lie below `size`.
     pub(crate) fn blocks_below(&self, size: u64, index: ChunkIndex) -> u32 {
         let (last, rest) = self.chunk_size.locate(size);
         match index.cmp(&last) {
@@ -108,9 +109,9 @@ impl Namespace {
         }
     }
 
-    /// Takes one chunk out; the caller stores the inode.
+    /// Removes one chunk. The caller stores the inode.
     pub(crate) fn take_chunk(&mut self, ino: Ino, inode: &mut Inode, index: ChunkIndex) {
-        self.filled.set(ino, index, None);
+        self.block_counts.set(ino, index, None);
         match inode.payload {
             Payload::Nothing | Payload::Device(_) => {}
             Payload::First(_) => inode.payload = Payload::Nothing,
@@ -118,18 +119,18 @@ impl Namespace {
                 if let Some(list) = self.chunk_lists.get_mut(ino.0) {
                     list.remove(index.0);
                 }
-                self.settle_list(ino, inode);
+                self.inline_list(ino, inode);
             }
         }
     }
 
-    /// Takes all chunks from an index on out; the caller stores the inode.
+    /// Removes all chunks from `first` on. The caller stores the inode.
     pub(crate) fn take_chunks(&mut self, ino: Ino, inode: &mut Inode, first: ChunkIndex) -> Vec<ChunkId> {
         let taken: Vec<(ChunkIndex, ChunkId)> = self.chunks_from(ino, inode, first).collect();
         if taken.is_empty() {
             return Vec::new();
         }
-        taken.iter().for_each(|(index, _)| self.filled.set(ino, *index, None));
+        taken.iter().for_each(|(index, _)| self.block_counts.set(ino, *index, None));
         if first.0 == 0 {
             self.chunk_lists.remove(ino.0);
             inode.payload = Payload::Nothing;
@@ -137,13 +138,13 @@ impl Namespace {
             for (index, _) in &taken {
                 list.remove(index.0);
             }
-            self.settle_list(ino, inode);
+            self.inline_list(ino, inode);
         }
         taken.into_iter().map(|(_, chunk)| chunk).collect()
     }
 
-    /// Moves what is left of a list back into the inode if it fits there.
-    fn settle_list(&mut self, ino: Ino, inode: &mut Inode) {
+    /// Moves the rest of a chunk list back into the inode if it fits there.
+    fn inline_list(&mut self, ino: Ino, inode: &mut Inode) {
         let Some(list) = self.chunk_lists.get(ino.0) else { return };
         let payload = match (list.len(), list.get(0)) {
             (0, _) => Payload::Nothing,

@@ -1,6 +1,6 @@
 //! Quotas on directories, users and groups, and their enforcement on namespace commands.
 //!
-//! A limit refuses only a change that adds to its figure, so removals always work.
+//! A limit refuses only a change that adds to the limited usage, so removals always work.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::usage::excess;
 use super::{Caller, Namespace, S_ISGID};
 use crate::core::state::ops::{NsCommand, Publish, Rename, Setattr, Share};
 
-/// What a change adds to each quota that it affects.
+/// The usage that a change adds to each affected quota.
 pub(crate) type Growth = Vec<(Subject, Usage)>;
 
 fn each(subjects: impl IntoIterator<Item = Subject>, more: Usage) -> Growth {
@@ -86,7 +86,7 @@ impl Namespace {
     }
 
     /// Returns the bytes left under the subject's limit, or `u64::MAX` if it has none.
-    pub(crate) fn room(&self, subject: Subject) -> u64 {
+    pub(crate) fn quota_left(&self, subject: Subject) -> u64 {
         self.limit(subject).bytes.map_or(u64::MAX, |limit| limit.saturating_sub(self.used_by(subject).bytes))
     }
 
@@ -121,7 +121,12 @@ impl Namespace {
     }
 
     /// Checks that `more` fits into `dir` and the quotas of these owners.
-    pub(crate) fn check_room(&self, dir: Ino, (uid, gid): (u32, u32), more: Usage) -> Result<(), Status> {
+    pub(crate) fn check_quota_space(
+        &self,
+        dir: Ino,
+        (uid, gid): (u32, u32),
+        more: Usage,
+    ) -> Result<(), Status> {
         self.check_fits(self.quotas_on(dir, uid, gid), more)
     }
 
@@ -134,7 +139,7 @@ impl Namespace {
         growth.into_iter().try_for_each(|(subject, more)| self.check_fits([subject], more))
     }
 
-    /// Returns what a command that is otherwise valid adds to quotas.
+    /// Returns the usage that an otherwise valid command adds to quotas.
     pub(crate) fn growth(&self, command: &NsCommand) -> Result<Growth, Status> {
         if self.quotas.is_empty() {
             return Ok(Growth::new());
@@ -238,7 +243,7 @@ impl Namespace {
     fn share_growth(&self, op: &Share) -> Result<Growth, Status> {
         let inode = self.inode(op.ino)?;
         let blocks =
-            |ino, index, size| self.filled_at(ino, index).unwrap_or(self.blocks_below(size, op.index));
+            |ino, index, size| self.block_count_at(ino, index).unwrap_or(self.blocks_below(size, op.index));
         let new = blocks(op.from, op.from_index, inode.size.max(op.size_at_least));
         let old = self.chunk_at(op.ino, op.index)?.map_or(0, |_| blocks(op.ino, op.index, inode.size));
         let bytes = u64::from(new.saturating_sub(old)) * u64::from(BLOCK_SIZE);

@@ -5,22 +5,22 @@
 
 use std::sync::Arc;
 
-/// Ids of one page: the bits of one word.
+/// The number of ids in a page, so that its bitmap is one word.
 pub(crate) const PAGE_SLOTS: usize = 64;
 const PAGE_BITS: u32 = 6;
-/// Pages of one node: a clone of the table costs one count per node, the first change of a node after
-/// that one per page; 512 keeps both within microseconds at 10 million entries.
+/// A node has 512 pages. Cloning the table increments one reference count per node, and the first change to a node
+/// afterwards increments one per page. With 512, both take microseconds at 10 million entries.
 const NODE_BITS: u32 = 9;
 const NODE_WORDS: usize = 1 << (NODE_BITS - 6);
 
-/// What a table's leaf level has to tell the tree.
+/// The interface that the tree needs from a leaf page.
 pub(crate) trait Page: Clone + Default {
     fn is_empty(&self) -> bool;
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Tree<P> {
-    /// By rising number; the number is the id without its low 15 bits.
+    /// The nodes, sorted by number. A node's number is an id without its low 15 bits.
     roots: Vec<(u64, Arc<Node<P>>)>,
 }
 
@@ -37,19 +37,19 @@ impl<P> Default for Tree<P> {
     }
 }
 
-/// An id taken apart.
+/// An id split into its position at each level.
 #[derive(Clone, Copy)]
-struct Place {
+struct Position {
     root: u64,
     word: usize,
     bit: u32,
     slot: u32,
 }
 
-impl Place {
-    fn of(id: u64) -> Place {
+impl Position {
+    fn of(id: u64) -> Position {
         let page = id >> PAGE_BITS;
-        Place {
+        Position {
             root: page >> NODE_BITS,
             word: low_bits(page >> 6, NODE_BITS - 6) as usize,
             bit: low_bits(page, 6),
@@ -58,19 +58,19 @@ impl Place {
     }
 }
 
-/// The low `bits` of a value; `bits` is below 32.
+/// Returns the low `bits` of a value. `bits` must be below 32.
 fn low_bits(value: u64, bits: u32) -> u32 {
     u32::try_from(value & ((1 << bits) - 1)).unwrap_or(0)
 }
 
 impl<P> Node<P> {
-    fn has(&self, place: Place) -> bool {
-        self.used[place.word] >> place.bit & 1 == 1
+    fn has(&self, position: Position) -> bool {
+        self.used[position.word] >> position.bit & 1 == 1
     }
 
-    fn rank(&self, place: Place) -> usize {
-        let before: u32 = self.used[..place.word].iter().map(|word| word.count_ones()).sum();
-        before as usize + super::rank(self.used[place.word], place.bit)
+    fn rank(&self, position: Position) -> usize {
+        let before: u32 = self.used[..position.word].iter().map(|word| word.count_ones()).sum();
+        before as usize + super::rank(self.used[position.word], position.bit)
     }
 }
 
@@ -90,63 +90,63 @@ impl<P: Page> Tree<P> {
         self.roots.binary_search_by_key(&number, |root| root.0)
     }
 
-    /// The page of an id, and the id's slot in it.
+    /// Returns an id's page and its slot in that page.
     pub(crate) fn page(&self, id: u64) -> Option<(&P, u32)> {
-        let place = Place::of(id);
-        let node = &self.roots[self.root(place.root).ok()?].1;
-        if !node.has(place) {
+        let position = Position::of(id);
+        let node = &self.roots[self.root(position.root).ok()?].1;
+        if !node.has(position) {
             return None;
         }
-        Some((&**node.pages.get(node.rank(place))?, place.slot))
+        Some((&**node.pages.get(node.rank(position))?, position.slot))
     }
 
-    /// The same for changing.
+    /// Like [`Tree::page`], but mutable. Copies the node and the page if they are shared.
     pub(crate) fn page_mut(&mut self, id: u64) -> Option<(&mut P, u32)> {
-        let place = Place::of(id);
-        let root = self.root(place.root).ok()?;
+        let position = Position::of(id);
+        let root = self.root(position.root).ok()?;
         let node = Arc::make_mut(&mut self.roots[root].1);
-        if !node.has(place) {
+        if !node.has(position) {
             return None;
         }
-        let at = node.rank(place);
-        Some((Arc::make_mut(node.pages.get_mut(at)?), place.slot))
+        let at = node.rank(position);
+        Some((Arc::make_mut(node.pages.get_mut(at)?), position.slot))
     }
 
-    /// The same, made if it is not there.
+    /// Like [`Tree::page_mut`], but creates a missing page.
     pub(crate) fn page_or_new(&mut self, id: u64) -> (&mut P, u32) {
-        let place = Place::of(id);
-        let root = self.root(place.root).unwrap_or_else(|at| {
+        let position = Position::of(id);
+        let root = self.root(position.root).unwrap_or_else(|at| {
             let node = Node { used: [0; NODE_WORDS], pages: Vec::new() };
-            self.roots.insert(at, (place.root, Arc::new(node)));
+            self.roots.insert(at, (position.root, Arc::new(node)));
             at
         });
         let node = Arc::make_mut(&mut self.roots[root].1);
-        let at = node.rank(place);
-        if !node.has(place) {
+        let at = node.rank(position);
+        if !node.has(position) {
             node.pages.insert(at, Arc::new(P::default()));
-            node.used[place.word] |= 1 << place.bit;
+            node.used[position.word] |= 1 << position.bit;
         }
-        (Arc::make_mut(&mut node.pages[at]), place.slot)
+        (Arc::make_mut(&mut node.pages[at]), position.slot)
     }
 
     /// Frees the page of an id, and its node if that was its last.
     pub(crate) fn drop_page(&mut self, id: u64) {
-        let place = Place::of(id);
-        let Ok(root) = self.root(place.root) else { return };
+        let position = Position::of(id);
+        let Ok(root) = self.root(position.root) else { return };
         let node = Arc::make_mut(&mut self.roots[root].1);
-        if !node.has(place) {
+        if !node.has(position) {
             return;
         }
-        let at = node.rank(place);
+        let at = node.rank(position);
         debug_assert!(node.pages[at].is_empty(), "a page with entries is not dropped");
         node.pages.remove(at);
-        node.used[place.word] &= !(1 << place.bit);
+        node.used[position.word] &= !(1 << position.bit);
         if node.pages.is_empty() {
             self.roots.remove(root);
         }
     }
 
-    /// Pages from the one of `id` on, each with its first id.
+    /// Returns the pages from the one that contains `id` on, each with its first id.
     pub(crate) fn pages_from(&self, id: u64) -> impl Iterator<Item = (u64, &P)> {
         let page = id >> PAGE_BITS;
         let first = self.roots.partition_point(|root| root.0 < page >> NODE_BITS);

@@ -16,7 +16,7 @@ use super::{Section, VERSION};
 use crate::core::state::ops::{Boundary, Intent};
 use crate::core::state::table::CowTable;
 
-/// Why blocks are no namespace.
+/// Why a namespace cannot be loaded from its blocks.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("the namespace has format version {0}, which this build does not support")]
@@ -25,24 +25,24 @@ pub enum LoadError {
     Damaged { block: u64, what: &'static str },
 }
 
-/// Builds a namespace from the blocks that [`Namespace::write_sections`] gave, in their order.
+/// Builds a namespace from the blocks of [`Namespace::write_sections`], in order.
 #[derive(Debug, Default)]
 pub struct NamespaceReader {
-    /// From the header on.
+    /// `None` until the header has been read.
     namespace: Option<Namespace>,
     blocks: u64,
     entries: u64,
-    /// The last block was the last.
+    /// The end marker has been read.
     complete: bool,
 }
 
-/// What is wrong with a block.
+/// Why a block is invalid.
 enum Fault {
     Version(u8),
     Damaged(&'static str),
 }
 
-/// An item cut short, or a number out of range.
+/// The fault for a truncated item or a number out of range.
 const TORN: Fault = Fault::Damaged("an item cannot be decoded");
 
 impl NamespaceReader {
@@ -51,10 +51,10 @@ impl NamespaceReader {
         NamespaceReader::default()
     }
 
-    /// Takes the next block.
+    /// Decodes the next block.
     ///
     /// # Errors
-    /// When it is not what `write_sections` gives; the reader is of no use after it.
+    /// If the block is not valid output of `write_sections`. The reader is unusable afterwards.
     pub fn block(&mut self, block: &[u8]) -> Result<(), LoadError> {
         self.blocks += 1;
         self.take(block).map_err(|fault| match fault {
@@ -63,7 +63,7 @@ impl NamespaceReader {
         })
     }
 
-    /// The namespace, after the last block.
+    /// Returns the namespace after the last block.
     ///
     /// # Errors
     /// When blocks are missing.
@@ -109,7 +109,7 @@ impl NamespaceReader {
             Section::Symlinks => each_item(&mut from, |ino, from| load_symlink(namespace, ino, from))?,
             Section::Xattrs => each_item(&mut from, |ino, from| load_xattr(namespace, ino, from))?,
             Section::Goals => each_item(&mut from, |ino, from| load_goal(namespace, ino, from))?,
-            Section::Filled => each_item(&mut from, |ino, from| load_filled(namespace, ino, from))?,
+            Section::BlockCounts => each_item(&mut from, |ino, from| load_block_count(namespace, ino, from))?,
             Section::Intents => each_item(&mut from, |ino, from| load_intent(namespace, ino, from))?,
         }
         Ok(())
@@ -235,24 +235,28 @@ fn load_goal(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Resu
     Ok(())
 }
 
-fn load_filled(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
+fn load_block_count(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (index, blocks) = from.u64().map(ChunkIndex).zip(from.u32()).ok_or(TORN)?;
     if blocks > namespace.chunk_size.blocks() || !matches!(namespace.chunk_at(ino, index), Ok(Some(_))) {
         return Err(Fault::Damaged("invalid block count"));
     }
-    namespace.filled.set(ino, index, Some(blocks));
+    namespace.block_counts.set(ino, index, Some(blocks));
     Ok(())
 }
 
 fn load_intent(namespace: &mut Namespace, ino: Ino, from: &mut Reader<'_>) -> Result<(), Fault> {
     let (size, chunk, index) =
         from.u64().zip(from.u64()).zip(from.u64()).map(|((a, b), c)| (a, b, c)).ok_or(TORN)?;
-    let (cut, epoch) = from.u32().zip(from.u32()).ok_or(TORN)?;
+    let (zero_from, epoch) = from.u32().zip(from.u32()).ok_or(TORN)?;
     if namespace.file(ino).is_err() {
         return Err(Fault::Damaged("a truncation refers to a non-file"));
     }
-    let boundary =
-        Boundary { chunk: ChunkId(chunk), index: ChunkIndex(index), from: cut, size_epoch: SizeEpoch(epoch) };
+    let boundary = Boundary {
+        chunk: ChunkId(chunk),
+        index: ChunkIndex(index),
+        from: zero_from,
+        size_epoch: SizeEpoch(epoch),
+    };
     namespace.intents.insert(ino, Intent { size, boundary });
     Ok(())
 }

@@ -1,0 +1,230 @@
+//! A connection for many requests. A connection to a group's leader follows the leadership to another master.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail, ensure};
+use dfs_manage::retry::{self, Transient};
+use dfs_proto::conn::{CallError, Conn, GROUPS, PeerAddr, Welcome};
+use dfs_proto::ids::{BootId, ClusterId};
+use dfs_proto::request::columns::Retry;
+use dfs_proto::request::{Op, Request};
+use dfs_proto::security::Authn;
+use dfs_proto::status::Status;
+
+use super::Credential;
+use super::credential::RequestFailed;
+use super::leader::Leader;
+use super::runtime::Runtime;
+use crate::clock::Deadline;
+
+/// How long a request is repeated after its first failure, while the leadership keeps moving.
+const FAILOVER_MAX: Duration = Duration::from_secs(15);
+/// A master closes the connection on an operation that it does not know. This many closes by one process mean that.
+const CLOSES_MAX: usize = 5;
+/// How long a request is repeated while the master defers it.
+const DEFERRED_MAX: Duration = Duration::from_secs(60);
+/// How long chunk servers may take to register with a new leader.
+const REGISTRATION: Duration = Duration::from_secs(3);
+
+/// The leader was lost while it had a request that is not safe to repeat.
+#[derive(Debug)]
+pub(crate) struct OutcomeUnknown;
+
+impl fmt::Display for OutcomeUnknown {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the leader was lost before it replied; check whether the command took effect before repeating it")
+    }
+}
+
+/// An open connection to the leader or to a chunk server.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    runtime: Runtime,
+    conn: RefCell<Conn>,
+    /// The handshake of the first connection.
+    welcome: Welcome,
+    credential: Credential,
+    /// `None` for a chunk server.
+    leader: Option<Leader>,
+    timeout: Duration,
+    reconnects: Cell<u32>,
+    registered_by: Cell<Deadline>,
+}
+
+impl Connection {
+    pub(super) fn new(
+        runtime: Runtime,
+        (conn, welcome): (Conn, Welcome),
+        credential: Credential,
+        leader: Option<Leader>,
+        timeout: Duration,
+    ) -> Connection {
+        let registered_by = Cell::new(Deadline::after(REGISTRATION));
+        Connection {
+            runtime,
+            conn: RefCell::new(conn),
+            welcome,
+            credential,
+            leader,
+            timeout,
+            reconnects: Cell::new(0),
+            registered_by,
+        }
+    }
+
+    /// Returns the address that accepted the current connection.
+    pub(crate) fn addr(&self) -> PeerAddr {
+        self.conn.borrow().peer().addr.clone()
+    }
+
+    /// Returns how the peer was authenticated.
+    pub(crate) fn authn(&self) -> Authn {
+        self.conn.borrow().peer().authn
+    }
+
+    /// Returns the name that the peer gave in the handshake.
+    pub(crate) fn name(&self) -> &str {
+        &self.welcome.name
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.welcome.cluster
+    }
+
+    /// Returns the incarnation of the peer process.
+    pub(crate) fn boot(&self) -> Option<BootId> {
+        self.conn.borrow().peer().boot()
+    }
+
+    /// Returns whether the master knows the operations of [`dfs_proto::group`].
+    pub(crate) fn supports_groups(&self) -> bool {
+        self.welcome.features & GROUPS != 0
+    }
+
+    /// Returns how often the connection was replaced. Each time, the master loses its state for this caller.
+    pub(crate) fn reconnects(&self) -> u32 {
+        self.reconnects.get()
+    }
+
+    /// Returns whether the leader may be so new that running chunk servers have yet to register.
+    pub(crate) fn servers_may_be_registering(&self) -> bool {
+        self.in_group() && !self.registered_by.get().passed()
+    }
+
+    /// Sends a request. After a failover it is sent again, unless it could then take effect twice.
+    pub(crate) fn call<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+        Ok(self.call_with_payload(request)?.0)
+    }
+
+    /// Sends a request of [`dfs_proto::protect`], and repeats it while the master defers it.
+    pub(crate) fn call_protect<R: Request>(&self, request: &R) -> anyhow::Result<R::Reply> {
+        const TOO_OLD: &str =
+            "this master has no usage totals, quotas, trash or snapshots; upgrade dfs-master";
+        ensure!(self.supports_groups(), TOO_OLD);
+        let deadline = Deadline::after(DEFERRED_MAX);
+        loop {
+            let error = match self.call(request) {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let is_deferred = cause_of(&error).and_then(Transient::of) == Some(Transient::Deferred);
+            match status_of(&error) {
+                Some(Status::UnknownOp) => bail!(TOO_OLD),
+                _ if is_deferred && !deadline.passed() => std::thread::sleep(retry::PAUSE),
+                // The caller adds the context.
+                _ if error.is::<RequestFailed>() => return Err(error.downcast::<CallError>()?.into()),
+                _ => return Err(error),
+            }
+        }
+    }
+
+    /// Like [`Connection::call`], and also returns the reply's unverified payload.
+    pub(crate) fn call_with_payload<R: Request>(
+        &self,
+        request: &R,
+    ) -> anyhow::Result<(R::Reply, bytes::Bytes)> {
+        let mut deadline = None;
+        let mut is_in_doubt = false;
+        let mut closed_by = Vec::new();
+        let timeout = retry::timeout(R::OP, self.timeout);
+        loop {
+            let conn = self.current().map_err(|error| with_doubt(error, is_in_doubt))?;
+            let error = match self.runtime.block_on(conn.call(request, timeout)) {
+                Ok(reply) => return Ok((reply.body, reply.payload)),
+                Err(error) => error,
+            };
+            let was_refused = Transient::of(&error) == Some(Transient::NotLeader);
+            let was_lost = Transient::of(&error) == Some(Transient::Lost);
+            // A single master that does not reply has no successor, but one that closed may have restarted.
+            let may_be_back = matches!(error, CallError::Closed) && is_idempotent(R::OP);
+            let is_failover = was_refused || (was_lost && self.in_group());
+            if self.leader().is_none() || !(is_failover || may_be_back) {
+                return Err(self.credential.explain(error));
+            }
+            conn.close();
+            if was_lost && !is_idempotent(R::OP) {
+                return Err(anyhow!(OutcomeUnknown));
+            }
+            if let Some(boot) = conn.peer().boot().filter(|_| may_be_back) {
+                closed_by.push(boot);
+                if closed_by.ends_with(&[boot; CLOSES_MAX]) {
+                    return Err(self.credential.explain(CallError::Status(Status::UnknownOp, String::new())));
+                }
+            }
+            is_in_doubt |= was_lost && R::OP.row().retry != Retry::Reads;
+            if deadline.get_or_insert_with(|| Deadline::after(FAILOVER_MAX)).passed() {
+                let error = anyhow!(error).context("request failed repeatedly; see `dfs master list`");
+                return Err(with_doubt(error, is_in_doubt));
+            }
+            std::thread::sleep(retry::PAUSE);
+        }
+    }
+
+    /// Makes the next request search for the leader again.
+    pub(crate) fn reconnect(&self) {
+        if self.leader().is_some() {
+            self.conn.borrow().close();
+        }
+    }
+
+    fn in_group(&self) -> bool {
+        self.leader.as_ref().is_some_and(Leader::has_group)
+    }
+
+    /// Returns the way to reconnect. A 0.2.0 master has none: it closes the connection on each unknown request.
+    fn leader(&self) -> Option<&Leader> {
+        self.leader.as_ref().filter(|_| self.supports_groups())
+    }
+
+    /// Returns the connection, after replacing it if it led to a former leader.
+    fn current(&self) -> anyhow::Result<Conn> {
+        let is_closed = self.conn.borrow().is_closed();
+        if let Some(leader) = self.leader().filter(|_| is_closed) {
+            self.conn.replace(self.runtime.block_on(leader.connect())?.0);
+            self.reconnects.set(self.reconnects.get() + 1);
+            self.registered_by.set(Deadline::after(REGISTRATION));
+        }
+        Ok(self.conn.borrow().clone())
+    }
+}
+
+/// Returns the status of the request that caused `error`.
+pub(crate) fn status_of(error: &anyhow::Error) -> Option<Status> {
+    cause_of(error).map(CallError::status)
+}
+
+fn cause_of(error: &anyhow::Error) -> Option<&CallError> {
+    error.chain().find_map(|cause| cause.downcast_ref())
+}
+
+/// A change whose reply was lost may still be committed, even if no leader can be found now.
+fn with_doubt(error: anyhow::Error, is_in_doubt: bool) -> anyhow::Error {
+    if is_in_doubt { error.context(OutcomeUnknown) } else { error }
+}
+
+/// Returns whether sending the request twice has the same effect as sending it once.
+fn is_idempotent(op: Op) -> bool {
+    matches!(op.row().retry, Retry::Reads | Retry::Safe)
+}
