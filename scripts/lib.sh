@@ -82,7 +82,7 @@ build_optimised() {
 }
 
 # test_cargo ARGUMENT...: cargo for the one build that daemons and tests share. Commands that default to the test profile must name dev.
-test_cargo() { (cd "$root" && RUSTC_WORKSPACE_WRAPPER=$root/scripts/test-rustc.sh cargo "$@"); }
+test_cargo() { (cd "$root" && CARGO_TARGET_DIR=$root/target RUSTC_WORKSPACE_WRAPPER=$root/scripts/test-rustc.sh cargo "$@"); }
 
 # build_for_tests: the programs that tests run, in a directory of their own: `cargo test` puts its unoptimised ones
 # in target/debug. Sets $bin.

@@ -18,7 +18,7 @@ declare -A tests=(
   [SkipReadBound]="dfs-client --test client stale_or_corrupt_reads_are_retried_on_another_replica"
   [ReopenWithoutLock]="dfs-client --test client handle_with_a_lock_fails_with_its_session"
   [LossNotRecorded]="dfs-master --test core_flows rebooted_replica_becomes_the_base_after_a_bounded_wait"
-  [MergeUnverified]="dfs-chunkserver --test store every_rotten_bit_of_data_is_noticed"
+  [MergeUnverified]="dfs-chunkserver --test store flipped_data_bit_is_detected_before_a_read_or_merge"
   [SyncErrorForgotten]="dfs-chunkserver --test store failed_sync_fails_the_replica_permanently"
   [SuspectForgotten]="dfs-chunkserver --test store failed_sync_is_remembered_until_a_reboot"
   [BegunOnTrash]="dfs-chunkserver --lib backfill_starts_only_after_the_old_replica_is_deleted"
@@ -53,7 +53,7 @@ of_groups=(ReadWithoutLeaderLease VoteAfterRestart LeaseSurvivesHandOver NotLead
 # Mutations that the simulator, the client's model test and the differential tests must each detect.
 everywhere=(PiecesByChunk)
 layers=(
-  "dfs-client --test client like_an_array"
+  "dfs-client --test client matches_a_byte_array"
   "dfs-tests --test clients bytes_of_files_on_two_mounts_match_a_local_directory"
   "dfs-tests --test clients data_matches_ext4_at_defaults_on_two_mounts"
 )

@@ -133,13 +133,13 @@ system_tests() {
   stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
-  beside rolling-upgrade scripts/test-systemd-group.sh upgrade
   beside automount scripts/test-automount.sh
   # The machines leave a processor free, and nothing else needs cargo's lock any more.
   beside rustdoc idly scripts/check.sh docs
   beside quickstart idly scripts/test-install.sh quickstart
   stage machines scripts/test-systemd.sh five
   hear_of spark-and-browser
+  beside rolling-upgrade scripts/test-systemd-group.sh upgrade
   stage manual scripts/test-manual.sh
   hear_of_all
   # Runs alone: other load would move the bottlenecks that it sets up.

@@ -62,21 +62,21 @@ mod tests {
     #[test]
     fn call_to_a_hung_daemon_times_out() {
         let daemon = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let inside = DaemonRuntime::new(daemon.handle().clone());
+        let runtime = DaemonRuntime::new(daemon.handle().clone());
         let admin =
             tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         // No thread drives the daemon's runtime.
-        let message = admin.block_on(inside.call(async { Ok(1) })).unwrap_err();
+        let message = admin.block_on(runtime.call(async { Ok(1) })).unwrap_err();
         assert!(message.contains("hangs"), "{message}");
     }
 
     #[test]
     fn call_returns_the_daemons_result() {
         let daemon = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let inside = DaemonRuntime::new(daemon.handle().clone());
+        let runtime = DaemonRuntime::new(daemon.handle().clone());
         let admin = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        assert_eq!(admin.block_on(inside.call(async { Ok(1) })), Ok(1));
+        assert_eq!(admin.block_on(runtime.call(async { Ok(1) })), Ok(1));
         let refused: Result<(), String> = Err("on hold".to_owned());
-        assert_eq!(admin.block_on(inside.call(async { refused })), Err("on hold".to_owned()));
+        assert_eq!(admin.block_on(runtime.call(async { refused })), Err("on hold".to_owned()));
     }
 }

@@ -25,8 +25,8 @@ struct Port(Arc<Server>);
 
 /// Serves the port until the process exits.
 pub(crate) fn serve(port: Bound, server: &Arc<Server>, keyring: &Keyring) -> anyhow::Result<()> {
-    let inside = DaemonRuntime::new(server.runtime.clone());
-    port.with_keyring(keyring).serve(inside, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
+    let runtime = DaemonRuntime::new(server.runtime.clone());
+    port.with_keyring(keyring).serve(runtime, Arc::new(Port(Arc::clone(server))), Router::new(), async {})
 }
 
 impl Daemon for Port {

@@ -94,3 +94,64 @@ impl<'a> Restore<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::protect::restore::Item;
+    use dfs_proto::protect::{Cause, TrashEntry};
+    use dfs_proto::units::Timespec;
+
+    use super::*;
+
+    fn item(id: u64, path: &str, kind: FileKind) -> Item {
+        let entry = TrashEntry {
+            id,
+            path: path.as_bytes().to_vec().into(),
+            ino: Ino(100 + id),
+            parent: Ino::ROOT,
+            kind,
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+            size: 0,
+            mtime: Timespec::default(),
+            deleted: Timespec::default(),
+            deleted_by: 0,
+            cause: Cause::Deleted,
+            expires_in_s: 1,
+            created: None,
+            remover: None,
+            is_abbreviated: false,
+        };
+        Item { path: path.into(), entry }
+    }
+
+    /// Restores a directory with `files` files, and returns the batch sizes, the restored count and the failures.
+    fn restore(files: usize, dir_status: Status) -> (Vec<usize>, u64, Vec<(PathBuf, Status)>) {
+        let mut items = vec![item(0, "/d", FileKind::Dir)];
+        items.extend((1..=files as u64).map(|id| item(id, &format!("/d/{id}"), FileKind::File)));
+        let steps: Vec<_> = items.iter().map(|item| Step::Restore { item, to: item.path.clone() }).collect();
+        let (mut restore, mut batches) = (Restore::new(&steps), Vec::new());
+        while let Some(Action::Send(batch)) = restore.next_action(|_| Some(Ino::ROOT)) {
+            batches.push(batch.len());
+            assert!(
+                batch.iter().all(|entry| entry.parent == if entry.id == 0 { Ino::ROOT } else { Ino(100) })
+            );
+            restore.record(vec![dir_status; batch.len()]);
+        }
+        (batches, restore.restored, restore.skipped)
+    }
+
+    #[test]
+    fn batches_are_split_at_the_limit() {
+        let limit = TRASH_BATCH as u64;
+        assert_eq!(restore(TRASH_BATCH - 1, Status::Ok), (vec![TRASH_BATCH], limit, Vec::new()));
+        assert_eq!(restore(TRASH_BATCH, Status::Ok), (vec![TRASH_BATCH, 1], limit + 1, Vec::new()));
+    }
+
+    #[test]
+    fn failed_directory_is_reported_once_and_its_remaining_files_are_not_sent() {
+        let failures = vec![(PathBuf::from("/d"), Status::Exists)];
+        assert_eq!(restore(TRASH_BATCH, Status::Exists), (vec![TRASH_BATCH], 0, failures));
+    }
+}

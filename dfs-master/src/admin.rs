@@ -30,14 +30,14 @@ struct Port {
 
 /// Serves the port for as long as the process lives. Must be called on the runtime that drives the core.
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
-    let inside = DaemonRuntime::new(Handle::current());
-    let client = api::CoreClient::new(inside.clone(), driver);
+    let runtime = DaemonRuntime::new(Handle::current());
+    let client = api::CoreClient::new(runtime.clone(), driver);
     let watch = Arc::new(watch::Watch::default());
     let routes = api::routes(client.clone()).merge(watch::routes(&watch, client.clone()));
     let port = port.with_keyring(driver.keyring()).with_public(page::routes().merge(login::routes(driver)));
     driver.admin_address.get_or_init(|| port.addr());
     let daemon = Port { driver: Arc::clone(driver), started_ms: clock::mono().as_ms() };
-    port.serve(inside, Arc::new(daemon), routes, watch.run(client))
+    port.serve(runtime, Arc::new(daemon), routes, watch.run(client))
 }
 
 impl Daemon for Port {

@@ -42,6 +42,13 @@ fn build_programs() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut build = Command::new("bash");
     build.args(["-c", r#". scripts/lib.sh && build_for_tests >&2 && printf %s "$bin""#, "scripts/test.sh"]);
+    // Build scripts watch the variables that cargo sets for a test, so inheriting them would rebuild most dependencies.
+    let is_per_package = |name: &str| {
+        name == "OUT_DIR" || name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
+    };
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_per_package)) {
+        build.env_remove(name);
+    }
     let output = build.current_dir(root).stderr(Stdio::inherit()).output().expect("bash runs");
     assert!(output.status.success(), "cannot build the programs; set DFS_BIN to use an existing build");
     PathBuf::from(String::from_utf8(output.stdout).expect("a UTF-8 path"))

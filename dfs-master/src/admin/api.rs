@@ -31,13 +31,13 @@ pub(super) const EVENTS: u32 = 50;
 /// Sends requests from the admin port to the core.
 #[derive(Clone, Debug)]
 pub(super) struct CoreClient {
-    inside: DaemonRuntime,
+    runtime: DaemonRuntime,
     driver: Arc<Driver>,
 }
 
 impl CoreClient {
-    pub(super) fn new(inside: DaemonRuntime, driver: &Arc<Driver>) -> CoreClient {
-        CoreClient { inside, driver: Arc::clone(driver) }
+    pub(super) fn new(runtime: DaemonRuntime, driver: &Arc<Driver>) -> CoreClient {
+        CoreClient { runtime, driver: Arc::clone(driver) }
     }
 
     /// Runs several requests in a single call to the core's runtime.
@@ -53,7 +53,7 @@ impl CoreClient {
                 Err(error) => Err(Refusal::of(&driver, error).await),
             })
         };
-        self.inside.call(explained).await.map_err(Refusal::Failed)?
+        self.runtime.call(explained).await.map_err(Refusal::Failed)?
     }
 
     /// Sends one admin request.

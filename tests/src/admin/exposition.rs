@@ -1,6 +1,6 @@
 //! Validates metrics in Prometheus' text format with `promtool check metrics`, and reads their samples.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
 use std::process::Command;
 
@@ -52,7 +52,36 @@ pub fn parse(text: &str) -> anyhow::Result<BTreeMap<String, Family>> {
             family.samples.push(sample(line).with_context(|| format!("invalid sample: {line}"))?);
         }
     }
+    families.iter().try_for_each(|(_, family)| check_values(family))?;
     Ok(families.into_iter().collect())
+}
+
+/// Checks the properties that promtool ignores: unique series, no negative counts, and consistent histograms.
+fn check_values(family: &Family) -> anyhow::Result<()> {
+    let mut seen = BTreeSet::new();
+    // The bound and the count of each series' latest bucket.
+    let mut buckets = BTreeMap::new();
+    for sample in &family.samples {
+        ensure!(seen.insert((&sample.name, &sample.labels)), "duplicate series: {sample:?}");
+        ensure!(family.kind == "gauge" || sample.value >= 0.0, "negative count: {sample:?}");
+        let mut series = sample.labels.clone();
+        if let Some(bound) = series.remove("le") {
+            let bucket = (bound.parse::<f64>()?, sample.value);
+            let previous = buckets.insert(series, bucket);
+            ensure!(
+                previous.is_none_or(|it| it.0 < bucket.0 && it.1 <= bucket.1),
+                "bucket out of order: {sample:?}"
+            );
+        }
+    }
+    for count in family.samples.iter().filter(|it| family.kind == "histogram" && it.name.ends_with("_count"))
+    {
+        ensure!(
+            buckets.get(&count.labels) == Some(&(f64::INFINITY, count.value)),
+            "no equal +Inf bucket: {count:?}"
+        );
+    }
+    Ok(())
 }
 
 /// Every released name passes promtool's lint. If a later promtool objects to one, exempt that name here: it must stay.
@@ -98,6 +127,18 @@ mod tests {
     fn samples_have_unescaped_labels() {
         let family = &parse(VALID).unwrap()["y_bytes_total"];
         assert_eq!(family.sum("y_bytes_total", &[("op", "a"), ("n", "q \"\\\n")]), 7.0);
+    }
+
+    #[test]
+    fn inconsistent_values_fail() {
+        let valid = "# HELP y_seconds Time\n# TYPE y_seconds histogram\ny_seconds_sum 3\ny_seconds_count 2\n\
+            y_seconds_bucket{le=\"1\"} 1\ny_seconds_bucket{le=\"+Inf\"} 2\n";
+        parse(valid).unwrap();
+        for (good, bad) in
+            [("} 1", "} 5"), ("count 2", "count 3"), ("+Inf", "9"), ("sum 3", "sum -3"), ("sum 3", "count 2")]
+        {
+            assert!(parse(&valid.replace(good, bad)).is_err(), "{bad}");
+        }
     }
 
     #[test]

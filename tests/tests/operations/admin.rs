@@ -1,5 +1,4 @@
-//! The admin ports of real daemons: figures that Prometheus can read, answers as documented, and a verdict of health
-//! that means it.
+//! The admin ports of real daemons: valid metrics, API responses as documented, and accurate health checks.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -30,15 +29,15 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn figures(cluster: &Cluster, member: &str) -> BTreeMap<String, Family> {
+fn scrape(cluster: &Cluster, member: &str) -> BTreeMap<String, Family> {
     let got = get(&port(cluster, member), "/metrics").unwrap();
     assert_eq!(got.status, 200, "{}", got.body);
     assert!(got.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"), "{got:?}");
     parse(&got.body).unwrap_or_else(|error| panic!("{member}: {error:#}\n{}", got.body))
 }
 
-/// Until `is` holds; what it took.
-#[expect(clippy::disallowed_methods, reason = "how long it takes is what is tested")]
+/// Polls until `is` holds, and returns the elapsed time.
+#[expect(clippy::disallowed_methods, reason = "the duration is under test")]
 fn within(limit: Duration, what: &str, mut is: impl FnMut() -> bool) -> Duration {
     let began = Instant::now();
     while !is() {
@@ -61,14 +60,14 @@ fn work(cluster: &Cluster) {
     sh(&cluster.mount(), "cat dir/work >/dev/null; ls -l dir >/dev/null");
 }
 
-/// The names of metrics that expressions of Prometheus use.
-fn named(text: &str) -> BTreeSet<String> {
+/// Returns the metric names in Prometheus expressions.
+fn metric_names(text: &str) -> BTreeSet<String> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let words = text.split(|letter| !is_part(letter));
     words.filter(|word| word.starts_with("dfs_")).map(str::to_owned).collect()
 }
 
-fn is_there(all: &BTreeMap<String, Family>, name: &str) -> bool {
+fn is_exported(all: &BTreeMap<String, Family>, name: &str) -> bool {
     let of_histogram = ["_bucket", "_sum", "_count"].iter().any(|suffix| {
         let base = name.strip_suffix(suffix).and_then(|base| all.get(base));
         base.is_some_and(|family| family.kind == "histogram")
@@ -77,10 +76,10 @@ fn is_there(all: &BTreeMap<String, Family>, name: &str) -> bool {
 }
 
 #[test]
-fn every_daemon_has_sound_figures_and_those_that_the_rules_and_the_dashboard_name() {
+fn daemons_export_valid_metrics_for_all_rules_and_dashboards() {
     let cluster = Cluster::up(&["--servers", "3", "--replicas", "2", "--chunk-size", "65536", "--gateway"]);
     work(&cluster);
-    let mut all = figures(&cluster, "master");
+    let mut all = scrape(&cluster, "master");
     let created =
         all["dfs_master_request_seconds"].sum("dfs_master_request_seconds_count", &[("op", "create")]);
     assert!(created >= 1.0, "{all:?}");
@@ -90,7 +89,7 @@ fn every_daemon_has_sound_figures_and_those_that_the_rules_and_the_dashboard_nam
     assert_eq!(all["dfs_master_server_utilisation_unknown_state"].samples.len(), 3);
     let mut written = 0.0;
     for server in ["cs1", "cs2", "cs3"] {
-        let of = figures(&cluster, server);
+        let of = scrape(&cluster, server);
         let request = &of["dfs_chunkserver_request_seconds"];
         written += request.sum("dfs_chunkserver_request_seconds_count", &[("op", "write")]);
         assert_eq!(of["dfs_chunkserver_lease_state"].samples[0].value, 1.0);
@@ -98,79 +97,80 @@ fn every_daemon_has_sound_figures_and_those_that_the_rules_and_the_dashboard_nam
         all.extend(of);
     }
     assert!(written >= 3.0, "{written} writes of three chunks");
-    let mount = figures(&cluster, "mount");
-    let asked = |op| mount["dfs_mount_request_seconds"].sum("dfs_mount_request_seconds_count", &[("op", op)]);
+    let mount = scrape(&cluster, "mount");
+    let requests =
+        |op| mount["dfs_mount_request_seconds"].sum("dfs_mount_request_seconds_count", &[("op", op)]);
     for op in ["create", "write", "fsync", "release", "mkdir", "rename", "lookup", "readdir"] {
-        assert!(asked(op) >= 1.0, "{op}: {mount:?}");
+        assert!(requests(op) >= 1.0, "{op}: {mount:?}");
     }
     assert!(mount["dfs_mount_session_left_seconds"].samples[0].value > 0.0);
     all.extend(mount);
-    let gateway = figures(&cluster, "gateway");
+    let gateway = scrape(&cluster, "gateway");
     assert!(gateway["dfs_gateway_session_left_seconds"].samples[0].value > 0.0);
     all.extend(gateway);
     for file in ["packaging/prometheus/dfs.rules.yml", "packaging/grafana/dfs.json"] {
         let text = fs::read_to_string(root().join(file)).unwrap();
-        let names = named(&text);
+        let names = metric_names(&text);
         assert!(names.len() > 20, "{file}: {names:?}");
-        let missing: Vec<_> = names.iter().filter(|name| !is_there(&all, name)).collect();
-        assert!(missing.is_empty(), "{file} names what no daemon shows: {missing:?}");
+        let missing: Vec<_> = names.iter().filter(|name| !is_exported(&all, name)).collect();
+        assert!(missing.is_empty(), "{file} names metrics that no daemon exports: {missing:?}");
     }
 }
 
-fn kernel_asked(cluster: &Cluster, op: &str) -> f64 {
-    let mount = figures(cluster, "mount");
+fn fuse_requests(cluster: &Cluster, op: &str) -> f64 {
+    let mount = scrape(cluster, "mount");
     mount["dfs_mount_request_seconds"].sum("dfs_mount_request_seconds_count", &[("op", op)])
 }
 
-/// Also where the files were made a moment ago, and are more than the kernel reads of a directory at once.
+/// The files are new, and more than the kernel reads with one READDIR.
 #[test]
-fn who_lists_a_directory_and_opens_its_files_looks_up_none_of_them() {
+fn opening_listed_files_needs_no_lookup() {
     const FILES: u32 = 600;
     let cluster = up();
     let make = format!("mkdir dir; cd dir; for i in $(seq {FILES}); do echo $i >$i; done");
     sh(&cluster.mount(), &make);
-    // The kernel forgets the names.
+    // Evicts the kernel's dentries.
     sh(&cluster.mount(), "sync; echo 3 >/proc/sys/vm/drop_caches");
-    let before = kernel_asked(&cluster, "lookup");
+    let before = fuse_requests(&cluster, "lookup");
     assert_eq!(sh(&cluster.mount(), "cat dir/* | wc -l").trim(), FILES.to_string());
-    let looked_up = kernel_asked(&cluster, "lookup") - before;
-    // What a slow machine takes too long for is looked up again.
+    let looked_up = fuse_requests(&cluster, "lookup") - before;
+    // On a slow machine some leases expire, and those names are looked up again.
     assert!(looked_up < f64::from(FILES) / 2.0, "{looked_up} of {FILES}");
 }
 
 #[test]
-fn a_directory_that_nobody_changes_is_listed_again_without_asking() {
+fn unchanged_directory_is_listed_from_the_kernel_cache() {
     let cluster = up();
     let second = cluster.mount_again();
     sh(&second.0, "mkdir dir; touch dir/file{1..20}");
-    let asked = || kernel_asked(&cluster, "readdir");
+    let requests = || fuse_requests(&cluster, "readdir");
     let list = || sh(&cluster.mount(), "ls -l dir");
-    // One that came late is asked for anew.
-    within(Duration::from_secs(20), "a listing that asks for nothing", || {
+    // The kernel does not reuse a listing whose lease is nearly over.
+    within(Duration::from_secs(20), "a cached listing", || {
         let listed = list();
-        let before = asked();
+        let before = requests();
         assert_eq!(list(), listed);
-        asked() == before
+        requests() == before
     });
-    let before = asked();
+    let before = requests();
     sh(&second.0, "rm dir/file7");
     assert!(!list().contains("file7"));
-    assert!(asked() > before);
+    assert!(requests() > before);
 }
 
-/// Also in a directory that the mount has made, where it knows by itself what is not there.
+/// The client created the directory, so it knows the complete contents without a request.
 #[test]
-fn a_name_that_is_not_there_is_asked_for_once_until_another_mount_makes_it() {
+fn missing_name_is_cached_until_another_client_creates_it() {
     let cluster = up();
     let second = cluster.mount_again();
     let name = cluster.path("dir/name");
     fs::create_dir(cluster.path("dir")).unwrap();
-    // The kernel may remember it once it has asked for the directory again.
-    within(Duration::from_secs(20), "a look that asks for nothing", || {
+    // The kernel may cache the negative entry only after it has refreshed the directory's attributes.
+    within(Duration::from_secs(20), "a cached negative lookup", || {
         assert!(!name.exists());
-        let before = kernel_asked(&cluster, "lookup");
+        let before = fuse_requests(&cluster, "lookup");
         assert!(!name.exists());
-        kernel_asked(&cluster, "lookup") == before
+        fuse_requests(&cluster, "lookup") == before
     });
     sh(&second.0, "touch dir/name");
     assert!(name.exists());
@@ -194,12 +194,12 @@ fn each_alert_is_explained() {
     assert!(dashboard["panels"].as_array().unwrap().len() > 10);
 }
 
-/// A key below one that is null in the answer is not missing, and neither is one in a list without elements.
-fn is_excused(key: &str, answer: &BTreeSet<String>) -> bool {
+/// Returns whether the key is absent only because it lies below a null or in an empty list.
+fn is_excused(key: &str, actual: &BTreeSet<String>) -> bool {
     let mut above = key;
     while let Some(at) = above.rfind(['.', '[']) {
         above = &above[..at];
-        if answer.contains(above) || answer.contains(&format!("{above}[]")) {
+        if actual.contains(above) || actual.contains(&format!("{above}[]")) {
             return true;
         }
     }
@@ -227,7 +227,7 @@ fn assert_types(document: &str, route: &str, value: &Value, key: &str) {
 }
 
 #[test]
-fn answers_have_the_keys_that_the_document_has() {
+fn api_responses_have_the_documented_keys() {
     let cluster = up();
     work(&cluster);
     let document = fs::read_to_string(root().join("docs/reference/http-api.md")).unwrap();
@@ -243,20 +243,20 @@ fn answers_have_the_keys_that_the_document_has() {
             (200, Some("application/json")),
             "{route}: {got:?}"
         );
-        let (answer, says) = (keys_of(&got.json()), documented(&document, &route));
+        let (actual, expected) = (keys_of(&got.json()), documented(&document, &route));
         assert_types(&document, &route, &got.json(), "");
-        let excused = |key: &&String| !is_excused(key, &answer);
-        let missing: Vec<_> = says.difference(&answer).filter(excused).collect();
+        let excused = |key: &&String| !is_excused(key, &actual);
+        let missing: Vec<_> = expected.difference(&actual).filter(excused).collect();
         assert!(missing.is_empty(), "{route} lacks {missing:?}: {}", got.body);
         let known = |key: &&String| {
-            let empty = key
-                .strip_suffix("[]")
-                .is_some_and(|list| says.iter().any(|says| says.starts_with(&format!("{list}["))));
-            let null = says.iter().any(|says| says.starts_with(&format!("{key}.")));
+            let empty = key.strip_suffix("[]").is_some_and(|list| {
+                expected.iter().any(|expected| expected.starts_with(&format!("{list}[")))
+            });
+            let null = expected.iter().any(|expected| expected.starts_with(&format!("{key}.")));
             !empty && !null
         };
-        let unsaid: Vec<_> = answer.difference(&says).filter(known).collect();
-        assert!(unsaid.is_empty(), "http-api.md omits {unsaid:?} of {route}");
+        let undocumented: Vec<_> = actual.difference(&expected).filter(known).collect();
+        assert!(undocumented.is_empty(), "http-api.md omits {undocumented:?} of {route}");
     }
     // The same structs as the command prints.
     assert_eq!(keys_of(&get(&at, "/api/v1/status").unwrap().json()), keys_of(&cluster.json(&["status"])));
@@ -269,7 +269,7 @@ fn answers_have_the_keys_that_the_document_has() {
 }
 
 #[test]
-fn a_killed_server_shows_and_a_server_without_its_master_is_not_ready() {
+fn killed_server_is_down_and_daemons_without_a_master_are_not_ready() {
     let cluster = up();
     let (master, server, mount) = (port(&cluster, "master"), port(&cluster, "cs2"), port(&cluster, "mount"));
     for at in [&master, &server, &mount] {
@@ -285,7 +285,7 @@ fn a_killed_server_shows_and_a_server_without_its_master_is_not_ready() {
     cluster.dev("kill", &["cs1"]);
     let took = within(Duration::from_secs(5), "the killed server is down", || !is_up("cs1"));
     println!("a killed server showed after {took:?}");
-    // Without a master the lease ends, and so does the session of the mount; both processes are well.
+    // Without a master, the server's lease and the client's session end. Both processes stay healthy.
     cluster.dev("pause", &["master"]);
     let not_ready = |at: &str| get(at, "/readyz").unwrap();
     within(Duration::from_secs(20), "no lease", || not_ready(&server).status == 503);
@@ -299,7 +299,7 @@ fn a_killed_server_shows_and_a_server_without_its_master_is_not_ready() {
 }
 
 #[test]
-fn a_master_on_hold_is_alive_and_not_ready() {
+fn master_on_hold_is_alive_but_not_ready() {
     let cluster = up();
     cluster.dev("stop", &["mount"]);
     cluster.dev("stop", &["master"]);
@@ -309,7 +309,7 @@ fn a_master_on_hold_is_alive_and_not_ready() {
         cluster.dev("start", &[member]);
     }
     work(&cluster);
-    // The servers have heard of records that the old copy has not.
+    // The servers have now seen records that the old copy lacks.
     for member in ["mount", "master"] {
         cluster.dev("stop", &[member]);
     }
@@ -320,19 +320,19 @@ fn a_master_on_hold_is_alive_and_not_ready() {
     cluster.dev("start", &["master"]);
     let at = port(&cluster, "master");
     within(Duration::from_secs(20), "on hold", || get(&at, "/readyz").unwrap().status == 503);
-    let said = get(&at, "/readyz").unwrap().body;
-    assert!(said.contains("on hold") && said.contains("dfs recover"), "{said}");
+    let body = get(&at, "/readyz").unwrap().body;
+    assert!(body.contains("on hold") && body.contains("dfs recover"), "{body}");
     assert_eq!(get(&at, "/healthz").unwrap().status, 200);
-    let all = figures(&cluster, "master");
+    let all = scrape(&cluster, "master");
     assert_eq!(all["dfs_master_hold_state"].samples[0].value, 1.0);
     within(Duration::from_secs(20), "no server counts as down", || {
-        let servers = &figures(&cluster, "master")["dfs_master_servers"];
+        let servers = &scrape(&cluster, "master")["dfs_master_servers"];
         servers.sum("dfs_master_servers", &[("state", "down")]) == 0.0
     });
 }
 
 #[test]
-fn the_port_changes_nothing_and_is_for_this_machine() {
+fn admin_port_is_read_only_and_refuses_foreign_hosts() {
     let cluster = up();
     for member in ["master", "cs1", "mount"] {
         let at = port(&cluster, member);
@@ -352,10 +352,10 @@ fn the_port_changes_nothing_and_is_for_this_machine() {
         assert_eq!(get(&at, "/nothing").unwrap().status, 404);
     }
     let at = port(&cluster, "master");
-    // What comes of it goes on changing while servers come.
+    // Only the settings are compared: the derived limits change as servers register.
     let set = || cluster.json(&["policy", "show"])["set"].clone();
     let before = set();
-    // A report whose request can change something: what a caller says of it is not heard.
-    let said = get(&at, "/api/v1/policy?max_replicas=9&raise_after_ms=1").unwrap().json();
-    assert_eq!((&said["set"], &set()), (&before, &before));
+    // The `Policy` request can change settings, so the route must ignore the caller's parameters.
+    let body = get(&at, "/api/v1/policy?max_replicas=9&raise_after_ms=1").unwrap().json();
+    assert_eq!((&body["set"], &set()), (&before, &before));
 }

@@ -63,13 +63,13 @@ fn link(cluster: &Cluster, master: &str) -> String {
 }
 
 #[test]
-fn the_page_and_the_api_need_a_login() {
+fn status_page_and_api_need_a_login() {
     let cluster = Cluster::secure(&["--servers", "1", "--replicas", "1"]);
     let master = port(&cluster, "master");
     // This handshake never completes. It must delay no request, and time out.
     let stalled = connect(&master, &[0x16, 3, 1]);
     strangers_get_only_health_checks_and_metrics(&cluster, &master);
-    let cookie = a_link_works_once(&cluster, &master);
+    let cookie = assert_link_works_once(&cluster, &master);
     tokens_have_a_scope_and_a_lifetime(&cluster, &master);
     revocation_ends_tokens_and_streams(&cluster, &master);
     requests_have_a_size_limit(&master);
@@ -112,7 +112,7 @@ fn strangers_get_only_health_checks_and_metrics(cluster: &Cluster, master: &str)
 }
 
 /// Returns the `Cookie` header of the login.
-fn a_link_works_once(cluster: &Cluster, master: &str) -> String {
+fn assert_link_works_once(cluster: &Cluster, master: &str) -> String {
     let link = link(cluster, master);
     let ticket = link.strip_prefix("/login?ticket=").unwrap();
     expect(master, STATUS, &format!("Authorization: Bearer {ticket}"), 401, "wrong kind");

@@ -8,14 +8,14 @@ use dfs_tests::admin::{documented, get, keys_of};
 use dfs_tests::cluster::Cluster;
 use serde_json::{Value, json};
 
-use super::{assert_types, figures, port, root, within};
+use super::{assert_types, port, root, scrape, within};
 
 const MASTERS: [&str; 3] = ["master1", "master2", "master3"];
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Returns the sum of a master's matching samples, or `None` if it does not export the metric.
 fn metric(cluster: &Cluster, master: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
-    figures(cluster, master).get(name).map(|family| family.sum(name, labels))
+    scrape(cluster, master).get(name).map(|family| family.sum(name, labels))
 }
 
 fn status(cluster: &Cluster, master: &str, path: &str) -> u16 {
@@ -53,7 +53,7 @@ fn only_the_leader_exports_cluster_metrics() {
     assert!(committed > 0.0);
     for follower in cluster.followers() {
         within(LIMIT, "the follower applies the log", || applied(&follower) >= committed);
-        let exported: BTreeSet<String> = figures(&cluster, &follower).into_keys().collect();
+        let exported: BTreeSet<String> = scrape(&cluster, &follower).into_keys().collect();
         let own = [
             "build_info",
             "current_term",
