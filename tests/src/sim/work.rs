@@ -236,8 +236,7 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
         let which = u16::try_from(world.fabric.rng.below(u64::from(servers))).unwrap_or(0);
         (drains && servers > goal && world.fabric.rng.coin()).then_some(ServerNum(1 + which))
     });
-    if let Err(late) = within(shared, END_LIMIT_US, operator::revert_orders(shared, drained)).await {
-        shared.act(|world| world.violate("alive", format!("no order gets through for {late} us")));
+    if !leave_drained(shared, drained).await {
         return;
     }
     verify::verify(shared).await;
@@ -245,9 +244,22 @@ async fn judge_healed(shared: &Arc<Shared>, drains: bool) {
         protection::finish::run(shared).await;
     }
     if shared.act(|world| world.shape.protection.degraded) {
+        // That phase requires success beside a bad server, for which the others must accept replicas.
+        if drained.is_some() && !leave_drained(shared, None).await {
+            return;
+        }
         protection::degraded::run(shared).await;
     }
     shared.act(super::world::World::end);
+}
+
+/// Reverts the operator's orders, so that only `drained` is draining. Returns false after a violation.
+async fn leave_drained(shared: &Arc<Shared>, drained: Option<ServerNum>) -> bool {
+    let result = within(shared, END_LIMIT_US, operator::revert_orders(shared, drained)).await;
+    if let Err(late) = result {
+        shared.act(|world| world.violate("alive", format!("no order gets through for {late} us")));
+    }
+    result.is_ok()
 }
 
 /// Runs a future with a time limit. On timeout, returns the limit as the error.
