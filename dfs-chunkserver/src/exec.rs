@@ -85,12 +85,10 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         DiskOp::ReadRepairData { chunk, range } => read_repair_data(store, *chunk, *range),
         DiskOp::Repair { chunk, offset, entries, data, insist } => {
             let repair_data = RepairData { entries: entries.clone(), data: data.clone() };
-            match store.repair_blocks(*chunk, offset / BLOCK_SIZE, &repair_data, *insist) {
-                Ok(RepairOutcome { repaired, bad, differ }) => {
-                    DiskDone::Repaired(RepairDone { repaired, bad, differ })
-                }
-                Err(error) => DiskDone::Failed(fault_of(&error)),
-            }
+            let outcome = store.repair_blocks(*chunk, offset / BLOCK_SIZE, &repair_data, *insist);
+            or_fault(outcome.map(|RepairOutcome { repaired, bad, differ }| {
+                DiskDone::Repaired(RepairDone { repaired, bad, differ })
+            }))
         }
         DiskOp::Scrub { chunk, from, .. } => {
             let scrubbed =

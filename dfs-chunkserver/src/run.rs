@@ -92,15 +92,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         copy: MirrorStatus::default(),
         missing: missing.clone(),
     };
-    let around =
-        Arc::new(AroundCopy { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
-    tokio::spawn(run_mirroring(
-        mirrors(&server, cluster)?,
-        master.clone(),
-        sources,
-        link.copy.clone(),
-        around,
-    ));
+    let host = Arc::new(MirrorEnv { server: Arc::clone(&server), scrub_period_ms: config.scrub_period_ms });
+    let mirrors = mirrors(&server, cluster)?;
+    tokio::spawn(run_mirroring(mirrors, master.clone(), sources, link.copy.clone(), host));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
         welcome: Welcome { keyring, ..Welcome::new(config.name.clone(), cluster, ids.boot) },
@@ -156,12 +150,12 @@ fn start_background_tasks(server: &Arc<Server>, cluster: ClusterId, masters: &Ma
 }
 
 /// The log mirror's view of the server.
-struct AroundCopy {
+struct MirrorEnv {
     server: Arc<Server>,
     scrub_period_ms: u64,
 }
 
-impl MirrorHost for AroundCopy {
+impl MirrorHost for MirrorEnv {
     fn scrub_period_ms(&self) -> u64 {
         self.scrub_period_ms
     }

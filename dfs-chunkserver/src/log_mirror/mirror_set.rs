@@ -300,7 +300,7 @@ impl<D: Disk> MirrorSet<D> {
     /// 2. complete;
     /// 3. not superseded by another member's mirror;
     /// 4. the newest one that has its own checkpoints. If none has them it is the oldest, which the later ones have not
-    /// yet displaced.
+    ///    yet displaced.
     fn remove_all_but_best(&mut self) -> Result<(), MirrorError> {
         let superseded =
             self.slots.iter().filter(|slot| self.slots.iter().any(|other| slot.is_superseded_by(other)));

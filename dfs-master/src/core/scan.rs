@@ -150,25 +150,7 @@ impl Core {
         self.update_backrefs(&outdated_backrefs);
         for (chunk, meta, need) in needs {
             self.scan.full.busy |= !matches!(need, Need::Finalize);
-            match need {
-                Need::Recovery => self.recover_in_background(chunk, &meta),
-                Need::Repair { urgent } => {
-                    self.replication.request_repair(chunk, meta.layout.replicas().len(), urgent)
-                }
-                Need::Finalize => {
-                    let due = self.now.mono.plus_ms(self.config.close_after_ms);
-                    // If the queue is full, another pass has to offer the chunk again.
-                    self.scan.full.busy |= !self.replication.schedule_finalize(chunk, due);
-                }
-                Need::Learner(server) => self.adopt_learner(chunk, &meta, server),
-                Need::HandOver => self.recover_in_background(chunk, &meta),
-                Need::Spare => {
-                    self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk)
-                }
-                Need::DropLearner(server) => self.drop_learner(chunk, server),
-                Need::Leave(server) => self.remove_member(chunk, &meta, server),
-                Need::AdoptRemoval => self.adopt_removal(chunk, &meta),
-            }
+            self.meet_need(chunk, &meta, need);
         }
         // Steady writers add chunks in every tick, so an empty slice may never come.
         let caught_up = examined < self.config.scan_slice;
@@ -178,6 +160,26 @@ impl Core {
                 self.scan.full.cursor = Some(ChunkId(last.0 + 1))
             }
             Some(_) | None => self.end_pass(),
+        }
+    }
+
+    fn meet_need(&mut self, chunk: ChunkId, meta: &ChunkMeta, need: Need) {
+        match need {
+            Need::Recovery => self.recover_in_background(chunk, meta),
+            Need::Repair { urgent } => {
+                self.replication.request_repair(chunk, meta.layout.replicas().len(), urgent)
+            }
+            Need::Finalize => {
+                let due = self.now.mono.plus_ms(self.config.close_after_ms);
+                // If the queue is full, another pass has to offer the chunk again.
+                self.scan.full.busy |= !self.replication.schedule_finalize(chunk, due);
+            }
+            Need::Learner(server) => self.adopt_learner(chunk, meta, server),
+            Need::HandOver => self.recover_in_background(chunk, meta),
+            Need::Spare => self.drop_spare(ChunkSlot { ino: meta.ino, index: meta.index.awaited() }, chunk),
+            Need::DropLearner(server) => self.drop_learner(chunk, server),
+            Need::Leave(server) => self.remove_member(chunk, meta, server),
+            Need::AdoptRemoval => self.adopt_removal(chunk, meta),
         }
     }
 

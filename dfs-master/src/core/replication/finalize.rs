@@ -472,12 +472,8 @@ impl Core {
             } else if why == FinalizeReason::Hole && !empty {
                 self.finalize_failed(*chunk);
             } else if job.pending.is_empty() {
-                let all = FinalizedChunk {
-                    chunk: *chunk,
-                    version: epoch.version,
-                    open_num: epoch.open_num,
-                    digest,
-                };
+                let WriteEpoch { version, open_num, .. } = *epoch;
+                let all = FinalizedChunk { chunk: *chunk, version, open_num, digest };
                 match why {
                     FinalizeReason::AbandonedWrite if empty => {
                         // Finalizing would drop the empty chunk, but a client may be about to retry a write. It is
@@ -491,11 +487,7 @@ impl Core {
                     FinalizeReason::Idle | FinalizeReason::AbandonedWrite | FinalizeReason::Demanded => {
                         // A replica that was never written has no file, and reports no count.
                         let blocks = blocks.or((empty && why == FinalizeReason::Demanded).then_some(0));
-                        counts.extend(blocks.map(|blocks| BlockCount {
-                            chunk: *chunk,
-                            open_num: epoch.open_num,
-                            blocks,
-                        }));
+                        counts.extend(blocks.map(|blocks| BlockCount { chunk: *chunk, open_num, blocks }));
                         done.push(all);
                     }
                 }

@@ -64,6 +64,7 @@ fn inspect<R: DeserializeOwned>(body: &[u8], check: impl FnOnce(R) -> Result<(),
 
 impl Confinement<'_> {
     /// Checks a request of an open session.
+    #[expect(clippy::too_many_lines, reason = "a table with one rule for each operation")]
     pub(crate) fn check(self, op: Op, body: &[u8]) -> Rewritten {
         let Some(op) = InodeOp::of(op) else { return Ok(None) };
         match op {
