@@ -76,7 +76,10 @@ fn revoked_mount_fails_with_eacces_and_recovers_after_a_new_join() {
     join_again(&cluster, "limited", &credential, &["--ro"]);
     wait_until("the other export is refused", || log().contains("another export"));
     assert_eq!(errno(fs::read_dir(&mount.0).and_then(|mut dir| dir.next().transpose())), Some(libc::EACCES));
-    assert_eq!(log().matches("was revoked").count(), 1, "{}", log());
+    // A chunk server may have refused the credential first, which is logged separately.
+    let is_revocation = |line: &&str| line.contains("the master refuses") && line.contains("was revoked");
+    let revocations = || log().lines().filter(is_revocation).count();
+    assert_eq!(revocations(), 1, "{}", log());
 
     join_again(&cluster, "again", &credential, &[]);
     wait_until("the mount recovers", || fs::create_dir(mount.0.join("dir")).is_ok());
@@ -86,7 +89,7 @@ fn revoked_mount_fails_with_eacces_and_recovers_after_a_new_join() {
     drop((file, cached));
 
     _ = cluster.dfs(&["credential", "revoke", "again"]);
-    wait_until("the second revocation", || log().matches("was revoked").count() == 2);
+    wait_until("the second revocation", || revocations() == 2);
     assert!(std::process::Command::new("umount").arg(&mount.0).status().unwrap().success());
     std::mem::forget(mount);
     wait_until("the client exits", || log().contains("unmounted"));
