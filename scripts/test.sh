@@ -91,7 +91,7 @@ quickstart() {
   return $code
 }
 hear_of_all() { for name in "${!beside[@]}"; do hear_of "$name"; done; }
-heavy_clients=(test_spark.py test_browser.py)
+heavy_clients=(test_spark.py test_browser.py test_status_page.py)
 
 quick_tests() {
   local filter='default() & (not package(dfs-tests) | binary(faults) & test(/^sim::/))'
