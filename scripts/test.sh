@@ -123,7 +123,9 @@ main_tests() {
   beside reference scripts/reference.sh --check
   beside quickstart quickstart
   beside compatibility scripts/test-compat.sh
-  stage gateway scripts/test-gateway.sh "${heavy_clients[@]/#/--ignore=}"
+  # pytest runs one test at a time, so the S3 tests get the second processor.
+  beside s3 scripts/test-gateway.sh "$root"/tests/gateway/test_s3*.py
+  stage gateway scripts/test-gateway.sh "${heavy_clients[@]/#/--ignore=}" --ignore-glob='test_s3*.py'
   hear_of_all
 }
 
