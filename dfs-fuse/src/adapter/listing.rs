@@ -22,7 +22,7 @@ pub(crate) struct OpenDir {
     pub(crate) listing: Mutex<Listing>,
     /// Listing the directory updates its atime.
     pub(crate) notes_access: bool,
-    /// This descriptor has claimed the kernel's readdir cache ([`super::listed`]).
+    /// This descriptor has claimed the kernel's readdir cache ([`super::readdir_cache`]).
     pub(crate) caches: bool,
 }
 
