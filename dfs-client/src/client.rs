@@ -141,7 +141,7 @@ impl<N: Net> Client<N> {
     }
 
     /// Returns the limits of the client's credential. Paths start at its `root`, and the master refuses inodes outside it
-    /// with [`Error::Stale`](crate::Error::Stale).
+    /// with [`Error::Stale`].
     #[must_use]
     pub fn export(&self) -> Export {
         self.shared.env.net.export()

@@ -174,7 +174,7 @@ pub enum Command {
     },
     /// Sets the goal of files and directories.
     SetGoal(ops::SetGoal),
-    /// [`Command::AddLearners`] for hot chunks: see [`State::hot_chunks`](super::State::for_load). Only in logs
+    /// [`Command::AddLearners`] for hot chunks: see [`State::hot_chunks`](super::State::hot_chunks). Only in logs
     /// before version 3.
     Raise {
         learners: Vec<LearnerChange>,
