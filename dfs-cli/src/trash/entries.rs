@@ -9,8 +9,10 @@ use anyhow::Context;
 use dfs_proto::meta::Name;
 use dfs_proto::protect::ListTrash;
 use dfs_proto::protect::restore::{Item, elapsed};
+use dfs_proto::status::Status;
 use dfs_proto::words::shell_word;
 
+use crate::connect::status_of;
 use crate::location::Location;
 use crate::output::shown;
 
@@ -29,13 +31,23 @@ impl Listing {
         since: Option<Duration>,
     ) -> anyhow::Result<Listing> {
         location.require_live()?;
-        // Start at the top of the mount, because each directory on the way may have a deleted predecessor.
-        let top = &location.top;
-        let rest = path.strip_prefix(top)?.iter().map(|name| Name::from(name.as_bytes())).collect();
-        let mut request = ListTrash { dir: location.inode_at(top)?, rest, from: 0 };
+        // Start as high as possible, because each directory on the way may have a deleted predecessor. The mount can show
+        // more than the credential's export, which the master reports as missing.
+        let exists = |dir: &&Path| dir.starts_with(&location.top) && location.dir.starts_with(dir);
+        let mut starts: Vec<&Path> = path.ancestors().filter(exists).collect();
+        let request_from = |start: &Path| {
+            let rest = path.strip_prefix(start)?.iter().map(|name| Name::from(name.as_bytes())).collect();
+            anyhow::Ok(ListTrash { dir: location.inode_at(start)?, rest, from: 0 })
+        };
+        let mut request = request_from(starts.pop().unwrap_or(&location.top))?;
         let (mut listing, mut started) = (Listing { items: Vec::new(), has_older: false }, None);
         loop {
             let page = location.conn.call_protect(&request);
+            let is_missing = page.as_ref().is_err_and(|error| status_of(error) == Some(Status::NotFound));
+            if let Some(lower) = starts.pop_if(|_| is_missing && started.is_none()) {
+                request = request_from(lower)?;
+                continue;
+            }
             let page = page.with_context(|| format!("cannot list the trash of {}", location.name()))?;
             let now = *started.get_or_insert(page.now);
             for entry in page.entries {

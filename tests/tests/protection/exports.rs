@@ -14,6 +14,18 @@ fn export(cluster: &Cluster, name: &str, options: &[&str]) -> (PathBuf, SecondMo
 }
 
 #[test]
+fn trash_works_on_a_mount_that_is_wider_than_the_export() {
+    let cluster = Cluster::production(&[]);
+    let admin = Shell::new(&cluster).with_credential(cluster.admin_credential());
+    admin.run("mkdir -p home/a/dir b; put home/a/dir/file mine; put b/file other; rm -r home/a/dir b/file");
+    let credential = cluster.join("user", &["--role", "client", "--path", "/home/a", "--squash", "none"]);
+    Shell::new(&cluster).with_credential(credential).run(
+        "dfs trash restore home/a/dir; is mine cat home/a/dir/file
+        fails 'outside the export' dfs trash list b; fails 'outside the export' dfs trash list home",
+    );
+}
+
+#[test]
 fn credential_is_confined_to_its_export() {
     let cluster = Cluster::secure(&[]);
     let admin = Shell::new(&cluster).with_credential(cluster.admin_credential());
