@@ -1,8 +1,18 @@
 #!/usr/bin/env bash
 # The yardstick.
+#   scripts/bench.sh production           everyday workloads with three masters and TLS, beside MooseFS: times, serial round
+#                                         trips and requests to the master, saved as target/bench/production.md
+#   scripts/bench.sh run COMMAND...       starts that cluster, runs COMMAND with the mount in $MNT, and stops it
 #   scripts/bench.sh DIR                  one round on any mounted directory
 #   scripts/bench.sh compare PEER...      dfs beside moosefs, seaweedfs or both, 2 replicas each: tables of ratios, saved
 #                                         as target/bench/compare.md; exits 1 when a loopback line misses its bar
+# DFS_BIN names the directory of the programs to measure; without it the packages' optimised build is made.
+#
+# For production: SYSTEMS (all) selects among dfs, dfs-writebehind and moosefs, and WORKLOADS (all) among untar, rsync, clone, write,
+# read, sqlite, rm, pip, import and reimport. DELAYS ("1 0") lists round-trip delays in ms, SCALE (100) is the workloads' size in
+# percent, and ROUNDS (1) repeats everything. For run: SYSTEMS (dfs), DELAYS (1) and ROUNDS; bench/measure.sh lists what COMMAND gets.
+#
+# For DIR and compare:
 # WORKLOADS (all) selects among stream, random, files, cached and tree. RUNTIME (5) is the seconds of each random workload, and
 # FILES (2000) the small files of one thread. For compare, DELAYS (0) lists round-trip delays in ms, such as "0 1", and SYSTEMS
 # selects among dfs-tcp, dfs-unix, moosefs, moosefs-syncing, seaweedfs and passthrough. See docs/bench/performance.md.
@@ -13,13 +23,17 @@
 # times passthrough's time; cached stat and open as fast as passthrough. The line that syncs each write has no bar: MooseFS's
 # fsync syncs nothing.
 . "$(dirname "$0")/lib.sh"
+case "${1:-}" in
+  production) [ $# = 1 ] || die "production takes no arguments, only variables"; exec "$root/scripts/bench/production.sh" ;;
+  run) [ $# -gt 1 ] || die "run needs a command"; exec "$root/scripts/bench/production.sh" "${@:2}" ;;
+esac
 need_packages fio jq gcc libc6-dev fuse3
 bench=$root/scripts/bench
 . "$bench/selection.sh"
 . "$bench/seaweedfs.sh"
 check_workloads
 case "${1:-}" in
-  "") sed -n '2,14s/^# \{0,1\}//p' "$0"; exit 2 ;;
+  "") sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"; exit 2 ;;
   compare) select_runs "${@:2}" ;;
   *) exec "$bench/fsbench.sh" "$1" ;;
 esac

@@ -1,13 +1,18 @@
 #!/usr/bin/env bash
-# Starts one system in a new network namespace, runs fsbench.sh on it, and stops it. bench.sh installs what it needs.
-# Usage: measure.sh SYSTEM DELAY_MS RESULT
+# Starts one system in a new network namespace, runs fsbench.sh or a command on it, and stops it. bench.sh installs what it needs.
+# Usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]
 # Writes the figures to RESULT and the measured round-trip time to RESULT.rtt. The system's data stays in RESULT.d.
+# With PRODUCTION=1, the trash is on and a snapshot exists. COMMAND gets these variables:
+#   MNT, RESULT               the mount point, and the file for its figures
+#   REMOUNT                   a shell command that replaces the client with a new one
+#   METRICS_URLS              the metrics page of each dfs master
+#   DFS_MASTER, DFS_CLUSTER   the masters' addresses, and the directory for `dfs dev --dir`. `dfs` is in PATH.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../lib.sh"
 # shellcheck source=scripts/bench/seaweedfs.sh
 . "$root/scripts/bench/seaweedfs.sh"
 set -o pipefail
-[ $# = 3 ] || die "usage: measure.sh SYSTEM DELAY_MS RESULT"
+[ $# -ge 3 ] || die "usage: measure.sh SYSTEM DELAY_MS RESULT [COMMAND...]"
 system=$1 delay_ms=$2 result=$3
 network=("$root/scripts/delay.sh" "$delay_ms")
 [ "$delay_ms" != 0 ] || network=(unshare --net)
@@ -38,11 +43,35 @@ start_dfs() {
   trap stop EXIT
 }
 
+# start_dfs_group [dfs dev up arguments...]: starts the configuration that the manual recommends.
+start_dfs_group() {
+  local name
+  start_dfs --tcp --masters 3 --secure "$@"
+  export DFS_MASTER=$master DFS_CLUSTER=$work/cluster PATH=$bin:$PATH
+  for name in master1 master2 master3; do METRICS_URLS+="http://$(dev admin $name)/metrics "; done
+  # shellcheck disable=SC2016
+  REMOUNT='dfs dev stop --dir "$DFS_CLUSTER" mount && dfs dev start --dir "$DFS_CLUSTER" mount'
+}
+
+# Turns the trash on, and takes a snapshot. In dfs it covers the whole filesystem; MooseFS's is a lazy copy of one directory.
+protect() {
+  mkdir "$mnt/old"
+  cp "$0" "$mnt/old/file"
+  if [[ $system = dfs* ]]; then
+    "$bin/dfs" trash set "$mnt" --keep 24h
+    "$bin/dfs" snapshot create "$mnt" before
+  else
+    mfssettrashtime 86400 "$mnt"
+    mfsmakesnapshot "$mnt/old" "$mnt/before"
+  fi
+}
+
 start_moosefs() {
   export ROOT=$data MNT=$mnt
   ip address add $moosefs_address/32 dev lo
   ip netns attach mfs $$
   moosefs_started=1
+  printf -v REMOUNT '%q remount' "$bench/moosefs.sh"
   "$bench/moosefs.sh" up >"$data/up.log" 2>&1 || die "MooseFS did not start: $(tail -n 5 "$data/up.log")"
 }
 
@@ -59,12 +88,14 @@ stop() {
 
 mkdir "$data"
 mnt=$data/mnt
-export KEEP=1 LC_ALL=C
+export KEEP=1 LC_ALL=C REMOUNT='' METRICS_URLS=''
 trap stop EXIT
 trap 'exit 130' INT TERM
 ip link set lo up
 check_round_trip
 case $system in
+  dfs) start_dfs_group ;;
+  dfs-writebehind) start_dfs_group -o writebehind ;;
   dfs-tcp) start_dfs --tcp ;;
   dfs-unix) start_dfs ;;
   moosefs) start_moosefs ;;
@@ -72,5 +103,10 @@ case $system in
   seaweedfs) start_seaweedfs "$data"; mount_seaweedfs "$mnt" ;;
   *) die "unknown system $system" ;;
 esac
-"$bench/fsbench.sh" "$mnt" | tee "$result"
+[ -z "${PRODUCTION:-}" ] || protect >/dev/null
+if [ $# = 3 ]; then
+  "$bench/fsbench.sh" "$mnt" | tee "$result"
+else
+  MNT=$mnt RESULT=$result "${@:4}"
+fi
 [ "$system" = dfs-unix ] || check_tcp_only

@@ -16,7 +16,6 @@ check_workloads() {
 
 # select_runs PEER...: sets the arrays $systems and $delays.
 select_runs() {
-  local delay
   check_words peer "moosefs seaweedfs" "$@"
   systems=("$@" dfs-tcp)
   [[ " $* " != *" moosefs "* ]] || systems=(moosefs-syncing "${systems[@]}" dfs-unix passthrough)
@@ -24,7 +23,13 @@ select_runs() {
   check_words system "moosefs-syncing moosefs seaweedfs dfs-tcp dfs-unix passthrough" "${systems[@]}"
   is_selected dfs-tcp || die "SYSTEMS must include dfs-tcp, on which the ratios are based"
   is_selected moosefs || is_selected seaweedfs || die "SYSTEMS must include moosefs or seaweedfs"
-  read -ra delays <<<"${DELAYS:-0}"
+  select_delays 0
+}
+
+# select_delays DEFAULT: sets the array $delays, and validates ROUNDS.
+select_delays() {
+  local delay
+  read -ra delays <<<"${DELAYS:-$1}"
   for delay in "${delays[@]}"; do
     [[ $delay =~ ^(0|[1-9][0-9]{0,2})$ ]] || die "DELAYS must be whole milliseconds below 1000, not \"$delay\""
   done
@@ -51,7 +56,7 @@ describe_run() {
   [[ ${systems[*]} != *moosefs* ]] || printf ', MooseFS %s' "$(dpkg-query -W -f='${Version}' moosefs-master)"
   ! is_selected seaweedfs || printf ', SeaweedFS %s' "$(weed version 2>/dev/null | awk 'NR == 1 { print $3 }')"
   printf '.\n- Settings: a tree of %s entries' "$1"
-  for name in ROUNDS SIZE RUNTIME FILES DELAYS SYSTEMS WORKLOADS; do
+  for name in ROUNDS SCALE SIZE RUNTIME FILES DELAYS SYSTEMS WORKLOADS; do
     [ -z "${!name:-}" ] || printf ", \`%s=\"%s\"\`" "$name" "${!name}"
   done
   echo .
