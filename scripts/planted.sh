@@ -26,6 +26,7 @@ declare -A tests=(
   [GoneIsEmpty]="dfs-chunkserver --lib deleted_replica_is_not_reported_as_never_written"
   [DeleteFromInventory]="dfs-master --test core_flows unknown_replica_is_left_alone"
   [DropBesideOthers]="dfs-master --test core_flows punched_chunk_with_other_writers_is_dropped_when_idle"
+  [DurableBeforeSync]="dfs-chunkserver --lib durable_write_is_acknowledged_after_every_disk_has_synced"
   [ForgetOps]="dfs-chunkserver --lib write_of_a_dead_primary_is_rolled_forward_once"
   [OvertakenRead]="dfs-chunkserver --lib read_overtaken_by_a_write_is_retried"
   [OldEpochWrite]="dfs-chunkserver --lib truncation_refuses_older_writes"

@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::Context;
 use dfs_daemon::notify::{self, Startup, Watchdog};
 use dfs_disk::real::{RealDisk, replace_file_at};
-use dfs_proto::conn::{Acceptor, Hello, Listener, Masters, PeerAddr, Role, RoleSet, Welcome};
+use dfs_proto::conn::{
+    Acceptor, DURABLE_WRITES, FEATURES, Hello, Listener, Masters, PeerAddr, Role, RoleSet, Welcome,
+};
 use dfs_proto::control::DiskReport;
 use dfs_proto::ids::{ClusterId, Generation, LogIndex, Term};
 use tokio::signal::unix::{SignalKind, signal};
@@ -97,7 +99,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(run_mirroring(mirrors, master.clone(), sources, link.copy.clone(), host));
     // Accepting before the first registration is safe: without a lease everything is refused.
     let acceptor = Acceptor {
-        welcome: Welcome { keyring, ..Welcome::new(config.name.clone(), cluster, ids.boot) },
+        welcome: Welcome {
+            keyring,
+            features: FEATURES | DURABLE_WRITES,
+            ..Welcome::new(config.name.clone(), cluster, ids.boot)
+        },
         roles: RoleSet::of(&[Role::Client, Role::ChunkServer, Role::Tool]),
         handler: public,
     };

@@ -3,7 +3,7 @@
 //!
 //! Header words:
 //! - in a request, `word0` is the chunk ID, `word1` is `version << 32 | config`, `word2` is the offset in the chunk,
-//!   and `word3` is the length in bytes (READ only);
+//!   and `word3` is the length in bytes of a READ, or the `since` of a [durable WRITE](durable_write);
 //! - in a READ reply, see [`Stamp::to_words`];
 //! - in a WRITE reply, `word1` is the sequence number.
 //!
@@ -16,11 +16,13 @@
 mod capability;
 mod copy;
 mod block_repair;
+mod durable;
 mod read;
 
 pub use block_repair::*;
 pub use capability::*;
 pub use copy::*;
+pub use durable::*;
 pub use read::*;
 
 use serde::{Deserialize, Serialize};

@@ -46,7 +46,7 @@ pub use error::{BindError, CallError, ConnError};
 pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
-pub use hello::{FEATURES, GROUPS, Hello, Role, RoleSet, Target, Welcome, host_name};
+pub use hello::{DURABLE_WRITES, FEATURES, GROUPS, Hello, Role, RoleSet, Target, Welcome, host_name};
 pub use keyring::{CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection};
@@ -152,6 +152,15 @@ impl PeerInfo {
         match &self.said {
             PeerSaid::Hello(hello) => hello.boot,
             PeerSaid::Welcome(welcome) => Some(welcome.boot),
+        }
+    }
+
+    /// Returns the feature bits that the peer gave in the handshake.
+    #[must_use]
+    pub fn features(&self) -> u64 {
+        match &self.said {
+            PeerSaid::Hello(hello) => hello.features,
+            PeerSaid::Welcome(welcome) => welcome.features,
         }
     }
 }

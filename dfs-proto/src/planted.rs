@@ -63,6 +63,8 @@ mod active {
         SkipDirSync,
         /// A chunk sync reports success without syncing (F2).
         SkipDataSync,
+        /// A durable write is acknowledged before a member's sync (I9).
+        DurableBeforeSync,
         /// A recovery does not increase the chunk's version.
         SameVersion,
         /// A member is excluded before it is fenced (I7).

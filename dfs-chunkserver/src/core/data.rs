@@ -9,6 +9,7 @@ pub(super) mod read;
 pub(super) mod write;
 pub(super) mod primary;
 mod secondary;
+mod durable;
 mod sync;
 mod truncate;
 mod streams;

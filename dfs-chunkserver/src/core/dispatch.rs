@@ -20,8 +20,12 @@ impl Core {
     /// Handles one input. Appends its effects to `out`, in the order in which the driver must start them.
     pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Effect>) {
         match input {
-            Input::Write { call, meta, payload } => self.client_write(now, call, meta, payload, out),
-            Input::Forward { call, meta, payload } => self.forward(now, call, meta, payload, out),
+            Input::Write { call, meta, payload, durable } => {
+                self.client_write(now, call, meta, payload, durable, out);
+            }
+            Input::Forward { call, meta, payload, durable } => {
+                self.forward(now, call, meta, payload, durable, out);
+            }
             Input::Peer { token, reply } => self.peer_replied(now, token, reply, out),
             Input::Disk { token, done } => self.disk_done(now, token, done, out),
             Input::Committed(chunks) => self.committed(&chunks),

@@ -100,6 +100,8 @@ pub enum Input {
         call: CallToken,
         meta: WriteMeta,
         payload: Bytes,
+        /// Set for a durable write: the `since` of its sync (F2).
+        durable: Option<ChunkVersion>,
     },
     Sync {
         call: CallToken,
@@ -109,6 +111,8 @@ pub enum Input {
         call: CallToken,
         meta: ForwardMeta,
         payload: Bytes,
+        /// The primary requests a sync after the write.
+        durable: bool,
     },
     ForwardSync {
         call: CallToken,
@@ -221,6 +225,8 @@ pub enum Effect {
         token: PeerToken,
         meta: ForwardMeta,
         payload: Bytes,
+        /// Requests a sync after the write.
+        durable: bool,
     },
     ForwardSync {
         to: Member,
@@ -515,6 +521,8 @@ pub struct BlockRun {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerReply {
     Ok,
+    /// The member has applied a durable write and synced its replica.
+    Durable,
     /// The reply to a comparison or pull: one bit per block, lowest first, set if the block must be copied.
     Compared(Bytes),
     /// The reply to a fetch.
@@ -544,8 +552,15 @@ pub enum Reply {
         /// An earlier attempt was applied under this size epoch, and a truncation has followed it.
         truncated: Option<SizeEpoch>,
     },
+    /// The reply to a durable WRITE that every member has synced.
+    WrittenDurably {
+        chunk: ChunkId,
+        seq: Seq,
+    },
     /// The reply to FORWARD, AddLearner and Zero.
     Done,
+    /// The reply to a durable FORWARD that this server has synced.
+    Durable,
     /// The reply to a comparison or pull.
     Compared(Bytes),
     /// The reply to a fetch.

@@ -130,6 +130,8 @@ pub(crate) enum MemberState {
 pub(crate) struct Applying {
     pub(crate) seq: Seq,
     pub(crate) calls: Vec<CallToken>,
+    /// The reply waits for a sync.
+    pub(crate) durable: bool,
 }
 
 impl Replica {

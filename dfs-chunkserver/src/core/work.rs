@@ -32,6 +32,13 @@ pub(crate) enum DiskWork {
         id: WriteId,
         op: AppliedOp,
     },
+    /// A primary's sync after a durable write.
+    PrimarySync(WriteId),
+    /// A secondary's sync after a durable write, with the calls that await it.
+    SecondarySync {
+        chunk: ChunkId,
+        calls: Vec<CallToken>,
+    },
     /// The check whether a write fits on the primary's nearly full disk.
     SpaceCheck {
         call: CallToken,
@@ -221,6 +228,8 @@ pub(crate) enum PeerWork {
     Write {
         id: WriteId,
         server: ServerNum,
+        /// The member is to sync after the write.
+        durable: bool,
     },
     Sync {
         job: JobId,
@@ -269,10 +278,11 @@ impl Work {
         payload: Bytes,
         out: &mut Vec<Effect>,
     ) {
+        let durable = matches!(work, PeerWork::Write { durable: true, .. });
         let token = PeerToken(self.number());
         self.peer.insert(token, work);
         let meta = ForwardMeta { to: to.boot, ..meta };
-        out.push(Effect::Forward { to, token, meta, payload });
+        out.push(Effect::Forward { to, token, meta, payload, durable });
     }
 
     pub(crate) fn sync(

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::chunk::{
     AskMend, Committed, ForwardKind, ForwardMeta, ForwardSync, ForwardSyncChunk, Member, Synced,
-    entries_from_bytes,
+    durable_if_offered, entries_from_bytes, flag_durable, is_durable,
 };
 use dfs_proto::conn::{CallError, Conn, Handler, Hello, PeerAddr, Pool, Resolver};
 use dfs_proto::frame::{Frame, Outgoing};
@@ -180,19 +180,26 @@ impl Peers {
     }
 
     /// Sends a FORWARD and waits for its reply.
-    pub(crate) async fn forward(&self, to: Member, meta: ForwardMeta, payload: Bytes) -> PeerReply {
+    pub(crate) async fn forward(
+        &self,
+        to: Member,
+        meta: ForwardMeta,
+        payload: Bytes,
+        durable: bool,
+    ) -> PeerReply {
         let words = Words {
             word0: meta.chunk.0,
             word1: dfs_proto::chunk::version_word(meta.version, meta.config),
             word2: meta.ranges.first().map_or(0, |range| range.offset),
             word3: 0,
         };
-        let out = Outgoing::new(Op::Forward).with_words(words);
+        let out = flag_durable(Outgoing::new(Op::Forward).with_words(words), durable);
         let out = out.with_meta(Bytes::from(meta.to_bytes())).with_payload(payload);
         let limit = if meta.kind == ForwardKind::Pull { PULL_LIMIT } else { CALL_LIMIT };
         match self.call(to.server, out, limit).await {
             Ok(frame) if !frame.meta.is_empty() => repair_data_of(&frame),
             Ok(frame) if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
+            Ok(frame) if is_durable(&frame.header) => PeerReply::Durable,
             Ok(_) => PeerReply::Ok,
             Err(reply) => reply,
         }
@@ -229,6 +236,7 @@ impl Peers {
 
     async fn call(&self, to: ServerNum, out: Outgoing, limit: Duration) -> Result<Frame, PeerReply> {
         let conn = self.conn(to).await?;
+        let out = durable_if_offered(out, conn.peer());
         conn.call_frame(out, limit).await.inspect_err(|_| self.refresh(to)).map_err(|error| match error {
             CallError::Status(status, _) => {
                 if status == Status::NotServing {

@@ -11,8 +11,8 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use dfs_proto::chunk::{
-    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, entries_to_bytes,
-    written_words,
+    AskMend, Committed, CopyRange, ForwardMeta, ForwardSync, Sync, Synced, WriteMeta, durable_since,
+    entries_to_bytes, flag_durable, is_durable, written_words,
 };
 use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder, Role};
 use dfs_proto::control::{
@@ -108,8 +108,8 @@ impl Public {
             Ok(mut meta) => {
                 self.0.unbind(&mut meta.capability, caller);
                 self.0.load.begin(frame.payload.len());
-                let payload = frame.payload;
-                self.0.request(reply, frame.header, |call| Input::Write { call, meta, payload });
+                let (payload, durable) = (frame.payload, durable_since(&frame.header));
+                self.0.request(reply, frame.header, |call| Input::Write { call, meta, payload, durable });
             }
             Err(error) => reply.fail(Status::Malformed, &error.to_string()),
         }
@@ -142,7 +142,7 @@ impl Public {
             };
             server.unbind(&mut meta.capability, caller);
             server.load.begin(payload.len());
-            server.request(reply, header, |call| Input::Write { call, meta, payload });
+            server.request(reply, header, |call| Input::Write { call, meta, payload, durable: None });
         }));
     }
 
@@ -167,8 +167,8 @@ impl Public {
         match ForwardMeta::from_bytes(&frame.meta, frame.payload.len()) {
             Ok(meta) => {
                 self.0.load.begin(frame.payload.len());
-                let payload = frame.payload;
-                self.0.request(reply, frame.header, |call| Input::Forward { call, meta, payload });
+                let (payload, durable) = (frame.payload, is_durable(&frame.header));
+                self.0.request(reply, frame.header, |call| Input::Forward { call, meta, payload, durable });
             }
             Err(error) => reply.fail(Status::Malformed, &error.to_string()),
         }
@@ -260,6 +260,10 @@ pub(crate) fn send_reply(call: PendingCall, reply: &Reply, load: Load) {
         Reply::Written { chunk, seq, truncated } => {
             Outgoing::reply_to(header).with_words(written_words(*chunk, *seq, *truncated))
         }
+        Reply::WrittenDurably { chunk, seq } => {
+            flag_durable(Outgoing::reply_to(header).with_words(written_words(*chunk, *seq, None)), true)
+        }
+        Reply::Durable => flag_durable(Outgoing::reply_to(header), true),
         Reply::Compared(bits) => Outgoing::reply_to(header).with_payload(bits.clone()),
         Reply::RepairData { entries, data, .. } => {
             let meta = Bytes::from(entries_to_bytes(entries));

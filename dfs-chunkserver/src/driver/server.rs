@@ -169,14 +169,14 @@ impl Server {
         for effect in effects {
             match effect {
                 Effect::Disk(task) => inputs.extend(self.disk(task)),
-                Effect::Forward { to, token, meta, payload } => {
+                Effect::Forward { to, token, meta, payload, durable } => {
                     if !payload.is_empty() {
                         self.load.write_queued(clock::now);
                     }
                     let server = Arc::clone(self);
                     let call = async move {
                         match server.peers() {
-                            Some(peers) => peers.forward(to, meta, payload).await,
+                            Some(peers) => peers.forward(to, meta, payload, durable).await,
                             None => PeerReply::Unresponsive,
                         }
                     };

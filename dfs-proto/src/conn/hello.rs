@@ -12,6 +12,8 @@ use crate::request::{Op, Request};
 pub const FEATURES: u64 = 0;
 /// The feature bit of the operations in [`crate::group`]. Masters offer it, and so do callers that look for the leader.
 pub const GROUPS: u64 = 1;
+/// The feature bit of [durable writes](crate::chunk::DURABLE). Chunk servers offer it, and so do callers on the data path.
+pub const DURABLE_WRITES: u64 = 2;
 
 /// A process's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

@@ -87,7 +87,9 @@ impl Pool {
     }
 
     fn introduction(&self) -> (Hello, Arc<dyn Handler>) {
-        (lock(&self.hello).clone().with_target(Target::DataPath), Arc::clone(&self.handler))
+        let mut hello = lock(&self.hello).clone().with_target(Target::DataPath);
+        hello.features |= super::DURABLE_WRITES;
+        (hello, Arc::clone(&self.handler))
     }
 
     /// Returns the live connection to `addr`, without dialling.

@@ -1,7 +1,7 @@
 //! Formats events as text for the trace.
 
 use dfs_master::core::raft::{Envelope, RaftMessage};
-use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta};
+use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta, is_durable};
 use dfs_proto::control::{
     AddLearner, Applied, Apply, CloneChunk, Delete, Fence, Fenced, HeartbeatReply, LearnerReady, Reconcile,
     Register, Registered, ReportTrouble, Zero,
@@ -39,17 +39,24 @@ pub fn node_event(node: Node, what: &NodeEvent) -> String {
         }
         NodeEvent::Frame { conn, frame } => {
             let header = &frame.header;
-            format!("{node:?} <- {:?} call {} on {}: {}", header.op, header.call.0, conn.0, request(frame))
+            format!("{node:?} <- {} call {} on {}: {}", op(frame), header.call.0, conn.0, request(frame))
         }
         NodeEvent::CallEnded { call, end: CallEnd::Reply(frame) } => {
             let header = &frame.header;
             let body = if header.status == Status::Ok { reply(frame) } else { String::new() };
-            format!("{node:?} <- answer to {} {:?}: {:?} {body}", call.0, header.op, header.status)
+            format!("{node:?} <- answer to {} {}: {:?} {body}", call.0, op(frame), header.status)
         }
         NodeEvent::CallEnded { call, end } => format!("{node:?} <- answer to {}: {end:?}", call.0),
         NodeEvent::Closed { conn } => format!("{node:?}: connection {} is over", conn.0),
         NodeEvent::Timer(number) => format!("{node:?} timer {number}"),
     }
+}
+
+/// Names the operation, and marks a durable write or its confirmation.
+fn op(frame: &Frame) -> String {
+    let op = frame.header.op;
+    let durable = matches!(op, Op::Write | Op::Forward) && is_durable(&frame.header);
+    format!("{}{op:?}", if durable { "durable " } else { "" })
 }
 
 fn as_is<T: DeserializeOwned + std::fmt::Debug>(frame: &Frame) -> String {

@@ -19,6 +19,7 @@ use dfs_disk::Disk;
 use dfs_disk::sim::{Call, SimDisk};
 use dfs_proto::chunk::{
     Committed, CopyRange, ForwardKind, ForwardSync, Member, ReadRequest, Synced, entries_from_bytes,
+    flag_durable, is_durable,
 };
 use dfs_proto::conn::Role;
 use dfs_proto::frame::Outgoing;
@@ -454,12 +455,13 @@ impl Running {
                 let delay = disk_delay_us(fabric);
                 self.later(fabric, delay, Todo::Disk(task));
             }
-            Effect::Forward { to, token, meta, payload } => {
+            Effect::Forward { to, token, meta, payload, durable } => {
                 let words = Words { word0: meta.chunk.0, ..Words::default() };
                 let out =
                     Outgoing::new(Op::Forward).with_words(words).with_meta(Bytes::from(meta.to_bytes()));
                 let limit = if meta.kind == ForwardKind::Pull { PULL_DEADLINE_US } else { PEER_DEADLINE_US };
-                self.call_peer(fabric, to, out.with_payload(payload), PeerCall::Forward(token), limit);
+                let out = flag_durable(out.with_payload(payload), durable);
+                self.call_peer(fabric, to, out, PeerCall::Forward(token), limit);
             }
             Effect::ForwardSync { to, token, chunks, digest } => {
                 // This driver carries the digest, and the request for it, in the frame's words.
@@ -515,6 +517,7 @@ impl Running {
                 match frame.header.status {
                     Status::Ok if !frame.meta.is_empty() => repair_data_of(&frame),
                     Status::Ok if !frame.payload.is_empty() => PeerReply::Compared(frame.payload),
+                    Status::Ok if is_durable(&frame.header) => PeerReply::Durable,
                     Status::Ok => PeerReply::Ok,
                     status => PeerReply::Refused(status),
                 },

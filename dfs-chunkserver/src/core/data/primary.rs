@@ -14,9 +14,10 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
+use crate::core::data::durable::is_synced_by_all;
 use crate::core::io::{CallToken, DiskDone, DiskFault, DiskOp, Effect, PeerReply, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
-use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, Local, PrimaryState};
+use crate::core::replica::primary_state::{Ack, AckState, InFlightWrite, Local, LocalSync, PrimaryState};
 use crate::core::replica::{MemberState, Replica};
 use crate::core::work::timers::Timer;
 use crate::core::work::{AppliedOp, DiskWork, PeerWork, Work, WriteId};
@@ -32,6 +33,16 @@ const RESEND_MAX_MS: u64 = 200;
 const TRANSIENT_TRIES: u32 = 8;
 /// Failed attempts of a write after which a learner is abandoned, unless it was reported as ready.
 const LEARNER_TRIES: u32 = 3;
+
+/// A write or truncation that has its sequence number and is about to be sent.
+pub(super) struct NewWrite {
+    pub(super) meta: ForwardMeta,
+    pub(super) payload: Bytes,
+    pub(super) blocks: Blocks,
+    pub(super) calls: Vec<CallToken>,
+    /// Every member is to sync after the write.
+    pub(super) durable: bool,
+}
 
 /// A member's reply to a forwarded write.
 pub(crate) struct AckReport {
@@ -55,15 +66,8 @@ pub(crate) enum WriteOutcome {
 
 impl Core {
     /// Sends a write to all other members, then to the local disk.
-    pub(super) fn send_write(
-        &mut self,
-        meta: ForwardMeta,
-        payload: Bytes,
-        blocks: Blocks,
-        calls: Vec<CallToken>,
-        op: DiskOp,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(super) fn send_write(&mut self, write: NewWrite, op: DiskOp, out: &mut Vec<Effect>) {
+        let NewWrite { meta, payload, blocks, calls, durable } = write;
         let Some(me) = self.node.me() else { return };
         let Some(replica) = self.replicas.get_mut(&meta.chunk) else { return };
         replica.begun.record(&blocks);
@@ -79,12 +83,15 @@ impl Core {
         // This write already has its sequence number, but no member has applied it.
         let committed = primary.committed().min(Seq(meta.seq.0.saturating_sub(1)));
         for member in others {
-            send(&mut self.work, primary, member, &meta, &payload, &members, committed, out);
-            acks.push(Ack { member, state: AckState::Sent { tries: 1 } });
+            // A learner's disk may be busy with its backfill, and must not delay the write by a sync.
+            let syncs = durable && members.contains(&member);
+            send(&mut self.work, primary, member, syncs, &meta, &payload, &members, committed, out);
+            acks.push(Ack { member, state: AckState::Sent { tries: 1 }, synced: false });
         }
         primary.sent_commit = committed;
         let seq = meta.seq;
-        let write = InFlightWrite { blocks, meta, payload, local: Local::Running, acks, calls };
+        let sync = if durable { LocalSync::Due } else { LocalSync::None };
+        let write = InFlightWrite { blocks, meta, payload, local: Local::Running, sync, acks, calls };
         primary.in_flight.insert(seq, Box::new(write));
         replica.members = members;
         self.work.disk(disk, work, op, out);
@@ -143,8 +150,10 @@ impl Core {
         let primary = replica.primary.as_mut()?;
         let ack = primary.in_flight.get_mut(&seq)?.acks.iter_mut().find(|ack| ack.member.server == server)?;
         let AckState::Sent { tries } = ack.state else { return None };
+        ack.synced = *reply == PeerReply::Durable;
         ack.state = match reply {
             PeerReply::Ok
+            | PeerReply::Durable
             | PeerReply::Compared(_)
             | PeerReply::RepairData { .. }
             | PeerReply::Synced { .. } => {
@@ -187,6 +196,7 @@ impl Core {
                     &mut self.work,
                     primary,
                     ack.member,
+                    false,
                     &write.meta,
                     &write.payload,
                     &members,
@@ -242,16 +252,24 @@ impl Core {
             let missing = replica.members.iter().skip(1).find(|member| !write.is_acked_by(member.server));
             assert!(missing.is_none(), "I4: {missing:?} lacks write {seq} of {chunk}, which is acknowledged");
         }
+        let synced = is_synced_by_all(replica, &write);
         let reply = match (serving, zeroed) {
             (true, true) => Reply::Done,
+            (true, false) if synced => Reply::WrittenDurably { chunk, seq },
             (true, false) => Reply::Written { chunk, seq, truncated: None },
             (false, _) => Reply::Failed(Status::NotServing),
         };
+        if needs_notice && replica.members.len() > 1 {
+            if synced {
+                // As after a SYNC, the secondaries can serve the data even if this server fails next.
+                self.data.pending_commits.insert(chunk);
+                self.send_commit_notices(out);
+            } else {
+                self.schedule_commit_notice(now, chunk);
+            }
+        }
         for call in write.calls {
             send_reply(call, reply.clone(), out);
-        }
-        if needs_notice && replica.members.len() > 1 {
-            self.schedule_commit_notice(now, chunk);
         }
         WriteOutcome::Unlocked
     }
@@ -348,9 +366,11 @@ fn is_transient(status: Status) -> bool {
 /// its own lease. A transient refusal is reported only if it lasts. A member whose replica failed reports that itself.
 fn suspicion(reply: &PeerReply, tries: u32) -> Option<Suspicion> {
     match reply {
-        PeerReply::Ok | PeerReply::Compared(_) | PeerReply::RepairData { .. } | PeerReply::Synced { .. } => {
-            None
-        }
+        PeerReply::Ok
+        | PeerReply::Durable
+        | PeerReply::Compared(_)
+        | PeerReply::RepairData { .. }
+        | PeerReply::Synced { .. } => None,
         PeerReply::Dead => Some(Suspicion::RefusedUnix),
         PeerReply::Unresponsive => Some(Suspicion::Silent),
         PeerReply::Refused(status) if is_transient(*status) && tries < TRANSIENT_TRIES => None,
@@ -365,6 +385,7 @@ fn send(
     work: &mut Work,
     primary: &PrimaryState,
     to: Member,
+    durable: bool,
     meta: &ForwardMeta,
     payload: &Bytes,
     members: &[Member],
@@ -375,7 +396,7 @@ fn send(
     let create = if uncreated { members.to_vec() } else { Vec::new() };
     let note = meta.note.as_ref().filter(|_| uncreated).cloned();
     let id = WriteId { chunk: meta.chunk, version: meta.version, seq: meta.seq };
-    let peer = PeerWork::Write { id, server: to.server };
+    let peer = PeerWork::Write { id, server: to.server, durable };
     let meta = ForwardMeta { committed, create, note, ..meta.clone() };
     work.forward(to, peer, meta, payload.clone(), out);
 }

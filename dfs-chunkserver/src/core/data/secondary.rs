@@ -16,7 +16,7 @@ use crate::core::io::{CallToken, DiskDone, DiskFault, Effect, Reply, refuse, sen
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::seq_window::Seen;
 use crate::core::replica::{Applying, MemberState};
-use crate::core::work::{AppliedOp, DiskWork};
+use crate::core::work::{AppliedOp, DiskWork, WriteId};
 
 impl Core {
     /// Checks a FORWARD at a secondary. It needs no lease: a deposed primary cannot get a write acknowledged, because
@@ -72,6 +72,7 @@ impl Core {
         call: CallToken,
         meta: ForwardMeta,
         payload: Bytes,
+        durable: bool,
         out: &mut Vec<Effect>,
     ) {
         let chunk = meta.chunk;
@@ -103,7 +104,7 @@ impl Core {
         replica.begun.record(&blocks);
         self.damage.written(chunk, &blocks, (meta.version, meta.seq));
         replica.pending.push((meta.seq, blocks));
-        replica.applying.push(Applying { seq: meta.seq, calls: vec![call] });
+        replica.applying.push(Applying { seq: meta.seq, calls: vec![call], durable });
         replica.disk_ops += 1;
         self.disks.charge(replica.disk, &payload);
         let work =
@@ -123,7 +124,9 @@ impl Core {
     ) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         let at = replica.applying.iter().position(|applying| applying.seq == seq);
-        let calls = at.map(|at| replica.applying.swap_remove(at).calls).unwrap_or_default();
+        let applying = at.map(|at| replica.applying.swap_remove(at));
+        let (calls, durable) =
+            applying.map(|applying| (applying.calls, applying.durable)).unwrap_or_default();
         let reply = match done {
             DiskDone::Failed(fault @ (DiskFault::BadChecksum | DiskFault::NoSpace)) => {
                 // Nothing changed locally. The primary decides the write's outcome.
@@ -144,6 +147,9 @@ impl Core {
             }
             _ => {
                 self.record_applied((chunk, version, seq), op);
+                if durable {
+                    return self.sync_forwarded(WriteId { chunk, version, seq }, calls, out);
+                }
                 Reply::Done
             }
         };

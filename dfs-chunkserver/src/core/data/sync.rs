@@ -167,6 +167,7 @@ impl Core {
         let failed = match reply {
             PeerReply::Synced { .. }
             | PeerReply::Ok
+            | PeerReply::Durable
             | PeerReply::Compared(_)
             | PeerReply::RepairData { .. } => Status::Ok,
             PeerReply::Refused(status) => *status,
@@ -418,7 +419,7 @@ struct Targets {
 }
 
 /// Expands any disk result to one result per chunk.
-fn sync_results(chunks: &[ChunkId], done: &DiskDone) -> Vec<(ChunkId, Result<(), DiskFault>)> {
+pub(super) fn sync_results(chunks: &[ChunkId], done: &DiskDone) -> Vec<(ChunkId, Result<(), DiskFault>)> {
     let one = |at: usize| match done {
         DiskDone::Synced(results) => results.get(at).copied().unwrap_or(Err(DiskFault::Io)),
         DiskDone::Failed(fault) => Err(*fault),
@@ -433,6 +434,7 @@ fn unresponsiveness(reply: &PeerReply) -> Option<Suspicion> {
         PeerReply::Unresponsive => Some(Suspicion::Silent),
         PeerReply::Dead => Some(Suspicion::RefusedUnix),
         PeerReply::Ok
+        | PeerReply::Durable
         | PeerReply::Compared(_)
         | PeerReply::RepairData { .. }
         | PeerReply::Synced { .. }

@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
+use crate::core::data::primary::NewWrite;
 use crate::core::io::{CallToken, DiskOp, Effect, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
 use crate::core::replica::check_primary;
@@ -85,6 +86,10 @@ impl Core {
         let meta = ForwardMeta { ranges: vec![range], ..replica.forward_meta(ForwardKind::Zero, seq) };
         let create = replica.due_header();
         let op = DiskOp::Zero { chunk, create, range, size_epoch };
-        self.send_write(meta, Bytes::new(), blocks, vec![call], op, out);
+        self.send_write(
+            NewWrite { meta, payload: Bytes::new(), blocks, calls: vec![call], durable: false },
+            op,
+            out,
+        );
     }
 }

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use dfs_proto::chunk::{Capability, ForwardKind, ForwardMeta, Given, Member, WriteMeta};
-use dfs_proto::ids::{ChunkId, ConfigNum, Seq};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Seq};
 use dfs_proto::note::FileNote;
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
+use crate::core::data::primary::NewWrite;
 use crate::core::heat::Access;
 use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, ReplicaHeader, Reply, refuse, send_reply};
 use crate::core::replica::blocks::Blocks;
@@ -28,6 +29,8 @@ pub(crate) struct ReadyWrite {
     pub(crate) payload: Bytes,
     pub(crate) blocks: Blocks,
     pub(crate) calls: Vec<CallToken>,
+    /// Every member is to sync after the write.
+    pub(crate) durable: bool,
 }
 
 impl Core {
@@ -37,11 +40,12 @@ impl Core {
         call: CallToken,
         meta: WriteMeta,
         payload: Bytes,
+        durable: Option<ChunkVersion>,
         out: &mut Vec<Effect>,
     ) {
         // Punching holes is how a full disk regains space.
         let fits = meta.zeros;
-        self.take_write(now, call, meta, payload, fits, out);
+        self.take_write(now, (call, meta, payload), durable, fits, out);
     }
 
     /// Validates and deduplicates a write, then starts or queues it. `fits` means that the local disk is known to have
@@ -49,9 +53,8 @@ impl Core {
     fn take_write(
         &mut self,
         now: Micros,
-        call: CallToken,
-        meta: WriteMeta,
-        payload: Bytes,
+        (call, meta, payload): (CallToken, WriteMeta, Bytes),
+        durable: Option<ChunkVersion>,
         fits: bool,
         out: &mut Vec<Effect>,
     ) {
@@ -97,7 +100,9 @@ impl Core {
             }
             primary.queue.push_back(Waiting::Write { calls, meta: Box::new(meta), payload, blocks });
         } else {
-            self.begin_write(now, ReadyWrite { meta, payload, blocks, calls }, out);
+            // If earlier writes may have been lost, the client's SYNC must report that (F2).
+            let durable = durable.is_some_and(|since| replica.lossy <= since);
+            self.begin_write(now, ReadyWrite { meta, payload, blocks, calls, durable }, out);
         }
     }
 
@@ -112,7 +117,7 @@ impl Core {
     ) {
         self.data.checking_bytes -= payload.len() as u64;
         match done {
-            DiskDone::Done => self.take_write(now, call, meta, payload, true, out),
+            DiskDone::Done => self.take_write(now, (call, meta, payload), None, true, out),
             _ => refuse(call, status, out),
         }
     }
@@ -208,7 +213,7 @@ impl Core {
     /// Assigns a write its sequence number and sends it. First repeats the checks whose results can change while it
     /// waits.
     pub(crate) fn begin_write(&mut self, now: Micros, write: ReadyWrite, out: &mut Vec<Effect>) {
-        let ReadyWrite { meta, payload, blocks, calls } = write;
+        let ReadyWrite { meta, payload, blocks, calls, durable } = write;
         let cap = meta.capability;
         let ready = self.node.check_capability(now, &cap).and_then(|()| self.check_capacity(&cap));
         if let Err(status) = ready {
@@ -226,7 +231,7 @@ impl Core {
         let seq = primary.last;
         let forward = forward_of(meta, seq, replica);
         let op = disk_op(create, forward.clone(), payload.clone());
-        self.send_write(forward, payload, blocks, calls, op, out);
+        self.send_write(NewWrite { meta: forward, payload, blocks, calls, durable }, op, out);
     }
 
     /// Checks that the chunk still accepts the write, and has capacity for another one in flight.
@@ -247,7 +252,7 @@ impl Core {
 /// The first configuration of a chunk.
 pub(super) struct NewChunk<'a> {
     pub(super) chunk: ChunkId,
-    pub(super) version: dfs_proto::ids::ChunkVersion,
+    pub(super) version: ChunkVersion,
     pub(super) config: ConfigNum,
     pub(super) open_num: dfs_proto::ids::OpenNum,
     pub(super) size_epoch: dfs_proto::ids::SizeEpoch,

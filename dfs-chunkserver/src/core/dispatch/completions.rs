@@ -44,6 +44,8 @@ impl Core {
         match work {
             DiskWork::Nothing => {}
             DiskWork::PrimaryWrite { id, op } => self.write_on_disk(now, id, op, &done, out),
+            DiskWork::PrimarySync(id) => self.write_synced(now, id, &done, out),
+            DiskWork::SecondarySync { chunk, calls } => self.forwarded_synced(chunk, calls, &done, out),
             DiskWork::SpaceCheck { call, meta, payload, status } => {
                 self.space_checked(now, (call, *meta, payload), status, &done, out);
             }
@@ -100,7 +102,7 @@ impl Core {
     ) {
         let Some(work) = self.work.peer_done(token) else { return };
         match work {
-            PeerWork::Write { id, server } => self.write_replied(now, id, server, &reply, out),
+            PeerWork::Write { id, server, .. } => self.write_replied(now, id, server, &reply, out),
             PeerWork::Sync { job, to, chunks } => self.sync_replied(now, job, to, chunks, &reply, out),
             PeerWork::Backfill(backfill) => self.backfill_replied(now, backfill, &reply, out),
             PeerWork::Pull(pulled) => self.pull_replied(pulled, reply, out),

@@ -16,6 +16,7 @@ impl Core {
         call: CallToken,
         meta: ForwardMeta,
         payload: Bytes,
+        durable: bool,
         out: &mut Vec<Effect>,
     ) {
         if meta.to != self.node.boot() || self.node.is_stopped() {
@@ -34,7 +35,7 @@ impl Core {
             ForwardKind::Fetch => self.take_fetch(call, &meta, out),
             ForwardKind::Mend => self.take_repair(call, meta, payload, out),
             ForwardKind::Write | ForwardKind::Zero | ForwardKind::Punch => {
-                self.take_forward(now, call, meta, payload, out)
+                self.take_forward(now, call, meta, payload, durable, out)
             }
         }
     }
@@ -49,7 +50,7 @@ impl Core {
     ) {
         let Some(held) = self.record_pulled(pulled, done, out) else { return };
         for (call, meta, payload) in held {
-            self.forward(now, call, meta, payload, out);
+            self.forward(now, call, meta, payload, false, out);
         }
         self.continue_pull(pulled, out);
     }

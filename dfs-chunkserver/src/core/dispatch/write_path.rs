@@ -33,7 +33,18 @@ impl Core {
             // A write waits now, so also retry blocks that were unrecoverable. Those are otherwise retried rarely.
             self.start_repair(now, chunk, true, out);
         }
+        self.begin_local_sync(id, out);
         self.complete_write(now, chunk, seq, out);
+    }
+
+    /// Handles the result of the primary's own sync after a durable write.
+    pub(super) fn write_synced(&mut self, now: Micros, id: WriteId, done: &DiskDone, out: &mut Vec<Effect>) {
+        let fault = self.record_local_sync(id, done);
+        // The write was applied, so it is acknowledged if possible. The client's SYNC then meets the failed replica.
+        self.complete_write(now, id.chunk, id.seq, out);
+        if let Some(fault) = fault {
+            self.fail_replica(id.chunk, fault, out);
+        }
     }
 
     /// Handles a member's reply to a forwarded write, or its timeout.
@@ -81,7 +92,8 @@ impl Core {
             };
             match next {
                 Waiting::Write { calls, meta, payload, blocks } => {
-                    self.begin_write(now, ReadyWrite { meta: *meta, payload, blocks, calls }, out);
+                    let write = ReadyWrite { meta: *meta, payload, blocks, calls, durable: false };
+                    self.begin_write(now, write, out);
                 }
                 Waiting::Zero { call, offset, size_epoch, blocks } => {
                     self.begin_zero(chunk, call, offset, size_epoch, blocks, out);

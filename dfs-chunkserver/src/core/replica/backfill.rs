@@ -160,6 +160,7 @@ impl Backfill {
                 *digest
             }
             PeerReply::Synced { .. }
+            | PeerReply::Durable
             | PeerReply::Compared(_)
             | PeerReply::RepairData { .. }
             | PeerReply::Refused(_)

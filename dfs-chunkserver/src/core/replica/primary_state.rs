@@ -51,6 +51,7 @@ pub(crate) struct InFlightWrite {
     pub(crate) meta: ForwardMeta,
     pub(crate) payload: Bytes,
     pub(crate) local: Local,
+    pub(crate) sync: LocalSync,
     pub(crate) acks: Vec<Ack>,
     /// The calls that await the reply: the original and its retries.
     pub(crate) calls: Vec<CallToken>,
@@ -67,11 +68,24 @@ pub(crate) enum Local {
     Refused(DiskFault),
 }
 
+/// The state of the sync that follows a durable write on the primary's disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LocalSync {
+    /// The write is a plain one, or its sync has failed.
+    None,
+    /// It starts when the write is applied.
+    Due,
+    Running,
+    Done,
+}
+
 /// The state of a write at one other member.
 #[derive(Debug)]
 pub(crate) struct Ack {
     pub(crate) member: Member,
     pub(crate) state: AckState,
+    /// The acknowledgement confirmed a sync.
+    pub(crate) synced: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -230,10 +244,15 @@ impl Ack {
 }
 
 impl InFlightWrite {
-    /// Returns whether the primary and every other member have applied the write.
+    /// Returns whether the primary and every other member have applied the write, and its local sync has ended.
     pub(crate) fn is_done(&self) -> bool {
         let missing = self.acks.iter().filter(|ack| ack.state != AckState::Acked).count();
-        self.local == Local::Applied && missing <= usize::from(planted!(AckOneShort))
+        let is_syncing = matches!(self.sync, LocalSync::Due | LocalSync::Running);
+        self.local == Local::Applied && !is_syncing && missing <= usize::from(planted!(AckOneShort))
+    }
+
+    pub(crate) fn is_synced_by(&self, server: ServerNum) -> bool {
+        self.acks.iter().any(|ack| ack.member.server == server && ack.synced)
     }
 
     pub(crate) fn is_acked_by(&self, server: ServerNum) -> bool {

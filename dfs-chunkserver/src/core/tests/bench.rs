@@ -290,20 +290,8 @@ impl Bench {
         byte: u8,
         create: Vec<Member>,
     ) -> CallToken {
-        let payload = Bytes::from(vec![byte; range.len as usize]);
-        let crcs = part_crcs(range, &payload);
-        let done = OpId(op.saturating_sub(8).max(1));
-        let meta = WriteMeta {
-            capability: sealed(cap),
-            op: OpId(op),
-            done,
-            ranges: vec![range],
-            crcs,
-            zeros: false,
-            create,
-            note: None,
-        };
-        self.request(at, |call| Input::Write { call, meta, payload })
+        let (meta, payload) = write_of(cap, op, range, byte, create);
+        self.request(at, |call| Input::Write { call, meta, payload, durable: None })
     }
 
     /// Zeroes a range, under op id `op`.
@@ -318,7 +306,7 @@ impl Bench {
             create: Vec::new(),
             note: None,
         };
-        self.request(at, |call| Input::Write { call, meta, payload: Bytes::new() })
+        self.request(at, |call| Input::Write { call, meta, payload: Bytes::new(), durable: None })
     }
 
     /// Sends the first write of a chunk with these members.
@@ -489,7 +477,7 @@ impl Bench {
     fn effect(&mut self, from: ServerNum, effect: Effect) {
         match effect {
             Effect::Disk(task) => self.queue.push_back(Packet::Disk { on: from, task }),
-            Effect::Forward { to, token, meta, payload } => {
+            Effect::Forward { to, token, meta, payload, durable } => {
                 if meta.kind == ForwardKind::Fill {
                     self.pushed += payload.len();
                 }
@@ -497,7 +485,7 @@ impl Bench {
                     self.compared += meta.crcs.len() * 4;
                 }
                 let call = self.peer_call(from, token);
-                let input = Input::Forward { call, meta, payload };
+                let input = Input::Forward { call, meta, payload, durable };
                 self.queue.push_back(Packet::Peer { from, to, token, input });
             }
             Effect::ForwardSync { to, token, chunks, digest } => {
@@ -538,6 +526,7 @@ impl Bench {
                 self.pulled += data.len();
                 PeerReply::RepairData { entries, data }
             }
+            Reply::Durable => PeerReply::Durable,
             _ => PeerReply::Ok,
         };
         self.queue.push_back(Packet::Reply { to, token, reply });
@@ -594,6 +583,28 @@ impl Bench {
             assert!(self.nodes[&num(*n)].store.verify(CHUNK).unwrap().bad.is_empty());
         }
     }
+}
+
+/// Builds a WRITE that fills a range with one byte value.
+pub(crate) fn write_of(
+    cap: Capability,
+    op: u64,
+    range: Range,
+    byte: u8,
+    create: Vec<Member>,
+) -> (WriteMeta, Bytes) {
+    let payload = Bytes::from(vec![byte; range.len as usize]);
+    let meta = WriteMeta {
+        capability: sealed(cap),
+        op: OpId(op),
+        done: OpId(op.saturating_sub(8).max(1)),
+        ranges: vec![range],
+        crcs: part_crcs(range, &payload),
+        zeros: false,
+        create,
+        note: None,
+    };
+    (meta, payload)
 }
 
 pub(crate) fn read_of(cap: Capability, block: u32) -> ReadRequest {

@@ -156,7 +156,7 @@ fn replicas_store_and_update_their_back_reference() {
         create,
         note: Some(note("/made/here", 0)),
     };
-    let call = bench.request(1, |call| Input::Write { call, meta, payload });
+    let call = bench.request(1, |call| Input::Write { call, meta, payload, durable: None });
     assert!(matches!(bench.replies[&call], Reply::Written { .. }));
     for n in [1, 2, 3] {
         let header = bench.nodes[&num(n)].store.header(CHUNK).unwrap();

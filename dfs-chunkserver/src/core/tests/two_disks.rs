@@ -102,7 +102,12 @@ fn stale_replica_on_a_full_disk_is_rebuilt_on_another() {
         }));
         step(Input::DiskSpace { disk: DiskIx(0), total_bytes: TOTAL, free_bytes: TOTAL / 1000 * free });
         step(Input::DiskSpace { disk: DiskIx(1), total_bytes: TOTAL, free_bytes: TOTAL / 2 });
-        let effects = step(Input::Forward { call: CallToken(1), meta: base_forward, payload: Bytes::new() });
+        let effects = step(Input::Forward {
+            call: CallToken(1),
+            meta: base_forward,
+            payload: Bytes::new(),
+            durable: false,
+        });
         let begun = effects.into_iter().find_map(|effect| match effect {
             Effect::Disk(task) => matches!(task.op, DiskOp::BeginLearner { .. }).then_some(task),
             _ => None,

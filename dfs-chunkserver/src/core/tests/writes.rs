@@ -286,7 +286,7 @@ fn data_corrupted_in_transit_is_refused_by_all_members() {
         note: None,
     };
     let payload = bytes::Bytes::from(vec![5; 4096]);
-    let call = bench.request(1, |call| crate::core::io::Input::Write { call, meta, payload });
+    let call = bench.request(1, |call| crate::core::io::Input::Write { call, meta, payload, durable: None });
     bench.pass(100, &[]);
     assert_eq!(failed(&bench, call), Status::BadChecksum);
     let good = bench.write(1, bench.cap(1, 1), 2, BLOCK0, 2);

@@ -80,7 +80,7 @@ impl Oracle {
         match reply {
             Reply::Failed(_) => None,
             _ if late => Some(("I20", format!("obeys a master of a term before {}: {reply:?}", self.term))),
-            Reply::Written { chunk, .. } => self.served(now, *chunk),
+            Reply::Written { chunk, .. } | Reply::WrittenDurably { chunk, .. } => self.served(now, *chunk),
             _ => None,
         }
     }

@@ -6,8 +6,8 @@ use dfs_chunkserver::core::{ReadEnd, ReadStart, ReadTicket, relay};
 use dfs_chunkserver::exec;
 use dfs_chunkserver::store::{ReadBlocks, ReadMode};
 use dfs_proto::chunk::{
-    AskMend, Capability, Committed, CopyRange, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp, Sync,
-    Synced, WriteMeta, entries_to_bytes, written_words,
+    AskMend, Capability, Committed, CopyRange, DURABLE, ForwardMeta, ForwardSync, Range, ReadRequest, Stamp,
+    Sync, Synced, WriteMeta, durable_since, entries_to_bytes, flag_durable, is_durable, written_words,
 };
 use dfs_proto::control::{Applied, Deleted};
 use dfs_proto::frame::{Frame, Outgoing};
@@ -24,9 +24,14 @@ use super::{Running, Todo};
 
 /// The average number of tries of a read that races with writes, before the client is told to retry.
 const READ_TRIES: u64 = 8;
+/// One in this many durable writes and forwards is served as by a release without them.
+const DURABLE_IGNORED: u64 = 8;
 
 impl Running {
-    pub(super) fn request(&mut self, fabric: &mut Fabric, conn: ConnRef, frame: Frame) {
+    pub(super) fn request(&mut self, fabric: &mut Fabric, conn: ConnRef, mut frame: Frame) {
+        if is_durable(&frame.header) && fabric.one_in(DURABLE_IGNORED) {
+            frame.header.flags.0 &= !DURABLE.0;
+        }
         let header = frame.header;
         if header.op == Op::GroupChanged {
             return;
@@ -110,7 +115,7 @@ impl Running {
         match write {
             Some((mut meta, payload)) => {
                 meta.capability = self.core.unbind(meta.capability, holder);
-                self.step(fabric, Input::Write { call, meta, payload });
+                self.step(fabric, Input::Write { call, meta, payload, durable: None });
             }
             None => self.reply(fabric, call, Reply::Failed(Status::NoSource)),
         }
@@ -124,12 +129,12 @@ impl Running {
                 let mut meta =
                     WriteMeta::from_bytes(&frame.meta, frame.payload.len()).map_err(|_| Status::Malformed)?;
                 meta.capability = self.core.unbind(meta.capability, holder);
-                Input::Write { call, meta, payload: frame.payload }
+                Input::Write { call, meta, payload: frame.payload, durable: durable_since(&header) }
             }
             Op::Forward => {
                 let meta = ForwardMeta::from_bytes(&frame.meta, frame.payload.len())
                     .map_err(|_| Status::Malformed)?;
-                Input::Forward { call, meta, payload: frame.payload }
+                Input::Forward { call, meta, payload: frame.payload, durable: is_durable(&header) }
             }
             Op::Read => {
                 let mut request = ReadRequest::from_frame(&frame).ok_or(Status::Malformed)?;
@@ -175,6 +180,10 @@ impl Running {
         let out = match reply {
             Reply::Failed(status) => Outgoing::error(&header, status, ""),
             Reply::Written { chunk, seq, truncated: cut } => ok.with_words(written_words(chunk, seq, cut)),
+            Reply::WrittenDurably { chunk, seq } => {
+                flag_durable(ok.with_words(written_words(chunk, seq, None)), true)
+            }
+            Reply::Durable => flag_durable(ok, true),
             Reply::Compared(bits) => ok.with_payload(bits),
             Reply::RepairData { entries, data, .. } => {
                 ok.with_meta(Bytes::from(entries_to_bytes(&entries))).with_payload(data)
