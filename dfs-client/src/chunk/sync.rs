@@ -22,7 +22,7 @@ use crate::rpc::{Backoff, ChunkNext, Refused, Scope, after_chunk};
 const SYNC_BATCH: usize = 64;
 
 /// A disk may take this many times longer to sync than to read or write.
-const SYNC_TIMEOUT_FACTOR: u32 = 3;
+pub(super) const SYNC_TIMEOUT_FACTOR: u32 = 3;
 
 /// The outcome of a chunk's sync. `None` means that the chunk moved to a newer version before the reply.
 type Outcome = (Unsynced, Arc<ChunkPlace>, Option<Result<(), NetError>>);

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dfs_proto::checksum::part_crcs;
-use dfs_proto::chunk::{Range, WriteMeta, cut_of, version_word};
+use dfs_proto::chunk::{Range, WriteMeta, cut_of, durable_write, is_durable, version_word};
 use dfs_proto::frame::{Outgoing, Payload};
 use dfs_proto::header::Words;
-use dfs_proto::ids::{ChunkId, OpId, ServerNum, SizeEpoch};
+use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, FailedPlace, Suspicion};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::chunk::ChunkOps;
+use crate::chunk::sync::SYNC_TIMEOUT_FACTOR;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::inode::Inode;
@@ -51,6 +52,14 @@ impl Put {
         part_crcs(range.offset, &parts, &mut crcs);
         Put { index, ranges: vec![range], crcs, parts, zeros_in: None, epoch: None }
     }
+}
+
+/// The acknowledgement of a write by all members.
+pub(crate) struct Written {
+    /// The location that acknowledged it, with the size epoch of the attempt that was applied.
+    pub(crate) place: Arc<ChunkPlace>,
+    /// All members have synced the chunk too.
+    pub(crate) is_synced: bool,
 }
 
 /// The last full primary that was reported to the master, and the remaining attempts.
@@ -138,6 +147,18 @@ impl<N: Net> ChunkOps<N> {
         self.put_as(inode, put, &mut None, until).await
     }
 
+    /// Writes like [`ChunkOps::put`]. With `since`, also requests a sync of the writes that were acknowledged from that
+    /// version on. The servers may decline the sync.
+    pub(crate) async fn put_and_sync(
+        &self,
+        inode: &Inode,
+        put: &Put,
+        since: Option<ChunkVersion>,
+        until: Until,
+    ) -> Result<Written, Refused> {
+        self.write(inode, put, since, &mut None, until).await
+    }
+
     /// Takes an id for the next operation on the slot of `place`.
     pub(crate) async fn take_op<'a>(
         &self,
@@ -158,8 +179,19 @@ impl<N: Net> ChunkOps<N> {
         taken: &mut Option<Taken<'a>>,
         until: Until,
     ) -> Result<Arc<ChunkPlace>, Refused> {
-        let mut failed = None;
-        let mut backoff = Backoff::default();
+        Ok(self.write(inode, put, None, taken, until).await?.place)
+    }
+
+    async fn write<'a>(
+        &self,
+        inode: &'a Inode,
+        put: &Put,
+        since: Option<ChunkVersion>,
+        taken: &mut Option<Taken<'a>>,
+        until: Until,
+    ) -> Result<Written, Refused> {
+        let limit = self.env.config.chunk_deadline * if since.is_some() { SYNC_TIMEOUT_FACTOR } else { 1 };
+        let (mut failed, mut backoff) = (None, Backoff::default());
         let (mut tries, mut corrupt) = (0u32, 0u32);
         let mut full = Full::of(put);
         loop {
@@ -174,10 +206,9 @@ impl<N: Net> ChunkOps<N> {
             };
             let op = taken.insert(op);
             let Some(primary) = place.members.first().copied() else { return Err(Error::Io.into()) };
-            let deadline = until.cap(self.env.config.chunk_deadline);
             let in_doubt = op.begin_attempt(chunk);
-            let call =
-                self.rpc.call_server(primary.server, message(&place, primary.server, put, op), deadline);
+            let request = message(&place, primary.server, put, op, since);
+            let call = self.rpc.call_server(primary.server, request, until.cap(limit));
             let error = match self.unless_moved(inode, std::slice::from_ref(&place), call, until).await {
                 Some(Ok(_)) if !inode.acknowledged(&place) => {
                     inode.invalidate_place(&place);
@@ -185,7 +216,8 @@ impl<N: Net> ChunkOps<N> {
                 }
                 Some(Ok(reply)) => {
                     op.sent = false;
-                    return Ok(written_at(place, cut_of(&reply.header.words)));
+                    let place = written_at(place, cut_of(&reply.header.words));
+                    return Ok(Written { place, is_synced: is_durable(&reply.header) });
                 }
                 Some(Err(error)) => error,
                 // The new members recognise the operation if one of the old ones applied it.
@@ -252,7 +284,13 @@ pub(crate) fn written_at(place: Arc<ChunkPlace>, truncated_in: Option<SizeEpoch>
     Arc::new(place)
 }
 
-fn message(place: &ChunkPlace, primary: ServerNum, put: &Put, taken: &Taken<'_>) -> Outgoing {
+fn message(
+    place: &ChunkPlace,
+    primary: ServerNum,
+    put: &Put,
+    taken: &Taken<'_>,
+    since: Option<ChunkVersion>,
+) -> Outgoing {
     let cap = place.capability_for(primary);
     let meta = WriteMeta {
         capability: cap,
@@ -272,5 +310,8 @@ fn message(place: &ChunkPlace, primary: ServerNum, put: &Put, taken: &Taken<'_>)
     };
     let mut out = Outgoing::new(Op::Write).with_words(words).with_meta(Bytes::from(meta.to_bytes()));
     out.payload = Payload::Many(put.parts.clone());
-    out
+    match since {
+        Some(since) => durable_write(out, since),
+        None => out,
+    }
 }

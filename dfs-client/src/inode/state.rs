@@ -21,7 +21,7 @@ use crate::inode::locks::LockState;
 use crate::inode::opens::Handles;
 use crate::inode::readahead::ReadAhead;
 use crate::inode::size::SizeState;
-use crate::inode::sync::{SyncState, SyncedChunk};
+use crate::inode::sync::{SyncState, SyncedChunk, Unsynced};
 use crate::inode::write_buffer::{Batch, BatchId, WriteBuffer};
 use crate::inode::write_ops::WriteOps;
 use crate::inode::writeback::WriteBack;
@@ -273,6 +273,14 @@ impl State {
         if !self.writeback.is_discarded() {
             self.size.note_acked(place.capability.size_epoch, end);
             self.sync.note_write(place);
+        }
+    }
+
+    /// Works like [`State::note_ack`] for a write that all members have also synced, together with those in `earlier`.
+    pub(crate) fn note_durable_ack(&mut self, place: &ChunkPlace, end: u64, earlier: Option<Unsynced>) {
+        if !self.writeback.is_discarded() {
+            self.size.note_acked(place.capability.size_epoch, end);
+            self.sync.note_durable_write(place, earlier);
         }
     }
 

@@ -8,6 +8,10 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, GrantId, LogIndex};
 use dfs_proto::meta::ChunkPlace;
 use dfs_proto::units::ChunkIndex;
 
+/// After this many syncs without a stat, fdatasync stops committing the mtime beside its write. A SQLite journal is synced
+/// twice and then closed.
+const UNWATCHED_SYNCS: u32 = 2;
+
 /// A chunk with acknowledged writes that may not be on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unsynced {
@@ -29,12 +33,14 @@ pub(crate) struct SyncState {
     acks: u64,
     /// The chunks that the master has recorded as synced.
     synced: BTreeMap<ChunkIndex, (ChunkId, ChunkVersion)>,
-    /// The chunks of a staged file that are synced, until the master has recorded that.
+    /// The chunks that a durable write or a publication has synced, until the master has recorded that.
     unrecorded: BTreeMap<ChunkIndex, (ChunkId, ChunkVersion)>,
     /// The write grant under which other clients' writes were synced. While it is held, there are no more of them.
     alone: Option<GrantId>,
     /// The log index of the last acknowledged change to this inode.
     last_change: LogIndex,
+    /// The calls of fsync and fdatasync since the last stat.
+    syncs_since_stat: u32,
 }
 
 impl SyncState {
@@ -56,6 +62,22 @@ impl SyncState {
         self.synced.get(&chunk.index) == Some(&(chunk.chunk, chunk.since))
     }
 
+    /// Returns whether the master has recorded a sync, and knows of all that have completed.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        !self.synced.is_empty() && self.unrecorded.is_empty()
+    }
+
+    /// Records that an application has read the attributes.
+    pub(crate) fn note_stat(&mut self) {
+        self.syncs_since_stat = 0;
+    }
+
+    /// Counts an fsync or fdatasync. Returns whether a stat or close is likely to need the mtime before the next one.
+    pub(crate) fn count_sync(&mut self) -> bool {
+        self.syncs_since_stat = self.syncs_since_stat.saturating_add(1);
+        self.syncs_since_stat <= UNWATCHED_SYNCS
+    }
+
     pub(super) fn is_alone_under(&self, grant: GrantId) -> bool {
         self.alone == Some(grant)
     }
@@ -68,6 +90,18 @@ impl SyncState {
     /// Records an acknowledged write at `place`.
     pub(crate) fn note_write(&mut self, place: &ChunkPlace) {
         self.mark_unsynced(place.chunk(), place.index, place.capability.version);
+    }
+
+    /// Records a durable write that all members of `place` have synced. `earlier` is the slot's unsynced state from before
+    /// the write was sent.
+    pub(super) fn note_durable_write(&mut self, place: &ChunkPlace, earlier: Option<Unsynced>) {
+        let (chunk, version) = (place.chunk(), place.capability.version);
+        if let Some(earlier) = earlier.filter(|earlier| earlier.chunk == chunk) {
+            self.sync_ended(&earlier, version);
+        }
+        if self.synced.get(&place.index) != Some(&(chunk, version)) {
+            self.unrecorded.insert(place.index, (chunk, version));
+        }
     }
 
     fn mark_unsynced(&mut self, chunk: ChunkId, index: ChunkIndex, version: ChunkVersion) {
@@ -126,8 +160,13 @@ impl SyncState {
     }
 
     pub(super) fn note_recorded(&mut self, chunks: Vec<SyncedChunk>) {
-        chunks.iter().for_each(|(index, _)| _ = self.unrecorded.remove(index));
-        self.synced.extend(chunks);
+        for (index, chunk) in chunks {
+            // A durable write may have synced the slot's next chunk during the commit.
+            if self.unrecorded.get(&index).is_some_and(|synced| *synced <= chunk) {
+                self.unrecorded.remove(&index);
+            }
+            self.synced.insert(index, chunk);
+        }
     }
 
     pub(super) fn clear_recorded(&mut self) {

@@ -37,7 +37,7 @@ impl<N: Net> Io<N> {
     }
 
     async fn sync_open(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {
-        self.drain(inode, until).await?;
+        self.write_dirty(inode, datasync, until).await?;
         let (seen_durable, chunks, known, grows, touched, shared) = {
             let state = inode.lock();
             let (_, durable) = self.session.log_seen();
@@ -60,10 +60,33 @@ impl<N: Net> Io<N> {
             let (synced, committed, others) = tokio::join!(biased; sync, commit, others);
             return synced.map(drop).and(committed).and(others);
         }
-        let (synced, others) = tokio::join!(biased; self.chunks.sync_chunks(inode, chunks, until), others);
-        others?;
-        let synced = [inode.lock().sync.unrecorded(), synced?].concat();
-        self.commit(inode, Extra { durable: true, synced }, until).await
+        let own = async {
+            let synced = self.chunks.sync_chunks(inode, chunks, until).await?;
+            let synced = [inode.lock().sync.unrecorded(), synced].concat();
+            self.commit(inode, Extra { durable: true, synced }, until).await
+        };
+        let (own, others) = tokio::join!(biased; own, others);
+        others.and(own)
+    }
+
+    /// Sends the dirty data (F1). If it only overwrites, the commit does not depend on it and travels at the same time.
+    async fn write_dirty(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {
+        let commits = {
+            let mut state = inode.lock();
+            let (_, durable) = self.session.log_seen();
+            let overwrites = !state.buffer.is_clean() && state.size.visible() <= state.size.committed();
+            // fdatasync does not need the mtime, but a stat or close would wait for a commit of its own.
+            let wants_mtime = state.sync.count_sync() || !datasync;
+            let is_due = state.sync.last_change() > durable || (state.attrs.need_commit() && wants_mtime);
+            // In the other cases, a commit must follow the write anyway.
+            overwrites && is_due && state.sync.is_up_to_date() && !state.is_shared()
+        };
+        if !commits {
+            return self.drain_durably(inode, until).await;
+        }
+        let commit = self.commit(inode, Extra { durable: true, synced: Vec::new() }, until);
+        let (written, committed) = tokio::join!(biased; self.drain_durably(inode, until), Box::pin(commit));
+        written.and(committed)
     }
 
     /// Syncs the unsynced writes of other clients (F3). The caller syncs the chunks in `own`.

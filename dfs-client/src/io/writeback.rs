@@ -1,15 +1,18 @@
 //! Sends buffered data to the replicas, and commits the size and mtime at the master. close(2) waits for both.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dfs_proto::ids::ChunkVersion;
 use dfs_proto::meta::{AskSize, TellSize};
 use dfs_proto::{planted, trace};
 
 use crate::chunk::Put;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
-use crate::inode::{Batch, Inode, State, SyncedChunk};
+use crate::inode::{Batch, Inode, State, SyncedChunk, Unsynced};
 use crate::io::Io;
+use crate::lease::ToldAttr;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Refused, Scope};
@@ -24,6 +27,13 @@ pub(super) const SCATTERED_MAX: u64 = 8 << 20;
 pub(crate) struct Extra {
     pub(crate) durable: bool,
     pub(crate) synced: Vec<SyncedChunk>,
+}
+
+/// The sync that a batch requests with its write.
+#[derive(Clone, Copy, Debug)]
+struct Durable {
+    /// The unsynced writes of the batch's slot, all acknowledged before the batch is sent.
+    earlier: Option<Unsynced>,
 }
 
 /// Counts a flush as in progress until it is dropped.
@@ -86,20 +96,29 @@ impl<N: Net> Io<N> {
 
     /// Writes one batch and records the outcome. Must run to completion, because no other task retries the batch.
     pub(super) async fn write_batch(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+        self.write_batch_as(inode, batch, None).await;
+    }
+
+    async fn write_batch_as(self: Arc<Self>, inode: &Arc<Inode>, batch: Batch, durable: Option<Durable>) {
+        // Without earlier writes, no recovery can have lost any.
+        let since = durable.map(|sync| sync.earlier.map_or(ChunkVersion(u32::MAX), |earlier| earlier.since));
         let Batch { id, index, bytes, end, .. } = batch;
         let crcs = batch.crcs();
         let put = Put { index, ranges: batch.ranges, crcs, parts: batch.parts, zeros_in: None, epoch: None };
         // Buffered data is retried indefinitely, or on a soft mount until its timeout.
         let reply = tokio::select! {
             biased;
-            reply = self.chunks.put(inode, &put, self.env.default_deadline()) => reply,
+            reply = self.chunks.put_and_sync(inode, &put, since, self.env.default_deadline()) => reply,
             () = inode.until(|state| state.buffer.is_abandoned(id).then_some(())) => Err(Error::Io.into()),
         };
         drop(put);
         let mut state = inode.lock();
         let freed = state.complete_batch(id, bytes);
         match reply {
-            Ok(place) => state.note_ack(&place, end),
+            Ok(written) => match durable.filter(|_| written.is_synced) {
+                Some(sync) => state.note_durable_ack(&written.place, end, sync.earlier),
+                None => state.note_ack(&written.place, end),
+            },
             Err(_) if state.writeback.is_discarded() => {}
             Err(refused) => {
                 let error = Error::from(refused);
@@ -141,6 +160,53 @@ impl<N: Net> Io<N> {
         until.bound(inode.until(|state| (state.is_dead() || state.buffer.is_clean()).then_some(()))).await
     }
 
+    /// Works like [`Io::drain`] for an fsync. Sends durable writes if they can replace all of its SYNC requests. It then
+    /// does not wait for later writes.
+    pub(super) async fn drain_durably(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
+        let Some(mut batches) = self.take_durable(inode) else { return self.drain(inode, until).await };
+        let own = batches.pop();
+        let spawn = |(batch, sync)| {
+            let (io, inode) = (Arc::clone(self), Arc::clone(inode));
+            self.env
+                .runtime
+                .spawn(trace::carry(async move { io.write_batch_as(&inode, batch, Some(sync)).await }))
+        };
+        let others: Vec<_> = batches.into_iter().map(spawn).collect();
+        if let Some((batch, sync)) = own {
+            Arc::clone(self).write_batch_as(inode, batch, Some(sync)).await;
+        }
+        for task in others {
+            until.bound(task).await?.map_err(|_| Error::Io)?;
+        }
+        Ok(())
+    }
+
+    /// Takes all dirty data, if it makes one batch for each chunk that needs a sync and no other batch is in flight.
+    /// Otherwise a SYNC would follow anyway, and the disks would sync twice. Any batches taken by then are sent as plain
+    /// writes.
+    fn take_durable(self: &Arc<Self>, inode: &Arc<Inode>) -> Option<Vec<(Batch, Durable)>> {
+        let mut state = inode.lock();
+        if state.buffer.batches_in_flight() > 0 {
+            return None;
+        }
+        let batches: Vec<Batch> = std::iter::from_fn(|| state.next_batch(true)).collect();
+        let unsynced = state.sync.unsynced();
+        let slots: BTreeSet<_> = batches.iter().map(|batch| batch.index).collect();
+        if state.buffer.bytes() > 0
+            || slots.len() < batches.len()
+            || !unsynced.iter().all(|chunk| slots.contains(&chunk.index))
+        {
+            batches.into_iter().for_each(|batch| self.send(inode, batch));
+            return None;
+        }
+        let with_sync = |batch: Batch| {
+            // Of two chunks in a slot, the later one has replaced the other.
+            let earlier = unsynced.iter().rfind(|chunk| chunk.index == batch.index).copied();
+            (batch, Durable { earlier })
+        };
+        Some(batches.into_iter().map(with_sync).collect())
+    }
+
     /// Flushes the file: drains the write buffer, then commits.
     pub(crate) async fn flush(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<()> {
         let (writes, accepted) = {
@@ -170,12 +236,22 @@ impl<N: Net> Io<N> {
 
     /// Commits the acknowledged size, the mtime and any deferred attribute change.
     pub(super) async fn commit(&self, inode: &Arc<Inode>, extra: Extra, until: Until) -> Result<()> {
+        self.commit_for_attr(inode, extra, until).await.map(drop)
+    }
+
+    /// Commits like [`Io::commit`]. Returns the attributes in the reply, or `None` if there was nothing to commit.
+    async fn commit_for_attr(
+        &self,
+        inode: &Arc<Inode>,
+        extra: Extra,
+        until: Until,
+    ) -> Result<Option<ToldAttr>> {
         let _turn = inode.turn.lock().await;
         let (reply, scope) = loop {
             let (request, scope) = {
                 let state = inode.lock();
                 if state.is_dead() || !(state.must_commit() || extra.durable) {
-                    return Ok(());
+                    return Ok(None);
                 }
                 state.begin_commit(inode.ino, extra.durable, &extra.synced)
             };
@@ -183,7 +259,7 @@ impl<N: Net> Io<N> {
                 Ok(reply) => break (reply, scope),
                 Err(Refused::OldEpoch) => self.chunks.take_epoch(inode, until).await?,
                 // The end of the session has dropped the data and latched the error.
-                Err(Refused::SessionLost) => return Ok(()),
+                Err(Refused::SessionLost) => return Ok(None),
                 Err(Refused::Final(Error::Stale)) => {
                     log::info!(ino:% = inode.ino; "the file was deleted; discarding its uncommitted changes");
                     self.env.memory.free(inode.lock().lose_file());
@@ -204,7 +280,7 @@ impl<N: Net> Io<N> {
             state.writeback.mark_clean();
             lock(&self.dirty).remove(&inode.ino);
         }
-        Ok(())
+        Ok(Some(ToldAttr { attr: reply.body, told: reply.told }))
     }
 
     /// Starts a flush of each inode that has been dirty for too long.
@@ -237,16 +313,17 @@ impl<N: Net> Io<N> {
         }
     }
 
-    /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree.
-    pub(crate) async fn commit_times(&self, inode: &Arc<Inode>) -> Result<()> {
+    /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree. Returns the master's
+    /// attributes if it sent a commit.
+    pub(crate) async fn commit_times(&self, inode: &Arc<Inode>) -> Result<Option<ToldAttr>> {
         let waits = {
             let state = inode.lock();
             state.attrs.need_commit() && state.may_buffer()
         };
         if waits {
-            Box::pin(self.commit(inode, Extra::default(), self.env.default_deadline())).await
+            Box::pin(self.commit_for_attr(inode, Extra::default(), self.env.default_deadline())).await
         } else {
-            Ok(())
+            Ok(None)
         }
     }
 

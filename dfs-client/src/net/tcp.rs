@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use dfs_proto::chunk::durable_if_offered;
 use dfs_proto::conn::{
     BadEndpoint, CallError, CallsOnly, Conn, ConnError, DialError, Endpoint, Handler, Hello, Keyring,
     LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, port,
@@ -18,6 +19,7 @@ use dfs_proto::conn::{
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ClusterId, OsBootId, ServerNum};
 use dfs_proto::meta::ServerAddr;
+use dfs_proto::request::Op;
 use dfs_proto::security::{Export, PrincipalRole};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -215,6 +217,7 @@ impl Net for TcpNet {
             Peer::Master(link) => lock(&self.inner.links).get(link).cloned().ok_or(NetError::Closed)?,
             Peer::Server(addr) => self.inner.server(addr).await?,
         };
+        let out = if out.op == Op::Write { durable_if_offered(out, conn.peer()) } else { out };
         conn.call_frame(out, deadline).await.map_err(|error| {
             if let Peer::Server(addr) = to {
                 self.inner.resolver.refresh(&addr.tcp);

@@ -20,7 +20,15 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         let inode = shared.inodes.get(ino);
         if let Some(inode) = &inode {
-            shared.io.commit_times(inode).await?;
+            inode.lock().sync.note_stat();
+            if let Some(ToldAttr { attr, told }) = shared.io.commit_times(inode).await? {
+                shared.cache.note_attr(&attr, told);
+                let state = inode.lock();
+                // Without the grant, only a `Getattr` includes the size that another writer has buffered.
+                if state.may_buffer() {
+                    return Ok(ToldAttr { attr: state.show(attr), told });
+                }
+            }
         }
         let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
         let Reply { body: attr, index, told, .. } =
@@ -45,7 +53,8 @@ impl<N: Net> Client<N> {
             return None;
         }
         let inode = shared.inodes.get(ino)?;
-        let state = inode.lock();
+        let mut state = inode.lock();
+        state.sync.note_stat();
         let ToldAttr { attr, told } = state.attrs.cached()?;
         let true_still = !shared.cache.trust(ino, told).is_zero();
         (true_still && state.may_cache() && !state.attrs.need_commit())

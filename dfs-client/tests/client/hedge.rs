@@ -161,6 +161,7 @@ async fn stale_hedge_reply_is_not_used() {
 #[tokio::test(start_paused = true)]
 async fn mutations_are_not_hedged() {
     let rig = Rig::warm(2).await;
+    rig.net.world().servers.ignores_durable = true;
     for op in [Op::Write, Op::Sync, Op::Commit] {
         rig.net.fault(op, Fault::Slow(Duration::from_millis(300)));
     }

@@ -224,7 +224,7 @@ async fn handle_survives_the_session_after_fdatasync() {
     let net = FakeNet::new();
     let client = net.client().await;
     let file = make(&client, "a").await;
-    for seed in [1, 2] {
+    for seed in [0, 1, 2] {
         put(&client, &file, 0, &pattern(10, seed)).await;
         client.fsync(&file, true).await.unwrap();
     }

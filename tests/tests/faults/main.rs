@@ -3,6 +3,7 @@
 mod close;
 mod crash;
 mod damage;
+mod durable_writes;
 mod failed_filesystem;
 mod failover;
 mod full_disks;

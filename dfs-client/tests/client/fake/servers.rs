@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::checksum::{block_crcs, part_crcs};
-use dfs_proto::chunk::{Capability, CopyRange, Range, ReadRequest, Sync, Synced, WriteMeta, bytes_read};
+use dfs_proto::chunk::{
+    Capability, CopyRange, Range, ReadRequest, Sync, Synced, WriteMeta, bytes_read, durable_since,
+    flag_durable,
+};
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::Words;
 use dfs_proto::ids::{ChunkId, ChunkVersion, OpId, ServerNum, SessionId, SizeEpoch};
@@ -36,13 +39,22 @@ pub(crate) struct Servers {
     pub(crate) requests: BTreeMap<ServerNum, usize>,
     /// The extra read latency of each server.
     pub(crate) slow: BTreeMap<ServerNum, Duration>,
+    /// Durable writes are served as plain ones, as in earlier releases.
+    pub(crate) ignores_durable: bool,
+    /// The `since` of each durable write that arrived.
+    pub(crate) durable: Vec<ChunkVersion>,
 }
 
 impl Servers {
     pub(crate) fn serve(&mut self, num: ServerNum, frame: &Frame, now: Micros) -> Result<Outgoing, Status> {
         match frame.header.op {
             Op::Read => self.read(num, frame, now),
-            Op::Write => self.write(frame),
+            Op::Write => {
+                let (since, repeated) = (durable_since(&frame.header), self.repeated);
+                self.durable.extend(since);
+                let reply = self.write(frame)?;
+                Ok(flag_durable(reply, since.is_some() && !self.ignores_durable && self.repeated == repeated))
+            }
             Op::CopyRange => self.copy(num, frame, now),
             Op::DataMap => Ok(self.data_map(frame, now)),
             Op::Sync => {
