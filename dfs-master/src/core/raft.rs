@@ -7,7 +7,8 @@
 //! 2. Once the batch is written (interval mode, one voter) or synced, pass its number to [`RaftNode::on_persisted`].
 //! 3. [`RaftNode::committed`] returns the entries to apply, and [`RaftNode::take_messages`] the messages to send.
 //!
-//! Batches are persisted in order, but one may start before the previous one has finished.
+//! Batches are persisted in order, but one may start before the previous one has finished. An entry is committed once
+//! any majority has persisted it, so a leader may apply it before its own batch is persisted.
 //!
 //! Invariants (I25):
 //! - No message that grants a vote or acknowledges an entry is sent before that vote or entry is persisted.

@@ -81,6 +81,7 @@ mod engine {
 }
 
 mod group {
+    mod commit;
     mod failover;
     mod harness;
     mod members;

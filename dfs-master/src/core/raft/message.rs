@@ -113,6 +113,16 @@ impl RaftMessage {
         self.context == HANDED_OVER
     }
 
+    /// Returns whether both messages acknowledge entries to the same leader, and this one covers the earlier one.
+    pub(super) fn supersedes(&self, earlier: &RaftMessage) -> bool {
+        let acknowledges =
+            |message: &RaftMessage| message.kind == MessageKind::AppendResponse && !message.reject;
+        acknowledges(self)
+            && acknowledges(earlier)
+            && (self.to, self.term) == (earlier.to, earlier.term)
+            && self.index >= earlier.index
+    }
+
     /// Rejects any message that would make raft-rs panic or overflow.
     pub(super) fn check(&self, ours: LocalState) -> Result<(), BadMessage> {
         if self.to != ours.id {

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use dfs_proto::ids::{LogIndex, Term};
 use raft::eraftpb as pb;
-use raft::{RawNode, StateRole, Storage as _};
+use raft::{GetEntriesContext, RawNode, StateRole, Storage as _};
 
 use super::convert;
 use super::member::{MemberChange, decode_changes};
@@ -38,6 +38,12 @@ pub struct RaftNode {
     committed: Vec<LogEntry>,
     /// A hard state in which only the commit index changed. That is a hint, so it is written with the next batch.
     deferred_hard_state: Option<HardState>,
+    /// Commands were appended since the last broadcast.
+    has_unsent: bool,
+    /// New entries are neither broadcast nor persisted until [`RaftNode::uncork`].
+    is_corked: bool,
+    /// The last entry that was delivered before this node had persisted it.
+    delivered_early: LogIndex,
 }
 
 impl fmt::Debug for RaftNode {
@@ -78,6 +84,9 @@ impl RaftNode {
             messages: Vec::new(),
             committed: Vec::new(),
             deferred_hard_state: None,
+            has_unsent: false,
+            is_corked: false,
+            delivered_early: LogIndex(0),
         })
     }
 
@@ -123,7 +132,17 @@ impl RaftNode {
     pub fn propose(&mut self, command: impl Into<Bytes>) -> Result<EntryId, Refused> {
         let data = command.into();
         assert!(!data.is_empty(), "an empty command");
-        self.propose_entry(pb::Entry { data, ..pb::Entry::default() })
+        if !self.leads() {
+            return Err(Refused::NotLeader(self.leader()));
+        }
+        // Raft-rs's own proposal makes the same checks, but sends one message per entry.
+        let raft = &mut self.raw.raft;
+        let accepts = raft.prs().get(self.id.0).is_some() && raft.lead_transferee.is_none();
+        if !accepts || !raft.append_entry(&mut [pb::Entry { data, ..pb::Entry::default() }]) {
+            return Err(Refused::Busy);
+        }
+        self.has_unsent = true;
+        Ok(EntryId { index: self.last(), term: self.term() })
     }
 
     /// Proposes a membership change. An empty list leaves a joint configuration that does not end automatically.
@@ -136,10 +155,6 @@ impl RaftNode {
         }
         let mut entry = pb::Entry { data: convert::changes_in(changes), ..pb::Entry::default() };
         entry.set_entry_type(pb::EntryType::EntryConfChangeV2);
-        self.propose_entry(entry)
-    }
-
-    fn propose_entry(&mut self, entry: pb::Entry) -> Result<EntryId, Refused> {
         // A follower would forward the proposal, and the entry's id would be unknown.
         if !self.leads() {
             return Err(Refused::NotLeader(self.leader()));
@@ -178,10 +193,27 @@ impl RaftNode {
         self.raw.transfer_leader(peer.0);
     }
 
+    /// Lets new entries accumulate, so that they share one write and one message to each follower. A node that is alone
+    /// ignores this, because its replies wait for nothing but the write.
+    pub fn cork(&mut self) {
+        self.is_corked |= !self.is_alone();
+    }
+
+    /// Releases the entries that have accumulated since [`RaftNode::cork`].
+    pub fn uncork(&mut self) {
+        self.is_corked = false;
+    }
+
+    /// Returns whether anything waits for [`RaftNode::uncork`].
+    #[must_use]
+    pub fn has_corked(&self) -> bool {
+        self.is_corked && (self.has_unsent || !self.out.is_empty())
+    }
+
     /// Returns the next batch to persist, if any. All proposals since the last call are in one batch.
     pub fn ready(&mut self) -> Option<ReadyOut> {
         self.pump();
-        self.out.pop_front()
+        self.out.pop_front_if(|_| !self.is_corked)
     }
 
     /// Reports that the batch with this number, and all earlier ones, are persisted.
@@ -203,7 +235,10 @@ impl RaftNode {
             }
         }
         while let Some((_, messages)) = self.held.pop_front_if(|(number, _)| *number <= upto) {
-            self.messages.extend(messages.iter().filter_map(convert::message_out));
+            for message in messages.iter().filter_map(convert::message_out) {
+                self.messages.pop_if(|earlier| message.supersedes(earlier));
+                self.messages.push(message);
+            }
         }
     }
 
@@ -212,7 +247,7 @@ impl RaftNode {
     /// memory.
     pub fn committed(&mut self) -> Vec<LogEntry> {
         self.pump();
-        let entries = std::mem::take(&mut self.committed);
+        let mut entries = std::mem::take(&mut self.committed);
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
             self.earlier_members.push_back((entry.index, self.members.clone()));
             self.change_members(&entry.data);
@@ -223,7 +258,27 @@ impl RaftNode {
                 self.raw.mut_store().compact(last.index.0);
             }
         }
+        entries.retain(|entry| entry.index > self.delivered_early);
+        self.deliver_early(&mut entries);
         entries
+    }
+
+    /// Adds the commands that a majority of followers has committed while this leader is still syncing them. Raft-rs
+    /// delivers only entries that are persisted locally, so a change would wait for the leader's disk.
+    fn deliver_early(&mut self, entries: &mut Vec<LogEntry>) {
+        let (applied, commit) = (self.applied(), self.commit());
+        if !self.leads() || commit <= applied {
+            return;
+        }
+        let context = GetEntriesContext::empty(false);
+        let committed = self.raw.raft.raft_log.slice(applied.0 + 1, commit.0 + 1, None, context);
+        let committed = committed.unwrap_or_default();
+        // Raft-rs must see a membership change applied in its own order.
+        let is_command = |entry: &LogEntry| entry.kind == EntryKind::Command;
+        for entry in committed.iter().map(convert::entry_out).take_while(is_command) {
+            self.delivered_early = entry.index;
+            entries.push(entry);
+        }
     }
 
     fn change_members(&mut self, data: &[u8]) {
@@ -241,8 +296,20 @@ impl RaftNode {
 
     /// Takes the messages that may be sent now. A leader sends entries while it is still persisting them.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
+        if !self.is_corked && std::mem::take(&mut self.has_unsent) && self.leads() {
+            self.broadcast();
+        }
         self.pump();
         std::mem::take(&mut self.messages)
+    }
+
+    /// Sends each follower one append with the entries that it has not been sent.
+    fn broadcast(&mut self) {
+        let (own, last) = (self.id.0, self.last().0);
+        let behind = self.raw.raft.prs().iter().filter(|(id, peer)| **id != own && peer.next_idx <= last);
+        for id in behind.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.raw.raft.send_append(id);
+        }
     }
 
     /// Reports a checkpoint that this node has written, or found at startup. It is offered to followers that lag behind
@@ -305,16 +372,19 @@ impl RaftNode {
         }
     }
 
-    /// Queues a batch to persist. Unless it installs a checkpoint, it is merged into the last batch that the driver has
-    /// not taken.
+    /// Queues a batch to persist. It is merged into the last batch that the driver has not taken, unless it installs a
+    /// checkpoint or replaces entries of that batch.
     fn queue(&mut self, number: u64, install: Option<CheckpointOffer>, entries: Vec<LogEntry>) {
         let hard_state = self.deferred_hard_state.take();
         let install = install.map(|CheckpointOffer { id, conf }| Install { id, conf });
         if let Some(offer) = &install {
             self.installs.push_back((number, offer.id.index.0));
         }
+        let continues = |out: &ReadyOut| {
+            out.entries.last().zip(entries.first()).is_none_or(|(last, first)| last.index < first.index)
+        };
         match self.out.back_mut() {
-            Some(out) if install.is_none() => {
+            Some(out) if install.is_none() && continues(out) => {
                 out.number = number;
                 out.hard_state = hard_state.or(out.hard_state);
                 out.entries.extend(entries);
@@ -366,7 +436,7 @@ impl RaftNode {
     /// Returns the index of the last entry that [`RaftNode::committed`] has returned.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
-        LogIndex(self.raw.raft.raft_log.applied())
+        LogIndex(self.raw.raft.raft_log.applied()).max(self.delivered_early)
     }
 
     /// Returns the members after the last applied change.

@@ -1,4 +1,5 @@
-//! Several cores joined by a network without delay. Writes are durable at once, and time advances only on request.
+//! Several cores joined by a network without delay. Writes are durable at once unless a disk is stalled, and time
+//! advances only on request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,6 +27,13 @@ struct Member {
     checkpoint: Option<(EntryId, StateCheckpoint)>,
 }
 
+/// A member's output since [`Group::take_traffic`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) writes: usize,
+    pub(super) messages: usize,
+}
+
 /// A connection to one member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link(pub(super) u64, ConnId);
@@ -37,6 +45,9 @@ pub(super) struct Group {
     pub(super) isolated: BTreeSet<u64>,
     pub(super) retired: BTreeSet<u64>,
     pub(super) closed: BTreeSet<ConnId>,
+    /// Members whose syncs do not finish, each with its newest write.
+    stalled: BTreeMap<u64, Option<u64>>,
+    traffic: BTreeMap<u64, Traffic>,
     inputs: VecDeque<(u64, Input)>,
     replies: BTreeMap<ReqId, Result<Bytes, Status>>,
     next: u64,
@@ -67,6 +78,8 @@ impl Group {
             isolated: BTreeSet::new(),
             retired: BTreeSet::new(),
             closed: BTreeSet::new(),
+            stalled: BTreeMap::new(),
+            traffic: BTreeMap::new(),
             inputs: VecDeque::new(),
             replies: BTreeMap::new(),
             next: 0,
@@ -237,8 +250,45 @@ impl Group {
         self.call(tool, request).unwrap()
     }
 
+    /// Keeps the member's syncs from finishing until [`Group::finish_sync`].
+    pub(super) fn stall_disk(&mut self, id: u64) {
+        self.stalled.insert(id, None);
+    }
+
+    /// Finishes one sync that covers all writes since [`Group::stall_disk`].
+    pub(super) fn finish_sync(&mut self, id: u64) {
+        let number = self.stalled.remove(&id).flatten().unwrap();
+        self.synced(id, number);
+        self.deliver();
+    }
+
+    fn synced(&mut self, id: u64, number: u64) {
+        self.inputs.push_back((id, Input::Persisted { number }));
+        let last = self.members[&id].entries.last();
+        self.inputs.extend(last.map(|last| (id, Input::Durable { index: last.index })));
+    }
+
+    /// Runs `inputs` as the driver runs those that reach the member together.
+    pub(super) fn corked<T>(&mut self, id: u64, inputs: impl FnOnce(&mut Group) -> T) -> T {
+        self.members.get_mut(&id).unwrap().core.cork();
+        let result = inputs(self);
+        let mut effects = Vec::new();
+        self.members.get_mut(&id).unwrap().core.uncork(&mut effects);
+        effects.into_iter().for_each(|effect| self.perform(id, effect));
+        self.deliver();
+        result
+    }
+
+    pub(super) fn take_traffic(&mut self, id: u64) -> Traffic {
+        self.traffic.remove(&id).unwrap_or_default()
+    }
+
     fn input(&mut self, id: u64, input: Input) {
         self.inputs.push_back((id, input));
+        self.deliver();
+    }
+
+    fn deliver(&mut self) {
         while let Some((id, input)) = self.inputs.pop_front() {
             let mut effects = Vec::new();
             if let Some(member) = self.members.get_mut(&id).filter(|_| !self.retired.contains(&id)) {
@@ -265,15 +315,18 @@ impl Group {
                         }
                     }
                 }
-                self.inputs.push_back((id, Input::Persisted { number }));
-                self.inputs
-                    .extend(member.entries.last().map(|last| (id, Input::Durable { index: last.index })));
+                self.traffic.entry(id).or_default().writes += 1;
+                match self.stalled.get_mut(&id) {
+                    Some(newest) => *newest = Some(number),
+                    None => self.synced(id, number),
+                }
             }
             Effect::Checkpoint { index, term, image } => {
                 member.checkpoint = Some((EntryId { index, term }, image));
                 self.inputs.push_back((id, Input::CheckpointDone { index, term }));
             }
             Effect::SendPeer { address: dialled, envelope } => {
+                self.traffic.entry(id).or_default().messages += 1;
                 let NodeId(to) = envelope.to;
                 if dialled == address(to) && !self.isolated.contains(&id) && !self.isolated.contains(&to) {
                     self.inputs.push_back((to, Input::Peer { envelope }));

@@ -25,6 +25,7 @@ impl Disk {
             (self.base, self.conf) = (install.id, install.conf);
             self.entries.clear();
         }
+        assert!(out.entries.is_sorted_by(|a, b| a.index < b.index), "a batch replaces its own entries");
         for entry in out.entries {
             assert!(entry.index > self.base.index);
             let position = usize::try_from(entry.index.0 - self.base.index.0 - 1).unwrap();
@@ -83,7 +84,7 @@ impl Group {
     /// Runs one random event on a random node.
     fn step(&mut self) {
         let at = usize::try_from(self.rng.below(self.members.len() as u64)).unwrap();
-        match self.rng.below(40) {
+        match self.rng.below(44) {
             0..=7 if self.members[at].node.leads() => self.members[at].node.heartbeat(),
             0 if self.rng.below(4) == 0 => self.members[at].node.campaign(),
             0..=7 => {}
@@ -91,6 +92,8 @@ impl Group {
             20..=25 => self.propose(at),
             26..=33 => self.persist(at),
             34..=38 => self.apply(at),
+            39 => self.members[at].node.cork(),
+            40..=42 => self.members[at].node.uncork(),
             _ if self.lossy && self.rng.below(4) == 0 => self.crash(at),
             _ => self.checkpoint(at),
         }
@@ -169,9 +172,10 @@ impl Group {
     fn checkpoint(&mut self, at: usize) {
         let member = &mut self.members[at];
         let index = member.node.applied();
-        let Some(entry) = member.disk.entries.iter().find(|entry| entry.index == index).cloned() else {
-            return;
-        };
+        // A leader may have applied an entry that it has not persisted.
+        let is_applied =
+            |entry: &&LogEntry| entry.index == index && self.applied.get(&index.0) == Some(entry);
+        let Some(entry) = member.disk.entries.iter().find(is_applied).cloned() else { return };
         member.node.checkpoint_done(entry.id(), member.node.members().clone());
         member.node.compact(index);
         member.disk.entries.retain(|entry| entry.index > index);
@@ -181,6 +185,7 @@ impl Group {
     /// Stops injecting faults, and checks that all nodes converge.
     fn heal(&mut self, expected: usize) {
         self.lossy = false;
+        self.members.iter_mut().for_each(|member| member.node.uncork());
         for round in 0..400 {
             let is_leaderless = !self.members.iter().any(|member| member.node.leads());
             for at in 0..self.members.len() {
@@ -225,7 +230,7 @@ impl Group {
 fn all_nodes_apply_the_same_entries() {
     for seed in 0..60 {
         let mut group = Group::new(seed, &[1, 2, 3]);
-        for _ in 0..3000 {
+        for _ in 0..4500 {
             group.step();
         }
         group.heal(20);
