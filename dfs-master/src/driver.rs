@@ -2,10 +2,13 @@
 //!
 //! One lock protects the core, the log writer and the pending effects. Each request is stepped on its connection's
 //! reader task, so a reply needs no thread handoff. A step takes microseconds, including the log write. Only
-//! `fdatasync` and checkpoints run on other threads ([`sync`], [`checkpoints`]).
+//! `fdatasync` and checkpoints run on other threads ([`sync`], [`checkpoints`]). In a group, inputs that arrive together
+//! share one log write and one message to each follower ([`cork`]).
 //!
 //! Lock order: no other lock is held while waiting for the driver's lock.
 
+mod cork;
+mod lock;
 mod membership;
 mod fetch;
 mod log_mirror;
@@ -27,7 +30,7 @@ pub(crate) mod start;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
 
 use dfs_disk::real::RealDisk;
@@ -84,7 +87,9 @@ struct Inner {
     inputs: VecDeque<Input>,
     /// The ID of the next request that is passed to the core.
     next_req: u64,
-    sync: sync::Urgency,
+    sync: sync::Schedule,
+    /// A task is queued that will uncork the core.
+    is_uncork_queued: bool,
     checkpoint_running: bool,
     /// Consecutive failed checkpoints.
     checkpoints_failed: u32,
@@ -123,7 +128,8 @@ impl Driver {
             held: Held::default(),
             inputs: VecDeque::new(),
             next_req: 0,
-            sync: sync::Urgency::Idle,
+            sync: sync::Schedule::default(),
+            is_uncork_queued: false,
             checkpoint_running: false,
             checkpoints_failed: 0,
             failed: None,
@@ -152,12 +158,6 @@ impl Driver {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic inside a step is a bug in the core, and aborts the process (see main). A poisoned lock therefore
-        // never exposes a partial step.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Feeds one input to the core, and performs all resulting effects.
     pub(crate) fn input(self: &Arc<Driver>, input: Input) {
         let mut inner = self.lock();
@@ -176,8 +176,7 @@ impl Driver {
         let now = clock::now();
         let req = inner.number();
         inner.pending.insert((conn, req), PendingReply::Peer { reply, op, began: now.mono });
-        inner.inputs.push_back(build(req));
-        self.drive_from(&mut inner, Some(now));
+        self.input_corked(&mut inner, build(req), now);
     }
 
     fn drive(self: &Arc<Driver>, inner: &mut Inner) {
@@ -193,10 +192,14 @@ impl Driver {
             }
             inner.core.step(now.take().unwrap_or_else(clock::now), input, &mut effects);
             self.publish_trust(inner);
-            for effect in effects.drain(..) {
-                if inner.failed.is_none() {
-                    self.perform(inner, effect);
-                }
+            self.perform_all(inner, &mut effects);
+        }
+    }
+
+    fn perform_all(self: &Arc<Driver>, inner: &mut Inner, effects: &mut Vec<Effect>) {
+        for effect in effects.drain(..) {
+            if inner.failed.is_none() {
+                self.perform(inner, effect);
             }
         }
     }
@@ -252,10 +255,10 @@ impl Driver {
         }
         if must_sync {
             inner.unsynced.push_back((inner.log.written().record, number));
-            self.request_sync(inner, sync::Urgency::Now);
+            inner.sync.request(sync::Urgency::Now);
         } else {
             inner.inputs.push_back(Input::Persisted { number });
-            self.request_sync(inner, sync::Urgency::Soon);
+            inner.sync.request(sync::Urgency::Soon);
         }
     }
 
@@ -270,7 +273,7 @@ impl Driver {
         match inner.held.must_wait(conn, index, &send) {
             Some(index) => {
                 inner.held.push(index, conn, send);
-                self.request_sync(inner, sync::Urgency::Now);
+                inner.sync.request(sync::Urgency::Now);
             }
             None => self.send_now(inner, conn, send),
         }
@@ -319,10 +322,10 @@ impl Driver {
 
     /// Releases the effects that waited for the log to be durable up to `index`.
     fn durable(self: &Arc<Driver>, inner: &mut Inner, record: RecordNum, index: LogIndex) {
-        while inner.unsynced.front().is_some_and(|(last, _)| *last <= record) {
-            if let Some((_, number)) = inner.unsynced.pop_front() {
-                inner.inputs.push_back(Input::Persisted { number });
-            }
+        // The newest write stands for all earlier ones, so a follower acknowledges them in one message.
+        let synced = std::iter::from_fn(|| inner.unsynced.pop_front_if(|(last, _)| *last <= record));
+        if let Some((_, number)) = synced.last() {
+            inner.inputs.push_back(Input::Persisted { number });
         }
         inner.inputs.push_back(Input::Durable { index });
         for (conn, send) in inner.held.release(index) {
@@ -337,7 +340,7 @@ impl Driver {
         let mut inner = self.lock();
         let before = inner.log.written();
         match inner.log.note_idle() {
-            Ok(()) if inner.log.written() != before => self.request_sync(&mut inner, sync::Urgency::Soon),
+            Ok(()) if inner.log.written() != before => inner.sync.request(sync::Urgency::Soon),
             Ok(()) => {}
             Err(error) => self.fail(&mut inner, &format!("cannot write the log: {error}")),
         }

@@ -11,7 +11,7 @@ use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use crate::driver::start::Unusable;
-use crate::driver::{Driver, Inner};
+use crate::driver::{Driver, Inner, clock};
 
 impl Driver {
     pub(super) fn peer_request(self: &Arc<Driver>, conn: &Conn, frame: &Frame, reply: Responder) {
@@ -21,7 +21,8 @@ impl Driver {
         match Envelope::decode(&frame.meta) {
             Ok(envelope) => {
                 reply.send(Outgoing::new(Op::Replicate));
-                self.input(Input::Peer { envelope: Box::new(envelope) });
+                let input = Input::Peer { envelope: Box::new(envelope) };
+                self.input_corked(&mut self.lock(), input, clock::now());
             }
             Err(error) => {
                 log::warn!("invalid message from the master at {}: {error}", conn.peer().addr);

@@ -1,10 +1,13 @@
-//! The sync thread. Runs one `fdatasync` at a time while the next batch accumulates (group commit), and preallocates
-//! the spare segment.
+//! The sync thread. Runs one `fdatasync` at a time while the next batch accumulates (group commit), and starts the
+//! preallocation of the spare segment.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dfs_master::wal::{LogWriter, SyncHandle};
+use dfs_disk::Disk;
+use dfs_disk::real::RealDisk;
+use dfs_master::wal::SyncHandle;
+use dfs_master::wal::segment::Spare;
 use dfs_proto::units::Micros;
 
 use super::clock;
@@ -16,8 +19,9 @@ const INTERVAL: Duration = Duration::from_millis(10);
 const SPARE_RETRY_MS: u64 = 60_000;
 
 /// How soon the log must be synced.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) enum Urgency {
+    #[default]
     Idle,
     /// Within [`INTERVAL`].
     Soon,
@@ -25,14 +29,43 @@ pub(super) enum Urgency {
     Now,
 }
 
-impl Driver {
-    pub(super) fn request_sync(&self, inner: &mut Inner, urgency: Urgency) {
-        if urgency > inner.sync {
-            inner.sync = urgency;
-            self.dirty.notify_one();
+/// The work that is due for the sync thread.
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    urgency: Urgency,
+    /// The thread waits on [`Driver::dirty`]. Otherwise it finds new work by itself, and a wake-up would be a wasted
+    /// system call.
+    is_waiting: bool,
+    needs_wake: bool,
+    spare: SpareState,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum SpareState {
+    #[default]
+    Idle,
+    Writing,
+    Failed {
+        retry_at: Micros,
+    },
+}
+
+impl Schedule {
+    /// Asks for a sync. The thread is woken when the driver's lock is released.
+    pub(super) fn request(&mut self, urgency: Urgency) {
+        if urgency > self.urgency {
+            self.urgency = urgency;
+            self.needs_wake = self.is_waiting;
         }
     }
 
+    /// Returns whether the thread must be woken for a request since the last call.
+    pub(super) fn take_wake(&mut self) -> bool {
+        std::mem::take(&mut self.needs_wake)
+    }
+}
+
+impl Driver {
     /// Starts the thread. It ends when the driver stops or fails.
     pub(crate) fn start_sync(self: &Arc<Driver>) -> std::io::Result<std::thread::JoinHandle<()>> {
         let driver = Arc::clone(self);
@@ -40,67 +73,82 @@ impl Driver {
     }
 
     fn sync_loop(self: Arc<Driver>) {
-        let mut spare_due = Micros(0);
-        loop {
-            let Some(handle) = self.wait_for_work() else { return };
+        // This thread never has to wake itself, so it takes the plain lock.
+        let mut inner = self.lock_plain();
+        while let Some(handle) = self.wait_for_work(inner) {
             let began = clock::mono();
-            match handle.run() {
+            let result = handle.run();
+            let ended = clock::mono();
+            inner = self.lock_plain();
+            match result {
                 Ok(synced) => {
-                    self.stats.log_syncs.took_us(clock::mono().0.saturating_sub(began.0));
-                    let mut inner = self.lock();
+                    self.stats.log_syncs.took_us(ended.0.saturating_sub(began.0));
                     let position = inner.log.synced(synced);
                     self.durable(&mut inner, position.record, position.entry.index);
+                    self.start_spare(&mut inner, ended);
                 }
                 Err(error) => {
-                    let mut inner = self.lock();
-                    self.fail(&mut inner, &format!("cannot sync the log: {error}; replace the disk"));
-                    return;
+                    self.fail(&mut inner, &format!("cannot sync the log: {error}; replace the disk"))
                 }
-            }
-            if clock::mono() >= spare_due && !self.make_spare() {
-                spare_due = clock::mono().plus_ms(SPARE_RETRY_MS);
             }
         }
     }
 
-    fn wait_for_work(&self) -> Option<SyncHandle<dfs_disk::real::RealDisk>> {
-        let mut inner = self.lock();
+    /// Waits until a sync is due, and releases the lock. Returns `None` when the thread must end.
+    fn wait_for_work(&self, mut inner: MutexGuard<'_, Inner>) -> Option<SyncHandle<RealDisk>> {
+        inner.sync.is_waiting = true;
         loop {
             if inner.failed.is_some() {
                 return None;
             }
-            match inner.sync {
+            match inner.sync.urgency {
                 Urgency::Now => break,
                 Urgency::Soon => {
                     let waited = self.dirty.wait_timeout(inner, INTERVAL);
-                    let (woken, timeout) = waited.unwrap_or_else(std::sync::PoisonError::into_inner);
+                    let (woken, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
                     inner = woken;
                     if timeout.timed_out() {
                         break;
                     }
                 }
                 Urgency::Idle if inner.stopping => return None,
-                Urgency::Idle => {
-                    inner = self.dirty.wait(inner).unwrap_or_else(std::sync::PoisonError::into_inner);
-                }
+                Urgency::Idle => inner = self.dirty.wait(inner).unwrap_or_else(PoisonError::into_inner),
             }
         }
-        inner.sync = Urgency::Idle;
+        (inner.sync.urgency, inner.sync.is_waiting) = (Urgency::Idle, false);
         Some(inner.log.begin_sync())
     }
 
-    /// Creates the next segment's file outside the lock, unless it exists. Returns whether a spare is ready.
-    fn make_spare(&self) -> bool {
-        let Some(plan) = self.lock().log.wants_spare() else { return true };
-        match plan.run_ahead() {
+    /// Starts creating the next segment's file, unless it exists. That takes a thread of its own, because no change
+    /// commits while the sync threads of a majority write zeros, and members fill their segments at the same time.
+    fn start_spare(self: &Arc<Driver>, inner: &mut Inner, now: Micros) {
+        let is_due = match inner.sync.spare {
+            SpareState::Idle => true,
+            SpareState::Writing => false,
+            SpareState::Failed { retry_at } => now >= retry_at,
+        };
+        if is_due
+            && !inner.stopping
+            && let Some(plan) = inner.log.wants_spare()
+        {
+            inner.sync.spare = SpareState::Writing;
+            let driver = Arc::clone(self);
+            self.runtime.spawn_blocking(move || driver.finish_spare(plan.run_ahead()));
+        }
+    }
+
+    fn finish_spare(&self, result: std::io::Result<Spare<<RealDisk as Disk>::File>>) {
+        match result {
             Ok(spare) => {
-                LogWriter::give_spare(&mut self.lock().log, spare);
-                true
+                let mut inner = self.lock();
+                inner.log.give_spare(spare);
+                inner.sync.spare = SpareState::Idle;
             }
             Err(error) => {
                 // The append that needs the segment tries once more. If that fails too, the master halts.
                 log::warn!("cannot create the next log segment: {error}; free space on the master's disk");
-                false
+                let retry_at = clock::mono().plus_ms(SPARE_RETRY_MS);
+                self.lock().sync.spare = SpareState::Failed { retry_at };
             }
         }
     }
@@ -109,10 +157,34 @@ impl Driver {
     pub(crate) fn stop(&self) {
         let mut inner = self.lock();
         inner.stopping = true;
-        inner.sync = Urgency::Now;
+        inner.sync.urgency = Urgency::Now;
         self.dirty.notify_all();
         for conn in inner.conns.values() {
             conn.close();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of wake-ups that the requests cause.
+    fn wakes(is_waiting: bool, requests: &[Urgency]) -> usize {
+        let mut schedule = Schedule { is_waiting, ..Schedule::default() };
+        let wakes = requests.iter().filter(|urgency| {
+            schedule.request(**urgency);
+            schedule.take_wake()
+        });
+        let wakes = wakes.count();
+        assert_eq!(Some(&schedule.urgency), requests.iter().max());
+        wakes
+    }
+
+    #[test]
+    fn only_a_waiting_thread_is_woken_and_only_for_more_urgent_work() {
+        assert_eq!(wakes(true, &[Urgency::Now; 16]), 1);
+        assert_eq!(wakes(true, &[Urgency::Soon, Urgency::Soon, Urgency::Now, Urgency::Soon]), 2);
+        assert_eq!(wakes(false, &[Urgency::Soon, Urgency::Now]), 0);
     }
 }
