@@ -43,6 +43,7 @@ const TIMER_SYNC: u64 = 1;
 const TIMER_CHECKPOINT: u64 = 2;
 const TIMER_FETCH: u64 = 3;
 const TIMER_RESIGN: u64 = 4;
+const TIMER_UNCORK: u64 = 5;
 
 /// Returns the log's settings, which are the same in every run.
 #[must_use]
@@ -324,7 +325,15 @@ impl Master {
                 fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
             }
-            NodeEvent::Frame { conn, frame } => running.request(fabric, conn, frame),
+            NodeEvent::Frame { conn, frame } => {
+                // The driver corks for one turn of its runtime. A longer time lets more events fall into a batch.
+                if running.core.state().group.is_replicated() && fabric.one_in(4) {
+                    running.core.cork();
+                    let delay = fabric.between(0, 2_000);
+                    fabric.timer(self.node, delay, TIMER_UNCORK);
+                }
+                running.request(fabric, conn, frame);
+            }
             NodeEvent::CallEnded { call, end } => {
                 let Some(call) = running.calls.remove(&call) else { return };
                 running.inputs.push_back(Input::CallResult { call, result: result_of(end) });
@@ -342,6 +351,11 @@ impl Master {
             NodeEvent::Timer(TIMER_CHECKPOINT) => running.write_checkpoint(&self.disk),
             NodeEvent::Timer(TIMER_FETCH) => running.finish_fetch(&self.disk, source),
             NodeEvent::Timer(TIMER_RESIGN) => running.inputs.push_back(Input::Resign),
+            NodeEvent::Timer(TIMER_UNCORK) => {
+                let mut effects = Vec::new();
+                running.core.uncork(&mut effects);
+                running.perform_all(fabric, tick, &self.disk, &mut effects);
+            }
             NodeEvent::Timer(_) => {}
             NodeEvent::Dialled { dial, conn, refused } => {
                 running.peers.dialled(fabric, self.node, dial, conn, refused);
@@ -382,13 +396,17 @@ impl Running {
                 return;
             }
             self.core.step(now, input, &mut effects);
-            for effect in effects.drain(..) {
-                if !disk.stopped() && self.retired.is_none() {
-                    self.perform(fabric, tick, effect);
-                }
-            }
+            self.perform_all(fabric, tick, disk, &mut effects);
             if !disk.stopped() {
                 ledger.observe(&self.core, self.installed, &mut self.unapplied);
+            }
+        }
+    }
+
+    fn perform_all(&mut self, fabric: &mut Fabric, tick: Tick, disk: &SimDisk, effects: &mut Vec<Effect>) {
+        for effect in effects.drain(..) {
+            if !disk.stopped() && self.retired.is_none() {
+                self.perform(fabric, tick, effect);
             }
         }
     }
