@@ -9,6 +9,7 @@ mod peers;
 mod leadership;
 mod messages;
 mod catch_up;
+mod cork;
 mod hand_over;
 mod orders;
 mod reconcile;

@@ -39,26 +39,6 @@ impl Engine {
 }
 
 impl Core {
-    /// Lets the records of the following steps share one log write and one message to each follower. Nothing that they
-    /// propose or receive makes progress until [`Core::uncork`]. It has no effect on a master that is alone.
-    pub fn cork(&mut self) {
-        self.engine.raft.cork();
-    }
-
-    /// Returns whether any record waits for [`Core::uncork`].
-    #[must_use]
-    pub fn has_corked(&self) -> bool {
-        self.engine.raft.has_corked()
-    }
-
-    /// Appends to `out` the messages and writes that have accumulated since [`Core::cork`].
-    pub fn uncork(&mut self, out: &mut Vec<Effect>) {
-        self.engine.raft.uncork();
-        self.send_peer_messages();
-        self.persist_ready();
-        self.engine.take_effects(out);
-    }
-
     /// Hands the driver everything that Raft needs persisted.
     pub(crate) fn persist_ready(&mut self) {
         while let Some(ready) = self.engine.raft.ready() {
