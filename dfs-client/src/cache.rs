@@ -1,10 +1,11 @@
 //! The metadata caches, and the invalidation of these and of the kernel's caches.
 //!
 //! Owns cached attributes, negative entries, listings and the queue of callback acknowledgements. May use `inode` and
-//! the folders below it. It holds no [`Rpc`](crate::rpc::Rpc), whose events invalidate it: the two methods that send
+//! the folders below it. It holds no [`Rpc`](crate::rpc::Rpc), whose events invalidate it: the methods that send
 //! requests take one as an argument.
 
 mod attrs;
+mod dir_views;
 mod invalidate;
 mod listings;
 mod negative;
@@ -24,6 +25,7 @@ use self::attrs::AttrCache;
 use self::invalidate::CallbackAcks;
 use self::listings::Listings;
 use self::negative::NegativeCache;
+use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::InodeTable;
 use crate::lease::{Leases, Told};
@@ -36,6 +38,7 @@ pub(crate) struct Caches<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
     leases: Arc<Mutex<Leases>>,
+    dirs: Arc<Dirs<N>>,
     inodes: Arc<InodeTable>,
 
     attrs: Mutex<AttrCache>,
@@ -43,6 +46,8 @@ pub(crate) struct Caches<N: Net> {
     negative: Mutex<NegativeCache>,
     listings: Mutex<Listings>,
     acks: Mutex<CallbackAcks>,
+    /// Held during a renewal of the directory leases.
+    renewing: tokio::sync::Mutex<()>,
 }
 
 impl<N: Net> Caches<N> {
@@ -50,17 +55,20 @@ impl<N: Net> Caches<N> {
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
         leases: &Arc<Mutex<Leases>>,
+        dirs: &Arc<Dirs<N>>,
         inodes: &Arc<InodeTable>,
     ) -> Arc<Caches<N>> {
         Arc::new(Caches {
             env: Arc::clone(env),
             session: Arc::clone(session),
             leases: Arc::clone(leases),
+            dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             attrs: Mutex::default(),
             negative: Mutex::default(),
             listings: Mutex::default(),
             acks: Mutex::default(),
+            renewing: tokio::sync::Mutex::default(),
         })
     }
 
@@ -71,6 +79,16 @@ impl<N: Net> Caches<N> {
         }
         let now = self.env.now();
         lock(&self.leases).trust(ino, told, now)
+    }
+
+    /// See [`Client::trust_unwritten`](crate::Client::trust_unwritten).
+    pub(crate) fn trust_unwritten(&self, ino: Ino, told: Told) -> Duration {
+        // First, because a writer is noted in the leases before it leaves the inode.
+        if self.inodes.get(ino).is_some_and(|inode| inode.lock().is_written()) {
+            return Duration::ZERO;
+        }
+        let now = self.env.now();
+        lock(&self.leases).unwritten(ino, told, now)
     }
 
     /// Records that the master knows of a write or truncation by this client, which earlier listings do not show.

@@ -10,11 +10,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use crate::cache::FRESH;
+pub use crate::config::SetAttrs;
 pub use crate::inode::FileHandle;
-pub use crate::inode::SetAttrs;
 pub use crate::namespace::{DirHandle, DirPage};
 
-use crate::config::{Caller, Config, Upcalls};
+use crate::config::{Caller, Config, Queueing, Upcalls};
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::metrics::Counts;
 use crate::mutex::lock;
@@ -89,6 +90,18 @@ impl<N: Net> Client<N> {
         Ok(Client { shared })
     }
 
+    /// Makes the client keep the directories that it reads cached for as long as they are unchanged, and queue its changes as far as
+    /// `queueing` says. Only the first call has an effect.
+    ///
+    /// Other clients still see every change that has returned. A crash of this client can undo the last queued ones, and blocks
+    /// their directories until its session ends.
+    pub fn lease_directories(&self, queueing: Queueing) {
+        let shared = &self.shared;
+        if shared.dirs.enable(queueing) {
+            shared.env.spawn(Arc::clone(&shared.namespace).send_changes());
+        }
+    }
+
     /// Returns the bytes held by write buffers and read-ahead.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
@@ -115,10 +128,10 @@ impl<N: Net> Client<N> {
         self.shared.session.lease_left(self.shared.env.now())
     }
 
-    /// Flushes all files, closes the session and stops the client, within `deadline`.
+    /// Flushes all files and queued changes, closes the session and stops the client, within `deadline`.
     ///
     /// # Errors
-    /// If buffered data could not be written in time. That data is lost.
+    /// If buffered data or queued changes could not be written in time. They are lost.
     pub async fn shutdown(&self, deadline: Duration) -> Result<()> {
         let shared = &self.shared;
         let mut tasks = JoinSet::new();
@@ -131,12 +144,13 @@ impl<N: Net> Client<N> {
             while let Some(flushed) = tasks.join_next().await {
                 outcome = outcome.and(flushed.unwrap_or(Err(Error::Io)));
             }
-            outcome
+            outcome.and(shared.dirs.sync(Until::NEVER).await)
         };
         // A quarter of the deadline is reserved for closing the session.
         let flushed = tokio::time::timeout(deadline * 3 / 4, all).await.unwrap_or(Err(Error::TimedOut));
         shared.close_session(flushed.is_ok(), deadline / 4).await;
         shared.files.stop();
+        shared.dirs.stop();
         flushed
     }
 

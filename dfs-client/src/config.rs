@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Ino, OsBootId};
+use dfs_proto::meta::SetTime;
 use tokio::sync::oneshot;
 
 /// The retry mode: how long operations are retried while the cluster is unresponsive.
@@ -13,6 +14,18 @@ pub enum Patience {
     Hard,
     /// For at most this long, and then [`crate::Error::TimedOut`] (`soft,timeo=`).
     Soft(Duration),
+}
+
+/// The calls that may return before the master has their change, in directories that no other client uses. See
+/// [`Client::lease_directories`](crate::Client::lease_directories).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Queueing {
+    Off,
+    /// Creations, removals and attribute changes. A rename, an fsync and the flush of a written file wait for all earlier ones.
+    Changes,
+    /// Also renames and flushes.
+    WriteBehind,
 }
 
 /// A client's settings. [`Config::new`] gives the defaults.
@@ -189,4 +202,15 @@ pub struct Caller {
     pub gid: u32,
     /// For [`Upcalls::groups`] and [`Upcalls::process`].
     pub pid: u32,
+}
+
+/// The attributes to change. `None` leaves an attribute as it is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SetAttrs {
+    pub mode: Option<u16>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub size: Option<u64>,
+    pub atime: Option<SetTime>,
+    pub mtime: Option<SetTime>,
 }

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::frame::Frame;
-use dfs_proto::meta::{AskSize, Callback, LockGiven, Recall};
+use dfs_proto::meta::{AskSize, Callback, LockGiven, Recall, RecallDirs};
 use dfs_proto::protect::{Pause, QuotaNotice};
 use dfs_proto::request::Op;
 use tokio::sync::mpsc;
 
+use crate::deadline::Until;
 use crate::net::{LinkId, Net, Notice};
 use crate::session::View;
 use crate::shared::Shared;
@@ -30,7 +31,28 @@ impl<N: Net> Shared<N> {
             self.io.write_back();
             self.pauses.expire_pauses();
             self.io.sweep_pools();
+            self.dirs.sweep_grants();
+            self.files.sweep_staged(false);
+            let has_opens = self.files.sweep_leased();
+            if self.session.view().link.is_some() && self.dirs.is_renewal_due(has_opens) {
+                let shared = Arc::clone(&self);
+                self.env.spawn(async move {
+                    let is_due = || shared.dirs.is_renewal_due(has_opens);
+                    shared
+                        .cache
+                        .renew_dirs(&shared.rpc, Until::within(shared.env.config.master_deadline), is_due)
+                        .await;
+                });
+            }
         }
+    }
+
+    fn called_back(&self, link: LinkId, callback: Callback) {
+        // The tables come first, so that no lease from them is younger than the callback.
+        let changed = callback.inos.iter().copied().chain(callback.names.iter().map(|(dir, _)| *dir));
+        let unused = self.dirs.called_back(link, changed, &callback.ended);
+        let opened = self.files.leases_called_back(&callback.inos, &callback.ended);
+        self.cache.called_back(&self.rpc, callback, unused, opened);
     }
 
     /// Processes the master's one-way messages until the client is shut down or the network is gone.
@@ -66,7 +88,7 @@ impl<N: Net> Shared<N> {
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::Callback => match frame.decode::<Callback>() {
-                Ok(callback) => self.cache.called_back(&self.rpc, callback),
+                Ok(callback) => self.called_back(link, callback),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::AskSize => match frame.decode::<AskSize>() {
@@ -82,6 +104,10 @@ impl<N: Net> Shared<N> {
             },
             Op::Pause => match frame.decode::<Pause>() {
                 Ok(pause) => self.io.pause_writers(link, pause),
+                Err(error) => log::warn!("invalid message from the master: {error}"),
+            },
+            Op::RecallDirs => match frame.decode::<RecallDirs>() {
+                Ok(recall) => self.dirs.recalled(recall),
                 Err(error) => log::warn!("invalid message from the master: {error}"),
             },
             Op::Unpause => self.pauses.unpause_writers(),

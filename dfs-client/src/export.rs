@@ -14,6 +14,11 @@ impl<N: Net> Env<N> {
         self.net.export().squash != Squash::None
     }
 
+    /// Returns whether a kernel authorizes every call, and the master accepts that. It does not if it maps users.
+    pub(crate) fn is_kernel_checked(&self) -> bool {
+        self.upcalls.kernel_checks_permissions() && !self.squashes()
+    }
+
     /// Returns the caller as the master sees it.
     pub(crate) fn mapped(&self, caller: Caller) -> Caller {
         let mut creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };

@@ -1,17 +1,20 @@
 //! The life cycle of open files and their grants: open, release, recall, eviction, and reopening in a new session.
 //!
-//! Owns the release queue, the idle list, deferred closes, returned grants and suspended handles. Only this folder adds
-//! inodes to the table or removes them. May use `io` and the folders below it.
+//! Owns the release queue, the idle list, deferred closes, returned grants, staged inodes, and the handles that are
+//! suspended or unregistered. Only this folder adds inodes to the table or removes them. May use `io` and the folders below it.
 
 mod deferred_close;
 mod grant_returns;
 mod idle;
+mod leased;
+mod loose;
 mod open;
 mod recall;
 mod release;
 mod reopen;
 mod resume;
 mod setattr;
+mod staged;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,12 +22,17 @@ use std::sync::{Arc, Mutex};
 use dfs_proto::ids::Ino;
 
 pub(crate) use self::open::{Installed, OpenMode, OpenTurn, Opening, Truncate};
+pub(crate) use self::staged::{Purpose, Staged};
 
 use self::deferred_close::DeferredCloses;
 use self::grant_returns::Returns;
+use self::leased::LeasedOpens;
+use self::loose::Loose;
 use self::release::Releases;
 use self::reopen::Suspended;
+use self::staged::Staging;
 use crate::cache::Caches;
+use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::{Inode, InodeTable};
 use crate::io::Io;
@@ -38,6 +46,7 @@ use crate::session::Session;
 pub(crate) struct Files<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
+    dirs: Arc<Dirs<N>>,
     inodes: Arc<InodeTable>,
     cache: Arc<Caches<N>>,
     rpc: Arc<Rpc<N>>,
@@ -50,12 +59,17 @@ pub(crate) struct Files<N: Net> {
     idle: Mutex<BTreeMap<u64, Arc<Inode>>>,
     deferred: Mutex<DeferredCloses>,
     suspended: Mutex<Suspended>,
+    leased: Mutex<LeasedOpens>,
+    loose: Mutex<Loose>,
+    staging: Staging,
 }
 
 impl<N: Net> Files<N> {
+    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
     pub(crate) fn new(
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
+        dirs: &Arc<Dirs<N>>,
         inodes: &Arc<InodeTable>,
         cache: &Arc<Caches<N>>,
         rpc: &Arc<Rpc<N>>,
@@ -65,6 +79,7 @@ impl<N: Net> Files<N> {
         Arc::new(Files {
             env: Arc::clone(env),
             session: Arc::clone(session),
+            dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             cache: Arc::clone(cache),
             rpc: Arc::clone(rpc),
@@ -75,6 +90,9 @@ impl<N: Net> Files<N> {
             idle: Mutex::default(),
             deferred: Mutex::default(),
             suspended: Mutex::default(),
+            leased: Mutex::default(),
+            loose: Mutex::default(),
+            staging: Staging::default(),
         })
     }
 

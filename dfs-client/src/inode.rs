@@ -38,11 +38,11 @@ use dfs_proto::meta::ChunkPlace;
 use dfs_proto::units::{ChunkIndex, ChunkSize};
 use tokio::sync::Notify;
 
-pub use self::attrs::SetAttrs;
 pub(crate) use self::budget::Span;
+pub(crate) use self::errseq::ErrSeq;
 pub(crate) use self::grant::Gate;
 pub use self::handle::FileHandle;
-pub(crate) use self::handle::{Descriptor, OpenFile, Pages, Phase};
+pub(crate) use self::handle::{Descriptor, Leased, OpenFile, Pages, Phase};
 pub(crate) use self::locations::Mapped;
 pub(crate) use self::lock_quota::LockQuotas;
 pub(crate) use self::pool::Pool;

@@ -9,6 +9,7 @@ mod deferred_setattr;
 mod fallocate;
 mod pause;
 mod pools;
+mod queued;
 mod quota;
 mod read;
 mod readahead;
@@ -27,7 +28,7 @@ use dfs_proto::ids::{Ino, LogIndex};
 
 pub(crate) use self::barrier::Barrier;
 pub(crate) use self::pause::Pauses;
-pub(crate) use self::reflink::OpenPlace;
+pub(crate) use self::reflink::{OpenPlace, PARTS};
 pub use self::seek::Seek;
 pub(crate) use self::server_copy::Prepared;
 pub(crate) use self::write::Placed;
@@ -36,6 +37,7 @@ use self::pools::Pools;
 use self::unsynced_closed::UnsyncedFiles;
 use crate::cache::Caches;
 use crate::chunk::ChunkOps;
+use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::inode::{Inode, InodeTable, State};
 use crate::lock::Locks;
@@ -48,6 +50,7 @@ use crate::session::Session;
 pub(crate) struct Io<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
+    dirs: Arc<Dirs<N>>,
     inodes: Arc<InodeTable>,
     cache: Arc<Caches<N>>,
     pauses: Arc<Pauses<N>>,
@@ -66,6 +69,7 @@ impl<N: Net> Io<N> {
     pub(crate) fn new(
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
+        dirs: &Arc<Dirs<N>>,
         inodes: &Arc<InodeTable>,
         cache: &Arc<Caches<N>>,
         pauses: &Arc<Pauses<N>>,
@@ -76,6 +80,7 @@ impl<N: Net> Io<N> {
         Arc::new(Io {
             env: Arc::clone(env),
             session: Arc::clone(session),
+            dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             cache: Arc::clone(cache),
             pauses: Arc::clone(pauses),
@@ -111,6 +116,11 @@ impl<N: Net> Io<N> {
     /// Records that the log record at `index` changed an inode that is not in the table.
     pub(crate) fn note_change(&self, ino: Ino, index: LogIndex, durable: LogIndex) {
         lock(&self.unsynced).note_change(ino, index, durable);
+    }
+
+    /// Records that a change of an inode that is not in the table was lost.
+    pub(crate) fn note_loss(&self, ino: Ino) {
+        lock(&self.unsynced).note_loss(ino);
     }
 
     /// Marks the changes after `durable` to inodes that are not in the table as lost.

@@ -149,7 +149,18 @@ impl Leases {
             return Told::default();
         }
         self.has_leased = true;
-        Told { count, until: Micros(sent.0 + self.life_us) }
+        Told { count, until: self.end_of(sent) }
+    }
+
+    /// Returns the end of a lease whose request was sent at `sent`.
+    pub(crate) fn end_of(&self, sent: Micros) -> Micros {
+        Micros(sent.0 + self.life_us)
+    }
+
+    /// Returns the stamp of something that is known to be valid now, under a lease that lasts until `until`.
+    pub(crate) fn stamp_until(&mut self, until: Micros) -> Told {
+        self.has_leased = true;
+        Told { count: self.count, until }
     }
 
     pub(crate) fn is_called_back(&self, ino: Ino, told: Told) -> bool {

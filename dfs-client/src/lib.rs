@@ -16,7 +16,7 @@
 //! | `ops` | The public methods, which sequence steps across folders |
 //! | `dispatch` | The master connection, and the routing of the master's messages and of timers |
 //! | `shared` | The construction of the folders below, each with only those that it uses |
-//! | `namespace` | Directory listings, name changes and feature probes |
+//! | `namespace` | Directory listings, name changes, the sending of queued changes, and feature probes |
 //! | `prefetch` | Speculative opens and listings |
 //! | `file` | Opens, releases, grant recalls and reopens |
 //! | `io` | Reads, writes, writeback and fsync within one session |
@@ -25,6 +25,7 @@
 //! | `cache` | Metadata caches and their invalidation |
 //! | `inode` | The inode table, each inode's state, and file handles |
 //! | `rpc` | Requests to the master and the chunk servers |
+//! | `dirs` | Leased and granted directories, and the queue of changes |
 //! | `lease` | The validity of cached metadata |
 //! | `session` | The session's lease, link state and request ids |
 //! | `env` | Settings, the network, the clock, randomness and the memory budget |
@@ -33,7 +34,7 @@
 //! - The only clocks are [`net::Net::now`] and tokio's, the only randomness is the seed, and the library starts no
 //!   threads. A simulator can therefore run it.
 //! - No synchronous lock is held across an await.
-//! - File data is served from a cache only under a grant and a live session lease.
+//! - File data is served from a cache only under a live session lease, and a grant or its directory's lease.
 //! - Large, rarely used futures are boxed. They would otherwise enlarge the future of every request.
 
 pub mod client;
@@ -54,6 +55,7 @@ mod chunk;
 mod cache;
 mod inode;
 mod rpc;
+mod dirs;
 mod lease;
 mod session;
 mod export;
@@ -62,12 +64,13 @@ mod deadline;
 mod memory;
 mod metrics;
 mod mutex;
+mod permission;
 mod rng;
 mod split;
 
 pub use cache::LISTING_LEFT;
 pub use client::{CacheState, Client, DirHandle, DirPage, FRESH, FileHandle, SetAttrs};
-pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Process, Upcalls};
+pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Process, Queueing, Upcalls};
 pub use error::{Error, Result};
 pub use io::Seek;
 pub use lease::{Found, Told, ToldAttr};

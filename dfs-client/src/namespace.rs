@@ -1,12 +1,14 @@
-//! Directory listings, name changes, and the probes for the master's features.
+//! Directory listings, name changes, the sending of queued changes, and the probes for the master's features.
 //!
 //! Owns the list of directories with unsynced changes, and the recent activity of processes. May use `prefetch` and the
 //! folders below it.
 
 mod changes;
 mod features;
+mod queued;
 mod readdir;
 mod removers;
+mod sender;
 mod unsynced_dirs;
 
 use std::sync::{Arc, Mutex};
@@ -19,8 +21,11 @@ pub use self::readdir::{DirHandle, DirPage};
 use self::removers::Removers;
 use self::unsynced_dirs::DirChanges;
 use crate::cache::Caches;
+use crate::dirs::Dirs;
 use crate::env::Env;
+use crate::file::Files;
 use crate::inode::InodeTable;
+use crate::io::Io;
 use crate::lease::Leases;
 use crate::mutex::lock;
 use crate::net::{LinkId, Net};
@@ -33,9 +38,12 @@ pub(crate) struct Namespace<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
     leases: Arc<Mutex<Leases>>,
+    dirs: Arc<Dirs<N>>,
     inodes: Arc<InodeTable>,
     cache: Arc<Caches<N>>,
     rpc: Arc<Rpc<N>>,
+    io: Arc<Io<N>>,
+    files: Arc<Files<N>>,
     prefetch: Arc<Prefetch<N>>,
 
     dir_changes: Mutex<DirChanges>,
@@ -45,22 +53,29 @@ pub(crate) struct Namespace<N: Net> {
 }
 
 impl<N: Net> Namespace<N> {
+    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
     pub(crate) fn new(
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
         leases: &Arc<Mutex<Leases>>,
+        dirs: &Arc<Dirs<N>>,
         inodes: &Arc<InodeTable>,
         cache: &Arc<Caches<N>>,
         rpc: &Arc<Rpc<N>>,
+        io: &Arc<Io<N>>,
+        files: &Arc<Files<N>>,
         prefetch: &Arc<Prefetch<N>>,
     ) -> Arc<Namespace<N>> {
         Arc::new(Namespace {
             env: Arc::clone(env),
             session: Arc::clone(session),
             leases: Arc::clone(leases),
+            dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             cache: Arc::clone(cache),
             rpc: Arc::clone(rpc),
+            io: Arc::clone(io),
+            files: Arc::clone(files),
             prefetch: Arc::clone(prefetch),
             dir_changes: Mutex::default(),
             removers: Mutex::default(),
@@ -71,6 +86,7 @@ impl<N: Net> Namespace<N> {
     /// Marks the directory changes after `durable` as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
         lock(&self.dir_changes).tail_lost(durable);
+        self.dirs.fail_unsent();
     }
 
     /// Records that the log record at `index` changed the directory.

@@ -1,6 +1,6 @@
 //! Requests to the master and the chunk servers: retries, replica selection, admission and hedging.
 //!
-//! Owns the chunk server directory and its latency statistics. May use `lease` and `session`. It knows no inode and no
+//! Owns the chunk server directory and its latency statistics. May use `dirs`, `lease` and `session`. It knows no inode and no
 //! cache: replies carry their cacheable data to the caller, and failures that affect caches are reported through
 //! [`RpcEvents`].
 
@@ -23,6 +23,7 @@ pub(crate) use self::retry::{Backoff, ChunkNext, after_chunk};
 use self::chunk_servers::Directory;
 use self::hedge::Timed;
 use crate::deadline::Until;
+use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::error::Result;
 use crate::lease::Leases;
@@ -35,6 +36,7 @@ pub(crate) struct Rpc<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
     leases: Arc<Mutex<Leases>>,
+    dirs: Arc<Dirs<N>>,
     events: Box<dyn RpcEvents>,
 
     servers: Mutex<Directory>,
@@ -48,12 +50,14 @@ impl<N: Net> Rpc<N> {
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
         leases: &Arc<Mutex<Leases>>,
+        dirs: &Arc<Dirs<N>>,
         events: Box<dyn RpcEvents>,
     ) -> Arc<Rpc<N>> {
         Arc::new(Rpc {
             env: Arc::clone(env),
             session: Arc::clone(session),
             leases: Arc::clone(leases),
+            dirs: Arc::clone(dirs),
             events,
             servers: Mutex::new(Directory::new(env.config.os_boot, env.config.hedging)),
             window_changed: Notify::new(),

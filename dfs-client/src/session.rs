@@ -72,6 +72,8 @@ pub(crate) struct Facts {
     pub(crate) cache_ms: u64,
     /// The metadata lease, before the cache lease limits it.
     promise_ms: u64,
+    /// The master knows directory leases and directory grants.
+    pub(crate) directory_leases: bool,
 }
 
 impl Facts {
@@ -102,6 +104,7 @@ impl Session {
             server_lease_ms: 0,
             cache_ms: 0,
             promise_ms: 0,
+            directory_leases: false,
         };
         let state = State {
             id: NO_SESSION,
@@ -307,6 +310,7 @@ impl Session {
             server_lease_ms: opened.server_lease_ms,
             cache_ms: opened.cache_ms,
             promise_ms: opened.promise_ms,
+            directory_leases: opened.directory_leases,
         };
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
@@ -321,6 +325,7 @@ impl Session {
         let mut state = lock(&self.state);
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
+        state.facts.directory_leases = resumed.directory_leases;
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);
         if resumed.server_lease_ms > 0 {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use crate::cache::Caches;
 use crate::chunk::ChunkOps;
 use crate::config::{Config, SharedUpcalls};
+use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::file::Files;
 use crate::inode::InodeTable;
@@ -27,6 +28,7 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) env: Arc<Env<N>>,
     pub(crate) session: Arc<Session>,
     pub(crate) leases: Arc<Mutex<Leases>>,
+    pub(crate) dirs: Arc<Dirs<N>>,
     pub(crate) inodes: Arc<InodeTable>,
     pub(crate) cache: Arc<Caches<N>>,
     pub(crate) pauses: Arc<Pauses<N>>,
@@ -52,20 +54,23 @@ impl<N: Net> Shared<N> {
         let session = Arc::new(Session::new());
         let leases = Arc::default();
         let inodes = Arc::default();
-        let cache = Caches::new(&env, &session, &leases, &inodes);
+        let dirs = Dirs::new(&env, &session, &leases);
+        let cache = Caches::new(&env, &session, &leases, &dirs, &inodes);
         let pauses = Pauses::new(&env, &session, &inodes);
         let events = Invalidator { cache: Arc::clone(&cache), pauses: Arc::clone(&pauses) };
-        let rpc = Rpc::new(&env, &session, &leases, Box::new(events));
+        let rpc = Rpc::new(&env, &session, &leases, &dirs, Box::new(events));
         let chunks = ChunkOps::new(&env, &session, &inodes, &rpc);
         let locks = Locks::new(&env, &session, &inodes, &rpc);
-        let io = Io::new(&env, &session, &inodes, &cache, &pauses, &rpc, &chunks, &locks);
-        let files = Files::new(&env, &session, &inodes, &cache, &rpc, &locks, &io);
+        let io = Io::new(&env, &session, &dirs, &inodes, &cache, &pauses, &rpc, &chunks, &locks);
+        let files = Files::new(&env, &session, &dirs, &inodes, &cache, &rpc, &locks, &io);
         let prefetch = Prefetch::new(&env, &session, &inodes, &cache, &rpc, &io, &files);
-        let namespace = Namespace::new(&env, &session, &leases, &inodes, &cache, &rpc, &prefetch);
+        let namespace =
+            Namespace::new(&env, &session, &leases, &dirs, &inodes, &cache, &rpc, &io, &files, &prefetch);
         Shared {
             env,
             session,
             leases,
+            dirs,
             inodes,
             cache,
             pauses,

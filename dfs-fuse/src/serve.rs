@@ -175,6 +175,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     }
     let config = &Config { options: config.options.limited_to(client.export()), ..config.clone() };
     let live = runtime.block_on(root(&client, config)).and_then(|root| {
+        client.lease_directories(config.options.queueing());
         let shared = Shared::new(client.clone(), &recalls, root, runtime.handle().clone(), config);
         let stats = Arc::clone(&shared.stats);
         dfs_proto::conn::tell_more(move || stats.flights());

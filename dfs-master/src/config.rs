@@ -268,6 +268,9 @@ pub(crate) struct Run {
     /// and syncs within 10 ms; `auto` means `interval`. A group of masters always syncs
     #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value = "auto")]
     pub(crate) metadata_sync: Sync,
+    /// Let a client that works alone in a directory complete changes locally and send them in batches
+    #[arg(long, value_name = "SWITCH", value_enum, ignore_case = true, default_value = "on")]
+    pub(crate) directory_grants: Switch,
     /// How long a chunk server may serve after its last heartbeat: 500ms to 60s (bare number: milliseconds)
     #[arg(long, value_name = "DURATION", default_value_t = 6000, value_parser = parse::server_lease_ms)]
     pub(crate) lease_ms: u64,
@@ -324,6 +327,14 @@ impl Run {
         };
         Ok(Some(endpoint.or_port(bound)).filter(|endpoint| !endpoint.is_wildcard()))
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(crate) enum Switch {
+    #[value(alias = "true")]
+    On,
+    #[value(alias = "false")]
+    Off,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

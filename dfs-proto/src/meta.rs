@@ -22,9 +22,14 @@ mod names;
 mod files;
 mod lock;
 mod lease;
+mod dir_lease;
+mod dir_grant;
+mod subjects;
 mod publish;
 
 pub use attr::*;
+pub use dir_grant::*;
+pub use dir_lease::*;
 pub use files::*;
 pub use flags::InodeFlags;
 pub use lease::*;
@@ -33,6 +38,7 @@ pub use name::Name;
 pub use names::*;
 pub use publish::*;
 pub use session::*;
+pub use subjects::{Reach, Subjects};
 
 // Release 0.2.0 had the operator's messages here.
 #[doc(hidden)]

@@ -119,6 +119,20 @@ mod active {
         LogNotSynced,
         /// A session expires after half of its lease (L7).
         SessionCutShort,
+        /// A client renews its directory leases before it has processed the callbacks that ended some (N1).
+        RenewalOvertakesEnd,
+        /// Another client's change leaves a directory lease in force (N1).
+        DirLeaseSurvivesChange,
+        /// Another client's request is served while the directory is granted (N2).
+        GrantedDirVisible,
+        /// A snapshot does not recall the directory grants in its tree (N2).
+        SnapshotSkipsDirRecall,
+        /// A synchronous change overtakes the client's queued changes (N3).
+        ChangeOvertakesQueue,
+        /// A queued size is sent before its data is acknowledged (N4).
+        SizeBeforeData,
+        /// The pending size of a failed client is applied whatever its chunk contains (N4).
+        PendingSizeUnchecked,
         /// A client releases a write grant without flushing its buffer.
         GrantBackUnflushed,
         /// A failed writeback is not reported to the application (I24).

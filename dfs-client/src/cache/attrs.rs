@@ -98,7 +98,9 @@ impl<N: Net> Caches<N> {
             let dir = attrs.dirs.get(&ino).map(|dir| dir.seen).filter(|dir| !dir.attr.xattrs);
             [attrs.bare.last(ino), dir.map(|dir| dir.told)]
         };
-        told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero())
+        let leased =
+            || self.dirs.permissions(ino).filter(|attr| has_nothing_to_lose(attr)).map(|attr| attr.told);
+        told.into_iter().flatten().find(|told| !self.trust(ino, *told).is_zero()).or_else(leased)
     }
 
     /// Saves the lease from [`Caches::bare_lease`] before a local change that leaves the inode bare.
@@ -138,7 +140,7 @@ impl<N: Net> Caches<N> {
     }
 
     /// Drops the cached attributes of an inode.
-    pub(super) fn invalidate_attrs(&self, ino: Ino) {
+    pub(crate) fn invalidate_attrs(&self, ino: Ino) {
         lock(&self.attrs).invalidate(ino, self.session.log_seen().0);
         if let Some(inode) = self.inodes.get(ino) {
             inode.lock().attrs.invalidate();

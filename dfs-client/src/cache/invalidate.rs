@@ -21,14 +21,21 @@ use crate::rpc::{Refused, Rpc, Scope};
 /// The callbacks that are processed and not yet acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct CallbackAcks {
-    done: Vec<u64>,
+    done: CalledBack,
     is_sending: bool,
 }
 
 impl<N: Net> Caches<N> {
-    /// Handles the master's callback about another client's change.
-    pub(crate) fn called_back(self: &Arc<Self>, rpc: &Arc<Rpc<N>>, callback: Callback) {
-        let Callback { number, inos, names, dirs, files } = callback;
+    /// Handles the master's callback about another client's change. `unused` are the directories among [`Callback::ended`] that
+    /// need no further callbacks, and `opened` the files whose pages the kernel must drop.
+    pub(crate) fn called_back(
+        self: &Arc<Self>,
+        rpc: &Arc<Rpc<N>>,
+        callback: Callback,
+        unused: Vec<Ino>,
+        opened: Vec<Ino>,
+    ) {
+        let Callback { number, inos, names, dirs, files, ended: _ } = callback;
         let parents = names.iter().map(|(dir, _)| *dir);
         lock(&self.leases).call(inos.iter().copied().chain(parents.clone()), &dirs, self.env.now());
         parents.clone().for_each(|dir| self.dir_changed(dir));
@@ -43,29 +50,33 @@ impl<N: Net> Caches<N> {
         self.env.spawn(async move {
             // A dropped ack counts too: the kernel is gone, or has nothing cached.
             let _ = done.await;
-            cache.confirm(&rpc, number, incarnation).await;
+            for ino in opened {
+                cache.invalidate(ino).await;
+            }
+            cache.confirm(&rpc, CalledBack { numbers: vec![number], unused }, incarnation).await;
         });
     }
 
     /// Acknowledges a callback. One message is in flight at a time, and the next carries all that finished meanwhile.
-    async fn confirm(&self, rpc: &Rpc<N>, number: u64, incarnation: u64) {
+    async fn confirm(&self, rpc: &Rpc<N>, done: CalledBack, incarnation: u64) {
         {
             let mut acks = lock(&self.acks);
-            acks.done.push(number);
+            acks.done.numbers.extend(done.numbers);
+            acks.done.unused.extend(done.unused);
             if std::mem::replace(&mut acks.is_sending, true) {
                 return;
             }
         }
         loop {
-            let numbers = {
+            let request = {
                 let mut acks = lock(&self.acks);
-                acks.is_sending = !acks.done.is_empty();
+                acks.is_sending = !acks.done.numbers.is_empty();
                 std::mem::take(&mut acks.done)
             };
-            if numbers.is_empty() {
+            if request.numbers.is_empty() {
                 return;
             }
-            match rpc.call_in(&CalledBack { numbers }, Scope::Session(incarnation), Until::NEVER).await {
+            match rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
                 Ok(_) | Err(Refused::SessionLost) => {}
                 Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
             }
@@ -75,6 +86,8 @@ impl<N: Net> Caches<N> {
     /// Revokes all metadata leases in the client. Needed when the link is lost, because the master can no longer call
     /// back.
     pub(crate) fn revoke_leases(&self) {
+        // First, so that no lease from the tables is younger than the revocation.
+        self.dirs.revoke_all();
         lock(&self.leases).end_all();
         *lock(&self.attrs) = AttrCache::default();
     }

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_proto::ids::{Ino, LogIndex};
-use dfs_proto::meta::{DirEntry, READDIR_MAX, Readdir};
+use dfs_proto::meta::{DirEntry, Listing, READDIR_MAX, Readdir};
 use dfs_proto::units::Micros;
 
 use crate::cache::Caches;
+use crate::config::Caller;
+use crate::deadline::Until;
 use crate::error::Result;
 use crate::lease::Told;
 use crate::mutex::lock;
@@ -61,11 +63,17 @@ impl Page {
 }
 
 impl<N: Net> Caches<N> {
+    /// Returns the page after `cookie`, from the directory's table if possible.
     pub(crate) async fn fetch_page(&self, rpc: &Rpc<N>, dir: Ino, cookie: u64) -> Result<Page> {
-        let request = Readdir { dir, cookie, max: READDIR_MAX, plus: true };
+        let until = self.env.default_deadline();
+        self.revive(rpc, dir, until).await;
         let requested = self.env.now();
-        let Reply { body: listing, told, index, .. } =
-            rpc.call_in(&request, Scope::Any, self.env.default_deadline()).await?;
+        if let Some((Listing { parent, entries, end }, told)) = self.dirs.list(dir, cookie) {
+            // The table has all of this client's commits.
+            let index = LogIndex(u64::MAX);
+            return Ok(Page { after: cookie, requested, told, index, parent, entries: entries.into(), end });
+        }
+        let (listing, told, index) = Box::pin(self.request_page(rpc, dir, cookie, until)).await?;
         {
             let mut attrs = lock(&self.attrs);
             for attr in listing.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
@@ -82,5 +90,24 @@ impl<N: Net> Caches<N> {
             end: listing.end || listing.entries.is_empty(),
             entries: listing.entries.into(),
         })
+    }
+
+    async fn request_page(
+        &self,
+        rpc: &Rpc<N>,
+        dir: Ino,
+        cookie: u64,
+        until: Until,
+    ) -> Result<(Listing, Told, LogIndex)> {
+        if self.dirs.may_lease(dir)
+            && let Some(Reply { body, told, index, .. }) =
+                self.fetch_view(rpc, dir, (None, Caller::default()), cookie, until).await?
+        {
+            let entries = body.children.into_iter().map(|child| child.entry).collect();
+            return Ok((Listing { parent: body.parent, entries, end: body.end }, told, index));
+        }
+        let reply =
+            rpc.call_in(&Readdir { dir, cookie, max: READDIR_MAX, plus: true }, Scope::Any, until).await?;
+        Ok((reply.body, reply.told, reply.index))
     }
 }

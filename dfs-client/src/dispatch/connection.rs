@@ -113,6 +113,7 @@ impl<N: Net> Shared<N> {
     async fn new_link(self: &Arc<Self>, notices: &Notices) {
         let mut backoff = Backoff::default();
         let (mut logged, mut denial) = (None, None);
+        self.files.register_all();
         while !self.session.view().closed {
             let (error, reached) = match self.env.net.dial_master(notices.clone()).await {
                 Ok(link) => match self.resume_session(link).await {
@@ -239,6 +240,7 @@ impl<N: Net> Shared<N> {
             "the master ended the session: unflushed writes and locks are lost, open files are reopened"
         );
         self.session.ended();
+        self.namespace.drop_session();
         self.files.drop_session();
         // The reopens must wait for the new session.
         self.session.admit();

@@ -15,6 +15,7 @@ use crate::file::Files;
 use crate::inode::{FileHandle, Gate, Inode, OpenFile, Pages, State};
 use crate::mutex::lock;
 use crate::net::Net;
+use crate::permission::{READ, surely_permits};
 
 /// The most deferred closes: enough for the headers of a large build. Each is checked four times a second while its
 /// lease holds.
@@ -22,19 +23,6 @@ const DEFERRED_MAX: usize = 2048;
 
 /// The inodes with a deferred close, by handle and therefore oldest first. Changed under the inode's lock.
 pub(super) type DeferredCloses = BTreeMap<Handle, Arc<Inode>>;
-
-/// Returns whether the master is certain to let the caller read, regardless of its supplementary groups.
-fn surely_reads(attr: &Attr, caller: Caller) -> bool {
-    let needed = match caller.uid {
-        0 => 0,
-        uid if uid == attr.uid => 0o400,
-        // It may have an access control list.
-        _ if attr.xattrs => return false,
-        _ if caller.gid == attr.gid => 0o040,
-        _ => 0o044,
-    };
-    attr.mode & needed == needed
-}
 
 impl<N: Net> Files<N> {
     /// Defers the close of a handle that the application has released. Returns false if it must be closed now.
@@ -64,7 +52,7 @@ impl<N: Net> Files<N> {
     pub(crate) fn reuse_deferred(&self, ino: Ino, access: Access, caller: Caller) -> Option<FileHandle> {
         let inode = self.inodes.get(ino)?;
         let mut state = inode.lock();
-        let attr = self.unchanged(&state).filter(|attr| surely_reads(attr, caller))?;
+        let attr = self.unchanged(&state).filter(|attr| surely_permits(attr, caller, READ))?;
         let id = self.take_deferred(&mut state)?;
         Some(FileHandle::new(&inode, &mut state, &attr, id, access, Pages::Kept))
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Access, Grant, GrantKind, Open, Opened};
 
-use crate::config::Caller;
+use crate::config::{Caller, SetAttrs};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::Files;
-use crate::inode::{FileHandle, Gate, Pages, SetAttrs};
+use crate::inode::{FileHandle, Gate, Pages};
 use crate::io::Barrier;
 use crate::lease::{Told, ToldAttr};
 use crate::mutex::lock;

@@ -43,13 +43,22 @@ impl<N: Net> Files<N> {
     pub(crate) fn release(self: &Arc<Self>, handle: FileHandle) {
         let open = self.unbind(&handle);
         let inode = &open.inode;
+        if handle.0.leased.is_some() {
+            let is_registered = open.id != handle.0.first_id;
+            self.release_leased(&handle, inode, is_registered);
+            if !is_registered {
+                return;
+            }
+        }
         let (flushed, lockers) = {
             let mut state = inode.lock();
             state.handles.unbind(open.id);
             state.errors.released(*lock(&open.seen));
             (state.is_flushed(), state.locks.close_handle(open.id))
         };
-        if flushed && lockers.is_empty() {
+        // The master needs the handle to apply a queued creation or commit.
+        let is_queued = open.access.write && self.dirs.last_change(inode.ino).is_some();
+        if flushed && !is_queued && lockers.is_empty() {
             if !self.defer_close(&open) {
                 self.closed(inode, open.id);
             }
@@ -63,6 +72,9 @@ impl<N: Net> Files<N> {
                     log::warn!(ino:% = inode.ino; "flush on close failed: {error}");
                     // Its writes may still be in flight.
                     inode.lock().ops.note_abandoned();
+                }
+                if let Some(last) = files.dirs.last_change(inode.ino) {
+                    _ = files.dirs.outcome(last).await;
                 }
                 files.closed(&inode, id);
             });
@@ -93,16 +105,21 @@ impl<N: Net> Files<N> {
             self.env.memory.free(state.ahead.evict(|_, slot| slot.owner() == handle));
         }
         drop(state);
+        self.report_closed(inode.ino, handle, left);
+        if last {
+            self.trim_idle();
+        }
+    }
+
+    /// Queues the release of a handle. `left` is the number of abandoned writes, if some are unreported.
+    pub(super) fn report_closed(&self, ino: Ino, handle: Handle, left: Option<u64>) {
         let many = {
             let mut list = lock(&self.releases.list);
-            list.push((inode.ino, handle, left));
+            list.push((ino, handle, left));
             list.len() == 1 || list.len() >= RELEASE_BATCH
         };
         if many {
             self.releases.wake.notify_one();
-        }
-        if last {
-            self.trim_idle();
         }
     }
 

@@ -20,8 +20,9 @@ use crate::config::{Ack, Caller, Changed};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::file::Files;
+use crate::file::leased::has_same_data;
 use crate::file::open::{OpenMode, OpenTurn};
-use crate::inode::{FileHandle, Inode, OpenFile, Phase, State};
+use crate::inode::{FileHandle, Inode, Leased, OpenFile, Phase, State};
 use crate::lease::ToldAttr;
 use crate::mutex::lock;
 use crate::net::Net;
@@ -118,6 +119,7 @@ impl<N: Net> Files<N> {
         until: Until,
         call: impl Fn(Arc<OpenFile>) -> F,
     ) -> Result<T> {
+        self.register(file);
         loop {
             let open = file.open();
             let error = match call(Arc::clone(&open)).await {
@@ -141,6 +143,7 @@ impl<N: Net> Files<N> {
 
     /// Reopens the handle if it is suspended. Returns false if it has failed permanently.
     pub(crate) async fn ensure_open(self: &Arc<Self>, file: &FileHandle, until: Until) -> Result<bool> {
+        self.register(file);
         loop {
             let open = file.open();
             let mut changed = std::pin::pin!(open.inode.changed.notified());
@@ -160,7 +163,7 @@ impl<N: Net> Files<N> {
                 Phase::Open => return Ok(true),
                 Phase::Failed | Phase::Released => return Ok(false),
                 Phase::Suspended(Some(error)) => return Err(error),
-                Phase::Suspended(None) | Phase::Reopening => {}
+                Phase::Suspended(None) | Phase::Reopening | Phase::Leased => {}
             }
         }
     }
@@ -181,7 +184,7 @@ impl<N: Net> Files<N> {
     }
 
     /// Takes a handle out of [`Phase::Reopening`] and wakes the calls that wait for it.
-    async fn reopen(self: Arc<Self>, file: FileHandle) {
+    pub(super) async fn reopen(self: Arc<Self>, file: FileHandle) {
         let (ino, old) = (file.ino(), file.open());
         if old.access.write {
             self.outwait_writes_in_doubt(&old.inode).await;
@@ -194,7 +197,10 @@ impl<N: Net> Files<N> {
                     self.reopen_failed(&file, Error::Stale);
                 }
                 Ok((attr, new)) if self.rebind(&file, &old, &new.open()) => {
-                    if old.access.read {
+                    let is_unchanged = |leased: &Leased| {
+                        old.id == file.0.first_id && new.cached() && has_same_data(&leased.attr, &attr)
+                    };
+                    if old.access.read && !file.0.leased.as_deref().is_some_and(is_unchanged) {
                         // Page faults and sendfile use the kernel's size without revalidating it.
                         let changed = Changed { files: vec![(ino, attr.size)], ..Changed::default() };
                         self.env.upcalls.changed(changed, Ack::new().0);

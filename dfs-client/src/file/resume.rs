@@ -17,7 +17,7 @@ impl<N: Net> Files<N> {
     /// Returns the session's open handles and locks, for a resume.
     pub(crate) fn claims(&self) -> (Vec<OpenClaim>, Vec<LockClaim>) {
         let inodes = self.inodes.all();
-        let (mut claims, mut locks) = (Vec::new(), Vec::new());
+        let (mut claims, mut locks) = (self.loose_claims(), Vec::new());
         for inode in inodes {
             let state = inode.lock();
             claims.extend(state.handles.iter().map(|(handle, access)| OpenClaim {
@@ -71,7 +71,9 @@ impl<N: Net> Files<N> {
     }
 
     /// Drops all inodes of a session that the master has ended. The next session learns whether their last changes survived.
-    pub(crate) fn drop_session(&self) {
+    pub(crate) fn drop_session(self: &Arc<Self>) {
+        self.sweep_staged(true);
+        lock(&self.loose).clear();
         let inodes = self.inodes.take_all();
         self.io.clear_dirty();
         lock(&self.idle).clear();

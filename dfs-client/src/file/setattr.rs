@@ -6,11 +6,11 @@ use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::meta::{Attr, Getattr, Setattr};
 
 use crate::cache::has_nothing_to_lose;
-use crate::config::Caller;
+use crate::config::{Caller, SetAttrs};
 use crate::deadline::Until;
 use crate::error::Result;
 use crate::file::Files;
-use crate::inode::{Inode, SetAttrs};
+use crate::inode::Inode;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 

@@ -6,19 +6,8 @@ use dfs_proto::ids::LogIndex;
 use dfs_proto::meta::{Attr, CommitSet, Creds, SetTime};
 use dfs_proto::units::Timespec;
 
-use crate::config::Caller;
+use crate::config::{Caller, SetAttrs};
 use crate::lease::ToldAttr;
-
-/// The attributes to change. `None` leaves an attribute as it is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct SetAttrs {
-    pub mode: Option<u16>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub size: Option<u64>,
-    pub atime: Option<SetTime>,
-    pub mtime: Option<SetTime>,
-}
 
 /// A deferred change, with the uid and gid of its caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,6 +85,11 @@ impl AttrState {
 
     pub(super) fn store(&mut self, attr: ToldAttr, as_of: LogIndex) {
         (self.cached, self.as_of) = (Some(attr), as_of);
+    }
+
+    /// Makes attributes from before the log record at `index` stale.
+    pub(super) fn outdate_before(&mut self, index: LogIndex) {
+        self.as_of = self.as_of.max(index);
     }
 
     pub(super) fn drop_cached(&mut self) {

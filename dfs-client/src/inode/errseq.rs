@@ -49,6 +49,11 @@ impl ErrSeq {
         self.is_reported = false;
     }
 
+    /// Returns whether no error has followed the `earlier` state.
+    pub(crate) fn is_as(&self, earlier: &ErrSeq) -> bool {
+        self.count == earlier.count
+    }
+
     /// Returns whether the last error has not been reported through any handle.
     pub(crate) fn is_unreported(&self) -> bool {
         self.last.is_some() && !self.is_reported

@@ -1,7 +1,7 @@
 //! File handles. A [`FileHandle`] belongs to the application and can outlive sessions. It points to an [`OpenFile`], which
 //! belongs to one session and is replaced by `file::reopen`.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use dfs_proto::ids::{Handle, Ino};
@@ -14,6 +14,7 @@ use crate::inode::errseq::Seen;
 use crate::inode::lock_quota::{LockCharge, LockQuota};
 use crate::inode::read_pattern::Stream;
 use crate::inode::state::State;
+use crate::lease::ToldAttr;
 use crate::mutex::lock;
 
 /// An open file. Clones are the same open file.
@@ -32,10 +33,19 @@ pub(crate) struct Descriptor {
     pub(crate) first_id: Handle,
     access: Access,
     pages: Pages,
+    pub(crate) leased: Option<Box<Leased>>,
     /// The quota of the user who first locked the file through this handle. Without one, only the session's limit applies.
     pub(crate) lock_quota: OnceLock<LockQuota>,
     /// Locked after the inode's state and before the client's leaf locks.
     binding: Mutex<Binding>,
+}
+
+/// The state of a file when it was opened under its directory's lease.
+#[derive(Debug)]
+pub(crate) struct Leased {
+    pub(crate) attr: ToldAttr,
+    /// Whether the kernel's pages are from under that lease. All such opens of the file share it.
+    in_kernel: Arc<AtomicBool>,
 }
 
 /// A descriptor's most recent open at the master.
@@ -48,6 +58,8 @@ pub(crate) struct Binding {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
     Open,
+    /// The master does not know the open. See `file::leased`.
+    Leased,
     /// The session has ended. Holds the error of the last attempt to reopen, if there was one.
     Suspended(Option<Error>),
     Reopening,
@@ -76,6 +88,10 @@ impl OpenFile {
     /// Records that the inode's latest uncommitted write came through this handle.
     pub(crate) fn note_write(&self, state: &State) {
         self.last_write.store(state.writeback.writes(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_written(&self) -> bool {
+        self.last_write.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether a write through this handle is still buffered or uncommitted.
@@ -115,6 +131,28 @@ impl FileHandle {
         access: Access,
         pages: Pages,
     ) -> FileHandle {
+        FileHandle::build(inode, state, attr, (id, access), pages, None)
+    }
+
+    /// Creates a handle under a directory's lease, for an inode outside the table.
+    pub(crate) fn leased(
+        inode: &Arc<Inode>,
+        state: &mut State,
+        attr: ToldAttr,
+        open: (Handle, Access),
+        in_kernel: Arc<AtomicBool>,
+    ) -> FileHandle {
+        FileHandle::build(inode, state, &attr, open, Pages::Kept, Some(Box::new(Leased { attr, in_kernel })))
+    }
+
+    fn build(
+        inode: &Arc<Inode>,
+        state: &mut State,
+        attr: &Attr,
+        (id, access): (Handle, Access),
+        pages: Pages,
+        leased: Option<Box<Leased>>,
+    ) -> FileHandle {
         let open = Arc::new(OpenFile {
             inode: Arc::clone(inode),
             id,
@@ -124,13 +162,15 @@ impl FileHandle {
             stream: Mutex::default(),
             last_write: AtomicU64::new(0),
         });
-        let binding = Mutex::new(Binding { open, phase: Phase::Open });
+        let binding =
+            Mutex::new(Binding { open, phase: if leased.is_some() { Phase::Leased } else { Phase::Open } });
         let descriptor = Arc::new(Descriptor {
             ino: inode.ino,
             btime: attr.btime,
             first_id: id,
             access,
             pages,
+            leased,
             lock_quota: OnceLock::new(),
             binding,
         });
@@ -145,6 +185,23 @@ impl FileHandle {
     /// Returns the most recent open. Its session may have ended.
     pub(crate) fn open(&self) -> Arc<OpenFile> {
         Arc::clone(&self.binding().open)
+    }
+
+    /// Returns the attributes and the lease on which the handle depends, unless it is registered.
+    pub(crate) fn lease(&self) -> Option<ToldAttr> {
+        self.0.leased.as_ref().filter(|_| self.binding().phase == Phase::Leased).map(|leased| leased.attr)
+    }
+
+    /// Moves a handle from [`Phase::Leased`] to [`Phase::Reopening`]. Returns its open if it did.
+    pub(crate) fn begin_registration(&self) -> Option<Arc<OpenFile>> {
+        let mut binding = self
+            .0
+            .leased
+            .as_ref()
+            .map(|_| self.binding())
+            .filter(|binding| binding.phase == Phase::Leased)?;
+        binding.phase = Phase::Reopening;
+        Some(Arc::clone(&binding.open))
     }
 
     /// Charges a request that can add a lock, if the handle has a lock quota.
@@ -201,14 +258,18 @@ impl FileHandle {
         self.0.pages != Pages::Uncached
     }
 
-    /// Returns whether the kernel's pages from earlier opens are valid: the grant was held since it last dropped them.
+    /// Returns whether the kernel's pages from earlier opens are valid: the grant or lease was held since it last dropped them.
     #[must_use]
     pub fn keeps_pages(&self) -> bool {
-        self.0.pages == Pages::Kept && self.open().inode.lock().grant.in_kernel()
+        match &self.0.leased {
+            Some(leased) => leased.in_kernel.load(Ordering::Acquire),
+            None => self.0.pages == Pages::Kept && self.open().inode.lock().grant.in_kernel(),
+        }
     }
 
     /// Records that a kernel receives this open, and so drops its pages unless [`FileHandle::keeps_pages`].
     pub fn reaches_kernel(&self) {
+        self.0.leased.iter().for_each(|leased| leased.in_kernel.store(true, Ordering::Release));
         self.open().inode.lock().grant.note_in_kernel();
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dfs_proto::ids::{ChunkId, SizeEpoch};
 use dfs_proto::meta::ChunkPlace;
+use dfs_proto::note::FileNote;
 use dfs_proto::units::{ChunkIndex, MasterMs};
 
 use crate::inode::acked::Acked;
@@ -48,6 +49,13 @@ impl Locations {
         self.acked.named(place.index, place.chunk());
         self.assigned += 1;
         self.places.insert(place.index, Mapped::Place(Arc::clone(place)));
+    }
+
+    /// Sets the back-reference that the first write passes to the replicas of the file's first chunk.
+    pub(crate) fn set_note(&mut self, note: Option<FileNote>) {
+        if let Some(Mapped::Place(place)) = self.places.get_mut(&ChunkIndex(0)) {
+            Arc::make_mut(place).note = note;
+        }
     }
 
     pub(crate) fn clear(&mut self) {

@@ -82,6 +82,11 @@ impl SizeState {
         }
     }
 
+    /// Records a commit whose reply had no attributes.
+    pub(super) fn note_committed(&mut self, size: u64) {
+        self.committed = self.committed.max(size);
+    }
+
     pub(super) fn clear_acked(&mut self) {
         self.acked_end = 0;
     }

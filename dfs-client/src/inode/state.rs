@@ -99,7 +99,7 @@ impl State {
 
     /// Returns whether nothing is left to write or commit.
     pub(crate) fn is_flushed(&self) -> bool {
-        self.buffer.is_clean() && !self.must_commit()
+        self.buffer.is_clean() && !self.must_commit() && !self.writeback.has_queued()
     }
 
     /// Returns whether this client's writes may change the attributes.
@@ -257,7 +257,8 @@ impl State {
 
     /// Takes the next batch to send, if another request may be in flight. Without `all`, only data that is due is taken.
     pub(crate) fn next_batch(&mut self, all: bool) -> Option<Batch> {
-        let may = self.grant.gate() != Gate::Truncating && self.buffer.batches_in_flight() < IN_FLIGHT_MAX;
+        let is_stopped = self.grant.gate() == Gate::Truncating || self.writeback.is_held();
+        let may = !is_stopped && self.buffer.batches_in_flight() < IN_FLIGHT_MAX;
         if may { self.buffer.take(all) } else { None }
     }
 
@@ -314,6 +315,33 @@ impl State {
         self.attrs.set_newly_created(false);
         self.sync.note_recorded(synced);
         self.take_reply(reply);
+    }
+
+    /// Records that a queued change has set the mtime, which also covers the writes so far.
+    pub(crate) fn note_queued_mtime(&mut self) {
+        self.attrs.clear_touched();
+        self.attrs.invalidate();
+    }
+
+    /// Records that a commit has entered the queue. If it `confirms` a pending size, no batch leaves until it has ended.
+    pub(crate) fn begin_queued_commit(&mut self, confirms: bool) {
+        self.note_queued_mtime();
+        self.writeback.begin_queued(confirms);
+    }
+
+    /// Records that a queued commit was applied. With a `size`, it covers the first `writes` writes.
+    pub(crate) fn end_queued_commit(&mut self, size: Option<u64>, writes: u64) {
+        self.writeback.end_queued();
+        if let Some(size) = size {
+            self.size.note_committed(size);
+            self.writeback.note_flushed(writes);
+        }
+    }
+
+    /// Records that the log record at `index` has applied a queued change.
+    pub(crate) fn note_queued_change(&mut self, index: LogIndex) {
+        self.sync.note_change(index);
+        self.attrs.outdate_before(index);
     }
 
     /// Handles a refused commit. Its deferred change is dropped and reported, so that later writes do not fail with it.

@@ -23,6 +23,10 @@ pub(crate) struct WriteBack {
     flushed_writes: u64,
     /// The file was released without ever getting a name, so failed writes lose nothing.
     discarded: bool,
+    /// The commits in the queue of a directory grant.
+    queued: usize,
+    /// One of them confirms a pending size, whose chunk must not change before.
+    is_held: bool,
 }
 
 impl WriteBack {
@@ -42,6 +46,24 @@ impl WriteBack {
 
     pub(crate) fn is_discarded(&self) -> bool {
         self.discarded
+    }
+
+    pub(crate) fn has_queued(&self) -> bool {
+        self.queued > 0
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    pub(super) fn begin_queued(&mut self, holds: bool) {
+        self.queued += 1;
+        self.is_held |= holds;
+    }
+
+    pub(crate) fn end_queued(&mut self) {
+        self.queued -= 1;
+        self.is_held &= self.queued > 0;
     }
 
     pub(crate) fn is_flushing(&self) -> bool {

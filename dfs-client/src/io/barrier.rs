@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::deadline::Until;
 use crate::error::Result;
-use crate::inode::Inode;
+use crate::inode::{Inode, State};
 use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::net::Net;
@@ -53,7 +53,9 @@ impl<N: Net> Io<N> {
     /// Waits for the writes in flight and drops read-ahead. Until the result is dropped, dirty data stays buffered, new
     /// writes wait, and nothing is prefetched.
     pub(super) async fn close_gate(self: &Arc<Self>, inode: &Arc<Inode>, until: Until) -> Result<Barrier<N>> {
-        until.bound(inode.until(|state| state.grant.try_begin_truncate().then_some(()))).await?;
+        // A queued commit waits for data that the closed gate would hold back.
+        let try_close = |state: &mut State| !state.writeback.has_queued() && state.grant.try_begin_truncate();
+        until.bound(inode.until(|state| try_close(state).then_some(()))).await?;
         let barrier = Barrier { io: Arc::clone(self), inode: Arc::clone(inode) };
         until
             .bound(

@@ -13,17 +13,15 @@ use dfs_proto::acl::{self, Acl};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, SetTime};
 
-use crate::config::Caller;
+use crate::config::{Caller, SetAttrs};
 use crate::deadline::Until;
 use crate::error::Result;
-use crate::inode::{Gate, Inode, SetAttrs};
+use crate::inode::{Gate, Inode};
 use crate::io::Io;
 use crate::io::writeback::Extra;
 use crate::mutex::lock;
 use crate::net::Net;
-
-/// Setuid, setgid and sticky. The client lacks the information to decide whether a caller may set them.
-const SPECIAL: u16 = 0o7000;
+use crate::permission::SPECIAL;
 
 /// Returns whether the master is certain to allow the change. `attr` includes the changes that are already deferred.
 fn surely_granted(attr: &Attr, set: &SetAttrs, caller: Caller) -> bool {
@@ -53,10 +51,19 @@ impl<N: Net> Io<N> {
         if waits { Box::pin(self.commit(&inode, Extra::default(), until)).await } else { Ok(()) }
     }
 
-    /// Defers an access ACL as a mode change, if it is equivalent to a mode and the file has no other ACL. `cp -p` and
+    /// Queues or defers an access ACL as a mode change, if it is equivalent to a mode and the file has no other ACL. `cp -p` and
     /// similar tools set one on each file. Returns whether it was deferred.
     pub(crate) fn defer_acl(self: &Arc<Self>, ino: Ino, value: &[u8], caller: Caller) -> bool {
         let Some(acl) = Acl::read(value).ok().filter(Acl::is_mode) else { return false };
+        let known = self.dirs.attr(ino).filter(|attr| attr.mode & SPECIAL == 0);
+        if known
+            .and_then(|_| {
+                self.queue_setattr(ino, &SetAttrs { mode: Some(acl.mode()), ..SetAttrs::default() }, caller)
+            })
+            .is_some()
+        {
+            return true;
+        }
         let Some(inode) = self.inodes.get(ino) else { return false };
         let Some(attr) = inode.lock().attrs.cached().filter(|attr| !attr.xattrs) else { return false };
         if self.cache.trust(ino, attr.told).is_zero() {

@@ -8,6 +8,7 @@ use dfs_proto::meta::{OpenChunkList, OpenChunks};
 use dfs_proto::units::ChunkIndex;
 
 use crate::deadline::Until;
+use crate::dirs::Ticket;
 use crate::error::{Error, Result};
 use crate::inode::{Inode, Unsynced};
 use crate::io::Io;
@@ -28,12 +29,25 @@ impl<N: Net> Io<N> {
             return Ok(());
         }
         let writes = inode.lock().writeback.writes();
-        let synced = self
-            .sync_open(inode, datasync, until)
-            .await
-            .inspect(|()| inode.lock().writeback.note_flushed(writes));
+        let queued = self.dirs.send_now();
+        let mut synced = self.sync_open(inode, datasync, until).await;
+        if let (Ok(()), Some(last)) = (synced, queued) {
+            synced = Box::pin(self.sync_queued(inode, last, until)).await;
+        }
+        if synced.is_ok() {
+            inode.lock().writeback.note_flushed(writes);
+        }
         // The session's capabilities ended with it, so this handle has not synced the remaining writes.
         if inode.lock().is_dead() { Err(Error::Io) } else { synced }
+    }
+
+    /// Waits for the queued changes up to `last`, and makes those of this file durable. The file reports their loss.
+    async fn sync_queued(&self, inode: &Arc<Inode>, last: Ticket, until: Until) -> Result<()> {
+        _ = until.bound(self.dirs.outcome(last)).await?;
+        if inode.lock().sync.last_change() <= self.session.log_seen().1 {
+            return Ok(());
+        }
+        self.commit(inode, Extra { durable: true, synced: Vec::new() }, until).await
     }
 
     async fn sync_open(self: &Arc<Self>, inode: &Arc<Inode>, datasync: bool, until: Until) -> Result<()> {

@@ -110,6 +110,10 @@ impl UnsyncedFiles {
         self.add(ino, &Change { last: index, lost: false }, durable);
     }
 
+    pub(super) fn note_loss(&mut self, ino: Ino) {
+        self.changes.entry(ino).or_default().lost = true;
+    }
+
     fn add(&mut self, ino: Ino, change: &Change, durable: LogIndex) {
         if !change.counts(durable) {
             return;

@@ -79,7 +79,7 @@ impl<N: Net> Io<N> {
         }
     }
 
-    fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
+    pub(super) fn send(self: &Arc<Self>, inode: &Arc<Inode>, batch: Batch) {
         let (io, inode) = (Arc::clone(self), Arc::clone(inode));
         self.env.spawn(async move { io.write_batch(&inode, batch).await });
     }
@@ -246,6 +246,10 @@ impl<N: Net> Io<N> {
         extra: Extra,
         until: Until,
     ) -> Result<Option<ToldAttr>> {
+        if inode.lock().writeback.has_queued() {
+            // A queued commit probably leaves nothing to do.
+            Box::pin(until.bound(inode.until(|state| (!state.writeback.has_queued()).then_some(())))).await?;
+        }
         let _turn = inode.turn.lock().await;
         let (reply, scope) = loop {
             let (request, scope) = {
@@ -316,6 +320,7 @@ impl<N: Net> Io<N> {
     /// Commits a pending mtime or deferred change, so that two stats of an unchanged file agree. Returns the master's
     /// attributes if it sent a commit.
     pub(crate) async fn commit_times(&self, inode: &Arc<Inode>) -> Result<Option<ToldAttr>> {
+        self.queue_times(inode);
         let waits = {
             let state = inode.lock();
             state.attrs.need_commit() && state.may_buffer()

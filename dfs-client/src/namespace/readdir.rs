@@ -130,12 +130,16 @@ impl<N: Net> Namespace<N> {
         Some(self.serve(&page, at, called))
     }
 
-    /// Makes the changes to the directory's entries durable.
+    /// Makes the changes to the directory's entries durable, and all queued changes.
     pub(crate) async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
         if dir.inner.ino.is_in_snapshot() {
             return Ok(());
         }
-        let synced = self.sync_dir(dir.inner.ino).await;
+        let drained = self.dirs.sync(self.env.default_deadline()).await;
+        let synced = match drained {
+            Ok(()) => self.sync_dir(dir.inner.ino).await,
+            failed => failed,
+        };
         if lock(&self.dir_changes).report(dir.inner.ino) {
             return Err(Error::Io);
         }

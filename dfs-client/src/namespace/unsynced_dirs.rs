@@ -32,6 +32,10 @@ impl DirChanges {
         self.lost.extend(last.into_iter().filter(|(_, last)| *last > durable).map(|(dir, _)| dir));
     }
 
+    pub(super) fn lose(&mut self, dir: Ino) {
+        self.lost.insert(dir);
+    }
+
     /// Returns whether a change of the directory was lost, once per loss.
     pub(super) fn report(&mut self, dir: Ino) -> bool {
         self.lost.remove(&dir)

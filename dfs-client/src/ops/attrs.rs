@@ -6,16 +6,17 @@ use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{Attr, Commit, FileKind, Getattr, SetTime};
 
 use crate::client::Client;
-use crate::config::Caller;
+use crate::config::{Caller, SetAttrs};
 use crate::error::{Error, Result, check_live};
-use crate::inode::{FileHandle, Gate, SetAttrs};
+use crate::inode::{FileHandle, Gate, Inode};
 use crate::lease::ToldAttr;
 use crate::mutex::lock;
 use crate::net::Net;
 use crate::rpc::{Reply, Scope};
 
 impl<N: Net> Client<N> {
-    /// Fetches an inode's attributes from the master. They reflect this client's buffered writes.
+    /// Fetches an inode's attributes from the master, unless a directory lease covers them. They reflect this client's buffered
+    /// writes.
     pub async fn getattr(&self, ino: Ino) -> Result<ToldAttr> {
         let shared = &self.shared;
         let inode = shared.inodes.get(ino);
@@ -29,6 +30,9 @@ impl<N: Net> Client<N> {
                     return Ok(ToldAttr { attr: state.show(attr), told });
                 }
             }
+        }
+        if let Some(attr) = self.leased_attr(ino, inode.as_deref()) {
+            return Ok(attr);
         }
         let before = inode.as_ref().map_or(0, |inode| inode.lock().attrs.changes());
         let Reply { body: attr, index, told, .. } =
@@ -45,20 +49,34 @@ impl<N: Net> Client<N> {
         Ok(ToldAttr { attr: state.show(attr), told })
     }
 
-    /// Returns the cached attributes if a grant and a lease cover them and no buffered change awaits its timestamp.
+    /// Returns the cached attributes if a grant and a lease, or a directory lease, cover them and no buffered change awaits its timestamp.
     #[must_use]
     pub fn try_getattr(&self, ino: Ino) -> Option<ToldAttr> {
         let shared = &self.shared;
         if !shared.session.lease_is_valid(shared.env.now()) {
             return None;
         }
-        let inode = shared.inodes.get(ino)?;
-        let mut state = inode.lock();
-        state.sync.note_stat();
-        let ToldAttr { attr, told } = state.attrs.cached()?;
-        let true_still = !shared.cache.trust(ino, told).is_zero();
-        (true_still && state.may_cache() && !state.attrs.need_commit())
-            .then(|| ToldAttr { attr: state.show(attr), told })
+        let Some(inode) = shared.inodes.get(ino) else { return shared.dirs.attr(ino) };
+        shared.io.queue_times(&inode);
+        let cached = {
+            let mut state = inode.lock();
+            state.sync.note_stat();
+            let is_valid = |attr: &ToldAttr| !shared.cache.trust(ino, attr.told).is_zero();
+            let cached = state
+                .attrs
+                .cached()
+                .filter(|attr| is_valid(attr) && state.may_cache() && !state.attrs.need_commit());
+            cached.map(|ToldAttr { attr, told }| ToldAttr { attr: state.show(attr), told })
+        };
+        cached.or_else(|| self.leased_attr(ino, Some(&inode)))
+    }
+
+    /// Returns the attributes under a directory lease. `inode` is the file's entry in the inode table, if it has one.
+    fn leased_attr(&self, ino: Ino, inode: Option<&Inode>) -> Option<ToldAttr> {
+        let Some(state) = inode.map(Inode::lock) else { return self.shared.dirs.attr(ino) };
+        let is_settled = !state.attrs.need_commit() && (state.may_cache() || state.handles.is_empty());
+        let ToldAttr { attr, told } = is_settled.then(|| self.shared.dirs.attr(ino))??;
+        Some(ToldAttr { attr: state.show(attr), told })
     }
 
     /// Returns a directory's attributes as of this client's last change, if they are still valid.
@@ -79,6 +97,11 @@ impl<N: Net> Client<N> {
         check_live(ino)?;
         let shared = &self.shared;
         let until = shared.env.default_deadline();
+        if handle.is_none_or(|file| !file.is_stale())
+            && let Some(attr) = Box::pin(shared.namespace.queue_setattr(ino, &set, caller, until)).await?
+        {
+            return Ok(attr);
+        }
         loop {
             if set.size.is_some() {
                 // A truncation that only waits for a link is never in doubt.
@@ -106,7 +129,7 @@ impl<N: Net> Client<N> {
         }
     }
 
-    /// Defers a change to a newly created file until its close, if possible. On `None`, call [`Client::setattr`].
+    /// Queues a change, or defers it until the close of a newly created file, if possible. On `None`, call [`Client::setattr`].
     ///
     /// A future in the result sends the file's data to the servers. The caller must run it to completion.
     #[must_use]
@@ -116,6 +139,9 @@ impl<N: Net> Client<N> {
         set: &SetAttrs,
         caller: Caller,
     ) -> Option<(Attr, Option<impl Future<Output = ()> + Send + use<N>>)> {
+        if let Some(attr) = self.shared.io.queue_setattr(ino, set, caller) {
+            return Some((attr, None));
+        }
         let inode = self.shared.inodes.get(ino)?;
         self.shared.io.defer_setattr(&inode, set, caller)
     }

@@ -6,7 +6,7 @@ use dfs_proto::units::{BLOCK_SIZE, IO_MAX};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inode::FileHandle;
-use crate::io::{OpenPlace, Prepared};
+use crate::io::{OpenPlace, PARTS, Prepared};
 use crate::net::Net;
 
 /// An open file and an offset in it.
@@ -45,6 +45,14 @@ impl<N: Net> Client<N> {
         stop: &mut (impl Future + Unpin + Send),
     ) -> Result<u64> {
         let (mut copied, mut mover) = (0, Mover::Servers);
+        match from.lease() {
+            Some(attr) if attr.size < self.chunk_size() / u64::from(PARTS) => mover = Mover::Mount,
+            // The master and the servers copy only from a file that is open there.
+            Some(_) => {
+                _ = Box::pin(self.shared.files.ensure_open(from, self.shared.env.default_deadline())).await?
+            }
+            None => {}
+        }
         while copied < len {
             tokio::select! {
                 biased;

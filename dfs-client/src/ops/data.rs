@@ -6,6 +6,7 @@ use bytes::Bytes;
 use dfs_proto::units::BLOCK_SIZE;
 
 use crate::client::Client;
+use crate::config::Queueing;
 use crate::error::{Error, Result};
 use crate::inode::{FileHandle, OpenFile};
 use crate::io::{Placed, Seek};
@@ -14,16 +15,23 @@ use crate::net::Net;
 impl<N: Net> Client<N> {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: &FileHandle, offset: u64, len: u32) -> Result<Bytes> {
-        let until = self.shared.env.default_deadline();
-        self.shared
-            .files
-            .across_sessions(handle, until, |open| self.shared.io.read_in_session(open, offset, len, until))
-            .await
+        let (shared, until) = (&self.shared, self.shared.env.default_deadline());
+        shared.files.check_lease(handle);
+        loop {
+            let (is_leased, open) = (handle.lease().is_some(), handle.open());
+            match shared.io.read_in_session(Arc::clone(&open), offset, len, until).await {
+                // The file may have changed during the read.
+                Ok(_) if is_leased && (shared.files.check_lease(handle) || handle.lease().is_none()) => {}
+                Ok(data) => return Ok(data),
+                Err(error) => Box::pin(shared.files.recover(handle, &open, error, until)).await?,
+            }
+        }
     }
 
     /// Reads without waiting if the data is cached. On `None`, call [`Client::read`].
     #[must_use]
     pub fn try_read(&self, handle: &FileHandle, offset: u64, len: u32) -> Option<Result<Bytes>> {
+        self.shared.files.check_lease(handle);
         self.shared.io.try_read(handle, offset, len)
     }
 
@@ -59,13 +67,14 @@ impl<N: Net> Client<N> {
     }
 
     /// Sends buffered data to all replicas and commits the size and mtime. Call it for each close(2) of a descriptor.
+    /// With [`Queueing::WriteBehind`], it may only start that.
     ///
     /// # Errors
     /// Includes errors of earlier writes that no fsync on this handle has reported. The next fsync reports them again.
     pub async fn flush(&self, handle: &FileHandle) -> Result<()> {
         let until = self.shared.env.default_deadline();
         let open = handle.open();
-        let flushed = self.shared.io.flush(&open.inode, until).await;
+        let flushed = self.shared.io.close(&open.inode, open.has_written(), until).await;
         open.inode.lock().attrs.set_newly_created(false);
         open.at_close()?;
         flushed
@@ -75,6 +84,14 @@ impl<N: Net> Client<N> {
     #[must_use]
     pub fn try_flush(&self, handle: &FileHandle) -> Option<Result<()>> {
         let open = handle.open();
+        let dirs = &self.shared.dirs;
+        match dirs.queueing() {
+            Queueing::WriteBehind if !handle.is_settled() && self.shared.io.commit_behind(&open.inode) => {
+                return Some(open.at_close());
+            }
+            Queueing::Changes if open.has_written() && !dirs.is_queue_empty() => return None,
+            _ => {}
+        }
         let flushed = {
             let mut state = open.inode.lock();
             let flushed = state.is_flushed();

@@ -25,7 +25,7 @@ impl<N: Net> Client<N> {
         self.shared.namespace.try_readdir(dir, cookie)
     }
 
-    /// Makes the changes to the directory's entries durable.
+    /// Makes the changes to the directory's entries durable, and all queued changes.
     pub async fn fsyncdir(&self, dir: &DirHandle) -> Result<()> {
         self.shared.namespace.fsyncdir(dir).await
     }
@@ -36,6 +36,7 @@ impl<N: Net> Client<N> {
     /// If the master cannot be reached in time or refuses a deferred change.
     pub async fn sync_attrs(&self, ino: Ino) -> Result<()> {
         self.shared.io.commit_deferred(ino, self.shared.env.default_deadline()).await?;
+        self.shared.dirs.sync(self.shared.env.default_deadline()).await?;
         self.shared.namespace.sync_dir(self.export().root).await
     }
 

@@ -35,6 +35,7 @@ impl<N: Net> Client<N> {
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<()> {
         let shared = &self.shared;
+        shared.files.register(file);
         let mut interrupted = std::pin::pin!(interrupted);
         // A waiting request counts as a lock, even if it is a conversion.
         let adds_lock = interrupted.is_some()

@@ -1,17 +1,20 @@
-//! Lookups and name changes. Each is one request, and updates or invalidates the cached attributes that it affects.
+//! Lookups and name changes. Each is answered or queued locally if a directory's lease or grant allows that. Otherwise it is one
+//! request, and updates or invalidates the cached attributes that it affects.
 
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::meta::{
-    Attr, FileKind, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode, Readdir, Readlink, Removed,
-    Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
+    Attr, DirEntry, FileKind, Link, LinkUnnamed, Lookup, Mkdir, Mknod, Name, NewMode, Readdir, Readlink,
+    Removed, Rename, RenameMode, RenameWhiteout, Renamed, Symlink,
 };
 use dfs_proto::protect::RemoveName;
 use dfs_proto::request::Request;
 
 use crate::client::Client;
 use crate::config::Caller;
+use crate::deadline::Until;
+use crate::dirs::{NewEntry, is_plain_name};
 use crate::error::{Error, Result};
-use crate::lease::{Found, ToldAttr};
+use crate::lease::{Found, Told, ToldAttr};
 use crate::mutex::lock;
 use crate::namespace::NameChange;
 use crate::net::Net;
@@ -30,39 +33,99 @@ impl<N: Net> Client<N> {
     /// cache its absence.
     pub async fn find(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Found> {
         let shared = &self.shared;
-        if let Some(told) = self.told_absent(parent, name) {
-            return Ok(Found::Nothing(told));
+        let until = shared.env.default_deadline();
+        let mut found = shared.dirs.find(parent, name, Some(caller));
+        if found.is_none() {
+            if let Some(told) = shared.cache.told_absent(parent, name) {
+                return Ok(Found::Nothing(told));
+            }
+            if shared.cache.revive(&shared.rpc, parent, until).await {
+                found = shared.dirs.find(parent, name, Some(caller));
+            }
         }
+        match found {
+            // The table has all of this client's commits.
+            Some(Found::Inode(attr)) => {
+                self.with_own_writes(attr, LogIndex(u64::MAX)).await.map(Found::Inode)
+            }
+            Some(nothing) => Ok(nothing),
+            None => Box::pin(self.request_lookup(parent, name, caller, until)).await,
+        }
+    }
+
+    async fn request_lookup(&self, parent: Ino, name: &[u8], caller: Caller, until: Until) -> Result<Found> {
+        let shared = &self.shared;
         let count = lock(&shared.leases).count();
-        let make = |creds| Lookup { parent, name: Name::from(name), creds };
-        let reply = match shared.rpc.call_as(caller, Scope::Any, shared.env.default_deadline(), make).await {
-            Ok(reply) => reply,
+        let (entry, told, index) = match self.send_lookup(parent, name, caller, until).await {
             Err(Error::NotFound) => {
                 return Ok(Found::Nothing(lock(&shared.leases).nothing_found(parent, count)));
             }
-            Err(error) => return Err(error),
+            reply => reply?,
         };
-        let Reply { body: attr, told, index, .. } = reply;
         {
-            let mut leases = lock(&shared.leases);
-            let now = shared.env.now();
+            let (mut leases, now) = (lock(&shared.leases), shared.env.now());
             leases.note_dir_lease(parent, told, now);
-            if attr.kind == FileKind::Dir {
-                leases.note_dir_lease(attr.ino, told, now);
+            if let Some(dir) = entry.as_ref().filter(|entry| entry.kind == FileKind::Dir) {
+                leases.note_dir_lease(dir.ino, told, now);
             }
         }
-        let Some(inode) = shared.inodes.get(attr.ino) else {
-            shared.cache.note_attr(&attr, told);
-            return Ok(Found::Inode(ToldAttr { attr, told }));
+        let attr = match entry {
+            None => return Ok(Found::Nothing(told)),
+            Some(DirEntry { attr: Some(attr), .. }) => {
+                self.with_own_writes(ToldAttr { attr, told }, index).await?
+            }
+            Some(DirEntry { ino, .. }) => ToldAttr { attr: self.getattr(ino).await?.attr, told },
         };
-        let is_outdated = inode.lock().outdates(index);
-        if is_outdated {
-            // Only the lookup's lease covers the name.
-            return Ok(Found::Inode(ToldAttr { attr: self.getattr(attr.ino).await?.attr, told }));
-        }
         shared.cache.note_attr(&attr, told);
-        let attr = inode.lock().show(attr);
-        Ok(Found::Inode(ToldAttr { attr, told }))
+        Ok(Found::Inode(attr))
+    }
+
+    /// Sends a lookup, with a request for the directory's lease if the master has those.
+    async fn send_lookup(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        caller: Caller,
+        until: Until,
+    ) -> Result<(Option<DirEntry>, Told, LogIndex)> {
+        let shared = &self.shared;
+        if shared.dirs.may_lease(parent)
+            && is_plain_name(name)
+            && let Some(reply) =
+                shared.cache.fetch_view(&shared.rpc, parent, (Some(name), caller), 0, until).await?
+        {
+            return Ok((reply.body.found.map(|child| child.entry), reply.told, reply.index));
+        }
+        let name = Name::from(name);
+        let make = |creds| Lookup { parent, name: name.clone(), creds };
+        let Reply { body: attr, told, index, .. } =
+            shared.rpc.call_as(caller, Scope::Any, until, make).await?;
+        Ok((
+            Some(DirEntry { name, ino: attr.ino, kind: attr.kind, cookie: 0, attr: Some(attr) }),
+            told,
+            index,
+        ))
+    }
+
+    /// Adds this client's buffered writes to attributes that the master read at `index`.
+    async fn with_own_writes(&self, ToldAttr { attr, told }: ToldAttr, index: LogIndex) -> Result<ToldAttr> {
+        let Some(inode) = self.shared.inodes.get(attr.ino) else { return Ok(ToldAttr { attr, told }) };
+        let shown = {
+            let state = inode.lock();
+            (!state.outdates(index)).then(|| state.show(attr))
+        };
+        // Only the lookup's lease covers the name.
+        match shown {
+            Some(attr) => Ok(ToldAttr { attr, told }),
+            None => Ok(ToldAttr { attr: Box::pin(self.getattr(attr.ino)).await?.attr, told }),
+        }
+    }
+
+    /// Queues the creation of a directory or symlink, if possible.
+    async fn queue_entry(&self, new: NewEntry<'_>) -> Result<Option<ToldAttr>> {
+        let created =
+            Box::pin(self.shared.namespace.queue_create(new, self.shared.env.default_deadline())).await?;
+        Ok(created.map(|created| created.attr))
     }
 
     /// Creates a directory.
@@ -76,8 +139,15 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
-        let (name, mode) = (Name::from(name), mode.into());
+        let mode = mode.into();
         let (mode, umasked) = (mode.masked(), mode.taken());
+        if let Some(attr) = self
+            .queue_entry(NewEntry { parent, name, kind: FileKind::Dir, mode, target: None, caller })
+            .await?
+        {
+            return Ok(attr);
+        }
+        let name = Name::from(name);
         let make = |creds| Mkdir { parent, name: name.clone(), mode, umasked, creds };
         let _pending = shared.cache.begin_mkdir();
         let made = shared.namespace.change_names(caller, &[parent], make).await?;
@@ -123,6 +193,11 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.cache.note_may_exist(parent, name);
         shared.namespace.note_writer(caller, Some(parent), None);
+        let new =
+            NewEntry { parent, name, kind: FileKind::Symlink, mode: 0o777, target: Some(target), caller };
+        if let Some(attr) = self.queue_entry(new).await? {
+            return Ok(attr);
+        }
         let (name, target) = (Name::from(name), Name::from(target));
         shared
             .namespace
@@ -179,32 +254,37 @@ impl<N: Net> Client<N> {
 
     /// Removes a name that is not a directory's. Returns the inode and its remaining link count.
     pub async fn unlink(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
-        let shared = &self.shared;
-        let request = shared.namespace.removal::<false>(parent, name, caller.pid);
-        let removed = shared
-            .namespace
-            .change_names(caller, &[parent], |creds| RemoveName { creds, ..request.clone() })
-            .await?
-            .body;
-        shared.cache.changed_attrs(removed.ino);
+        let removed =
+            self.remove(self.shared.namespace.removal::<false>(parent, name, caller.pid), caller).await?;
         if removed.nlink == 0 {
             // Its unsynced state stays, because the file can come back from the trash.
-            shared.prefetch.was_removed(removed.ino);
+            self.shared.prefetch.was_removed(removed.ino);
         }
         Ok(removed)
     }
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8], caller: Caller) -> Result<Removed> {
-        let shared = &self.shared;
-        let request = shared.namespace.removal::<true>(parent, name, caller.pid);
-        let removed = shared
-            .namespace
-            .change_names(caller, &[parent], |creds| RemoveName { creds, ..request.clone() })
-            .await?
-            .body;
+        let removed =
+            self.remove(self.shared.namespace.removal::<true>(parent, name, caller.pid), caller).await?;
+        self.shared.cache.dir_removed(removed.ino);
+        Ok(removed)
+    }
+
+    async fn remove<const IS_DIR: bool>(&self, request: RemoveName<IS_DIR>, caller: Caller) -> Result<Removed>
+    where
+        RemoveName<IS_DIR>: Request<Reply = Removed>,
+    {
+        let (shared, until, parent) = (&self.shared, self.shared.env.default_deadline(), request.parent);
+        if let Some(removed) = Box::pin(shared.namespace.queue_remove(&request, caller, until)).await? {
+            shared.cache.invalidate_attrs(removed.ino);
+            return Ok(removed);
+        }
+        shared.files.register_named((parent, &request.name), true, until).await?;
+        let make = |creds| RemoveName { creds, ..request.clone() };
+        let removed = shared.namespace.change_names(caller, &[parent], make).await?.body;
+        shared.dirs.drop_table(removed.ino);
         shared.cache.changed_attrs(removed.ino);
-        shared.cache.dir_removed(removed.ino);
         Ok(removed)
     }
 
@@ -217,7 +297,18 @@ impl<N: Net> Client<N> {
         mode: RenameMode,
         caller: Caller,
     ) -> Result<Renamed> {
-        self.send_rename(from, to, mode, caller, |rename| rename).await
+        let shared = &self.shared;
+        shared.cache.note_may_exist(to.0, to.1);
+        let queued =
+            Box::pin(shared.namespace.queue_rename((from, to), mode, caller, shared.env.default_deadline()));
+        let Some(renamed) = queued.await? else {
+            return self.send_rename(from, to, mode, caller, |rename| rename).await;
+        };
+        shared.namespace.note_writer(caller, Some(to.0), None);
+        for ino in renamed.replaced.map(|old| old.ino).into_iter().chain([renamed.ino]) {
+            shared.cache.invalidate_attrs(ino);
+        }
+        Ok(renamed)
     }
 
     /// Renames and atomically leaves a whiteout (character device 0:0) under the old name.
@@ -243,6 +334,8 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.cache.note_may_exist(to.0, to.1);
         shared.namespace.note_writer(caller, Some(to.0), None);
+        shared.files.register_named(from, false, shared.env.default_deadline()).await?;
+        shared.files.register_named(to, true, shared.env.default_deadline()).await?;
         let (parent, name) = (from.0, Name::from(from.1));
         let (new_parent, new_name) = (to.0, Name::from(to.1));
         let make = |creds| {
@@ -250,6 +343,7 @@ impl<N: Net> Client<N> {
             request(Rename { parent, name, new_parent, new_name, mode, creds })
         };
         let mut renamed = shared.namespace.change_names(caller, &[parent, new_parent], make).await?.body;
+        shared.dirs.drop_table(renamed.ino);
         shared.cache.changed_attrs(renamed.ino);
         if mode == RenameMode::Exchange {
             // The reply does not name the other inode, whose ctime has changed too. It now has the source's name.
@@ -257,6 +351,7 @@ impl<N: Net> Client<N> {
             renamed.replaced = other.map(|other| Removed { ino: other.attr.ino, nlink: other.attr.nlink });
         }
         if let Some(replaced) = renamed.replaced {
+            shared.dirs.drop_table(replaced.ino);
             shared.cache.changed_attrs(replaced.ino);
             if mode != RenameMode::Exchange {
                 // A replaced directory can come back from the trash, and the master then no longer reports its changes.

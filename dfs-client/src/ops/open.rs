@@ -1,11 +1,12 @@
 //! Create, open and release.
 
 use dfs_proto::ids::{Handle, Ino};
-use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Creds, Name, NewMode, Opened};
+use dfs_proto::meta::{Access, Create, CreateUnnamed, Created, Creds, FileKind, Name, NewMode, Opened};
 use dfs_proto::request::Request;
 
 use crate::client::Client;
 use crate::config::Caller;
+use crate::dirs::NewEntry;
 use crate::error::{Error, Result, check_live};
 use crate::file::{Installed, OpenMode, OpenTurn, Opening, Truncate};
 use crate::inode::FileHandle;
@@ -75,10 +76,34 @@ impl<N: Net> Client<N> {
     ) -> Result<(ToldAttr, FileHandle)> {
         let shared = &self.shared;
         let until = shared.env.default_deadline();
-        let handle = shared.session.handle();
-        let _turn = OpenTurn::begin(&shared.files);
+        let mode = mode.into();
         shared.cache.note_may_exist(parent, name);
-        let (name, mode) = (Name::from(name), mode.into());
+        let new = NewEntry { parent, name, kind: FileKind::File, mode: mode.masked(), target: None, caller };
+        if access.write
+            && let Some(created) = Box::pin(shared.namespace.queue_create(new, until)).await?
+        {
+            let file = shared
+                .files
+                .open_staged(&created.staged, &created.attr, created.note, access)
+                .ok_or(Error::Io)?;
+            shared.namespace.note_writer(caller, Some(parent), Some(&file));
+            return Ok((created.attr, file));
+        }
+        self.request_create(parent, Name::from(name), mode, access, (exclusive, truncate), caller).await
+    }
+
+    async fn request_create(
+        &self,
+        parent: Ino,
+        name: Name,
+        mode: NewMode,
+        access: Access,
+        (exclusive, truncate): (bool, bool),
+        caller: Caller,
+    ) -> Result<(ToldAttr, FileHandle)> {
+        let shared = &self.shared;
+        let (until, handle) = (shared.env.default_deadline(), shared.session.handle());
+        let _turn = OpenTurn::begin(&shared.files);
         let make = |creds| {
             let (name, mode, umasked) = (name.clone(), mode.masked(), mode.taken());
             Create { parent, name, mode, umasked, handle, access, exclusive, truncate, creds }
@@ -147,6 +172,7 @@ impl<N: Net> Client<N> {
                 .take_open(ino, caller)
                 .await
                 .or_else(|| shared.files.reuse_deferred(ino, access, caller))
+                .or_else(|| shared.files.open_leased(ino, caller).map(|(file, _)| file))
         {
             return Ok(file);
         }

@@ -72,6 +72,7 @@ impl<N: Net> Client<N> {
         let (inode, Publication { condition, mtime, xattr }) = (&open.inode, publication);
         shared.namespace.require_format_7().await?;
         self.sync_staged(handle).await?;
+        shared.files.register_named((parent, name), true, until).await?;
         if let Precondition::Unchanged { ino, .. } = condition
             && let Some(old) = shared.inodes.get(*ino)
         {

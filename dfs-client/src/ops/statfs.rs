@@ -1,10 +1,13 @@
 //! statfs: the capacity of the cluster, or of the nearest quota.
 
+use std::time::Duration;
+
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FsStats, Statfs};
 use dfs_proto::protect::{SpaceReport, StatfsAt};
 
 use crate::client::Client;
+use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::net::Net;
 use crate::rpc::{Backoff, Refused, Scope};
@@ -24,6 +27,8 @@ impl<N: Net> Client<N> {
     pub async fn space_at(&self, ino: Ino) -> Result<SpaceReport> {
         let shared = &self.shared;
         let (until, mut backoff) = (shared.env.default_deadline(), Backoff::default());
+        // The usage is an estimate anyway, so a queue that is stuck does not block it.
+        _ = shared.dirs.drain(Until::within(Duration::from_secs(1))).await;
         // Each attempt checks the master, because the next link can lead to an older one.
         while shared.namespace.master_has_quotas(until).await? {
             match shared.rpc.call_once(&StatfsAt { ino }, Scope::Any, until).await {

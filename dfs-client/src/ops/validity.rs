@@ -5,7 +5,7 @@ use std::time::Duration;
 use dfs_proto::ids::Ino;
 
 use crate::client::{CacheState, Client};
-use crate::lease::Told;
+use crate::lease::{Found, Told};
 use crate::mutex::lock;
 use crate::net::Net;
 
@@ -21,12 +21,7 @@ impl<N: Net> Client<N> {
     /// kernel, does not apply this client's writes to the attributes.
     #[must_use]
     pub fn trust_unwritten(&self, ino: Ino, told: Told) -> Duration {
-        // First, because a writer is noted in the leases before it leaves the inode.
-        if self.shared.inodes.get(ino).is_some_and(|inode| inode.lock().is_written()) {
-            return Duration::ZERO;
-        }
-        let now = self.shared.env.now();
-        lock(&self.shared.leases).unwritten(ino, told, now)
+        self.shared.cache.trust_unwritten(ino, told)
     }
 
     /// Returns how much longer a name that was found or created in `dir` is valid. A recent change by this client does
@@ -51,7 +46,11 @@ impl<N: Net> Client<N> {
     /// ones.
     #[must_use]
     pub fn told_absent(&self, parent: Ino, name: &[u8]) -> Option<Told> {
-        self.shared.cache.told_absent(parent, name)
+        match self.shared.dirs.find(parent, name, None) {
+            Some(Found::Nothing(told)) => Some(told),
+            Some(Found::Inode(_)) => None,
+            None => self.shared.cache.told_absent(parent, name),
+        }
     }
 
     /// Returns the extent to which a kernel may cache the inode now.

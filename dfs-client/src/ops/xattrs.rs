@@ -33,6 +33,9 @@ impl<N: Net> Client<N> {
                 return Err(Error::NoData);
             }
         }
+        if name == USAGE_XATTR {
+            shared.dirs.drain(shared.env.default_deadline()).await?;
+        }
         if name == USAGE_XATTR
             && let Some(inode) = shared.inodes.get(ino)
         {

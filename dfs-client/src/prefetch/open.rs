@@ -130,6 +130,9 @@ impl<N: Net> Prefetch<N> {
     /// Returns whether the grant and the leases guarantee that the file and its permissions are unchanged since the
     /// open.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
+        if self.files.check_lease(file) {
+            return false;
+        }
         let lease_is_valid = self.session.lease_is_valid(self.env.now());
         let open = file.open();
         let state = open.inode.lock();
@@ -182,9 +185,16 @@ impl<N: Net> Prefetch<N> {
     }
 
     async fn open_and_fetch(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, Told)> {
-        let _turn = OpenTurn::begin(&self.files);
-        let (attr, file) =
-            self.files.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await.ok()?;
+        let (file, attr) = match self.files.open_leased(ino, caller) {
+            Some((file, attr)) if file.keeps_pages() => return Some((file, attr.told)),
+            Some(leased) => leased,
+            None => {
+                let _turn = OpenTurn::begin(&self.files);
+                let opened =
+                    self.files.open_file(ino, READ, OpenMode::Plain, caller, Until::within(LIFE)).await;
+                opened.map(|(attr, file)| (file, attr)).ok()?
+            }
+        };
         let open = file.open();
         let inode = &open.inode;
         let fetches = {

@@ -8,7 +8,7 @@ use dfs_proto::frame::Outgoing;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{LogIndex, RequestId};
 use dfs_proto::meta::{Attr, Creds, PROMISED, changed_dirs};
-use dfs_proto::request::Request;
+use dfs_proto::request::{Op, Request};
 use dfs_proto::units::Micros;
 
 use crate::config::Caller;
@@ -98,6 +98,8 @@ impl<N: Net> Rpc<N> {
         until: Until,
     ) -> Result<Reply<R::Reply>, Refused> {
         let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
+        let is_for_data = R::OP == Op::Getattr && scope != Scope::Any;
+        let mut fence = self.dirs.order(R::OP, &out.meta, is_for_data, until).await?;
         let mut backoff = Backoff::default();
         let mut ticket = None;
         // The incarnation in which an attempt may have taken effect.
@@ -107,6 +109,12 @@ impl<N: Net> Rpc<N> {
             let (link, incarnation) = self.link(until).await?;
             if matches!(scope, Scope::Session(bound) if bound != incarnation) {
                 return Err(Refused::SessionLost);
+            }
+            let needs_leases =
+                matches!(R::OP, Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges);
+            if needs_leases && !self.session.facts().directory_leases {
+                // An older master can close the connection on an unknown operation.
+                return Err(Refused::Final(Error::NotSupported));
             }
             if R::MUTATION && unknown_in.is_some_and(|before| before != incarnation) {
                 return Err(Refused::Final(Error::Io));
@@ -124,9 +132,11 @@ impl<N: Net> Rpc<N> {
                     self.session.note_reply(&frame.header, sent, self.env.now());
                     let body = frame.decode().map_err(|_| Error::Io)?;
                     let index = LogIndex(frame.header.words.word0);
-                    let is_leased = frame.header.flags.contains(PROMISED);
+                    let is_leased = frame.header.flags.contains(PROMISED) && !fence.is_early;
                     let told = lock(&self.leases).stamp(count, sent, is_leased);
-                    return Ok(Reply { body, index, link, sent, dirs: changed_dirs(&frame.payload), told });
+                    let dirs = changed_dirs(&frame.payload);
+                    fence.end(dirs.as_deref().unwrap_or_default());
+                    return Ok(Reply { body, index, link, sent, dirs, told });
                 }
                 Err(error) => error,
             };
@@ -152,6 +162,7 @@ impl<N: Net> Rpc<N> {
         until: Until,
     ) -> Result<Option<R::Reply>, Refused> {
         let out = Outgoing::request(request).map_err(|_| Error::Invalid)?;
+        let _fence = self.dirs.order(R::OP, &out.meta, false, until).await?;
         let (link, incarnation) = self.link(until).await?;
         if matches!(scope, Scope::Session(bound) if bound != incarnation) {
             return Err(Refused::SessionLost);
@@ -237,7 +248,7 @@ impl<N: Net> Rpc<N> {
         make: impl Fn(Creds) -> R + Send,
     ) -> Result<Reply<R::Reply>> {
         let creds = Creds { uid: caller.uid, gid: caller.gid, groups: None };
-        let checked = self.env.upcalls.kernel_checks_permissions() && !self.env.squashes();
+        let checked = self.env.is_kernel_checked();
         {
             // Dropped before the second request. Otherwise the future of every request would need space for both.
             let request = make(creds.clone());

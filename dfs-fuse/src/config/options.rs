@@ -6,6 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dfs_client::Queueing;
 use dfs_proto::security::{Export, Squash};
 use dfs_proto::values::{self, BadValue};
 
@@ -45,6 +46,8 @@ pub(crate) struct Options {
     pub(crate) busy_poll: bool,
     /// Locks apply across all clients, not only within this mount.
     pub(crate) locks: bool,
+    /// `close` and `rename` do not wait in a directory that no other client uses.
+    pub(crate) write_behind: bool,
     /// Other filesystems may be mounted inside this one, in namespaces that this process cannot see.
     pub(crate) submounts: bool,
     /// Never use the Unix socket of a master or a chunk server, even on this machine.
@@ -186,6 +189,7 @@ impl Options {
             max_background: MAX_BACKGROUND,
             busy_poll: true,
             locks: true,
+            write_behind: false,
             submounts: false,
             tcp_only: false,
             sub: None,
@@ -212,6 +216,15 @@ impl Options {
         Options { flags, default_permissions, ..self.clone() }
     }
 
+    /// Returns which changes may return before the master has them.
+    pub(crate) fn queueing(&self) -> Queueing {
+        match self.write_behind {
+            _ if self.flags.sync || self.flags.dirsync => Queueing::Off,
+            true => Queueing::WriteBehind,
+            false => Queueing::Changes,
+        }
+    }
+
     /// Returns whether users other than the mount's owner have access.
     pub(crate) fn allows_others(&self) -> bool {
         self.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root())
@@ -232,6 +245,8 @@ impl Options {
             "nobusy_poll" => self.busy_poll = false,
             "lock" => self.locks = true,
             "nolock" => self.locks = false,
+            "writebehind" => self.write_behind = true,
+            "nowritebehind" => self.write_behind = false,
             "submounts" => self.submounts = true,
             "tcp" => self.tcp_only = true,
             "nonempty" => self.non_empty = true,

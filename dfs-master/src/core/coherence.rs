@@ -5,6 +5,7 @@
 mod session_table;
 pub(crate) mod grants;
 mod metadata_leases;
+mod dir_leases;
 mod complete_dirs;
 mod reader_callbacks;
 mod restore_callbacks;
@@ -23,6 +24,7 @@ use dfs_proto::units::Micros;
 use self::abandoned_writes::AbandonedWrites;
 use self::claims::ClaimReleases;
 use self::complete_dirs::CompleteDirs;
+use self::dir_leases::DirLeases;
 use self::grace::Grace;
 use self::grants::{Grants, Refresh};
 use self::locks::FileLocks;
@@ -42,6 +44,7 @@ pub(crate) struct Coherence {
     grants: Grants,
     locks: FileLocks,
     leases: MetadataLeases,
+    dir_leases: DirLeases,
     complete_dirs: CompleteDirs,
     abandoned: AbandonedWrites,
     grace: Grace,
@@ -63,6 +66,7 @@ impl Coherence {
             grants: Grants::new(term.0 << GRANT_TERM_SHIFT),
             locks: FileLocks::default(),
             leases: MetadataLeases::default(),
+            dir_leases: DirLeases::default(),
             complete_dirs: CompleteDirs::default(),
             abandoned: AbandonedWrites::default(),
             grace: Grace::new(state.ns.next_ino(), leases, elected),
@@ -91,6 +95,15 @@ impl Coherence {
 
     pub(crate) fn leases(&self) -> &MetadataLeases {
         &self.leases
+    }
+
+    pub(crate) fn dir_leases(&self) -> &DirLeases {
+        &self.dir_leases
+    }
+
+    /// Drops the session's handles and its grant on an inode that is no longer a file.
+    pub(crate) fn close_file(&mut self, ino: Ino, session: SessionId) {
+        self.grants.close_all(ino, session);
     }
 
     pub(crate) fn abandoned(&self) -> &AbandonedWrites {

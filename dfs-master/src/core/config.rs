@@ -56,6 +56,8 @@ pub struct CoreConfig {
     /// The duration of a metadata lease. An unresponsive client delays a change for this long. 0 disables metadata
     /// leases and their callbacks.
     pub metadata_lease_ms: u64,
+    /// Whether clients may get directory grants.
+    pub directory_grants: bool,
     /// How long a dead server stays in the configs of idle chunks.
     pub repair_delay_ms: u64,
     /// How long a chunk must be idle before it is finalized.
@@ -116,6 +118,7 @@ impl CoreConfig {
             heartbeat_ms: 1_000,
             session_lease_ms: 30_000,
             metadata_lease_ms: 8_000,
+            directory_grants: true,
             repair_delay_ms: 25_000,
             close_after_ms: 30_000,
             // About two milliseconds.

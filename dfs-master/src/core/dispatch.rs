@@ -4,6 +4,7 @@
 //! a continuation ([`continuations`]), a [`ReplicaEvent`], or a deferred request that it submits again.
 
 mod tools;
+mod tool_recalls;
 mod start;
 mod role;
 pub(crate) mod continuations;
@@ -122,6 +123,8 @@ impl Core {
         self.coherence.expire_grant_waits(self.now.mono);
         self.metadata_leases_tick();
         self.claims_tick();
+        self.dir_recalls_tick();
+        self.pending_sizes_tick();
         self.size_queries_tick();
         self.closing_locks_tick();
         self.refresh_candidates();

@@ -4,6 +4,10 @@
 //! the folders below them.
 
 mod namei;
+mod dir_views;
+mod dir_grants;
+mod dir_recalls;
+mod pending_sizes;
 mod size_query;
 pub(crate) mod open;
 mod locate;
@@ -26,8 +30,10 @@ use std::collections::BTreeSet;
 use dfs_proto::ids::{ChunkId, Ino};
 
 use self::allowances::Allowances;
+use self::dir_recalls::DirRecalls;
 use self::freeze::Freeze;
 use self::holes::HoleWaiters;
+use self::pending_sizes::Resolutions;
 use self::recount::Recounts;
 use self::size_query::SizeQueries;
 use self::truncate::Truncations;
@@ -44,6 +50,8 @@ pub(crate) struct Fs {
     unsharing: Unsharing,
     hole_waiters: HoleWaiters,
     size_queries: SizeQueries,
+    recalls: DirRecalls,
+    resolutions: Resolutions,
     allowances: Allowances,
     recounts: Recounts,
     freeze: Option<Freeze>,

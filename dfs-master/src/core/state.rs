@@ -17,6 +17,8 @@ pub mod sessions;
 pub mod servers;
 pub mod group;
 pub mod claims;
+pub mod dir_grants;
+pub mod pending_sizes;
 pub mod security;
 pub mod protect;
 mod sparse;
@@ -34,6 +36,7 @@ use serde::{Deserialize, Serialize};
 use self::chunks::{ChunkMeta, Chunks, MEMBERS_MAX};
 use self::claims::Claims;
 use self::command::Origin;
+use self::dir_grants::DirGrants;
 use self::group::Group;
 use self::namespace::{Namespace, RootSpec};
 use self::security::Security;
@@ -69,6 +72,7 @@ pub struct State {
     pub servers: Registry,
     pub group: Group,
     pub claims: Claims,
+    pub dir_grants: DirGrants,
     pub security: Arc<Security>,
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
@@ -103,6 +107,7 @@ impl State {
             servers: Registry::default(),
             group: Group::default(),
             claims: Claims::default(),
+            dir_grants: DirGrants::default(),
             security: Arc::default(),
             session_owners: Arc::default(),
             truncations: Arc::default(),

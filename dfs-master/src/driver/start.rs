@@ -230,6 +230,7 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         // Six heartbeats per lease, so five may be lost.
         heartbeat_ms: run.lease_ms / 6,
         session_lease_ms: run.session_lease_ms,
+        directory_grants: run.directory_grants == crate::config::Switch::On,
         repair_delay_ms: run.repair_delay_ms,
         close_after_ms: run.close_after_ms,
         gc_delay_ms: run.gc_delay_ms,

@@ -275,7 +275,7 @@ impl Cluster {
         if !self.ignoring_callbacks.contains(&conn) {
             let (req, op) = (ReqId(self.number()), Op::CalledBack);
             let (rid, done) = (RequestId(0), RequestId(0));
-            let body = encode(&CalledBack { numbers: vec![number] });
+            let body = encode(&CalledBack { numbers: vec![number], ..CalledBack::default() });
             self.inputs.push_back(Input::Request { conn, req, op, rid, done, body });
         }
     }

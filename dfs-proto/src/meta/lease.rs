@@ -31,12 +31,19 @@ pub struct Callback {
     /// Files whose data has changed while the session has them open for reading, with their new sizes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<(Ino, u64)>,
+    /// Directories whose [directory lease](super::LeaseDir) is no longer renewed. Until it has run out, further changes are
+    /// reported like this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended: Vec<Ino>,
 }
 request!(Callback => Done);
 
 /// Confirms that the client has applied these callbacks to its caches.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CalledBack {
     pub numbers: Vec<u64>,
+    /// Directories from [`Callback::ended`] of which the client caches nothing. They need no further callbacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unused: Vec<Ino>,
 }
 request!(CalledBack => Done);

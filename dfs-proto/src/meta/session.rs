@@ -57,6 +57,9 @@ pub struct SessionOpened {
     #[serde(default)]
     pub cache_ms: u64,
     pub servers: Servers,
+    /// The master knows directory leases and directory grants.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub directory_leases: bool,
 }
 
 /// Resumes a session on a new connection. It reclaims the session's opens and grants, which are not in the master's
@@ -117,6 +120,9 @@ pub struct SessionResumed {
     /// See [`SessionOpened::server_lease_ms`]. 0 from older masters.
     #[serde(default)]
     pub server_lease_ms: u64,
+    /// See [`SessionOpened::directory_leases`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub directory_leases: bool,
 }
 
 /// Ends a session and releases its opens, locks and grants.

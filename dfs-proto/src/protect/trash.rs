@@ -30,6 +30,14 @@ pub struct Remover {
     pub intent: Intent,
 }
 
+impl Remover {
+    /// Returns the remover of a process that has a file open for writing in the same directory. See [`RemoveName::has_listed`].
+    #[must_use]
+    pub fn with_open_file(self, has_listed: bool) -> Remover {
+        Remover { intent: if has_listed { Intent::Unsure } else { Intent::Routine }, ..self }
+    }
+}
+
 /// Why a process probably removed a name. Variants are append-only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Intent {

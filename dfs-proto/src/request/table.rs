@@ -32,6 +32,7 @@ ops! {
     CloseSession = 18:      Client Safe     No      Refuse   No     No      No      CLIENT | ADMIN | OPEN;
     KeepAlive = 19:         Client Safe     No      Serve    No     No      No      CLIENT | ADMIN | OPEN;
     Servers = 20:           Client Reads    No      Serve    No     No      No      PRINCIPALS | OPEN;
+    RenewDirs = 21:         Client Safe     No      Refuse   No     No      No      CLIENT | ADMIN | OPEN;
 
     // Client to master: names.
     //                      route  retry    audit   hold     freeze export  subject callers
@@ -63,6 +64,9 @@ ops! {
     Publish = 57:           Client Mutation No      Refuse   Delay  Inodes  Inode   CLIENT | ADMIN | OPEN;
     PathOf = 58:            Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;
     ReaddirXattr = 59:      Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+    LeaseDir = 60:          Client Reads    No      Recovery No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+    GrantDir = 61:          Client Mutation No      Refuse   No     Inodes  Inode   CLIENT | ADMIN | OPEN;
+    ApplyChanges = 62:      Client Mutation No      Refuse   Delay  Inodes  No      CLIENT | ADMIN | OPEN;
     ReturnAllowances = 63:  Client Safe     No      Refuse   No     No      No      CLIENT | ADMIN | OPEN;
 
     // Client to master: open files and chunks.
@@ -92,6 +96,7 @@ ops! {
     AskSize = 85:           Other  Safe     No      Serve    No     No      Inode   MASTER | OPEN;
     Pause = 86:             Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
     Unpause = 87:           Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
+    RecallDirs = 88:        Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
 
     // Client to chunk server (binary metadata, see `chunk`).
     //                      route  retry    audit   hold     freeze export  subject callers

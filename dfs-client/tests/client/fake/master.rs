@@ -278,7 +278,7 @@ impl Master {
                 self.releases += release.handles.len();
             }
             Op::CalledBack => {
-                let CalledBack { numbers } = body(frame)?;
+                let CalledBack { numbers, .. } = body(frame)?;
                 self.called_back.extend(numbers);
             }
             Op::TellSize => {
@@ -314,6 +314,7 @@ impl Master {
         let session = SessionId(self.number());
         self.sessions.insert(session, Some(link));
         SessionOpened {
+            directory_leases: false,
             session,
             cluster: ClusterId(1),
             generation: Generation(1),
@@ -336,6 +337,7 @@ impl Master {
         let grants = self.files.iter().filter(|(ino, _)| claimed(ino));
         let grants = grants.filter_map(|(ino, file)| file.grant.map(|(_, grant)| (*ino, grant)));
         Ok(SessionResumed {
+            directory_leases: false,
             term: Term(self.term.into()),
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),

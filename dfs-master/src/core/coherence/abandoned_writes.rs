@@ -119,6 +119,13 @@ impl Core {
         expired.into_iter().for_each(|chunk| self.coherence.abandoned.resolve(chunk));
     }
 
+    /// Returns whether [`Core::writes_in_doubt`] may find any.
+    pub(crate) fn may_have_abandoned_writes(&self, ino: Ino) -> bool {
+        let is_inherited = |chunk: &ChunkId| !self.engine.ids().is_ours(chunk.counter());
+        self.coherence.abandoned.inodes.contains_key(&ino)
+            || (self.cluster.census().passes() == 0 && self.open_chunks_of(ino).iter().any(is_inherited))
+    }
+
     /// Checks a file for an open that would receive a grant, and starts the timer of its wait.
     pub(crate) fn writes_in_doubt(&mut self, ino: Ino, write: bool) -> WriteDoubt {
         if ino.is_in_snapshot() {

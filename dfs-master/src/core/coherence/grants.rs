@@ -445,13 +445,16 @@ impl Grants {
 
     /// Removes all handles and grants of a session.
     pub(super) fn end_session(&mut self, session: SessionId) {
-        for ino in self.inodes_of(session) {
-            self.close_all_but(ino, session, |_| false);
-            if let Some(inode) = self.inodes.get_mut(&ino) {
-                inode.held.retain(|held| held.session != session);
-            }
-            self.tidy(ino, session);
+        self.inodes_of(session).into_iter().for_each(|ino| self.close_all(ino, session));
+    }
+
+    /// Removes the session's handles of the inode, and its grant.
+    pub(super) fn close_all(&mut self, ino: Ino, session: SessionId) {
+        self.close_all_but(ino, session, |_| false);
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            inode.held.retain(|held| held.session != session);
         }
+        self.tidy(ino, session);
     }
 
     fn tidy(&mut self, ino: Ino, session: SessionId) {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::{Callback, CalledBack, Done, Name, RenameMode};
+use dfs_proto::meta::{Callback, CalledBack, Done, FileKind, Name, RenameMode};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
@@ -22,6 +22,7 @@ use crate::core::Core;
 use crate::core::engine::lease;
 use crate::core::engine::request::{Caller, Client, RequestKey};
 use crate::core::state::command::{Command, CommandResult};
+use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::ops::NsCommand;
 use crate::core::state::table::CowTable;
 
@@ -98,10 +99,12 @@ pub(crate) struct MetadataLeases {
 /// The cached metadata that a record invalidates.
 #[derive(Debug, Default)]
 pub(crate) struct Invalidation {
-    inos: Vec<Ino>,
-    names: Vec<(Ino, Name)>,
+    pub(super) inos: Vec<Ino>,
+    pub(super) names: Vec<(Ino, Name)>,
     dirs: Vec<Ino>,
     files: Vec<(Ino, u64)>,
+    /// The directory leases that end.
+    pub(super) ended: Vec<Ino>,
 }
 
 impl MetadataLeases {
@@ -149,18 +152,20 @@ impl MetadataLeases {
         true
     }
 
-    /// Handles an acknowledged callback: removes the directory leases that it revoked. Until now the client could still
-    /// use them.
-    fn acknowledged(&mut self, session: SessionId, number: u64) {
+    /// Handles an acknowledged callback: removes the leases on the directories that it revoked, and returns those. Until now the
+    /// client could still use them.
+    fn acknowledged(&mut self, session: SessionId, number: u64) -> Vec<Ino> {
         let range = (session, Ino(0))..=(session, Ino(u64::MAX));
         let revoked = self.revoking.extract_if(range, |_, last| *last == number);
-        for ((_, dir), _) in revoked {
+        let dirs: Vec<Ino> = revoked.map(|((_, dir), _)| dir).collect();
+        for dir in &dirs {
             for table in [&mut self.current, &mut self.previous] {
                 if table.get_mut(dir.0).is_some_and(|holders| !holders.remove(session)) {
                     table.remove(dir.0);
                 }
             }
         }
+        dirs
     }
 
     fn holders(&self, ino: Ino) -> impl Iterator<Item = SessionId> + '_ {
@@ -168,6 +173,10 @@ impl MetadataLeases {
             .into_iter()
             .filter_map(move |table| table.get(ino.0))
             .flat_map(Holders::iter)
+    }
+
+    pub(crate) fn is_held_by_other(&self, ino: Ino, session: SessionId) -> bool {
+        self.holders(ino).any(|holder| holder != session && self.is_listening(holder))
     }
 
     pub(crate) fn is_listening(&self, session: SessionId) -> bool {
@@ -187,6 +196,15 @@ impl Invalidation {
         Invalidation { inos, names, ..Invalidation::default() }
     }
 
+    /// Builds the end of a directory lease that no change has caused.
+    pub(super) fn ended(dir: Ino) -> Invalidation {
+        Invalidation { ended: vec![dir], ..Invalidation::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.inos.is_empty() && self.names.is_empty() && self.files.is_empty() && self.ended.is_empty()
+    }
+
     /// Builds the invalidation of open files, given with their sizes.
     pub(super) fn files(files: Vec<(Ino, u64)>) -> Invalidation {
         Invalidation { files, ..Invalidation::default() }
@@ -199,12 +217,14 @@ impl Invalidation {
             (_, CommandResult::Failed(_)) => return Invalidation::default(),
             (Command::Create { create, .. }, _) => (Vec::new(), vec![name(create.parent, &create.name)]),
             (Command::Commit(file), _) => (vec![file.commit.ino], Vec::new()),
+            (Command::Dirs(DirCommand::Resolve { ino, .. }), _) => (vec![*ino], Vec::new()),
             (Command::Publish { publish, .. }, _) => {
                 (inos_of(answer), vec![name(publish.parent, &publish.name)])
             }
             (Command::Ns(ns) | Command::Remove { command: ns, .. }, _) => match ns {
                 NsCommand::Create(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Mkdir(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
+                NsCommand::Bind(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Mknod(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Symlink(op) => (Vec::new(), vec![name(op.parent, &op.name)]),
                 NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {
@@ -256,6 +276,7 @@ impl Core {
     pub(super) fn set_listening(&mut self, session: SessionId, answers_callbacks: bool) {
         if answers_callbacks && self.config.metadata_lease_ms > 0 {
             self.coherence.leases.listeners.entry(session).or_default().unresponsive = false;
+            self.coherence.dir_leases.end_session(session);
             self.engine.cancel_callbacks(session);
         } else {
             self.end_callbacks(session);
@@ -265,6 +286,7 @@ impl Core {
     /// Stops calling back a session whose client caches no metadata any more.
     pub(super) fn end_callbacks(&mut self, session: SessionId) {
         self.coherence.leases.listeners.remove(&session);
+        self.coherence.dir_leases.end_session(session);
         self.engine.cancel_callbacks(session);
     }
 
@@ -275,13 +297,31 @@ impl Core {
         self.coherence.leases.grant(session, dir);
     }
 
+    /// Returns whether the session may get leases now.
+    pub(crate) fn may_lease(&self, session: SessionId) -> bool {
+        // A session that has not resumed may buffer writes to any file, unless its claims are known.
+        let known = !self.engine.hold().is_active() && self.have_unresumed_caches_expired();
+        known && self.coherence.leases.is_listening(session)
+    }
+
+    /// Returns whether another session's directory grant covers the inode.
+    fn is_granted_to_other(&self, ino: Ino, session: SessionId) -> bool {
+        let grants = &self.state.dir_grants;
+        let dir = || {
+            self.state
+                .ns
+                .inodes
+                .get(ino)
+                .map(|inode| if inode.kind == FileKind::Dir { ino } else { inode.parent })
+        };
+        !grants.is_empty() && dir().and_then(|dir| grants.holder(dir)).is_some_and(|holder| holder != session)
+    }
+
     /// Grants the caller a lease on these inodes. Returns false if any cannot be leased; the client must then not cache
     /// the reply.
     pub(super) fn grant_leases(&mut self, to: Caller, inos: impl IntoIterator<Item = Ino>) -> bool {
         let Some(session) = self.engine.link(to.conn).and_then(|link| link.session) else { return false };
-        // A session that has not resumed may buffer writes to any file, unless its claims are known.
-        let known = !self.engine.hold().is_active() && self.have_unresumed_caches_expired();
-        if !known || !self.coherence.leases.listeners.contains_key(&session) {
+        if !self.may_lease(session) {
             return false;
         }
         self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
@@ -289,7 +329,8 @@ impl Core {
             // Files that other sessions write get no lease: each write would cause a callback, and buffered writes are
             // reported late.
             let written = self.coherence.grants.is_open_by_other_writer(ino, session)
-                || self.is_claimed_by_unresumed(ino);
+                || self.is_claimed_by_unresumed(ino)
+                || self.is_granted_to_other(ino, session);
             !written && self.coherence.leases.grant(session, ino)
         })
     }
@@ -326,29 +367,42 @@ impl Core {
         self.call_holders(Invalidation { inos: vec![ino], ..Invalidation::default() }, request_key);
     }
 
+    /// Revokes the directory leases that cover a file whose writer does not buffer. Their holders would read its data from
+    /// their caches.
+    pub(crate) fn revoke_dir_leases_for_writer(&mut self, ino: Ino, request_key: Option<RequestKey>) {
+        let change = Invalidation::of(vec![ino], Vec::new());
+        for (session, callback) in self.break_dir_leases(&change, request_key.map(|(session, _)| session)) {
+            self.call_session_back(session, callback, request_key);
+        }
+    }
+
+    /// Calls back other clients as if a client had changed this name. The reply to its request waits for them.
+    pub(crate) fn call_back_name(&mut self, dir: Ino, name: Name, client: &Client) {
+        self.call_holders(
+            Invalidation::of(Vec::new(), vec![(dir, name)]),
+            Some((client.session, client.caller.rid)),
+        );
+    }
+
     pub(super) fn call_holders(&mut self, invalidation: Invalidation, request_key: Option<RequestKey>) {
         let author = request_key.map(|(session, _)| session);
-        let mut callbacks: BTreeMap<SessionId, Invalidation> = BTreeMap::new();
+        let mut callbacks = self.break_dir_leases(&invalidation, author);
         self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
         for ino in invalidation.inos {
             for session in self.coherence.leases.holders(ino) {
-                let inos = &mut callbacks.entry(session).or_default().inos;
-                if inos.last() != Some(&ino) {
-                    inos.push(ino);
-                }
+                callbacks.entry(session).or_default().inos.push(ino);
             }
         }
         for (dir, name) in invalidation.names {
             let complete_holder = self.end_complete_dir(dir, author);
             for session in self.coherence.leases.holders(dir).chain(complete_holder) {
-                let names = &mut callbacks.entry(session).or_default().names;
-                if names.last().is_none_or(|(at, known)| *at != dir || *known != name) {
-                    names.push((dir, name.clone()));
-                }
+                callbacks.entry(session).or_default().names.push((dir, name.clone()));
             }
         }
         for (session, mut invalidation) in callbacks {
             if Some(session) != author {
+                invalidation.names.sort_unstable();
+                invalidation.names.dedup();
                 let leases = &mut self.coherence.leases;
                 let ends = |(dir, _): &(Ino, Name)| leases.count_name_callback(session, *dir).then_some(*dir);
                 invalidation.dirs = invalidation.names.iter().filter_map(ends).collect();
@@ -366,12 +420,16 @@ impl Core {
     ) -> Option<u64> {
         let leases = &mut self.coherence.leases;
         let listener = leases.listeners.get_mut(&session)?;
-        // Leases expire by themselves, but cached pages and sizes do not. An unresponsive client gets those callbacks
-        // when it wakes up.
-        if listener.unresponsive && invalidation.files.is_empty() {
+        // Metadata leases expire by themselves, but directory leases, cached pages and sizes do not. An unresponsive client gets
+        // those callbacks when it wakes up.
+        if listener.unresponsive && invalidation.files.is_empty() && invalidation.ended.is_empty() {
             return None;
         }
-        let request_key = request_key.filter(|_| !listener.unresponsive && !planted!(ChangeNotAwaited));
+        // A client that has stopped renewing uses none of its directory leases.
+        let is_cached =
+            !(invalidation.inos.is_empty() && invalidation.names.is_empty() && invalidation.files.is_empty());
+        let request_key =
+            request_key.filter(|_| is_cached && !listener.unresponsive && !planted!(ChangeNotAwaited));
         listener.last += 1;
         let number = listener.last;
         leases.revoking.extend(invalidation.dirs.iter().map(|dir| ((session, *dir), number)));
@@ -380,16 +438,24 @@ impl Core {
             self.engine.hold_reply(request_key, (session, number), self.now.mono, until);
         }
         // A disconnected client misses the callback, but drops its cached metadata when it resumes.
-        let Invalidation { inos, names, dirs, files } = invalidation;
-        self.notify_session(session, &Callback { number, inos, names, dirs, files });
+        let Invalidation { mut inos, names, dirs, files, ended } = invalidation;
+        inos.sort_unstable();
+        inos.dedup();
+        if !ended.is_empty() {
+            self.coherence.dir_leases.count_end(session);
+        }
+        self.notify_session(session, &Callback { number, inos, names, dirs, files, ended });
         request_key.map(|_| number)
     }
 
     pub(crate) fn called_back(&mut self, client: &Client, request: &CalledBack) -> Result<(), Status> {
         for number in &request.numbers {
-            self.coherence.leases.acknowledged(client.session, *number);
+            for dir in self.coherence.leases.acknowledged(client.session, *number) {
+                self.coherence.dir_leases.note_names_dropped(dir, client.session);
+            }
             self.engine.callback_acknowledged(client.session, *number);
         }
+        request.unused.iter().for_each(|dir| self.coherence.dir_leases.note_unused(*dir, client.session));
         self.reply(client.caller, &Done {});
         Ok(())
     }
@@ -397,6 +463,8 @@ impl Core {
     /// Releases overdue replies, and stops waiting for clients that have been unresponsive since their
     /// callback.
     pub(crate) fn metadata_leases_tick(&mut self) {
+        self.coherence.leases.rotate(self.now.mono, self.config.metadata_lease_ms);
+        self.coherence.dir_leases.expire(self.now.mono);
         for (session, sent) in self.engine.release_overdue_replies(self.now.mono) {
             let heard = self.coherence.sessions.get(session).map_or(Micros(0), |live| live.heard);
             if let Some(listener) = self.coherence.leases.listeners.get_mut(&session) {

@@ -64,6 +64,7 @@ impl Core {
             | CommandResult::Placed(_)
             | CommandResult::Session(_)
             | CommandResult::Server(_)
+            | CommandResult::Applied { .. }
             | CommandResult::Intended => {
                 self.reply_with_lease_at(caller, &Done {}, [], index, after);
             }

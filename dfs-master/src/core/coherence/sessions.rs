@@ -81,6 +81,7 @@ impl Core {
             tail_kept: false,
             cache_ms: 0,
             servers: self.state.servers.directory(),
+            directory_leases: true,
         }
     }
 
@@ -121,6 +122,7 @@ impl Core {
             cache_ms: self.cache_lease_ms(caller.conn),
             server_lease_ms: self.config.server_lease_ms,
             servers: self.state.servers.directory(),
+            directory_leases: true,
         };
         self.reply(caller, &resumed);
         self.reader_resumed(session);

@@ -3,12 +3,13 @@
 
 use std::ops::Deref;
 
-use dfs_proto::ids::{ChunkId, LogIndex, NodeId};
+use dfs_proto::ids::{ChunkId, Ino, LogIndex, NodeId};
 
 use crate::core::Core;
 use crate::core::replication::gc::ChunkSizes;
 use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, CommandResult, Record};
+use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::group::GroupCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
@@ -53,6 +54,7 @@ impl Core {
                 self.push_events();
                 self.release_inventories();
                 self.reply_to_hole_waiters();
+                quiet &= !(self.is_serving() && self.serve_parked());
                 quiet &= !(self.is_serving() && self.snapshot_pump());
             }
             // Followers sync a record while this master does.
@@ -83,12 +85,18 @@ impl Core {
         {
             self.master_removed(*node);
         }
-        let outgrown = if self.dispatcher.leading { self.state.outgrown_by(&record.command) } else { None };
+        let outgrown =
+            if self.dispatcher.leading { self.state.outgrown_by(&record.command) } else { Vec::new() };
         let sizes =
             if self.dispatcher.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
         let removed = self.entries_removed_by(&record.command);
         if self.dispatcher.leading {
             self.note_reconfigured(&record.command);
+        }
+        if let (Command::DropHoles { chunks }, true) = (&record.command, self.dispatcher.leading) {
+            let files: Vec<Ino> =
+                chunks.iter().filter_map(|hole| Some(self.state.chunks.get(hole.chunk)?.ino)).collect();
+            files.into_iter().for_each(|ino| self.block_count_changed(ino));
         }
         let trust = self.trust_version();
         let outcome = self.state.0.apply(entry.index, &record);
@@ -161,6 +169,19 @@ impl Core {
             Command::EndSession { session } => {
                 let allocations = self.session_ended(index, *session);
                 self.drop_unused_allocations(*session, allocations);
+                self.note_dir_grants_changed();
+            }
+            Command::Dirs(command) => {
+                if let DirCommand::Batch { session, steps } = command {
+                    self.batch_applied(*session, steps, &outcome.result);
+                }
+                self.note_dir_grants_changed();
+                self.wake_snapshot();
+            }
+            Command::CountBlocks { chunks } => {
+                let files: Vec<Ino> =
+                    chunks.iter().filter_map(|count| Some(self.state.chunks.get(count.chunk)?.ino)).collect();
+                files.into_iter().for_each(|ino| self.block_count_changed(ino));
             }
             Command::ReserveIds { below } => self.engine.ids_reserved(index, *below),
             Command::Recovering { chunks } => self.recovering_applied(index, chunks),
@@ -223,7 +244,6 @@ impl Core {
             | Command::OpenSession { .. }
             | Command::RegisterServer(_)
             | Command::ServerReconciled { .. }
-            | Command::CountBlocks { .. }
             | Command::SkipInodes { .. }
             | Command::SkipSessions { .. }
             | Command::Group(_)

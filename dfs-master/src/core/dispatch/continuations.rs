@@ -18,7 +18,7 @@ use crate::core::Core;
 use crate::core::admin::fsck::InventoryCheck;
 use crate::core::cluster::liveness::Incarnation;
 use crate::core::control::registration::Registration;
-use crate::core::engine::request::Caller;
+use crate::core::engine::request::{Caller, Client};
 use crate::core::fs::open::OpenFlow;
 use crate::core::fs::truncate::Truncation;
 use crate::core::io::{After, CallNum};
@@ -40,6 +40,10 @@ pub(crate) enum Then {
     Reply(Caller),
     /// Replies with the command's result once the record is durable.
     ReplyDurable(Caller),
+    /// Replies with the grant on this directory.
+    DirGranted(Client, Ino),
+    /// Replies with the result of a batch of queued changes.
+    Changes(Caller),
     /// Continues an open or a create.
     Open(Box<OpenFlow>),
     /// Replies with the write location of the chunk that is now in the slot.
@@ -89,6 +93,8 @@ impl Then {
             | Then::WriteLocation { caller, .. }
             | Then::OpenSession { caller, .. }
             | Then::CloseSession(caller)
+            | Then::Changes(caller)
+            | Then::DirGranted(Client { caller, .. }, _)
             | Then::Recovered(caller)
             | Then::Policy(caller)
             | Then::Joined { caller, .. }
@@ -139,6 +145,8 @@ impl Core {
             Then::Certified(caller, identity) => self.reply_when_durable(caller, &Redeemed::Ok(identity)),
             Then::Reply(caller) => self.reply_with_result(caller, answer, index, false),
             Then::ReplyDurable(caller) => self.reply_with_result(caller, answer, index, true),
+            Then::DirGranted(client, dir) => self.dir_granted(&client, dir, answer),
+            Then::Changes(caller) => self.changes_applied(caller, answer),
             Then::Open(flow) => self.continue_open(*flow, answer),
             Then::WriteLocation { caller, session, ino, index: at, only } => {
                 let result = match answer {

@@ -3,6 +3,7 @@
 //! A mutation is first looked up in the reply cache and among the proposals in flight, so a retry takes
 //! effect once. A request that fails its check is refused at once and never logged.
 
+use bytes::Bytes;
 use dfs_proto::conn::Role;
 use dfs_proto::control::{GracefulStop, Register, ReportTrouble};
 use dfs_proto::ids::{RequestId, ServerId, SessionId};
@@ -14,7 +15,7 @@ use dfs_proto::status::Status;
 use super::continuations::Then;
 use crate::core::Core;
 use crate::core::engine::reply::SUPERSEDED;
-use crate::core::engine::request::{Caller, Client, decode};
+use crate::core::engine::request::{Caller, Client, Deferred, decode};
 use crate::core::fs::open::OpenFlow;
 use crate::core::state::Outcome;
 use crate::core::state::command::{CommandResult, Origin};
@@ -62,7 +63,7 @@ impl Core {
     ) -> Result<(), Status> {
         let is_limited = limits != Limits::default();
         if is_limited {
-            self.engine.set_root(caller.conn, self.export_of(limits).root);
+            self.engine.set_export(caller.conn, self.export_of(limits));
         }
         match caller.op {
             Op::OpenSession => return self.open_session(caller, &decode(body)?),
@@ -86,10 +87,14 @@ impl Core {
         {
             return Ok(());
         }
+        if self.recall_for_client(session, caller.op, body) {
+            self.park(Deferred { caller, rid, done, body: Bytes::copy_from_slice(body) });
+            return Ok(());
+        }
         if self.queue_behind_truncation(&client, body) {
             return Ok(());
         }
-        self.check_freeze(caller.op, body)?;
+        self.check_freeze(session, caller.op, body)?;
         self.serve(&client, limits, body)
     }
 
@@ -171,6 +176,7 @@ impl Core {
             Op::CreateUnnamed => Then::Open(Box::new(OpenFlow::of_unnamed(client, &decode(body)?))),
             Op::CreateStaged => Then::Open(Box::new(OpenFlow::of_staged(client, &decode(body)?))),
             Op::Publish => Then::ReplyDurable(client.caller),
+            Op::ApplyChanges => Then::Changes(client.caller),
             Op::MapWrite => {
                 let meta::MapWrite { ino, index, only, .. } = decode(body)?;
                 Then::WriteLocation { caller: client.caller, session: client.session, ino, index, only }
@@ -184,6 +190,13 @@ impl Core {
         match client.caller.op {
             Op::CloseSession => self.close_session(client, decode(body)?),
             Op::KeepAlive => self.keep_alive(client, &decode(body)?),
+            Op::RenewDirs => {
+                let renewal = self.renew_dir_leases(client.session);
+                self.reply(client.caller, &renewal);
+                Ok(())
+            }
+            Op::GrantDir => self.grant_dir(client, decode(body)?),
+            Op::ApplyChanges => self.apply_changes(client, decode(body)?),
             Op::Open => self.open(client, &decode(body)?),
             Op::Create => self.create(client, &decode(body)?),
             Op::CreateUnnamed => self.create_unnamed(client, &decode(body)?),

@@ -1,11 +1,12 @@
 //! Routes operator requests, and records them in the event log.
 
+use bytes::Bytes;
 use dfs_proto::admin::{FileInfo, ScrubNow};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::engine::request::{Caller, decode};
+use crate::core::engine::request::{Caller, Deferred, decode};
 use crate::core::state::security::Limits;
 
 impl Core {
@@ -13,6 +14,15 @@ impl Core {
         if let Err((status, why)) = self.check_tool(caller, limits, body) {
             self.record_command(caller, body, Err(status));
             self.fail_with(caller, status, why);
+            return Ok(());
+        }
+        if self.recall_for_tool(caller.op, limits, body) {
+            self.park(Deferred {
+                caller,
+                rid: caller.rid,
+                done: caller.rid,
+                body: Bytes::copy_from_slice(body),
+            });
             return Ok(());
         }
         let result = self.serve_tool(caller, limits, body);

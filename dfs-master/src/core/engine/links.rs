@@ -1,6 +1,7 @@
 //! The table of connections, with the session or chunk server that each belongs to.
 
 use dfs_proto::ids::{Ino, ServerNum, SessionId};
+use dfs_proto::security::{Export, Squash};
 
 use super::Engine;
 use crate::core::io::{ConnId, Peer};
@@ -27,6 +28,8 @@ pub(crate) struct Link {
     pub(crate) watches_trust: bool,
     /// The root of its client's export, whose parent is hidden.
     pub(crate) root: Ino,
+    /// The user mapping of that export.
+    pub(crate) squash: Squash,
 }
 
 impl Engine {
@@ -47,6 +50,7 @@ impl Engine {
             served: false,
             watches_trust: false,
             root: Ino::ROOT,
+            squash: Squash::None,
         };
         self.links.insert(conn, link);
     }
@@ -63,8 +67,8 @@ impl Engine {
         self.links.entry(conn).and_modify(|link| link.watches_trust = true);
     }
 
-    pub(crate) fn set_root(&mut self, conn: ConnId, root: Ino) {
-        self.links.entry(conn).and_modify(|link| link.root = root);
+    pub(crate) fn set_export(&mut self, conn: ConnId, export: Export) {
+        self.links.entry(conn).and_modify(|link| (link.root, link.squash) = (export.root, export.squash));
     }
 
     pub(crate) fn mark_served(&mut self, conn: ConnId) {

@@ -1,6 +1,6 @@
 //! Serves commits from writers: size, timestamps, synced chunks and unused allocations.
 
-use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::ids::{ChunkId, Ino, SessionId};
 use dfs_proto::meta::{Commit, CommitSet, InodeFlags, SetTime};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -115,10 +115,15 @@ impl Core {
         for chunk in &file.synced {
             self.coherence.allocation_used(origin.session, *chunk);
         }
-        if let Some(last) = file.commit.size_at_least.and_then(|size| size.checked_sub(1)) {
+        self.size_committed(origin.session, &file.commit);
+    }
+
+    /// Removes the chunk in which a commit's writes end from the session's allocations.
+    pub(super) fn size_committed(&mut self, session: SessionId, commit: &ops::Commit) {
+        if let Some(last) = commit.size_at_least.and_then(|size| size.checked_sub(1)) {
             let (index, _) = self.state.ns.chunk_size().locate(last);
-            if let Ok(Some(chunk)) = self.state.ns.chunk_at(file.commit.ino, index) {
-                self.coherence.allocation_used(origin.session, chunk);
+            if let Ok(Some(chunk)) = self.state.ns.chunk_at(commit.ino, index) {
+                self.coherence.allocation_used(session, chunk);
             }
         }
     }

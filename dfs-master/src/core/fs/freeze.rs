@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{Create, Link, MapWrite, Open, Publish, Rename};
 use dfs_proto::request::{DelayedOp, Op};
 use dfs_proto::status::Status;
@@ -48,8 +48,8 @@ impl Core {
     }
 
     /// Fails with `Recovering` if the request would add a writer to the frozen tree.
-    pub(crate) fn check_freeze(&self, op: Op, body: &[u8]) -> Result<(), Status> {
-        let Some(Freeze { root, .. }) = self.fs.freeze else { return Ok(()) };
+    pub(crate) fn check_freeze(&self, session: SessionId, op: Op, body: &[u8]) -> Result<(), Status> {
+        let Some(Freeze { root, blocks_writes }) = self.fs.freeze else { return Ok(()) };
         let Some(op) = DelayedOp::of(op) else { return Ok(()) };
         let inside = |ino| self.state.ns.is_below(root, ino);
         let is_delayed = match op {
@@ -57,6 +57,11 @@ impl Core {
                 let Open { ino, access, truncate, handle, .. } = decode(body)?;
                 // A flush may wait for a reopen.
                 (access.write || truncate) && !handle.is_reopen() && inside(ino)
+            }
+            // The snapshot has stopped waiting for this session.
+            DelayedOp::ApplyChanges => {
+                blocks_writes
+                    && self.state.dir_grants.iter().any(|(dir, holder)| holder == session && inside(dir))
             }
             DelayedOp::Create => inside(decode::<Create>(body)?.parent),
             DelayedOp::Publish => inside(decode::<Publish>(body)?.parent),

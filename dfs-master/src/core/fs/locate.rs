@@ -271,12 +271,24 @@ impl Core {
         chunk: ChunkId,
     ) -> Option<ChunkPlace> {
         let meta = self.state.chunks.get(chunk)?;
-        let mut members = if meta.is_active() { self.serving(chunk, &meta) } else { Vec::new() };
-        members.retain(|member| meta.leaving != Some(member.server));
-        if members.is_empty() {
+        let place = self.serving_location(session, at, chunk, &meta);
+        if place.members.is_empty() {
             self.recover_on_demand(chunk, &meta);
         }
-        Some(self.build_location(session, at, chunk, &meta, members, Rights { read: true, write: false }))
+        Some(place)
+    }
+
+    /// Returns a read location with the members that serve now, and starts no recovery if there are none.
+    pub(super) fn serving_location(
+        &self,
+        session: SessionId,
+        at: ChunkSlot,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+    ) -> ChunkPlace {
+        let mut members = if meta.is_active() { self.serving(chunk, meta) } else { Vec::new() };
+        members.retain(|member| meta.leaving != Some(member.server));
+        self.build_location(session, at, chunk, meta, members, Rights { read: true, write: false })
     }
 
     /// Returns a write location. [`Core::after_write_epoch`] gives the record that must be durable before it is sent.

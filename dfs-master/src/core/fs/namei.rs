@@ -3,7 +3,7 @@
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{self, FsStats};
-use dfs_proto::protect::{Intent, OPEN_FILES_MAX, RemoveName, Remover, StatfsAt};
+use dfs_proto::protect::{OPEN_FILES_MAX, RemoveName, Remover, StatfsAt};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 use dfs_proto::units::Timespec;
@@ -81,23 +81,34 @@ impl Core {
     /// Serves an unlink or an rmdir, whose requests are alike.
     fn remove_name(&mut self, client: &Client, request: RemoveName<false>) -> Result<(), Status> {
         let RemoveName { parent, name, creds, remover, has_listed, open } = request;
-        let (ns, now, by) = (&self.state.ns, self.now.wall, By::from(&creds));
-        let is_in_parent =
-            |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
-        let is_kept = ns.retention(parent) > 0 && self.supports_version(SAFETY_VERSION);
-        let remover = remover.filter(|_| is_kept).map(|remover| {
-            match open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
-                true if has_listed => Remover { intent: Intent::Unsure, ..remover },
-                true => Remover { intent: Intent::Routine, ..remover },
-                false => remover,
-            }
-        });
+        let (now, by) = (self.now.wall, By::from(&creds));
+        let remover = self.remover_in(parent, remover, has_listed, &open);
         let command = if client.caller.op == Op::Rmdir {
             NsCommand::Rmdir(ops::Rmdir { parent, name, now, by })
         } else {
             NsCommand::Unlink(ops::Unlink { parent, name, now, by })
         };
         self.change_by(client, command, remover)
+    }
+
+    /// Returns the remover to record in the trash. `open` are the files that its process has open for writing.
+    pub(super) fn remover_in(
+        &self,
+        parent: Ino,
+        remover: Option<Remover>,
+        has_listed: bool,
+        open: &[Ino],
+    ) -> Option<Remover> {
+        let ns = &self.state.ns;
+        let remover =
+            remover.filter(|_| ns.retention(parent) > 0 && self.supports_version(SAFETY_VERSION))?;
+        let is_in_parent =
+            |ino: &Ino| ns.inodes.get(*ino).is_some_and(|it| it.nlink > 0 && it.parent == parent);
+        Some(if open.iter().take(OPEN_FILES_MAX).any(is_in_parent) {
+            remover.with_open_file(has_listed)
+        } else {
+            remover
+        })
     }
 
     /// Checks a change of the namespace and proposes it.
@@ -133,6 +144,7 @@ impl Core {
                     self.reply_with_lease(caller, &attr, [attr.ino, parent]);
                 }
             }
+            Op::LeaseDir => self.lease_dir(client, body, size)?,
             Op::Getattr => {
                 let meta::Getattr { ino } = decode(body)?;
                 let attr = ns.getattr(ino)?;
@@ -147,16 +159,7 @@ impl Core {
             }
             Op::Readdir => {
                 let meta::Readdir { dir, cookie, max, plus } = decode(body)?;
-                let mut listing = ns.readdir(dir, cookie, max.min(meta::READDIR_MAX), plus)?;
-                if self.engine.link(caller.conn).is_some_and(|link| link.root == dir) {
-                    listing.parent = dir;
-                }
-                for entry in &mut listing.entries {
-                    // Omit the attributes of a file that is being written. The client then looks it up, which queries
-                    // the writer.
-                    let written = self.coherence.grants().is_open_by_other_writer(entry.ino, client.session);
-                    entry.attr = entry.attr.filter(|_| !written);
-                }
+                let listing = self.listing_for(client, dir, cookie, max, plus)?;
                 let with_attrs =
                     listing.entries.iter().filter(|entry| entry.attr.is_some()).map(|entry| entry.ino);
                 self.reply_with_lease(caller, &listing, [dir].into_iter().chain(with_attrs));

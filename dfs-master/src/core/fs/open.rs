@@ -218,6 +218,7 @@ impl Core {
                 | CommandResult::Renamed(_)
                 | CommandResult::Session(_)
                 | CommandResult::Server(_)
+                | CommandResult::Applied { .. }
                 | CommandResult::Intended,
                 None,
             ) => match flow.ino {
@@ -297,6 +298,8 @@ impl Core {
         let grant = self.coherence.open_handle(ino, flow.session, flow.handle, flow.access, cache);
         if write && grant.kind == GrantKind::Write {
             self.revoke_leases_for_writer(ino, self.request_key_of(&flow.caller));
+        } else if write {
+            self.revoke_dir_leases_for_writer(ino, self.request_key_of(&flow.caller));
         }
         let first = match self.state.ns.chunk_at(ino, ChunkIndex(0))? {
             // The first write asks for its location, which removes the surplus replicas.

@@ -197,6 +197,7 @@ impl Core {
             | CommandResult::Renamed(_)
             | CommandResult::Placed(_)
             | CommandResult::Session(_)
+            | CommandResult::Applied { .. }
             | CommandResult::Server(_) => {}
         }
         // If the client has retried meanwhile, the job holds its newest caller.

@@ -1,7 +1,7 @@
 //! Takes snapshots, one at a time. Writes bypass the master, so the tree must be quiet before the record is logged:
 //!
 //! 1. Delay new writers, and wait for the records that were proposed before.
-//! 2. Pause the clients that buffer writes, until they have flushed.
+//! 2. Recall the directory grants, and pause the clients that buffer writes, until they have flushed.
 //! 3. Issue no write capability, and finalize or suspend every chunk that an earlier one can still reach.
 //! 4. Log the snapshot, and release the writers.
 //!
@@ -220,7 +220,7 @@ impl Core {
     fn quiesce(&mut self, root: Ino) -> Result<(), Refusal> {
         let awaits_truncation = self.awaits_truncation(root)?;
         self.pause_writers(root);
-        let is_flushed = self.drive_pauses();
+        let is_flushed = self.drive_pauses() & self.recall_dir_grants(root);
         self.set_freeze(Some(Freeze { root, blocks_writes: is_flushed }));
         if !is_flushed {
             // A suspended chunk may be recovered and get a write capability now.

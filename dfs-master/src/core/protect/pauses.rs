@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Client;
 use crate::core::io::ConnId;
 
@@ -43,6 +44,8 @@ pub(super) struct Pauses {
     /// The names of the paused clients. A session that ends takes its name with it.
     names: BTreeMap<SessionId, String>,
     unresponsive: BTreeSet<SessionId>,
+    /// When the directory grants were first recalled.
+    recalled: Option<Micros>,
 }
 
 impl Pauses {
@@ -140,6 +143,27 @@ impl Core {
         let is_unresponsive = now.ms_since(heard.max(sent.first)) >= UNRESPONSIVE_MS;
         self.protection.barrier.pauses.unresponsive.extend(is_unresponsive.then_some(session));
         is_unresponsive
+    }
+
+    /// Recalls the directory grants below `root`. Returns whether every responsive client has returned them.
+    pub(super) fn recall_dir_grants(&mut self, root: Ino) -> bool {
+        let (holders, now) = (self.recall_tree(root), self.now.mono);
+        let pauses = &mut self.protection.barrier.pauses;
+        let since = *pauses.recalled.get_or_insert(now);
+        let mut is_done =
+            holders.is_empty() || !self.engine.continuations().any(|then| matches!(then, Then::Changes(_)));
+        for session in holders {
+            pauses
+                .names
+                .extend(self.state.sessions.get(session).map(|logged| (session, logged.name.clone())));
+            let heard = self.coherence.sessions().get(session).map_or(since, |live| live.heard.max(since));
+            if now.ms_since(heard) >= UNRESPONSIVE_MS {
+                pauses.unresponsive.insert(session);
+            } else {
+                is_done = false;
+            }
+        }
+        is_done || planted!(SnapshotSkipsDirRecall)
     }
 
     pub(crate) fn paused(

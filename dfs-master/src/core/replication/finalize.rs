@@ -260,7 +260,9 @@ impl Core {
     /// Returns whether an open chunk may contain data of its file. Of the chunks written between two size commits, the
     /// log marks only the last as written.
     pub(crate) fn may_hold_bytes(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        meta.synced || meta.written || self.state.is_committed(chunk, meta)
+        let is_expected =
+            || self.state.dir_grants.unconfirmed(meta.ino).is_some_and(|pending| pending.chunk == chunk);
+        meta.synced || meta.written || self.state.is_committed(chunk, meta) || is_expected()
     }
 
     /// Returns whether a client may have a valid write capability for an open chunk, or unsynced writes in it.

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use crate::core::Core;
 use crate::core::coherence::grants::Grants;
 use crate::core::engine::request::decode;
-use crate::core::state::namespace::{Namespace, READ, WRITE};
+use crate::core::state::namespace::{Namespace, READ, SEARCH, WRITE};
 use crate::core::state::security::Limits;
 
 /// The checks for one request.
@@ -84,6 +84,18 @@ impl Confinement<'_> {
             InodeOp::Listxattr => inspect(body, |it: meta::Listxattr| self.visible(it.ino)),
             InodeOp::Getxattr => inspect(body, |it: meta::Getxattr| self.xattr(it.ino, &it.name)),
             InodeOp::Readdir => inspect(body, |it: meta::Readdir| self.data(it.dir, READ)),
+            InodeOp::LeaseDir => rewrite(body, |it: &mut meta::LeaseDir| match it.name {
+                Some(_) => self.by(&mut it.creds).visible(it.dir),
+                None => self.data(it.dir, READ),
+            }),
+            InodeOp::GrantDir => {
+                inspect(body, |it: meta::GrantDir| self.data(it.dir, READ | SEARCH).and(self.writable()))
+            }
+            // A change applies only under a grant, which was checked.
+            InodeOp::ApplyChanges => rewrite(body, |it: &mut meta::ApplyChanges| {
+                it.changes.iter_mut().for_each(|change| _ = self.by(&mut change.creds));
+                self.writable()
+            }),
             InodeOp::ReaddirXattr => inspect(body, |it: meta::ReaddirXattr| self.data(it.dir, READ)),
             InodeOp::PathOf => inspect(body, |it: meta::PathOf| self.path_of(it)),
 

@@ -27,7 +27,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn of(result: CommandResult) -> Outcome {
+    pub(super) fn of(result: CommandResult) -> Outcome {
         Outcome { result, dropped: Vec::new() }
     }
 
@@ -46,7 +46,7 @@ impl Outcome {
 
 /// The log index and time of the record being applied. Tombstones store both.
 #[derive(Clone, Copy)]
-struct At {
+pub(super) struct At {
     index: LogIndex,
     wall: Timespec,
 }
@@ -111,6 +111,7 @@ impl State {
                 self.ns.trash.set_remover(id, *remover);
                 outcome
             }
+            Command::Dirs(command) => self.apply_dirs(at, command),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
             Command::Publish { commit, publish } => self.publish(at, commit, publish),
@@ -125,6 +126,7 @@ impl State {
             }
             Command::EndSession { session } => {
                 self.claims.end_session(*session);
+                self.dir_grants.end_session(*session);
                 self.group.evicted.remove(session);
                 Arc::make_mut(&mut self.session_owners).remove(session);
                 let was = self.sessions.end(*session);
@@ -227,7 +229,7 @@ impl State {
         }
     }
 
-    fn apply_ns(&mut self, at: At, command: &NsCommand) -> Outcome {
+    pub(super) fn apply_ns(&mut self, at: At, command: &NsCommand) -> Outcome {
         if let Err(status) = self.check_sharing(command) {
             return Outcome::of(CommandResult::Failed(status));
         }
@@ -332,7 +334,7 @@ impl State {
         }
     }
 
-    fn commit(&mut self, at: At, file: &CommitFile) -> Outcome {
+    pub(super) fn commit(&mut self, at: At, file: &CommitFile) -> Outcome {
         // An inode flag blocks the attributes but must not lose the acknowledged data.
         let set = file.set.clone().map(NsCommand::Setattr).filter(|set| self.ns.check_flags(set).is_ok());
         // Check the setattr first, so that both commands apply or neither does.
@@ -390,7 +392,9 @@ impl State {
             let empty = self.chunks.get(*chunk).is_some_and(|meta| !meta.synced && !meta.written);
             let chunk_size = self.ns.chunk_size();
             let beyond = self.ns.getattr(*ino).is_ok_and(|attr| index.0 >= chunk_size.chunks_for(attr.size));
-            if !empty || !beyond {
+            // The close of a failed client may have returned.
+            let may_be_closed = self.dir_grants.unconfirmed(*ino).is_some();
+            if !empty || !beyond || may_be_closed {
                 continue;
             }
             let clear = ClearChunk { ino: *ino, index: *index, chunk: *chunk };

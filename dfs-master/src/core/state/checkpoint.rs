@@ -57,6 +57,8 @@ const OF_GROUPS: [u16; 2] = [GROUP, CLAIMS];
 const SECURITY: u16 = 18;
 /// Quotas, the trash and snapshots. Declared only once a record of format 7 was applied.
 const PROTECTION: u16 = 19;
+/// Directory grants and pending sizes. Declared only once a record of format 9 was applied.
+const DIR_GRANTS: u16 = 20;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -188,6 +190,7 @@ impl StateCheckpoint {
             .chain(of_groups)
             .chain(security)
             .chain(protection)
+            .chain(self.state.dir_grants.is_used().then_some(DIR_GRANTS))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -304,7 +307,10 @@ impl State {
         security.end()?;
         let mut protection = Blocks::new(PROTECTION, sink);
         self.ns.protection_entries().try_for_each(|entry| protection.put(&entry))?;
-        protection.end()
+        protection.end()?;
+        let mut dir_grants = Blocks::new(DIR_GRANTS, sink);
+        self.dir_grants.entries().try_for_each(|entry| dir_grants.put(&entry))?;
+        dir_grants.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -462,7 +468,9 @@ impl CheckpointDecoder {
     pub fn new(sections: &[Section]) -> Result<CheckpointDecoder, CheckpointDecodeError> {
         for Section { id, version } in sections {
             if *version != VERSION
-                || !(ALL.contains(id) || OF_GROUPS.contains(id) || matches!(*id, SECURITY | PROTECTION))
+                || !(ALL.contains(id)
+                    || OF_GROUPS.contains(id)
+                    || matches!(*id, SECURITY | PROTECTION | DIR_GRANTS))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
             }
@@ -533,6 +541,7 @@ impl CheckpointDecoder {
                 self.protection.push(bytes.to_vec());
                 Ok(())
             }
+            DIR_GRANTS => each(section, bytes, |entry| state.dir_grants.restore(entry)),
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }

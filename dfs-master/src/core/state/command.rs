@@ -15,6 +15,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
 use serde::{Deserialize, Serialize};
 
 use super::Mark;
+use super::dir_grants::DirCommand;
 use super::group::GroupCommand;
 use super::ops::{self, NsCommand};
 use super::protect::ProtectCommand;
@@ -24,7 +25,9 @@ use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 8;
+pub const VERSION: u8 = 9;
+/// The version that introduced directory grants.
+pub const DIRECTORY_VERSION: u8 = 9;
 /// The version that introduced deletions in the trash, per-user limits and safer restores.
 pub const SAFETY_VERSION: u8 = 8;
 /// The version that introduced quotas, the trash, snapshots and staged files.
@@ -232,6 +235,8 @@ pub enum Command {
         command: NsCommand,
         remover: Remover,
     },
+    /// A directory grant, or changes that were queued under one.
+    Dirs(DirCommand),
 }
 
 impl Command {
@@ -240,6 +245,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Dirs(_) | Command::Ns(NsCommand::Bind(_)) => DIRECTORY_VERSION,
             Command::Remove { .. }
             | Command::Protect(
                 ProtectCommand::CreateUserSnapshot(..)
@@ -375,6 +381,10 @@ pub enum CommandResult {
     Server(ServerNum),
     /// A truncation's intent was logged. The client's reply comes with the final record.
     Intended,
+    /// A batch was applied, up to the step that was refused.
+    Applied {
+        refused: Option<(u32, Status)>,
+    },
 }
 
 /// Why a record cannot be decoded.

@@ -8,6 +8,7 @@
 //! The log encodes commands with postcard, so variants and fields are append-only and never reordered.
 //! `tests/fixtures/ns-command.v1` pins the bytes.
 
+mod bind;
 mod chunk;
 mod commit;
 mod copy;
@@ -38,6 +39,7 @@ use dfs_proto::meta::{Attr, Removed, Renamed};
 use dfs_proto::status::Status;
 use serde::{Deserialize, Serialize};
 
+pub use bind::Bind;
 pub use chunk::{ClearChunk, SetChunk};
 pub use commit::Commit;
 pub use copy::{CopyStep, Owner, RESTORE_HEADROOM};
@@ -87,6 +89,7 @@ pub enum NsCommand {
     RenameWhiteout(Rename),
     Stage(Stage),
     Publish(Box<Publish>),
+    Bind(Bind),
 }
 
 /// The result of a namespace command.
@@ -122,6 +125,7 @@ impl NsCommand {
             NsCommand::Unlink(op) => one(op.parent),
             NsCommand::Rmdir(op) => one(op.parent),
             NsCommand::Publish(op) => one(op.parent),
+            NsCommand::Bind(op) => one(op.parent),
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) if op.parent == op.new_parent => {
                 one(op.parent)
             }
@@ -147,6 +151,7 @@ impl NsCommand {
             NsCommand::CreateUnnamed(op) => Some(op.parent),
             NsCommand::Stage(op) => Some(op.parent),
             NsCommand::Publish(op) => Some(op.ino),
+            NsCommand::Bind(op) => Some(op.ino),
             NsCommand::Create(_)
             | NsCommand::Mkdir(_)
             | NsCommand::Mknod(_)
@@ -181,6 +186,7 @@ impl Namespace {
             NsCommand::CreateUnnamed(op) => op.check(self).map(drop),
             NsCommand::Stage(op) => op.check(self).map(drop),
             NsCommand::Publish(op) => op.check(self).map(drop),
+            NsCommand::Bind(op) => op.check(self).map(drop),
             NsCommand::Link(op) => op.check(self, false),
             NsCommand::LinkUnnamed(op) => op.check(self, true),
             NsCommand::RenameWhiteout(op) => whiteout::check(op, self).map(drop),
@@ -258,6 +264,7 @@ impl Namespace {
             NsCommand::Symlink(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::CreateUnnamed(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Stage(op) => op.apply(self).map(NsOutcome::Attr),
+            NsCommand::Bind(op) => op.apply(self).map(NsOutcome::Attr),
             NsCommand::Publish(op) => op.apply(self).map(NsOutcome::Renamed),
             NsCommand::Link(op) => op.apply(self, false).map(NsOutcome::Attr),
             NsCommand::LinkUnnamed(op) => op.apply(self, true).map(NsOutcome::Attr),

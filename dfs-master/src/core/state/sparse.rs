@@ -7,6 +7,7 @@ use dfs_proto::units::ChunkIndex;
 use super::State;
 use super::chunks::ChunkSlot;
 use super::command::{BlockCount, Command, CommandResult, CommitFile};
+use super::dir_grants::{DirCommand, Step};
 use super::ops::NsCommand;
 
 impl State {
@@ -41,8 +42,21 @@ impl State {
 
     /// Returns the block count of the file's last chunk if that is finalized and `command` would grow the file. Call it
     /// before applying the command. The chunk gains only holes, and no finalization will report them.
-    pub(crate) fn outgrown_by(&self, command: &Command) -> Option<BlockCount> {
-        let (ino, new_size) = size_set_by(command)?;
+    pub(crate) fn outgrown_by(&self, command: &Command) -> Vec<BlockCount> {
+        let steps =
+            if let Command::Dirs(DirCommand::Batch { steps, .. }) = command { &steps[..] } else { &[] };
+        let queued = steps.iter().filter_map(|step| match step {
+            Step::Commit(commit) => Some((commit.ino, commit.size_at_least?)),
+            _ => None,
+        });
+        size_set_by(command)
+            .into_iter()
+            .chain(queued)
+            .filter_map(|(ino, size)| self.outgrown(ino, size))
+            .collect()
+    }
+
+    fn outgrown(&self, ino: Ino, new_size: u64) -> Option<BlockCount> {
         let size = self.ns.file(ino).ok()?.size;
         let last = self.ns.chunk_size().chunks_for(size).checked_sub(1).filter(|_| new_size > size)?;
         let index = ChunkIndex(last);

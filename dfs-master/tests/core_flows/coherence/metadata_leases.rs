@@ -59,7 +59,7 @@ fn change_waits_for_the_lease_holders_acknowledgement() {
     assert_eq!(cluster.take_reply(b.conn, req).unwrap().status, Status::Deadline, "the retry supersedes it");
     let getattr = Getattr { ino: file };
     assert_eq!(cluster.call(a.conn, &getattr).unwrap().mode & 0o777, 0o600, "it is done all the same");
-    cluster.call(a.conn, &CalledBack { numbers: vec![call.number] }).unwrap();
+    cluster.call(a.conn, &CalledBack { numbers: vec![call.number], ..CalledBack::default() }).unwrap();
     assert_eq!(cluster.take_reply(b.conn, again).unwrap().status, Status::Ok);
 }
 

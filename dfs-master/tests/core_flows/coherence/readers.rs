@@ -87,7 +87,7 @@ fn commit_waits_for_earlier_unacknowledged_callbacks() {
     let second = cluster.send(writer.conn, &write(&cluster, ino, 50), rid + 1, rid);
     let numbers: Vec<u64> = callbacks(&mut cluster, reader).into_iter().map(|(_, number)| number).collect();
     assert!([first, second].into_iter().all(|req| cluster.take_reply(writer.conn, req).is_none()));
-    cluster.call(reader.conn, &CalledBack { numbers }).unwrap();
+    cluster.call(reader.conn, &CalledBack { numbers, ..CalledBack::default() }).unwrap();
     assert!([first, second].into_iter().all(|req| cluster.take_reply(writer.conn, req).is_some()));
 }
 

@@ -82,6 +82,6 @@ fn open_for_writing_calls_back_lease_holders() {
         cluster.notified.iter().find(|(conn, op, _)| *conn == other.conn && *op == Op::Callback);
     let call: Callback = rmp_serde::from_slice(&notifications.unwrap().2).unwrap();
     assert_eq!(call.inos, [ino]);
-    cluster.call(other.conn, &CalledBack { numbers: vec![call.number] }).unwrap();
+    cluster.call(other.conn, &CalledBack { numbers: vec![call.number], ..CalledBack::default() }).unwrap();
     assert!(cluster.take_reply(writer.conn, open).is_some());
 }

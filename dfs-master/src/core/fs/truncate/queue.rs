@@ -155,7 +155,7 @@ impl Core {
     }
 
     /// Returns whether a truncation's first record is proposed and its last is not applied yet.
-    fn is_being_truncated(&self, ino: Ino) -> bool {
+    pub(in crate::core::fs) fn is_being_truncated(&self, ino: Ino) -> bool {
         let queue = self.fs.truncations.queues.0.get(&ino);
         queue.is_some_and(|queue| self.state.applied < queue.intent || self.state.ns.intent(ino).is_some())
     }

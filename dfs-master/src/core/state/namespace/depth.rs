@@ -16,6 +16,11 @@ impl Namespace {
         self.charged_dirs(dir).count().saturating_sub(1)
     }
 
+    /// Returns whether a directory may be created in this one.
+    pub(crate) fn may_deepen(&self, dir: Ino) -> bool {
+        self.depth(dir) < DEPTH_MAX
+    }
+
     /// Returns an upper bound of the levels of directories below this one. It falls only when the totals are recounted.
     pub(crate) fn height(&self, dir: Ino) -> usize {
         self.totals.heights.get(dir.0).copied().unwrap_or(0)
@@ -51,7 +56,7 @@ impl Namespace {
             _ => Ok(()),
         };
         match command {
-            NsCommand::Mkdir(op) if self.depth(op.parent) >= DEPTH_MAX => Err(Status::NameTooLong),
+            NsCommand::Mkdir(op) if !self.may_deepen(op.parent) => Err(Status::NameTooLong),
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
                 check_move(op.parent, &op.name, op.new_parent)?;
                 if op.mode == RenameMode::Exchange {

@@ -147,6 +147,7 @@ impl Namespace {
         match command {
             NsCommand::Create(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Mkdir(op) => self.new_inode_growth(op.parent, &op.by),
+            NsCommand::Bind(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Mknod(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Symlink(op) => self.new_inode_growth(op.parent, &op.by),
             NsCommand::Stage(op) if op.replaces(self).is_none() => self.new_inode_growth(op.parent, &op.by),

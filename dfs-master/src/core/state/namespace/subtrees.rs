@@ -213,6 +213,7 @@ impl Namespace {
             NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => (op.parent, op.new_parent),
             NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => (op.ino, op.parent),
             NsCommand::Publish(op) => (op.ino, op.parent),
+            NsCommand::Bind(op) => (op.ino, op.parent),
             NsCommand::Unlink(op)
                 if self.subtrees.marking.is_some() && self.has_links(op.parent, &op.name) =>
             {

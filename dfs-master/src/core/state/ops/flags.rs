@@ -27,6 +27,7 @@ impl Namespace {
             NsCommand::Create(op) => self.forbid(op.parent, IMMUTABLE),
             NsCommand::CreateUnnamed(op) => self.forbid(op.parent, IMMUTABLE),
             NsCommand::Mkdir(op) => self.forbid(op.parent, IMMUTABLE),
+            NsCommand::Bind(op) => self.forbid(op.parent, IMMUTABLE),
             NsCommand::Mknod(op) => self.forbid(op.parent, IMMUTABLE),
             NsCommand::Symlink(op) => self.forbid(op.parent, IMMUTABLE),
             NsCommand::Link(op) | NsCommand::LinkUnnamed(op) => {

@@ -21,7 +21,7 @@ pub struct Mkdir {
 }
 
 /// The bits of mkdir's mode that Linux honours.
-const MKDIR_MODE: u16 = 0o1777;
+pub(super) const MKDIR_MODE: u16 = 0o1777;
 
 impl Mkdir {
     fn node(&self) -> NewNode<'_> {

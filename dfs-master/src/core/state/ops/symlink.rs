@@ -21,17 +21,20 @@ pub struct Symlink {
     pub by: Caller,
 }
 
+/// Checks a symlink's target.
+pub(super) fn check_target(target: &[u8]) -> Result<(), Status> {
+    if target.is_empty() {
+        return Err(Status::NotFound);
+    }
+    if target.len() > SYMLINK_MAX {
+        return Err(Status::NameTooLong);
+    }
+    if target.contains(&0) { Err(Status::Invalid) } else { Ok(()) }
+}
+
 impl Symlink {
     fn node(&self) -> Result<NewNode<'_>, Status> {
-        if self.target.is_empty() {
-            return Err(Status::NotFound);
-        }
-        if self.target.len() > SYMLINK_MAX {
-            return Err(Status::NameTooLong);
-        }
-        if self.target.contains(&0) {
-            return Err(Status::Invalid);
-        }
+        check_target(&self.target)?;
         Ok(NewNode {
             parent: self.parent,
             name: &self.name,

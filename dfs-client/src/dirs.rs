@@ -1,0 +1,161 @@
+//! Leased and granted directories: their cached entries, and the queue of changes that have returned but are not applied yet.
+//!
+//! The tables show the master's state with all queued changes applied. One lock covers them, the grants and the queue, so a
+//! change enters all three at once. Requests that depend on queued changes wait for them ([`order`]).
+//!
+//! Owns that state, and sends no requests. May use `lease` and the folders below it. Its lock is taken after an inode's state
+//! and before the leases.
+
+mod changes;
+mod clock;
+mod grants;
+mod order;
+mod queue;
+mod reads;
+mod tables;
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::Renewal;
+use dfs_proto::units::Micros;
+use tokio::sync::Notify;
+
+pub(crate) use self::changes::{NewEntry, QueuedSize, is_plain_name};
+pub(crate) use self::grants::Readiness;
+pub(crate) use self::queue::{Entry, Ticket, Verdict};
+pub(crate) use self::reads::LeasedFile;
+
+use self::clock::WallClock;
+use self::grants::Grants;
+use self::queue::Queue;
+use self::tables::Tables;
+use crate::config::Queueing;
+use crate::env::Env;
+use crate::lease::Leases;
+use crate::mutex::lock;
+use crate::net::{LinkId, Net};
+use crate::session::Session;
+
+/// The folders that this one uses, and its own state.
+pub(crate) struct Dirs<N: Net> {
+    env: Arc<Env<N>>,
+    session: Arc<Session>,
+    leases: Arc<Mutex<Leases>>,
+
+    /// Unset while the client uses no directory leases.
+    mode: OnceLock<Queueing>,
+    state: Mutex<State>,
+    /// Signals that queued changes were resolved, or that a request for a grant has ended.
+    changed: Notify,
+    /// Wakes the task that sends the queue.
+    wake: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    tables: Tables,
+    grants: Grants,
+    queue: Queue,
+    wall: WallClock,
+    /// The end of the last renewal. The tables may be used only until then.
+    renewed_until: Micros,
+    /// When the tables last answered a call.
+    used: Micros,
+    /// When an application last opened a file for reading.
+    opened: Micros,
+    /// The number of callbacks on a link that have ended leases.
+    ends: Option<(LinkId, u64)>,
+}
+
+impl<N: Net> Dirs<N> {
+    pub(crate) fn new(
+        env: &Arc<Env<N>>,
+        session: &Arc<Session>,
+        leases: &Arc<Mutex<Leases>>,
+    ) -> Arc<Dirs<N>> {
+        Arc::new(Dirs {
+            env: Arc::clone(env),
+            session: Arc::clone(session),
+            leases: Arc::clone(leases),
+            mode: OnceLock::new(),
+            state: Mutex::default(),
+            changed: Notify::new(),
+            wake: Notify::new(),
+        })
+    }
+
+    /// Starts to use directory leases. Returns false if that has happened before.
+    pub(crate) fn enable(&self, mode: Queueing) -> bool {
+        self.mode.set(mode).is_ok()
+    }
+
+    pub(crate) fn queueing(&self) -> Queueing {
+        self.mode.get().copied().unwrap_or(Queueing::Off)
+    }
+
+    /// Returns whether requests for this directory should ask for its lease.
+    pub(crate) fn may_lease(&self, dir: Ino) -> bool {
+        self.mode.get().is_some() && !dir.is_in_snapshot() && self.session.facts().directory_leases
+    }
+
+    /// Locks the state, unless the client uses no directory leases.
+    fn lock(&self) -> Option<MutexGuard<'_, State>> {
+        self.mode.get().map(|_| lock(&self.state))
+    }
+
+    /// Waits until `test` returns a value.
+    async fn until<T>(&self, mut test: impl FnMut(&mut State) -> Option<T>) -> T {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            if let Some(found) = test(&mut lock(&self.state)) {
+                return found;
+            }
+            changed.await;
+        }
+    }
+
+    /// Extends the leases by the reply to a request that was sent at `sent`.
+    pub(crate) fn renewed(&self, renewal: Renewal, link: LinkId, sent: Micros) {
+        let Some(mut state) = self.lock() else { return };
+        state.wall.observe(renewal.wall, sent, self.env.now());
+        let processed = state.ends.filter(|(on, _)| *on == link).map_or(0, |(_, ends)| ends);
+        let is_in_order = processed >= renewal.ends || dfs_proto::planted!(RenewalOvertakesEnd);
+        if is_in_order && self.session.view().link == Some(link) {
+            state.renewed_until = state.renewed_until.max(lock(&self.leases).end_of(sent));
+        }
+    }
+
+    /// Handles a callback. Returns the directories among `ended` of which no cache holds anything.
+    pub(crate) fn called_back(
+        &self,
+        link: LinkId,
+        changed: impl Iterator<Item = Ino>,
+        ended: &[Ino],
+    ) -> Vec<Ino> {
+        let Some(mut state) = self.lock() else { return Vec::new() };
+        let (now, life) = (self.env.now(), lock(&self.leases).life());
+        let unused = ended.iter().copied().filter(|dir| state.tables.is_unused(*dir, now, life)).collect();
+        ended.iter().for_each(|dir| state.tables.drop_table(*dir));
+        changed.for_each(|ino| state.tables.forget(ino));
+        if !ended.is_empty() {
+            let before = state.ends.filter(|(on, _)| *on == link).map_or(0, |(_, ends)| ends);
+            state.ends = Some((link, before + 1));
+        }
+        unused
+    }
+
+    /// Drops the table of a directory that has a new parent, or none.
+    pub(crate) fn drop_table(&self, dir: Ino) {
+        self.lock().into_iter().for_each(|mut state| state.tables.drop_table(dir));
+    }
+
+    /// Drops all tables, and returns the grants, which are useless without them.
+    pub(crate) fn revoke_all(&self) {
+        let Some(mut state) = self.lock() else { return };
+        state.tables.clear();
+        state.renewed_until = Micros(0);
+        self.return_all(&mut state);
+    }
+}

@@ -1,0 +1,197 @@
+//! The directory grants that this client holds: when to request one, and when to return it.
+//!
+//! Invariant: a directory is held here only if the master grants it to the session after every return that is queued.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Change, Creds, DirGranted, GrantTerms, QueuedChange, RecallDirs};
+use dfs_proto::units::{Micros, Timespec};
+
+use super::queue::{Entry, Verdict};
+use super::reads::Fetch;
+use super::{Dirs, State};
+use crate::config::Queueing;
+use crate::error::Result;
+use crate::mutex::lock;
+use crate::net::{LinkId, Net};
+
+/// A grant is returned after this long without a change.
+const IDLE_MS: u64 = 1_000;
+/// The most grants. Beyond that, the least recently used are returned.
+const HELD_MAX: usize = 1024;
+/// A grant is requested from this change on, if each follows the last within `IDLE_MS`. A single change would gain nothing.
+const BURST: u32 = 3;
+/// A directory whose grant was refused is not requested again for this long.
+const REFUSED_MS: u64 = 2_000;
+/// The most changes that request no grant after a refusal. The number doubles while refusals continue.
+const SKIPPED_MAX: u32 = 64;
+
+#[derive(Debug)]
+pub(super) struct Held {
+    pub(super) terms: GrantTerms,
+    /// The tick of the tables' clock at which it was requested.
+    pub(super) since: u64,
+    pub(super) used: Micros,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    pub(super) held: BTreeMap<Ino, Held>,
+    /// The requests in flight, each with whether its directory was returned meanwhile.
+    requested: BTreeMap<Ino, bool>,
+    refused: BTreeMap<Ino, Micros>,
+    /// The number of consecutive changes, and the time of the last.
+    burst: (u32, Micros),
+    /// The changes that are left to skip, and their number after the last refusal.
+    skipped: (u32, u32),
+}
+
+/// Whether a change in a directory can be queued.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Readiness {
+    Granted,
+    /// The caller must request the grant, and pass the result to [`Dirs::end_request`].
+    Request,
+    /// Another caller has requested it.
+    Requested,
+    Unavailable,
+}
+
+impl Grants {
+    /// Ends a grant here. A reply in flight must not restore it.
+    pub(super) fn end(&mut self, dir: Ino) {
+        self.held.remove(&dir);
+        self.requested.entry(dir).and_modify(|is_returned| *is_returned = true);
+    }
+
+    pub(super) fn drop_all(&mut self) {
+        self.held.clear();
+        self.requested.values_mut().for_each(|is_returned| *is_returned = true);
+    }
+}
+
+impl<N: Net> Dirs<N> {
+    /// Counts a change. Returns whether it could be queued under a grant.
+    ///
+    /// # Errors
+    /// `Io`, once, after queued changes were lost.
+    pub(crate) fn begin_change(&self) -> Result<bool> {
+        let Some(mut state) = self.lock().filter(|_| self.queueing() != Queueing::Off) else {
+            return Ok(false);
+        };
+        state.queue.report_to_change()?;
+        let (now, (count, last)) = (self.env.now(), state.grants.burst);
+        state.grants.burst = (if now.ms_since(last) < IDLE_MS { count.saturating_add(1) } else { 1 }, now);
+        Ok(self.session.facts().directory_leases)
+    }
+
+    /// Returns whether a change in the directory can be queued. Starts a request only if the change `gains` from a grant.
+    pub(crate) fn readiness(&self, dir: Ino, gains: bool) -> Readiness {
+        let mut state = lock(&self.state);
+        if self.granted(&mut state, dir).is_some() {
+            return Readiness::Granted;
+        }
+        let is_possible =
+            !dir.is_in_snapshot() && dir != self.env.net.export().root && !state.tables.is_busy(dir);
+        let grants = &mut state.grants;
+        if grants.requested.contains_key(&dir) {
+            return Readiness::Requested;
+        }
+        if !gains || !is_possible || grants.burst.0 < BURST || grants.refused.contains_key(&dir) {
+            return Readiness::Unavailable;
+        }
+        if let Some(left) = grants.skipped.0.checked_sub(1) {
+            grants.skipped.0 = left;
+            return Readiness::Unavailable;
+        }
+        grants.requested.insert(dir, false);
+        Readiness::Request
+    }
+
+    /// Waits for the end of a request for the directory's grant.
+    pub(crate) async fn request_ended(&self, dir: Ino) {
+        self.until(|state| (!state.grants.requested.contains_key(&dir)).then_some(())).await;
+    }
+
+    /// Handles the result of a request for a grant. `Err` means that the master may have logged it nevertheless.
+    pub(crate) fn end_request(
+        &self,
+        dir: Ino,
+        fetch: &Fetch<'_, N>,
+        result: Result<Option<(DirGranted, LinkId, Micros)>>,
+    ) {
+        if let Ok(Some((granted, link, sent))) = &result {
+            fetch.merge(&granted.view, (None, 0), *link, *sent);
+        }
+        let (mut state, now) = (lock(&self.state), self.env.now());
+        let is_returned = state.grants.requested.remove(&dir) != Some(false);
+        match result {
+            Ok(Some((DirGranted { terms, .. }, ..))) if !is_returned => {
+                let since = state.grants.held.get(&dir).map_or(fetch.since, |held| held.since);
+                self.hold(&mut state, dir, Held { terms, since, used: now });
+            }
+            Ok(None) if !state.grants.held.contains_key(&dir) => {}
+            Ok(_) | Err(_) => self.return_grant(&mut state, dir),
+        }
+        if self.granted(&mut state, dir).is_some() {
+            state.grants.skipped = (0, 0);
+        } else {
+            let before = state.grants.skipped.1;
+            state.grants.skipped = (before, (before * 2).clamp(1, SKIPPED_MAX));
+            state.grants.refused.insert(dir, now);
+        }
+        self.changed.notify_waiters();
+    }
+
+    pub(super) fn hold(&self, state: &mut State, dir: Ino, held: Held) {
+        state.grants.held.insert(dir, held);
+        if state.grants.held.len() > HELD_MAX {
+            let mut by_use: Vec<_> = state.grants.held.iter().map(|(dir, held)| (held.used, *dir)).collect();
+            by_use.sort_unstable();
+            by_use.into_iter().take(HELD_MAX / 4).for_each(|(_, dir)| self.return_grant(state, dir));
+        }
+    }
+
+    /// Queues the return of a grant, whether or not it is known to be held.
+    pub(super) fn return_grant(&self, state: &mut State, dir: Ino) {
+        state.grants.end(dir);
+        let change =
+            QueuedChange { change: Change::Return { dir }, at: Timespec::default(), creds: Creds::default() };
+        let (queued, verdict) = (self.env.now(), Some(Verdict::Written));
+        self.push(
+            state,
+            Entry { change, dirs: vec![dir], inos: Vec::new(), is_visible: false, queued, verdict },
+        );
+    }
+
+    pub(super) fn return_all(&self, state: &mut State) {
+        let held: Vec<Ino> = state.grants.held.keys().copied().collect();
+        state.grants.drop_all();
+        held.into_iter().for_each(|dir| self.return_grant(state, dir));
+    }
+
+    /// Handles the master's recall.
+    pub(crate) fn recalled(&self, RecallDirs { dirs, all }: RecallDirs) {
+        let mut state = lock(&self.state);
+        let unknown: Vec<Ino> =
+            dirs.into_iter().filter(|dir| !(all && state.grants.held.contains_key(dir))).collect();
+        if all {
+            self.return_all(&mut state);
+        }
+        unknown.into_iter().for_each(|dir| self.return_grant(&mut state, dir));
+        let last = state.queue.last();
+        self.hurry(&mut state, last);
+    }
+
+    /// Returns the grants that are idle.
+    pub(crate) fn sweep_grants(&self) {
+        let Some(mut state) = self.lock() else { return };
+        let now = self.env.now();
+        state.grants.refused.retain(|_, at| now.ms_since(*at) < REFUSED_MS);
+        let idle = state.grants.held.iter().filter(|(_, held)| now.ms_since(held.used) >= IDLE_MS);
+        for dir in idle.map(|(dir, _)| *dir).collect::<Vec<_>>() {
+            self.return_grant(&mut state, dir);
+        }
+    }
+}

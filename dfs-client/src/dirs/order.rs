@@ -1,0 +1,128 @@
+//! Orders each request to the master with the queued changes, and with the tables.
+//!
+//! A request that changes something follows all queued changes, so that a crash leaves a prefix of the client's operations. One
+//! that reads follows those that it could see.
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, Reach, Subjects};
+use dfs_proto::planted;
+use dfs_proto::request::Op;
+
+use super::{Dirs, State};
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::mutex::lock;
+use crate::net::Net;
+
+/// A request in flight. What it changes is unknown to the tables until this is dropped.
+pub(crate) struct Fence<'a, N: Net> {
+    dirs: &'a Dirs<N>,
+    changes: Option<Box<Subjects>>,
+    /// The request has overtaken a queued change that its reply may lack.
+    pub(crate) is_early: bool,
+}
+
+impl<N: Net> Fence<'_, N> {
+    /// Ends the request. `changed` are the attributes of the directories in its reply.
+    pub(crate) fn end(&mut self, changed: &[Attr]) {
+        let Some(subjects) = self.changes.take() else { return };
+        let mut state = lock(&self.dirs.state);
+        state.forget(&subjects);
+        for ino in distinct_inos(&subjects) {
+            if state.tables.end_request(ino)
+                && let Some(table) = state.tables.dirs.get_mut(&ino)
+            {
+                table.attr = changed.iter().find(|attr| attr.ino == ino).copied();
+            }
+        }
+    }
+}
+
+impl<N: Net> Drop for Fence<'_, N> {
+    fn drop(&mut self) {
+        self.end(&[]);
+    }
+}
+
+fn distinct_inos(subjects: &Subjects) -> Vec<Ino> {
+    let mut inos: Vec<Ino> = subjects.all_inos().collect();
+    inos.sort_unstable();
+    inos.dedup();
+    inos
+}
+
+impl State {
+    fn forget(&mut self, subjects: &Subjects) {
+        for ino in &subjects.inos {
+            if subjects.reach == Reach::Changes {
+                self.tables.forget(*ino)
+            } else {
+                self.tables.outdate(*ino)
+            }
+        }
+        subjects.names.iter().for_each(|(dir, name)| self.tables.forget_name(*dir, name));
+        self.tables.trim();
+    }
+}
+
+impl<N: Net> Dirs<N> {
+    /// Waits until a request may be sent. `is_for_data` marks one on which a write may depend, and so a queued size.
+    ///
+    /// # Errors
+    /// `Io` for the first change after queued ones were lost.
+    pub(crate) async fn order(
+        &self,
+        op: Op,
+        body: &[u8],
+        is_for_data: bool,
+        until: Until,
+    ) -> Result<Fence<'_, N>> {
+        let mut fence = Fence { dirs: self, changes: None, is_early: false };
+        if self.mode.get().is_none() {
+            return Ok(fence);
+        }
+        if op == Op::SetLock {
+            // The next holder of a lock must find the changes that were made under it, even after a crash.
+            self.drain(until).await?;
+        }
+        let Some(subjects) = Subjects::of(op, body) else { return Ok(fence) };
+        let reach = subjects.reach;
+        let after = {
+            let mut state = lock(&self.state);
+            let seen = subjects.all_inos().filter_map(|ino| state.queue.last_change(ino)).max();
+            if reach != Reach::Reads {
+                state.forget(&subjects);
+                distinct_inos(&subjects).into_iter().for_each(|ino| state.tables.begin_request(ino));
+                fence.changes = Some(Box::new(subjects));
+            }
+            let after = if reach == Reach::Reads || planted!(ChangeOvertakesQueue) {
+                seen
+            } else {
+                Some(state.queue.last())
+            };
+            fence.is_early = is_for_data && after.is_some();
+            let after = after.filter(|after| !is_for_data && !state.queue.is_resolved(*after));
+            // Inodes are staged ahead of their use.
+            if let Some(after) = after.filter(|_| !matches!(op, Op::CreateStaged | Op::CreateUnnamed)) {
+                self.hurry(&mut state, after);
+            }
+            after
+        };
+        if let Some(after) = after {
+            // Only a change fails with the earlier ones.
+            _ = Box::pin(until.bound(self.outcome(after))).await?;
+        }
+        if reach == Reach::Changes {
+            lock(&self.state).queue.report_to_change()?;
+        }
+        Ok(fence)
+    }
+
+    /// Waits for the queued changes of an inode, or in a directory.
+    pub(crate) async fn settle(&self, ino: Ino, until: Until) -> Result<()> {
+        match self.last_change(ino) {
+            Some(last) => Box::pin(until.bound(self.apply(last))).await.map(drop),
+            None => Ok(()),
+        }
+    }
+}

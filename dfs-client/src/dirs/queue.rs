@@ -1,0 +1,325 @@
+//! The queue of changes that have returned to their applications. One batch is in flight at a time.
+//!
+//! Invariant (N3): changes are sent in order, and after one is lost no later one is sent.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{ApplyChanges, CHANGES_MAX, Change, QueuedChange};
+use dfs_proto::units::Micros;
+
+use super::{Dirs, State};
+use crate::deadline::Until;
+use crate::error::{Error, Result};
+use crate::mutex::lock;
+use crate::net::Net;
+
+/// How long a change waits for others before it is sent.
+const GATHER: Duration = Duration::from_millis(5);
+/// New changes wait while the oldest has this age. This bounds what a crash can undo.
+const AGE_MAX_MS: u64 = 100;
+/// New changes wait while this many are queued.
+const QUEUED_MAX: usize = 4096;
+/// The losses that are remembered for tasks that have yet to learn the outcome of their change.
+const LOSSES_KEPT: usize = 64;
+
+/// A change's position in the queue, counted from 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct Ticket(u64);
+
+/// The outcome of the writes for which a queued size waits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Verdict {
+    Written,
+    /// The size is not sent, and its close has not returned.
+    Withdrawn,
+    /// The size and all later changes are lost.
+    Failed,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) change: QueuedChange,
+    /// The directories in which it happens.
+    pub(crate) dirs: Vec<Ino>,
+    /// The inodes that it changes, apart from those.
+    pub(crate) inos: Vec<Ino>,
+    /// An application has seen it succeed, and notices its loss.
+    pub(crate) is_visible: bool,
+    pub(super) queued: Micros,
+    /// `None` while it waits for data.
+    pub(super) verdict: Option<Verdict>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    entries: VecDeque<Entry>,
+    /// All changes up to this one were applied or lost. The first entry follows it.
+    resolved: Ticket,
+    in_flight: usize,
+    /// A caller waits for the changes up to this one.
+    wanted: Ticket,
+    last_changes: BTreeMap<Ino, Ticket>,
+    losses: VecDeque<RangeInclusive<Ticket>>,
+    /// A loss has not been reported to a change yet.
+    fails_change: bool,
+    /// A loss has not been reported to a directory's fsync or to the shutdown yet.
+    fails_sync: bool,
+}
+
+impl Queue {
+    pub(super) fn last(&self) -> Ticket {
+        Ticket(self.resolved.0 + self.entries.len() as u64)
+    }
+
+    /// Returns the last queued change of an inode, or in a directory.
+    pub(super) fn last_change(&self, ino: Ino) -> Option<Ticket> {
+        self.last_changes.get(&ino).copied()
+    }
+
+    pub(super) fn is_resolved(&self, ticket: Ticket) -> bool {
+        ticket <= self.resolved
+    }
+
+    /// Returns whether a change may be queued without waiting.
+    pub(super) fn admits(&self, now: Micros) -> bool {
+        let is_young = |oldest: &Entry| now.ms_since(oldest.queued) < AGE_MAX_MS;
+        self.entries.len() < QUEUED_MAX && self.entries.front().is_none_or(is_young)
+    }
+
+    pub(super) fn has_unreported_loss(&self) -> bool {
+        self.fails_change
+    }
+
+    /// Fails once after changes were lost.
+    pub(super) fn report_to_change(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.fails_change) { Err(Error::Io) } else { Ok(()) }
+    }
+
+    fn push(&mut self, entry: Entry) -> Ticket {
+        let ticket = Ticket(self.last().0 + 1);
+        self.last_changes.extend(entry.dirs.iter().chain(&entry.inos).map(|ino| (*ino, ticket)));
+        self.entries.push_back(entry);
+        ticket
+    }
+
+    /// Removes the first `count` entries.
+    fn resolve(&mut self, count: usize) -> Vec<Entry> {
+        let entries: Vec<Entry> = self.entries.drain(..count).collect();
+        self.resolved.0 += count as u64;
+        for ino in entries.iter().flat_map(|entry| entry.dirs.iter().chain(&entry.inos)) {
+            if self.last_change(*ino).is_some_and(|last| last <= self.resolved) {
+                self.last_changes.remove(ino);
+            }
+        }
+        entries
+    }
+
+    fn outcome(&self, ticket: Ticket) -> Option<Result<()>> {
+        let is_lost = self.losses.iter().any(|lost| lost.contains(&ticket));
+        self.is_resolved(ticket).then_some(if is_lost { Err(Error::Io) } else { Ok(()) })
+    }
+
+    fn entry(&mut self, ticket: Ticket) -> Option<&mut Entry> {
+        self.entries.get_mut(usize::try_from(ticket.0.checked_sub(self.resolved.0 + 1)?).ok()?)
+    }
+}
+
+/// Changes that are in flight.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    /// Empty if the first queued change has failed.
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) incarnation: u64,
+    after: Ticket,
+}
+
+impl Batch {
+    pub(crate) fn request(&self) -> ApplyChanges {
+        ApplyChanges { changes: self.entries.iter().map(|entry| entry.change.clone()).collect() }
+    }
+}
+
+impl<N: Net> Dirs<N> {
+    pub(super) fn push(&self, state: &mut State, entry: Entry) -> Ticket {
+        entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
+        if state.queue.entries.is_empty() {
+            self.wake.notify_one();
+        }
+        state.queue.push(entry)
+    }
+
+    /// Sends the changes up to `ticket` without further delay.
+    pub(super) fn hurry(&self, state: &mut State, ticket: Ticket) {
+        if ticket > state.queue.wanted.max(state.queue.resolved) {
+            state.queue.wanted = ticket;
+            self.wake.notify_one();
+        }
+    }
+
+    pub(crate) fn send_up_to(&self, ticket: Ticket) {
+        self.hurry(&mut lock(&self.state), ticket);
+    }
+
+    /// Sends all queued changes without further delay. Returns the last one, if there is any.
+    pub(crate) fn send_now(&self) -> Option<Ticket> {
+        let mut state = self.lock().filter(|state| !state.queue.entries.is_empty())?;
+        let last = state.queue.last();
+        self.hurry(&mut state, last);
+        Some(last)
+    }
+
+    pub(crate) fn is_queue_empty(&self) -> bool {
+        self.lock().is_none_or(|state| state.queue.entries.is_empty())
+    }
+
+    /// Returns the last queued change of an inode, or in a directory.
+    pub(crate) fn last_change(&self, ino: Ino) -> Option<Ticket> {
+        self.lock()?.queue.last_change(ino)
+    }
+
+    /// Waits until a change is sent in its turn. Fails with `Io` if it is lost.
+    pub(crate) async fn outcome(&self, ticket: Ticket) -> Result<()> {
+        self.until(|state| state.queue.outcome(ticket)).await
+    }
+
+    /// Works like [`Dirs::outcome`], but sends the change at once.
+    pub(crate) async fn apply(&self, ticket: Ticket) -> Result<()> {
+        self.send_up_to(ticket);
+        self.outcome(ticket).await
+    }
+
+    /// Waits until all changes that are queued now are applied or lost.
+    pub(crate) async fn drain(&self, until: Until) -> Result<()> {
+        match self.send_now() {
+            Some(last) => Box::pin(until.bound(self.outcome(last))).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Works like [`Dirs::drain`], and fails once after any change was lost.
+    pub(crate) async fn sync(&self, until: Until) -> Result<()> {
+        self.drain(until).await?;
+        let has_lost = self.lock().is_some_and(|mut state| std::mem::take(&mut state.queue.fails_sync));
+        if has_lost { Err(Error::Io) } else { Ok(()) }
+    }
+
+    /// Waits until the queue takes another change.
+    pub(crate) async fn admit(&self, until: Until) -> Result<()> {
+        until.bound(self.until(|state| state.queue.admits(self.env.now()).then_some(()))).await
+    }
+
+    /// Decides on a size that waits for its data.
+    pub(crate) fn decide(&self, ticket: Ticket, verdict: Verdict) {
+        let mut state = lock(&self.state);
+        let Some(entry) = state.queue.entry(ticket).filter(|entry| entry.verdict.is_none()) else { return };
+        entry.verdict = Some(verdict);
+        if let (Change::Commit { ino, size_at_least, .. }, Verdict::Withdrawn) =
+            (&mut entry.change.change, verdict)
+        {
+            let ino = *ino;
+            *size_at_least = None;
+            state.tables.outdate(ino);
+        }
+        self.wake.notify_one();
+    }
+
+    /// Loses the changes that are not in flight, because they may depend on some that the master has lost.
+    pub(crate) fn fail_unsent(&self) {
+        let Some(mut state) = self.lock() else { return };
+        let first = state.queue.in_flight;
+        if let Some(entry) = state.queue.entries.get_mut(first) {
+            entry.verdict = Some(Verdict::Failed);
+            self.wake.notify_one();
+        }
+    }
+
+    /// Wakes the sender, so that it notices the shutdown.
+    pub(crate) fn stop(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Waits until a batch is due. Returns `None` after the shutdown.
+    pub(crate) async fn next_batch(&self) -> Option<Batch> {
+        while !self.session.view().closed {
+            match self.take_batch() {
+                Ok(batch) => return Some(batch),
+                Err(Some(wait)) => _ = tokio::time::timeout(wait, self.wake.notified()).await,
+                Err(None) => self.wake.notified().await,
+            }
+        }
+        None
+    }
+
+    /// Takes the next batch, or returns the time until one is due.
+    fn take_batch(&self) -> Result<Batch, Option<Duration>> {
+        let queue = &mut lock(&self.state).queue;
+        let oldest = queue.entries.front().filter(|oldest| oldest.verdict.is_some()).ok_or(None)?;
+        let age = Duration::from_micros(self.env.now().0.saturating_sub(oldest.queued.0));
+        if age < GATHER && queue.wanted <= queue.resolved && queue.entries.len() < CHANGES_MAX {
+            return Err(Some(GATHER - age));
+        }
+        let is_ready = |entry: &&Entry| entry.verdict.is_some_and(|verdict| verdict != Verdict::Failed);
+        let entries: Vec<Entry> =
+            queue.entries.iter().take(CHANGES_MAX).take_while(is_ready).cloned().collect();
+        queue.in_flight = entries.len();
+        Ok(Batch { entries, incarnation: self.session.incarnation(), after: queue.resolved })
+    }
+
+    /// Records that the first `applied` changes of a batch took effect. If that is not all, or the batch is empty, the rest of the
+    /// queue is lost and returned. [`Dirs::publish_outcomes`] must follow.
+    pub(crate) fn end_batch(&self, batch: &Batch, applied: usize) -> Vec<Entry> {
+        let mut state = lock(&self.state);
+        if state.queue.resolved != batch.after {
+            // The end of the session has resolved it.
+            return Vec::new();
+        }
+        state.queue.in_flight = 0;
+        for entry in state.queue.resolve(applied) {
+            entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
+        }
+        if applied > 0 && applied == batch.entries.len() {
+            return Vec::new();
+        }
+        let lost = state.lose_queue();
+        // A return that has failed is not repeated. The master recalls that grant when it needs it.
+        for entry in lost.iter().skip(batch.entries.len() - applied) {
+            if let Change::Return { dir } = entry.change.change {
+                self.return_grant(&mut state, dir);
+            }
+        }
+        self.return_all(&mut state);
+        lost
+    }
+
+    /// Drops the grants and the queue of a session that has ended. Returns the lost changes. [`Dirs::publish_outcomes`] must follow.
+    pub(crate) fn drop_session(&self) -> Vec<Entry> {
+        let Some(mut state) = self.lock() else { return Vec::new() };
+        state.grants.drop_all();
+        state.lose_queue()
+    }
+
+    /// Wakes the tasks that wait for changes.
+    pub(crate) fn publish_outcomes(&self) {
+        self.changed.notify_waiters();
+    }
+}
+
+impl State {
+    fn lose_queue(&mut self) -> Vec<Entry> {
+        self.tables.clear();
+        let queue = &mut self.queue;
+        if queue.losses.len() >= LOSSES_KEPT {
+            queue.losses.pop_front();
+        }
+        queue.losses.push_back(Ticket(queue.resolved.0 + 1)..=queue.last());
+        queue.in_flight = 0;
+        let lost = queue.resolve(queue.entries.len());
+        if lost.iter().any(|entry| entry.is_visible) {
+            (queue.fails_change, queue.fails_sync) = (true, true);
+        }
+        lost
+    }
+}

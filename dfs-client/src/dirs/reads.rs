@@ -1,0 +1,219 @@
+//! Answers lookups, listings, stats and opens from the tables, and fills them from the master's replies.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{
+    Attr, ChunkPlace, DirEntry, DirView, LEASED_FILE_MAX, LeaseDir, Listing, Name, READDIR_MAX,
+};
+use dfs_proto::units::Micros;
+
+use super::tables::Slot;
+use super::{Dirs, State, is_plain_name};
+use crate::config::Caller;
+use crate::lease::{Found, Told, ToldAttr};
+use crate::mutex::lock;
+use crate::net::{LinkId, Net};
+use crate::permission::{READ, SEARCH, surely_permits};
+
+/// The entries that come with a directory's first, second and later lookups. A path to one file then costs no listing.
+const WITH_LOOKUP: [u32; 3] = [0, 32, 256];
+/// Listings carry locations for this long after an open.
+const LOCATIONS_FOR_MS: u64 = 1000;
+
+/// A request in flight whose reply is merged into the tables.
+pub(crate) struct Fetch<'a, N: Net> {
+    pub(super) dirs: &'a Dirs<N>,
+    pub(super) since: u64,
+}
+
+/// A file that may be opened without a request.
+#[derive(Debug)]
+pub(crate) struct LeasedFile {
+    pub(crate) attr: ToldAttr,
+    pub(crate) dir: Ino,
+    pub(crate) first: Option<Box<ChunkPlace>>,
+    /// Whether the kernel's pages of the file are valid.
+    pub(crate) in_kernel: Arc<AtomicBool>,
+}
+
+impl<N: Net> Drop for Fetch<'_, N> {
+    fn drop(&mut self) {
+        lock(&self.dirs.state).tables.end_fetch();
+    }
+}
+
+impl<N: Net> Fetch<'_, N> {
+    /// Merges the reply to a request that looked up `name` and listed from `cookie`.
+    pub(crate) fn merge(
+        &self,
+        view: &DirView,
+        (name, cookie): (Option<&Name>, u64),
+        link: LinkId,
+        sent: Micros,
+    ) {
+        let Some(renewal) = view.renewal else { return };
+        self.dirs.renewed(renewal, link, sent);
+        let mut state = lock(&self.dirs.state);
+        // Checked under the lock, so that a later loss of the link drops this table.
+        if self.dirs.session.view().link == Some(link) {
+            state.tables.merge(view, name, cookie, self.since);
+        }
+    }
+
+    /// Returns whether the reply may lack a queued change of the inode.
+    pub(crate) fn may_lack_change(&self, ino: Ino) -> bool {
+        let state = lock(&self.dirs.state);
+        state.queue.last_change(ino).is_some() || state.tables.has_changed(ino, self.since)
+    }
+}
+
+impl<N: Net> Dirs<N> {
+    pub(crate) fn begin_fetch(&self) -> Fetch<'_, N> {
+        Fetch { dirs: self, since: lock(&self.state).tables.begin_fetch() }
+    }
+
+    /// Builds the request for a lookup of `name`, or without one for a listing from `cookie`.
+    pub(crate) fn request(&self, dir: Ino, name: Option<Name>, cookie: u64) -> LeaseDir {
+        let state = lock(&self.state);
+        let (cookie, max) = match (&name, state.tables.dirs.get(&dir)) {
+            (None, _) => (cookie, READDIR_MAX),
+            (Some(_), Some(table)) if !table.is_complete => {
+                (table.pass.0, WITH_LOOKUP[(table.misses as usize).min(WITH_LOOKUP.len() - 1)])
+            }
+            (Some(_), _) => (0, 0),
+        };
+        let with_locations =
+            state.opened != Micros(0) && self.env.now().ms_since(state.opened) < LOCATIONS_FOR_MS;
+        LeaseDir { dir, name, creds: Default::default(), cookie, max, with_locations }
+    }
+
+    /// Returns the lease of an answer from the table of `dir`, unless little is left of the last renewal.
+    pub(super) fn lease(&self, state: &mut State, dir: Ino) -> Option<Told> {
+        let (now, mut leases) = (self.env.now(), lock(&self.leases));
+        if state.is_expiring(now, leases.life().as_micros() / 4) {
+            return None;
+        }
+        state.tables.dirs.get_mut(&dir)?.used = now;
+        state.used = now;
+        Some(leases.stamp_until(state.renewed_until))
+    }
+
+    /// Returns whether a call in this directory needs a renewal and no other request.
+    pub(crate) fn needs_renewal(&self, dir: Ino) -> bool {
+        self.lock().is_some_and(|state| {
+            let quarter = lock(&self.leases).life().as_micros() / 4;
+            state.tables.dirs.contains_key(&dir) && state.is_expiring(self.env.now(), quarter)
+        })
+    }
+
+    /// Returns whether to renew in the background: the tables were used since the last renewal, or `are_needed`.
+    pub(crate) fn is_renewal_due(&self, are_needed: bool) -> bool {
+        self.lock().is_some_and(|state| {
+            let life = lock(&self.leases).life().as_micros();
+            let is_used = u128::from(state.used.0) + life > u128::from(state.renewed_until.0);
+            (is_used || are_needed)
+                && !state.tables.dirs.is_empty()
+                && state.is_expiring(self.env.now(), life * 2 / 3)
+        })
+    }
+
+    /// Looks up a name. Without a `caller`, only a kernel's permission check counts.
+    pub(crate) fn find(&self, dir: Ino, name: &[u8], caller: Option<Caller>) -> Option<Found> {
+        let mut state = self.lock().filter(|_| is_plain_name(name))?;
+        let table = state.tables.dirs.get(&dir)?;
+        let may_search = |(attr, caller)| surely_permits(&attr, self.env.mapped(caller), SEARCH);
+        if !self.env.is_kernel_checked() && !table.attr.zip(caller).is_some_and(may_search) {
+            return None;
+        }
+        match table.slot(&Name::from(name)) {
+            Slot::Unknown(_) => None,
+            Slot::Absent => self.lease(&mut state, dir).map(Found::Nothing),
+            Slot::Present { ino, .. } => {
+                let (attr, covered_by) = state.tables.attr(ino)?;
+                self.lease(&mut state, covered_by)?;
+                Some(Found::Inode(ToldAttr { attr, told: self.lease(&mut state, dir)? }))
+            }
+        }
+    }
+
+    pub(crate) fn attr(&self, ino: Ino) -> Option<ToldAttr> {
+        let mut state = self.lock()?;
+        let (attr, covered_by) = state.tables.attr(ino)?;
+        Some(ToldAttr { attr, told: self.lease(&mut state, covered_by)? })
+    }
+
+    /// Works like [`Dirs::attr`], but the size and times may lack this client's writes.
+    pub(crate) fn permissions(&self, ino: Ino) -> Option<ToldAttr> {
+        let mut state = self.lock()?;
+        let of_node = || state.tables.nodes.get(&ino).map(|node| (node.attr, node.dir));
+        let (attr, covered_by) = state.tables.attr(ino).or_else(of_node)?;
+        Some(ToldAttr { attr, told: self.lease(&mut state, covered_by)? })
+    }
+
+    /// Lists the entries after `cookie`, if all of them and their attributes are known.
+    pub(crate) fn list(&self, dir: Ino, cookie: u64) -> Option<(Listing, Told)> {
+        let mut state = self.lock()?;
+        let table = state.tables.dirs.get(&dir).filter(|table| table.is_complete)?;
+        let mut after = Vec::new();
+        for (name, slot) in &table.names {
+            match *slot {
+                Slot::Present { cookie: 0, .. } | Slot::Unknown(_) => return None,
+                Slot::Present { ino, cookie: at, .. } if at > cookie => after.push((at, name, ino)),
+                Slot::Present { .. } | Slot::Absent => {}
+            }
+        }
+        after.sort_unstable_by_key(|(at, ..)| *at);
+        let end = after.len() <= READDIR_MAX as usize;
+        let (mut entries, mut covering) = (Vec::new(), Vec::new());
+        for (cookie, name, ino) in after.into_iter().take(READDIR_MAX as usize) {
+            let (attr, covered_by) = state.tables.attr(ino)?;
+            covering.extend(Some(covered_by).filter(|other| *other != dir));
+            entries.push(DirEntry { name: name.clone(), ino, kind: attr.kind, cookie, attr: Some(attr) });
+        }
+        let listing = Listing { parent: table.parent, entries, end };
+        covering.into_iter().try_for_each(|other| self.lease(&mut state, other).map(drop))?;
+        Some((listing, self.lease(&mut state, dir)?))
+    }
+
+    /// Returns a file that the caller may read, and whose data no other client can change without a callback.
+    pub(crate) fn open(&self, ino: Ino, caller: Caller) -> Option<LeasedFile> {
+        let mut state = self.lock()?;
+        state.opened = self.env.now();
+        let is_readable = |attr: &Attr| attr.size <= LEASED_FILE_MAX && surely_permits(attr, caller, READ);
+        let dir =
+            state.tables.nodes.get(&ino).filter(|node| node.has_stable_data && is_readable(&node.attr))?.dir;
+        // The master must know the file before it can give a location.
+        let told = self.lease(&mut state, dir).filter(|_| state.queue.last_change(ino).is_none())?;
+        let node = state.tables.nodes.get_mut(&ino)?;
+        let in_kernel = Arc::clone(node.in_kernel.get_or_insert_default());
+        Some(LeasedFile {
+            attr: ToldAttr { attr: node.attr, told },
+            dir,
+            first: node.first.clone(),
+            in_kernel,
+        })
+    }
+
+    /// Returns the inode that has a name, or `None` if that is unknown. With `is_victim`, it can no longer be opened locally.
+    pub(crate) fn named(&self, dir: Ino, name: &[u8], is_victim: bool) -> Option<Option<Ino>> {
+        let mut state = self.lock()?;
+        match state.tables.dirs.get(&dir)?.slot(&Name::from(name)) {
+            Slot::Unknown(_) => None,
+            Slot::Absent => Some(None),
+            Slot::Present { ino, .. } => {
+                if let Some(node) = state.tables.nodes.get_mut(&ino).filter(|_| is_victim) {
+                    node.has_stable_data = false;
+                }
+                Some(Some(ino))
+            }
+        }
+    }
+}
+
+impl State {
+    fn is_expiring(&self, now: Micros, within_us: u128) -> bool {
+        u128::from(self.renewed_until.0.saturating_sub(now.0)) <= within_us
+    }
+}

@@ -1,0 +1,153 @@
+//! Opens small files for reading under their directory's lease, without a request.
+//!
+//! Such a handle reads through an inode of its own, outside the table. It is *registered*, which is a reopen at the master, before
+//! anything else uses it, before the file can change or lose its name, and after two seconds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dfs_proto::ids::{GrantId, Handle, Ino, LogIndex};
+use dfs_proto::meta::{Access, Attr, Grant, GrantKind};
+use dfs_proto::units::{ChunkIndex, Micros};
+
+use crate::config::Caller;
+use crate::deadline::Until;
+use crate::dirs::LeasedFile;
+use crate::error::Result;
+use crate::file::Files;
+use crate::inode::{FileHandle, Inode, Mapped, Phase, State};
+use crate::lease::ToldAttr;
+use crate::mutex::lock;
+use crate::net::Net;
+
+const READ: Access = Access { read: true, write: false };
+/// A handle is registered at this age. Until then the client renews its directory leases for it.
+const REGISTER_AFTER_MS: u64 = 2_000;
+
+#[derive(Debug)]
+struct Entry {
+    file: FileHandle,
+    dir: Ino,
+    since: Micros,
+    /// The last sweep found it registered. A callback from before the registration may have been on its way until then.
+    is_done: bool,
+}
+
+/// The handles that are not registered yet. Locked before the directories.
+#[derive(Debug, Default)]
+pub(super) struct LeasedOpens(BTreeMap<(Ino, Handle), Entry>);
+
+impl LeasedOpens {
+    pub(super) fn handles(&self) -> impl Iterator<Item = (Ino, Handle)> {
+        self.0.keys().copied()
+    }
+}
+
+/// Returns whether no write or truncation lies between the two attributes.
+pub(super) fn has_same_data(a: &Attr, b: &Attr) -> bool {
+    (a.size, a.mtime, a.ctime, a.size_epoch) == (b.size, b.mtime, b.ctime, b.size_epoch)
+}
+
+impl<N: Net> Files<N> {
+    /// Opens a file for reading if its directory's lease allows that. `caller` is mapped.
+    pub(crate) fn open_leased(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, ToldAttr)> {
+        let may_change = |state: &State| state.is_written() || state.ops.any_in_doubt();
+        if self.inodes.get(ino).is_some_and(|inode| may_change(&inode.lock())) {
+            return None;
+        }
+        // Held throughout, so that a callback or removal that follows the check finds the handle.
+        let mut leased = lock(&self.leased);
+        let LeasedFile { attr, dir, first, in_kernel } = self.dirs.open(ino, caller)?;
+        let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
+        let (mut state, id) = (inode.lock(), self.session.handle());
+        state.grant.take(Grant { id: GrantId(0), kind: GrantKind::Read });
+        state.take_attr(&attr, LogIndex(0));
+        if let Some(place) = first {
+            state.locations.cache(ChunkIndex(0), Mapped::Place(place.into()));
+        }
+        let file = FileHandle::leased(&inode, &mut state, attr, (id, READ), in_kernel);
+        leased.0.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now(), is_done: false });
+        Some((file, attr))
+    }
+
+    /// Starts to register a handle whose lease no longer guarantees its data. Returns whether it did.
+    pub(crate) fn check_lease(self: &Arc<Self>, file: &FileHandle) -> bool {
+        let has_ended =
+            file.lease().is_some_and(|attr| self.cache.trust_unwritten(attr.ino, attr.told).is_zero());
+        if has_ended {
+            self.register(file);
+        }
+        has_ended
+    }
+
+    /// Starts to register a handle, if it needs that. Calls on it then wait as for a reopen.
+    pub(crate) fn register(self: &Arc<Self>, file: &FileHandle) {
+        let Some(open) = file.begin_registration() else { return };
+        self.end_private(&open.inode);
+        self.env.spawn(Arc::clone(self).reopen(file.clone()));
+    }
+
+    fn end_private(&self, inode: &Inode) {
+        self.env.memory.free(inode.lock().end_session(Micros(0)));
+    }
+
+    fn leased_where(&self, selects: impl Fn(&Entry) -> bool) -> Vec<FileHandle> {
+        lock(&self.leased).0.values().filter(|entry| selects(entry)).map(|entry| entry.file.clone()).collect()
+    }
+
+    /// Handles a callback. Returns the files whose pages the kernel must drop before it is acknowledged.
+    pub(crate) fn leases_called_back(self: &Arc<Self>, inos: &[Ino], ended: &[Ino]) -> Vec<Ino> {
+        let files = self.leased_where(|entry| ended.contains(&entry.dir) || inos.contains(&entry.file.ino()));
+        files.iter().for_each(|file| self.register(file));
+        let mut changed: Vec<Ino> =
+            files.iter().map(FileHandle::ino).filter(|ino| inos.contains(ino)).collect();
+        changed.dedup();
+        changed
+    }
+
+    /// Registers the handles of the file that has this name, which is about to be moved or, if it `is_victim`, removed.
+    pub(crate) async fn register_named(
+        self: &Arc<Self>,
+        (dir, name): (Ino, &[u8]),
+        is_victim: bool,
+        until: Until,
+    ) -> Result<()> {
+        let named = self.dirs.named(dir, name, is_victim);
+        for file in
+            self.leased_where(|entry| named.map_or(entry.dir == dir, |ino| ino == Some(entry.file.ino())))
+        {
+            self.register(&file);
+            Box::pin(self.ensure_open(&file, until)).await?;
+        }
+        Ok(())
+    }
+
+    /// Handles the release of a handle that was opened under a lease. `is_registered` is false if it never was.
+    pub(super) fn release_leased(&self, file: &FileHandle, inode: &Inode, is_registered: bool) {
+        lock(&self.leased).0.remove(&(file.ino(), file.0.first_id));
+        self.release_loose(file.ino(), file.0.first_id);
+        if !is_registered {
+            self.end_private(inode);
+        }
+    }
+
+    /// Registers the handles that are due. Returns whether any still depends on a lease.
+    pub(crate) fn sweep_leased(self: &Arc<Self>) -> bool {
+        let now = self.env.now();
+        for file in self.leased_where(|entry| now.ms_since(entry.since) >= REGISTER_AFTER_MS) {
+            self.register(&file);
+        }
+        let mut leased = lock(&self.leased);
+        let done = leased.0.extract_if(.., |_, entry| {
+            let is_registered = !matches!(entry.file.binding().phase, Phase::Leased | Phase::Reopening);
+            std::mem::replace(&mut entry.is_done, is_registered)
+        });
+        done.for_each(|((ino, id), _)| self.release_loose(ino, id));
+        !leased.0.is_empty()
+    }
+
+    /// Registers all handles, because the master can no longer call back.
+    pub(crate) fn register_all(self: &Arc<Self>) {
+        self.leased_where(|_| true).iter().for_each(|file| self.register(file));
+    }
+}

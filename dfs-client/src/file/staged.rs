@@ -1,0 +1,220 @@
+//! Keeps inodes staged ahead, so that a queued creation has its number at once. Each is an empty file without a name, which the
+//! master frees when this client closes it or fails. Those for regular files come with their first chunk.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Access, CreateStaged, CreateUnnamed, NewMode};
+use dfs_proto::note::FileNote;
+use dfs_proto::units::Micros;
+use tokio::sync::Notify;
+
+use crate::config::Caller;
+use crate::deadline::Until;
+use crate::error::Result;
+use crate::file::{Files, Installed, OpenTurn, Opening};
+use crate::inode::{FileHandle, Gate, Pages, Phase};
+use crate::lease::ToldAttr;
+use crate::mutex::lock;
+use crate::net::Net;
+use crate::rpc::Scope;
+
+const READ_WRITE: Access = Access { read: true, write: true };
+/// The bounds on a pool's size. Between them it is half of the number taken, which limits the waste at the end of a burst.
+const POOL_MIN: usize = 4;
+const POOL_MAX: usize = 128;
+/// A pool is dropped after this long without use.
+const IDLE_MS: u64 = 1_000;
+/// An older inode is not used: its chunk's placement is outdated, and its capability is about to expire.
+const AGE_MAX_MS: u64 = 10_000;
+
+/// What a staged inode can become.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Purpose {
+    /// See [`GrantTerms::class`](dfs_proto::meta::GrantTerms::class).
+    pub(crate) class: (u32, u8),
+    pub(crate) uid: u32,
+    pub(crate) is_file: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Staged {
+    pub(crate) ino: Ino,
+    pub(crate) incarnation: u64,
+    id: Handle,
+    /// `None` for a future directory or symlink, which stays out of the inode table.
+    file: Option<FileHandle>,
+    since: Micros,
+}
+
+#[derive(Debug, Default)]
+struct Pool {
+    ready: VecDeque<Staged>,
+    in_flight: usize,
+    taken: usize,
+    used: Micros,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Staging {
+    pools: Mutex<BTreeMap<Purpose, Pool>>,
+    arrived: Notify,
+}
+
+impl<N: Net> Files<N> {
+    /// Takes a staged inode, and stages more in `dir`. Returns `None` if the master has refused them.
+    pub(crate) async fn take_staged(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        dir: Ino,
+        caller: Caller,
+        until: Until,
+    ) -> Result<Option<Staged>> {
+        let mut has_waited = false;
+        loop {
+            let mut arrived = std::pin::pin!(self.staging.arrived.notified());
+            arrived.as_mut().enable();
+            let (staged, more) = {
+                let mut pools = lock(&self.staging.pools);
+                let pool = pools.entry(purpose).or_default();
+                let staged = pool.ready.pop_front();
+                if staged.is_none() && has_waited && pool.in_flight == 0 {
+                    return Ok(None);
+                }
+                (pool.taken, pool.used) = (pool.taken + usize::from(staged.is_some()), self.env.now());
+                let (size, coming) =
+                    ((pool.taken / 2).clamp(POOL_MIN, POOL_MAX), pool.ready.len() + pool.in_flight);
+                let more = if coming <= size / 2 && !has_waited { size - coming } else { 0 };
+                pool.in_flight += more;
+                (staged, more)
+            };
+            (0..more).for_each(|_| self.env.spawn(Arc::clone(self).stage(purpose, dir, caller)));
+            match staged {
+                Some(staged) if self.is_usable(&staged) => return Ok(Some(staged)),
+                Some(staged) => self.drop_staged(staged),
+                None => {
+                    // The requests wait for the queued changes of their directory.
+                    self.dirs.send_now();
+                    until.bound(arrived).await?;
+                    has_waited = true;
+                }
+            }
+        }
+    }
+
+    fn is_usable(&self, staged: &Staged) -> bool {
+        let has_grant = |file: &FileHandle| {
+            let open = file.open();
+            let state = open.inode.lock();
+            state.may_buffer() && state.grant.gate() == Gate::Open && !state.budget.is_limited()
+        };
+        staged.incarnation == self.session.incarnation() && staged.file.as_ref().is_none_or(has_grant)
+    }
+
+    async fn stage(self: Arc<Self>, purpose: Purpose, parent: Ino, caller: Caller) {
+        let staged = self.request_staged(purpose.is_file, parent, caller).await;
+        {
+            let mut pools = lock(&self.staging.pools);
+            let pool = pools.entry(purpose).or_default();
+            pool.in_flight -= 1;
+            pool.ready.extend(staged);
+        }
+        self.staging.arrived.notify_waiters();
+    }
+
+    async fn request_staged(self: &Arc<Self>, is_file: bool, parent: Ino, caller: Caller) -> Option<Staged> {
+        let (handle, incarnation, mode) =
+            (self.session.handle(), self.session.incarnation(), NewMode::from(0o600));
+        let (scope, _turn) = (Scope::Session(incarnation), OpenTurn::begin(self));
+        let reply = if is_file {
+            self.rpc
+                .call_as(caller, scope, Until::NEVER, |creds| CreateStaged {
+                    parent,
+                    name: None,
+                    mode,
+                    handle,
+                    creds,
+                })
+                .await
+        } else {
+            let make = |creds| CreateUnnamed { parent, mode, handle, access: READ_WRITE, creds };
+            self.rpc.call_as(caller, scope, Until::NEVER, make).await
+        };
+        let reply = reply
+            .inspect_err(|error| log::debug!("cannot stage an inode in directory {parent}: {error}"))
+            .ok()?;
+        let (attr, since) = (reply.body.attr, self.env.now());
+        let file = if is_file {
+            let Installed::Open(_, file) =
+                self.install(Opening { handle, access: READ_WRITE, truncate: None }, reply)
+            else {
+                return None;
+            };
+            Some(file)
+        } else {
+            self.add_loose(attr.ino, handle, reply.link).then_some(None)?
+        };
+        let staged = Staged { ino: attr.ino, incarnation, id: handle, file, since };
+        if attr.xattrs {
+            // The directory has got a default ACL meanwhile.
+            self.drop_staged(staged);
+            return None;
+        }
+        Some(staged)
+    }
+
+    /// Closes a staged inode that has not got a name.
+    pub(crate) fn drop_staged(self: &Arc<Self>, staged: Staged) {
+        let Some(file) = staged.file else { return self.release_loose(staged.ino, staged.id) };
+        {
+            let open = file.open();
+            let mut state = open.inode.lock();
+            // Its chunk goes with it, and its grant is not worth keeping.
+            state.locations.clear();
+            state.handles.note_published();
+        }
+        self.release(file);
+    }
+
+    /// Turns a staged file into the application's handle of a new file with these attributes.
+    pub(crate) fn open_staged(
+        &self,
+        staged: &Staged,
+        attr: &ToldAttr,
+        note: Option<FileNote>,
+        access: Access,
+    ) -> Option<FileHandle> {
+        let open = staged.file.as_ref()?.open();
+        let mut state = open.inode.lock();
+        state.attrs.invalidate();
+        state.locations.set_note(note);
+        let grant = state.grant.id();
+        state.sync.note_alone(grant);
+        let pages = if state.may_cache() { Pages::Fresh } else { Pages::Uncached };
+        let file = FileHandle::new(&open.inode, &mut state, attr, staged.id, access, pages);
+        if state.is_dead() {
+            // The session has ended since, and the queued creation with it.
+            file.binding().phase = Phase::Failed;
+        }
+        drop(state);
+        staged.file.iter().for_each(|old| drop(self.unbind(old)));
+        Some(file)
+    }
+
+    /// Closes the staged inodes that are no longer of use, or all of them.
+    pub(crate) fn sweep_staged(self: &Arc<Self>, all: bool) {
+        let (now, mut dropped) = (self.env.now(), Vec::new());
+        lock(&self.staging.pools).retain(|_, pool| {
+            let is_idle = all || now.ms_since(pool.used) >= IDLE_MS;
+            while let Some(staged) =
+                pool.ready.pop_front_if(|staged| is_idle || now.ms_since(staged.since) >= AGE_MAX_MS)
+            {
+                pool.taken = 0;
+                dropped.push(staged);
+            }
+            !is_idle || pool.in_flight > 0
+        });
+        dropped.into_iter().for_each(|staged| self.drop_staged(staged));
+    }
+}

@@ -1,0 +1,227 @@
+//! Commits a file's writes and attributes through the queue of a directory grant.
+//!
+//! Invariant (N4): a queued size is sent only after the replicas have acknowledged its data. A pending size goes ahead of its data,
+//! but takes effect only if the chunk has that data, so nothing more is written to the file until the size is confirmed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dfs_proto::checksum::{Crc, digest_of, entry_of};
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::meta::Attr;
+use dfs_proto::units::{BLOCK_SIZE, ChunkIndex};
+use tokio::sync::oneshot;
+
+use crate::config::{Caller, Queueing, SetAttrs};
+use crate::deadline::Until;
+use crate::dirs::{QueuedSize, Ticket, Verdict};
+use crate::error::Result;
+use crate::inode::{Batch, ErrSeq, Gate, Inode, State};
+use crate::io::Io;
+use crate::net::Net;
+
+/// How long a pending size holds up the queue for its data. After that it is withdrawn, and the close commits by itself.
+const PENDING_WAIT: Duration = Duration::from_millis(100);
+
+/// A commit in the queue, and the state of the file at that time.
+#[derive(Clone, Copy, Debug)]
+struct Committing {
+    ticket: Ticket,
+    size: Option<u64>,
+    writes: u64,
+    errors: ErrSeq,
+}
+
+/// Returns the digest of a chunk that holds only this batch, if the batch is one range from the start of the file to `size`.
+fn digest_alone(batch: &Batch, size: u64) -> Option<u128> {
+    (batch.index == ChunkIndex(0) && batch.bytes == size && batch.end == size).then_some(())?;
+    let padding = usize::try_from(size.next_multiple_of(BLOCK_SIZE.into()) - size).ok()?;
+    let mut crcs: Vec<Crc> = batch.crcs().into_iter().map(Crc).collect();
+    let last = crcs.pop()?.followed_by(&[0; BLOCK_SIZE as usize][..padding]);
+    Some(digest_of(&crcs.into_iter().chain([last]).map(entry_of).collect::<Vec<_>>()).0)
+}
+
+fn may_queue(state: &State) -> bool {
+    state.may_buffer()
+        && state.grant.gate() == Gate::Open
+        && state.handles.has_writer()
+        && state.attrs.pending().is_none()
+        && !state.size.is_rewound()
+        && !state.budget.is_limited()
+}
+
+impl<N: Net> Io<N> {
+    /// Runs `queue` if a commit of the file may be queued, and none is in flight.
+    fn with_queueable<T>(&self, inode: &Inode, queue: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
+        let _turn = inode.turn.try_lock().ok().filter(|_| self.dirs.queueing() != Queueing::Off)?;
+        Some(inode.lock()).filter(|state| may_queue(state)).and_then(|mut state| queue(&mut state))
+    }
+
+    /// Queues a commit of `size` and of the mtime. Returns the change for which a close must wait, and the commit.
+    fn queue_commit(
+        &self,
+        ino: Ino,
+        state: &mut State,
+        size: Option<u64>,
+        pending: Option<(ChunkId, u128)>,
+    ) -> Option<(Ticket, Committing)> {
+        let (epoch, sets_mtime) = (state.size.epoch(), state.attrs.need_commit());
+        let awaits_data = !state.buffer.is_clean();
+        let (first, ticket) =
+            self.dirs.commit(QueuedSize { ino, epoch, size, sets_mtime, awaits_data, pending })?;
+        state.begin_queued_commit(pending.is_some());
+        Some((first, Committing { ticket, size, writes: state.writeback.writes(), errors: state.errors }))
+    }
+
+    /// Waits for a queued commit, and updates the file.
+    async fn end_queued(self: Arc<Self>, inode: Arc<Inode>, commit: Committing) {
+        let is_applied = self.dirs.outcome(commit.ticket).await.is_ok();
+        let mut state = inode.lock();
+        if is_applied {
+            state.end_queued_commit(commit.size, commit.writes);
+        } else {
+            // A later commit must not give the file a size that covers missing data.
+            self.env.memory.free(state.lose_dirty());
+            state.writeback.end_queued();
+        }
+        self.pump(&inode, &mut state);
+        drop(state);
+        inode.changed.notify_waiters();
+    }
+
+    /// Gives the file's writes their mtime, so that a stat needs no request.
+    pub(crate) fn queue_times(&self, inode: &Inode) {
+        self.with_queueable(inode, |state| {
+            let (ino, epoch) = state.attrs.need_commit().then(|| (inode.ino, state.size.epoch()))?;
+            self.dirs.commit(QueuedSize {
+                ino,
+                epoch,
+                size: None,
+                sets_mtime: true,
+                awaits_data: false,
+                pending: None,
+            })?;
+            state.note_queued_mtime();
+            Some(())
+        });
+    }
+
+    /// Queues a change of attributes, and returns the new ones.
+    pub(crate) fn queue_setattr(&self, ino: Ino, set: &SetAttrs, caller: Caller) -> Option<Attr> {
+        let Some(inode) = self.inodes.get(ino) else { return self.dirs.setattr(ino, set, caller) };
+        // A commit in flight could overwrite the mtime.
+        let _turn = inode.turn.try_lock().ok()?;
+        let mut state = Some(inode.lock()).filter(|state| state.attrs.pending().is_none())?;
+        let attr = self.dirs.setattr(ino, set, caller)?;
+        state.attrs.invalidate();
+        if set.mtime.is_some() {
+            state.note_queued_mtime();
+        }
+        Some(state.show(attr))
+    }
+
+    /// Queues the commit of all writes so far, to be sent once the replicas have them. Returns whether it did.
+    pub(crate) fn commit_behind(self: &Arc<Self>, inode: &Arc<Inode>) -> bool {
+        let queued = self.with_queueable(inode, |state| {
+            let size = if state.buffer.is_clean() {
+                state.size.uncommitted_end()
+            } else {
+                Some(state.size.visible())
+            };
+            self.queue_commit(inode.ino, state, size, None).map(|(_, commit)| commit)
+        });
+        let Some(commit) = queued else { return false };
+        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.env.spawn(async move {
+            // Each write has a deadline of its own.
+            let is_written =
+                io.drain(&inode, Until::NEVER).await.is_ok() && commit.has_no_loss(&inode.lock());
+            io.dirs.decide(commit.ticket, if is_written { Verdict::Written } else { Verdict::Failed });
+            io.end_queued(inode, commit).await;
+        });
+        true
+    }
+
+    /// Sends a new file's only write and its pending size at the same time. The result resolves once the file would survive this
+    /// client, and fails if the caller must flush it after all.
+    fn commit_beside(self: &Arc<Self>, inode: &Arc<Inode>) -> Option<oneshot::Receiver<()>> {
+        let (chunk, (expected, commit)) = self.with_queueable(inode, |state| {
+            let is_unwritten =
+                state.size.committed() == 0 && !state.size.needs_commit() && !state.ops.any_in_doubt();
+            let place = self.chunks.known_write_place(state, ChunkIndex(0), None);
+            let chunk = place
+                .filter(|place| place.new && is_unwritten && state.buffer.batches_in_flight() == 0)?
+                .chunk();
+            let (batch, size) = (state.next_batch(true)?, state.size.visible());
+            let digest = digest_alone(&batch, size);
+            self.send(inode, batch);
+            Some((chunk, self.queue_commit(inode.ino, state, Some(size), Some((chunk, digest?)))?))
+        })?;
+        let (io, inode, (closed, result)) = (Arc::clone(self), Arc::clone(inode), oneshot::channel());
+        self.dirs.send_up_to(expected);
+        self.env.spawn(async move {
+            let ended = inode.until(|state| {
+                let is_there = || state.sync.unsynced().iter().map(|unsynced| unsynced.chunk).eq([chunk]);
+                (state.buffer.batches_in_flight() == 0).then(|| commit.has_no_loss(state).then(is_there))
+            });
+            let in_expected_chunk = tokio::time::timeout(PENDING_WAIT, ended).await.ok().flatten();
+            io.dirs.decide(
+                commit.ticket,
+                if in_expected_chunk.is_some() { Verdict::Written } else { Verdict::Withdrawn },
+            );
+            if in_expected_chunk == Some(true) && io.dirs.outcome(expected).await.is_ok() {
+                _ = closed.send(());
+            } else {
+                io.dirs.send_up_to(commit.ticket);
+                drop(closed);
+            }
+            io.end_queued(inode, Committing { size: in_expected_chunk.and(commit.size), ..commit }).await;
+        });
+        Some(result)
+    }
+
+    /// Flushes a file for close(2). If it `was_written` through that descriptor, all queued changes are applied too.
+    pub(crate) async fn close(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        was_written: bool,
+        until: Until,
+    ) -> Result<()> {
+        let queueing = self.dirs.queueing();
+        if queueing != Queueing::Off && !inode.lock().is_flushed() {
+            self.dirs.admit(until).await?;
+            if queueing == Queueing::WriteBehind && self.commit_behind(inode) {
+                return Ok(());
+            }
+            if let Some(closed) = self.commit_beside(inode)
+                && until.bound(closed).await?.is_ok()
+            {
+                return Ok(());
+            }
+            self.drain(inode, until).await?;
+            if inode.lock().must_commit() && self.commit_drained(inode) {
+                self.dirs.send_now();
+            }
+        }
+        self.flush(inode, until).await?;
+        if was_written && queueing == Queueing::Changes { self.dirs.drain(until).await } else { Ok(()) }
+    }
+
+    /// Queues the commit of a file that has no write buffered or in flight. Returns whether it did.
+    fn commit_drained(self: &Arc<Self>, inode: &Arc<Inode>) -> bool {
+        let queued = self.with_queueable(inode, |state| {
+            let size = state.buffer.is_clean().then(|| state.size.uncommitted_end())?;
+            self.queue_commit(inode.ino, state, size, None)
+        });
+        queued
+            .map(|(_, commit)| self.env.spawn(Arc::clone(self).end_queued(Arc::clone(inode), commit)))
+            .is_some()
+    }
+}
+
+impl Committing {
+    /// Returns whether all writes since the commit was queued have succeeded.
+    fn has_no_loss(&self, state: &State) -> bool {
+        !state.is_dead() && state.errors.is_as(&self.errors)
+    }
+}

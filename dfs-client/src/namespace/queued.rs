@@ -1,0 +1,143 @@
+//! Makes changes under directory grants, and requests those grants. Each function returns `None` if its change needs a request.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Attr, FileKind, GrantDir, Removed, RenameMode, Renamed};
+use dfs_proto::note::FileNote;
+use dfs_proto::protect::RemoveName;
+
+use crate::config::{Caller, Queueing, SetAttrs};
+use crate::deadline::Until;
+use crate::dirs::{NewEntry, Readiness};
+use crate::error::{Error, Result};
+use crate::file::{Purpose, Staged};
+use crate::lease::ToldAttr;
+use crate::namespace::Namespace;
+use crate::net::Net;
+use crate::rpc::Scope;
+
+/// An entry whose creation is queued.
+pub(crate) struct Created {
+    pub(crate) attr: ToldAttr,
+    pub(crate) note: Option<FileNote>,
+    pub(crate) staged: Staged,
+}
+
+impl<N: Net> Namespace<N> {
+    /// Waits until a change in these directories can be queued, or returns false. Requests their grants if the change `gains`.
+    async fn prepare(self: &Arc<Self>, dirs: &[Ino], gains: bool, until: Until) -> Result<bool> {
+        for dir in dirs {
+            let readiness = self.dirs.readiness(*dir, gains);
+            if readiness == Readiness::Request {
+                // In its own task: a cancelled request would leave the grant's state unknown.
+                self.env.spawn(Arc::clone(self).request_grant(*dir));
+            }
+            match readiness {
+                Readiness::Granted => {}
+                Readiness::Request | Readiness::Requested => {
+                    until.bound(self.dirs.request_ended(*dir)).await?
+                }
+                Readiness::Unavailable => return Ok(false),
+            }
+        }
+        self.dirs.admit(until).await.map(|()| true)
+    }
+
+    async fn request_grant(self: Arc<Self>, dir: Ino) {
+        _ = self.dirs.settle(dir, Until::NEVER).await;
+        let fetch = self.dirs.begin_fetch();
+        let result =
+            match self.rpc.call_in(&GrantDir { dir }, Scope::Any, Until::NEVER).await.map_err(Error::from) {
+                Ok(reply) => Ok(reply.body.map(|granted| (granted, reply.link, reply.sent))),
+                // The master refuses these before it logs anything.
+                Err(Error::NotSupported | Error::Access | Error::ReadOnly | Error::Stale) => Ok(None),
+                Err(error) => Err(error),
+            };
+        self.dirs.end_request(dir, &fetch, result);
+    }
+
+    fn is_open(&self, ino: Ino) -> bool {
+        self.inodes.get(ino).is_some_and(|inode| !inode.lock().handles.is_empty())
+    }
+
+    pub(crate) async fn queue_create(
+        self: &Arc<Self>,
+        new: NewEntry<'_>,
+        until: Until,
+    ) -> Result<Option<Created>> {
+        if !self.dirs.begin_change()? || !self.prepare(&[new.parent], true, until).await? {
+            return Ok(None);
+        }
+        let Some(class) = self.dirs.class_for(&new) else { return Ok(None) };
+        let purpose = Purpose { class, uid: new.caller.uid, is_file: new.kind == FileKind::File };
+        let Some(staged) = self.files.take_staged(purpose, new.parent, new.caller, until).await? else {
+            return Ok(None);
+        };
+        let Some((attr, note)) = self.dirs.create(&new, (staged.ino, class, staged.incarnation)) else {
+            self.files.drop_staged(staged);
+            return Ok(None);
+        };
+        Ok(Some(Created { attr, note, staged }))
+    }
+
+    pub(crate) async fn queue_remove<const IS_DIR: bool>(
+        self: &Arc<Self>,
+        request: &RemoveName<IS_DIR>,
+        caller: Caller,
+        until: Until,
+    ) -> Result<Option<Removed>> {
+        if !self.dirs.begin_change()? || !self.prepare(&[request.parent], true, until).await? {
+            return Ok(None);
+        }
+        let Some(Some(victim)) = self.dirs.named(request.parent, &request.name, false) else {
+            return Ok(None);
+        };
+        if IS_DIR && !self.prepare(&[victim], true, until).await? {
+            return Ok(None);
+        }
+        // The grant may have brought the lease under which a file is opened without a request.
+        self.files.register_named((request.parent, &request.name), true, until).await?;
+        Ok(self.dirs.remove(request, (victim, self.is_open(victim)), caller))
+    }
+
+    /// Unless the client writes behind, also waits until the rename is applied.
+    pub(crate) async fn queue_rename(
+        self: &Arc<Self>,
+        (from, to): ((Ino, &[u8]), (Ino, &[u8])),
+        mode: RenameMode,
+        caller: Caller,
+        until: Until,
+    ) -> Result<Option<Renamed>> {
+        let waits = self.dirs.queueing() != Queueing::WriteBehind;
+        if !self.dirs.begin_change()? || !self.prepare(&[from.0, to.0], !waits, until).await? {
+            return Ok(None);
+        }
+        self.files.register_named(from, false, until).await?;
+        self.files.register_named(to, true, until).await?;
+        let victim = self.dirs.named(to.0, to.1, false).flatten().map(|ino| (ino, self.is_open(ino)));
+        let Some((renamed, ticket)) = self.dirs.rename((from, to), mode, victim, caller) else {
+            return Ok(None);
+        };
+        if waits {
+            // After a timeout the rename stays queued, while a kernel assumes that it has failed.
+            until.bound(self.dirs.apply(ticket)).await.inspect_err(|_| self.cache.invalidate_all())??;
+        }
+        Ok(Some(renamed))
+    }
+
+    pub(crate) async fn queue_setattr(
+        self: &Arc<Self>,
+        ino: Ino,
+        set: &SetAttrs,
+        caller: Caller,
+        until: Until,
+    ) -> Result<Option<Attr>> {
+        let Some((dir, is_parent)) = self.dirs.dir_of(ino).filter(|_| set.size.is_none()) else {
+            return Ok(None);
+        };
+        // A grant for a single change of a directory's own attributes costs as much as that change.
+        let is_ready = self.dirs.begin_change()? && self.prepare(&[dir], is_parent, until).await?;
+        Ok(is_ready.then(|| self.io.queue_setattr(ino, set, caller)).flatten())
+    }
+}

@@ -1,0 +1,94 @@
+//! Sends the queued changes to the master, and reports those that are lost.
+
+use std::sync::Arc;
+
+use dfs_proto::ids::LogIndex;
+use dfs_proto::meta::{Change, FileKind};
+
+use crate::deadline::Until;
+use crate::dirs::Entry;
+use crate::error::Error;
+use crate::mutex::lock;
+use crate::namespace::Namespace;
+use crate::net::Net;
+use crate::rpc::Scope;
+
+impl<N: Net> Namespace<N> {
+    /// Sends batches until the client is shut down.
+    pub(crate) async fn send_changes(self: Arc<Self>) {
+        while let Some(batch) = self.dirs.next_batch().await {
+            let (mut applied, mut reason) = (0, "an earlier write or change was lost".to_owned());
+            if !batch.entries.is_empty() {
+                match self
+                    .rpc
+                    .call_in(&batch.request(), Scope::Session(batch.incarnation), Until::NEVER)
+                    .await
+                {
+                    Ok(reply) => {
+                        applied = reply
+                            .body
+                            .refused
+                            .map_or(usize::MAX, |(nth, _)| nth as usize)
+                            .min(batch.entries.len());
+                        reply
+                            .body
+                            .refused
+                            .inspect(|(_, status)| reason = format!("the master refused one ({status})"));
+                        reply
+                            .body
+                            .renewal
+                            .inspect(|renewal| self.dirs.renewed(*renewal, reply.link, reply.sent));
+                        batch.entries[..applied]
+                            .iter()
+                            .for_each(|entry| self.note_applied(entry, reply.index));
+                    }
+                    Err(refused) => reason = refused.to_string(),
+                }
+            }
+            self.lose(&self.dirs.end_batch(&batch, applied), &reason);
+        }
+    }
+
+    /// Loses the queued changes of a session that the master has ended.
+    pub(crate) fn drop_session(&self) {
+        self.lose(&self.dirs.drop_session(), "the session ended");
+    }
+
+    /// Records the log index of a change, on which later calls of fsync depend.
+    fn note_applied(&self, entry: &Entry, index: LogIndex) {
+        self.close_staged(entry);
+        for ino in &entry.inos {
+            match self.inodes.get(*ino) {
+                Some(inode) => inode.lock().note_queued_change(index),
+                None => self.io.note_change(*ino, index, self.session.log_seen().1),
+            }
+        }
+        entry.dirs.iter().filter(|_| entry.is_visible).for_each(|dir| self.dir_was_changed(*dir, index));
+    }
+
+    fn close_staged(&self, entry: &Entry) {
+        if let Change::Create { ino, kind: FileKind::Dir | FileKind::Symlink, .. } = entry.change.change {
+            self.files.release_all_loose(ino);
+        }
+    }
+
+    /// Makes the next fsync or close of everything that these changes concern fail, and wakes the tasks that wait for the queue.
+    fn lose(&self, lost: &[Entry], reason: &str) {
+        let visible = || lost.iter().filter(|entry| entry.is_visible);
+        for entry in visible() {
+            self.close_staged(entry);
+            entry.dirs.iter().for_each(|dir| lock(&self.dir_changes).lose(*dir));
+            for ino in &entry.inos {
+                match self.inodes.get(*ino) {
+                    Some(inode) => inode.lock().errors.set(Error::Io),
+                    None => self.io.note_loss(*ino),
+                }
+            }
+        }
+        if visible().next().is_some() {
+            log::error!(changes = visible().count(); "queued changes are lost: {reason}; the next change and fsync fail with EIO");
+            self.cache.invalidate_all();
+        }
+        self.dirs.publish_outcomes();
+    }
+}

@@ -1,0 +1,221 @@
+//! Grants directories, and serves the batches of changes that their holders have queued.
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::{
+    ApplyChanges, CHANGES_MAX, Change, ChangesApplied, DIR_GRANTS_MAX, DirGranted, FileKind, GrantDir,
+    GrantTerms, Name, QueuedChange, READDIR_MAX, SetTime,
+};
+use dfs_proto::protect::{MemoryPressure, SNAPSHOTS_DIR};
+use dfs_proto::status::Status;
+use dfs_proto::units::Timespec;
+
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::{Caller, Client};
+use crate::core::state::command::{Command, CommandResult, DIRECTORY_VERSION};
+use crate::core::state::dir_grants::{DirCommand, Step};
+use crate::core::state::namespace::{Caller as By, DEPTH_MAX};
+use crate::core::state::ops;
+
+/// The most entries of a granted directory. A client must know them all to create a name.
+const ENTRIES_MAX: u64 = 16_384;
+/// A cluster with less than this fraction of its space left lets no client queue creations, which could no longer fail.
+const FREE_PARTS_MIN: u64 = 20;
+/// How far a queued timestamp may lie behind the master's clock, and ahead of it.
+const BEHIND_MAX_S: i64 = 3600;
+const AHEAD_MAX_S: i64 = 60;
+
+impl Core {
+    pub(crate) fn grant_dir(&mut self, client: &Client, GrantDir { dir }: GrantDir) -> Result<(), Status> {
+        if !self.may_grant_dir(dir, client.session) {
+            self.reply(client.caller, &None::<DirGranted>);
+            return Ok(());
+        }
+        let command = Command::Dirs(DirCommand::Grant { session: client.session, dir });
+        self.propose(None, command, Then::DirGranted(*client, dir))?;
+        self.fs.recalls.note_proposed(dir, client.session);
+        Ok(())
+    }
+
+    /// Returns whether the directory is uncontended and its holder's failure would block little.
+    fn may_grant_dir(&self, dir: Ino, session: SessionId) -> bool {
+        let ns = &self.state.ns;
+        // Every path leads through a root.
+        let is_root = dir == Ino::ROOT || ns.subtrees().at(dir).is_some();
+        self.config.directory_grants
+            && self.supports_version(DIRECTORY_VERSION)
+            && !is_root
+            && ns.live_dir(dir).is_ok()
+            && ns.entry_count(dir).is_ok_and(|entries| entries <= ENTRIES_MAX)
+            && ns.subtrees().marking().is_none()
+            && self.state.dir_grants.count(session) < DIR_GRANTS_MAX
+            && self.may_lease(session)
+            && !self.is_grant_withheld(dir)
+            && !self.is_cached_by_others(dir, session)
+    }
+
+    fn is_cached_by_others(&self, dir: Ino, session: SessionId) -> bool {
+        self.coherence.leases().is_held_by_other(dir, session) || self.has_other_dir_lease(dir, session)
+    }
+
+    /// Replies to a request for a grant whose record was applied.
+    pub(crate) fn dir_granted(&mut self, client: &Client, dir: Ino, answer: &CommandResult) {
+        self.fs.recalls.note_applied(dir, client.session);
+        let is_connected = self
+            .coherence
+            .sessions()
+            .get(client.session)
+            .is_some_and(|live| live.conn == Some(client.caller.conn));
+        // A record that was proposed earlier may have given another client a lease. The client returns the grant after any error.
+        if *answer != CommandResult::Done || !is_connected || self.is_cached_by_others(dir, client.session) {
+            return self.fail(client.caller, Status::Busy);
+        }
+        // Other clients may cache the directory's attributes with its parent, or know that they created it empty.
+        self.call_back_name(dir, Name::from(SNAPSHOTS_DIR), client);
+        match self.view_of(client, dir, (0, READDIR_MAX), true, false) {
+            Ok(view) => {
+                let granted = DirGranted { terms: self.terms_of(dir), view };
+                self.reply(client.caller, &Some(granted));
+            }
+            Err(status) => self.fail(client.caller, status),
+        }
+    }
+
+    fn terms_of(&mut self, dir: Ino) -> GrantTerms {
+        let note = self.backref_of(dir);
+        let (ns, (total, free)) = (&self.state.ns, self.space());
+        let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
+        let has_memory = self.engine.growth().pressure() == MemoryPressure::None;
+        GrantTerms {
+            class: (ns.subtrees().of(dir).0, u8::try_from(self.state.goal_at(dir)).unwrap_or(u8::MAX)),
+            may_grow: !has_quota && has_memory && free > total / FREE_PARTS_MIN,
+            depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
+            is_removable: ns.snapshots().listed(dir).next().is_none(),
+            note,
+        }
+    }
+
+    pub(crate) fn apply_changes(&mut self, client: &Client, request: ApplyChanges) -> Result<(), Status> {
+        let session = client.session;
+        let makes_dirs =
+            request.changes.iter().any(|it| matches!(it.change, Change::Create { kind: FileKind::Dir, .. }));
+        if request.changes.len() > CHANGES_MAX
+            || (makes_dirs && self.state.dir_grants.count(session) > DIR_GRANTS_MAX)
+        {
+            return Err(Status::TooBig);
+        }
+        let steps = request
+            .changes
+            .into_iter()
+            .map(|change| self.step_of(session, change))
+            .collect::<Result<_, _>>()?;
+        self.propose(
+            client.origin,
+            Command::Dirs(DirCommand::Batch { session, steps }),
+            Then::Changes(client.caller),
+        )?;
+        Ok(())
+    }
+
+    /// Converts a queued change. Checks only the session's open files; the rest is checked when the step is applied.
+    fn step_of(
+        &self,
+        session: SessionId,
+        QueuedChange { change, at, creds }: QueuedChange,
+    ) -> Result<Step, Status> {
+        let (wall, by, grants) = (self.now.wall, By::from(&creds), self.coherence.grants());
+        let now = Timespec { sec: at.sec.clamp(wall.sec - BEHIND_MAX_S, wall.sec + AHEAD_MAX_S), ..at };
+        let check_writer = |ino| {
+            let writes = grants.is_open(ino, session, true) || grants.has_write_grant(ino, session);
+            if writes { Ok(()) } else { Err(Status::BadHandle) }
+        };
+        Ok(match change {
+            Change::Create { ino, parent, name, kind, mode, target } => {
+                check_writer(ino)?;
+                if grants.sessions_of(ino).len() > 1 {
+                    return Err(Status::Busy);
+                }
+                Step::Bind(ops::Bind { ino, parent, name, kind, mode, target, now, by })
+            }
+            Change::Remove { parent, name, is_dir, remover, has_listed, open } => {
+                let remover = self.remover_in(parent, remover, has_listed, &open);
+                if is_dir {
+                    Step::Rmdir(ops::Rmdir { parent, name, now, by }, remover)
+                } else {
+                    Step::Unlink(ops::Unlink { parent, name, now, by }, remover)
+                }
+            }
+            Change::Rename { parent, name, new_parent, new_name, mode } => {
+                Step::Rename(ops::Rename { parent, name, new_parent, new_name, mode, now, by })
+            }
+            Change::Setattr { ino, mode, uid, gid, atime, mtime } => {
+                let (atime, mtime) = (atime.map(SetTime::At), mtime.map(SetTime::At));
+                Step::Setattr(ops::Setattr { ino, mode, uid, gid, atime, mtime, now, by })
+            }
+            Change::Commit { ino, size_epoch, size_at_least, sets_mtime } => {
+                check_writer(ino)?;
+                let mtime = sets_mtime.then_some(SetTime::Now);
+                Step::Commit(ops::Commit {
+                    ino,
+                    size_epoch,
+                    size_at_least,
+                    mtime,
+                    atime: None,
+                    clear_privileges: false,
+                    now,
+                })
+            }
+            Change::Expect { ino, chunk, size, digest } => {
+                check_writer(ino)?;
+                Step::Expect { ino, chunk, size, digest: u128::from(digest[0]) << 64 | u128::from(digest[1]) }
+            }
+            Change::Return { dir } => Step::Return(dir),
+        })
+    }
+
+    /// Updates the leader's state for the steps of a batch that were applied.
+    pub(crate) fn batch_applied(&mut self, session: SessionId, steps: &[Step], answer: &CommandResult) {
+        let CommandResult::Applied { refused } = answer else { return };
+        if let Some((nth, status)) = refused {
+            log::error!(session:%; "a queued change was refused ({status}): {:?}", steps.get(*nth as usize));
+        }
+        for step in steps.iter().take(refused.map_or(usize::MAX, |(nth, _)| nth as usize)) {
+            match step {
+                Step::Bind(op) => self.bound(session, op),
+                Step::Rename(op) => {
+                    if let Some((ino, kind)) = self.state.ns.child(op.new_parent, &op.new_name) {
+                        self.replication.remember_name(kind, ino, &op.new_name);
+                    }
+                }
+                Step::Commit(commit) => self.size_committed(session, commit),
+                Step::Unlink(..)
+                | Step::Rmdir(..)
+                | Step::Setattr(_)
+                | Step::Expect { .. }
+                | Step::Return(_) => {}
+            }
+        }
+    }
+
+    fn bound(&mut self, session: SessionId, op: &ops::Bind) {
+        self.replication.remember_name(op.kind, op.ino, &op.name);
+        if op.kind != FileKind::File {
+            self.coherence.close_file(op.ino, session);
+        }
+        if op.kind == FileKind::Dir && self.state.ns.live_dir(op.ino).is_ok() {
+            self.add_dir_lease(session, op.ino);
+        }
+    }
+
+    /// Replies to a batch whose record was applied.
+    pub(crate) fn changes_applied(&mut self, caller: Caller, answer: &CommandResult) {
+        let refused = match answer {
+            CommandResult::Applied { refused } => *refused,
+            CommandResult::Failed(status) => return self.fail(caller, *status),
+            _ => return self.fail(caller, Status::Invalid),
+        };
+        let session = self.engine.link(caller.conn).and_then(|link| link.session);
+        let renewal = session.map(|session| self.renew_dir_leases(session));
+        self.reply(caller, &ChangesApplied { refused, renewal });
+    }
+}

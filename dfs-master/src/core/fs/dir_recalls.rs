@@ -1,0 +1,180 @@
+//! Delays the requests that reach a granted directory, and recalls its grant.
+//!
+//! Invariant (N2): no other client, tool or snapshot observes or changes a granted directory or its entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::{FileKind, Reach, RecallDirs, Subjects};
+use dfs_proto::planted;
+use dfs_proto::request::Op;
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use crate::core::Core;
+use crate::core::engine::request::Deferred;
+
+/// A recalled directory is not granted again for this long.
+const WITHHELD_MS: u64 = 10_000;
+/// No directory of a tree is granted for this long after a request needed the whole tree.
+const TREE_WITHHELD_MS: u64 = 1_000;
+/// The interval at which a recall is repeated.
+const RECALL_EVERY_MS: u64 = 1_000;
+/// A request that has waited this long is refused, before its sender gives up. The sender repeats it.
+const PARKED_MS: u64 = 1_000;
+const PARKED_MAX: usize = 4096;
+
+/// The recalls in progress, and the requests that wait for them.
+#[derive(Debug, Default)]
+pub(crate) struct DirRecalls {
+    /// Grants whose records are not applied yet. They already exclude other clients.
+    proposed: BTreeSet<(Ino, SessionId)>,
+    /// When each directory was last recalled.
+    recalled: BTreeMap<Ino, Micros>,
+    withheld_trees: BTreeMap<Ino, Micros>,
+    parked: Vec<(Micros, Deferred)>,
+    /// A grant has ended since the parked requests were last tried.
+    is_due: bool,
+}
+
+impl DirRecalls {
+    pub(super) fn note_proposed(&mut self, dir: Ino, session: SessionId) {
+        self.proposed.insert((dir, session));
+    }
+
+    pub(super) fn note_applied(&mut self, dir: Ino, session: SessionId) {
+        self.proposed.remove(&(dir, session));
+    }
+
+    fn proposer(&self, dir: Ino) -> Option<SessionId> {
+        self.proposed
+            .range((dir, SessionId(0))..=(dir, SessionId(u64::MAX)))
+            .next()
+            .map(|(_, session)| *session)
+    }
+}
+
+impl Core {
+    fn has_no_dir_grants(&self) -> bool {
+        // No grant can end during a hold.
+        (self.state.dir_grants.is_empty() && self.fs.recalls.proposed.is_empty())
+            || self.engine.hold().is_active()
+    }
+
+    pub(super) fn is_grant_withheld(&self, dir: Ino) -> bool {
+        let recalls = &self.fs.recalls;
+        recalls.recalled.contains_key(&dir)
+            || recalls.withheld_trees.keys().any(|root| self.state.ns.is_below(*root, dir))
+    }
+
+    /// Recalls the grants that a session's request conflicts with. Returns whether it must wait.
+    pub(crate) fn recall_for_client(&mut self, session: SessionId, op: Op, body: &[u8]) -> bool {
+        if self.has_no_dir_grants() || planted!(GrantedDirVisible) {
+            return false;
+        }
+        let Some(subjects) = Subjects::of(op, body) else { return false };
+        let children: Vec<_> =
+            subjects.names.iter().filter_map(|(dir, name)| self.state.ns.child(*dir, name)).collect();
+        let mut waits = false;
+        for ino in subjects.all_inos().chain(children.iter().map(|(ino, _)| *ino)) {
+            waits |= self.recall_around(ino, Some(session));
+        }
+        if subjects.reach == Reach::Changes && matches!(op, Op::Rmdir | Op::Rename | Op::RenameWhiteout) {
+            // The terms of a grant depend on the directory's place, so these also conflict with the session's own grants.
+            for (dir, _) in children.into_iter().filter(|(_, kind)| *kind == FileKind::Dir) {
+                waits |= match op {
+                    Op::Rmdir => self.state.ns.entry_count(dir) == Ok(0) && self.recall_around(dir, None),
+                    _ => !self.recall_tree(dir).is_empty(),
+                };
+            }
+        }
+        waits
+    }
+
+    /// Recalls the grant that covers an inode, unless `except` holds it. Returns whether the inode may be about to change.
+    pub(crate) fn recall_around(&mut self, ino: Ino, except: Option<SessionId>) -> bool {
+        let Some(inode) = self.state.ns.inodes.get(ino) else { return false };
+        // A parent's grant does not let its holder change a directory.
+        let dirs: Vec<Ino> = if inode.kind == FileKind::Dir {
+            vec![ino]
+        } else {
+            self.state.ns.parents(ino, &inode).collect()
+        };
+        let mut waits = self.state.dir_grants.unconfirmed(ino).is_some();
+        for dir in dirs {
+            let holder = self.state.dir_grants.holder(dir).or_else(|| self.fs.recalls.proposer(dir));
+            if let Some(holder) = holder.filter(|holder| Some(*holder) != except) {
+                self.send_dir_recall(holder, vec![dir], false);
+                waits = true;
+            }
+        }
+        waits
+    }
+
+    /// Recalls all grants at or below a directory, and withholds new ones. Returns the sessions that may still change the tree.
+    pub(crate) fn recall_tree(&mut self, root: Ino) -> BTreeSet<SessionId> {
+        if self.config.directory_grants {
+            self.fs.recalls.withheld_trees.insert(root, self.now.mono.plus_ms(TREE_WITHHELD_MS));
+        }
+        if self.has_no_dir_grants() {
+            return BTreeSet::new();
+        }
+        let (ns, grants) = (&self.state.ns, &self.state.dir_grants);
+        let mut held: BTreeMap<SessionId, Vec<Ino>> = BTreeMap::new();
+        for (dir, session) in grants.iter().chain(self.fs.recalls.proposed.iter().copied()) {
+            if ns.is_below(root, dir) {
+                held.entry(session).or_default().push(dir);
+            }
+        }
+        let unconfirmed = grants.all_unconfirmed().filter(|(ino, _)| ns.is_below(root, *ino));
+        let sessions = unconfirmed.map(|(_, pending)| pending.session).chain(held.keys().copied()).collect();
+        held.into_iter().for_each(|(session, dirs)| self.send_dir_recall(session, dirs, true));
+        sessions
+    }
+
+    fn send_dir_recall(&mut self, session: SessionId, mut dirs: Vec<Ino>, all: bool) {
+        let (now, recalled) = (self.now.mono, &mut self.fs.recalls.recalled);
+        dirs.retain(|dir| recalled.get(dir).is_none_or(|last| now.ms_since(*last) >= RECALL_EVERY_MS));
+        recalled.extend(dirs.iter().map(|dir| (*dir, now)));
+        if !dirs.is_empty() {
+            self.notify_session(session, &RecallDirs { dirs, all });
+        }
+    }
+
+    /// Keeps a request until a grant ends.
+    pub(crate) fn park(&mut self, request: Deferred) {
+        if self.fs.recalls.parked.len() < PARKED_MAX {
+            self.fs.recalls.parked.push((self.now.mono, request));
+        } else {
+            self.fail(request.caller, Status::Overloaded);
+        }
+    }
+
+    /// Notes a record that may have ended a grant or a pending size.
+    pub(crate) fn note_dir_grants_changed(&mut self) {
+        self.fs.recalls.is_due = true;
+    }
+
+    /// Serves the parked requests again after a grant has ended. Returns whether there were any.
+    pub(crate) fn serve_parked(&mut self) -> bool {
+        if !std::mem::take(&mut self.fs.recalls.is_due) || self.fs.recalls.parked.is_empty() {
+            return false;
+        }
+        for (since, request) in std::mem::take(&mut self.fs.recalls.parked) {
+            let still_parked = self.fs.recalls.parked.len();
+            self.request(request.caller, request.rid, request.done, &request.body);
+            self.fs.recalls.parked.iter_mut().skip(still_parked).for_each(|(parked, _)| *parked = since);
+        }
+        true
+    }
+
+    pub(crate) fn dir_recalls_tick(&mut self) {
+        let (now, recalls) = (self.now.mono, &mut self.fs.recalls);
+        recalls.recalled.retain(|_, last| now.ms_since(*last) < WITHHELD_MS);
+        recalls.withheld_trees.retain(|_, until| now < *until);
+        let overdue: Vec<_> =
+            recalls.parked.extract_if(.., |(since, _)| now.ms_since(*since) >= PARKED_MS).collect();
+        // Tools of earlier releases repeat a request only after this status.
+        overdue.into_iter().for_each(|(_, request)| self.fail(request.caller, Status::Recovering));
+    }
+}

@@ -1,0 +1,167 @@
+//! Serves lookups and listings that request a directory lease, and decides how far that lease covers each entry.
+
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::{
+    Attr, Child, ChunkPlace, Cover, DirEntry, DirView, FileKind, LEASED_FILE_MAX, LeaseDir, Listing,
+    READDIR_MAX,
+};
+use dfs_proto::security::Squash;
+use dfs_proto::status::Status;
+use dfs_proto::units::ChunkIndex;
+
+use super::size_query::WriterSize;
+use crate::core::Core;
+use crate::core::engine::request::{Client, decode};
+use crate::core::state::chunks::ChunkSlot;
+use crate::core::state::namespace::{Caller as By, READ};
+
+impl Core {
+    /// Serves a [`LeaseDir`]. `size` is the result of a size query to the writer of the file that it looks up.
+    pub(super) fn lease_dir(&mut self, client: &Client, body: &[u8], size: WriterSize) -> Result<(), Status> {
+        let LeaseDir { dir, name, creds, cookie, max, with_locations } = decode(body)?;
+        let found = match name.as_ref().map(|name| self.state.ns.lookup(dir, name, &By::from(&creds))) {
+            Some(Ok(attr)) => match self.with_writer_size(client, body, attr, size) {
+                Some(attr) => Some(attr),
+                None => return Ok(()),
+            },
+            Some(Err(Status::NotFound)) | None => None,
+            Some(Err(status)) => return Err(status),
+        };
+        let is_leased = self.may_lease_dir(dir, client.session);
+        let is_listing = name.is_none();
+        let max = if is_leased || is_listing { max } else { 0 };
+        let mut view = self.view_of(client, dir, (cookie, max), is_leased, with_locations)?;
+        // As for a lookup or a listing, so that the reply is useful even if the client cannot keep the directory's lease.
+        let mut inos = vec![dir];
+        match name.zip(found) {
+            Some((name, attr)) => {
+                self.replication.remember_name(attr.kind, attr.ino, &name);
+                let entry = DirEntry { name, ino: attr.ino, kind: attr.kind, cookie: 0, attr: Some(attr) };
+                view.found = Some(self.child_of(client, dir, entry, is_leased, true));
+                inos.push(attr.ino);
+            }
+            None if is_listing => {
+                inos.extend(view.children.iter().filter_map(|child| Some(child.entry.attr?.ino)))
+            }
+            None => {}
+        }
+        self.reply_with_lease(client.caller, &view, inos);
+        Ok(())
+    }
+
+    /// Returns whether the client's export lets it read an inode that it can reach.
+    fn may_read(&self, client: &Client, ino: Ino) -> bool {
+        let squash = self.engine.link(client.caller.conn).map_or(Squash::None, |link| link.squash);
+        squash == Squash::None || self.state.ns.allows_squashed(squash, ino, READ)
+    }
+
+    fn may_lease_dir(&self, dir: Ino, session: SessionId) -> bool {
+        let is_open = match self.state.dir_grants.holder(dir) {
+            Some(holder) => holder == session,
+            None => self.coherence.dir_leases().is_available(dir),
+        };
+        is_open && self.state.ns.live_dir(dir).is_ok() && self.may_lease(session)
+    }
+
+    /// Lists up to `max` entries after `cookie`, and records the lease if `is_leased`.
+    pub(super) fn view_of(
+        &mut self,
+        client: &Client,
+        dir: Ino,
+        (cookie, max): (u64, u32),
+        is_leased: bool,
+        with_locations: bool,
+    ) -> Result<DirView, Status> {
+        let session = client.session;
+        let max = if self.may_read(client, dir) { max } else { 0 };
+        let Listing { parent, entries, end } =
+            self.listing_for(client, dir, if max == 0 { u64::MAX } else { cookie }, max, true)?;
+        let children = entries
+            .into_iter()
+            .map(|entry| self.child_of(client, dir, entry, is_leased, with_locations))
+            .collect();
+        let renewal = is_leased.then(|| {
+            self.add_dir_lease(session, dir);
+            self.renew_dir_leases(session)
+        });
+        Ok(DirView {
+            attr: self.state.ns.getattr(dir)?,
+            parent,
+            found: None,
+            children,
+            end: end && max > 0,
+            renewal,
+        })
+    }
+
+    /// Lists a directory. Omits the attributes that a client may have changed unseen, which the caller then requests singly.
+    pub(super) fn listing_for(
+        &self,
+        client: &Client,
+        dir: Ino,
+        cookie: u64,
+        max: u32,
+        plus: bool,
+    ) -> Result<Listing, Status> {
+        let mut listing = self.state.ns.readdir(dir, cookie, max.min(READDIR_MAX), plus)?;
+        if self.engine.link(client.caller.conn).is_some_and(|link| link.root == dir) {
+            listing.parent = dir;
+        }
+        for entry in &mut listing.entries {
+            entry.attr.take_if(|attr| self.is_unsettled(attr.ino, client.session));
+        }
+        Ok(listing)
+    }
+
+    /// Returns whether the logged attributes may lack buffered or queued changes, apart from the session's own writes.
+    fn is_unsettled(&self, ino: Ino, session: SessionId) -> bool {
+        let dirs = &self.state.dir_grants;
+        self.coherence.grants().is_open_by_other_writer(ino, session)
+            || dirs.holder(ino).is_some()
+            || dirs.unconfirmed(ino).is_some()
+    }
+
+    fn child_of(
+        &self,
+        client: &Client,
+        dir: Ino,
+        entry: DirEntry,
+        is_leased: bool,
+        with_location: bool,
+    ) -> Child {
+        let session = client.session;
+        // The names of a hard-linked file are in several directories, of which the client may hold only one.
+        let is_covered = |attr: &Attr| {
+            is_leased
+                && (attr.nlink == 1 || attr.kind == FileKind::Dir)
+                && !attr.ino.is_in_snapshot()
+                && !self.is_unsettled(attr.ino, session)
+                && !self.is_in_grace(attr.ino)
+                && !self.is_being_truncated(attr.ino)
+                && self.state.ns.intent(attr.ino).is_none()
+        };
+        let Some(attr) = entry.attr.filter(is_covered) else {
+            return Child { entry, cover: Cover::default(), first: None };
+        };
+        let is_exclusive = self.state.dir_grants.holder(dir) == Some(session)
+            && !self.coherence.leases().is_held_by_other(attr.ino, session);
+        let is_stable = self.has_stable_data(&attr) && self.may_read(client, attr.ino);
+        let cover = Cover::ATTRIBUTES.with(Cover::EXCLUSIVE, is_exclusive).with(Cover::DATA, is_stable);
+        let first = (is_stable && with_location).then(|| self.first_location(session, attr.ino)).flatten();
+        Child { entry, cover, first }
+    }
+
+    /// Returns whether a covered inode is a small file whose data no other client can change without a callback.
+    fn has_stable_data(&self, attr: &Attr) -> bool {
+        attr.kind == FileKind::File
+            && attr.size <= LEASED_FILE_MAX
+            && !self.may_have_abandoned_writes(attr.ino)
+    }
+
+    fn first_location(&self, session: SessionId, ino: Ino) -> Option<ChunkPlace> {
+        let at = ChunkSlot { ino, index: ChunkIndex(0) };
+        let chunk = self.state.ns.chunk_at(ino, at.index).ok()??;
+        Some(self.serving_location(session, at, chunk, &self.state.chunks.get(chunk)?))
+            .filter(|place| !place.members.is_empty())
+    }
+}

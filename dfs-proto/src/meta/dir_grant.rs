@@ -1,0 +1,118 @@
+//! Directory grants, under which a client completes changes locally and sends them later, in order.
+//!
+//! A grant is logged, and lasts until its [`Change::Return`] is applied or its session ends. Until then the master delays
+//! every request of another client that reaches the directory or one of its entries.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{ChunkId, Ino, SizeEpoch};
+use crate::meta::{Creds, DirView, Done, FileKind, Name, RenameMode, Renewal, request};
+use crate::note::FileNote;
+use crate::protect::Remover;
+use crate::request::{Op, Request};
+use crate::status::Status;
+use crate::units::Timespec;
+
+/// The most changes in one [`ApplyChanges`].
+pub const CHANGES_MAX: usize = 256;
+
+/// The most directory grants of one session.
+pub const DIR_GRANTS_MAX: usize = 4096;
+
+/// The longest target of a queued symlink. Longer ones count against their owner's metadata limit.
+pub const QUEUED_TARGET_MAX: usize = 256;
+
+/// Requests a grant and a lease on a directory. The reply is `None` if the directory is contended, or grants are off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GrantDir {
+    pub dir: Ino,
+}
+request!(GrantDir => Option<DirGranted>);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DirGranted {
+    pub terms: GrantTerms,
+    /// The first entries.
+    pub view: DirView,
+}
+
+/// The limits of a directory grant. They stay true while it is held.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GrantTerms {
+    /// The directory's export and goal. A staged inode may get a name in any directory of the same class.
+    pub class: (u32, u8),
+    /// No quota applies and the cluster has space, so changes that add usage or move it may be queued.
+    pub may_grow: bool,
+    /// The levels of directories that may be created below.
+    pub depth_left: u32,
+    /// The directory has no snapshots, which would make its removal fail.
+    pub is_removable: bool,
+    /// The directory's back-reference, from which those of new files derive.
+    pub note: Option<FileNote>,
+}
+
+/// Applies queued changes in order, in one log record. The first refusal ends the batch and all grants of the session.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ApplyChanges {
+    /// At most [`CHANGES_MAX`].
+    pub changes: Vec<QueuedChange>,
+}
+request!(ApplyChanges => ChangesApplied);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChangesApplied {
+    /// The position of the change that was refused, and the reason. All earlier ones were applied.
+    pub refused: Option<(u32, Status)>,
+    pub renewal: Option<Renewal>,
+}
+
+/// A change that has returned to its application.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QueuedChange {
+    pub change: Change,
+    /// The timestamp that the application has seen.
+    pub at: Timespec,
+    pub creds: Creds,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Change {
+    /// Turns an empty file without a name, which the session has open, into a new file, directory or symlink. The session gets
+    /// a grant on a new directory.
+    Create { ino: Ino, parent: Ino, name: Name, kind: FileKind, mode: u16, target: Option<Name> },
+    /// An unlink or rmdir. See [`RemoveName`](crate::protect::RemoveName) for the last three fields.
+    Remove {
+        parent: Ino,
+        name: Name,
+        is_dir: bool,
+        remover: Option<Remover>,
+        has_listed: bool,
+        open: Vec<Ino>,
+    },
+    /// Renames anything but a directory.
+    Rename { parent: Ino, name: Name, new_parent: Ino, new_name: Name, mode: RenameMode },
+    Setattr {
+        ino: Ino,
+        mode: Option<u16>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        atime: Option<Timespec>,
+        mtime: Option<Timespec>,
+    },
+    /// Commits acknowledged writes. Without `sets_mtime`, no timestamp changes.
+    Commit { ino: Ino, size_epoch: SizeEpoch, size_at_least: Option<u64>, sets_mtime: bool },
+    /// Announces the only write of an empty file, which is still in flight. If no `Commit` follows, the master finalizes the
+    /// chunk, and sets the size if the chunk has this digest, given as its high and low half.
+    Expect { ino: Ino, chunk: ChunkId, size: u64, digest: [u64; 2] },
+    /// Ends the grant on the directory, if the session holds it. The lease stays.
+    Return { dir: Ino },
+}
+
+/// Master to client, one-way: requests the return of directory grants. It is repeated while another request waits for them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecallDirs {
+    pub dirs: Vec<Ino>,
+    /// Return all other grants too, because queued changes may have created more directories below these.
+    pub all: bool,
+}
+request!(RecallDirs => Done);
