@@ -52,6 +52,10 @@ pub struct SessionOpened {
     /// be lost.
     #[serde(default)]
     pub tail_kept: bool,
+    /// No other session holds, takes or tests a lock on a file while this one has its Write grant. The client may therefore
+    /// grant locks itself. Older leaders serve the lock requests of a reader that resumed late without a recall.
+    #[serde(default)]
+    pub local_locks: bool,
     /// The cache lease: metadata leases and grants are valid only for this long after the last request that got a reply
     /// was sent. 0 means no such limit. A new leader waits this long for a client that does not resume.
     #[serde(default)]
@@ -114,6 +118,9 @@ pub struct SessionResumed {
     /// The reissued grants. Any grant that is not listed is lost.
     pub grants: Vec<(Ino, Grant)>,
     pub servers: Servers,
+    /// See [`SessionOpened::local_locks`]. It replaces the earlier value.
+    #[serde(default)]
+    pub local_locks: bool,
     /// See [`SessionOpened::cache_ms`].
     #[serde(default)]
     pub cache_ms: u64,

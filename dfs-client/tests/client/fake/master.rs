@@ -61,6 +61,8 @@ pub(crate) struct Master {
     pub(crate) lock_claims: Vec<LockClaim>,
     /// Other clients hold every lock, so that blocking requests are queued.
     pub(crate) locked: bool,
+    /// The master allows locks without a request under a write grant.
+    pub(crate) local_locks: bool,
     pub(crate) cancels: Vec<CancelLock>,
     /// A cancelled request is reported as already granted.
     pub(crate) granted_meanwhile: bool,
@@ -117,6 +119,7 @@ impl Master {
             lock_requests: Vec::new(),
             lock_claims: Vec::new(),
             locked: false,
+            local_locks: false,
             cancels: Vec::new(),
             granted_meanwhile: false,
             called_back: Vec::new(),
@@ -324,6 +327,7 @@ impl Master {
             lease_ms: 30_000,
             server_lease_ms: 6_000,
             promise_ms: 8_000,
+            local_locks: self.local_locks,
             cache_ms: self.cache_ms,
             tail_kept: !std::mem::take(&mut self.tail_lost),
             servers: self.servers(),
@@ -342,6 +346,7 @@ impl Master {
             lease_ms: 30_000,
             tail_lost: std::mem::take(&mut self.tail_lost),
             grants: grants.collect(),
+            local_locks: self.local_locks,
             cache_ms: self.cache_ms,
             server_lease_ms: 6_000,
             servers: self.servers(),

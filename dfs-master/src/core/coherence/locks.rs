@@ -369,7 +369,7 @@ impl Core {
     }
 
     /// Validates a lock request. `more`: the request acquires or tests a lock, so it depends on other sessions' locks.
-    fn may_lock(&self, client: &Client, ino: Ino, range: Range, more: bool) -> Result<(), Status> {
+    fn may_lock(&mut self, client: &Client, ino: Ino, range: Range, more: bool) -> Result<(), Status> {
         if !range.is_lockable() {
             return Err(Status::Invalid);
         }
@@ -388,7 +388,24 @@ impl Core {
         if self.is_in_grace(ino) && !planted!(LockTooSoon) {
             return Err(Status::Recalling);
         }
+        // A reader that resumed late can have the file open beside a Write grant, whose holder grants locks itself.
+        if self.coherence.grants.has_other_write_grant(ino, client.session) {
+            self.clear_grants(ino, client.session, false)?;
+        }
         Ok(())
+    }
+
+    /// Returns whether another session may hold or await a lock on a file whose Write grant this one has. Only a leader of
+    /// an older release lets that state arise.
+    pub(super) fn may_share_locks_under_grant(&self, session: SessionId) -> bool {
+        let (grants, locks) = (&self.coherence.grants, &self.coherence.locks);
+        grants.inodes_of(session).into_iter().filter(|ino| grants.has_write_grant(*ino, session)).any(|ino| {
+            self.is_claimed_by_unresumed(ino)
+                || grants
+                    .sessions_of(ino)
+                    .into_iter()
+                    .any(|other| other != session && locks.has_any(ino, other))
+        })
     }
 
     /// Restores the locks of a resuming session. Its opens must be restored first.

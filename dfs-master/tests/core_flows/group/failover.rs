@@ -4,8 +4,10 @@ use dfs_proto::admin::EvictSession;
 use dfs_proto::conn::Role;
 use dfs_proto::group::HandOver;
 use dfs_proto::ids::{Handle, Ino, NodeId, SessionId};
+use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    Create, Creds, GrantBack, GrantKind, KeepAlive, MapRead, Open, OpenClaim, ResumeSession,
+    Create, Creds, GrantBack, GrantKind, KeepAlive, LockClaim, MapRead, Open, OpenClaim, ResumeSession,
+    SetLock, TestLock,
 };
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
@@ -77,6 +79,42 @@ fn writer_can_truncate_beside_a_reader_that_resumed_late() {
     assert_eq!(group.call(reader, &read).err(), Some(Status::Recalling));
     group.call(writer, &GrantBack { grants: vec![(ino, grant.id)], unsettled: Vec::new() }).unwrap();
     assert_eq!(group.call(reader, &read).err(), None);
+}
+
+#[test]
+fn reader_that_resumed_late_locks_only_after_a_recall_of_the_write_grant() {
+    let (range, kind) = (Range::ALL, LockKind::Write);
+    // An older leader may have given the reader a lock without a recall.
+    for has_lock in [false, true] {
+        let mut group = Group::of(3);
+        let ((link, writer), (_, reader)) = (group.session(), group.session());
+        let ino = group.call(link, &create("f", 1)).unwrap().opened.attr.ino;
+        group.fail_over();
+        let mut resume_with = |session, write, grant, locks| {
+            let opens = vec![OpenClaim { ino, handle: Handle(1), write, write_only: false, grant }];
+            let link = group.connect(group.leader(), Role::Client);
+            let resume = ResumeSession { cache_lease: true, opens, locks, ..resume_of(session) };
+            (link, group.call(link, &resume).unwrap())
+        };
+        let locks = Vec::from_iter(has_lock.then_some(LockClaim { ino, owner: 1, pid: 1, range, kind }));
+        let (reader, _) = resume_with(reader, false, GrantKind::Read, locks);
+        let (writer, resumed) = resume_with(writer, true, GrantKind::Write, Vec::new());
+        assert_eq!(resumed.local_locks, !has_lock);
+
+        let test = TestLock { ino, owner: 1, range, kind };
+        assert_eq!(group.call(reader, &test).err(), Some(Status::Recalling));
+        let lock = SetLock { ino, owner: 1, pid: 1, range, kind: Some(kind), wait: None };
+        for _ in 0..2 {
+            assert_eq!(group.call(reader, &lock).err(), Some(Status::Recalling));
+            group.run(100);
+        }
+        let back = GrantBack { grants: vec![(ino, resumed.grants[0].1.id)], unsettled: Vec::new() };
+        group.call(writer, &back).unwrap();
+        // The first attempt logs the reader's claim.
+        assert_eq!(group.call(reader, &lock).err(), Some(Status::Recalling));
+        group.run(100);
+        assert_eq!(group.call(reader, &lock).err(), None);
+    }
 }
 
 #[test]
