@@ -1,5 +1,5 @@
 //! File locks. The master arbitrates them. The client also records its own, so that it can claim them after a master
-//! restart, and so that closing a file without locks needs no request.
+//! restart, and so that closing a file without locks needs no request. Under a write grant it arbitrates them itself: see `local`.
 //!
 //! Ordering:
 //! - An unlock takes effect locally first, and a lock takes effect locally last. The claims of a resumed session
@@ -10,6 +10,7 @@
 
 mod append;
 mod closing;
+mod local;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use dfs_proto::locks::{LockClass, LockKind, Locked, Range};
 use dfs_proto::meta::{CancelLock, LockGiven, LockHeld, LockSet, SetLock, TestLock};
+use tokio::sync::Semaphore;
 
 use crate::deadline::Until;
 use crate::env::Env;
@@ -52,6 +54,8 @@ pub(crate) struct Locks<N: Net> {
     rpc: Arc<Rpc<N>>,
 
     pub(crate) quotas: LockQuotas,
+    /// One permit for each file with local locks.
+    local_slots: Arc<Semaphore>,
 }
 
 impl<N: Net> Locks<N> {
@@ -67,6 +71,7 @@ impl<N: Net> Locks<N> {
             inodes: Arc::clone(inodes),
             rpc: Arc::clone(rpc),
             quotas: LockQuotas::default(),
+            local_slots: Arc::new(Semaphore::new(local::FILES_MAX)),
         })
     }
 
@@ -80,6 +85,9 @@ impl<N: Net> Locks<N> {
         let inode = &file.inode;
         let LockAsk { owner, pid, range, kind } = wanted;
         file.await_closes(wanted, interrupted.is_some()).await;
+        if let Some(result) = self.lock_locally(file, wanted, interrupted.is_some()) {
+            return result;
+        }
         let wait = interrupted.is_some().then(|| self.env.number());
         let request = SetLock { ino: inode.ino, owner, pid, range, kind: Some(kind), wait };
         // Registered before the request, because the notification can overtake the reply.
@@ -140,6 +148,7 @@ impl<N: Net> Locks<N> {
         let SetLock { owner, pid, range, kind, .. } = *request;
         {
             let mut state = inode.lock();
+            state.locks.end_local();
             match kind {
                 _ if state.is_dead() => return Err(Error::Stale),
                 Some(kind) => state.locks.weaken(owner, range, kind),
@@ -147,7 +156,7 @@ impl<N: Net> Locks<N> {
             };
         }
         if kind.is_some() {
-            Box::pin(self.send_due_unlocks(inode, until)).await?;
+            Box::pin(self.update_master(inode, until)).await?;
         }
         loop {
             let reply = match self.rpc.call_in(request, Scope::Session(inode.incarnation), until).await {
@@ -186,7 +195,10 @@ impl<N: Net> Locks<N> {
     ) -> Result<()> {
         let inode = &file.inode;
         {
-            let state = inode.lock();
+            let mut state = inode.lock();
+            if local::unlock(&mut state, owner, range) {
+                return Ok(());
+            }
             // An unlock does not cover a request that another thread of the owner has in flight.
             if !state.locks.has_any(owner, range) && !state.locks.has_waiters() {
                 return Ok(());
@@ -250,7 +262,11 @@ impl<N: Net> Locks<N> {
     /// sends only the unlocked parts: the master already knows of later locks.
     async fn send_parts(&self, inode: &Inode, request: SetLock) -> Result<()> {
         let _turn = inode.lock_turn.lock().await;
-        let parts = inode.lock().locks.parts(request.owner, request.range);
+        let parts = {
+            let mut state = inode.lock();
+            state.locks.end_local();
+            state.locks.parts(request.owner, request.range)
+        };
         for (range, kind) in parts.into_iter().filter(|(_, kind)| request.kind.is_some() || kind.is_none()) {
             let part = SetLock { range, kind, wait: None, ..request };
             self.rpc.call_in(&part, Scope::Session(inode.incarnation), Until::NEVER).await?;
@@ -271,16 +287,23 @@ impl<N: Net> Locks<N> {
     /// Tells the master that the owner has released all locks that it has not taken again since.
     pub(crate) async fn unlock_ended(self: &Arc<Self>, file: &FileHandle, owner: u64) -> Result<()> {
         let file = &file.open();
-        let request = all_unlocked(file, owner);
-        let sent = self.env.default_deadline().bound(self.send_parts(&file.inode, request)).await;
+        if !file.inode.lock().locks.unlocks_due().contains(&owner) {
+            return Ok(());
+        }
+        let send = async {
+            let _turn = file.inode.lock_turn.lock().await;
+            self.send_due_unlocks(&file.inode, Until::NEVER).await.map_err(Error::from)
+        };
+        let sent = self.env.default_deadline().bound(send).await;
         if sent == Err(Error::TimedOut) {
-            self.withdraw(file, request);
+            let (locks, inode) = (Arc::clone(self), Arc::clone(&file.inode));
+            self.env.spawn(async move { locks.unlock_released(&inode).await });
         }
         // The end of the session has released the locks too.
         sent?.or_else(|error| if file.inode.ended_with(error) { Ok(()) } else { Err(error) })
     }
 
-    /// Asks the master for a lock that conflicts with `wanted`.
+    /// Finds a lock that conflicts with `wanted`.
     pub(crate) async fn test_lock(
         &self,
         open: &OpenFile,
@@ -288,10 +311,18 @@ impl<N: Net> Locks<N> {
         until: Until,
     ) -> Result<Option<LockHeld>> {
         let (inode, LockAsk { owner, range, kind, .. }) = (&open.inode, wanted);
-        open.await_closes(LockAsk { pid: LockClass::Fcntl.tag(0), ..wanted }, false).await;
-        if !inode.lock().locks.unlocks_due().is_empty() {
+        let wanted = LockAsk { pid: LockClass::Fcntl.tag(0), ..wanted };
+        open.await_closes(wanted, false).await;
+        let is_behind = {
+            let state = inode.lock();
+            if self.decides(&state, open, range) {
+                return Ok(local::first_blocker(&state, wanted));
+            }
+            !state.locks.unlocks_due().is_empty() || !state.locks.is_reported()
+        };
+        if is_behind {
             let _turn = until.bound(inode.lock_turn.lock()).await?;
-            self.send_due_unlocks(inode, until).await?;
+            self.update_master(inode, until).await?;
         }
         let request = TestLock { ino: inode.ino, owner, range, kind };
         let held = self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?.body.held;
@@ -331,8 +362,4 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.inode.lock().locks.end_wait(self.number);
     }
-}
-
-fn all_unlocked(file: &Arc<OpenFile>, owner: u64) -> SetLock {
-    SetLock { ino: file.inode.ino, owner, pid: 0, range: Range::ALL, kind: None, wait: None }
 }

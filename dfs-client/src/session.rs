@@ -74,6 +74,8 @@ pub(crate) struct Facts {
     promise_ms: u64,
     /// The master knows directory leases and directory grants.
     pub(crate) directory_leases: bool,
+    /// The master lets the holder of a write grant decide the file's locks.
+    pub(crate) local_locks: bool,
 }
 
 impl Facts {
@@ -105,6 +107,7 @@ impl Session {
             cache_ms: 0,
             promise_ms: 0,
             directory_leases: false,
+            local_locks: false,
         };
         let state = State {
             id: NO_SESSION,
@@ -311,6 +314,7 @@ impl Session {
             cache_ms: opened.cache_ms,
             promise_ms: opened.promise_ms,
             directory_leases: opened.directory_leases,
+            local_locks: opened.local_locks,
         };
         state.follow(opened.term);
         state.lease_until = lease_until(sent, opened.lease_ms);
@@ -326,6 +330,7 @@ impl Session {
         state.follow(resumed.term);
         state.facts.lease_ms = resumed.lease_ms;
         state.facts.directory_leases = resumed.directory_leases;
+        state.facts.local_locks = resumed.local_locks;
         // Another leader may grant a shorter lease than the previous one.
         state.lease_until = lease_until(sent, resumed.lease_ms);
         if resumed.server_lease_ms > 0 {

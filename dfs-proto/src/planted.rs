@@ -53,6 +53,8 @@ mod active {
         LockTooSoon,
         /// A client does not reclaim its locks from a new leader.
         LockNotClaimed,
+        /// A client returns a write grant without reporting the locks that it granted itself.
+        LockNotReported,
         /// A handle is reopened although it lost a lock with its session.
         ReopenWithoutLock,
         /// A metadata change returns before other clients have invalidated their caches.

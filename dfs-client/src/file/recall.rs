@@ -5,7 +5,8 @@
 //! 2. Dirty data is written and committed.
 //! 3. Reads and writes switch to the uncached path.
 //! 4. The kernel drops its pages.
-//! 5. The master is notified.
+//! 5. Local locks are reported.
+//! 6. The master is notified.
 
 use std::sync::Arc;
 
@@ -110,6 +111,9 @@ impl<N: Net> Files<N> {
         self.release_closed(inode).await;
         self.drop_unused(inode, unused).await;
         if let Some(id) = id {
+            if !planted!(LockNotReported) {
+                self.locks.report_before_return(inode).await;
+            }
             self.send_returns(vec![GrantReturn { ino: inode.ino, grant: id, left }], inode.incarnation).await;
             inode.lock().grant.end_return(id);
         }

@@ -19,7 +19,9 @@ impl<N: Net> Files<N> {
         let inodes = self.inodes.all();
         let (mut claims, mut locks) = (self.loose_claims(), Vec::new());
         for inode in inodes {
-            let state = inode.lock();
+            let mut state = inode.lock();
+            // No request reaches a master before these claims do.
+            state.locks.note_reported();
             claims.extend(state.handles.iter().map(|(handle, access)| OpenClaim {
                 ino: inode.ino,
                 handle: *handle,

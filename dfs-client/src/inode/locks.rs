@@ -1,12 +1,14 @@
 //! The locks that this client's applications hold or wait for on the file.
 //!
-//! Invariants: the held locks are never more than the master has granted, and only a waiting request is marked as granted.
+//! Invariants: the held locks are never more than the master has granted, unless they were granted locally under a write grant
+//! that the master still records. Only a waiting request is marked as granted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Handle, Ino};
 use dfs_proto::locks::{LockKind, Locked, Range, RecordLocks};
 use dfs_proto::meta::LockClaim;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::inode::lock_quota::LockCharge;
@@ -19,9 +21,22 @@ struct Announced {
     opens: u64,
 }
 
+/// How many of the held locks the master knows.
+#[derive(Debug, Default)]
+enum Reported {
+    #[default]
+    All,
+    /// Changes go to the master, but it may lack earlier locks.
+    Some { slot: OwnedSemaphorePermit },
+    /// The locks are local. `slot` counts the file against the client's limit.
+    None { slot: OwnedSemaphorePermit },
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct LockState {
     held: RecordLocks<u64>,
+    /// `All` while no lock is held.
+    reported: Reported,
     /// Each owner's share of its user's quota: one for every range in `held`.
     charges: BTreeMap<u64, LockCharge>,
     /// Which owners have locked through which handles.
@@ -31,7 +46,7 @@ pub(crate) struct LockState {
     /// The waiting requests that the master has granted.
     granted: BTreeSet<u64>,
     announced: BTreeMap<Handle, Announced>,
-    /// Owners whose locks ended with a release that the master has not acknowledged yet.
+    /// Owners whose locks ended with a close that the master has not acknowledged yet.
     unlocks_due: BTreeSet<u64>,
 }
 
@@ -73,7 +88,51 @@ impl LockState {
         })
     }
 
-    /// Records a lock that the master has granted.
+    pub(crate) fn held(&self) -> &RecordLocks<u64> {
+        &self.held
+    }
+
+    /// Returns whether locks are held and the master knows none of them.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.reported, Reported::None { .. })
+    }
+
+    /// Returns whether the master knows all held locks.
+    pub(crate) fn is_reported(&self) -> bool {
+        matches!(self.reported, Reported::All)
+    }
+
+    /// Returns whether no lock is held, awaited or left to unlock at the master.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.held.is_empty() && self.waiting.is_empty() && self.unlocks_due.is_empty()
+    }
+
+    /// Makes the next lock, and those that join it, local.
+    pub(crate) fn begin_local(&mut self, slot: OwnedSemaphorePermit) {
+        assert!(self.is_unused(), "locks became local while the master has some: {self:?}");
+        self.reported = Reported::None { slot };
+    }
+
+    /// Sends all further changes to the master. Must precede every request that changes a lock there.
+    pub(crate) fn end_local(&mut self) {
+        self.reported = match std::mem::take(&mut self.reported) {
+            Reported::None { slot } | Reported::Some { slot } => Reported::Some { slot },
+            Reported::All => Reported::All,
+        };
+    }
+
+    /// Records that the master has all held locks, or gets them before any other request.
+    pub(crate) fn note_reported(&mut self) {
+        self.reported = Reported::All;
+    }
+
+    fn note_unlocked(&mut self) {
+        if self.held.is_empty() {
+            self.note_reported();
+        }
+    }
+
+    /// Records a granted lock.
     pub(crate) fn lock(&mut self, handle: Handle, Locked { owner, pid, range, kind }: Locked<u64>) {
         self.held.lock(owner, pid, range, kind);
         self.by_handle.insert((handle, owner));
@@ -89,6 +148,7 @@ impl LockState {
     /// Stops charging the locks, because they have ended with the session.
     pub(crate) fn clear_charges(&mut self) {
         self.charges.clear();
+        self.note_reported();
     }
 
     fn recount(&mut self, owner: u64) {
@@ -114,6 +174,17 @@ impl LockState {
             // The kernel reuses owner numbers.
             self.by_handle.retain(|(_, other)| *other != owner);
         }
+        self.note_unlocked();
+        had
+    }
+
+    /// Releases all locks of an owner that has closed a descriptor. Returns whether there were any.
+    pub(crate) fn end_owner(&mut self, owner: u64) -> bool {
+        let was_local = self.is_local();
+        let had = self.unlock(owner, Range::ALL);
+        if had && !was_local {
+            self.unlocks_due.insert(owner);
+        }
         had
     }
 
@@ -122,8 +193,8 @@ impl LockState {
         self.by_handle.remove(&(handle, owner));
     }
 
-    /// Releases the locks of the owners that locked only through `handle`: they have exited or closed the file. Returns the
-    /// owners whose unlock the master must receive.
+    /// Releases the locks of the owners that locked only through `handle`: they have exited or closed the file. Returns those
+    /// owners.
     pub(crate) fn close_handle(&mut self, handle: Handle) -> Vec<u64> {
         let mut owners: Vec<u64> = self.owners_through(handle).collect();
         self.by_handle.retain(|(other, _)| *other != handle);
@@ -133,11 +204,14 @@ impl LockState {
             self.charges.remove(owner);
         }
         self.announced.remove(&handle);
-        self.unlocks_due.extend(&owners);
+        if !self.is_local() {
+            self.unlocks_due.extend(&owners);
+        }
+        self.note_unlocked();
         owners
     }
 
-    /// Returns the owners whose locks ended with a release that the master has not acknowledged yet.
+    /// Returns the owners whose locks ended with a close that the master has not acknowledged yet.
     pub(crate) fn unlocks_due(&self) -> &BTreeSet<u64> {
         &self.unlocks_due
     }
@@ -178,6 +252,12 @@ impl LockState {
         if self.holds_through(handle) {
             self.announced.insert(handle, Announced { expires, opens });
         }
+    }
+
+    /// Returns the owners whose locks an announced close may still release.
+    pub(crate) fn closing_owners(&self, now: Instant) -> Vec<u64> {
+        let current = self.announced.iter().filter(|(_, close)| now < close.expires);
+        current.flat_map(|(handle, _)| self.owners_through(*handle)).collect()
     }
 
     /// Returns the latest expiry of the announced closes whose release would change the outcome of a request. `serial` is the

@@ -47,18 +47,21 @@ impl OpenFile {
 }
 
 impl<N: Net> Locks<N> {
-    /// Sends the unlocks of released handles. The caller holds the inode's `lock_turn`.
+    /// Sends the unlocks of closed descriptors. The caller holds the inode's `lock_turn`.
     pub(super) async fn send_due_unlocks(&self, inode: &Inode, until: Until) -> Result<(), Refused> {
-        let owners = inode.lock().locks.unlocks_due().clone();
-        for owner in owners {
+        loop {
+            let Some(owner) = inode.lock().locks.unlocks_due().first().copied() else { return Ok(()) };
             let parts = inode.lock().locks.parts(owner, Range::ALL);
-            for (range, _) in parts.into_iter().filter(|(_, kind)| kind.is_none()) {
+            for &(range, _) in parts.iter().filter(|(_, kind)| kind.is_none()) {
                 let request = SetLock { ino: inode.ino, owner, pid: 0, range, kind: None, wait: None };
                 self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
-            inode.lock().locks.note_unlock_sent(owner);
+            let mut state = inode.lock();
+            // Another close may have released more meanwhile. Nothing is locked during the turn, so the loop ends.
+            if state.locks.parts(owner, Range::ALL) == parts {
+                state.locks.note_unlock_sent(owner);
+            }
         }
-        Ok(())
     }
 
     /// Wakes the requests that wait for a release, and reports it to the master.
@@ -76,8 +79,28 @@ impl<N: Net> Locks<N> {
         if !open.holds_locks() {
             return;
         }
-        let (inode, until) = (&open.inode, Until::within(ANNOUNCE_TIMEOUT));
-        let owners: Vec<u64> = inode.lock().locks.owners_through(open.id).collect();
+        let note = |state: &mut State| {
+            let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
+            let opens = state.handles.opens();
+            state.locks.announce_close(open.id, expires, opens);
+        };
+        let owners = {
+            let mut state = open.inode.lock();
+            if !state.locks.is_reported() {
+                // The announcement follows the report of the locks, if there is one in time.
+                note(&mut state);
+            }
+            if state.locks.is_local() {
+                return;
+            }
+            state.locks.owners_through(open.id).collect()
+        };
+        self.send_announcements(&open.inode, owners).await;
+        note(&mut open.inode.lock());
+    }
+
+    pub(super) async fn send_announcements(&self, inode: &Inode, owners: Vec<u64>) {
+        let until = Until::within(ANNOUNCE_TIMEOUT);
         for owner in owners {
             let (range, kind, wait) = (Range::ALL, LockKind::Read, CancelLock::CLOSING);
             let request = CancelLock { ino: inode.ino, owner, range, kind, wait };
@@ -86,9 +109,5 @@ impl<N: Net> Locks<N> {
                 break;
             }
         }
-        let expires = Instant::now() + Duration::from_millis(CancelLock::CLOSING_MS);
-        let mut state = inode.lock();
-        let opens = state.handles.opens();
-        state.locks.announce_close(open.id, expires, opens);
     }
 }

@@ -116,7 +116,7 @@ impl<N: Net> Client<N> {
     /// Drops the owner's locks locally, because its process has closed a descriptor of the file. Returns whether it had
     /// any. If so, call [`Client::unlock_ended`].
     pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open().inode.lock().locks.unlock(owner, Range::ALL)
+        file.open().inode.lock().locks.end_owner(owner)
     }
 
     /// Reports [`Client::end_locks`] to the master. Ranges that were locked again under the same owner number stay

@@ -11,29 +11,29 @@ use dfs_proto::request::Op;
 use crate::fake::{FakeNet, Fault};
 use crate::make;
 
-const OWNER: u64 = 5;
+pub(crate) const OWNER: u64 = 5;
 
-fn ask(start: u64, end: u64, kind: LockKind) -> LockAsk {
+pub(crate) fn ask(start: u64, end: u64, kind: LockKind) -> LockAsk {
     LockAsk { owner: OWNER, pid: 50, range: Range::new(start, end).unwrap(), kind }
 }
 
-async fn lock(client: &Client<FakeNet>, file: &FileHandle, ask: LockAsk) -> Result<(), Error> {
+pub(crate) async fn lock(client: &Client<FakeNet>, file: &FileHandle, ask: LockAsk) -> Result<(), Error> {
     client.lock(file, ask, None::<std::future::Pending<()>>).await
 }
 
 /// Returns the claims of the last resumed session.
-fn claims(net: &FakeNet) -> Vec<(u64, u64, LockKind)> {
+pub(crate) fn claims(net: &FakeNet) -> Vec<(u64, u64, LockKind)> {
     let world = net.world();
     world.master.lock_claims.iter().map(|claim| (claim.range.start, claim.range.end, claim.kind)).collect()
 }
 
-async fn reconnect(net: &FakeNet) {
+pub(crate) async fn reconnect(net: &FakeNet) {
     net.cut_links();
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
 /// Replays the requests that the master received.
-fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
+pub(crate) fn ranges_at_master(net: &FakeNet) -> Vec<(u64, u64)> {
     let mut locks = RecordLocks::default();
     for SetLock { owner, pid, range, kind, .. } in &net.world().master.lock_requests {
         match kind {

@@ -16,6 +16,7 @@ mod full;
 mod grants;
 mod hedge;
 mod deferred_close;
+mod local_locks;
 mod locks;
 mod model;
 mod leases;

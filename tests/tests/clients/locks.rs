@@ -249,6 +249,40 @@ fn locks_survive_a_master_restart_and_end_with_their_session() {
 }
 
 #[test]
+fn local_locks_exclude_another_client_also_after_a_failover() {
+    let cluster = Cluster::production(&[]);
+    let second = cluster.mount_process("second", &cluster.dev("addr", &[]));
+    let count = || locks_of(&cluster).iter().sum::<u64>();
+    let lock =
+        |file: &File| assert_eq!((set(file, WRITE, (0, 10)), flock(file, libc::LOCK_EX)), (Ok(()), Ok(())));
+    let contend = |name: &str, one: File| {
+        let two = open(&second.root().join(name));
+        assert_eq!(set(&two, READ, (9, 1)), Err(libc::EAGAIN), "{name}");
+        assert_eq!(flock(&two, libc::LOCK_SH | libc::LOCK_NB), Err(libc::EWOULDBLOCK), "{name}");
+        assert_eq!(fcntl(&two, libc::F_GETLK, READ, (0, 0)).unwrap().l_len, 10, "{name}");
+        drop(one);
+        assert_eq!((wait(&two, WRITE, (0, 0)), flock(&two, libc::LOCK_EX)), (Ok(()), Ok(())), "{name}");
+    };
+    let [recalled, truncated, claimed, later] =
+        ["recalled", "truncated", "claimed", "later"].map(|name| open(&cluster.path(name)));
+    [&recalled, &truncated, &claimed].into_iter().for_each(lock);
+    assert_eq!(count(), 0, "the locks are local");
+    contend("recalled", recalled);
+    sh(second.root(), "python3 -c 'import os; os.truncate(\"truncated\", 5)'");
+    eventually("the truncation's recall reports two locks", || count() == 2);
+    contend("truncated", truncated);
+
+    let leader = cluster.leader();
+    cluster.dev("kill", &[&leader]);
+    cluster.wait_for_successor(&leader);
+    contend("claimed", claimed);
+    eventually("no lock", || count() == 0);
+    lock(&later);
+    assert_eq!(count(), 0, "the reclaimed grant allows local locks");
+    contend("later", later);
+}
+
+#[test]
 fn fcntl_and_flock_each_protect_a_shared_counter() {
     const EACH: u64 = 100;
     let cluster = Cluster::up(&[]);
