@@ -310,6 +310,9 @@ async fn setup(shared: Arc<Shared>) {
         let new = NewClient { node, os_boot, killed: never, seed };
         let make = async {
             let client = connect(&shared, &new, false).await?;
+            if !snapshots {
+                locks::create_files(&client).await?;
+            }
             let created = create_files(&client, files).await?;
             let dir = make_directory(&client, b"shared").await?;
             let journals =

@@ -1,23 +1,27 @@
-//! A program that acquires, waits for and releases locks on the shared files, and its oracle: two programs never hold
+//! A program that acquires, waits for and releases locks, and its oracle: two programs never hold
 //! conflicting locks. A client whose session has expired holds no locks, and can tell that by its own clock.
+//!
+//! It locks the shared data files, and files of its own. Those are often open on one client only, whose locks are then local.
 
 use std::time::Duration;
 
 use dfs_client::{Client, Error, FileHandle, LockAsk};
+use dfs_proto::ids::Ino;
 use dfs_proto::locks::{LockClass, LockKind, Range};
 
 use super::super::client::SimNet;
 use super::super::fabric::Node;
-use super::{Program, READ, ROOT};
-use crate::model::{Actor, FileNum};
+use super::{BOTH, Program, READ, ROOT};
+use crate::model::Actor;
 
 const BYTES: u64 = 6;
+const LOCK_FILES: [&[u8]; 2] = [b"lock-0", b"lock-1"];
 
 /// A granted lock.
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Holder {
     actor: Actor,
-    file: FileNum,
+    file: Ino,
     range: Range,
     kind: LockKind,
     class: LockClass,
@@ -62,15 +66,29 @@ pub(super) async fn run(mut program: Program, node: Node) {
     }
 }
 
-async fn open(program: &mut Program) -> Option<(FileNum, FileHandle)> {
-    let files = program.shared.act(|world| world.files.clone());
-    let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
-    let (file, ino) = *files.get(at)?;
-    Some((file, program.client.open(ino, READ, false, ROOT).await.ok()?))
+/// Creates the files that only lock programs open. The caller syncs the root.
+pub(super) async fn create_files(client: &Client<SimNet>) -> Option<()> {
+    for name in LOCK_FILES {
+        client.release(client.create(Ino::ROOT, name, 0o644, BOTH, false, false, ROOT).await.ok()?.1);
+    }
+    Some(())
+}
+
+async fn open(program: &mut Program) -> Option<(Ino, FileHandle)> {
+    let (ino, access) = if program.below(2) == 0 {
+        let files = program.shared.act(|world| world.files.clone());
+        let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
+        (files.get(at)?.1, READ)
+    } else {
+        let name = LOCK_FILES[usize::from(program.rng.coin())];
+        let access = if program.below(4) == 0 { READ } else { BOTH };
+        (program.client.lookup(Ino::ROOT, name, ROOT).await.ok()?.ino, access)
+    };
+    Some((ino, program.client.open(ino, access, false, ROOT).await.ok()?))
 }
 
 /// Runs one lock or unlock. Returns whether the handle is still usable.
-async fn step(program: &mut Program, node: Node, file: FileNum, handle: &FileHandle) -> bool {
+async fn step(program: &mut Program, node: Node, file: Ino, handle: &FileHandle) -> bool {
     let start = program.below(BYTES);
     let is_flock = program.below(3) == 0;
     let (class, range) = if is_flock {
