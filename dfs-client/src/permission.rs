@@ -23,3 +23,23 @@ pub(crate) fn surely_permits(attr: &Attr, caller: Caller, rights: u16) -> bool {
     };
     attr.mode & needed == needed
 }
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::ids::Ino;
+    use dfs_proto::meta::FileKind;
+
+    use super::*;
+
+    #[test]
+    fn access_that_depends_on_groups_or_an_acl_is_left_to_the_master() {
+        let reads = |mode, xattrs, uid, gid| {
+            let attr = Attr { mode, uid: 5, gid: 6, xattrs, ..Attr::new(Ino(2), FileKind::File) };
+            surely_permits(&attr, Caller { uid, gid, pid: 1 }, READ)
+        };
+        assert!(reads(0o000, true, 0, 0) && reads(0o400, true, 5, 9));
+        assert!(reads(0o040, false, 7, 6) && reads(0o044, false, 7, 9));
+        assert!(!reads(0o044, false, 5, 6) && !reads(0o404, false, 7, 6));
+        assert!(!reads(0o404, false, 7, 9) && !reads(0o440, false, 7, 9) && !reads(0o444, true, 7, 6));
+    }
+}

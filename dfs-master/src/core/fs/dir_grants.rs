@@ -19,8 +19,9 @@ use crate::core::state::ops;
 
 /// The most entries of a granted directory. A client must know them all to create a name.
 const ENTRIES_MAX: u64 = 16_384;
-/// A cluster with less than this fraction of its space left lets no client queue creations, which could no longer fail.
+/// A cluster that has less space left than both of these lets no client queue creations or sizes.
 const FREE_PARTS_MIN: u64 = 20;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 /// How far a queued timestamp may lie behind the master's clock, and ahead of it.
 const BEHIND_MAX_S: i64 = 3600;
 const AHEAD_MAX_S: i64 = 60;
@@ -88,7 +89,7 @@ impl Core {
         let has_memory = self.engine.growth().pressure() == MemoryPressure::None;
         GrantTerms {
             class: (ns.subtrees().of(dir).0, u8::try_from(self.state.goal_at(dir)).unwrap_or(u8::MAX)),
-            may_grow: !has_quota && has_memory && free > total / FREE_PARTS_MIN,
+            may_grow: !has_quota && has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN),
             depth_left: u32::try_from(DEPTH_MAX.saturating_sub(ns.depth(dir))).unwrap_or(0),
             is_removable: ns.snapshots().listed(dir).next().is_none(),
             note,

@@ -67,7 +67,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | Removexattr | Statfs | CreateUnnamed | LinkUnnamed | RenameWhiteout | Open | Release | MapRead | MapWrite
         | Commit | Suspect | GrantBack | OpenChunks | DropHoles | SetLock | TestLock | CancelLock | CalledBack
         | TellSize | ShareChunk | StatfsAt | Reserve | ReturnAllowances | Paused | CreateStaged | Publish | PathOf
-        | ReaddirXattr => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
+        | ReaddirXattr | RenewDirs | LeaseDir | GrantDir | ApplyChanges => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
         SetGoal | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
         | SetSchedule | CopyTree | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
@@ -95,6 +95,6 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         TrustChanged => (&[], &[MASTER]),
         GroupChanged | Recall | LocationsChanged | LockGiven | Callback | AskSize | Apply | Fence | Reconcile
         | AddLearner | Delete | Zero | Close | StartScrub | Look | Examine | Withdraw | CloneChunk
-        | ReportReplicas | Pause | Unpause => (&[], &[MASTER, PLAIN]),
+        | ReportReplicas | Pause | Unpause | RecallDirs => (&[], &[MASTER, PLAIN]),
     }
 }
