@@ -86,7 +86,7 @@ impl<N: Net> Namespace<N> {
     /// Marks the directory changes after `durable` as lost.
     pub(crate) fn tail_lost(&self, durable: LogIndex) {
         lock(&self.dir_changes).tail_lost(durable);
-        self.dirs.fail_unsent();
+        self.dirs.fail_queued();
     }
 
     /// Records that the log record at `index` changed the directory.

@@ -65,6 +65,8 @@ struct Live {
     pid_file: Option<PathBuf>,
     /// A supervisor process waits for this one.
     supervised: bool,
+    /// Closed files may not have reached the cluster yet.
+    writes_behind: bool,
 }
 
 /// The result of a successful start.
@@ -246,7 +248,15 @@ fn serve(
     };
     mount.tune();
     let supervised = config.options.supervise && !config.foreground;
-    Ok(Live { mount: Arc::new(mount), shared, ended, pid_file: config.pid_file.clone(), supervised })
+    let writes_behind = config.options.write_behind;
+    Ok(Live {
+        mount: Arc::new(mount),
+        shared,
+        ended,
+        pid_file: config.pid_file.clone(),
+        supervised,
+        writes_behind,
+    })
 }
 
 /// Opens a session with the cluster.

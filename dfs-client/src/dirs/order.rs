@@ -10,7 +10,7 @@ use dfs_proto::request::Op;
 
 use super::{Dirs, State};
 use crate::deadline::Until;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::mutex::lock;
 use crate::net::Net;
 
@@ -116,6 +116,16 @@ impl<N: Net> Dirs<N> {
             lock(&self.state).queue.report_to_change()?;
         }
         Ok(fence)
+    }
+
+    /// Checks that the master of the current link may get this operation.
+    pub(crate) fn check_sendable(&self, op: Op) -> Result<()> {
+        let needs_leases = matches!(op, Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges);
+        if needs_leases && !self.session.facts().directory_leases {
+            // An older master can close the connection on an unknown operation.
+            return Err(Error::NotSupported);
+        }
+        if op == Op::ApplyChanges && self.is_batch_void() { Err(Error::Io) } else { Ok(()) }
     }
 
     /// Waits for the queued changes of an inode, or in a directory.

@@ -59,6 +59,8 @@ pub(super) struct Queue {
     /// All changes up to this one were applied or lost. The first entry follows it.
     resolved: Ticket,
     in_flight: usize,
+    /// The changes in flight must not be sent again.
+    is_void: bool,
     /// A caller waits for the changes up to this one.
     wanted: Ticket,
     last_changes: BTreeMap<Ino, Ticket>,
@@ -226,10 +228,16 @@ impl<N: Net> Dirs<N> {
         self.wake.notify_one();
     }
 
-    /// Loses the changes that are not in flight, because they may depend on some that the master has lost.
-    pub(crate) fn fail_unsent(&self) {
+    /// Returns whether the batch in flight must not be sent again.
+    pub(super) fn is_batch_void(&self) -> bool {
+        lock(&self.state).queue.is_void
+    }
+
+    /// Loses all queued changes, because they may depend on some that the master has lost.
+    pub(crate) fn fail_queued(&self) {
         let Some(mut state) = self.lock() else { return };
         let first = state.queue.in_flight;
+        state.queue.is_void = first > 0;
         if let Some(entry) = state.queue.entries.get_mut(first) {
             entry.verdict = Some(Verdict::Failed);
             self.wake.notify_one();
@@ -264,7 +272,7 @@ impl<N: Net> Dirs<N> {
         let is_ready = |entry: &&Entry| entry.verdict.is_some_and(|verdict| verdict != Verdict::Failed);
         let entries: Vec<Entry> =
             queue.entries.iter().take(CHANGES_MAX).take_while(is_ready).cloned().collect();
-        queue.in_flight = entries.len();
+        (queue.in_flight, queue.is_void) = (entries.len(), false);
         Ok(Batch { entries, incarnation: self.session.incarnation(), after: queue.resolved })
     }
 

@@ -110,12 +110,7 @@ impl<N: Net> Rpc<N> {
             if matches!(scope, Scope::Session(bound) if bound != incarnation) {
                 return Err(Refused::SessionLost);
             }
-            let needs_leases =
-                matches!(R::OP, Op::LeaseDir | Op::RenewDirs | Op::GrantDir | Op::ApplyChanges);
-            if needs_leases && !self.session.facts().directory_leases {
-                // An older master can close the connection on an unknown operation.
-                return Err(Refused::Final(Error::NotSupported));
-            }
+            self.dirs.check_sendable(R::OP)?;
             if R::MUTATION && unknown_in.is_some_and(|before| before != incarnation) {
                 return Err(Refused::Final(Error::Io));
             }

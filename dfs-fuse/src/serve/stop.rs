@@ -69,18 +69,27 @@ impl Signals {
 
 /// Serves until the mount is gone or a signal comes, then cleans up.
 pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -> End {
-    let served = tokio::select! {
-            ended = &mut live.ended => diagnose_exit(&live.mount, live.supervised, ended).await,
-            () = signals.any() => {
-                log::info!("received a termination signal; unmounting");
-                manager::stopping();
-                // A second signal skips the orderly unmount.
-                tokio::select! {
-                    () = unmount(&live.mount, &mut live.ended) => {}
-                    () = signals.any() => live.mount.abort(),
-                }
-    End::Clean } };
-    let written = live.shared.client.shutdown(WRITE_BACK_LIMIT).await;
+    let (served, queued) = tokio::select! {
+        ended = &mut live.ended => (diagnose_exit(&live.mount, live.supervised, ended).await, live.writes_behind),
+        () = signals.any() => {
+            log::info!("received a termination signal; unmounting");
+            manager::stopping();
+            // A second signal skips the orderly unmount.
+            tokio::select! {
+                () = unmount(&live.mount, &mut live.ended) => {}
+                () = signals.any() => live.mount.abort(),
+            }
+            (End::Clean, false)
+        }
+    };
+    let client = &live.shared.client;
+    // After an unmount, closed files get as long as their `close` would have, unless a signal comes.
+    let drained = tokio::select! {
+        drained = client.sync_attrs(client.export().root), if queued && served == End::Clean => drained,
+        () = signals.any(), if queued && served == End::Clean => Ok(()),
+        else => Ok(()),
+    };
+    let written = client.shutdown(WRITE_BACK_LIMIT).await.and(drained);
     if let Err(error) = &written {
         log::error!("final flush failed: {error}; buffered writes may be lost");
     }

@@ -31,6 +31,7 @@ use self::locks::FileLocks;
 use self::metadata_leases::MetadataLeases;
 use self::session_table::LiveSessions;
 use crate::core::config::CoreConfig;
+use crate::core::io::ConnId;
 use crate::core::state::State;
 use crate::core::state::chunks::ChunkSlot;
 
@@ -104,6 +105,11 @@ impl Coherence {
     /// Drops the session's handles and its grant on an inode that is no longer a file.
     pub(crate) fn close_file(&mut self, ino: Ino, session: SessionId) {
         self.grants.close_all(ino, session);
+    }
+
+    /// Stops reporting the changes of a directory to the client that has removed it.
+    pub(crate) fn note_queued_rmdir(&mut self, dir: Ino, conn: ConnId) {
+        self.complete_dirs.removed(dir, conn, true);
     }
 
     pub(crate) fn abandoned(&self) -> &AbandonedWrites {

@@ -6,7 +6,7 @@
 //! Invariant (N1): a change returns only after each holder has confirmed its callback, or has not renewed for one metadata
 //! lease. A holder of the second kind processes the callback before it uses its next renewal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::{DIR_LEASES_MAX, Renewal};
@@ -177,7 +177,10 @@ impl Core {
         if (leases.leases.is_empty() && leases.lingering.is_empty()) || planted!(DirLeaseSurvivesChange) {
             return callbacks;
         }
-        let changed = change.inos.iter().copied().chain(change.names.iter().map(|(dir, _)| *dir));
+        let inos: BTreeSet<Ino> = change.inos.iter().copied().collect();
+        let changed: BTreeSet<Ino> =
+            change.names.iter().map(|(dir, _)| *dir).chain(inos.iter().copied()).collect();
+        let mut have_all = BTreeSet::new();
         for ino in changed {
             for dir in self.dirs_covering(ino) {
                 self.end_dir_leases(dir, author, &mut callbacks);
@@ -186,14 +189,13 @@ impl Core {
                         continue;
                     }
                     let callback: &mut Invalidation = callbacks.entry(*session).or_default();
-                    let is_listed = dir == ino && lease.has_names;
-                    callback
-                        .names
-                        .extend(change.names.iter().filter(|(at, _)| is_listed && *at == dir).cloned());
-                    if dir != ino || lease.has_names || change.inos.contains(&ino) {
+                    if dir == ino && lease.has_names {
+                        callback.names.extend(change.names.iter().filter(|(at, _)| *at == dir).cloned());
+                    }
+                    if dir != ino || lease.has_names || inos.contains(&ino) {
                         callback.inos.push(ino);
                     }
-                    if dir == ino {
+                    if dir == ino && have_all.insert(*session) {
                         // A renamed inode has left the directory.
                         callback.inos.extend(&change.inos);
                     }

@@ -1,8 +1,11 @@
 //! Recalls the directory grants that would hide changes from a tool's request, or whose terms that request changes.
 
-use dfs_proto::admin::{FileInfo, SetGoal};
+use dfs_proto::admin::{FileInfo, SetGoal, ShowGoal};
 use dfs_proto::ids::Ino;
-use dfs_proto::protect::{CopyTree, ListTrash, RestoreTrash, SetQuota, SetTrash, ShowUsage, Subject};
+use dfs_proto::protect::{
+    CopyTree, CreateSnapshot, ListSnapshots, ListTrash, RestoreTrash, SetQuota, SetSchedule, SetTrash,
+    ShowUsage, Subject,
+};
 use dfs_proto::request::Op;
 use dfs_proto::security::CreateToken;
 use dfs_proto::status::Status;
@@ -18,13 +21,21 @@ fn reached_by(op: Op, body: &[u8]) -> Result<(Option<Ino>, Vec<Ino>), Status> {
         Op::SetGoal => decode::<SetGoal>(body)?.ino,
         Op::SetTrash => decode::<SetTrash>(body)?.dir,
         Op::ListTrash => decode::<ListTrash>(body)?.dir,
-        Op::CopyTree => decode::<CopyTree>(body)?.parent,
+        Op::CopyTree => {
+            let CopyTree { from, parent, .. } = decode(body)?;
+            return Ok((Some(parent), vec![parent, from]));
+        }
         Op::SetQuota => match decode::<SetQuota>(body)?.subject {
             Subject::Directory(dir) => dir,
             Subject::User(_) | Subject::Group(_) => Ino::ROOT,
         },
         Op::CreateToken if decode::<CreateToken>(body)?.path.is_some() => Ino::ROOT,
         Op::FileInfo => return Ok((None, vec![decode::<FileInfo>(body)?.ino])),
+        // The inode may still be a staged one.
+        Op::ShowGoal => return Ok((None, vec![decode::<ShowGoal>(body)?.ino])),
+        Op::CreateSnapshot => return Ok((None, vec![decode::<CreateSnapshot>(body)?.root])),
+        Op::ListSnapshots => return Ok((None, vec![decode::<ListSnapshots>(body)?.dir])),
+        Op::SetSchedule => return Ok((None, vec![decode::<SetSchedule>(body)?.dir])),
         Op::RestoreTrash => {
             let entries = decode::<RestoreTrash>(body)?.entries;
             return Ok((None, entries.iter().flat_map(|entry| [entry.parent, entry.ino]).collect()));

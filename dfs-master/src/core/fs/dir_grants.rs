@@ -109,7 +109,14 @@ impl Core {
             .changes
             .into_iter()
             .map(|change| self.step_of(session, change))
-            .collect::<Result<_, _>>()?;
+            .collect::<Result<Vec<_>, _>>()?;
+        for step in &steps {
+            if let Step::Rmdir(op, _) = step
+                && let Some((dir, _)) = self.state.ns.child(op.parent, &op.name)
+            {
+                self.coherence.note_queued_rmdir(dir, client.caller.conn);
+            }
+        }
         self.propose(
             client.origin,
             Command::Dirs(DirCommand::Batch { session, steps }),

@@ -101,6 +101,9 @@ impl Core {
             self.state.ns.parents(ino, &inode).collect()
         };
         let mut waits = self.state.dir_grants.unconfirmed(ino).is_some();
+        if inode.nlink == 0 && inode.size == 0 && inode.kind == FileKind::File {
+            waits |= self.recall_for_staged(ino, except);
+        }
         for dir in dirs {
             let holder = self.state.dir_grants.holder(dir).or_else(|| self.fs.recalls.proposer(dir));
             if let Some(holder) = holder.filter(|holder| Some(*holder) != except) {
@@ -108,6 +111,19 @@ impl Core {
                 waits = true;
             }
         }
+        waits
+    }
+
+    /// Recalls all grants of the only session that has an empty orphan open, because its queue may give that a name.
+    fn recall_for_staged(&mut self, ino: Ino, except: Option<SessionId>) -> bool {
+        let users = self.coherence.grants().sessions_of(ino);
+        let Some(holder) = users.first().copied().filter(|user| users.len() == 1 && Some(*user) != except)
+        else {
+            return false;
+        };
+        let dirs: Vec<Ino> = self.state.dir_grants.of(holder).collect();
+        let waits = !dirs.is_empty();
+        self.send_dir_recall(holder, dirs, true);
         waits
     }
 

@@ -13,7 +13,7 @@ use super::size_query::WriterSize;
 use crate::core::Core;
 use crate::core::engine::request::{Client, decode};
 use crate::core::state::chunks::ChunkSlot;
-use crate::core::state::namespace::{Caller as By, READ};
+use crate::core::state::namespace::{Caller as By, READ, SEARCH};
 
 impl Core {
     /// Serves a [`LeaseDir`]. `size` is the result of a size query to the writer of the file that it looks up.
@@ -49,10 +49,10 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether the client's export lets it read an inode that it can reach.
-    fn may_read(&self, client: &Client, ino: Ino) -> bool {
+    /// Returns whether the client's export gives it these rights on an inode that it can reach.
+    fn may(&self, client: &Client, ino: Ino, rights: u16) -> bool {
         let squash = self.engine.link(client.caller.conn).map_or(Squash::None, |link| link.squash);
-        squash == Squash::None || self.state.ns.allows_squashed(squash, ino, READ)
+        squash == Squash::None || self.state.ns.allows_squashed(squash, ino, rights)
     }
 
     fn may_lease_dir(&self, dir: Ino, session: SessionId) -> bool {
@@ -73,7 +73,7 @@ impl Core {
         with_locations: bool,
     ) -> Result<DirView, Status> {
         let session = client.session;
-        let max = if self.may_read(client, dir) { max } else { 0 };
+        let max = if self.may(client, dir, READ) { max } else { 0 };
         let Listing { parent, entries, end } =
             self.listing_for(client, dir, if max == 0 { u64::MAX } else { cookie }, max, true)?;
         let children = entries
@@ -145,9 +145,12 @@ impl Core {
         };
         let is_exclusive = self.state.dir_grants.holder(dir) == Some(session)
             && !self.coherence.leases().is_held_by_other(attr.ino, session);
-        let is_stable = self.has_stable_data(&attr) && self.may_read(client, attr.ino);
+        let is_stable =
+            self.has_stable_data(&attr) && self.may(client, dir, SEARCH) && self.may(client, attr.ino, READ);
         let cover = Cover::ATTRIBUTES.with(Cover::EXCLUSIVE, is_exclusive).with(Cover::DATA, is_stable);
-        let first = (is_stable && with_location).then(|| self.first_location(session, attr.ino)).flatten();
+        // The client's own writes may move the chunk without a callback.
+        let is_placed = is_stable && with_location && !self.coherence.grants().is_written(attr.ino);
+        let first = is_placed.then(|| self.first_location(session, attr.ino)).flatten();
         Child { entry, cover, first }
     }
 

@@ -148,6 +148,9 @@ impl Core {
     /// Recalls the directory grants below `root`. Returns whether every responsive client has returned them.
     pub(super) fn recall_dir_grants(&mut self, root: Ino) -> bool {
         let (holders, now) = (self.recall_tree(root), self.now.mono);
+        // The close of such a file has returned, and the master itself decides its size.
+        let is_resolving =
+            self.state.dir_grants.all_unconfirmed().any(|(ino, _)| self.state.ns.is_below(root, ino));
         let pauses = &mut self.protection.barrier.pauses;
         let since = *pauses.recalled.get_or_insert(now);
         let mut is_done =
@@ -163,7 +166,7 @@ impl Core {
                 is_done = false;
             }
         }
-        is_done || planted!(SnapshotSkipsDirRecall)
+        (is_done && !is_resolving) || planted!(SnapshotSkipsDirRecall)
     }
 
     pub(crate) fn paused(

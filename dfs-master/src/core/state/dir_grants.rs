@@ -97,6 +97,11 @@ impl DirGrants {
         self.holders.iter().map(|(dir, session)| (*dir, *session))
     }
 
+    /// Returns the session's granted directories.
+    pub fn of(&self, session: SessionId) -> impl Iterator<Item = Ino> + '_ {
+        self.by_session.get(&session).into_iter().flatten().copied()
+    }
+
     /// Returns the number of the session's grants.
     #[must_use]
     pub fn count(&self, session: SessionId) -> usize {

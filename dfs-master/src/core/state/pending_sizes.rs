@@ -36,6 +36,12 @@ impl DirGrants {
         self.pending.get(&ino).filter(|pending| self.holder(pending.dir) != Some(pending.session))
     }
 
+    /// Returns whether the file has a pending size for data in this chunk.
+    #[must_use]
+    pub fn expects(&self, ino: Ino, chunk: ChunkId) -> bool {
+        self.pending.get(&ino).is_some_and(|pending| pending.chunk == chunk)
+    }
+
     /// Returns all pending sizes that their clients can no longer confirm.
     pub fn all_unconfirmed(&self) -> impl Iterator<Item = (Ino, &PendingSize)> {
         self.pending.keys().filter_map(|ino| Some((*ino, self.unconfirmed(*ino)?)))

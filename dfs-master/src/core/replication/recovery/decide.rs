@@ -301,7 +301,8 @@ impl Core {
         }
         // Only a chunk that was never synced may restart empty. Its writes may have been lost with every member's page
         // cache, but wait for an offline member that may still have them.
-        let may_be_elsewhere = (meta.written && tally.absent > 0) || (tally.may_return && !tally.untouched);
+        let is_written = meta.written || self.state.dir_grants.expects(meta.ino, chunk);
+        let may_be_elsewhere = (is_written && tally.absent > 0) || (tally.may_return && !tally.untouched);
         if meta.synced || may_be_elsewhere {
             log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
             return Verdict::Wait;
