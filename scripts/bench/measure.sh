@@ -60,6 +60,8 @@ protect() {
   if [[ $system = dfs* ]]; then
     "$bin/dfs" trash set "$mnt" --keep 24h
     "$bin/dfs" snapshot create "$mnt" before
+    # A snapshot withholds directory grants for a second.
+    sleep 1.5
   else
     mfssettrashtime 86400 "$mnt"
     mfsmakesnapshot "$mnt/old" "$mnt/before"

@@ -66,6 +66,8 @@ impl<N: Net> Caches<N> {
     /// Returns the page after `cookie`, from the directory's table if possible.
     pub(crate) async fn fetch_page(&self, rpc: &Rpc<N>, dir: Ino, cookie: u64) -> Result<Page> {
         let until = self.env.default_deadline();
+        // The reply with a grant lists the directory.
+        until.bound(self.dirs.request_ended(dir)).await?;
         self.revive(rpc, dir, until).await;
         let requested = self.env.now();
         if let Some((Listing { parent, entries, end }, told)) = self.dirs.list(dir, cookie) {

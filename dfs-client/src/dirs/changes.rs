@@ -258,7 +258,7 @@ impl<N: Net> Dirs<N> {
                 note: note.clone(),
                 ..terms
             };
-            self.hold(state, ino, Held { terms, since, used: self.env.now() });
+            self.hold(state, ino, Held { terms, since, used: self.env.now(), has_led: false });
             self.lease(state, ino);
         } else {
             let has_stable_data = kind == FileKind::File;
@@ -295,6 +295,7 @@ impl<N: Net> Dirs<N> {
             state.terms(victim).filter(|terms| terms.is_removable)?;
             state.tables.dirs.get(&victim).filter(|table| table.is_complete && table.names.is_empty())?;
             state.grants.end(victim);
+            state.grants.last_rmdir = Some(self.env.now());
             state.tables.drop_table(victim);
         } else {
             // An open file keeps counting against quotas, which the master may have to check.

@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Change, Creds, DirGranted, GrantTerms, QueuedChange, RecallDirs};
+use dfs_proto::meta::{Change, Creds, DirGranted, FileKind, GrantTerms, QueuedChange, RecallDirs};
 use dfs_proto::units::{Micros, Timespec};
 
 use super::queue::{Entry, Verdict};
 use super::reads::Fetch;
+use super::tables::Slot;
 use super::{Dirs, State};
 use crate::config::Queueing;
 use crate::error::Result;
@@ -26,6 +27,8 @@ const BURST: u32 = 3;
 const REFUSED_MS: u64 = 2_000;
 /// The most changes that request no grant after a refusal. The number doubles while refusals continue.
 const SKIPPED_MAX: u32 = 64;
+/// The most subdirectories of one directory whose grants are requested ahead of their removal.
+const AHEAD_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Held {
@@ -33,6 +36,8 @@ pub(super) struct Held {
     /// The tick of the tables' clock at which it was requested.
     pub(super) since: u64,
     pub(super) used: Micros,
+    /// Grants on its subdirectories were requested ahead.
+    pub(super) has_led: bool,
 }
 
 #[derive(Debug, Default)]
@@ -45,6 +50,7 @@ pub(super) struct Grants {
     burst: (u32, Micros),
     /// The changes that are left to skip, and their number after the last refusal.
     skipped: (u32, u32),
+    pub(super) last_rmdir: Option<Micros>,
 }
 
 /// Whether a change in a directory can be queued.
@@ -109,6 +115,21 @@ impl<N: Net> Dirs<N> {
         Readiness::Request
     }
 
+    /// Returns the subdirectories of a granted directory, once, while a tree is being removed.
+    pub(crate) fn next_to_remove(&self, dir: Ino) -> Vec<Ino> {
+        let Some(mut state) = self.lock() else { return Vec::new() };
+        let is_removing = state.grants.last_rmdir.is_some_and(|at| self.env.now().ms_since(at) < IDLE_MS);
+        let held = state.grants.held.get_mut(&dir).filter(|_| is_removing);
+        if held.is_none_or(|held| std::mem::replace(&mut held.has_led, true)) {
+            return Vec::new();
+        }
+        let subdir = |slot: &Slot| {
+            if let Slot::Present { ino, kind: FileKind::Dir, .. } = slot { Some(*ino) } else { None }
+        };
+        let slots = state.tables.dirs.get(&dir).into_iter().flat_map(|table| table.names.values());
+        slots.filter_map(subdir).take(AHEAD_MAX).collect()
+    }
+
     /// Waits for the end of a request for the directory's grant.
     pub(crate) async fn request_ended(&self, dir: Ino) {
         self.until(|state| (!state.grants.requested.contains_key(&dir)).then_some(())).await;
@@ -129,7 +150,7 @@ impl<N: Net> Dirs<N> {
         match result {
             Ok(Some((DirGranted { terms, .. }, ..))) if !is_returned => {
                 let since = state.grants.held.get(&dir).map_or(fetch.since, |held| held.since);
-                self.hold(&mut state, dir, Held { terms, since, used: now });
+                self.hold(&mut state, dir, Held { terms, since, used: now, has_led: false });
             }
             Ok(None) if !state.grants.held.contains_key(&dir) => {}
             Ok(_) | Err(_) => self.return_grant(&mut state, dir),

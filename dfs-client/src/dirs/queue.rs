@@ -61,6 +61,9 @@ pub(super) struct Queue {
     in_flight: usize,
     /// The changes in flight must not be sent again.
     is_void: bool,
+    /// The end of the last batch. Gathering starts no earlier, or the batch for which the next close waits would find another one
+    /// in flight.
+    idle_since: Micros,
     /// A caller waits for the changes up to this one.
     wanted: Ticket,
     last_changes: BTreeMap<Ino, Ticket>,
@@ -265,7 +268,8 @@ impl<N: Net> Dirs<N> {
     fn take_batch(&self) -> Result<Batch, Option<Duration>> {
         let queue = &mut lock(&self.state).queue;
         let oldest = queue.entries.front().filter(|oldest| oldest.verdict.is_some()).ok_or(None)?;
-        let age = Duration::from_micros(self.env.now().0.saturating_sub(oldest.queued.0));
+        let age =
+            Duration::from_micros(self.env.now().0.saturating_sub(oldest.queued.max(queue.idle_since).0));
         if age < GATHER && queue.wanted <= queue.resolved && queue.entries.len() < CHANGES_MAX {
             return Err(Some(GATHER - age));
         }
@@ -284,7 +288,7 @@ impl<N: Net> Dirs<N> {
             // The end of the session has resolved it.
             return Vec::new();
         }
-        state.queue.in_flight = 0;
+        (state.queue.in_flight, state.queue.idle_since) = (0, self.env.now());
         for entry in state.queue.resolve(applied) {
             entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
         }

@@ -184,8 +184,7 @@ impl<N: Net> Dirs<N> {
         let is_readable = |attr: &Attr| attr.size <= LEASED_FILE_MAX && surely_permits(attr, caller, READ);
         let dir =
             state.tables.nodes.get(&ino).filter(|node| node.has_stable_data && is_readable(&node.attr))?.dir;
-        // The master must know the file before it can give a location.
-        let told = self.lease(&mut state, dir).filter(|_| state.queue.last_change(ino).is_none())?;
+        let told = self.lease(&mut state, dir)?;
         let node = state.tables.nodes.get_mut(&ino)?;
         let in_kernel = Arc::clone(node.in_kernel.get_or_insert_default());
         Some(LeasedFile {

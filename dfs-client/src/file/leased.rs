@@ -15,8 +15,8 @@ use crate::deadline::Until;
 use crate::dirs::LeasedFile;
 use crate::error::Result;
 use crate::file::Files;
-use crate::inode::{FileHandle, Inode, Mapped, Phase, State};
-use crate::lease::ToldAttr;
+use crate::inode::{FileHandle, Inode, Mapped, Phase};
+use crate::lease::{Told, ToldAttr};
 use crate::mutex::lock;
 use crate::net::Net;
 
@@ -51,19 +51,26 @@ pub(super) fn has_same_data(a: &Attr, b: &Attr) -> bool {
 impl<N: Net> Files<N> {
     /// Opens a file for reading if its directory's lease allows that. `caller` is mapped.
     pub(crate) fn open_leased(&self, ino: Ino, caller: Caller) -> Option<(FileHandle, ToldAttr)> {
-        let may_change = |state: &State| state.is_written() || state.ops.any_in_doubt();
-        if self.inodes.get(ino).is_some_and(|inode| may_change(&inode.lock())) {
-            return None;
-        }
+        let (may_change, own_place) = self.inodes.get(ino).map_or((false, None), |inode| {
+            let state = inode.lock();
+            let place = state.locations.get(ChunkIndex(0)).filter(|_| state.may_cache()).cloned();
+            (state.is_written() || state.ops.any_in_doubt(), place)
+        });
         // Held throughout, so that a callback or removal that follows the check finds the handle.
         let mut leased = lock(&self.leased);
-        let LeasedFile { attr, dir, first, in_kernel } = self.dirs.open(ino, caller)?;
+        let LeasedFile { mut attr, dir, first, mut in_kernel } = self.dirs.open(ino, caller)?;
+        if may_change {
+            // The first read registers the handle. Many programs open a new file only to set its attributes.
+            (attr.told, in_kernel) = (Told::default(), Arc::default());
+        }
         let inode = Arc::new(Inode::new(ino, self.session.incarnation(), self.session.facts().chunk_size));
         let (mut state, id) = (inode.lock(), self.session.handle());
         state.grant.take(Grant { id: GrantId(0), kind: GrantKind::Read });
         state.take_attr(&attr, LogIndex(0));
-        if let Some(place) = first {
-            state.locations.cache(ChunkIndex(0), Mapped::Place(place.into()));
+        let is_readable = |known: &Mapped| matches!(known, Mapped::Place(place) if place.capability.rights.read && !place.new);
+        if let Some(place) = first.map(|place| Mapped::Place(place.into())).or(own_place.filter(is_readable))
+        {
+            state.locations.cache(ChunkIndex(0), place);
         }
         let file = FileHandle::leased(&inode, &mut state, attr, (id, READ), in_kernel);
         leased.0.insert((ino, id), Entry { file: file.clone(), dir, since: self.env.now(), is_done: false });

@@ -44,6 +44,15 @@ impl<N: Net> Namespace<N> {
         self.dirs.admit(until).await.map(|()| true)
     }
 
+    /// Requests the grants that the removal of a tree needs next, so that it does not wait for each.
+    pub(super) fn request_grants_below(self: &Arc<Self>, dir: Ino) {
+        for below in self.dirs.next_to_remove(dir) {
+            if self.dirs.readiness(below, true) == Readiness::Request {
+                self.env.spawn(Arc::clone(self).request_grant(below));
+            }
+        }
+    }
+
     async fn request_grant(self: Arc<Self>, dir: Ino) {
         _ = self.dirs.settle(dir, Until::NEVER).await;
         let fetch = self.dirs.begin_fetch();
@@ -98,7 +107,9 @@ impl<N: Net> Namespace<N> {
         }
         // The grant may have brought the lease under which a file is opened without a request.
         self.files.register_named((request.parent, &request.name), true, until).await?;
-        Ok(self.dirs.remove(request, (victim, self.is_open(victim)), caller))
+        let removed = self.dirs.remove(request, (victim, self.is_open(victim)), caller);
+        self.request_grants_below(request.parent);
+        Ok(removed)
     }
 
     /// Unless the client writes behind, also waits until the rename is applied.

@@ -91,6 +91,7 @@ impl<N: Net> Namespace<N> {
         };
         self.prefetch.listed(ino, starts, &page.entries, page.end);
         if starts {
+            self.request_grants_below(ino);
             self.prefetch.list_next(ino, &page.entries);
         }
         let page = Arc::new(page);
