@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use self::open::OpenPrefetch;
 use self::tree::Walks;
 use crate::cache::Caches;
+use crate::dirs::Dirs;
 use crate::env::Env;
 use crate::file::Files;
 use crate::inode::InodeTable;
@@ -22,6 +23,7 @@ use crate::session::Session;
 pub(crate) struct Prefetch<N: Net> {
     env: Arc<Env<N>>,
     session: Arc<Session>,
+    dirs: Arc<Dirs<N>>,
     inodes: Arc<InodeTable>,
     cache: Arc<Caches<N>>,
     rpc: Arc<Rpc<N>>,
@@ -33,9 +35,11 @@ pub(crate) struct Prefetch<N: Net> {
 }
 
 impl<N: Net> Prefetch<N> {
+    #[expect(clippy::too_many_arguments, reason = "one for each folder that this one uses")]
     pub(crate) fn new(
         env: &Arc<Env<N>>,
         session: &Arc<Session>,
+        dirs: &Arc<Dirs<N>>,
         inodes: &Arc<InodeTable>,
         cache: &Arc<Caches<N>>,
         rpc: &Arc<Rpc<N>>,
@@ -45,6 +49,7 @@ impl<N: Net> Prefetch<N> {
         Arc::new(Prefetch {
             env: Arc::clone(env),
             session: Arc::clone(session),
+            dirs: Arc::clone(dirs),
             inodes: Arc::clone(inodes),
             cache: Arc::clone(cache),
             rpc: Arc::clone(rpc),

@@ -63,7 +63,7 @@ impl<N: Net> Shared<N> {
         let locks = Locks::new(&env, &session, &inodes, &rpc);
         let io = Io::new(&env, &session, &dirs, &inodes, &cache, &pauses, &rpc, &chunks, &locks);
         let files = Files::new(&env, &session, &dirs, &inodes, &cache, &rpc, &locks, &io);
-        let prefetch = Prefetch::new(&env, &session, &inodes, &cache, &rpc, &io, &files);
+        let prefetch = Prefetch::new(&env, &session, &dirs, &inodes, &cache, &rpc, &io, &files);
         let namespace =
             Namespace::new(&env, &session, &leases, &dirs, &inodes, &cache, &rpc, &io, &files, &prefetch);
         Shared {

@@ -1,5 +1,6 @@
 //! Answers lookups, listings, stats and opens from the tables, and fills them from the master's replies.
 
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -9,7 +10,7 @@ use dfs_proto::meta::{
 };
 use dfs_proto::units::Micros;
 
-use super::tables::Slot;
+use super::tables::{Node, Slot, Table, Tables};
 use super::{Dirs, State, is_plain_name};
 use crate::config::Caller;
 use crate::lease::{Found, Told, ToldAttr};
@@ -21,6 +22,12 @@ use crate::permission::{READ, SEARCH, surely_permits};
 const WITH_LOOKUP: [u32; 3] = [0, 32, 256];
 /// Listings carry locations for this long after an open.
 const LOCATIONS_FOR_MS: u64 = 1000;
+/// From this many cold opens in a directory on, each prefetches a few small siblings. That bounds the data that is fetched in vain.
+const SIBLINGS_AFTER: u32 = 16;
+const SIBLINGS_PER_OPEN: usize = 4;
+const SIBLING_BYTES: u64 = 64 << 10;
+/// In a larger directory, a prefetched file would expire before its turn.
+const SIBLINGS_MAX: usize = 2048;
 
 /// A request in flight whose reply is merged into the tables.
 pub(crate) struct Fetch<'a, N: Net> {
@@ -193,6 +200,27 @@ impl<N: Net> Dirs<N> {
             first: node.first.clone(),
             in_kernel,
         })
+    }
+
+    /// Counts an open that was not prefetched. Returns a few unread siblings of the file, once an application seems to read most of
+    /// the directory in an order of its own.
+    pub(crate) fn unread_siblings(&self, ino: Ino) -> Vec<Ino> {
+        let Some(mut state) = self.lock() else { return Vec::new() };
+        let Tables { dirs, nodes, .. } = &mut state.tables;
+        let is_unread = |node: &&Node| node.has_stable_data && node.in_kernel.is_none() && node.first.is_some();
+        let table = nodes.get(&ino).filter(is_unread).and_then(|node| dirs.get_mut(&node.dir));
+        let Some(Table { names, cold_opens: (count, last), .. }) = table.filter(|table| table.is_complete) else { return Vec::new() };
+        *count = count.saturating_add(1);
+        if *count < SIBLINGS_AFTER || names.len() > SIBLINGS_MAX {
+            return Vec::new();
+        }
+        let after = last.clone();
+        let unread = |(name, slot): (&Name, &Slot)| {
+            let Slot::Present { ino: other, .. } = *slot else { return None };
+            *last = name.clone();
+            nodes.get(&other).filter(is_unread).filter(|node| other != ino && node.attr.size <= SIBLING_BYTES).map(|_| other)
+        };
+        names.range((Bound::Excluded(after), Bound::Unbounded)).filter_map(unread).take(SIBLINGS_PER_OPEN).collect()
     }
 
     /// Returns the inode that has a name, or `None` if that is unknown. With `is_victim`, it can no longer be opened locally.

@@ -48,6 +48,8 @@ pub(super) struct Table {
     pub(super) attr: Option<Attr>,
     /// The lookups that needed a request.
     pub(super) misses: u32,
+    /// The opens of its files that were not prefetched, and the last name that was.
+    pub(super) cold_opens: (u32, Name),
     pub(super) used: Micros,
 }
 

@@ -83,6 +83,9 @@ impl<N: Net> Prefetch<N> {
         if is_fast && opening.as_ref().is_some_and(|opening| has_same_rights(opening.caller, caller)) {
             next.extend(self.coming_files());
         }
+        if opening.is_none() && next.is_empty() {
+            next = self.dirs.unread_siblings(ino);
+        }
         self.prefetch_files(next, caller);
         let opening = opening?;
         if !has_same_rights(opening.caller, caller) {
@@ -130,7 +133,7 @@ impl<N: Net> Prefetch<N> {
     /// Returns whether the grant and the leases guarantee that the file and its permissions are unchanged since the
     /// open.
     fn is_as_opened(&self, file: &FileHandle, told: Told) -> bool {
-        if self.files.check_lease(file) {
+        if file.lease().is_some() && self.cache.trust_unwritten(file.ino(), told).is_zero() {
             return false;
         }
         let lease_is_valid = self.session.lease_is_valid(self.env.now());
