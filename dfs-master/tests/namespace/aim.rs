@@ -1,7 +1,7 @@
 //! Adjusts random commands so that most of them find their target. Numbers become existing inodes of the required kind,
 //! and names become entries of their directory.
 
-use dfs_master::core::state::ops::{NsCommand, Publish, Stage};
+use dfs_master::core::state::ops::{Bind, NsCommand, Publish, Stage};
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{FileKind, Name, Precondition};
 
@@ -92,6 +92,18 @@ fn aim_publish(model: &Model, op: &mut Publish) {
     }
 }
 
+/// Most binds get a file without a name.
+fn aim_bind(model: &Model, op: &mut Bind) {
+    let pick = usize::try_from(op.ino.0).unwrap();
+    aim_ino(model, &mut op.ino, Wanted::File);
+    aim_ino(model, &mut op.parent, Wanted::Dir);
+    let is_staged = |ino: &&u64| model.nodes[ino].kind == FileKind::File && model.nlink(**ino) == 0;
+    let staged: Vec<&u64> = model.nodes.keys().filter(is_staged).collect();
+    if !staged.is_empty() && pick % 8 != 7 {
+        op.ino = Ino(*staged[pick / 8 % staged.len()]);
+    }
+}
+
 pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
     let dir = |ino: &mut Ino| aim_ino(model, ino, Wanted::Dir);
     let file = |ino: &mut Ino| aim_ino(model, ino, Wanted::File);
@@ -101,6 +113,7 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
         NsCommand::CreateUnnamed(op) => dir(&mut op.parent),
         NsCommand::Stage(op) => aim_stage(model, op),
         NsCommand::Publish(op) => aim_publish(model, op),
+        NsCommand::Bind(op) => aim_bind(model, op),
         NsCommand::Mkdir(op) => dir(&mut op.parent),
         NsCommand::Mknod(op) => dir(&mut op.parent),
         NsCommand::Symlink(op) => dir(&mut op.parent),

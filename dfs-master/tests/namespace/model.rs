@@ -464,6 +464,32 @@ impl Model {
         Ok(NsOutcome::Renamed(Renamed { ino: op.ino, replaced }))
     }
 
+    /// Creates a node as usual, then moves it to the number of the staged file.
+    fn bind(&mut self, op: &Bind) -> Result<NsOutcome, Status> {
+        let staged = self.node(op.ino)?.clone();
+        staged.check_file()?;
+        let is_unused = staged.size == 0 && staged.epoch == 0 && staged.xattrs.is_empty();
+        ensure(self.nlink(op.ino.0) == 0 && is_unused, Status::Invalid)?;
+        ensure(op.kind == FileKind::File || staged.chunks.is_empty(), Status::Invalid)?;
+        let Bind { parent, name, now, by, .. } = op.clone();
+        let (mode, mut after) = (op.mode.into(), self.clone());
+        after.apply(&match (op.kind, op.target.clone()) {
+            (FileKind::File, None) => NsCommand::Create(Create { parent, name, mode, now, by }),
+            (FileKind::Dir, None) => NsCommand::Mkdir(Mkdir { parent, name, mode, now, by }),
+            (FileKind::Symlink, Some(target)) if target.len() <= 256 => {
+                NsCommand::Symlink(Symlink { parent, name, target, now, by })
+            }
+            _ => return Err(Status::Invalid),
+        })?;
+        let node = after.nodes.remove(&self.next).unwrap();
+        // It must not inherit an ACL.
+        ensure(node.xattrs.is_empty(), Status::Invalid)?;
+        self.nodes.insert(op.ino.0, Node { chunks: staged.chunks, ..node });
+        self.names.insert((parent.0, op.name.to_vec()), op.ino.0);
+        self.touch(parent, now);
+        Ok(NsOutcome::Attr(self.attr(op.ino.0)))
+    }
+
     fn rename_whiteout(&mut self, op: &Rename) -> Result<NsOutcome, Status> {
         ensure(op.mode != RenameMode::Exchange, Status::Invalid)?;
         let renamed = self.rename(op)?;
@@ -756,6 +782,7 @@ impl Model {
             NsCommand::CreateUnnamed(op) => self.create_unnamed(op),
             NsCommand::Stage(op) => self.stage(op),
             NsCommand::Publish(op) => self.publish(op),
+            NsCommand::Bind(op) => self.bind(op),
             NsCommand::RenameWhiteout(op) => self.rename_whiteout(op),
             NsCommand::Unlink(op) => self.unlink(op),
             NsCommand::Rmdir(op) => self.rmdir(op),

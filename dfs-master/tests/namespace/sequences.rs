@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use dfs_master::core::state::namespace::{Caller, Namespace};
 use dfs_master::core::state::ops::*;
 use dfs_proto::ids::{ChunkId, Ino, SizeEpoch};
-use dfs_proto::meta::{FileKind, Name, NewMode, Precondition, RenameMode, SetTime, SetxattrMode};
+use dfs_proto::meta::{
+    FileKind, Name, NewMode, Precondition, QUEUED_TARGET_MAX, RenameMode, SetTime, SetxattrMode,
+};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, FILE_SIZE_MAX, Timespec};
 use proptest::prelude::*;
@@ -221,6 +223,23 @@ fn any_staging_command() -> BoxedStrategy<NsCommand> {
     .boxed()
 }
 
+fn any_bind() -> BoxedStrategy<NsCommand> {
+    let len = prop_oneof![4 => Just(3_usize), 1 => Just(0), 1 => Just(QUEUED_TARGET_MAX), 1 => Just(QUEUED_TARGET_MAX + 1)];
+    let target = len.prop_map(|len| Some(Name::from(vec![b't'; len])));
+    let any_kind = (1_u8..8).prop_map(|code| FileKind::from_code(code).unwrap());
+    let node = prop_oneof![
+        3 => Just((FileKind::File, None)),
+        3 => Just((FileKind::Dir, None)),
+        3 => (Just(FileKind::Symlink), target),
+        1 => (any_kind, proptest::option::of(Just(Name::from("t")))),
+    ];
+    ((any_ino(), any_name(), any_time(), any_caller()), any_ino(), node, any_mode())
+        .prop_map(|((parent, name, now, by), ino, (kind, target), mode)| {
+            NsCommand::Bind(Bind { ino, parent, name, kind, mode, target, now, by })
+        })
+        .boxed()
+}
+
 fn any_command() -> impl Strategy<Value = NsCommand> {
     let variants = any_names_command().prop_map(|command| match command {
         NsCommand::Create(Create { parent, mode, now, by, .. }) => {
@@ -230,7 +249,14 @@ fn any_command() -> impl Strategy<Value = NsCommand> {
         NsCommand::Rename(rename) => NsCommand::RenameWhiteout(rename),
         other => other,
     });
-    prop_oneof![4 => any_names_command(), 2 => variants, 2 => any_inode_command(), 3 => any_data_command(), 2 => any_staging_command()]
+    prop_oneof![
+        4 => any_names_command(),
+        2 => variants,
+        2 => any_inode_command(),
+        3 => any_data_command(),
+        2 => any_staging_command(),
+        1 => any_bind(),
+    ]
 }
 
 /// Returns the caller of a command, if it has one.
@@ -240,6 +266,7 @@ fn caller_of(command: &mut NsCommand) -> Option<&mut Caller> {
         NsCommand::CreateUnnamed(op) => &mut op.by,
         NsCommand::Stage(op) => &mut op.by,
         NsCommand::Publish(op) => &mut op.by,
+        NsCommand::Bind(op) => &mut op.by,
         NsCommand::Mkdir(op) => &mut op.by,
         NsCommand::Mknod(op) => &mut op.by,
         NsCommand::Symlink(op) => &mut op.by,

@@ -60,7 +60,8 @@ impl Machine {
     /// Makes one random change. Nothing happens if it finds no object.
     pub(super) fn step(&mut self) {
         match self.rng.below(64) {
-            0..12 => self.create(),
+            0..8 => self.create(),
+            8..12 => self.bind(),
             12..16 => self.link(),
             16 | 17 => self.publish(),
             18..25 => self.rename(),
@@ -93,6 +94,33 @@ impl Machine {
             _ => NsCommand::Create(Create { parent, name, mode, now, by }),
         };
         self.ns(command)
+    }
+
+    /// Stages a file, and binds any file without a name. That one may be older than a snapshot, or deleted, or in the trash.
+    fn bind(&mut self) -> Option<()> {
+        let (parent, mode) = (self.any_of(FileKind::Dir)?, 0o600.into());
+        let staged = self.state.ns.next_ino();
+        self.ns(NsCommand::CreateUnnamed(CreateUnnamed { parent, mode, now: self.now(), by: root() }))?;
+        match self.rng.below(6) {
+            0 => self.take_snapshot()?,
+            1 => _ = self.allocate(staged, ChunkIndex(0)),
+            _ => {}
+        }
+        let nameless: Vec<Ino> = self.state.ns.orphans().chain(self.trashed().take(1)).collect();
+        let ino = if self.rng.coin() { staged } else { self.pick(nameless)? };
+        let (parent, name) = self.any_place()?;
+        let kind = self.pick([FileKind::File, FileKind::Dir, FileKind::Dir, FileKind::Symlink])?;
+        let target = (kind == FileKind::Symlink).then(|| name.clone());
+        self.ns(NsCommand::Bind(Bind {
+            ino,
+            parent,
+            name,
+            kind,
+            mode: 0o777,
+            target,
+            now: self.now(),
+            by: root(),
+        }))
     }
 
     fn link(&mut self) -> Option<()> {

@@ -176,6 +176,7 @@ impl Machine {
             Command::Ns(command) => matches!(
                 command,
                 NsCommand::Create(_)
+                    | NsCommand::Bind(_)
                     | NsCommand::Mkdir(_)
                     | NsCommand::Symlink(_)
                     | NsCommand::Link(_)
