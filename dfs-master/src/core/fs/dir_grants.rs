@@ -38,13 +38,16 @@ impl Core {
         Ok(())
     }
 
+    fn grants_dirs(&self) -> bool {
+        self.config.directory_grants && self.supports_version(DIRECTORY_VERSION)
+    }
+
     /// Returns whether the directory is uncontended and its holder's failure would block little.
     fn may_grant_dir(&self, dir: Ino, session: SessionId) -> bool {
         let ns = &self.state.ns;
         // Every path leads through a root.
         let is_root = dir == Ino::ROOT || ns.subtrees().at(dir).is_some();
-        self.config.directory_grants
-            && self.supports_version(DIRECTORY_VERSION)
+        self.grants_dirs()
             && !is_root
             && ns.live_dir(dir).is_ok()
             && ns.entry_count(dir).is_ok_and(|entries| entries <= ENTRIES_MAX)
@@ -104,6 +107,14 @@ impl Core {
             || (makes_dirs && self.state.dir_grants.count(session) > DIR_GRANTS_MAX)
         {
             return Err(Status::TooBig);
+        }
+        if !self.grants_dirs() && !self.state.dir_grants.is_used() {
+            // A client returns a grant after any error of its request. A record for that would raise the log's format.
+            let mut changes = (0..).zip(&request.changes);
+            let refused = changes.find(|(_, it)| !matches!(it.change, Change::Return { .. }));
+            let refused = refused.map(|(nth, _)| (nth, Status::NotPermitted));
+            self.changes_applied(client.caller, &CommandResult::Applied { refused });
+            return Ok(());
         }
         let steps = request
             .changes
