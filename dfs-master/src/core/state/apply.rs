@@ -238,8 +238,14 @@ impl State {
             Err(status) => Outcome::of(CommandResult::Failed(status)),
             Ok(NsOutcome::Done) => Outcome::of(CommandResult::Done),
             Ok(NsOutcome::Attr(attr)) => Outcome::of(CommandResult::Attr(attr)),
-            Ok(NsOutcome::Removed(removed)) => Outcome::of(CommandResult::Removed(removed)),
-            Ok(NsOutcome::Renamed(renamed)) => Outcome::of(CommandResult::Renamed(renamed)),
+            Ok(NsOutcome::Removed(removed)) => {
+                self.dir_grants.remove(removed.ino);
+                Outcome::of(CommandResult::Removed(removed))
+            }
+            Ok(NsOutcome::Renamed(renamed)) => {
+                renamed.replaced.iter().for_each(|replaced| self.dir_grants.remove(replaced.ino));
+                Outcome::of(CommandResult::Renamed(renamed))
+            }
             Ok(NsOutcome::Intended(boundary)) => {
                 // The boundary chunk is about to be zeroed. A new write epoch invalidates any finalization in progress,
                 // whose digest covers the old bytes.

@@ -113,7 +113,8 @@ impl DirGrants {
         Arc::make_mut(&mut self.by_session).entry(session).or_default().insert(dir);
     }
 
-    fn remove(&mut self, dir: Ino) {
+    /// Ends the grant on a directory, if there is one.
+    pub(super) fn remove(&mut self, dir: Ino) {
         let Some(session) = self.holder(dir) else { return };
         Arc::make_mut(&mut self.holders).remove(&dir);
         let by_session = Arc::make_mut(&mut self.by_session);
@@ -201,7 +202,6 @@ impl State {
         match (step, outcome.result) {
             (_, CommandResult::Failed(status)) => return Err(status),
             (Step::Bind(op), _) if op.kind == FileKind::Dir => self.dir_grants.insert(op.ino, session),
-            (Step::Rmdir(..), CommandResult::Removed(removed)) => self.dir_grants.remove(removed.ino),
             _ => {}
         }
         if let Some(remover) = remover {

@@ -206,6 +206,9 @@ impl State {
             }
         }
         step.apply(&mut self.ns, uid, now)?.into_iter().for_each(|ino| self.reference_chunks(ino));
+        if let CopyStep::Remove { ino, .. } = *step {
+            self.dir_grants.remove(ino);
+        }
         Ok(())
     }
 
