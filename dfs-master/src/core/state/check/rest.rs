@@ -12,6 +12,7 @@ use crate::core::state::sessions::REPLY_CACHE_MAX;
 pub(super) fn check(state: &State, book: &mut Book) {
     cluster(state, book);
     sessions(state, book);
+    dir_grants(state, book);
     servers(state, book);
     auxiliary_tables(state, book);
     counters(state, book);
@@ -58,6 +59,18 @@ fn sessions(state: &State, book: &mut Book) {
         }
         if session.caches_acknowledged_reply() {
             find(FindingKind::Session, "caches a reply that the client has acknowledged".to_owned());
+        }
+    }
+}
+
+fn dir_grants(state: &State, book: &mut Book) {
+    for (dir, session) in state.dir_grants.iter() {
+        let mut find = |what| book.find_ino(&state.ns, FindingKind::Session, dir, what);
+        if state.sessions.get(session).is_none() {
+            find(format!("is granted to session {session}, which does not exist"));
+        }
+        if state.ns.live_dir(dir).is_err() {
+            find(format!("is granted to session {session}, but is not a directory with a name"));
         }
     }
 }

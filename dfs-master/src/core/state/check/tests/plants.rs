@@ -10,6 +10,7 @@ use dfs_proto::units::{ChunkIndex, ChunkSize};
 use super::{Sample, chunk, findings, sample, server};
 use crate::core::state::State;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot, ChunkState, Layout, Members};
+use crate::core::state::dir_grants::DirEntry;
 use crate::core::state::namespace::{Directory, Payload};
 use crate::core::state::ops::{Boundary, Intent};
 use crate::core::state::servers::Server;
@@ -402,6 +403,18 @@ const FINALIZED: &[Injection] = &[
 ];
 
 const REST: &[Injection] = &[
+    Injection {
+        what: "a directory grant of an ended session",
+        inject: |s| s.state.dir_grants.restore(DirEntry::Grant(s.dir, SessionId(9))),
+        kind: FindingKind::Session,
+        expected: &["/dir", "is granted to session", "which does not exist"],
+    },
+    Injection {
+        what: "a directory grant on an orphan",
+        inject: |s| s.state.dir_grants.restore(DirEntry::Grant(s.orphan, s.state.sessions.last())),
+        kind: FindingKind::Session,
+        expected: &["is not a directory with a name"],
+    },
     Injection {
         what: "a given-up replica of a server that never registered",
         inject: |s| {
