@@ -53,6 +53,7 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         reports.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
         chunks(page, &reports.status)?;
         load(page, reports)?;
+        directories(page, &driver)?;
         servers(page, &reports.servers.servers)?;
         server_loads(page, &reports.servers.servers)?;
         log_mirrors(page, &reports.status)
@@ -186,6 +187,17 @@ fn load(page: &mut Page<'_>, reports: &Reports) -> fmt::Result {
     page.gauge("dfs_master_lowering_replicas", lowering, number(policy.lowering))?;
     let moving = "Replicas being moved to rebalance disk usage";
     page.gauge("dfs_master_moving_replicas", moving, number(status.moving))
+}
+
+fn directories(page: &mut Page<'_>, driver: &Driver) -> fmt::Result {
+    let (leases, grants) = driver.dir_leases_and_grants();
+    let leased = "Directory leases of all sessions, including idle ones";
+    page.gauge("dfs_master_directory_leases", leased, number(leases as u64))?;
+    page.gauge(
+        "dfs_master_directory_grants",
+        "Directories in which a client may queue changes",
+        number(grants as u64),
+    )
 }
 
 /// Returns a server's labels. Names need not be unique, so the number is a label too.

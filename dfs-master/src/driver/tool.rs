@@ -106,4 +106,8 @@ impl Driver {
     pub(crate) fn queue(&self) -> usize {
         self.lock().pending.len()
     }
+
+    pub(crate) fn dir_leases_and_grants(&self) -> (usize, usize) {
+        self.lock().core.dir_leases_and_grants()
+    }
 }

@@ -97,6 +97,12 @@ impl DirLeases {
 }
 
 impl Core {
+    /// Returns the numbers of directory leases and directory grants, for metrics.
+    #[must_use]
+    pub fn dir_leases_and_grants(&self) -> (usize, usize) {
+        (self.coherence.dir_leases.leases.len(), self.state.dir_grants.iter().len())
+    }
+
     /// Renews the directory leases of a session.
     pub(crate) fn renew_dir_leases(&mut self, session: SessionId) -> Renewal {
         let holder = self.coherence.dir_leases.holders.entry(session).or_default();

@@ -93,7 +93,7 @@ impl DirGrants {
     }
 
     /// Returns each granted directory with its holder.
-    pub fn iter(&self) -> impl Iterator<Item = (Ino, SessionId)> + '_ {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (Ino, SessionId)> + '_ {
         self.holders.iter().map(|(dir, session)| (*dir, *session))
     }
 
