@@ -152,7 +152,7 @@ fn log_mirror_messages_match_fixtures() {
     }
 }
 
-fn capability() -> Capability {
+pub(crate) fn capability() -> Capability {
     Capability {
         chunk: ChunkId(0x0001_0000_0000_002a),
         version: ChunkVersion(3),

@@ -6,6 +6,7 @@
 mod calls;
 mod frames;
 mod golden;
+mod golden_dirs;
 mod handshake;
 mod pool;
 mod pressure;

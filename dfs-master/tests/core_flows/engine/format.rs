@@ -7,8 +7,9 @@ use dfs_master::core::policy::Thresholds;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
 use dfs_master::core::state::command::{
     AcceptDataLoss, Activation, BlockCount, Command, CommitFile, FinalizedChunk, LearnerChange,
-    MemberRemoval, NewChunk, Origin, Record, Unshare, Unused,
+    MemberRemoval, NewChunk, Origin, Record, Unshare, Unused, VERSION,
 };
+use dfs_master::core::state::dir_grants::{DirCommand, Step};
 use dfs_master::core::state::group::{GroupCommand, Leases, Master};
 use dfs_master::core::state::namespace::{Caller, SubtreeId};
 use dfs_master::core::state::ops;
@@ -22,7 +23,7 @@ use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
     OsBootId, PrincipalId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
 };
-use dfs_proto::meta::{Name, Precondition, SetTime, SetxattrMode};
+use dfs_proto::meta::{FileKind, Name, Precondition, RenameMode, SetTime, SetxattrMode};
 use dfs_proto::protect::{Intent, Limit, Remover, Schedule, SnapshotKind, Subject, Undelete};
 use dfs_proto::security::{Bootstrap, DataPath, Fingerprint, Mode, PrincipalRole, Squash};
 use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
@@ -216,7 +217,7 @@ fn records_match_their_fixture() {
 #[test]
 fn invalid_record_is_rejected() {
     assert!(Record::decode(&[]).is_err());
-    assert!(Record::decode(&[9, 0, 0]).is_err());
+    assert!(Record::decode(&[VERSION + 1, 0, 0]).is_err());
     assert!(Record::decode(&[1]).is_err());
 }
 
@@ -452,15 +453,95 @@ fn safety_samples() -> Vec<Command> {
 #[test]
 fn version_8_records_and_checkpoints_match_their_fixtures() {
     let mut state = protected_state();
-    for command in safety_samples() {
+    apply_all(&mut state, safety_samples());
+    assert_eq!(state.ns.trash().iter_from(0).filter(|(_, entry)| entry.remover.is_some()).count(), 2);
+    assert_eq!(include_str!("../../fixtures/record.v8"), hex_lines(8, safety_samples()));
+    assert_eq!(include_str!("../../fixtures/checkpoint.v8"), checkpoint_lines(&state));
+}
+
+/// Returns the commands of version 9. After [`directory_state`], they leave two grants and a pending size.
+fn directory_samples() -> Vec<Command> {
+    let (now, by) = (Timespec { sec: 1, nsec: 6 }, || Caller { uid: 1, gid: 2, groups: None });
+    let (session, parent, ino) = (SessionId(1), Ino(2), Ino(3));
+    let bind = |ino, name: &str, kind, target: Option<&str>| {
+        let (name, target) = (name.into(), target.map(Name::from));
+        ops::Bind { ino: Ino(ino), parent, name, kind, mode: 0o750, target, now, by: by() }
+    };
+    let (name, new_name, mode) = ("s".into(), "t".into(), RenameMode::NoReplace);
+    let remover = Remover { process: 1, family: 2, writes: 3, intent: Intent::Routine };
+    let (size_epoch, size_at_least, mtime) = (SizeEpoch(0), None, Some(SetTime::Now));
+    let steps = vec![
+        Step::Bind(bind(3, "f", FileKind::File, None)),
+        Step::Bind(bind(4, "d", FileKind::Dir, None)),
+        Step::Bind(bind(5, "e", FileKind::Dir, None)),
+        Step::Bind(bind(6, "s", FileKind::Symlink, Some("f"))),
+        Step::Rename(ops::Rename { parent, name, new_parent: Ino(4), new_name, mode, now, by: by() }),
+        Step::Unlink(ops::Unlink { parent: Ino(4), name: "t".into(), now, by: by() }, Some(remover)),
+        Step::Rmdir(ops::Rmdir { parent, name: "e".into(), now, by: by() }, None),
+        Step::Setattr(ops::Setattr { ino, gid: None, ..deferred_setattr(now, by()) }),
+        Step::Commit(ops::Commit {
+            ino,
+            size_epoch,
+            size_at_least,
+            mtime,
+            atime: None,
+            clear_privileges: false,
+            now,
+        }),
+        Step::Expect { ino, chunk: ChunkId(77), size: 1000, digest: 1 << 100 },
+        Step::Return(Ino(5)),
+    ];
+    vec![
+        Command::Dirs(DirCommand::Grant { session, dir: parent }),
+        Command::Dirs(DirCommand::Batch { session, steps }),
+        Command::Dirs(DirCommand::Resolve { ino, is_forced: true }),
+        Command::Ns(ops::NsCommand::Bind(bind(7, "g", FileKind::File, None))),
+    ]
+}
+
+/// Returns a state with a session, a directory and five staged files, the first of which has a chunk.
+fn directory_state() -> State {
+    let (now, by, mode) = (Timespec { sec: 1, nsec: 5 }, Caller::default, 0o777.into());
+    let stage = |first| Command::Stage {
+        stage: ops::Stage { parent: Ino(2), name: None, mode, now, by: by() },
+        first,
+    };
+    let commands = [
+        genesis(),
+        registered(),
+        Command::ReserveIds { below: 100 },
+        Command::OpenSession { name: "host:/mnt".into(), os_boot: OsBootId(7) },
+        Command::Ns(ops::NsCommand::Mkdir(ops::Mkdir {
+            parent: Ino::ROOT,
+            name: "d".into(),
+            mode,
+            now,
+            by: by(),
+        })),
+        stage(Some(NewChunk { id: ChunkId(77), members: vec![ServerNum(1)] })),
+    ];
+    let mut state = State::empty();
+    apply_all(&mut state, commands.into_iter().chain([None, None, None, None].map(stage)));
+    state
+}
+
+fn apply_all(state: &mut State, commands: impl IntoIterator<Item = Command>) {
+    for command in commands {
         state.apply(
             LogIndex(state.applied.0 + 1),
             &Record { origin: None, wall: Timespec::default(), command },
         );
     }
-    assert_eq!(state.ns.trash().iter_from(0).filter(|(_, entry)| entry.remover.is_some()).count(), 2);
-    assert_eq!(include_str!("../../fixtures/record.v8"), hex_lines(8, safety_samples()));
-    assert_eq!(include_str!("../../fixtures/checkpoint.v8"), checkpoint_lines(&state));
+}
+
+#[test]
+fn version_9_records_and_checkpoints_match_their_fixtures() {
+    let mut state = directory_state();
+    apply_all(&mut state, directory_samples());
+    assert!(state.dir_grants.of(SessionId(1)).eq([Ino(2), Ino(4)]));
+    assert!(state.dir_grants.expects(Ino(3), ChunkId(77)));
+    assert_eq!(include_str!("../../fixtures/record.v9"), hex_lines(9, directory_samples()));
+    assert_eq!(include_str!("../../fixtures/checkpoint.v9"), checkpoint_lines(&state));
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.
