@@ -25,6 +25,7 @@ use dfs_proto::meta::{
     MapWrite, Open, OpenClaim, OpenSession, Opened, ResumeSession, SessionOpened, Setattr,
 };
 use dfs_proto::request::{Op, Request};
+use dfs_proto::security::Authn;
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Micros, Timespec};
 
@@ -333,15 +334,12 @@ impl Cluster {
     // ------------------------------------------------------------ requests
 
     pub(crate) fn connect(&mut self, role: Role) -> ConnId {
+        self.connect_as(role, Authn::Plaintext)
+    }
+
+    fn connect_as(&mut self, role: Role, authn: Authn) -> ConnId {
         let conn = ConnId(self.number());
-        let peer = Peer {
-            role,
-            name: "peer".into(),
-            server: None,
-            boot: None,
-            authn: Default::default(),
-            user: None,
-        };
+        let peer = Peer { role, name: "peer".into(), server: None, boot: None, authn, user: None };
         self.input(Input::Connected { conn, peer });
         conn
     }
@@ -387,8 +385,8 @@ impl Cluster {
         self.replies.remove(&(conn, req))
     }
 
-    /// Sends a request, and returns its reply, which must be immediate.
-    pub(crate) fn call<R: Request>(&mut self, conn: ConnId, request: &R) -> Result<R::Reply, Status> {
+    /// Sends a request with the session's next request ID. Its reply may come later.
+    pub(crate) fn start<R: Request>(&mut self, conn: ConnId, request: &R) -> ReqId {
         let session = self.clients.iter().find(|client| client.conn == conn).map(|client| client.session);
         let rid = match session {
             Some(session) if R::MUTATION => {
@@ -398,7 +396,12 @@ impl Cluster {
             }
             _ => 0,
         };
-        let req = self.send(conn, request, rid, rid);
+        self.send(conn, request, rid, rid)
+    }
+
+    /// Sends a request, and returns its reply, which must be immediate.
+    pub(crate) fn call<R: Request>(&mut self, conn: ConnId, request: &R) -> Result<R::Reply, Status> {
+        let req = self.start(conn, request);
         let reply = self.take_reply(conn, req).unwrap_or_else(|| panic!("{request:?} is not answered"));
         match reply.status {
             Status::Ok => Ok(rmp_serde::from_slice(&reply.body).unwrap()),
@@ -407,7 +410,11 @@ impl Cluster {
     }
 
     pub(crate) fn client(&mut self) -> Client {
-        let conn = self.connect(Role::Client);
+        self.client_as(Authn::Plaintext)
+    }
+
+    pub(crate) fn client_as(&mut self, authn: Authn) -> Client {
+        let conn = self.connect_as(Role::Client, authn);
         let opened: SessionOpened = self
             .call(
                 conn,

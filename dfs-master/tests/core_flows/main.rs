@@ -5,6 +5,7 @@
 
 mod cluster;
 mod fake;
+mod dir_site;
 
 mod chaos;
 
@@ -25,6 +26,10 @@ mod control {
 
 mod fs {
     mod acl;
+    mod dir_batches;
+    mod dir_grants;
+    mod dir_recalls;
+    mod pending_sizes;
     mod files;
     mod holes;
     mod truncate;
@@ -71,6 +76,11 @@ mod coherence {
     mod readers;
     mod sessions;
     mod complete_dirs;
+    mod dir_leases;
+}
+
+mod security {
+    mod exports;
 }
 
 mod engine {
@@ -82,6 +92,7 @@ mod engine {
 
 mod group {
     mod commit;
+    mod dir_grants;
     mod failover;
     mod harness;
     mod members;
