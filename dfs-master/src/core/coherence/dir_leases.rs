@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::ids::{Ino, SessionId};
-use dfs_proto::meta::{DIR_LEASES_MAX, Renewal};
+use dfs_proto::meta::{DIR_LEASES_MAX, LEASED_FILE_MAX, Renewal};
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
@@ -218,7 +218,7 @@ impl Core {
     /// Keeps removed files for a holder that may have opened them without a request. Its callback makes it register them.
     fn keep_removed_files(&mut self, session: SessionId, inos: &[Ino]) {
         for ino in inos {
-            if self.state.ns.file(*ino).is_ok_and(|inode| inode.nlink == 0) {
+            if self.state.ns.file(*ino).is_ok_and(|inode| inode.nlink == 0 && inode.size <= LEASED_FILE_MAX) {
                 self.coherence.grants.add_waiter(*ino, session, false, self.now.mono);
             }
         }
