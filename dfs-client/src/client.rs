@@ -102,6 +102,12 @@ impl<N: Net> Client<N> {
         }
     }
 
+    /// Returns how often queued changes were lost. Only one call fails for each loss, so this tells all other callers of it.
+    #[must_use]
+    pub fn lost_queues(&self) -> u64 {
+        self.shared.dirs.lost_queues()
+    }
+
     /// Returns the bytes held by write buffers and read-ahead.
     #[must_use]
     pub fn memory_used(&self) -> u64 {

@@ -72,6 +72,8 @@ pub(super) struct Queue {
     fails_change: bool,
     /// A loss has not been reported to a directory's fsync or to the shutdown yet.
     fails_sync: bool,
+    /// The losses of changes that had returned.
+    visible_losses: u64,
 }
 
 impl Queue {
@@ -174,6 +176,10 @@ impl<N: Net> Dirs<N> {
         let last = state.queue.last();
         self.hurry(&mut state, last);
         Some(last)
+    }
+
+    pub(crate) fn lost_queues(&self) -> u64 {
+        self.lock().map_or(0, |state| state.queue.visible_losses)
     }
 
     pub(crate) fn is_queue_empty(&self) -> bool {
@@ -331,6 +337,7 @@ impl State {
         let lost = queue.resolve(queue.entries.len());
         if lost.iter().any(|entry| entry.is_visible) {
             (queue.fails_change, queue.fails_sync) = (true, true);
+            queue.visible_losses += 1;
         }
         lost
     }
