@@ -6,7 +6,7 @@
 //!
 //! Reading order: [`stamp`] (test data), [`history`] (the recorded calls), [`register`] (valid reads), [`size`] (valid
 //! file sizes), [`names`] (a directory with one writer), [`shared`] (a directory with many writers), [`cut`] (valid
-//! snapshots), [`sample`] (files with known contents).
+//! snapshots), [`tree`] (a tree that is built through a queue), [`sample`] (files with known contents).
 
 pub mod stamp;
 pub mod history;
@@ -15,6 +15,7 @@ pub mod names;
 pub mod shared;
 pub mod size;
 pub mod cut;
+pub mod tree;
 pub mod sample;
 
 /// A point in the total order of everything recorded.

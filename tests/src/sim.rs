@@ -9,7 +9,7 @@
 //! the order of a hash map.
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes),
-//! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`work`] (the programs),
+//! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`leases`], [`work`] (the programs),
 //! [`watch`] (checks after every event), [`verify`] (checks after healing), [`trace`], [`geometry`] (sizes and
 //! timeouts).
 
@@ -17,6 +17,7 @@ pub mod trace;
 pub mod copies;
 pub mod describe;
 pub mod fabric;
+pub mod leases;
 mod ledger;
 pub mod master;
 pub mod masters;
@@ -84,6 +85,7 @@ pub struct Outcome {
     /// Calls of revoked clients that had to fail.
     pub revoked_calls: u64,
     pub judged: protection::Judged,
+    pub reached: leases::Reached,
     pub simulated_us: u64,
     /// The last events, if the options enabled text.
     pub tail: Vec<String>,

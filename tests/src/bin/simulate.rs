@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dfs_tests::record;
+use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options, Outcome};
 use serde_json::json;
@@ -42,6 +43,9 @@ struct Cli {
     /// Take snapshots in nearly all seeds; three in ten do when it is not given
     #[arg(long)]
     snapshots: bool,
+    /// Build directory trees under grants in three seeds of four; about two in five do when it is not given
+    #[arg(long)]
+    trees: bool,
     /// Whether runs end with changes of protected files during a lasting fault; a quarter do when it is not given
     #[arg(long, value_name = "true|false")]
     degraded: Option<bool>,
@@ -74,6 +78,7 @@ struct Sums {
     failovers: u64,
     revoked_calls: u64,
     judged: Judged,
+    reached: Reached,
     /// Combines the traces of all seeds. A change that keeps behaviour keeps it.
     hash: u64,
     failed: Vec<u64>,
@@ -90,6 +95,7 @@ impl Sums {
         self.failovers += outcome.failovers;
         self.revoked_calls += outcome.revoked_calls;
         self.judged += outcome.judged;
+        self.reached += outcome.reached;
         self.copies += outcome.copies;
         self.copies_met += outcome.copies_met;
         self.hash = self.hash.rotate_left(1) ^ outcome.hash;
@@ -107,6 +113,12 @@ impl Sums {
             "revoked_calls": self.revoked_calls,
             "snapshots": self.judged.snapshots,
             "degraded_changes": self.judged.degraded_changes,
+            "batches": self.reached.batches,
+            "dir_recalls": self.reached.recalls,
+            "lost_queues": self.reached.lost_queues,
+            "resolved_sizes": self.reached.resolved_sizes,
+            "trees": self.reached.trees,
+            "lost_suffixes": self.reached.lost_suffixes,
             "power_cuts": self.power_cuts,
             "operations": self.operations,
             "simulated_s": self.simulated_us / 1_000_000,
@@ -129,6 +141,7 @@ fn main() -> ExitCode {
         masters: cli.masters,
         secure: cli.secure,
         snapshots: cli.snapshots,
+        trees: cli.trees,
         degraded: cli.degraded,
     };
     let started = tokio::time::Instant::now();
@@ -146,11 +159,29 @@ fn main() -> ExitCode {
             }
         }
     }
-    let took = started.elapsed().as_secs_f64().max(0.001);
+    print_summary(&sums, started.elapsed().as_secs_f64().max(0.001));
+    #[cfg(dfs_planted)]
+    if let Some(mistake) = dfs_proto::planted::active() {
+        println!("planted {mistake:?}: reached {} times", dfs_proto::planted::reached());
+    }
+    if let Err(error) = record::add(cli.report.as_deref(), "simulate", &sums.to_json(cli.seed)) {
+        eprintln!("simulate: {error:#}");
+        return ExitCode::from(2);
+    }
+    if sums.failed.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    println!("failed seeds: {:?}", sums.failed);
+    ExitCode::FAILURE
+}
+
+fn print_summary(sums: &Sums, took: f64) {
+    let Reached { batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes } = sums.reached;
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
          failovers {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
-         hash {:016x} violations {} seeds/s {:.1}",
+         batches {batches} dir-recalls {recalls} lost-queues {lost_queues} resolved-sizes {resolved_sizes} \
+         trees {trees} lost-suffixes {lost_suffixes} hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
         sums.power_cuts,
@@ -169,19 +200,6 @@ fn main() -> ExitCode {
         sums.failed.len(),
         std::time::Duration::from_secs(sums.seeds).as_secs_f64() / took,
     );
-    #[cfg(dfs_planted)]
-    if let Some(mistake) = dfs_proto::planted::active() {
-        println!("planted {mistake:?}: reached {} times", dfs_proto::planted::reached());
-    }
-    if let Err(error) = record::add(cli.report.as_deref(), "simulate", &sums.to_json(cli.seed)) {
-        eprintln!("simulate: {error:#}");
-        return ExitCode::from(2);
-    }
-    if sums.failed.is_empty() {
-        return ExitCode::SUCCESS;
-    }
-    println!("failed seeds: {:?}", sums.failed);
-    ExitCode::FAILURE
 }
 
 /// Prints the violations, and reruns the seed to show the events that led to them.
@@ -224,6 +242,7 @@ fn flags(cli: &Cli) -> String {
     let masters = cli.masters.map(|count| format!(" --masters {count}")).unwrap_or_default();
     let secure = if cli.secure { " --secure" } else { "" };
     let snapshots = if cli.snapshots { " --snapshots" } else { "" };
+    let trees = if cli.trees { " --trees" } else { "" };
     let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
-    format!("{calm}{chaos}{masters}{secure}{snapshots}{degraded}")
+    format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{degraded}")
 }

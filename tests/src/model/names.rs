@@ -3,6 +3,8 @@
 //! An operation with a result keeps only the states that explain that result. An operation in doubt (after a timeout or
 //! a lost client) may take effect now, later or never, so each state is kept both with and without its effect. If no
 //! state is left, that is a violation.
+//!
+//! A client that queues its changes may lose a suffix of them. That restores the states since its last barrier.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -61,6 +63,12 @@ pub struct Directory {
     /// The master lost its log tail while the pending operation was in flight. The reply may already have been sent,
     /// and may depend on a lost record.
     pending_may_be_lost: bool,
+    /// The client answers from a directory lease, and may queue changes.
+    is_leased: bool,
+    /// The operations that returned by this time have left the client's queue.
+    applied: Tick,
+    /// The states that a lost tail may have restored, and its time. A lease can hide them until the next sync.
+    hidden: (BTreeSet<State>, Tick),
     too_many: bool,
     /// The most recent events, which explain a violation.
     recent: VecDeque<String>,
@@ -74,6 +82,9 @@ impl Default for Directory {
             in_doubt: Vec::new(),
             pending: None,
             pending_may_be_lost: false,
+            is_leased: false,
+            applied: Tick(0),
+            hidden: Default::default(),
             too_many: false,
             recent: VecDeque::new(),
         }
@@ -129,6 +140,12 @@ impl Directory {
         Directory { states: BTreeSet::from([State { names, happened: 0 }]), ..Directory::default() }
     }
 
+    /// Creates an empty directory whose client uses directory leases.
+    #[must_use]
+    pub fn leased() -> Directory {
+        Directory { is_leased: true, ..Directory::default() }
+    }
+
     fn log_event(&mut self, what: String) {
         if self.recent.len() == RECENT_MAX {
             self.recent.pop_front();
@@ -148,6 +165,7 @@ impl Directory {
             Some(pending) if pending != op => self.unknown(pending),
             Some(_) | None => {}
         }
+        self.states.extend(self.hidden.0.iter().cloned());
         self.apply_in_doubt();
         self.log_event(format!("{at:?} {op:?} answered {got:?}"));
         if self.too_many {
@@ -214,13 +232,35 @@ impl Directory {
     pub fn synced(&mut self, began: Tick) {
         self.log_event(format!("all of before {began:?} synced"));
         self.before.retain(|(at, _)| *at > began);
+        if began > self.hidden.1 {
+            self.states.append(&mut self.hidden.0);
+        }
+    }
+
+    /// Records that the operation that returned `at` has waited for the client's queue.
+    pub fn queue_drained(&mut self, at: Tick) {
+        self.applied = at;
+    }
+
+    /// Records that the client has lost its queue. Any state since the last barrier may be the surviving one.
+    pub fn queue_lost(&mut self) {
+        self.states.extend(self.states_since(self.applied));
+        self.log_event(format!("what was queued after {:?} may be lost", self.applied));
+    }
+
+    fn states_since(&self, since: Tick) -> BTreeSet<State> {
+        self.before.iter().filter(|(at, _)| *at > since).flat_map(|(_, states)| states.clone()).collect()
     }
 
     /// Records that the master lost its records after `since`. Any state since then may be the surviving one.
     pub fn tail_lost(&mut self, since: Tick) {
-        let states = self.before.iter().filter(|(at, _)| *at > since).flat_map(|(_, states)| states.clone());
-        let states: Vec<State> = states.collect();
-        self.states.extend(states);
+        if self.is_leased {
+            // A queued change is logged after it has returned.
+            let latest = self.before.last().map_or(since, |(at, _)| since.max(*at));
+            self.hidden.0.extend(self.states_since(Tick(0)));
+            self.hidden.1 = latest;
+        }
+        self.states.extend(self.states_since(since));
         self.log_event(format!("what the master logged after {since:?} may be lost"));
         self.pending_may_be_lost = self.pending.is_some();
     }
@@ -302,6 +342,24 @@ mod tests {
         assert!(dir.check_outcome(Tick(5), NameOp::Unlink(1), NameOutcome::Done(None)).is_none());
         dir.tail_lost(Tick(3));
         assert!(dir.check_outcome(Tick(9), NameOp::Lookup(1), NameOutcome::Done(Some(5))).is_none());
+    }
+
+    #[test]
+    fn lost_queue_undoes_a_suffix_after_the_last_barrier() {
+        let mut dir = Directory::leased();
+        for name in 1..=3 {
+            let done = NameOutcome::Done(Some(name.into()));
+            assert!(dir.check_outcome(Tick(name.into()), NameOp::Create(name), done).is_none());
+        }
+        dir.queue_drained(Tick(1));
+        let misses = |dir: &mut Directory, name| {
+            dir.check_outcome(Tick(9), NameOp::Lookup(name), NameOutcome::NotFound).is_none()
+        };
+        assert!(!misses(&mut dir.clone(), 3));
+        dir.queue_lost();
+        assert!(!misses(&mut dir.clone(), 1));
+        assert!(misses(&mut dir, 2));
+        assert!(dir.check_outcome(Tick(10), NameOp::Lookup(3), NameOutcome::Done(Some(3))).is_some());
     }
 
     #[test]

@@ -16,7 +16,7 @@ use dfs_proto::meta::SessionResumed;
 use dfs_proto::request::{Op, Request};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::fabric::{CallEnd, CallRef, ConnRef, DialRef, Fabric, Links, Node, NodeEvent, Origin};
 use super::{Shared, node_of_address};
@@ -167,6 +167,19 @@ impl SimNet {
         }
     }
 
+    /// Returns a channel that passes notices on in order, but late, so that replies overtake them.
+    fn delay_notices(&self, notices: Notices) -> Notices {
+        let ((late, mut receiver), shared) =
+            (mpsc::channel(notices.max_capacity()), Arc::clone(&self.shared));
+        tokio::spawn(async move {
+            while let Some(notice) = receiver.recv().await {
+                shared.sleep_us(shared.act(|world| world.fabric.rng.below(20_000))).await;
+                let _ = notices.try_send(notice);
+            }
+        });
+        late
+    }
+
     /// Sleeps for a random time, like the kernel of a busy machine.
     pub(super) async fn busy_delay(&self) {
         let us = self.shared.act(|world| world.fabric.rng.below(3_000));
@@ -199,6 +212,8 @@ impl Net for SimNet {
     }
 
     async fn dial_master(&self, notices: Notices) -> Result<LinkId, NetError> {
+        let is_slow = self.shared.act(|world| world.leases.slow.contains(&self.node));
+        let notices = if is_slow { self.delay_notices(notices) } else { notices };
         let dialled = self.act(|client, fabric| {
             let (waiter, result) = oneshot::channel();
             let leader = fabric.find_leader();

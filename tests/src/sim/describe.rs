@@ -8,9 +8,9 @@ use dfs_proto::control::{
 };
 use dfs_proto::frame::Frame;
 use dfs_proto::meta::{
-    AskSize, Attr, Callback, CalledBack, ChunkPlace, Commit, Created, DropHoles, GrantBack, MapRead,
-    MapWrite, Open, OpenChunks, Opened, ReadMap, Recall, Release, ResumeSession, SessionResumed, Setattr,
-    ShareChunk, Suspect, TellSize,
+    ApplyChanges, AskSize, Attr, Callback, CalledBack, ChangesApplied, ChunkPlace, Commit, Created,
+    DropHoles, GrantBack, GrantDir, LeaseDir, MapRead, MapWrite, Open, OpenChunks, Opened, ReadMap, Recall,
+    RecallDirs, Release, ResumeSession, SessionResumed, Setattr, ShareChunk, Suspect, TellSize,
 };
 use dfs_proto::protect::{CopyTree, Pause, Paused, Reserve};
 use dfs_proto::request::{Op, Request};
@@ -104,6 +104,12 @@ fn request(frame: &Frame) -> String {
         Op::CloneChunk => of::<CloneChunk>(frame),
         Op::Recall => of::<Recall>(frame),
         Op::Callback => of::<Callback>(frame),
+        Op::LeaseDir => of::<LeaseDir>(frame),
+        Op::GrantDir => of::<GrantDir>(frame),
+        Op::RecallDirs => of::<RecallDirs>(frame),
+        Op::ApplyChanges => decoded(frame, |batch: &ApplyChanges| {
+            format!("{:?}", batch.changes.iter().map(|queued| &queued.change).collect::<Vec<_>>())
+        }),
         Op::Pause => of::<Pause>(frame),
         Op::Paused => of::<Paused>(frame),
         Op::Reserve => of::<Reserve>(frame),
@@ -181,6 +187,7 @@ fn reply(frame: &Frame) -> String {
         }),
         Op::MapWrite => decoded(frame, location),
         Op::ResumeSession => as_is::<SessionResumed>(frame),
+        Op::ApplyChanges => as_is::<ChangesApplied>(frame),
         Op::Register => as_is::<Registered>(frame),
         Op::Heartbeat => as_is::<HeartbeatReply>(frame),
         Op::Apply => as_is::<Applied>(frame),

@@ -53,6 +53,8 @@ pub enum Fault {
     Break(Node, Node),
     Slow(Node, u64),
     KillClient(u64),
+    /// Kills this client, if it still runs.
+    Crash(Node),
     PauseClient(u64, u64),
     /// Partitions a client from one node, in one or both directions.
     CutClient(u64, Node, Direction, u64),
@@ -275,7 +277,7 @@ impl Fault {
     #[must_use]
     pub fn class(&self) -> Option<&'static str> {
         Some(match self {
-            Fault::Kill(..) | Fault::KillServers(_) | Fault::KillClient(_) => "killed",
+            Fault::Kill(..) | Fault::KillServers(_) | Fault::KillClient(_) | Fault::Crash(_) => "killed",
             Fault::Power(..) | Fault::PowerAll(_) => "power cut",
             Fault::IoCrash(..) => "crash during disk I/O",
             Fault::FailSyncs(..) => FAILED_SYNCS,
@@ -361,6 +363,7 @@ impl Fault {
                     world.stop(client, false);
                 }
             }
+            Fault::Crash(client) => _ = world.is_alive(client).then(|| world.stop(client, false)),
             Fault::PauseClient(which, for_us) => {
                 if let Some(client) = client(world, which) {
                     pause(world, client, for_us);

@@ -17,6 +17,8 @@ pub struct Options {
     pub secure: bool,
     /// Take snapshots in every seed whose chunks are small enough.
     pub snapshots: bool,
+    /// Build trees in every seed whose disks are large enough.
+    pub trees: bool,
     /// Whether runs end with the degraded phase; `None` leaves it to the seed.
     pub degraded: Option<bool>,
 }
@@ -31,6 +33,7 @@ impl Default for Options {
             masters: None,
             secure: false,
             snapshots: false,
+            trees: false,
             degraded: None,
         }
     }

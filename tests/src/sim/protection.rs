@@ -3,7 +3,7 @@
 //! `operator` gives the orders, `inspect` reads snapshots and clones, and `finish` judges them and checks for leaks.
 //! [`degraded`] crosses these features with a lasting fault.
 
-mod tree;
+pub(super) mod tree;
 pub(super) mod inspect;
 pub(super) mod operator;
 pub(super) mod finish;

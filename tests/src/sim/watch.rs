@@ -14,6 +14,7 @@ impl World {
             Node::Master(_) => {
                 self.track_backfills();
                 self.record_sole_members();
+                self.watch_grants();
                 let broken = self.watch_group(node).or_else(|| self.unfenced_server());
                 broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
             }

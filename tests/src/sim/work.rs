@@ -12,12 +12,15 @@ pub(in crate::sim) mod locks;
 pub(super) mod names;
 mod publish;
 mod shared;
+pub(super) mod trees;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_client::net::NetError;
-use dfs_client::{Caller, Client, Config, Error, FileHandle, Hedging, NoUpcalls, Patience, Upcalls};
+use dfs_client::{
+    Caller, Client, Config, Error, FileHandle, Hedging, NoUpcalls, Patience, Queueing, Upcalls,
+};
 use dfs_disk::sim::Rng;
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{Ino, ServerNum, SessionId};
@@ -66,12 +69,18 @@ pub(super) struct Program {
     pub(super) crowded: bool,
     /// Its mount is `soft`, so calls time out after some seconds.
     soft: bool,
+    /// `None` if its client uses no directory leases.
+    queueing: Option<Queueing>,
     closed: UnboundedSender<FileHandle>,
 }
 
 impl Program {
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.rng.below(bound)
+    }
+
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> Option<T> {
+        choices.get(usize::try_from(self.below(choices.len().max(1) as u64)).ok()?).cloned()
     }
 
     /// Closes the last descriptor. See [`release_closed`].
@@ -88,6 +97,11 @@ impl Program {
         self.shared.act(|world| {
             let has_cause = match error {
                 _ if world.revocations.has_begun(Node::Client(self.actor.client)) => true,
+                Error::Io | Error::Stale | Error::NotFound | Error::Exists
+                    if world.has_lost_queue(self.actor.client) =>
+                {
+                    true
+                }
                 Error::TimedOut => self.soft,
                 Error::NoSpace => world.may_lack_space(),
                 // A soft mount abandons the writes that it could not flush before a recall.
@@ -196,7 +210,8 @@ pub(super) async fn script(shared: Arc<Shared>) {
         let shared = Arc::clone(&shared);
         slots.spawn(async move { membership.tend(&shared, true).await });
     }
-    for slot in 0..shape.clients {
+    let of_trees = [Slot::Builder, Slot::Watcher].into_iter().filter(|_| shape.trees);
+    for slot in (0..shape.clients).map(Slot::Mixed).chain(of_trees) {
         slots.spawn(run_slot(Arc::clone(&shared), slot));
     }
     let drains = shared.act(|world| world.fabric.one_in(3));
@@ -367,8 +382,28 @@ async fn make_directory(client: &Client<SimNet>, name: &[u8]) -> Option<Ino> {
     Some(ino)
 }
 
+/// The programs that a client runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Slot {
+    Mixed(u16),
+    Builder,
+    /// It only visits trees, so its directory leases can expire.
+    Watcher,
+}
+
+impl Slot {
+    fn draw_queueing(self, rng: &mut Rng) -> Option<Queueing> {
+        match (self, rng.below(8)) {
+            (Slot::Mixed(_), 0..3) | (Slot::Builder, 0) => None,
+            (Slot::Mixed(_), 3) | (Slot::Watcher, 0..4) => Some(Queueing::Off),
+            (_, 0..4 | 6 | 7) => Some(Queueing::Changes),
+            _ => Some(Queueing::WriteBehind),
+        }
+    }
+}
+
 /// Keeps one client running during chaos, by replacing each killed client with a new one.
-async fn run_slot(shared: Arc<Shared>, slot: u16) {
+async fn run_slot(shared: Arc<Shared>, slot: Slot) {
     while !shared.act(|world| world.quiet) {
         let new = shared.act(|world| {
             let servers = u64::from(world.shape.servers);
@@ -383,7 +418,7 @@ async fn run_slot(shared: Arc<Shared>, slot: u16) {
     }
 }
 
-async fn run_client(shared: &Arc<Shared>, slot: u16, new: NewClient) {
+async fn run_client(shared: &Arc<Shared>, slot: Slot, new: NewClient) {
     let NewClient { node, os_boot, mut killed, seed } = new;
     let (_alive, never) = tokio::sync::oneshot::channel();
     let new = NewClient { node, os_boot, killed: never, seed };
@@ -395,13 +430,23 @@ async fn run_client(shared: &Arc<Shared>, slot: u16, new: NewClient) {
     shared.act(|world| world.is_alive(node).then(|| world.stop(node, false)));
 }
 
-async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
-    let mut rng = Rng::new(new.seed ^ u64::from(slot));
-    let soft = rng.below(4) == 0;
+async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
+    let mut rng = Rng::new(new.seed);
+    let (soft, queueing) = (rng.below(4) == 0, slot.draw_queueing(&mut rng));
+    if slot == Slot::Watcher || (queueing.is_some() && rng.below(4) == 0) {
+        shared.act(|world| world.leases.slow.insert(new.node));
+    }
     let kernel = Kernel::new(SimNet::new(Arc::clone(shared), new.node));
     let upcalls = Arc::clone(&kernel) as Arc<dyn Upcalls>;
     let Some(client) = mount(shared, new, soft, upcalls).await else { return };
     let Node::Client(number) = new.node else { return };
+    shared.act(|world| {
+        world.note([109, number.into(), 0], || {
+            format!("{:?} runs {slot:?}, soft {soft}, queueing {queueing:?}", new.node)
+        });
+        queueing.inspect(|queueing| world.leases.add(number, &client, *queueing));
+    });
+    queueing.inspect(|queueing| client.lease_directories(*queueing));
     let mut programs = JoinSet::new();
     let (closed, receiver) = unbounded_channel();
     programs.spawn(release_closed(Arc::clone(shared), client.clone(), Rng::new(rng.bits()), receiver));
@@ -413,8 +458,28 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
         geometry: shared.act(|world| world.shape.geometry),
         crowded: shared.act(|world| world.shape.crowded),
         soft,
+        queueing,
         closed: closed.clone(),
     };
+    match slot {
+        Slot::Mixed(_) => spawn_mixed(shared, &mut programs, program, rng, (new.node, kernel)),
+        Slot::Builder => _ = programs.spawn(trees::build::run(program(40, &mut rng))),
+        Slot::Watcher => _ = programs.spawn(trees::visit::run(program(41, &mut rng), true)),
+    }
+    drop(closed);
+    while programs.join_next().await.is_some() {}
+    // Flushed data is safe, and failed flushes are already recorded.
+    let has_drained = client.shutdown(Duration::from_secs(20)).await.is_ok();
+    shared.act(|world| world.end_queue(number, has_drained));
+}
+
+fn spawn_mixed(
+    shared: &Shared,
+    programs: &mut JoinSet<()>,
+    program: impl Fn(u8, &mut Rng) -> Program,
+    mut rng: Rng,
+    (node, kernel): (Node, Arc<Kernel>),
+) {
     let more = if shared.act(|world| world.shape.crowded) { 2 } else { 0 };
     for stream in 0..=u8::from(rng.coin()) + more {
         programs.spawn(data::run(program(stream, &mut rng)));
@@ -427,7 +492,7 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
         programs.spawn(inspect::run(program(32, &mut rng)));
     } else {
         for stream in 10..10 + u8::try_from(rng.below(3)).unwrap_or(0) {
-            programs.spawn(locks::run(program(stream, &mut rng), new.node));
+            programs.spawn(locks::run(program(stream, &mut rng), node));
         }
     }
     if rng.coin() {
@@ -447,8 +512,7 @@ async fn run_programs(shared: &Arc<Shared>, slot: u16, new: &NewClient) {
     if rng.below(3) == 0 {
         programs.spawn(publish::run(program(6, &mut rng)));
     }
-    drop(closed);
-    while programs.join_next().await.is_some() {}
-    // The result does not matter: flushed data is safe, and failed flushes are already recorded.
-    let _ = client.shutdown(Duration::from_secs(20)).await;
+    if shared.act(|world| world.shape.trees) && rng.coin() {
+        programs.spawn(trees::visit::run(program(41, &mut rng), false));
+    }
 }

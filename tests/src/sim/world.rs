@@ -17,6 +17,7 @@ use super::describe;
 use super::fabric::{Event, Fabric, Node, NodeEvent};
 use super::faults::{FAILED_SYNCS, FULL_DISK, Fault, IoCrash, OUTAGE_US, Plan};
 use super::geometry::Geometry;
+use super::leases::Leases;
 use super::master::Master;
 use super::masters::Masters;
 use super::protection::{Protection, Settings};
@@ -25,6 +26,7 @@ use super::server::{Server, Setup};
 use super::trace::Trace;
 use super::work::appends::AppendLog;
 use super::work::locks::Holder;
+use super::work::trees::Site;
 use super::{Options, Outcome};
 use crate::model::history::History;
 use crate::model::names::Directory;
@@ -71,6 +73,8 @@ pub struct Shape {
     pub outage: bool,
     /// All clients append to one log and truncate it.
     pub appends: bool,
+    /// One more client builds directory trees, and another watches them.
+    pub trees: bool,
     /// Connections carry identities, and the operator revokes clients.
     pub secure: bool,
     /// Each start of a master finds its wall clock wrong by years.
@@ -122,6 +126,8 @@ pub struct World {
     pub(super) appends: AppendLog,
     pub(super) revocations: Revocations,
     pub(super) protection: Protection,
+    pub(super) leases: Leases,
+    pub(super) sites: Vec<Site>,
     pub violations: Vec<Violation>,
     pub plan: Plan,
     /// The crashes that are armed, each for the moment at which its node's disk stops.
@@ -186,6 +192,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         evicts: seed % 7 == 4,
         outage,
         appends: seed % 9 == 2,
+        trees: (options.trees || seed % 29 % 2 == 0) && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         protection,
@@ -262,6 +269,8 @@ impl World {
             appends: AppendLog::default(),
             revocations: Revocations::default(),
             protection: Protection::default(),
+            leases: Leases::default(),
+            sites: Vec::new(),
             violations,
             plan,
             armed_crashes: BTreeMap::new(),
@@ -380,7 +389,8 @@ impl World {
                     self.crash(node);
                 }
             }
-            Node::Client(_) => {
+            Node::Client(number) => {
+                self.watch_batches(number, &what);
                 if let Some(client) = self.clients.get_mut(&node) {
                     client.handle_event(&mut self.fabric, what);
                 }
@@ -505,7 +515,8 @@ impl World {
                     here.into_iter().for_each(|client| self.stop(client, true));
                 }
             }
-            Node::Client(_) => {
+            Node::Client(number) => {
+                self.end_queue(number, false);
                 self.clients.remove(&node);
                 self.fabric.stop(node, !power);
             }
@@ -646,8 +657,9 @@ impl World {
 
     /// Returns the results of the run.
     pub fn outcome(&mut self) -> Outcome {
-        // The lock holders' clients refer to this world, so clearing them breaks a reference cycle.
+        // These clients refer to this world, so clearing them breaks a reference cycle.
         self.locks.clear();
+        self.leases.clear();
         Outcome {
             seed: 0,
             violations: std::mem::take(&mut self.violations),
@@ -665,6 +677,7 @@ impl World {
             failovers: self.masters.failovers,
             revoked_calls: self.revocations.late_calls,
             judged: self.protection.judged,
+            reached: self.leases.reached,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),
         }

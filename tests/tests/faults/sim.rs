@@ -1,5 +1,6 @@
 //! The simulator: seeds that must pass on every commit, and the determinism of a run.
 
+use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
 
@@ -18,7 +19,7 @@ fn same_seed_gives_the_same_run() {
 #[test]
 fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
-    let mut judged = Judged::default();
+    let (mut judged, mut reached) = (Judged::default(), Reached::default());
     let (mut unpackings, mut beats_during_inventory) = (0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
@@ -26,6 +27,7 @@ fn seeds_violate_no_guarantee() {
         assert!(outcome.violations.is_empty(), "{replay}\n{:#?}", outcome.violations);
         calls_after_reopen += outcome.calls_after_reopen;
         judged += outcome.judged;
+        reached += outcome.reached;
         unpackings += outcome.unpackings;
         beats_during_inventory += outcome.beats_during_inventory;
         failovers += outcome.failovers;
@@ -38,6 +40,11 @@ fn seeds_violate_no_guarantee() {
         "an oracle was idle: {judged:?}"
     );
     assert!(judged.degraded_changes > 0, "no seed changed a file during a lasting fault");
+    let Reached { batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes } = reached;
+    assert!(
+        ![batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes].contains(&0),
+        "a state of directory grants was not reached: {reached:?}"
+    );
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");
     assert!(failovers > 0, "no seed changed its leader");

@@ -16,9 +16,11 @@ use dfs_proto::units::ChunkIndex;
 use super::operator::Tool;
 use super::{Snapshot, inspect, tree};
 use crate::model::history::Read;
+use crate::model::tree::{Observation, Observer, View};
 use crate::model::{Actor, cut};
 use crate::sim::client::SimNet;
 use crate::sim::work::data::found_in;
+use crate::sim::work::trees;
 use crate::sim::{Shared, World, work};
 
 /// The limit for each phase. It covers several session leases, which dead clients' open files have to outlast.
@@ -37,6 +39,11 @@ pub(in crate::sim) async fn run(shared: &Arc<Shared>) {
                 world.violate("alive", format!("cannot take or read snapshots after healing: {failed:?}"));
             }),
         }
+    }
+    if shared.act(|world| !world.sites.is_empty())
+        && work::within(shared, LIMIT_US, trees::judge_trees(shared)).await.is_err()
+    {
+        shared.act(|world| world.violate("alive", format!("reading the trees takes over {LIMIT_US} us")));
     }
     check_leaks(shared, &mut tool).await;
 }
@@ -106,6 +113,12 @@ fn judge_snapshots(world: &mut World) {
             world.violate("cut", format!("snapshot {:?}: {wrong}", snapshot.created.snapshot.name));
         }
         record_reads(world, &snapshot);
+        let whole = snapshot.tree.as_ref().filter(|_| snapshot.root == Ino::ROOT);
+        for (site, whole) in world.sites.iter_mut().filter_map(|site| Some((site, whole?))) {
+            let by = if is_responsive(site.builder) { Observer::Snapshot } else { Observer::HastySnapshot };
+            let view = View::Whole(trees::entries_of(&whole.subtree(&format!("/{}", site.name))));
+            site.model.observe(Observation { by, during: snapshot.during.clone(), view });
+        }
         world.protection.judged.snapshots += 1;
     }
 }

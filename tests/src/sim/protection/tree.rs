@@ -15,16 +15,16 @@ use crate::sim::work::data::found_in;
 use crate::sim::work::{READ, ROOT};
 
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Entry {
-    pub(super) attr: Attr,
-    pub(super) data: Bytes,
+pub(in crate::sim) struct Entry {
+    pub(in crate::sim) attr: Attr,
+    pub(in crate::sim) data: Bytes,
 }
 
 /// Entries by path. The root's path is empty, and all others start with a slash.
 #[derive(Clone, Debug)]
-pub(super) struct Tree(pub(super) BTreeMap<String, Entry>);
+pub(in crate::sim) struct Tree(pub(in crate::sim) BTreeMap<String, Entry>);
 
-pub(super) async fn read_file(client: &Client<SimNet>, ino: Ino) -> Result<Bytes> {
+pub(in crate::sim) async fn read_file(client: &Client<SimNet>, ino: Ino) -> Result<Bytes> {
     let handle = client.open(ino, READ, false, ROOT).await?;
     let data = client.read(&handle, 0, u32::MAX).await;
     client.release(handle);
@@ -42,7 +42,7 @@ pub(super) fn contents_of(data: &[u8]) -> Contents {
 }
 
 impl Tree {
-    pub(super) async fn read(client: &Client<SimNet>, root: Ino) -> Result<Tree> {
+    pub(in crate::sim) async fn read(client: &Client<SimNet>, root: Ino) -> Result<Tree> {
         let (mut entries, mut pending) = (BTreeMap::new(), vec![(String::new(), root)]);
         while let Some((path, ino)) = pending.pop() {
             let attr = *client.getattr(ino).await?;

@@ -80,6 +80,7 @@ impl Writer {
     async fn round(&mut self) -> bool {
         let began = self.program.shared.act(|world| world.history.tick());
         let session = self.program.client.session();
+        let losses = self.program.client.lost_queues();
         let foreign = self.open_foreign().await;
         let done = self.steps().await;
         for handle in self.handles.drain(..).chain(foreign) {
@@ -95,7 +96,7 @@ impl Writer {
         if !is_undone && (done != Err(Error::Quota) || quotas != Quotas::Tight) {
             self.program.judge("journal step", &done, Some(session));
         }
-        let is_confirmed = done.is_ok() && !may_have_lost;
+        let is_confirmed = done.is_ok() && !may_have_lost && self.program.client.lost_queues() == losses;
         if is_confirmed {
             self.journal(|journal| journal.track.confirm());
         }

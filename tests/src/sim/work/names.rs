@@ -1,6 +1,6 @@
 //! A program that creates, renames, looks up and unlinks names in its own directory.
 
-use dfs_client::Error;
+use dfs_client::{Error, Queueing};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::RenameMode;
 
@@ -37,7 +37,10 @@ async fn home(program: &mut Program) -> Option<Ino> {
             let actor = program.actor;
             program.shared.act(|world| {
                 world.homes.insert(actor, attr.ino);
-                world.directories.insert(actor, Directory::default());
+                let is_leased = program.queueing.is_some();
+                world
+                    .directories
+                    .insert(actor, if is_leased { Directory::leased() } else { Directory::default() });
             });
             return Some(attr.ino);
         }
@@ -77,6 +80,7 @@ async fn step(program: &mut Program, home: Ino) {
         world.note([51, u64::from(first), u64::from(result.is_ok())], || {
             format!("{actor:?} {op:?}: {result:?}")
         });
+        world.note_lost_queues();
         let at = world.history.tick();
         let Some(directory) = world.directories.get_mut(&actor) else { return };
         let wrong = match outcome_of(result) {
@@ -86,6 +90,10 @@ async fn step(program: &mut Program, home: Ino) {
                 None
             }
         };
+        let is_barrier = matches!(op, NameOp::Rename(..)) && program.queueing == Some(Queueing::Changes);
+        if is_barrier && result.is_ok() {
+            directory.queue_drained(at);
+        }
         if let Some(wrong) = wrong {
             world.violate(wrong.oracle, wrong.what);
         }
@@ -100,6 +108,7 @@ async fn sync(program: &mut Program, home: Ino) {
     let actor = program.actor;
     program.shared.act(|world| {
         world.note([52, 0, 0], || format!("{actor:?} fsyncs its directory: {synced:?}"));
+        world.note_lost_queues();
         if let (Ok(()), Some(directory)) = (synced, world.directories.get_mut(&actor)) {
             directory.synced(began);
         }

@@ -61,6 +61,7 @@ async fn look_up(program: &Program, kernel: &Kernel, dir: Ino, name: Name) {
     program.shared.act(|world| {
         world.operations += 1;
         world.note([62, u64::from(name), 0], || format!("{actor:?} looks at shared {name}: {found:?}"));
+        world.note_lost_queues();
         let ended = world.history.tick();
         let found = found.ok().map(|found| found.map(|ino| ino.0));
         if let Some(wrong) =
@@ -79,6 +80,7 @@ async fn read_stamp(program: &Program, kernel: &Kernel, dir: Ino) {
     program.shared.act(|world| {
         world.operations += 1;
         world.note([63, stamp, 0], || format!("{actor:?} looks at the stamp: {stamp}"));
+        world.note_lost_queues();
         let ended = world.history.tick();
         if let Some(wrong) = world.shared_names.check_stamp(stamp, begun, ended) {
             world.violate(wrong.oracle, format!("{actor:?} {}", wrong.what));
