@@ -142,7 +142,8 @@ pub(super) fn check_reference(
         ));
     }
     let beyond = index.0 >= state.ns.chunk_size.chunks_for(inode.size);
-    if beyond && meta.written && state.ns.intent(ino).is_none() {
+    // The chunk of a pending size is finalized before that size takes effect.
+    if beyond && meta.written && state.ns.intent(ino).is_none() && !state.dir_grants.expects(ino, chunk) {
         find(format!(
             "chunk {chunk} at index {} was committed, and lies beyond the size of {} bytes",
             index.0, inode.size
