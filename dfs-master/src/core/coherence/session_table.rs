@@ -127,7 +127,7 @@ impl LiveSessions {
     }
 
     /// Returns the sessions that have not resumed with this leader.
-    pub(super) fn unresumed(&self) -> impl Iterator<Item = SessionId> + '_ {
+    pub(crate) fn unresumed(&self) -> impl Iterator<Item = SessionId> + '_ {
         self.unresumed.iter().copied()
     }
 

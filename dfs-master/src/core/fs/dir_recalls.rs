@@ -117,6 +117,14 @@ impl Core {
     /// Recalls all grants of the only session that has an empty orphan open, because its queue may give that a name.
     fn recall_for_staged(&mut self, ino: Ino, except: Option<SessionId>) -> bool {
         let users = self.coherence.grants().sessions_of(ino);
+        if users.is_empty() {
+            // A new leader learns the open files from the resumes.
+            return self
+                .coherence
+                .sessions()
+                .unresumed()
+                .any(|session| self.state.dir_grants.count(session) > 0);
+        }
         let Some(holder) = users.first().copied().filter(|user| users.len() == 1 && Some(*user) != except)
         else {
             return false;
