@@ -47,7 +47,10 @@ declare -A cluster_tests=(
 # Mutations that only a secure cluster can reach. All their seeds run one.
 of_secure=(TokenReused RevokedStaysConnected)
 # Mutations that only snapshots can reach. Nearly all their seeds take some.
-of_snapshots=(SnapshotSkipsFinalize SnapshotSkipsPause TombstoneForHeldChunk WriteToHeldChunk)
+of_snapshots=(SnapshotSkipsFinalize SnapshotSkipsPause TombstoneForHeldChunk WriteToHeldChunk SnapshotSkipsDirRecall)
+# Mutations of directory leases and grants. Most of their seeds build trees.
+of_trees=(RenewalOvertakesEnd DirLeaseSurvivesChange GrantedDirVisible SnapshotSkipsDirRecall ChangeOvertakesQueue SizeBeforeData
+  PendingSizeUnchecked)
 # Mutations that only a group of masters can reach. All their seeds run with three masters.
 of_groups=(ReadWithoutLeaderLease VoteAfterRestart LeaseSurvivesHandOver NotLeaderForUndecided SoleVoterFromOldConf
   UnsyncedWithLearner MarkAboveCommit SoftSurvivesStepDown ContinueSkipsEvent WriteClaimNotLogged SnapshotWithLaterConf)
@@ -100,6 +103,7 @@ by_seeds() {
   [[ " ${of_groups[*]} " != *" $1 "* ]] || shape+=(--masters 3)
   [[ " ${of_secure[*]} " != *" $1 "* ]] || shape+=(--secure)
   [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape+=(--snapshots)
+  [[ " ${of_trees[*]} " != *" $1 "* ]] || shape+=(--trees)
   while [ "$first" -lt $end ]; do
     DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$first" --seeds $((end - first)) "${shape[@]}" >"$log" 2>&1 || true
     found=$(sed -n 's/^seed \([0-9]*\): .* violations$/\1/p' "$log")

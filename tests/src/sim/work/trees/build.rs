@@ -25,6 +25,8 @@ struct Builder<'a> {
     site: usize,
     top: Ino,
     tails_lost: u64,
+    /// A fault is due at the next write.
+    awaits_write: bool,
 }
 
 pub(in crate::sim::work) async fn run(mut program: Program) {
@@ -43,7 +45,7 @@ pub(in crate::sim::work) async fn run(mut program: Program) {
                 program.judge("step in a tree", &built, Some(session));
             }
         }
-        program.shared.clone().sleep_us(program.below(1_500_000)).await;
+        program.shared.clone().sleep_us(program.below(500_000)).await;
     }
 }
 
@@ -62,7 +64,7 @@ impl<'a> Builder<'a> {
             (world.tails_lost == tails_lost).then(|| world.sites.push(site))?;
             Some(world.sites.len() - 1)
         })?;
-        Some(Builder { program, site, top, tails_lost })
+        Some(Builder { program, site, top, tails_lost, awaits_write: false })
     }
 
     fn site<R>(&self, act: impl FnOnce(&mut Site) -> R) -> R {
@@ -75,7 +77,7 @@ impl<'a> Builder<'a> {
 
     async fn build(&mut self) -> Result<()> {
         let (steps, rests_at) = (8 + self.program.below(40), self.program.below(120));
-        let mishap_at = self.program.below(2 * steps);
+        let mishap_at = self.program.below(steps + steps / 2);
         for step in 0..steps {
             if self.program.is_quiet() {
                 break;
@@ -87,7 +89,10 @@ impl<'a> Builder<'a> {
                 self.site(|site| site.is_resting = false);
             }
             if step == mishap_at {
-                mishap::plan(self.program);
+                self.awaits_write = self.program.rng.coin();
+                if !self.awaits_write {
+                    mishap::plan(self.program, false);
+                }
             }
             self.step(step > steps * 2 / 3).await?;
             if self.program.below(6) == 0 {
@@ -247,6 +252,9 @@ impl<'a> Builder<'a> {
         let client = self.program.client.clone();
         if self.program.below(8) == 0 {
             return client.flush(file).await;
+        }
+        if std::mem::take(&mut self.awaits_write) {
+            mishap::plan(self.program, true);
         }
         let data = self.draw_data();
         let mtime = (self.program.below(3) == 0).then(|| id.try_into().unwrap_or(0));

@@ -32,8 +32,8 @@ pub(in crate::sim::work) async fn run(mut program: Program, watches: bool) {
         } else {
             Ok(())
         };
-        // The builder may have removed the entry.
-        if !matches!(done, Err(Error::NotFound | Error::Stale)) {
+        // The builder may have removed the entry, or lost its creation.
+        if !matches!(done, Err(Error::NotFound | Error::NotDir | Error::Stale)) {
             program.judge("visit of a tree", &done, Some(session));
         }
         program.shared.clone().sleep_us(program.below(40_000)).await;
@@ -66,7 +66,8 @@ fn dir_of(program: &Program, site: usize, dir: &str) -> Result<Ino> {
 pub(super) async fn look(program: &Program, site: usize, key: Key, by: Observer) -> Result<()> {
     let (dir, began) = (dir_of(program, site, &key.0)?, now(program));
     let found = match program.client.lookup(dir, key.1.as_bytes(), ROOT).await {
-        Err(Error::NotFound) => None,
+        // A directory whose creation was lost is an unnamed file until its client closes that.
+        Err(Error::NotFound | Error::NotDir) => None,
         found => Some(found?.attr),
     };
     record(program, site, by, began, View::Entry(key, found.map(|attr| seen(&attr, None))));
