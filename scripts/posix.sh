@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The POSIX suites on a mounted cluster of its own: pjdfstest, and fsx as an ordinary user, with three masters, TLS,
 # default chunks and a round trip of 1 ms. Exits 1 when fewer than PJD_MIN cases pass or one fails that scripts/posix-known.txt does not name.
-# Usage: scripts/posix.sh [FSX_OPERATIONS]    (default 20000)
+# Usage: scripts/posix.sh [FSX_OPERATIONS]    (default 20000). MOUNT_OPTIONS adds mount options, such as writebehind.
 . "$(dirname "$0")/lib.sh"
 ops=${1:-20000}
 PJD_MIN=${PJD_MIN:-375}
@@ -11,7 +11,7 @@ need_tool pjdfstest
 need_tool fsx
 [ -x "$bin/dfs-fuse" ] || build_release
 [ "${POSIX_NAMESPACE_OF:-}" = $$ ] || POSIX_NAMESPACE_OF=$$ DFS_BIN=$bin exec "$root/scripts/delay.sh" 1 "$0" "$@"
-start_cluster --masters 3 --secure --tcp
+start_cluster --masters 3 --secure --tcp ${MOUNT_OPTIONS:+-o "$MOUNT_OPTIONS"}
 
 say "pjdfstest"
 # Two users without rights of their own; the suite switches between them.

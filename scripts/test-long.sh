@@ -14,6 +14,11 @@ say "protected files during lasting faults"
 mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
 "$bin/matrix" "${rows[@]}"
 scripts/planted.sh --few
+say "POSIX suites and differential runs with writebehind"
+MOUNT_OPTIONS=writebehind scripts/posix.sh
+"$bin/differential" --writebehind --steps 15000
+"$bin/differential" --writebehind --files --seed 2 --steps 2000
+"$bin/differential" --writebehind --data --defaults --steps 800
 say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"

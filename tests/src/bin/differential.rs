@@ -30,19 +30,32 @@ struct Cli {
     /// Kill and pause daemons meanwhile
     #[arg(long)]
     faults: bool,
+    /// Mount with -o writebehind. Excludes --faults, because a killed client may then lose closed files
+    #[arg(long = "writebehind", conflicts_with = "faults")]
+    write_behind: bool,
     /// Directory for the cluster's state, on a disk
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
 }
 
 fn main() -> anyhow::Result<ExitCode> {
-    let Cli { steps, mounts, seed, files, data, defaults, faults, dir } = Cli::parse();
+    let Cli { steps, mounts, seed, files, data, defaults, faults, write_behind, dir } = Cli::parse();
     let workload = match (data, files) {
         (true, _) => Workload::Data,
         (false, true) => Workload::Files,
         (false, false) => Workload::Names,
     };
-    let report = run(&Options { seed, steps, mounts, workload, defaults, faults, dir, bin: binaries() })?;
+    let report = run(&Options {
+        seed,
+        steps,
+        mounts,
+        workload,
+        defaults,
+        faults,
+        write_behind,
+        dir,
+        bin: binaries(),
+    })?;
     if let Some(difference) = &report.difference {
         println!("DIFFERENCE {difference}");
     }

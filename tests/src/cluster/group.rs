@@ -102,12 +102,19 @@ impl Cluster {
     /// Mounts the cluster on the local directory `name`, with a client that is given only `addresses`.
     #[must_use]
     pub fn mount_process(&self, name: &str, addresses: &str) -> MountProcess {
+        self.mount_process_with(name, addresses, "defaults")
+    }
+
+    /// Works like [`Cluster::mount_process`], with these mount options.
+    #[must_use]
+    pub fn mount_process_with(&self, name: &str, addresses: &str, options: &str) -> MountProcess {
         let at = self.local(name);
         std::fs::create_dir(&at).expect("a new mount point");
         let mut daemon = Daemon::new(name, self.local(&format!("cluster/log/{name}.log")));
-        let mut args = ["--foreground", "--master", addresses.trim(), &at.display().to_string()]
-            .map(str::to_owned)
-            .to_vec();
+        let mut args =
+            ["--foreground", "--master", addresses.trim(), "-o", options, &at.display().to_string()]
+                .map(str::to_owned)
+                .to_vec();
         let credential = self.credential_of("mount");
         if credential.exists() {
             args.extend(["--credential".to_owned(), credential.display().to_string()]);
@@ -135,6 +142,11 @@ impl MountProcess {
     /// Signals the client, without starting a process.
     pub fn signal(&mut self, signal: Signal) {
         self.daemon.signal(signal).expect("the client is a child of this process");
+    }
+
+    /// Waits until the client has exited.
+    pub fn wait_gone(&mut self) {
+        self.daemon.wait_gone().expect("the client exits");
     }
 }
 

@@ -62,6 +62,8 @@ pub struct Options {
     /// Use the default settings instead of drawing them from the seed.
     pub defaults: bool,
     pub faults: bool,
+    /// Mount with `-o writebehind`.
+    pub write_behind: bool,
     /// The directory for the cluster's state, on a disk. The state is kept only if there was a difference.
     pub dir: PathBuf,
     /// The directory of the daemons' binaries.
@@ -136,6 +138,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     };
     let mut nodes = Nodes::new(&root, &options.bin, shape, place)?;
     nodes.mount_options.clone_from(&geometry.mount_options);
+    nodes.mount_options.extend(options.write_behind.then(|| "writebehind".to_owned()));
     nodes.all().into_iter().try_for_each(|who| nodes.start(who))?;
     let local = reference.join("local");
     for dir in steps::DIRS {

@@ -18,7 +18,17 @@ fn assert_matches_local(options: Options) -> Report {
 
 fn options(mounts: u16, steps: u64) -> Options {
     let (dir, bin) = (PathBuf::new(), PathBuf::new());
-    Options { seed: 1, steps, mounts, workload: Workload::Names, defaults: false, faults: false, dir, bin }
+    Options {
+        seed: 1,
+        steps,
+        mounts,
+        workload: Workload::Names,
+        defaults: false,
+        faults: false,
+        write_behind: false,
+        dir,
+        bin,
+    }
 }
 
 /// Step 10,303 inspects a file whose mode change is deferred until its close.
@@ -31,6 +41,12 @@ fn namespace_matches_a_local_directory_on_three_mounts() {
 #[test]
 fn namespace_matches_a_local_directory_on_two_mounts() {
     assert_matches_local(options(2, 15_000));
+}
+
+/// `scripts/test-long.sh` runs more steps, and the other workloads.
+#[test]
+fn namespace_matches_a_local_directory_on_two_writebehind_mounts() {
+    assert_matches_local(Options { write_behind: true, ..options(2, 2000) });
 }
 
 /// Seed 2 has chunks of 2 MiB, and seed 3 of 256 KiB.

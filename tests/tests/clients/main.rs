@@ -2,6 +2,7 @@
 
 mod coherence;
 mod differential;
+mod directories;
 mod locks;
 mod page_cache;
 mod races;
