@@ -53,6 +53,7 @@ fn watch(
 fn another_mount_sees_completed_steps(rig: &Rig, writer: &Path, reader: &Path, mode: &str) {
     rig.queueing(|| {
         for start in [6, 12, 19, STEPS] {
+            rig.wait_for_grants(writer);
             let [ours, theirs] =
                 [writer, reader].map(|mount| Tree::at(mount, &format!("{mode}-built{start}")));
             watch(&theirs, start, (Seen::Missing, Seen::Whole), |step| ours.add(step));
@@ -62,6 +63,7 @@ fn another_mount_sees_completed_steps(rig: &Rig, writer: &Path, reader: &Path, m
     });
     for start in [7, 18] {
         let [ours, theirs] = [writer, reader].map(|mount| Tree::at(mount, &format!("{mode}-removed{start}")));
+        rig.wait_for_grants(writer);
         ours.build(STEPS);
         rig.queueing(|| watch(&theirs, start, (Seen::Whole, Seen::Missing), |step| ours.remove(step)));
         assert_eq!(fs::read_dir(&theirs.0).unwrap().count(), 0);
@@ -75,6 +77,7 @@ fn attributes_match_on_all_mounts(rig: &Rig, writer: &Path, reader: &Path, mode:
             "mkdir -p {name}/{{plain,setgid}}; cd {name}; chown {uid}:5002 *; chmod 2775 setgid
             setpriv --reuid {uid} --regid {uid} --clear-groups bash -ec '{CHANGES}'"
         );
+        rig.wait_for_grants(writer);
         rig.queueing(|| sh(writer, &script));
         assert_same(&name, &state(&writer.join(&name)), &state(&reader.join(&name)));
         sh(&rig.cluster.local(""), &script);
@@ -86,6 +89,7 @@ fn attributes_match_on_all_mounts(rig: &Rig, writer: &Path, reader: &Path, mode:
 fn snapshot_has_every_completed_step(rig: &Rig, writer: &Path, reader: &Path, mode: &str) {
     let (name, mut before) = (format!("{mode}-snapshot"), 0);
     let tree = Tree::at(writer, &name);
+    rig.wait_for_grants(writer);
     let (done, result) = tree.build_during(|steps| {
         before = rig.queueing(|| steps(16));
         rig.dfs(&["snapshot", "create"], &tree.0, &["during"]);
@@ -99,6 +103,7 @@ fn snapshot_has_every_completed_step(rig: &Rig, writer: &Path, reader: &Path, mo
 fn removed_tree_is_restored_from_the_trash(rig: &Rig, writer: &Path, reader: &Path, mode: &str) {
     let name = format!("{mode}-trash");
     let tree = Tree::at(writer, &name);
+    rig.wait_for_grants(writer);
     tree.build(STEPS);
     let unlinks = rig.count("unlink");
     rig.queueing(|| sh(writer, &format!("rm -r {name}")));
@@ -126,7 +131,16 @@ fn queued_changes_are_coherent_and_respect_exports_and_quotas() {
 
 #[test]
 fn nothing_is_queued_with_directory_grants_off() {
-    let rig = Rig::up(&["--servers", "1", "--replicas", "1", "--", "master", "--directory-grants", "off"]);
+    let rig = Rig::up_without_grants(&[
+        "--servers",
+        "1",
+        "--replicas",
+        "1",
+        "--",
+        "master",
+        "--directory-grants",
+        "off",
+    ]);
     let mut writer = rig.mount("writer", "tcp,writebehind");
     Tree::at(writer.root(), "tree").build(STEPS);
     // Only a file that the master still counts as open would wait for the session's end.

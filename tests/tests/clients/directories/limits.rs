@@ -17,6 +17,7 @@ pub(super) fn directory_quotas_hold(rig: &Rig, writer: &Path, mode: &str) {
     for (limit, value, files_max) in [("--inodes", "20", 20 - STEPS), ("--bytes", "1M", (1 << 20) / FILE)] {
         let name = format!("{mode}{limit}");
         let tree = Tree::at(writer, &name);
+        rig.wait_for_grants(writer);
         rig.queueing(|| tree.build(STEPS));
         rig.dfs(&["quota", "set"], &tree.0, &[limit, value]);
         let file = |mount: &Path, nth: usize| mount.join(format!("{name}/d0/new{nth}"));
@@ -52,6 +53,7 @@ pub(super) fn exports_hold(rig: &Rig) {
     for (name, squash, owner) in [("all", "5001:5002", (5001, 5002)), ("root", "root", (65_534, 65_534))] {
         let squashed = mount(name, &format!("/{name}"), &["--squash", squash]);
         let (ours, theirs) = (Tree::at(&squashed.0, "tree"), Tree::at(&cluster.path(name), "tree"));
+        rig.wait_for_grants(&squashed.0);
         rig.queueing(|| ours.build(STEPS));
         // These continue the burst, so the client requests the grant.
         let closed = squashed.0.join("closed");

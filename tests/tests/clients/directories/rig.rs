@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use dfs_tests::cluster::{Cluster, MountProcess};
 use dfs_tests::real::clock;
 use dfs_tests::rot::{flip, packs::packed_on};
 use rustix::process::Signal;
+use tempfile::TempDir;
 
 const MASTERS: [&str; 3] = ["master1", "master2", "master3"];
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
@@ -28,12 +29,18 @@ pub(super) struct Rig {
 impl Rig {
     /// Starts a cluster with a snapshot of its root; `args` go to `dfs dev up`.
     pub(super) fn up(args: &[&str]) -> Rig {
+        let rig = Rig::up_without_grants(args);
+        rig.wait_for_grants(&rig.cluster.mount());
+        rig
+    }
+
+    /// Works like [`Rig::up`], but does not wait until the master grants directories.
+    pub(super) fn up_without_grants(args: &[&str]) -> Rig {
         let cluster = Cluster::production(args);
         // Other users must reach the mounts.
         fs::set_permissions(cluster.local(""), Permissions::from_mode(0o755)).unwrap();
         let rig = Rig { masters: cluster.dev("addr", &[]).trim().to_owned(), cluster };
         rig.dfs(&["snapshot", "create"], &rig.cluster.mount(), &["initial"]);
-        rig.wait_for_grants();
         rig
     }
 
@@ -46,9 +53,17 @@ impl Rig {
         _ = self.cluster.dfs(&[command, &[path.to_str().unwrap()], args].concat());
     }
 
-    /// Waits until the master grants directories again after a request for the whole tree.
-    pub(super) fn wait_for_grants(&self) {
-        std::thread::sleep(Duration::from_millis(1200));
+    /// Waits until a mount creates names without requests. A snapshot or a restore withholds grants for 1 s, and a client backs off
+    /// after refusals.
+    pub(super) fn wait_for_grants(&self, mount: &Path) {
+        const LINKS: u8 = 8;
+        eventually("a directory grant", || {
+            let (dir, before) = (TempDir::new_in(mount).unwrap().keep(), self.count("symlink"));
+            (0..LINKS).for_each(|nth| symlink("target", dir.join(nth.to_string())).unwrap());
+            let is_queued = self.count("symlink") - before < f64::from(LINKS);
+            std::thread::sleep(Duration::from_millis(if is_queued { 0 } else { 200 }));
+            is_queued
+        });
     }
 
     /// Returns the number of requests by operation, summed over the masters, which must all be up. Starts no process.
