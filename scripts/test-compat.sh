@@ -1,12 +1,23 @@
 #!/usr/bin/env bash
 # Checks that the stored data and the commands of every release in tests/fixtures still work. Needs root and /dev/fuse.
 # See docs/reference/compatibility.md.
+# Usage: scripts/test-compat.sh [mounts]    `mounts` instead builds the releases' clients, and runs them beside current ones.
 # DFS_BIN names the dfs programs; without it they are built.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
+[[ $* =~ ^(|mounts)$ ]] || die "usage: scripts/test-compat.sh [mounts]"
 need_fuse
 [ -n "${DFS_BIN:-}" ] || build_for_tests
 DFS_BIN=$(realpath "$bin")
+if [ $# = 1 ]; then
+  say "a mount of 0.2.0, which supports neither groups of masters nor TLS"
+  client=$("$root/scripts/compat/build-client.sh" 27d7229)
+  "$root/scripts/compat/mounts.sh" "$client"
+  say "a mount of 0.3.0"
+  client=$("$root/scripts/compat/build-client.sh" 15f6ad7)
+  "$root/scripts/compat/mounts.sh" "$client" --masters 3 --secure --tcp
+  exit
+fi
 releases=("$root"/tests/fixtures/[0-9]*)
 for release in "${releases[@]}"; do
   say "cluster directory of ${release##*/}"

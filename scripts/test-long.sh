@@ -19,6 +19,7 @@ MOUNT_OPTIONS=writebehind scripts/posix.sh
 "$bin/differential" --writebehind --steps 15000
 "$bin/differential" --writebehind --files --seed 2 --steps 2000
 "$bin/differential" --writebehind --data --defaults --steps 800
+scripts/test-compat.sh mounts
 say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"
