@@ -16,7 +16,9 @@ mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print
 scripts/planted.sh --few
 say "POSIX suites and differential runs with writebehind"
 MOUNT_OPTIONS=writebehind scripts/posix.sh
+# Two mounts contend for the same directories. One mount keeps its grants.
 "$bin/differential" --writebehind --steps 15000
+"$bin/differential" --writebehind --steps 15000 --mounts 1
 "$bin/differential" --writebehind --files --seed 2 --steps 2000
 "$bin/differential" --writebehind --data --defaults --steps 800
 scripts/test-compat.sh mounts

@@ -2,10 +2,12 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use dfs_tests::cluster::sh;
+use dfs_tests::cluster::{MountProcess, sh};
+use dfs_tests::real::clock;
 use rustix::process::Signal;
 
 use super::rig::{ATTEMPTS, Rig, SHORT_LEASES, close, errno, eventually, put, sync_dir};
@@ -14,19 +16,24 @@ use super::tree::{Tree, durable, pattern};
 const STEPS: usize = 8;
 const MIB: usize = 1 << 20;
 
-/// Kills a client right after a close, before it can confirm the pending size. Returns the file's path below the mounts.
-fn kill_after_close(rig: &Rig, name: &str, contents: &[u8]) -> String {
-    let (mut victim, path) = (rig.mount(name, "tcp"), format!("{name}/d0/last"));
-    rig.queueing(|| Tree::at(victim.root(), name).build(STEPS));
-    put(&victim.root().join(&path), contents).unwrap();
+/// Returns a victim's tree. It lies below the entries of the root, on which earlier victims hold leases until their sessions end.
+fn tree_of(mount: &Path, victim: usize) -> Tree {
+    Tree::at(mount, &format!("victim{victim}/below/tree"))
+}
+
+/// Kills a client right after a close, before it can confirm the pending size.
+fn kill_after_close(rig: &Rig, nth: usize, contents: &[u8]) {
+    let mut victim = rig.mount(&format!("victim{nth}"), "tcp");
+    let tree = tree_of(victim.root(), nth);
+    rig.queueing(|| tree.build(STEPS));
+    put(&tree.0.join("d0/last"), contents).unwrap();
     victim.signal(Signal::KILL);
-    path
 }
 
 /// Kills a client in the middle of a build. Returns the number of steps that had returned.
-fn kill_during_build(rig: &Rig, name: &str, options: &str, after: usize) -> usize {
-    let mut victim = rig.mount(name, options);
-    let built = Tree::at(victim.root(), name).build_during(|steps| {
+fn kill_during_build(rig: &Rig, nth: usize, mode: &str, after: usize) -> usize {
+    let mut victim = rig.mount(&format!("victim{nth}"), &format!("tcp,{mode}"));
+    let built = tree_of(victim.root(), nth).build_during(|steps| {
         rig.queueing(|| steps(after));
         victim.signal(Signal::KILL);
     });
@@ -35,34 +42,50 @@ fn kill_during_build(rig: &Rig, name: &str, options: &str, after: usize) -> usiz
 
 /// All clients are killed before the first check, so that their sessions expire together.
 fn killed_clients_leave_a_prefix(rig: &Rig) {
-    let sizes = [4095, 4096, 4097, MIB - 1, MIB, MIB + 1].map(|len| pattern(len, len));
-    let files = sizes.into_iter().chain([4096, 4097, MIB].map(|len| vec![0; len])).enumerate();
-    let mut closed: Vec<_> =
-        files.map(|(nth, data)| (kill_after_close(rig, &format!("closed{nth}"), &data), data)).collect();
-    // The master must resolve these pending sizes from the intact replica.
-    for nth in 0..2 {
-        let data = pattern(1000 + nth, 5000);
-        let path = kill_after_close(rig, &format!("corrupt{nth}"), &data);
-        rig.corrupt(&data, nth);
-        closed.push((path, data));
+    let mut files =
+        [5000, 5001, 4095, 4096, 4097, MIB - 1, MIB, MIB + 1].map(|len| pattern(len, len)).to_vec();
+    files.extend([4096, 4097, MIB].map(|len| vec![0; len]));
+    let builds = [("nowritebehind", 9), ("nowritebehind", 22), ("writebehind", 9), ("writebehind", 22)];
+    let mount = rig.cluster.mount();
+    for nth in 0..files.len() + builds.len() {
+        fs::create_dir_all(tree_of(&mount, nth).0.parent().unwrap()).unwrap();
     }
-    let mut builds = Vec::new();
-    for after in [9, 22] {
-        let done = kill_during_build(rig, &format!("plain{after}"), "tcp", after);
-        builds.push((format!("plain{after}"), durable(done), done));
-        let done = kill_during_build(rig, &format!("behind{after}"), "tcp,writebehind", after);
-        builds.push((format!("behind{after}"), 0, done));
+    for (nth, data) in files.iter().enumerate() {
+        kill_after_close(rig, nth, data);
+        if nth < 2 {
+            // The pending size must take effect although one replica or the other is corrupt.
+            rig.corrupt(data, nth);
+        }
     }
+    let kill = |(nth, (mode, after))| (nth, mode, kill_during_build(rig, nth, mode, after));
+    let builds: Vec<_> = (files.len()..).zip(builds).map(kill).collect();
 
-    for (path, data) in closed {
-        let found = fs::read(rig.cluster.path(&path)).unwrap();
-        assert!(found == data, "{path} has {} of {} bytes", found.len(), data.len());
-        Tree::at(&rig.cluster.mount(), path.split('/').next().unwrap()).assert_whole(STEPS);
+    for (nth, data) in files.iter().enumerate() {
+        let tree = tree_of(&mount, nth);
+        let found = fs::read(tree.0.join("d0/last")).unwrap();
+        assert!(found == *data, "{tree:?}: the last file has {} of {} bytes", found.len(), data.len());
+        tree.assert_whole(STEPS);
     }
-    for (name, least, done) in builds {
-        Tree::at(&rig.cluster.mount(), &name).assert_prefix(least, done + 1);
+    for (nth, mode, done) in builds {
+        tree_of(&mount, nth).assert_prefix(if mode == "writebehind" { 0 } else { durable(done) }, done + 1);
     }
     rig.fsck();
+}
+
+/// Pauses a client before it has sent a new symlink in `dir`, as far as the master's counts show. Returns the symlink's name.
+fn pause_with_a_queued_change(rig: &Rig, victim: &mut MountProcess, dir: &Path) -> String {
+    let (sent, mut tries) = (|| rig.count("apply_changes") + rig.count("symlink"), 0);
+    eventually("a pause with a queued change", || {
+        tries += 1;
+        victim.signal(Signal::CONT);
+        sync_dir(dir).unwrap();
+        let before = sent();
+        symlink("target", dir.join(format!("queued{tries}"))).unwrap();
+        victim.signal(Signal::STOP);
+        thread::sleep(Duration::from_millis(100));
+        sent() == before
+    });
+    format!("queued{tries}")
 }
 
 fn lost_session_fails_one_change_and_one_sync(rig: &Rig) {
@@ -71,11 +94,9 @@ fn lost_session_fails_one_change_and_one_sync(rig: &Rig) {
         let mut victim = rig.mount(&name, "tcp");
         let (tree, dir) = (Tree::at(victim.root(), &name), victim.root().join(format!("{name}/d0")));
         rig.queueing(|| tree.build(STEPS));
-        sync_dir(&dir).unwrap();
-        symlink("target", dir.join("queued")).unwrap();
-        victim.signal(Signal::STOP);
+        let link = pause_with_a_queued_change(rig, &mut victim, &dir);
         // This waits for the end of the session.
-        let is_lost = !rig.cluster.path(&format!("{name}/d0/queued")).is_symlink();
+        let is_lost = !rig.cluster.path(&format!("{name}/d0/{link}")).is_symlink();
         victim.signal(Signal::CONT);
         if !is_lost {
             // The client was paused only after it had sent the change.
@@ -84,7 +105,7 @@ fn lost_session_fails_one_change_and_one_sync(rig: &Rig) {
         let changes = [0, 1, 2, 3].map(|nth| errno(fs::create_dir(dir.join(format!("after{nth}")))));
         assert_eq!(changes, [libc::EIO, 0, 0, 0]);
         assert_eq!([(); 2].map(|()| errno(sync_dir(&dir))), [libc::EIO, 0]);
-        assert!(!dir.join("queued").is_symlink() && !dir.join("after0").exists());
+        assert!(!dir.join(link).is_symlink() && !dir.join("after0").exists());
         tree.assert_whole(STEPS);
         return;
     }
@@ -110,7 +131,7 @@ fn blocked_close_delays_no_other_directory(rig: &Rig) {
             assert!(rig.cluster.path("other/new/below").is_dir());
         });
         let limit = Duration::from_secs(60);
-        let ended = dfs_tests::real::clock::poll(limit, || Ok(changes.is_finished().then_some(()))).unwrap();
+        let ended = clock::poll(limit, || Ok(changes.is_finished().then_some(()))).unwrap();
         let was_blocked = !closing.is_finished();
         rig.signal_servers(Signal::CONT);
         assert!(ended.is_some() && was_blocked, "changes ended: {ended:?}, close blocked: {was_blocked}");
