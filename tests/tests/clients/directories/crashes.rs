@@ -10,7 +10,7 @@ use dfs_tests::cluster::{MountProcess, sh};
 use dfs_tests::real::clock;
 use rustix::process::Signal;
 
-use super::rig::{ATTEMPTS, Rig, SHORT_LEASES, close, errno, eventually, put, sync_dir};
+use super::rig::{ATTEMPTS, Rig, SHORT_LEASES, close, end, errno, eventually, put, sync_dir};
 use super::tree::{Tree, durable, pattern};
 
 const STEPS: usize = 8;
@@ -107,7 +107,7 @@ fn lost_session_fails_one_change_and_one_sync(rig: &Rig) {
         assert_eq!([(); 2].map(|()| errno(sync_dir(&dir))), [libc::EIO, 0]);
         assert!(!dir.join(link).is_symlink() && !dir.join("after0").exists());
         tree.assert_whole(STEPS);
-        return;
+        return end(victim);
     }
     panic!("no attempt lost a change");
 }
@@ -138,6 +138,7 @@ fn blocked_close_delays_no_other_directory(rig: &Rig) {
         closing.join().unwrap().unwrap();
     });
     assert_eq!(sh(&rig.cluster.mount(), "cat blocked/d0/file; ls other"), "blockednew\n");
+    end(writer);
 }
 
 /// The client's staged files have their first chunks on the dead server too.

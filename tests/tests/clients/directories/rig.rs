@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dfs_tests::admin;
 use dfs_tests::cluster::{Cluster, MountProcess};
-use dfs_tests::real::clock;
+use dfs_tests::real::{clock, volume::unmount};
 use dfs_tests::rot::{flip, packs::packed_on};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -115,6 +115,12 @@ impl Rig {
     pub(super) fn fsck(&self) {
         _ = self.cluster.dfs(&["fsck"]);
     }
+}
+
+/// Ends a client's session. Dropping a mount kills its client, whose leases then delay later changes.
+pub(super) fn end(mut mount: MountProcess) {
+    unmount(mount.root()).unwrap();
+    mount.wait_gone();
 }
 
 #[track_caller]

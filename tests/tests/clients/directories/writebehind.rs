@@ -13,7 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::rig::{ATTEMPTS, Rig, close, errno, eventually, put, sync_dir};
+use super::rig::{ATTEMPTS, Rig, close, end, errno, eventually, put, sync_dir};
 use super::tree::{Tree, pattern};
 
 const STEPS: usize = 8;
@@ -56,6 +56,7 @@ fn sync_of_a_directory_drains_the_queue(rig: &Rig) {
     rig.signal_servers(Signal::CONT);
     syncing.join().unwrap().unwrap();
     assert!(has_waited && fs::read(rig.cluster.mount().join(path)).unwrap() == pattern(0, LEN));
+    end(writer);
 }
 
 fn unmount_drains_the_queue(rig: &Rig) {
@@ -87,7 +88,9 @@ fn option_is_parsed_and_fixed_at_mount_time(rig: &Rig) {
         let (mount, grants) = (rig.mount(flag, &format!("tcp,writebehind,{flag}")), rig.count("grant_dir"));
         Tree::at(mount.root(), flag).build(STEPS);
         assert_eq!(rig.count("grant_dir"), grants, "{flag}");
+        end(mount);
     }
+    [behind, plain].into_iter().for_each(end);
 }
 
 /// Allocates all free space of a local filesystem.
@@ -118,8 +121,8 @@ fn full_cluster_fails_the_sync_and_keeps_the_old_file(rig: &Rig, ballast: &Path)
             assert!(matches!(errno(sync_dir(&dir)), libc::EIO | libc::ENOSPC));
         }
         for mount in [writer.root(), &rig.cluster.mount()] {
-            assert_eq!(fs::read(mount.join(&name).join("good")).unwrap(), b"good");
-            assert_eq!(fs::read(mount.join(&name).join("new")).unwrap(), b"");
+            assert_eq!(fs::read(mount.join(&name).join("good")).unwrap(), b"good", "{mount:?}");
+            assert_eq!(fs::read(mount.join(&name).join("new")).unwrap(), b"", "{mount:?}");
         }
         fs::remove_file(ballast).unwrap();
         eventually("a write succeeds", || {
