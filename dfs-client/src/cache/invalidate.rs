@@ -110,6 +110,14 @@ impl<N: Net> Caches<N> {
         let _ = done.await;
     }
 
+    /// Works like [`Cache::invalidate_all`], but waits for the kernel, for at most the session's lease.
+    pub(crate) async fn invalidate_all_after_loss(&self) {
+        self.revoke_leases();
+        let (ack, done) = Ack::new();
+        self.env.upcalls.forget_all(ack);
+        _ = tokio::time::timeout(Duration::from_millis(self.session.facts().lease_ms), done).await;
+    }
+
     /// Invalidates the kernel's pages of a file. Waits for at most the session's lease, after which the kernel's cache
     /// has expired anyway.
     pub(crate) async fn invalidate(&self, ino: Ino) {

@@ -141,8 +141,10 @@ impl<N: Net> Namespace<N> {
             Ok(()) => self.sync_dir(dir.inner.ino).await,
             failed => failed,
         };
-        if lock(&self.dir_changes).report(dir.inner.ino) {
-            return Err(Error::Io);
+        let synced = if lock(&self.dir_changes).report(dir.inner.ino) { Err(Error::Io) } else { synced };
+        if synced == Err(Error::Io) {
+            // The caller checks next what was lost, and must not find those names in the kernel's cache.
+            self.cache.invalidate_all_after_loss().await;
         }
         synced
     }
