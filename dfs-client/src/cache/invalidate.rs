@@ -110,7 +110,7 @@ impl<N: Net> Caches<N> {
         let _ = done.await;
     }
 
-    /// Works like [`Cache::invalidate_all`], but waits for the kernel, for at most the session's lease.
+    /// Works like [`Caches::invalidate_all`], but waits for the kernel, for at most the session's lease.
     pub(crate) async fn invalidate_all_after_loss(&self) {
         self.revoke_leases();
         let (ack, done) = Ack::new();

@@ -207,9 +207,13 @@ impl<N: Net> Dirs<N> {
     pub(crate) fn unread_siblings(&self, ino: Ino) -> Vec<Ino> {
         let Some(mut state) = self.lock() else { return Vec::new() };
         let Tables { dirs, nodes, .. } = &mut state.tables;
-        let is_unread = |node: &&Node| node.has_stable_data && node.in_kernel.is_none() && node.first.is_some();
+        let is_unread =
+            |node: &&Node| node.has_stable_data && node.in_kernel.is_none() && node.first.is_some();
         let table = nodes.get(&ino).filter(is_unread).and_then(|node| dirs.get_mut(&node.dir));
-        let Some(Table { names, cold_opens: (count, last), .. }) = table.filter(|table| table.is_complete) else { return Vec::new() };
+        let Some(Table { names, cold_opens: (count, last), .. }) = table.filter(|table| table.is_complete)
+        else {
+            return Vec::new();
+        };
         *count = count.saturating_add(1);
         if *count < SIBLINGS_AFTER || names.len() > SIBLINGS_MAX {
             return Vec::new();
@@ -218,9 +222,17 @@ impl<N: Net> Dirs<N> {
         let unread = |(name, slot): (&Name, &Slot)| {
             let Slot::Present { ino: other, .. } = *slot else { return None };
             *last = name.clone();
-            nodes.get(&other).filter(is_unread).filter(|node| other != ino && node.attr.size <= SIBLING_BYTES).map(|_| other)
+            nodes
+                .get(&other)
+                .filter(is_unread)
+                .filter(|node| other != ino && node.attr.size <= SIBLING_BYTES)
+                .map(|_| other)
         };
-        names.range((Bound::Excluded(after), Bound::Unbounded)).filter_map(unread).take(SIBLINGS_PER_OPEN).collect()
+        names
+            .range((Bound::Excluded(after), Bound::Unbounded))
+            .filter_map(unread)
+            .take(SIBLINGS_PER_OPEN)
+            .collect()
     }
 
     /// Returns the inode that has a name, or `None` if that is unknown. With `is_victim`, it can no longer be opened locally.

@@ -95,8 +95,8 @@ fn client_reaches_no_inode_outside_its_export() {
 /// Fails when a new client operation has no request in [`requests`].
 fn assert_covers_all_operations(requests: &[Message]) {
     use Op::*;
-    // These name no inode, or only end what the session holds.
-    let exempt = [Statfs, Suspect, CalledBack, Paused, ReturnAllowances, Release, GrantBack];
+    // These name no inode, or only use or end what the session holds.
+    let exempt = [Statfs, Suspect, CalledBack, Paused, ReturnAllowances, Release, GrantBack, ApplyChanges];
     let covered: BTreeSet<Op> = requests.iter().map(|request| request.out.op).chain(exempt).collect();
     let on_inodes = Op::ALL.iter().copied().filter(|op| (Lookup.code()..Recall.code()).contains(&op.code()));
     assert_eq!(covered, on_inodes.collect());

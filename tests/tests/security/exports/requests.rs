@@ -5,11 +5,11 @@ use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
 use dfs_proto::meta::{
-    CancelLock, Commit, Create, CreateStaged, CreateUnnamed, DropHoles, FileKind, Getattr, Getxattr, Link,
-    LinkUnnamed, Listxattr, Lookup, MapRead, MapWrite, Mkdir, Mknod, Open, OpenChunks, PathOf, Precondition,
-    Publish, Readdir, ReaddirXattr, Readlink, Removexattr, Rename, RenameMode, RenameWhiteout, Rmdir,
-    SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk, StagedData, Symlink, TellSize, TestLock,
-    Unlink,
+    CancelLock, Commit, Create, CreateStaged, CreateUnnamed, DropHoles, FileKind, Getattr, Getxattr,
+    GrantDir, LeaseDir, Link, LinkUnnamed, Listxattr, Lookup, MapRead, MapWrite, Mkdir, Mknod, Open,
+    OpenChunks, PathOf, Precondition, Publish, Readdir, ReaddirXattr, Readlink, Removexattr, Rename,
+    RenameMode, RenameWhiteout, Rmdir, SetLock, SetTime, Setattr, Setxattr, SetxattrMode, ShareChunk,
+    StagedData, Symlink, TellSize, TestLock, Unlink,
 };
 use dfs_proto::protect::{ListQuotas, ListSnapshots, ListTrash, Reserve, ShowUsage, StatfsAt, Subject};
 use dfs_proto::units::ChunkIndex;
@@ -46,6 +46,7 @@ impl Tree {
     pub(super) fn reads(self) -> Vec<Message> {
         let Tree { dir, file: ino, symlink, .. } = self;
         let (range, kind) = (Range::ALL, LockKind::Read);
+        let lease = |name| LeaseDir { dir, name, creds: ROOT, cookie: 0, max: 10, with_locations: true };
         vec![
             message(&Lookup { parent: dir, name: "file".into(), creds: ROOT }),
             message(&Getattr { ino }),
@@ -53,6 +54,8 @@ impl Tree {
             message(&Readlink { ino: symlink }),
             message(&readdir(dir)),
             message(&readdir_xattr(dir)),
+            message(&lease(None)),
+            message(&lease(Some("file".into()))),
             message(&PathOf { ino, root: dir }),
             message(&Getxattr { ino, name: "user.a".into() }),
             message(&Listxattr { ino }),
@@ -99,6 +102,7 @@ impl Tree {
             message(&Unlink { parent, name: name("spare"), creds: creds() }),
             message(&Rmdir { parent, name: name("sub"), creds: creds() }),
             message(&Open { ino, handle: handle(), access: READ, truncate: true, creds: creds() }),
+            message(&GrantDir { dir: parent }),
         ]
     }
 
