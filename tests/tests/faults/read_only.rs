@@ -140,7 +140,11 @@ fn writes_fail_and_reads_continue_when_all_disks_have_failed() {
     for name in ["kept", "second"] {
         assert!(fs::read(cluster.path(name)).unwrap() == bytes(10_000), "{name}");
     }
-    assert_eq!(fs::read(cluster.path("first")).unwrap_err().raw_os_error(), Some(libc::EIO));
+    // If a background sync revealed the failures first, that write was refused too.
+    match fs::read(cluster.path("first")) {
+        Ok(data) => assert!(data == bytes(10_000)),
+        Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EIO)),
+    }
     // The next heartbeat reports the failed disks.
     std::thread::sleep(Duration::from_secs(3));
     let list = cluster.json(&["server", "list"]);
