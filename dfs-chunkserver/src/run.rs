@@ -98,12 +98,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let mirrors = mirrors(&server, cluster)?;
     tokio::spawn(run_mirroring(mirrors, master.clone(), sources, link.copy.clone(), host));
     // Accepting before the first registration is safe: without a lease everything is refused.
+    let welcome = Welcome::new(config.name.clone(), cluster, ids.boot);
     let acceptor = Acceptor {
-        welcome: Welcome {
-            keyring,
-            features: FEATURES | DURABLE_WRITES,
-            ..Welcome::new(config.name.clone(), cluster, ids.boot)
-        },
+        welcome: Welcome { keyring, features: FEATURES | DURABLE_WRITES, ..welcome },
         roles: RoleSet::of(&[Role::Client, Role::ChunkServer, Role::Tool]),
         handler: public,
     };

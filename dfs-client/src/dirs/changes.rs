@@ -312,7 +312,8 @@ impl<N: Net> Dirs<N> {
     /// Renames anything but a directory. `victim` is the inode under the new name, with whether this client has it open.
     pub(crate) fn rename(
         &self,
-        ((parent, name), (new_parent, new_name)): ((Ino, &[u8]), (Ino, &[u8])),
+        (parent, name): (Ino, &[u8]),
+        (new_parent, new_name): (Ino, &[u8]),
         mode: RenameMode,
         victim: Option<(Ino, bool)>,
         caller: Caller,

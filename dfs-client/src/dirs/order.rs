@@ -82,7 +82,7 @@ impl<N: Net> Dirs<N> {
             return Ok(fence);
         }
         if op == Op::SetLock {
-            // The next holder of a lock must find the changes that were made under it, even after a crash.
+            // A lock that clients contend for passes to the next one only after the changes that were made under it.
             self.drain(until).await?;
         }
         let Some(subjects) = Subjects::of(op, body) else { return Ok(fence) };

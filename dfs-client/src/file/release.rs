@@ -44,7 +44,7 @@ impl<N: Net> Files<N> {
         let open = self.unbind(&handle);
         let inode = &open.inode;
         if handle.0.leased.is_some() {
-            let is_registered = open.id != handle.0.first_id;
+            let is_registered = !handle.is_unregistered();
             self.release_leased(&handle, inode, is_registered);
             if !is_registered {
                 return;

@@ -119,7 +119,9 @@ impl<N: Net> Files<N> {
         until: Until,
         call: impl Fn(Arc<OpenFile>) -> F,
     ) -> Result<T> {
-        self.register(file);
+        if file.is_unregistered() {
+            Box::pin(self.ensure_open(file, until)).await?;
+        }
         loop {
             let open = file.open();
             let error = match call(Arc::clone(&open)).await {

@@ -192,6 +192,11 @@ impl FileHandle {
         self.0.leased.as_ref().filter(|_| self.binding().phase == Phase::Leased).map(|leased| leased.attr)
     }
 
+    /// Returns whether the handle still has the inode of its own from an open under a lease.
+    pub(crate) fn is_unregistered(&self) -> bool {
+        self.0.leased.is_some() && self.id() == self.0.first_id
+    }
+
     /// Moves a handle from [`Phase::Leased`] to [`Phase::Reopening`]. Returns its open if it did.
     pub(crate) fn begin_registration(&self) -> Option<Arc<OpenFile>> {
         let mut binding = self

@@ -193,7 +193,9 @@ impl<N: Net> Io<N> {
             if queueing == Queueing::WriteBehind && self.commit_behind(inode) {
                 return Ok(());
             }
-            if let Some(closed) = self.commit_beside(inode)
+            // Behind a pending size, a commit that waits for its data would wait forever.
+            if queueing == Queueing::Changes
+                && let Some(closed) = self.commit_beside(inode)
                 && until.bound(closed).await?.is_ok()
             {
                 return Ok(());

@@ -115,7 +115,8 @@ impl<N: Net> Namespace<N> {
     /// Unless the client writes behind, also waits until the rename is applied.
     pub(crate) async fn queue_rename(
         self: &Arc<Self>,
-        (from, to): ((Ino, &[u8]), (Ino, &[u8])),
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
         mode: RenameMode,
         caller: Caller,
         until: Until,
@@ -127,7 +128,7 @@ impl<N: Net> Namespace<N> {
         self.files.register_named(from, false, until).await?;
         self.files.register_named(to, true, until).await?;
         let victim = self.dirs.named(to.0, to.1, false).flatten().map(|ino| (ino, self.is_open(ino)));
-        let Some((renamed, ticket)) = self.dirs.rename((from, to), mode, victim, caller) else {
+        let Some((renamed, ticket)) = self.dirs.rename(from, to, mode, victim, caller) else {
             return Ok(None);
         };
         if waits {

@@ -7,7 +7,7 @@ use dfs_proto::meta::LockHeld;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::inode::{FileHandle, OpenFile};
+use crate::inode::{FileHandle, Inode, OpenFile};
 use crate::lock::LockAsk;
 use crate::net::Net;
 
@@ -35,7 +35,9 @@ impl<N: Net> Client<N> {
         interrupted: Option<impl Future<Output = ()>>,
     ) -> Result<()> {
         let shared = &self.shared;
-        shared.files.register(file);
+        if file.is_unregistered() {
+            Box::pin(shared.files.ensure_open(file, shared.env.default_deadline())).await?;
+        }
         let mut interrupted = std::pin::pin!(interrupted);
         // A waiting request counts as a lock, even if it is a conversion.
         let adds_lock = interrupted.is_some()
@@ -110,19 +112,28 @@ impl<N: Net> Client<N> {
     /// Returns whether the owner holds a lock on the file through this client.
     #[must_use]
     pub fn has_locked(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open().inode.lock().locks.has_any(owner, Range::ALL)
+        self.inode_with_locks(file).lock().locks.has_any(owner, Range::ALL)
     }
 
     /// Drops the owner's locks locally, because its process has closed a descriptor of the file. Returns whether it had
     /// any. If so, call [`Client::unlock_ended`].
     pub fn end_locks(&self, file: &FileHandle, owner: u64) -> bool {
-        file.open().inode.lock().locks.end_owner(owner)
+        self.inode_with_locks(file).lock().locks.end_owner(owner)
     }
 
     /// Reports [`Client::end_locks`] to the master. Ranges that were locked again under the same owner number stay
     /// locked; the kernel may have given that number to another process.
     pub async fn unlock_ended(&self, file: &FileHandle, owner: u64) -> Result<()> {
+        if file.is_unregistered() {
+            Box::pin(self.shared.files.ensure_open(file, self.shared.env.default_deadline())).await?;
+        }
         self.shared.locks.unlock_ended(file, owner).await
+    }
+
+    /// Returns the inode that has the locks which were taken through any handle of the file.
+    fn inode_with_locks(&self, file: &FileHandle) -> Arc<Inode> {
+        let shared = file.is_unregistered().then(|| self.shared.inodes.get(file.ino())).flatten();
+        shared.unwrap_or_else(|| Arc::clone(&file.open().inode))
     }
 
     /// Returns whether a lock that was taken through this handle is held.

@@ -300,7 +300,7 @@ impl<N: Net> Client<N> {
         let shared = &self.shared;
         shared.cache.note_may_exist(to.0, to.1);
         let queued =
-            Box::pin(shared.namespace.queue_rename((from, to), mode, caller, shared.env.default_deadline()));
+            Box::pin(shared.namespace.queue_rename(from, to, mode, caller, shared.env.default_deadline()));
         let Some(renamed) = queued.await? else {
             return self.send_rename(from, to, mode, caller, |rename| rename).await;
         };

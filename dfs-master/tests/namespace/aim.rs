@@ -1,7 +1,7 @@
 //! Adjusts random commands so that most of them find their target. Numbers become existing inodes of the required kind,
 //! and names become entries of their directory.
 
-use dfs_master::core::state::ops::{Bind, NsCommand, Publish, Stage};
+use dfs_master::core::state::ops::{Bind, NsCommand, Publish, Rmdir, Stage, Unlink};
 use dfs_proto::ids::{Ino, SizeEpoch};
 use dfs_proto::meta::{FileKind, Name, Precondition};
 
@@ -121,13 +121,9 @@ pub(crate) fn aim(model: &Model, mut command: NsCommand) -> NsCommand {
             dir(&mut op.parent);
             file(&mut op.ino);
         }
-        NsCommand::Unlink(op) => {
-            dir(&mut op.parent);
-            aim_name(model, op.parent, &mut op.name);
-        }
-        NsCommand::Rmdir(op) => {
-            dir(&mut op.parent);
-            aim_name(model, op.parent, &mut op.name);
+        NsCommand::Unlink(Unlink { parent, name, .. }) | NsCommand::Rmdir(Rmdir { parent, name, .. }) => {
+            dir(parent);
+            aim_name(model, *parent, name);
         }
         NsCommand::Rename(op) | NsCommand::RenameWhiteout(op) => {
             dir(&mut op.parent);

@@ -192,6 +192,25 @@ fn sees_writes(rig: &Rig, reader: &Path) {
     unsafe { munmap(map, LEN) }.unwrap();
 }
 
+/// A process's locks belong to the file, whichever descriptor took them. An OFD lock of the same process shows whether they are held.
+fn shares_locks_with_other_descriptors(rig: &Rig, reader: &Path) {
+    let prelude = "import fcntl, os, struct
+def request(fd, command): return struct.unpack('hhqqi', fcntl.fcntl(fd, command, struct.pack('hhqqi', fcntl.F_WRLCK, 0, 0, 0, 0)))[0]";
+    for (dir, release) in [("closed", "os.close(b)"), ("unlocked", "fcntl.lockf(b, fcntl.LOCK_UN)")] {
+        let (_, name, _) = open_leased(rig, reader, dir);
+        let steps = format!(
+            "a, b = (os.open('{name}', os.O_RDONLY) for _ in 'ab'); fcntl.lockf(a, fcntl.LOCK_SH); {release}
+request(os.open('{name}', os.O_RDWR), fcntl.F_OFD_SETLK)"
+        );
+        sh(reader, &format!("python3 -c \"{prelude}\n{steps}\""));
+    }
+    rig.wait_for_grants(reader);
+    let steps = "os.mkdir('locked'); [open(f'locked/{n}', 'w').close() for n in range(4)]
+writer = os.open('locked/new', os.O_RDWR | os.O_CREAT); fcntl.lockf(writer, fcntl.LOCK_EX)
+assert request(os.open('locked/new', os.O_RDONLY), fcntl.F_OFD_GETLK) == fcntl.F_WRLCK";
+    rig.queueing(|| sh(reader, &format!("python3 -c \"{prelude}\n{steps}\"")));
+}
+
 /// The listing brings the files' locations. Each replica is the corrupt one for some of the files.
 fn reads_around_corrupt_replicas(rig: &Rig, reader: &Path) {
     let files = || (0..12).map(|nth| (nth, format!("corrupt/{nth}"), pattern(100 + nth, LEN)));
@@ -236,6 +255,7 @@ fn file_opened_without_a_request_survives_removal_writes_corruption_and_a_leader
     let reader = rig.mount("reader", "tcp");
     survives_removal(&rig, reader.root());
     sees_writes(&rig, reader.root());
+    shares_locks_with_other_descriptors(&rig, reader.root());
     reads_around_corrupt_replicas(&rig, reader.root());
     survives_a_leader_kill(&rig, reader.root());
 }
