@@ -298,7 +298,10 @@ struct MasterHandler {
 impl Handler for MasterHandler {
     fn handle(&self, conn: &Conn, frame: Frame, reply: Responder) {
         let op = frame.header.op;
-        if self.notices.try_send(Notice::Frame(LinkId(conn.id()), frame)).is_err() {
+        // The queue is closed once the client has shut down.
+        if self.notices.try_send(Notice::Frame(LinkId(conn.id()), frame)).is_err()
+            && !self.notices.is_closed()
+        {
             log::warn!("dropped a {op:?} message from the master: the queue is full");
         }
         drop(reply);
