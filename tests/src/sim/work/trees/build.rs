@@ -18,7 +18,10 @@ const NAMES: u64 = 6;
 /// Files cross a chunk boundary only if chunks have at most this size. Longer files are slow to read.
 const REACH_BYTES: u64 = 256 << 10;
 /// Longer than a visitor keeps renewing unused directory leases, and the last renewal lasts.
-const LONG_REST_US: u64 = 3_800_000;
+const LONG_REST_US: u64 = 4_800_000;
+
+/// A mode bit that makes a chmod synchronous.
+const STICKY: u16 = 0o1000;
 
 struct Builder<'a> {
     program: &'a mut Program,
@@ -30,13 +33,14 @@ struct Builder<'a> {
 }
 
 pub(in crate::sim::work) async fn run(mut program: Program) {
-    let mut number = 0;
+    let has_snapshots = program.shared.act(|world| world.shape.protection.snapshots);
+    let (mut number, makes_files) = (0, !has_snapshots || program.below(3) > 0);
     while !program.is_quiet() {
         number += 1;
         let name = format!("tree-{}-{number}", program.actor.client);
         if let Some(mut builder) = Builder::start(&mut program, name).await {
             let session = builder.program.client.session();
-            let built = builder.build().await;
+            let built = if makes_files { builder.build().await } else { builder.change_modes().await };
             let is_undone = builder.has_lost_tail();
             program
                 .shared
@@ -76,7 +80,7 @@ impl<'a> Builder<'a> {
     }
 
     async fn build(&mut self) -> Result<()> {
-        let (steps, rests_at) = (8 + self.program.below(40), self.program.below(120));
+        let (steps, rests_at) = (8 + self.program.below(40), self.program.below(100));
         let mishap_at = self.program.below(steps + steps / 2);
         for step in 0..steps {
             if self.program.is_quiet() {
@@ -100,6 +104,31 @@ impl<'a> Builder<'a> {
             }
         }
         self.sync(None).await
+    }
+
+    /// Changes only directories. The client then holds no write grant, so only the recall makes a snapshot wait for its queue.
+    async fn change_modes(&mut self) -> Result<()> {
+        let key = |id: usize| (TOP.to_owned(), format!("d{id}"));
+        for id in 0..4 {
+            self.change(Change::Create(key(id), FileKind::Dir, 0o755), None).await?;
+        }
+        for step in 0..24 {
+            if step == 14 {
+                mishap::hold_queue(self.program);
+            }
+            self.change(Change::SetMode(3, 0o700 | step), Some(key(3))).await?;
+            self.program.shared.sleep_us(if (14..18).contains(&step) { 0 } else { 100_000 }).await;
+        }
+        self.sync(None).await
+    }
+
+    /// Makes a change that cannot be queued, and so must follow the queue.
+    async fn change_directly(&mut self, key: Key, node: &Node) -> Result<()> {
+        self.change(Change::SetMode(node.id, node.mode | STICKY), Some(key)).await?;
+        if self.program.below(4) == 0 {
+            mishap::crash(self.program);
+        }
+        Ok(())
     }
 
     async fn step(&mut self, is_removing: bool) -> Result<()> {
@@ -130,6 +159,9 @@ impl<'a> Builder<'a> {
                 self.change(Change::SetMtime(node.id, number.try_into().unwrap_or(0)), Some(key)).await
             }
             19 if self.program.below(4) == 0 => self.sync(None).await,
+            20 | 21 if node.kind == FileKind::File && node.mode & STICKY == 0 => {
+                self.change_directly(key, &node).await
+            }
             22.. if is_empty => self.change(Change::Remove(key), None).await,
             _ => visit::look(self.program, self.site, key, Observer::Builder).await,
         }

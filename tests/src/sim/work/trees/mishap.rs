@@ -10,7 +10,7 @@ pub(super) fn plan(program: &mut Program, for_write: bool) {
     let (me, soon_us) =
         (Node::Client(program.actor.client), if for_write { 0 } else { program.below(4_000) });
     let (kind, for_us, later_us) =
-        (program.below(if for_write { 7 } else { 12 }), program.below(3_000_000), program.below(8_000));
+        (program.below(if for_write { 7 } else { 12 }), program.below(5_000_000), program.below(8_000));
     let direction = program.pick(&[Direction::Both, Direction::Forward, Direction::Backward]);
     let direction = direction.unwrap_or(Direction::Both);
     let servers: Vec<Node> = (0..program.shared.act(|world| world.shape.servers)).map(Node::Server).collect();
@@ -30,9 +30,24 @@ pub(super) fn plan(program: &mut Program, for_write: bool) {
         8 => vec![(0, Fault::Kill(LEADER, for_us / 4))],
         _ => vec![(0, Fault::Power(LEADER, for_us / 4))],
     };
+    faults.into_iter().for_each(|(after_us, fault)| add(program, soon_us + after_us, fault));
+}
+
+/// Kills the builder before it sends its queue.
+pub(super) fn crash(program: &Program) {
+    add(program, 0, Fault::Crash(Node::Client(program.actor.client)));
+}
+
+/// Keeps the builder's queue from the master for about a second.
+pub(super) fn hold_queue(program: &mut Program) {
+    let (me, for_us) = (Node::Client(program.actor.client), 500_000 + program.below(1_500_000));
+    add(program, 0, Fault::Cut(me, LEADER, Direction::Forward, for_us));
+}
+
+fn add(program: &Program, after_us: u64, fault: Fault) {
     program.shared.act(|world| {
-        for (after_us, fault) in faults.into_iter().filter(|_| world.injects_faults && !world.quiet) {
-            world.plan.add(&mut world.fabric, soon_us + after_us, fault);
+        if world.injects_faults && !world.quiet {
+            world.plan.add(&mut world.fabric, after_us, fault);
         }
     });
 }

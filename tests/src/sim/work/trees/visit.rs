@@ -14,7 +14,7 @@ use crate::sim::work::{BOTH, Program, ROOT};
 
 const POLL_US: u64 = 2_000;
 /// The most polls for a builder's next step, which outlasts its rest.
-const POLLS_MAX: u32 = 2_500;
+const POLLS_MAX: u32 = 3_000;
 
 /// Visits about one tree in three during its burst. With `watches`, also caches each tree whose builder rests.
 pub(in crate::sim::work) async fn run(mut program: Program, watches: bool) {
@@ -95,7 +95,7 @@ async fn list(program: &Program, site: usize, dir: String) -> Result<()> {
 /// Waits for the step after `steps` to return, and returns the entries that it has changed.
 async fn next_changes(program: &Program, site: usize, steps: usize, polls: u32) -> Vec<Key> {
     for _ in 0..polls {
-        if program.is_quiet() || at_site(program, site, |site| site.model.returned_steps()) > steps {
+        if at_site(program, site, |site| site.model.returned_steps()) > steps {
             break;
         }
         program.shared.sleep_us(POLL_US).await;
