@@ -56,6 +56,17 @@ pub(in crate::sim) async fn run(shared: Arc<Shared>) {
     }
 }
 
+/// Takes one snapshot of the root with a tool of its own.
+pub(in crate::sim) async fn snapshot_root(shared: &Arc<Shared>) {
+    let mut new = shared.act(|world| world.new_client(Role::Tool, None));
+    let mut tool = Tool::new(shared, &new);
+    tokio::select! {
+        biased;
+        _ = &mut new.killed => {}
+        () = tool.create(Ino::ROOT) => shared.act(|world| world.stop(new.node, false)),
+    }
+}
+
 impl Tool {
     pub(super) fn new(shared: &Arc<Shared>, new: &NewClient) -> Tool {
         let operator = Operator::new(SimNet::new(Arc::clone(shared), new.node));

@@ -10,6 +10,7 @@ use super::{SET_NSEC, Site, TOP, mishap, visit};
 use crate::model::FileNum;
 use crate::model::stamp::{SECTOR, fill};
 use crate::model::tree::{Barrier, Change, Key, Node, Observer, Tree};
+use crate::sim::protection::operator::snapshot_root;
 use crate::sim::work::{BOTH, Program, ROOT};
 
 const TREE_FILE: FileNum = FileNum(2_000);
@@ -81,6 +82,7 @@ impl<'a> Builder<'a> {
 
     async fn build(&mut self) -> Result<()> {
         let (steps, rests_at) = (8 + self.program.below(40), self.program.below(100));
+        let has_snapshots = self.program.shared.act(|world| world.shape.protection.snapshots);
         let mishap_at = self.program.below(steps + steps / 2);
         for step in 0..steps {
             if self.program.is_quiet() {
@@ -99,6 +101,9 @@ impl<'a> Builder<'a> {
                 }
             }
             self.step(step > steps * 2 / 3).await?;
+            if has_snapshots && self.program.below(100) == 0 {
+                snapshot_root(&self.program.shared).await;
+            }
             if self.program.below(6) == 0 {
                 self.program.shared.clone().sleep_us(self.program.below(12_000)).await;
             }
@@ -112,12 +117,15 @@ impl<'a> Builder<'a> {
         for id in 0..4 {
             self.change(Change::Create(key(id), FileKind::Dir, 0o755), None).await?;
         }
-        for step in 0..24 {
+        for step in 0..16 {
             if step == 14 {
                 mishap::hold_queue(self.program);
             }
             self.change(Change::SetMode(3, 0o700 | step), Some(key(3))).await?;
-            self.program.shared.sleep_us(if (14..18).contains(&step) { 0 } else { 100_000 }).await;
+            if step == 14 {
+                snapshot_root(&self.program.shared).await;
+            }
+            self.program.shared.sleep_us(100_000).await;
         }
         self.sync(None).await
     }
