@@ -117,12 +117,14 @@ impl<'a> Builder<'a> {
         for id in 0..4 {
             self.change(Change::Create(key(id), FileKind::Dir, 0o755), None).await?;
         }
-        for step in 0..16 {
-            if step == 14 {
+        // The staged inodes are closed after a second.
+        let held_at = if self.program.rng.coin() { 1 } else { 14 };
+        for step in 0..held_at + 2 {
+            if step == held_at {
                 mishap::hold_queue(self.program);
             }
             self.change(Change::SetMode(3, 0o700 | step), Some(key(3))).await?;
-            if step == 14 {
+            if step == held_at {
                 snapshot_root(&self.program.shared).await;
             }
             self.program.shared.sleep_us(100_000).await;
@@ -216,8 +218,9 @@ impl<'a> Builder<'a> {
     /// Takes a step that needs no open file. `subject` is the entry whose attributes it changes.
     async fn change(&mut self, change: Change, subject: Option<Key>) -> Result<()> {
         let client = self.program.client.clone();
-        let ino = match subject.as_ref().map(|key| self.entry(key)) {
-            Some((dir, name)) => client.lookup(dir, name, ROOT).await?.ino,
+        let ino = match subject.map(|key| (self.site(|site| site.dirs.get(&key.1).copied()), key)) {
+            Some((Some(dir), _)) => dir,
+            Some((None, key)) => client.lookup(self.entry(&key).0, key.1.as_bytes(), ROOT).await?.ino,
             None => self.top,
         };
         self.begin(change.clone())?;
