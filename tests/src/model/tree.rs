@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use dfs_proto::meta::FileKind;
+use dfs_proto::units::CHUNK_SIZE_MIN;
 
 use super::{Tick, Violation};
 
@@ -95,6 +96,8 @@ pub struct Observation {
 pub struct Losses {
     pub log_tail: bool,
     pub unsynced_data: bool,
+    /// See [`Tree::torn_file`].
+    pub torn_file: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -142,11 +145,12 @@ fn apply(mut nodes: Nodes, id: usize, change: &Change) -> Nodes {
     nodes
 }
 
-/// Returns whether `found` is a prefix of `written`. After a loss of unsynced data, any byte may be zero.
-fn is_start_of(found: &[u8], written: &[u8], losses: Losses) -> bool {
+/// Returns whether `found` is a prefix of the data that was `written` to a node. A loss may have left holes in it.
+fn is_start_of(found: &[u8], written: &[u8], id: usize, losses: Losses) -> bool {
+    let may_have_holes = losses.unsynced_data || losses.torn_file == Some(id);
     let is_right = |(found, written): (&u8, &u8)| found == written || *found == 0;
     written.starts_with(found)
-        || (losses.unsynced_data && found.len() <= written.len() && found.iter().zip(written).all(is_right))
+        || (may_have_holes && found.len() <= written.len() && found.iter().zip(written).all(is_right))
 }
 
 /// Compares an entry with a node. `next` is the step that may have taken effect in part.
@@ -159,7 +163,7 @@ fn is_like(seen: &Seen, node: &Node, next: Option<&Change>, losses: Losses) -> b
         && seen
             .data
             .as_ref()
-            .is_none_or(|found| found.len() as u64 == seen.size && is_start_of(found, data, losses));
+            .is_none_or(|found| found.len() as u64 == seen.size && is_start_of(found, data, node.id, losses));
     (seen.kind, seen.mode) == (node.kind, node.mode)
         && (node.kind != FileKind::File || (has_data && [node.mtime, mtime].contains(&seen.mtime)))
 }
@@ -187,6 +191,15 @@ impl Tree {
     pub fn changed_by(&self, step: usize) -> Vec<Key> {
         let Some([old, new]) = self.states.get(step..=step + 1) else { return Vec::new() };
         old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).cloned().collect()
+    }
+
+    /// Returns the file whose write or close has not succeeded, if that may have several chunks. They are written independently.
+    #[must_use]
+    pub fn torn_file(&self) -> Option<usize> {
+        match &self.steps.last().filter(|step| step.during.end == NEVER)?.change {
+            Change::Write(id, data, _) => (data.len() as u64 > CHUNK_SIZE_MIN.into()).then_some(*id),
+            _ => None,
+        }
     }
 
     /// Records the start of a step, and returns its index.
@@ -224,7 +237,7 @@ impl Tree {
             View::Data(id, found) => match self.steps.get(id + 1).map(|step| &step.change) {
                 Some(Change::Write(_, data, _)) if count > *id => {
                     let may_be_short = count == id + 1 || losses.unsynced_data;
-                    (may_be_short || found.len() == data.len()) && is_start_of(found, data, losses)
+                    (may_be_short || found.len() == data.len()) && is_start_of(found, data, *id, losses)
                 }
                 _ => found.is_empty(),
             },

@@ -70,6 +70,7 @@ pub(in crate::sim) async fn judge_trees(shared: &Arc<Shared>) {
             let losses = Losses {
                 log_tail: world.tails_lost > site.tails_lost,
                 unsynced_data: world.history.may_have_lost_since(site.began, world.min_write()),
+                torn_file: site.model.torn_file(),
             };
             let name = site.name.clone();
             match copy.map(|copy| site.model.check(entries_of(&copy), losses)) {
