@@ -43,7 +43,7 @@ struct Cli {
     /// Take snapshots in nearly all seeds; three in ten do when it is not given
     #[arg(long)]
     snapshots: bool,
-    /// Build directory trees under grants in three seeds of four; about two in five do when it is not given
+    /// Build directory trees under grants in three seeds of four; about a third do when it is not given
     #[arg(long)]
     trees: bool,
     /// Whether runs end with changes of protected files during a lasting fault; a quarter do when it is not given

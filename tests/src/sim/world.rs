@@ -192,7 +192,8 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         evicts: seed % 7 == 4,
         outage,
         appends: seed % 9 == 2,
-        trees: (options.trees || seed % 29 % 2 == 0) && seed % 4 != 2,
+        // More clients would draw the outage away from those with open files.
+        trees: (options.trees || (seed % 29 % 2 == 0 && !outage)) && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         protection,
