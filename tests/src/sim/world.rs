@@ -193,7 +193,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         outage,
         appends: seed % 9 == 2,
         // More clients would draw the outage away from those with open files.
-        trees: (options.trees || (seed % 29 % 2 == 0 && !outage)) && seed % 4 != 2,
+        trees: (options.trees || ((seed % 29).is_multiple_of(2) && !outage)) && seed % 4 != 2,
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         protection,
@@ -247,7 +247,7 @@ impl World {
             }
         }
         // A cluster that is mostly up lets the builder reach far more of its own faults.
-        let is_spared = shape.trees && seed % 31 % 3 == 0;
+        let is_spared = shape.trees && (seed % 31).is_multiple_of(3);
         let plan =
             if options.faults && !is_spared { Plan::draw(&mut fabric, shape) } else { Plan::default() };
         let mut world = World {

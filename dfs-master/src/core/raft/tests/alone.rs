@@ -72,6 +72,23 @@ fn next_batch_accumulates_while_one_is_persisted() {
 }
 
 #[test]
+fn merged_batch_is_not_persisted_with_the_one_before_it() {
+    let mut node = leader();
+    node.propose(&b"a"[..]).unwrap();
+    let first = node.ready().unwrap();
+    for command in [b"b", b"c"] {
+        node.propose(&command[..]).unwrap();
+        // This takes the entry out of raft-rs, into a batch of its own or the one that waits.
+        assert!(node.take_messages().is_empty());
+    }
+    node.on_persisted(first.number);
+    assert_eq!(data(&node.committed()), [b"a"]);
+    let merged = node.ready().unwrap();
+    node.on_persisted(merged.number);
+    assert_eq!(data(&node.committed()), [b"b", b"c"]);
+}
+
+#[test]
 fn restart_delivers_recovered_entries() {
     let entry = |index, term| LogEntry {
         index: LogIndex(index),
