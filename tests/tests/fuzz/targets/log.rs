@@ -38,6 +38,7 @@ pub(super) fn command_seeds() -> Vec<Vec<u8>> {
         include_str!("../../../../dfs-master/tests/fixtures/record.v5"),
         include_str!("../../../../dfs-master/tests/fixtures/record.v6"),
         include_str!("../../../../dfs-master/tests/fixtures/record.v7"),
+        include_str!("../../../../dfs-master/tests/fixtures/record.v9"),
     ];
     let generated = samples::<command::Record>(400);
     golden

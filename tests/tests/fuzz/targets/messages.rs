@@ -56,7 +56,8 @@ pub(crate) const CODECS: &[Codec] = codecs! {
         Getattr Getxattr GrantBack KeepAlive Link LinkUnnamed Listxattr LocationsChanged LockGiven Lookup
         MapRead MapWrite Mkdir Mknod Open OpenChunks OpenSession Readdir Readlink Recall Release Removexattr
         Rename RenameWhiteout ResumeSession Rmdir SetLock Setattr Setxattr ShareChunk Statfs Suspect Symlink
-        TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr;
+        TellSize TestLock Unlink CreateStaged PathOf Publish ReaddirXattr ApplyChanges GrantDir LeaseDir
+        RecallDirs RenewDirs;
     protect: CopyTree CreateSnapshot DeleteSnapshot ListQuotas ListSnapshots ListTrash Pause Paused PurgeTrash
         QuotaNotice ReturnAllowances
         Reserve RestoreTrash SetQuota SetSchedule SetTrash ShowUsage SnapshotLimit StatfsAt Unpause;
