@@ -2,8 +2,8 @@
 
 use dfs_master::core::ConnId;
 use dfs_proto::admin::FileInfo;
-use dfs_proto::ids::Ino;
-use dfs_proto::meta::{Change, FileKind, Getattr, RecallDirs};
+use dfs_proto::ids::{Handle, Ino};
+use dfs_proto::meta::{Change, FileKind, Getattr, GrantKind, OpenClaim, RecallDirs};
 use dfs_proto::protect::{CreateSnapshot, ShowUsage, SnapshotCreated};
 use dfs_proto::request::Request;
 use dfs_proto::status::Status;
@@ -48,6 +48,26 @@ fn request_for_a_staged_inode_by_number_waits() {
     let (mut site, ino) = staged();
     let req = site.cluster.start(site.tool, &FileInfo { ino, from: ChunkIndex(0) });
     assert_eq!((site.status(site.tool, req), site.recalls().len()), (None, 1));
+}
+
+#[test]
+fn request_for_a_staged_inode_waits_until_the_holder_has_resumed() {
+    let (mut site, ino) = staged();
+    site.cluster.restart(0);
+    site.cluster.rejoin_all();
+    let conn = site.cluster.client().conn;
+    let req = site.cluster.start(conn, &Getattr { ino });
+    site.cluster.run(300);
+    assert_eq!(site.status(conn, req), None, "the new leader does not know who staged the inode");
+
+    let open = OpenClaim { ino, handle: Handle(1), write: true, write_only: false, grant: GrantKind::Write };
+    site.holder = site.cluster.resume(site.holder, vec![open]);
+    // Changes wait for the leases of the previous leader.
+    site.cluster.run(10_000);
+    let dir = site.dir;
+    let queue = [create(ino, dir, "sub", FileKind::Dir), Change::Return { dir }, Change::Return { dir: ino }];
+    assert_eq!(site.apply(queue), None);
+    assert_eq!(site.cluster.call(conn, &Getattr { ino }).unwrap().kind, FileKind::Dir);
 }
 
 #[test]

@@ -58,6 +58,16 @@ fn digest_decides_after_the_session_has_ended() {
 }
 
 #[test]
+fn state_passes_fsck_between_the_finalization_and_the_decision() {
+    let (mut site, ino, location) = pending(Some(DIGEST));
+    site.cluster.muted.push(site.holder.session);
+    site.cluster.until(60_000, |cluster| cluster.core.state().chunks.get(location.chunk()).unwrap().written);
+    let state = site.cluster.core.state();
+    assert_eq!(state.ns.getattr(ino).unwrap().size, 0);
+    state.check().unwrap();
+}
+
+#[test]
 fn digest_decides_after_an_eviction_and_after_a_restart() {
     let (mut site, ..) = pending(Some(DIGEST));
     site.cluster.call(site.tool, &EvictSession { session: site.holder.session }).unwrap();
