@@ -175,13 +175,8 @@ impl Core {
                 check_writer(ino)?;
                 let mtime = sets_mtime.then_some(SetTime::Now);
                 Step::Commit(ops::Commit {
-                    ino,
-                    size_epoch,
-                    size_at_least,
                     mtime,
-                    atime: None,
-                    clear_privileges: false,
-                    now,
+                    ..ops::Commit::of_size(ino, size_epoch, size_at_least, now)
                 })
             }
             Change::Expect { ino, chunk, size, digest } => {

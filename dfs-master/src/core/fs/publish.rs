@@ -37,15 +37,7 @@ impl Core {
             return Err(Status::BadHandle);
         }
         let (ns, now, by) = (&self.state.ns, self.now.wall, By::from(&creds));
-        let commit = ops::Commit {
-            ino,
-            size_epoch,
-            size_at_least,
-            mtime: None,
-            atime: None,
-            clear_privileges: false,
-            now,
-        };
+        let commit = ops::Commit::of_size(ino, size_epoch, size_at_least, now);
         ns.check(&NsCommand::Commit(commit.clone()))?;
         // The final size is checked when the record is applied, after its commit.
         let publish =

@@ -80,16 +80,7 @@ impl State {
         self.dir_grants.end_pending(ino);
         let (Some(meta), Ok(inode)) = (meta, self.ns.inode(ino)) else { return done };
         if meta.open || meta.digest == pending.digest || planted!(PendingSizeUnchecked) {
-            let (size_epoch, size_at_least, now) = (inode.size_epoch, Some(pending.size), inode.ctime);
-            let commit = ops::Commit {
-                ino,
-                size_epoch,
-                size_at_least,
-                mtime: None,
-                atime: None,
-                clear_privileges: false,
-                now,
-            };
+            let commit = ops::Commit::of_size(ino, inode.size_epoch, Some(pending.size), inode.ctime);
             return self.commit_size(at, commit).unwrap_or(done);
         }
         self.apply_ns(

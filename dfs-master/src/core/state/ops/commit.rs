@@ -41,6 +41,16 @@ pub(super) fn check_epoch(ns: &Namespace, ino: Ino, inode: &Inode, epoch: SizeEp
 }
 
 impl Commit {
+    /// Returns a commit that sets no mtime or atime, and keeps the privileges.
+    pub(crate) fn of_size(
+        ino: Ino,
+        size_epoch: SizeEpoch,
+        size_at_least: Option<u64>,
+        now: Timespec,
+    ) -> Commit {
+        Commit { ino, size_epoch, size_at_least, mtime: None, atime: None, clear_privileges: false, now }
+    }
+
     /// Returns whether it changes more than atime.
     pub(super) fn writes(&self) -> bool {
         self.size_at_least.is_some() || self.mtime.is_some() || self.clear_privileges
