@@ -4,7 +4,9 @@ mod choice;
 mod credential;
 mod leader;
 mod connection;
+mod link;
 mod local;
+mod relay;
 mod runtime;
 mod survey;
 
@@ -24,6 +26,7 @@ pub(crate) use self::connection::{Connection, OutcomeUnknown, status_of};
 pub(crate) use self::credential::{Credential, caller};
 use self::leader::{Leader, is_refusal};
 pub(crate) use self::leader::{NoLeader, Refused};
+use self::link::Link;
 pub(crate) use self::runtime::Runtime;
 pub(crate) use self::survey::{Survey, Until};
 use crate::mounts;
@@ -35,10 +38,19 @@ pub(crate) struct Target {
     pub(crate) master: Option<String>,
     pub(crate) json: bool,
     credential: Option<PathBuf>,
-    /// The command reads or writes file data, which needs an admin or client credential.
-    needs_files: bool,
+    needs: Needs,
     /// By the mount point of the command's path. A command must not switch clusters or credentials between two requests.
     leaders: Mutex<BTreeMap<Option<PathBuf>, Leader>>,
+}
+
+/// The rights that a command needs beyond those of a monitor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Needs {
+    Reports,
+    /// Those of its user on a path, which a mount can provide.
+    User,
+    /// Access to file data, which takes an admin or client credential.
+    Files,
 }
 
 /// The addresses of a cluster, and the credential for it.
@@ -46,11 +58,19 @@ pub(crate) struct Target {
 struct Route {
     masters: MasterList,
     credential: Credential,
+    /// The mount to go through, for lack of a suitable credential.
+    relay: Option<relay::Way>,
+}
+
+impl Route {
+    fn direct(masters: MasterList, credential: Credential) -> Route {
+        Route { masters, credential, relay: None }
+    }
 }
 
 impl Target {
     pub(crate) fn new(master: Option<String>, credential: Option<PathBuf>, json: bool) -> Target {
-        Target { master, json, credential, needs_files: false, leaders: Mutex::default() }
+        Target { master, json, credential, needs: Needs::Reports, leaders: Mutex::default() }
     }
 
     /// Returns the target of `--master MASTERS --credential CREDENTIAL`.
@@ -63,9 +83,9 @@ impl Target {
         Target::new(None, self.credential.clone(), self.json)
     }
 
-    /// Returns the same target for a program that reads and writes files.
-    pub(crate) fn for_files(&self) -> Target {
-        Target { needs_files: true, ..Target::new(self.master.clone(), self.credential.clone(), self.json) }
+    /// Returns the same target for a command with other needs.
+    pub(crate) fn needing(&self, needs: Needs) -> Target {
+        Target { needs, ..Target::new(self.master.clone(), self.credential.clone(), self.json) }
     }
 
     /// Asks the leader of the masters that `--master` or `DFS_MASTER` names, or else of the mount that holds `path`.
@@ -80,7 +100,7 @@ impl Target {
 
     fn connect(&self, path: Option<&Path>, timeout: Duration) -> anyhow::Result<Connection> {
         let (leader, runtime) = (self.leader(path)?, Runtime::new()?);
-        let connected = runtime.block_on(leader.connect())?;
+        let connected = leader.connect(&runtime)?;
         Ok(Connection::new(runtime, connected, leader.route().credential.clone(), Some(leader), timeout))
     }
 
@@ -153,14 +173,14 @@ impl Target {
             (None, Some(mount)) => parse_masters(&mount.master())?,
             (None, None) => local::masters(self)?,
         };
-        let leader = Leader::new(self.route(masters, mount.as_ref())?);
+        let leader = Leader::new(self.route(masters, mount.as_ref().zip(path))?);
         Ok(self.leaders().entry(key).or_insert(leader).clone())
     }
 
-    fn route(&self, masters: MasterList, mount: Option<&mounts::Mount>) -> anyhow::Result<Route> {
+    fn route(&self, masters: MasterList, mount: Option<(&mounts::Mount, &Path)>) -> anyhow::Result<Route> {
         match &self.credential {
-            Some(path) => Ok(Route { masters, credential: Credential::named(path)? }),
-            None => choice::route(masters, mount, self.needs_files),
+            Some(path) => Ok(Route::direct(masters, Credential::named(path)?)),
+            None => choice::route(masters, mount, self.needs),
         }
     }
 
@@ -189,7 +209,7 @@ pub(crate) fn chunk_server(
             if is_refusal(&error) { anyhow!(Refused(text)) } else { anyhow!(text) }
         })?;
     let cluster = welcome.cluster;
-    Ok((Connection::new(runtime, (conn, welcome), credential, None, REPLY_TIMEOUT), cluster))
+    Ok((Connection::new(runtime, (Link::Direct(conn), welcome), credential, None, REPLY_TIMEOUT), cluster))
 }
 
 /// Parses one address, or a comma-separated list as in a mount's source.

@@ -60,6 +60,8 @@ use dfs_daemon::pages;
 use dfs_manage::options;
 use dfs_proto::words::{printable, wrong_usage};
 
+use crate::connect::Needs;
+
 /// Inspect and administer a dfs cluster
 #[derive(Debug, Parser)]
 #[command(name = "dfs", version, max_term_width = 100)]
@@ -160,7 +162,7 @@ enum Command {
     /// Explain a chunk's replica count
     #[command(subcommand)]
     Chunk(chunk::Command),
-    /// Manage the gateway's accounts. Needs dfs-gateway, and root or an admin credential
+    /// Manage the gateway's accounts. Needs root or an admin credential
     User(gateway::Args<options::user::Command>),
     /// Manage the accounts' access keys for S3 and WebHDFS. Needs the same as `dfs user`
     Key(gateway::Args<options::key::Command>),
@@ -173,6 +175,21 @@ enum Command {
     /// Run a local cluster for evaluation and testing
     #[command(subcommand)]
     Dev(dev::Command),
+}
+
+impl Command {
+    fn needs(&self) -> Needs {
+        match self {
+            Command::User(_) | Command::Key(_) | Command::Share(_) => Needs::Files,
+            Command::Snapshot(snapshot::Command::List { .. }) => Needs::Reports,
+            Command::Trash(_)
+            | Command::Snapshot(_)
+            | Command::Clone(_)
+            | Command::Goal(goal::Command::Set(_))
+            | Command::Quota(quota::Command::Set { .. } | quota::Command::Remove(_)) => Needs::User,
+            _ => Needs::Reports,
+        }
+    }
 }
 
 /// Lets a closed pipe (`dfs ... | head`) end the command, as it ends other programs. Rust ignores SIGPIPE, and printing
@@ -212,6 +229,7 @@ fn dispatch(args: Args) -> ExitCode {
     let from_environment =
         std::env::var_os("DFS_CREDENTIAL").filter(|path| !path.is_empty()).map(PathBuf::from);
     let target = connect::Target::new(args.master, args.credential.clone().or(from_environment), args.json);
+    let target = target.needing(args.command.needs());
     let result = match args.command {
         Command::Status => status::run(&target),
         Command::Events(args) => events::run(&target, &args),
@@ -249,9 +267,9 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Snapshot(command) => snapshot::run(&target, &command),
         Command::Clone(args) => clone::run(&target, &args),
         Command::Chunk(command) => chunk::run(&target, &command),
-        Command::User(args) => gateway::run(&target, &args),
-        Command::Key(args) => gateway::run(&target, &args),
-        Command::Share(args) => gateway::run(&target, &args),
+        Command::User(args) => gateway::run(&target, args, dfs_accounts::commands::user),
+        Command::Key(args) => gateway::run(&target, args, dfs_accounts::commands::key),
+        Command::Share(args) => gateway::run(&target, args, dfs_accounts::commands::share),
         Command::Dev(command) => dev::run(&command, target.json),
     };
     output::ended(result.map(|()| ExitCode::SUCCESS), ExitCode::FAILURE)

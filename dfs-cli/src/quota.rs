@@ -8,7 +8,7 @@ use clap::{ArgGroup, Subcommand};
 use dfs_proto::protect::{Limit, ListQuotas, QuotaReport, SetQuota, Subject};
 use dfs_proto::words::path_in_words;
 
-use crate::connect::{Connection, Target};
+use crate::connect::{Connection, Refused, Target};
 use crate::location::Resolver;
 use crate::output::{Table, Tone, bytes, from_root, print_json, say, shown, warn};
 use crate::{accounts, mounts};
@@ -97,7 +97,14 @@ fn select(target: &Target, args: &SubjectArgs) -> anyhow::Result<Selected> {
 /// Connects without a path. On a machine with several clusters, the working directory selects one.
 pub(crate) fn connect(target: &Target) -> anyhow::Result<Connection> {
     let here = Path::new(".");
-    target.connection((target.master.is_none() && mounts::containing(here).is_ok()).then_some(here))
+    let path = (target.master.is_none() && mounts::containing(here).is_ok()).then_some(here);
+    match (target.connection(path), mounts::of_dfs()?.first()) {
+        // All mounts are of one cluster, or none would have been chosen. One of them can relay.
+        (Err(error), Some(mount)) if error.is::<Refused>() && path.is_none() && target.master.is_none() => {
+            target.connection(Some(&mount.at))
+        }
+        (result, _) => result,
+    }
 }
 
 impl Selected {

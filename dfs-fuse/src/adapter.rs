@@ -28,6 +28,7 @@ mod numbers;
 mod ownership;
 mod privileges;
 mod recall;
+mod relay;
 mod retries;
 mod space;
 mod squash;
@@ -84,6 +85,7 @@ pub(crate) struct Shared {
     readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
     flags: FlagCache,
+    relays: relay::Relays,
     max_background: u16,
     busy_poll: bool,
     /// Applications' locks are cluster-wide.
@@ -129,6 +131,7 @@ impl Shared {
             readdir_cache: ReaddirCache::default(),
             appends: Arc::default(),
             flags: FlagCache::default(),
+            relays: relay::Relays::default(),
             max_background: options.max_background,
             busy_poll: options.busy_poll,
             locks: options.locks,

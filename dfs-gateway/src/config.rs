@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use clap::{Args, Parser};
+use clap::Parser;
+use dfs_accounts::ClusterArgs;
 use dfs_admin::AdminArgs;
 use dfs_daemon::settings::FileArgs;
 use dfs_proto::conn::Endpoint;
@@ -68,20 +69,6 @@ pub(crate) struct Config {
     pub(crate) admin: AdminArgs,
     #[command(flatten)]
     pub(crate) file: FileArgs,
-}
-
-/// How the daemon and the commands reach the cluster and the gateways' state.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct ClusterArgs {
-    /// The master's HOST or HOST:PORT (default port 9400). For a group of masters, list any of them, separated by commas
-    #[arg(long, value_name = "ADDR")]
-    pub(crate) master: String,
-    /// Client credential that `dfs join` wrote, or `none`. It must not squash root
-    #[arg(long, value_name = "FILE")]
-    pub(crate) credential: Option<PathBuf>,
-    /// Directory in the cluster for accounts, keys, share links and unfinished uploads
-    #[arg(long, value_name = "PATH", default_value = "/.dfs-gateway")]
-    pub(crate) state_dir: PathBuf,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

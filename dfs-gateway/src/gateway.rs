@@ -1,53 +1,17 @@
-//! The shared context of the interfaces and the commands: the connection to the cluster, the state and the limits.
+//! The shared context of the interfaces: the connection to the cluster, the state and the limits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dfs_client::fs::{ConnectOptions, Credentials, Filesystem};
+pub(crate) use dfs_accounts::Cluster;
 use tokio::sync::Semaphore;
 
-use crate::accounts::{Accounts, User};
-use crate::config::{ClusterArgs, Config};
+use crate::accounts::User;
+use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::password::Passwords;
 use crate::server::Peer;
 use crate::staging::Staging;
-use crate::state::State;
-use crate::tools::Tools;
-
-/// A session with a cluster, and the gateways' state in it.
-#[derive(Debug)]
-pub(crate) struct Cluster {
-    /// Acts as root on the whole cluster, except for the state directory. Never use it with a path from a request.
-    pub(crate) files: Filesystem,
-    pub(crate) state: State,
-    pub(crate) accounts: Accounts,
-    pub(crate) tools: Tools,
-}
-
-impl Cluster {
-    pub(crate) async fn connect(args: &ClusterArgs, options: &mut ConnectOptions) -> anyhow::Result<Cluster> {
-        if let Some(file) = &args.credential {
-            options.credential(file);
-        }
-        let root = options.connect(&args.master).await?.with_credentials(Credentials::new(0, 0));
-        match Cluster::open(&root, args).await {
-            Ok(cluster) => Ok(cluster),
-            Err(error) => {
-                // Otherwise other clients would wait for the session to expire.
-                drop(root.close().await);
-                Err(error)
-            }
-        }
-    }
-
-    async fn open(root: &Filesystem, args: &ClusterArgs) -> anyhow::Result<Cluster> {
-        let tools = Tools::new(root);
-        let state = State::open(root, &tools, &args.state_dir).await?;
-        let files = root.hiding(&args.state_dir).await?;
-        Ok(Cluster { accounts: Accounts::new(&state, files.clone()), files, state, tools })
-    }
-}
 
 /// The running daemon.
 #[derive(Debug)]

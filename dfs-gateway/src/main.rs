@@ -5,22 +5,15 @@
 //! - All lasting state is in the state directory, which that handle cannot see.
 //! - An upload is acknowledged only after its data and its name are durable.
 
-mod accounts;
 mod admin;
-mod clock;
 mod commands;
 mod config;
 mod gateway;
 mod metrics;
-mod password;
 mod run;
 mod s3;
-mod secret;
 mod server;
-mod shares;
 mod staging;
-mod state;
-mod tools;
 mod transfer;
 mod web;
 mod webhdfs;
@@ -29,6 +22,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use dfs_accounts::{accounts, clock, password, secret, shares, state, tools};
 use dfs_daemon::settings::Settings;
 use dfs_daemon::{descriptors, logging, pages, reload};
 use dfs_proto::words::printable;

@@ -112,7 +112,7 @@ async fn expire(gateway: &Gateway) {
             Ok(count) => gateway.metrics.expired_uploads.add(count),
             Err(error) => log::warn!("cannot delete expired uploads: {error}"),
         }
-        if let Err(error) = web::expire(&gateway.cluster).await {
+        if let Err(error) = gateway.cluster.expire().await {
             log::warn!("cannot delete expired sessions and links: {error}");
         }
         sleep((expiry / 2).clamp(Duration::from_secs(1), EXPIRE_EVERY)).await;

@@ -28,7 +28,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use tokio::sync::Semaphore;
 
-use crate::gateway::{Cluster, Gateway};
+use crate::gateway::Gateway;
 use crate::shares::Shares;
 use error::Error;
 
@@ -95,12 +95,6 @@ fn shared_routes(prefix: &str) -> Router<Arc<Web>> {
         .route(&at("folder"), post(edit::create_folder))
         .route(&at("upload"), upload)
         .route(&at("upload/complete"), post(resumable::complete))
-}
-
-/// Deletes expired sessions and share links, and those of removed accounts.
-pub(crate) async fn expire(cluster: &Cluster) -> anyhow::Result<()> {
-    session::expire(cluster).await?;
-    Ok(Shares::new(&cluster.state).expire(&cluster.accounts).await?)
 }
 
 /// Records the file browser's URL, with which `dfs share create` prints links.

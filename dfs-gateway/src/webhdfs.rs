@@ -14,7 +14,6 @@ mod read;
 mod redirect;
 mod snapshots;
 mod status;
-mod token;
 mod usage;
 mod write;
 
@@ -39,7 +38,6 @@ use error::{Error, Kind, Result};
 use pending::Pending;
 use query::Query;
 use redirect::PeerGateway;
-pub(crate) use token::token_file;
 
 #[derive(Debug)]
 struct Service {

@@ -11,6 +11,7 @@
 //! | [`group`] | Finding the leader of a group of masters, and changing its members |
 //! | [`security`] | Identities, tokens, the check of roles, and credential management |
 //! | [`protect`] | Usage, quotas, the trash and snapshots |
+//! | [`relay`] | The exchange between a tool and a mount that relays its requests |
 //! | [`locks`], [`acl`] | POSIX rules that the master and the client share |
 //! | [`listing`] | Chunk headers dumped from an offline server |
 //! | [`values`], [`words`] | Parsing of sizes and durations; formatting of names and errors |
@@ -38,6 +39,7 @@ pub mod control;
 pub mod group;
 pub mod security;
 pub mod protect;
+pub mod relay;
 pub mod conn;
 pub mod values;
 pub mod words;

@@ -3,7 +3,7 @@
 //! Only facts about this machine decide: files, running masters and mounts. A reply from the network never causes a
 //! fall-back to plaintext.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dfs_auth::paths::{MASTER_DATA, default_credential};
 use dfs_auth::{MasterFiles, NONE};
@@ -11,7 +11,8 @@ use dfs_proto::conn::{Endpoint, MasterList, PeerAddr, port};
 use dfs_proto::security::PrincipalRole;
 use rustix::process::geteuid;
 
-use super::{Credential, Route, Survey, Until};
+use super::relay::Way;
+use super::{Credential, Needs, Route, Survey, Until};
 use crate::discover::{LocalMaster, is_local};
 use crate::mounts::Mount;
 
@@ -21,13 +22,37 @@ pub(super) fn default() -> anyhow::Result<Credential> {
 }
 
 /// Returns the way to the cluster at `masters`. `mount` holds the command's path, if it has one.
-/// `needs_files` rules out the master's socket, which gives no access to chunk servers.
-pub(super) fn route(masters: MasterList, mount: Option<&Mount>, needs_files: bool) -> anyhow::Result<Route> {
+pub(super) fn route(
+    masters: MasterList,
+    mount: Option<(&Mount, &Path)>,
+    needs: Needs,
+) -> anyhow::Result<Route> {
+    let of_mount = mount.and_then(|(mount, _)| mount.credential());
+    let is_secure_mount = of_mount.as_deref().is_some_and(|path| path != Path::new(NONE));
+    let mut route = direct_route(masters.clone(), of_mount, mount.is_some(), needs == Needs::Files)?;
+    let lacks_rights = match route.credential.role() {
+        // Other addresses than the given ones are the socket of a local leader, on which this user is an admin.
+        None => route.masters == masters,
+        Some(role) => role == PrincipalRole::Monitor && needs == Needs::User,
+    };
+    if let Some((mount, path)) = mount.filter(|_| is_secure_mount && lacks_rights) {
+        route.relay = Some(Way { mount: mount.clone(), path: path.to_owned() });
+    }
+    Ok(route)
+}
+
+/// `of_mount` is the mount's `credential` option. `needs_files` rules out the master's socket, which gives no access to chunk
+/// servers.
+fn direct_route(
+    masters: MasterList,
+    of_mount: Option<PathBuf>,
+    has_path: bool,
+    needs_files: bool,
+) -> anyhow::Result<Route> {
     let defaults = defaults();
-    let of_mount = mount.and_then(Mount::credential);
     let is_plain_mount = of_mount.as_deref() == Some(Path::new(NONE));
     let of_mount = of_mount.filter(|_| !is_plain_mount).and_then(|path| Credential::borrowed(&path));
-    let plaintext = |masters| Ok(Route { masters, credential: Credential::default() });
+    let plaintext = |masters| Ok(Route::direct(masters, Credential::default()));
     let has_files = of_mount.is_some() || !defaults.as_ref().is_ok_and(Vec::is_empty);
     // Spares commands on an open cluster's mount the scan of all processes.
     if !has_files && is_plain_mount {
@@ -56,7 +81,7 @@ pub(super) fn route(masters: MasterList, mount: Option<&Mount>, needs_files: boo
     found.retain(|credential| authority.is_none() || credential.authority() == authority);
     let best = found
         .into_iter()
-        .min_by_key(|credential| rank(credential, mount.is_some() || needs_files))
+        .min_by_key(|credential| rank(credential, has_path || needs_files))
         .unwrap_or_default();
 
     let names_socket = masters.endpoints().iter().all(|endpoint| endpoint.port().is_none());
@@ -66,7 +91,7 @@ pub(super) fn route(masters: MasterList, mount: Option<&Mount>, needs_files: boo
     {
         return plaintext(socket);
     }
-    Ok(Route { masters, credential: best })
+    Ok(Route::direct(masters, best))
 }
 
 /// Orders credentials by their rights for a command. Only admins and clients may change a path's settings.
@@ -115,7 +140,7 @@ fn leaders_socket(master: &LocalMaster) -> Option<MasterList> {
     let is_admin = geteuid().is_root() || master.uid == geteuid().as_raw();
     let socket = Endpoint::Literal(PeerAddr::Unix(master.unix.clone().filter(|_| is_admin)?));
     master.dir.authority()?;
-    let route = Route { masters: socket.into(), credential: Credential::default() };
+    let route = Route::direct(socket.into(), Credential::default());
     let survey = Survey::run(&route, Until::Leader).ok()?;
     let leads = survey.replies().next()?.report.as_ref()?.serving;
     leads.then_some(route.masters)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use dfs_manage::retry::{self, Transient};
-use dfs_proto::conn::{CallError, Conn, GROUPS, PeerAddr, Welcome};
+use dfs_proto::conn::{CallError, GROUPS, PeerAddr, Welcome};
 use dfs_proto::ids::{BootId, ClusterId};
 use dfs_proto::request::columns::Retry;
 use dfs_proto::request::{Op, Request};
@@ -16,6 +16,7 @@ use dfs_proto::status::Status;
 use super::Credential;
 use super::credential::RequestFailed;
 use super::leader::Leader;
+use super::link::Link;
 use super::runtime::Runtime;
 use crate::clock::Deadline;
 
@@ -42,7 +43,7 @@ impl fmt::Display for OutcomeUnknown {
 #[derive(Debug)]
 pub(crate) struct Connection {
     runtime: Runtime,
-    conn: RefCell<Conn>,
+    conn: RefCell<Link>,
     /// The handshake of the first connection.
     welcome: Welcome,
     credential: Credential,
@@ -56,7 +57,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(super) fn new(
         runtime: Runtime,
-        (conn, welcome): (Conn, Welcome),
+        (conn, welcome): (Link, Welcome),
         credential: Credential,
         leader: Option<Leader>,
         timeout: Duration,
@@ -75,13 +76,16 @@ impl Connection {
     }
 
     /// Returns the address that accepted the current connection.
+    ///
+    /// # Panics
+    /// If a mount relays it, which only happens to commands on a path.
     pub(crate) fn addr(&self) -> PeerAddr {
-        self.conn.borrow().peer().addr.clone()
+        self.conn.borrow().direct().expect("the command has no path").peer().addr.clone()
     }
 
     /// Returns how the peer was authenticated.
     pub(crate) fn authn(&self) -> Authn {
-        self.conn.borrow().peer().authn
+        self.conn.borrow().direct().map(|conn| conn.peer().authn).unwrap_or_default()
     }
 
     /// Returns the name that the peer gave in the handshake.
@@ -95,7 +99,7 @@ impl Connection {
 
     /// Returns the incarnation of the peer process.
     pub(crate) fn boot(&self) -> Option<BootId> {
-        self.conn.borrow().peer().boot()
+        self.conn.borrow().boot()
     }
 
     /// Returns whether the master knows the operations of [`dfs_proto::group`].
@@ -151,8 +155,8 @@ impl Connection {
         let timeout = retry::timeout(R::OP, self.timeout);
         loop {
             let conn = self.current().map_err(|error| with_doubt(error, is_in_doubt))?;
-            let error = match self.runtime.block_on(conn.call(request, timeout)) {
-                Ok(reply) => return Ok((reply.body, reply.payload)),
+            let error = match conn.call(&self.runtime, request, timeout) {
+                Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
             let was_refused = Transient::of(&error) == Some(Transient::NotLeader);
@@ -161,13 +165,17 @@ impl Connection {
             let may_be_back = matches!(error, CallError::Closed) && is_idempotent(R::OP);
             let is_failover = was_refused || (was_lost && self.in_group());
             if self.leader().is_none() || !(is_failover || may_be_back) {
-                return Err(self.credential.explain(error));
+                // A relayed request does not use this command's credential.
+                return Err(conn
+                    .direct()
+                    .map_or(&Credential::default(), |_| &self.credential)
+                    .explain(error));
             }
             conn.close();
             if was_lost && !is_idempotent(R::OP) {
                 return Err(anyhow!(OutcomeUnknown));
             }
-            if let Some(boot) = conn.peer().boot().filter(|_| may_be_back) {
+            if let Some(boot) = conn.boot().filter(|_| may_be_back) {
                 closed_by.push(boot);
                 if closed_by.ends_with(&[boot; CLOSES_MAX]) {
                     return Err(self.credential.explain(CallError::Status(Status::UnknownOp, String::new())));
@@ -199,10 +207,10 @@ impl Connection {
     }
 
     /// Returns the connection, after replacing it if it led to a former leader.
-    fn current(&self) -> anyhow::Result<Conn> {
+    fn current(&self) -> anyhow::Result<Link> {
         let is_closed = self.conn.borrow().is_closed();
         if let Some(leader) = self.leader().filter(|_| is_closed) {
-            self.conn.replace(self.runtime.block_on(leader.connect())?.0);
+            self.conn.replace(leader.connect(&self.runtime)?.0);
             self.reconnects.set(self.reconnects.get() + 1);
             self.registered_by.set(Deadline::after(REGISTRATION));
         }

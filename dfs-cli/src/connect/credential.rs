@@ -64,7 +64,7 @@ impl Credential {
         self.keyring.credential().map(|credential| credential.root)
     }
 
-    /// Returns the masters' addresses at the time of the join.
+    /// Returns the masters' addresses that it remembers.
     pub(super) fn masters(&self) -> Vec<String> {
         self.keyring.credential().map(|credential| credential.masters).unwrap_or_default()
     }

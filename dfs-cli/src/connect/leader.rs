@@ -3,19 +3,22 @@
 //! A command that was given only the leader's address thus still finds the next leader.
 
 use std::fmt;
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::anyhow;
 use dfs_manage::retry;
-use dfs_proto::conn::{Conn, ConnError, DialError, Masters, Welcome};
+use dfs_proto::conn::{ConnError, DialError, Masters, Welcome};
 use dfs_proto::ids::ClusterId;
 use dfs_proto::status::Status;
 
-use super::Route;
+use super::link::Link;
+use super::relay::Way;
+use super::{Route, Runtime};
 
 /// Masters responded, but none of them leads.
 #[derive(Debug)]
-pub(crate) struct NoLeader(String);
+pub(crate) struct NoLeader(pub(super) String);
 
 impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,14 +59,20 @@ impl Leader {
         self.group_of.get().is_some()
     }
 
-    pub(super) async fn connect(&self) -> anyhow::Result<(Conn, Welcome)> {
+    pub(super) fn connect(&self, runtime: &Runtime) -> anyhow::Result<(Link, Welcome)> {
+        if let Some((relay, welcome)) = self.route.relay.as_ref().map(Way::connect).transpose()?.flatten() {
+            if relay.is_group {
+                self.group_of.get_or_init(|| welcome.cluster);
+            }
+            return Ok((Link::Relayed(Rc::new(relay)), welcome));
+        }
         let hello = self.route.credential.hello(self.group_of.get().copied());
-        match self.masters.connect(&retry::dial(hello)).await {
+        match runtime.block_on(self.masters.connect(&retry::dial(hello))) {
             Ok((conn, welcome)) => {
                 if self.masters.learned().borrow().len() > 1 {
                     self.group_of.get_or_init(|| welcome.cluster);
                 }
-                Ok((conn, welcome))
+                Ok((Link::Direct(conn), welcome))
             }
             Err(DialError::NoLeader(why)) => Err(anyhow!(NoLeader(why))),
             Err(error) => Err(unreachable(&self.route, &error, is_refusal(&error))),
@@ -82,7 +91,9 @@ pub(super) fn is_refusal(error: &DialError) -> bool {
 /// Returns the error for a route on which no master accepts a connection.
 pub(super) fn unreachable(route: &Route, why: &dyn fmt::Display, is_refusal: bool) -> anyhow::Error {
     if is_refusal {
-        return anyhow!(Refused(format!("cannot connect to the master: {why}{}", route.credential.note())));
+        let remount = "; or mount again with the current dfs-fuse, which runs commands for users without one";
+        let (note, remount) = (route.credential.note(), if route.relay.is_some() { remount } else { "" });
+        return anyhow!(Refused(format!("cannot connect to the master: {why}{note}{remount}")));
     }
     let list = &route.masters;
     let tried = if list.endpoints().len() > 1 { format!(" (tried {list})") } else { String::new() };

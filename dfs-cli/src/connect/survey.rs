@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use dfs_proto::conn::{Conn, Endpoint, GROUPS, PeerAddr, endpoint_of};
+use dfs_proto::conn::{Configured, Conn, Endpoint, GROUPS, PeerAddr, endpoint_of};
 use dfs_proto::group::{GroupReport, ListMasters, MasterReport, MasterRole};
 use dfs_proto::ids::{BootId, ClusterId};
 use tokio::task::JoinSet;
@@ -68,7 +68,13 @@ enum Step {
 impl Survey {
     /// Asks all addresses of the route concurrently, and the members that the replies name.
     pub(super) fn run(route: &Route, until: Until) -> anyhow::Result<Survey> {
-        Ok(Survey { route: route.clone(), outcomes: Runtime::new()?.block_on(query_all(route, until)) })
+        let survey =
+            Survey { route: route.clone(), outcomes: Runtime::new()?.block_on(query_all(route, until)) };
+        if let Some(report) = survey.report().filter(|report| report.serving) {
+            let members: Vec<_> = report.masters.into_iter().map(|member| member.address).collect();
+            route.credential.keyring.remember_masters(&members, &route.masters, Configured::Once);
+        }
+        Ok(survey)
     }
 
     pub(crate) fn replies(&self) -> impl Iterator<Item = &Reply> {
@@ -132,7 +138,8 @@ fn combine(newest: &GroupReport, reports: &[&GroupReport]) -> GroupReport {
 async fn query_all(route: &Route, until: Until) -> Vec<(Endpoint, Result<Reply, Failure>)> {
     let mut steps = JoinSet::new();
     // Each address of a configured name may be another master.
-    for endpoint in route.masters.endpoints().iter().cloned() {
+    let remembered = route.credential.keyring.other_masters(&route.masters);
+    for endpoint in route.masters.endpoints().iter().cloned().chain(remembered) {
         steps.spawn(async move {
             match endpoint.resolve().await {
                 Ok(addrs) => Step::Resolved(addrs),

@@ -137,6 +137,12 @@ impl Client<TcpNet> {
         self.shared.env.net.inner.keyring.clone()
     }
 
+    /// Returns the client's cluster, once a master has replied.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.shared.env.net.inner.found.get().copied()
+    }
+
     /// Returns the configured addresses of the masters, followed by those learned from the leader.
     #[must_use]
     pub fn masters(&self) -> Vec<String> {

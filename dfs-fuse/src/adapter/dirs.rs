@@ -55,6 +55,7 @@ fn open_permitted(shared: &Shared, ino: Ino, flags: i32, reply: ReplyOpen) {
 }
 
 pub(crate) fn releasedir(shared: &Shared, fh: FileHandle, reply: ReplyEmpty) {
+    shared.relays.release(fh);
     if let Some(dir) = shared.dirs.remove(fh.0) {
         shared.callbacks.listing_ends(dir.dir.ino());
         if dir.caches {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use dfs_client::Caller;
+use dfs_proto::relay::{RECEIVE, SEND};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
@@ -15,7 +16,7 @@ use fuser::{
 
 use super::attr::{self, new_mode};
 use super::entries::{self, AttrReply};
-use super::{Adapter, copy, dirs, files, flags, init, locks, space, squash, xattrs};
+use super::{Adapter, copy, dirs, files, flags, init, locks, relay, space, squash, xattrs};
 use crate::stats::Kind;
 
 /// Returns the request's credentials. The mount is never idmapped, so they are also a new inode's [`Owner`].
@@ -227,15 +228,21 @@ impl Filesystem for Adapter {
         &self,
         req: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
-        _flags: IoctlFlags,
+        fh: FileHandle,
+        flags: IoctlFlags,
         command: u32,
         input: &[u8],
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
-        self.guarded(req, Kind::Ioctl, ino, || {
-            flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply)
+        self.guarded(req, Kind::Ioctl, ino, || match command {
+            // Files and directories number their handles separately.
+            _ if !flags.contains(IoctlFlags::FUSE_IOCTL_DIR) => {
+                flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply)
+            }
+            SEND => relay::send(&self.shared, caller(req), (self.inode(ino), fh), input, reply),
+            RECEIVE => relay::receive(&self.shared, caller(req), fh, input, reply),
+            _ => flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply),
         });
     }
 

@@ -10,6 +10,7 @@ use dfs_proto::acl;
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::{FileKind, InodeFlags, SetxattrMode};
 use dfs_proto::protect::USAGE_XATTR;
+use dfs_proto::relay::WRITABLE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::{Shared, empty};
@@ -155,6 +156,11 @@ pub(crate) fn set(
     if name.as_bytes() == InodeFlags::XATTR {
         // Only the ioctl makes the kernel check CAP_LINUX_IMMUTABLE.
         return reply.error(Errno::EOPNOTSUPP);
+    }
+    if name == WRITABLE_XATTR {
+        shared.relays.permit_changes(caller, ino);
+        // Nothing has changed, so the kernel must not report a change to watchers.
+        return reply.error(Errno::EALREADY);
     }
     if !shared.is_sync() && shared.client.try_setxattr(ino, name.as_bytes(), value, caller) {
         shared.inodes.changed(ino);

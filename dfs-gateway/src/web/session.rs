@@ -3,7 +3,6 @@
 //! The cookie is `ACCOUNT_ID.TOKEN`, and the session is the record `sessions/ACCOUNT_ID/DIGEST`, so every gateway
 //! accepts it. The record holds a digest of the password hash, so any change of the password ends the session.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -11,48 +10,21 @@ use axum::http::header::SET_COOKIE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Web;
 use super::error::{Error, Result};
 use super::guard::{self, Site};
 use super::scope::Scope;
-use crate::accounts::{Account, Owner, User};
+use crate::accounts::{Account, User};
 use crate::gateway::Cluster;
 use crate::server::Peer;
-use crate::state::{self, Collection, is_id, names};
-use crate::{clock, password, secret};
+use crate::state::{Collection, is_id};
+use crate::{password, secret};
+use dfs_accounts::logins::{self, LIFETIME_S, Session, sessions};
 
-const DIR: &str = "sessions";
-const LIFETIME_S: u64 = 14 * 86_400;
-/// The most sessions of one account. A login ends the oldest beyond that.
-const SESSIONS_MAX: usize = 100;
 const PASSWORD_MIN: usize = 8;
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Session {
-    owner: Owner,
-    /// The [`fingerprint`] of the password with which it was opened.
-    password: String,
-    expires: u64,
-}
-
-impl Session {
-    fn is_valid_for(&self, account: &Account) -> bool {
-        clock::unix_now() < self.expires
-            && account.id == self.owner.id
-            && fingerprint(account) == self.password
-    }
-}
-
-fn fingerprint(account: &Account) -> String {
-    secret::digest(account.password.as_deref().unwrap_or_default())
-}
-
-fn sessions(cluster: &Cluster, account_id: &str) -> Collection<Session> {
-    cluster.state.collection(Path::new(DIR).join(account_id))
-}
 
 /// Returns the collection and the ID of the record that the request's cookie names.
 fn record_of(web: &Web, site: &Site, headers: &HeaderMap) -> Option<(Collection<Session>, String)> {
@@ -83,18 +55,7 @@ pub(super) async fn require(web: &Web, site: &Site, headers: &HeaderMap) -> Resu
 
 /// Opens a session, and returns the response that sets its cookie.
 async fn open(cluster: &Cluster, site: &Site, account: &Account) -> Result<impl IntoResponse + use<>> {
-    let sessions = sessions(cluster, &account.id);
-    let digests = names(&cluster.state.fs, &Path::new(DIR).join(&account.id)).await;
-    if digests.map_err(state::Error::from)?.len() >= SESSIONS_MAX {
-        let mut all = sessions.list().await?;
-        all.sort_by_key(|(_, session)| std::cmp::Reverse(session.expires));
-        for (digest, _) in all.iter().skip(SESSIONS_MAX - 1) {
-            sessions.remove(digest).await?;
-        }
-    }
-    let (token, expires) = (secret::token(), clock::unix_now() + LIFETIME_S);
-    let session = Session { owner: account.owner(), password: fingerprint(account), expires };
-    sessions.put(&secret::digest(&token), &session).await?;
+    let token = logins::open(cluster, account).await?;
     let cookie = site.set_cookie(site.session_cookie(), &format!("{}.{token}", account.id), "/", LIFETIME_S);
     Ok(([(SET_COOKIE, cookie)], Json(json!({ "user": account.name }))))
 }
@@ -187,18 +148,4 @@ pub(super) async fn change_password(
     account.password = Some(hash);
     cluster.accounts.users.put(name, &account).await?;
     open(cluster, &site, &account).await
-}
-
-/// Deletes the sessions that have ended.
-pub(super) async fn expire(cluster: &Cluster) -> Result<(), state::Error> {
-    for account_id in names(&cluster.state.fs, Path::new(DIR)).await? {
-        let sessions = sessions(cluster, &account_id);
-        for (digest, session) in sessions.list().await? {
-            let account = cluster.accounts.users.get(&session.owner.name).await?;
-            if account.is_none_or(|account| !session.is_valid_for(&account)) {
-                sessions.remove(&digest).await?;
-            }
-        }
-    }
-    Ok(())
 }

@@ -10,10 +10,10 @@ use base64::prelude::BASE64_STANDARD;
 
 use super::error::{Kind, Result};
 use super::query::Query;
-use super::token;
 use crate::accounts::User;
 use crate::gateway::Gateway;
 use crate::secret;
+use dfs_accounts::hadoop_token;
 
 const HOW: &str = "pass delegation=ACCESS_KEY_ID:SECRET or use HTTP Basic. Hadoop needs HADOOP_TOKEN_FILE_LOCATION to \
                    name a file from `dfs key create NAME --hadoop FILE --service HOST:PORT`, with the HOST:PORT of its URL";
@@ -31,7 +31,7 @@ pub(super) async fn authenticate(gateway: &Gateway, request: &Parts, query: &Que
     let accounts = &gateway.cluster.accounts;
     let key = match (query.text("delegation")?, request.headers.get(AUTHORIZATION), query.text("user.name")?)
     {
-        (Some(text), _, _) => token::parse(text),
+        (Some(text), _, _) => hadoop_token::parse(text),
         (None, Some(header), _) => header.to_str().ok().and_then(basic),
         (None, None, Some(name)) if gateway.config.webhdfs_trust_user_name => {
             let unknown =

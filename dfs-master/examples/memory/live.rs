@@ -157,6 +157,7 @@ impl Live {
     fn connect(&mut self, role: Role) -> ConnId {
         let conn = ConnId(self.number());
         let peer = Peer {
+            relayed: None,
             role,
             name: "peer".into(),
             server: None,

@@ -10,6 +10,7 @@ use dfs_proto::conn::Role;
 use dfs_proto::header::Words;
 use dfs_proto::ids::{BootId, LogIndex, RequestId, ServerNum, Term};
 use dfs_proto::meta::Creds;
+use dfs_proto::relay::Relayed;
 use dfs_proto::request::Op;
 use dfs_proto::security::{Authn, Bootstrap, Identity};
 use dfs_proto::status::Status;
@@ -58,6 +59,8 @@ pub struct Peer {
     pub authn: Authn,
     /// The user that runs a tool.
     pub user: Option<Creds>,
+    /// The limits of a connection that a mount has opened for that user.
+    pub relayed: Option<Relayed>,
 }
 
 /// An event that the driver passes to the core.

@@ -34,7 +34,7 @@ use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, decode};
 use crate::core::state::command::{Command, CommandResult, PROTECTION_VERSION, SAFETY_VERSION};
-use crate::core::state::namespace::Caller as User;
+use crate::core::state::namespace::{Caller as User, SubtreeId};
 use crate::core::state::protect::ProtectCommand;
 use crate::core::state::security::Limits;
 
@@ -91,6 +91,15 @@ pub(crate) struct Request {
     caller: Caller,
     user: User,
     limits: Limits,
+    /// The directory from which a relayed user reaches inodes.
+    relayed_from: Option<Ino>,
+}
+
+impl Request {
+    /// Returns whether it may name inodes anywhere in the namespace.
+    fn is_unconfined(&self) -> bool {
+        self.limits.subtree == SubtreeId::ALL && self.relayed_from.is_none_or(|top| top == Ino::ROOT)
+    }
 }
 
 /// A status with an explanation for the operator.
@@ -103,7 +112,9 @@ impl From<Status> for Refusal {
             Status::Stale => {
                 refusal(Status::NotFound, "it is gone, or outside the export of this credential")
             }
-            Status::ReadOnly => refusal(status, "it is in a snapshot, or this credential is read-only"),
+            Status::ReadOnly => {
+                refusal(status, "it is in a snapshot, or the mount or credential is read-only")
+            }
             _ => refusal(status, status.text()),
         }
     }
@@ -116,7 +127,8 @@ fn refusal(status: Status, why: impl Into<String>) -> Refusal {
 impl Core {
     /// Serves one of the requests in [`dfs_proto::protect`] that tools send.
     pub(crate) fn protect_request(&mut self, caller: Caller, limits: Limits, body: &[u8]) {
-        let request = Request { caller, user: self.tool_user(caller, limits), limits };
+        let relayed_from = self.engine.link(caller.conn).and_then(|link| Some(link.peer.relayed?.top));
+        let request = Request { caller, user: self.tool_user(caller, limits), limits, relayed_from };
         if let Err(Refusal(status, why)) = self.serve_protect(request, body) {
             self.fail_with(caller, status, why);
         }
@@ -142,15 +154,20 @@ impl Core {
         }
     }
 
+    /// Returns the highest directory that the request may name.
+    fn top_of(&self, request: &Request) -> Ino {
+        request.relayed_from.unwrap_or_else(|| self.export_of(request.limits).root)
+    }
+
     /// Checks that the inode exists inside the request's export.
     fn check_visible(&self, request: &Request, ino: Ino) -> Result<(), Status> {
-        self.tool_confinement(request.limits).visible(ino)?;
+        self.tool_confinement(request.caller, request.limits).visible(ino)?;
         self.state.ns.inode(ino).map(drop)
     }
 
     /// Checks that the request's user may change the settings and snapshots of a directory.
     fn check_owner(&self, request: &Request, dir: Ino) -> Result<(), Refusal> {
-        self.tool_confinement(request.limits).change(&[dir])?;
+        self.tool_confinement(request.caller, request.limits).change(&[dir])?;
         if request.user.owns(&self.state.ns.live_dir(dir)?) {
             Ok(())
         } else {

@@ -87,6 +87,7 @@ impl Handler for Service {
             boot: hello.boot,
             authn,
             user: hello.user.clone(),
+            relayed: hello.relayed,
         };
         // The handshake may have found a new credential. The periodic check reports a failure.
         let _ = self.driver.follow_credential();

@@ -41,6 +41,7 @@ fn connected() -> Input {
         boot: None,
         authn: Authn::LocalAdmin,
         user: None,
+        relayed: None,
     };
     Input::Connected { conn: CONN, peer }
 }

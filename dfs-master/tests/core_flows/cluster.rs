@@ -339,7 +339,8 @@ impl Cluster {
 
     fn connect_as(&mut self, role: Role, authn: Authn) -> ConnId {
         let conn = ConnId(self.number());
-        let peer = Peer { role, name: "peer".into(), server: None, boot: None, authn, user: None };
+        let peer =
+            Peer { relayed: None, role, name: "peer".into(), server: None, boot: None, authn, user: None };
         self.input(Input::Connected { conn, peer });
         conn
     }

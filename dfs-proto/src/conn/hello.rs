@@ -6,6 +6,7 @@ use crate::conn::Keyring;
 use crate::header::PROTOCOL_VERSION;
 use crate::ids::{BootId, ClusterId, ServerNum};
 use crate::meta::Creds;
+use crate::relay::Relayed;
 use crate::request::{Op, Request};
 
 /// The optional parts of the protocol, one bit each, that every connection of this build offers.
@@ -14,6 +15,8 @@ pub const FEATURES: u64 = 0;
 pub const GROUPS: u64 = 1;
 /// The feature bit of [durable writes](crate::chunk::DURABLE). Chunk servers offer it, and so do callers on the data path.
 pub const DURABLE_WRITES: u64 = 2;
+/// The feature bit of [`Hello::relayed`]. Masters offer it, and so do mounts that relay.
+pub const RELAY: u64 = 4;
 
 /// A process's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -109,6 +112,9 @@ pub struct Hello {
     /// The user who runs a tool. Commands on a path are checked against it, unless the tool is an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Creds>,
+    /// Set by a mount that connects for `user`. The master then checks that user's rights whatever the credential's role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relayed: Option<Relayed>,
     /// It offers to drop TLS after the handshake. The handshake sets this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub plain: bool,
@@ -133,6 +139,7 @@ impl Hello {
             server: None,
             boot: None,
             user: None,
+            relayed: None,
             plain: false,
             keyring: Keyring::default(),
             target: Target::Master,

@@ -4,12 +4,15 @@
 //!
 //! Invariant: a keyring that has held a credential never becomes empty again.
 
+mod members;
+
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
+pub use self::members::Configured;
 use super::tls::config::{Configs, verify_signature};
 use crate::ids::ClusterId;
 use crate::security::{Credential, Export, Fingerprint, Identity, Mode, Trust};

@@ -16,9 +16,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
 use self::probe::Probe;
-use crate::conn::{BadEndpoint, CallsOnly, Conn, DialError, Endpoint, Handler, Hello, Welcome, port};
+use crate::conn::{
+    BadEndpoint, CallsOnly, Configured, Conn, DialError, Endpoint, Handler, Hello, Role, Welcome, port,
+};
 use crate::group::{GroupView, MasterAddr};
 use crate::ids::Term;
+use crate::security::Authn;
 
 /// The pause before a follower is dialled again.
 const REDIAL: Duration = Duration::from_millis(500);
@@ -88,7 +91,8 @@ impl fmt::Debug for LeaderDial {
     }
 }
 
-/// The configured addresses of the masters, and those learned from a leader. Clones share the learned addresses.
+/// The configured addresses of the masters, and those learned from a leader. Clones share the learned addresses, and a
+/// credential keeps them for later processes.
 #[derive(Clone, Debug)]
 pub struct Masters {
     configured: MasterList,
@@ -128,6 +132,7 @@ impl Masters {
     pub async fn connect(&self, dial: &LeaderDial) -> Result<(Conn, Welcome), DialError> {
         let mut endpoints = self.configured.0.clone();
         endpoints.extend(self.learned.borrow().iter().filter_map(|master| endpoint_of(&master.address)));
+        endpoints.extend(dial.hello.keyring.other_masters(&self.configured));
         let mut leader = search::find_leader(endpoints, dial).await?;
         let hello = Hello { cluster: Some(leader.welcome().cluster), ..dial.hello.clone() };
         let pause =
@@ -137,7 +142,7 @@ impl Masters {
             tokio::spawn(renewal::keep_current(connected.0.clone(), hello.clone(), dial.limit, pause));
         }
         if let Some(view) = leader.view() {
-            self.learn(&view.masters);
+            self.learn_from(&leader, &view, &hello);
             if dial.follow {
                 tokio::spawn(self.clone().follow(leader, view, LeaderDial::calls_only(hello, dial.limit)));
             }
@@ -163,9 +168,18 @@ impl Masters {
                     break;
                 }
             }
-            self.learn(&view.masters);
+            self.learn_from(&leader, &view, &dial.hello);
         }
         leader.conn().close();
+    }
+
+    fn learn_from(&self, leader: &Probe, view: &GroupView, hello: &Hello) {
+        self.learn(&view.masters);
+        if leader.conn().peer().authn != Authn::Plaintext {
+            let members: Vec<_> = view.masters.iter().map(|master| master.address.clone()).collect();
+            let how = if hello.role == Role::Tool { Configured::Once } else { Configured::Permanently };
+            hello.keyring.remember_masters(&members, &self.configured, how);
+        }
     }
 }
 

@@ -141,7 +141,7 @@ impl KeyProof {
 /// A principal's key and certificate. This is also the schema of a credential file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Credential {
-    /// The masters' addresses at the time of the join, as a default for commands.
+    /// The masters' addresses: the members as last seen, and then other addresses that have led to them.
     #[serde(default)]
     pub masters: Vec<String>,
     /// The CA's certificate, in DER.

@@ -26,7 +26,7 @@ impl Core {
     /// Serves a request, now or when its record is applied.
     pub(crate) fn request(&mut self, caller: Caller, rid: RequestId, done: RequestId, body: &[u8]) {
         let Some(link) = self.engine.link(caller.conn) else { return };
-        let (peer, session) = (link.peer.role, link.session);
+        let (peer, session, relayed) = (link.peer.role, link.session, link.peer.relayed);
         let limits = match self.admit_peer(caller.conn) {
             Ok(limits) => limits,
             Err((status, why)) => return self.fail_with(caller, status, why),
@@ -40,7 +40,10 @@ impl Core {
                 self.reply(caller, &directory);
                 Ok(())
             }
-            Route::Tool => self.tool_request(caller, limits, body),
+            Route::Tool => {
+                let read_only = limits.read_only || relayed.is_some_and(|relayed| relayed.read_only);
+                self.tool_request(caller, Limits { read_only, ..limits }, body)
+            }
             Route::Server if peer == Role::ChunkServer => self.server_request(caller, body),
             // Operator tools also send client requests, to resolve paths.
             Route::Client if peer == Role::Client || peer == Role::Tool => {

@@ -11,7 +11,7 @@ use dfs_proto::security::CreateToken;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
-use crate::core::engine::request::decode;
+use crate::core::engine::request::{Caller, decode};
 use crate::core::state::security::Limits;
 
 /// Returns the trees and the single inodes that a request reaches. Snapshots recall their trees themselves.
@@ -47,9 +47,9 @@ fn reached_by(op: Op, body: &[u8]) -> Result<(Option<Ino>, Vec<Ino>), Status> {
 
 impl Core {
     /// Returns whether the request must wait for a recall. Its handler refuses a malformed one, or one outside its export.
-    pub(super) fn recall_for_tool(&mut self, op: Op, limits: Limits, body: &[u8]) -> bool {
-        let Ok((tree, mut inos)) = reached_by(op, body) else { return false };
-        inos.retain(|ino| self.tool_confinement(limits).visible(*ino).is_ok());
+    pub(super) fn recall_for_tool(&mut self, caller: Caller, limits: Limits, body: &[u8]) -> bool {
+        let Ok((tree, mut inos)) = reached_by(caller.op, body) else { return false };
+        inos.retain(|ino| self.tool_confinement(caller, limits).visible(*ino).is_ok());
         let mut waits = tree.is_some_and(|root| inos.contains(&root) && !self.recall_tree(root).is_empty());
         for ino in inos {
             waits |= self.recall_around(ino, None);

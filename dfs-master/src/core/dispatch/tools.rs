@@ -16,7 +16,7 @@ impl Core {
             self.fail_with(caller, status, why);
             return Ok(());
         }
-        if self.recall_for_tool(caller.op, limits, body) {
+        if self.recall_for_tool(caller, limits, body) {
             self.park(Deferred {
                 caller,
                 rid: caller.rid,

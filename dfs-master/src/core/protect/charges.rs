@@ -15,7 +15,7 @@ use dfs_proto::units::Micros;
 use super::{Refusal, Request, SHORT_OF_MEMORY, Step, refusal};
 use crate::core::Core;
 use crate::core::state::command::SAFETY_VERSION;
-use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX, SubtreeId};
+use crate::core::state::namespace::{Held, Holdings, SNAPSHOTS_MAX};
 use crate::core::state::protect::{NewSnapshot, ProtectCommand};
 
 /// Users leave this fraction of the cluster's snapshots, and of each directory's, to root. Their clones may use half of it.
@@ -191,9 +191,9 @@ impl Core {
         request: &Request,
         SnapshotLimit { set }: SnapshotLimit,
     ) -> Result<(), Refusal> {
-        let is_admin = request.user.is_root() && request.limits.subtree == SubtreeId::ALL;
+        let is_admin = request.user.is_root() && request.is_unconfined();
         if let Some(per_user) = set {
-            self.tool_confinement(request.limits).writable()?;
+            self.tool_confinement(request.caller, request.limits).writable()?;
             if !is_admin {
                 return Err(refusal(
                     Status::NotPermitted,

@@ -66,7 +66,7 @@ fn explain(status: Status) -> Refusal {
 impl Core {
     pub(super) fn copy_tree(&mut self, request: Request, copy: &CopyTree) -> Result<(), Refusal> {
         self.check_visible(&request, copy.from)?;
-        self.tool_confinement(request.limits).change(&[copy.parent])?;
+        self.tool_confinement(request.caller, request.limits).change(&[copy.parent])?;
         let (now, uid) = (self.now.mono, request.user.uid);
         let source = self.state.ns.snapshots().of_inode(copy.from).map(|snapshot| snapshot.id);
         self.protection.copies.sources.extend(source.map(|id| (id, now)));

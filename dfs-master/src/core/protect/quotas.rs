@@ -17,7 +17,7 @@ use super::{Refusal, Request, Step, refusal};
 use crate::core::Core;
 use crate::core::engine::request::decode;
 use crate::core::fs::recount::{Demand, Requester};
-use crate::core::state::namespace::{READ, SEARCH, SubtreeId};
+use crate::core::state::namespace::{READ, SEARCH};
 use crate::core::state::protect::ProtectCommand;
 
 /// Directory entries that one request examines.
@@ -61,15 +61,15 @@ impl Core {
         request: &Request,
         SetQuota { subject, limit }: SetQuota,
     ) -> Result<(), Refusal> {
-        let export_root = self.export_of(request.limits).root;
-        let scope = if let Subject::Directory(dir) = subject { dir } else { export_root };
-        self.tool_confinement(request.limits).change(&[scope])?;
+        let top = self.top_of(request);
+        let scope = if let Subject::Directory(dir) = subject { dir } else { top };
+        self.tool_confinement(request.caller, request.limits).change(&[scope])?;
         self.state.ns.live_dir(scope)?;
         if !request.user.is_root() {
             return Err(refusal(Status::NotPermitted, "only root or an administrator may change quotas"));
         }
-        if request.limits.subtree != SubtreeId::ALL && scope == export_root {
-            let why = "this credential may change only the quotas of directories below its export's root";
+        if !request.is_unconfined() && scope == top {
+            let why = "this mount or credential may change only the quotas of directories below its root";
             return Err(refusal(Status::NotPermitted, why));
         }
         let is_new = limit != Limit::default() && self.state.ns.limit(subject) == Limit::default();
@@ -103,14 +103,14 @@ impl Core {
 
     /// Returns whether the request's user could reach the directory by its path.
     pub(super) fn may_reach(&self, request: &Request, dir: Ino) -> bool {
-        let (ns, top) = (&self.state.ns, self.export_of(request.limits).root);
+        let (ns, top) = (&self.state.ns, self.top_of(request));
         let mut below_top = ns.charged_dirs(dir).take_while(|at| *at != top).skip(1);
         self.check_visible(request, dir).is_ok()
             && below_top.all(|at| ns.access(at, SEARCH, &request.user).is_ok())
     }
 
     fn may_see(&self, request: &Request, subject: Subject) -> bool {
-        let sees_all = request.user.is_root() && request.limits.subtree == SubtreeId::ALL;
+        let sees_all = request.user.is_root() && request.is_unconfined();
         match subject {
             Subject::Directory(dir) => self.may_reach(request, dir),
             Subject::User(uid) => sees_all || uid == request.user.uid,
@@ -173,7 +173,7 @@ impl Core {
     }
 
     fn may_add_to(&self, request: &Request, dir: Ino) -> bool {
-        self.tool_confinement(request.limits).change(&[dir]).is_ok()
+        self.tool_confinement(request.caller, request.limits).change(&[dir]).is_ok()
             && self.state.ns.may_populate(&request.user, dir).is_ok()
     }
 

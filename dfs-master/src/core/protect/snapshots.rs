@@ -87,7 +87,7 @@ impl Core {
     }
 
     fn check_clone_source(&self, request: &Request, root: Ino) -> Result<(), Status> {
-        self.tool_confinement(request.limits).change(&[root])?;
+        self.tool_confinement(request.caller, request.limits).change(&[root])?;
         let ns = &self.state.ns;
         if request.user.owns(&ns.inode(root)?) { Ok(()) } else { ns.access(root, READ, &request.user) }
     }

@@ -80,7 +80,7 @@ impl Core {
         if entries.len() > TRASH_BATCH {
             return Err(Status::TooLarge.into());
         }
-        self.tool_confinement(request.limits).writable()?;
+        self.tool_confinement(request.caller, request.limits).writable()?;
         self.check_no_snapshot_in_progress()?;
         let ns = &self.state.ns;
         let is_due = |entry: &Undelete| {
@@ -142,7 +142,7 @@ impl Core {
         if ids.len() > TRASH_BATCH {
             return Err(Status::TooLarge.into());
         }
-        self.tool_confinement(request.limits).writable()?;
+        self.tool_confinement(request.caller, request.limits).writable()?;
         let (ns, mut reach) = (&self.state.ns, Reach::new(&self.state.ns, request));
         ids.retain(|id| ns.trash().get(*id).is_some_and(|entry| reach.may_purge(entry)));
         self.command_event(request.caller, &format!("trash purge ({} entries)", ids.len()));

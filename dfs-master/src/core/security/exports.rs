@@ -8,15 +8,18 @@ use dfs_proto::locks::LockKind;
 use dfs_proto::meta::{self, Access, Commit, Creds, GrantKind, OpenClaim, ResumeSession};
 use dfs_proto::planted;
 use dfs_proto::protect::{RemoveName, Reserve, StatfsAt};
+use dfs_proto::relay::Relayed;
 use dfs_proto::request::{InodeOp, Op};
 use dfs_proto::security::{Export, Squash};
 use dfs_proto::status::Status;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::paths::user_of;
 use crate::core::Core;
 use crate::core::coherence::grants::Grants;
-use crate::core::engine::request::decode;
+use crate::core::engine::request::{Caller, decode};
+use crate::core::io::Peer;
 use crate::core::state::namespace::{Namespace, READ, SEARCH, WRITE};
 use crate::core::state::security::Limits;
 
@@ -28,6 +31,8 @@ pub(crate) struct Confinement<'a> {
     limits: Limits,
     root: Ino,
     session: SessionId,
+    /// The peer, if a mount relays for it.
+    relayed: Option<&'a Peer>,
 }
 
 /// A request's body after its users were mapped, or `None` if it is unchanged.
@@ -36,11 +41,22 @@ type Rewritten = Result<Option<Vec<u8>>, Status>;
 impl Core {
     pub(crate) fn confinement(&self, limits: Limits, session: SessionId) -> Confinement<'_> {
         let root = self.export_of(limits).root;
-        Confinement { ns: &self.state.ns, grants: self.coherence.grants(), limits, root, session }
+        Confinement {
+            ns: &self.state.ns,
+            grants: self.coherence.grants(),
+            limits,
+            root,
+            session,
+            relayed: None,
+        }
     }
 
-    pub(crate) fn tool_confinement(&self, limits: Limits) -> Confinement<'_> {
-        self.confinement(limits, SessionId(0))
+    pub(crate) fn tool_confinement(&self, caller: Caller, limits: Limits) -> Confinement<'_> {
+        let peer = self.engine.link(caller.conn).map(|link| &link.peer);
+        Confinement {
+            relayed: peer.filter(|peer| peer.relayed.is_some()),
+            ..self.confinement(limits, SessionId(0))
+        }
     }
 
     pub(crate) fn export_of(&self, limits: Limits) -> Export {
@@ -187,6 +203,10 @@ impl Confinement<'_> {
     /// Checks that a lookup could lead to the inode, or has.
     pub(crate) fn visible(self, ino: Ino) -> Result<(), Status> {
         self.inside(ino)?;
+        // Only the kernel's check of `top` vouches for such a user, who may have guessed the inode number.
+        if let Some(peer @ Peer { relayed: Some(Relayed { top, .. }), .. }) = self.relayed {
+            self.ns.check_reachable(&user_of(Some(peer), self.limits), *top, ino)?;
+        }
         if self.limits.squash == Squash::None || self.grants.is_open(ino, self.session, false) {
             return Ok(());
         }

@@ -14,32 +14,41 @@ use super::exports::Confinement;
 use super::{Denial, unexplained};
 use crate::core::Core;
 use crate::core::engine::request::{Caller, decode};
+use crate::core::io::Peer;
 use crate::core::state::namespace::{Caller as User, READ, WRITE, has_goal};
 use crate::core::state::security::Limits;
 
+/// Returns the role that decides a tool's rights. A relayed user never gets those of an admin mount.
+fn role_of(peer: &Peer) -> Option<PrincipalRole> {
+    if peer.relayed.is_some() { Some(PrincipalRole::Client) } else { peer.authn.role() }
+}
+
+/// Returns the user whose rights a tool has. Administrators and monitors count as root.
+pub(super) fn user_of(peer: Option<&Peer>, limits: Limits) -> User {
+    let peer =
+        peer.filter(|peer| !matches!(role_of(peer), Some(PrincipalRole::Admin | PrincipalRole::Monitor)));
+    // An older tool names no user, and has the rights that it always had.
+    let mut creds = peer.and_then(|peer| peer.user.clone()).unwrap_or_default();
+    creds.groups.get_or_insert_default();
+    limits.squash.apply(&mut creds);
+    User::from(&creds).unchecked()
+}
+
 impl Core {
-    /// Returns the user whose rights a tool has. Administrators and monitors count as root.
     pub(crate) fn tool_user(&self, caller: Caller, limits: Limits) -> User {
-        let peer = self.engine.link(caller.conn).map(|link| &link.peer);
-        let peer = peer
-            .filter(|peer| !matches!(peer.authn.role(), Some(PrincipalRole::Admin | PrincipalRole::Monitor)));
-        // An older tool names no user, and has the rights that it always had.
-        let mut creds = peer.and_then(|peer| peer.user.clone()).unwrap_or_default();
-        creds.groups.get_or_insert_default();
-        limits.squash.apply(&mut creds);
-        User::from(&creds).unchecked()
+        user_of(self.engine.link(caller.conn).map(|link| &link.peer), limits)
     }
 
     pub(crate) fn check_tool(&self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Denial> {
         let Some(peer) = self.engine.link(caller.conn).map(|link| &link.peer) else { return Ok(()) };
-        let role = peer.authn.role();
+        let role = role_of(peer);
         if role == Some(PrincipalRole::Monitor) {
             return check_monitor(caller.op, body);
         }
         if role == Some(PrincipalRole::Admin) {
             return Ok(());
         }
-        let (user, export) = (self.tool_user(caller, limits), self.tool_confinement(limits));
+        let (user, export) = (self.tool_user(caller, limits), self.tool_confinement(caller, limits));
         if role.is_none() && user.is_root() {
             return Ok(());
         }

@@ -197,6 +197,7 @@ impl Group {
             Input::Connected {
                 conn,
                 peer: Peer {
+                    relayed: None,
                     role,
                     name: "peer".into(),
                     server: None,

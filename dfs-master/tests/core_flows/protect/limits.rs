@@ -59,6 +59,7 @@ impl Site {
     fn order_as<R: Request>(&mut self, uid: u32, request: &R) -> Result<R::Reply, Status> {
         let (conn, user) = (ConnId(u64::MAX / 2 + u64::from(uid)), Some(creds(uid)));
         let peer = Peer {
+            relayed: None,
             role: Role::Tool,
             name: "user".into(),
             server: None,

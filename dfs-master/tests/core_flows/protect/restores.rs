@@ -121,6 +121,7 @@ fn restore(site: &mut Site, request: &CopyTree) -> Result<(u64, u64), Status> {
 fn connect_as(site: &mut Site, uid: u32) {
     let (conn, user) = (ConnId(1_000_000 + u64::from(uid)), Some(Creds { uid, gid: uid, groups: None }));
     let peer = Peer {
+        relayed: None,
         role: Role::Tool,
         name: "tool".into(),
         server: None,

@@ -12,7 +12,7 @@ const LINKS_TRIED: usize = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Directory {
-    /// It is in the request's export.
+    /// It is in the request's export, and not above the start of a relayed request.
     is_inside: bool,
     /// The user may search it and all directories on the way.
     is_searchable: bool,
@@ -26,12 +26,17 @@ pub(super) struct Reach<'a> {
 
 impl<'a> Reach<'a> {
     pub(super) fn new(ns: &'a Namespace, request: &'a Request) -> Reach<'a> {
-        Reach { ns, request, dirs: BTreeMap::new() }
+        let above = request.relayed_from.into_iter().flat_map(|top| ns.charged_dirs(top).skip(1));
+        let dirs = above.map(|dir| (dir, Directory { is_inside: false, is_searchable: true })).collect();
+        Reach { ns, request, dirs }
     }
 
     /// Takes the directories above `dir` as searchable. A mount or an account can start below a private directory, and the
-    /// export's own check covers users that it maps.
+    /// export's own check covers users that it maps. A relayed request has a known start.
     pub(super) fn start_at(&mut self, dir: Ino) {
+        if self.request.relayed_from.is_some() {
+            return;
+        }
         for above in self.ns.charged_dirs(dir).skip(1) {
             let is_inside = self.ns.is_in_subtree(self.request.limits.subtree, above);
             if self.dirs.insert(above, Directory { is_inside, is_searchable: true }).is_some() {
@@ -61,12 +66,12 @@ impl<'a> Reach<'a> {
         let unknown: Vec<Ino> = unknown.collect();
         // The way up ends early at a purged directory, whose place only root with the whole namespace may know.
         let is_searchable = unknown.last() == Some(&Ino::ROOT) || self.request.user.is_root();
-        let mut state =
-            known.unwrap_or(Directory { is_inside: ns.is_in_subtree(subtree, Ino::ROOT), is_searchable });
+        let mut state = known.unwrap_or(Directory { is_inside: self.request.is_unconfined(), is_searchable });
         for at in unknown.into_iter().rev() {
             // Inodes in the trash carry no export mark, so the nearest live directory decides.
             if ns.live_dir(at).is_ok() {
-                state.is_inside = ns.is_in_subtree(subtree, at);
+                let is_below_top = self.request.relayed_from.is_none_or(|top| at == top || state.is_inside);
+                state.is_inside = is_below_top && ns.is_in_subtree(subtree, at);
             }
             state.is_searchable &= self.may(at, SEARCH);
             self.dirs.insert(at, state);

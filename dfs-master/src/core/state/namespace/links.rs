@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::FileKind;
+use dfs_proto::status::Status;
 
-use super::{Inode, Namespace};
+use super::{Caller, Inode, Namespace, SEARCH};
 
 /// The most hard links of one inode that [`Namespace::chain`] tries.
 const LINKS_TRIED: usize = 1024;
@@ -33,6 +34,32 @@ impl Namespace {
     pub fn is_below(&self, root: Ino, ino: Ino) -> bool {
         let reaches = |dir| root == Ino::ROOT || self.charged_dirs(dir).any(|above| above == root);
         ino == root || self.inodes.get(ino).is_some_and(|inode| self.parents(ino, &inode).any(reaches))
+    }
+
+    /// Checks that the user may search every directory on some path from `top` down to the inode.
+    ///
+    /// # Errors
+    /// `Stale` if there is no such path, and `Access` if the user may use none.
+    pub(crate) fn check_reachable(&self, user: &Caller, top: Ino, ino: Ino) -> Result<(), Status> {
+        let inode = self.inode(ino)?;
+        if ino == top {
+            return Ok(());
+        }
+        let from = |dir: Ino| {
+            let mut result = Ok(());
+            for above in std::iter::once(dir).chain(self.ancestors(dir)) {
+                result = result.and_then(|()| self.access(above, SEARCH, user));
+                if above == top {
+                    return Some(result);
+                }
+            }
+            None
+        };
+        if ino.is_in_snapshot() {
+            return from(inode.parent).unwrap_or(Err(Status::Stale));
+        }
+        let results = self.parents(ino, &inode).take(LINKS_TRIED).filter_map(from);
+        results.max_by_key(Result::is_ok).unwrap_or(Err(Status::Stale))
     }
 
     /// Returns the inodes on a path from `root` down to `ino`, both included. Of several hard links, the oldest counts.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::secret;
 
-pub(crate) const LENGTH_MAX: usize = 1024;
+pub const LENGTH_MAX: usize = 1024;
 /// Failed attempts within [`WINDOW`] after which one account or link refuses further ones.
 const FAILURES_PER_SUBJECT: u32 = 10;
 /// The same for one client address. Several users can share an address.
@@ -26,7 +26,7 @@ const HASHING_MAX: usize = 2;
 const WAITING_MAX: usize = 64;
 
 /// Returns a salted hash in PHC format. Blocks for tens of milliseconds.
-pub(crate) fn hash(password: &str) -> String {
+pub fn hash(password: &str) -> String {
     Argon2::default()
         .hash_password_with_salt(password.as_bytes(), &secret::random::<16>())
         .expect("the default parameters and a salt of 16 bytes are valid")
@@ -46,19 +46,25 @@ fn matches(password: &str, stored: Option<&str>) -> bool {
 
 /// Too many attempts. Holds the time after which to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Throttled(pub(crate) Duration);
+pub struct Throttled(pub Duration);
 
 /// Runs Argon2 for requests, within the limits of one gateway.
 #[derive(Debug)]
-pub(crate) struct Passwords {
+pub struct Passwords {
     /// The end of the window and the attempts in it, by subject and by address.
     attempts: Mutex<HashMap<String, (Instant, u32)>>,
     waiting: Semaphore,
     hashing: Arc<Semaphore>,
 }
 
+impl Default for Passwords {
+    fn default() -> Passwords {
+        Passwords::new()
+    }
+}
+
 impl Passwords {
-    pub(crate) fn new() -> Passwords {
+    pub fn new() -> Passwords {
         Passwords {
             attempts: Mutex::default(),
             waiting: Semaphore::new(WAITING_MAX),
@@ -67,7 +73,7 @@ impl Passwords {
     }
 
     /// Checks a password against a stored hash. `subject` names the account or link, whether or not it exists.
-    pub(crate) async fn verify(
+    pub async fn verify(
         &self,
         subject: &str,
         from: IpAddr,
@@ -93,7 +99,7 @@ impl Passwords {
     }
 
     /// Like [`hash`], but does not block the runtime.
-    pub(crate) async fn hash(&self, password: &str) -> Result<String, Throttled> {
+    pub async fn hash(&self, password: &str) -> Result<String, Throttled> {
         let password = password.to_owned();
         self.run(move || hash(&password)).await
     }

@@ -25,7 +25,7 @@ const POOL_MAX: usize = 32;
 const RETRY_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// The master's refusal, with its explanation.
     #[error("{}", .0.describe(.1))]
     Refused(Status, String),
@@ -41,7 +41,7 @@ pub(crate) enum Error {
 
 impl Error {
     /// Returns the Linux error number: `ETIMEDOUT` if the master is unavailable.
-    pub(crate) fn errno(&self) -> i32 {
+    pub fn errno(&self) -> i32 {
         match self {
             Error::Refused(status, _) => dfs_client::fs::common::errno(*status),
             Error::Unavailable(_) => libc::ETIMEDOUT,
@@ -80,7 +80,7 @@ impl Drop for Pooled {
 }
 
 #[derive(Debug)]
-pub(crate) struct Tools {
+pub struct Tools {
     /// The error is that of an unparsable address.
     masters: Result<Masters, String>,
     keyring: Keyring,
@@ -92,7 +92,7 @@ pub(crate) struct Tools {
 
 impl Tools {
     /// Uses the masters and the credential of a session. Connects on demand.
-    pub(crate) fn new(fs: &Filesystem) -> Tools {
+    pub fn new(fs: &Filesystem) -> Tools {
         let list = MasterList::of(fs.masters().iter().map(String::as_str));
         Tools {
             masters: list.map(Masters::new).map_err(|error| error.to_string()),
@@ -106,11 +106,7 @@ impl Tools {
     ///
     /// The request is repeated after a failover and while the master defers it, so it must be idempotent. Those of
     /// [`dfs_proto::protect`] and those about goals are.
-    pub(crate) async fn call<R: Request>(
-        &self,
-        account: Option<&Account>,
-        request: &R,
-    ) -> Result<R::Reply, Error> {
+    pub async fn call<R: Request>(&self, account: Option<&Account>, request: &R) -> Result<R::Reply, Error> {
         let user = account.map(|it| (it.uid, it.gid, it.groups.clone())).unwrap_or_default();
         let deadline = Instant::now() + RETRY_MAX;
         loop {

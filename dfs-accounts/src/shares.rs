@@ -25,24 +25,24 @@ const INDEX: &str = "links-by-account";
 const MARKER_GRACE: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Link {
-    pub(crate) owner: Owner,
+pub struct Link {
+    pub owner: Owner,
     /// Inode numbers are never reused, so the link cannot come to mean another file.
-    pub(crate) ino: u64,
-    pub(crate) is_dir: bool,
+    pub ino: u64,
+    pub is_dir: bool,
     /// The name at the time of creation, for listing a link whose target is gone.
-    pub(crate) name: String,
+    pub name: String,
     /// Visitors may add files and directories.
-    pub(crate) upload: bool,
+    pub upload: bool,
     /// An Argon2 hash.
-    pub(crate) password: Option<String>,
-    pub(crate) created: u64,
-    pub(crate) expires: u64,
+    pub password: Option<String>,
+    pub created: u64,
+    pub expires: u64,
 }
 
 impl Link {
     /// Returns the target's current path in the owner's root, or `None` if the owner cannot reach it now.
-    pub(crate) async fn locate(&self, owner: &User) -> fs::Result<Option<PathBuf>> {
+    pub async fn locate(&self, owner: &User) -> fs::Result<Option<PathBuf>> {
         match owner.fs.path_of(self.ino).await {
             Err(error) if matches!(error.errno(), libc::ENOENT | libc::EACCES | libc::ESTALE) => Ok(None),
             result => result.map(Some),
@@ -52,29 +52,29 @@ impl Link {
 
 /// A link with the name of its record.
 #[derive(Clone, Debug)]
-pub(crate) struct Stored {
-    pub(crate) digest: String,
-    pub(crate) link: Link,
+pub struct Stored {
+    pub digest: String,
+    pub link: Link,
 }
 
 impl Stored {
     /// Returns the public identifier, from which the token cannot be derived.
-    pub(crate) fn id(&self) -> &str {
+    pub fn id(&self) -> &str {
         self.digest.get(..ID_LEN).unwrap_or(&self.digest)
     }
 }
 
 /// The permissions and lifetime of a new link.
 #[derive(Debug)]
-pub(crate) struct Terms {
-    pub(crate) lifetime: Duration,
-    pub(crate) upload: bool,
+pub struct Terms {
+    pub lifetime: Duration,
+    pub upload: bool,
     /// An Argon2 hash.
-    pub(crate) password: Option<String>,
+    pub password: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error(transparent)]
     State(#[from] state::Error),
     #[error(transparent)]
@@ -95,23 +95,18 @@ struct Site {
 }
 
 #[derive(Debug)]
-pub(crate) struct Shares {
+pub struct Shares {
     state: State,
     links: Collection<Link>,
 }
 
 impl Shares {
-    pub(crate) fn new(state: &State) -> Shares {
+    pub fn new(state: &State) -> Shares {
         Shares { state: state.clone(), links: state.collection("links") }
     }
 
     /// Creates a link to `path`, and returns it with its token. The token cannot be recovered later.
-    pub(crate) async fn create(
-        &self,
-        user: &User,
-        path: &Path,
-        terms: Terms,
-    ) -> Result<(String, Stored), Error> {
+    pub async fn create(&self, user: &User, path: &Path, terms: Terms) -> Result<(String, Stored), Error> {
         let Terms { lifetime, upload, password } = terms;
         let target = user.fs.metadata(path).await?;
         let refusals = [
@@ -142,14 +137,14 @@ impl Shares {
     }
 
     /// Returns the link of a token, unless it has expired or was revoked.
-    pub(crate) async fn find(&self, token: &str) -> Result<Option<Stored>, state::Error> {
+    pub async fn find(&self, token: &str) -> Result<Option<Stored>, state::Error> {
         let digest = secret::digest(token);
         let link = self.links.get(&digest).await?.filter(|link| clock::unix_now() < link.expires);
         Ok(link.map(|link| Stored { digest, link }))
     }
 
     /// Returns an account's links, newest first, and removes its expired ones.
-    pub(crate) async fn list(&self, owner: &Owner) -> Result<Vec<Stored>, state::Error> {
+    pub async fn list(&self, owner: &Owner) -> Result<Vec<Stored>, state::Error> {
         let mut links = Vec::new();
         for digest in self.digests(owner).await? {
             match self.links.get(&digest).await {
@@ -165,7 +160,7 @@ impl Shares {
     }
 
     /// Revokes one of an account's links by its [`Stored::id`]. Returns whether it existed.
-    pub(crate) async fn revoke(&self, owner: &Owner, id: &str) -> Result<bool, state::Error> {
+    pub async fn revoke(&self, owner: &Owner, id: &str) -> Result<bool, state::Error> {
         match self.digests(owner).await?.iter().find(|digest| digest.get(..ID_LEN) == Some(id)) {
             Some(digest) => self.remove(owner, digest).await,
             None => Ok(false),
@@ -173,7 +168,7 @@ impl Shares {
     }
 
     /// Deletes expired links, those of removed accounts, and the markers that a crash has left.
-    pub(crate) async fn expire(&self, accounts: &Accounts) -> Result<(), state::Error> {
+    pub async fn expire(&self, accounts: &Accounts) -> Result<(), state::Error> {
         for (digest, link) in self.links.list().await? {
             let account = accounts.users.get(&link.owner.name).await?;
             if link.expires <= clock::unix_now() || account.is_none_or(|account| account.id != link.owner.id)
@@ -197,11 +192,11 @@ impl Shares {
     }
 
     /// Returns the file browser's URL, as the gateway that started last has recorded it.
-    pub(crate) async fn site(&self) -> Result<Option<String>, state::Error> {
+    pub async fn site(&self) -> Result<Option<String>, state::Error> {
         Ok(self.state.collection::<Site>("settings").get("site").await?.map(|site| site.url))
     }
 
-    pub(crate) async fn set_site(&self, url: &str) -> Result<(), state::Error> {
+    pub async fn set_site(&self, url: &str) -> Result<(), state::Error> {
         // A write would wait for the session of a gateway that was killed.
         if self.site().await.is_ok_and(|known| known.as_deref() == Some(url)) {
             return Ok(());
@@ -225,6 +220,6 @@ impl Shares {
 }
 
 /// Returns the address of a link on the file browser at `site`.
-pub(crate) fn url(site: &str, token: &str) -> String {
+pub fn url(site: &str, token: &str) -> String {
     format!("{}/s/{token}", site.trim_end_matches('/'))
 }

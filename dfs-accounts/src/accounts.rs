@@ -15,48 +15,48 @@ use crate::state::{self, Collection, State};
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// The most entries in each cache.
 const CACHE_MAX: usize = 4096;
-pub(crate) const UMASK: u32 = 0o022;
+pub const UMASK: u32 = 0o022;
 
 /// The record `users/NAME`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Account {
-    pub(crate) name: String,
+pub struct Account {
+    pub name: String,
     /// Random. Other records refer to it, so a new account does not inherit from a removed one of the same name.
-    pub(crate) id: String,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
+    pub id: String,
+    pub uid: u32,
+    pub gid: u32,
     /// Supplementary groups.
-    pub(crate) groups: Vec<u32>,
+    pub groups: Vec<u32>,
     /// An absolute path in the cluster, without symlinks.
-    pub(crate) root: String,
+    pub root: String,
     /// An Argon2 hash. Without one, the account cannot log in to the file browser.
-    pub(crate) password: Option<String>,
-    pub(crate) created: u64,
+    pub password: Option<String>,
+    pub created: u64,
 }
 
 impl Account {
-    pub(crate) fn credentials(&self) -> Credentials {
+    pub fn credentials(&self) -> Credentials {
         Credentials::new(self.uid, self.gid).groups(self.groups.iter().copied())
     }
 
-    pub(crate) fn owner(&self) -> Owner {
+    pub fn owner(&self) -> Owner {
         Owner { name: self.name.clone(), id: self.id.clone() }
     }
 }
 
 /// A record's reference to an account.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Owner {
-    pub(crate) name: String,
-    pub(crate) id: String,
+pub struct Owner {
+    pub name: String,
+    pub id: String,
 }
 
 /// The record `keys/ACCESS_KEY_ID`. S3 signatures are HMACs, so the secret cannot be stored as a hash.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Key {
-    pub(crate) owner: Owner,
-    pub(crate) secret: String,
-    pub(crate) created: u64,
+pub struct Key {
+    pub owner: Owner,
+    pub secret: String,
+    pub created: u64,
 }
 
 impl std::fmt::Debug for Key {
@@ -67,14 +67,14 @@ impl std::fmt::Debug for Key {
 
 /// An account with access to its files.
 #[derive(Debug)]
-pub(crate) struct User {
-    pub(crate) account: Account,
+pub struct User {
+    pub account: Account,
     /// Acts as the account's user, is confined to its root, and cannot see the state directory.
-    pub(crate) fs: Filesystem,
+    pub fs: Filesystem,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// A temporary failure of the server.
     #[error(transparent)]
     State(#[from] state::Error),
@@ -84,9 +84,9 @@ pub(crate) enum Error {
 }
 
 #[derive(Debug)]
-pub(crate) struct Accounts {
-    pub(crate) users: Collection<Account>,
-    pub(crate) keys: Collection<Key>,
+pub struct Accounts {
+    pub users: Collection<Account>,
+    pub keys: Collection<Key>,
     /// Acts as root, but cannot see the state directory.
     files: Filesystem,
     cached_users: Cache<User>,
@@ -94,7 +94,7 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    pub(crate) fn new(state: &State, files: Filesystem) -> Accounts {
+    pub fn new(state: &State, files: Filesystem) -> Accounts {
         Accounts {
             users: state.collection("users"),
             keys: state.collection("keys"),
@@ -105,7 +105,7 @@ impl Accounts {
     }
 
     /// Returns the account with this name. The caller must authenticate the request.
-    pub(crate) async fn user(&self, name: &str) -> Result<Option<Arc<User>>, Error> {
+    pub async fn user(&self, name: &str) -> Result<Option<Arc<User>>, Error> {
         let load = async {
             let Some(account) = self.users.get(name).await? else { return Ok(None) };
             Ok(Some(User { fs: self.enter(&account).await?, account }))
@@ -114,17 +114,17 @@ impl Accounts {
     }
 
     /// Returns the account that a record refers to, unless it was removed.
-    pub(crate) async fn owner(&self, owner: &Owner) -> Result<Option<Arc<User>>, Error> {
+    pub async fn owner(&self, owner: &Owner) -> Result<Option<Arc<User>>, Error> {
         Ok(self.user(&owner.name).await?.filter(|user| user.account.id == owner.id))
     }
 
     /// Returns an access key. The caller must check the secret, and then get the account with [`Accounts::owner`].
-    pub(crate) async fn key(&self, id: &str) -> Result<Option<Arc<Key>>, Error> {
+    pub async fn key(&self, id: &str) -> Result<Option<Arc<Key>>, Error> {
         self.cached_keys.get(id, async { Ok(self.keys.get(id).await?) }).await
     }
 
     /// Opens an account's root directory as its user.
-    pub(crate) async fn enter(&self, account: &Account) -> Result<Filesystem, Error> {
+    pub async fn enter(&self, account: &Account) -> Result<Filesystem, Error> {
         let unusable = |reason: String| Error::Root { name: account.name.clone(), reason };
         let opened = async {
             let user = self.files.with_credentials(account.credentials()).with_umask(UMASK);

@@ -20,7 +20,7 @@ const ID_MAX: usize = 128;
 
 /// Why a record cannot be read or written. Requests report it as a temporary failure of the server.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("gateway state: {0}")]
     Cluster(#[from] fs::Error),
     #[error("gateway state: cannot read the record {path}: {reason}; restore or remove it")]
@@ -36,13 +36,13 @@ struct Versioned<T> {
 
 /// The state directory, accessed as root.
 #[derive(Clone, Debug)]
-pub(crate) struct State {
-    pub(crate) fs: Filesystem,
+pub struct State {
+    pub fs: Filesystem,
 }
 
 impl State {
     /// Opens the directory, and creates it if necessary. `cluster` must act as root.
-    pub(crate) async fn open(cluster: &Filesystem, tools: &Tools, path: &Path) -> anyhow::Result<State> {
+    pub async fn open(cluster: &Filesystem, tools: &Tools, path: &Path) -> anyhow::Result<State> {
         // Even a mkdir that fails would wait for the leases of a gateway that has crashed.
         let created = match cluster.metadata(path).await {
             Ok(_) => Ok(()),
@@ -73,7 +73,7 @@ impl State {
     }
 
     /// Returns the records in the subdirectory `dir`, which is created on the first write.
-    pub(crate) fn collection<T>(&self, dir: impl Into<PathBuf>) -> Collection<T> {
+    pub fn collection<T>(&self, dir: impl Into<PathBuf>) -> Collection<T> {
         Collection { fs: self.fs.clone(), dir: dir.into(), of: PhantomData }
     }
 }
@@ -88,14 +88,14 @@ async fn turn_trash_off(tools: &Tools, dir: Ino) -> Result<(), tools::Error> {
 }
 
 /// Returns whether `id` can name a record. IDs come from requests, so they must not be able to form a path.
-pub(crate) fn is_id(id: &str) -> bool {
+pub fn is_id(id: &str) -> bool {
     (1..=ID_MAX).contains(&id.len())
         && !id.starts_with('.')
         && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
 }
 
 /// Maps `ENOENT` to `None`.
-pub(crate) fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
+pub fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
     match result {
         Err(error) if error.errno() == libc::ENOENT => Ok(None),
         result => result.map(Some),
@@ -104,14 +104,14 @@ pub(crate) fn if_exists<T>(result: fs::Result<T>) -> fs::Result<Option<T>> {
 
 /// Records of one type. Reading or removing a malformed ID finds nothing; writing one is a bug.
 #[derive(Clone, Debug)]
-pub(crate) struct Collection<T> {
+pub struct Collection<T> {
     fs: Filesystem,
     dir: PathBuf,
     of: PhantomData<fn() -> T>,
 }
 
 impl<T: Serialize + DeserializeOwned> Collection<T> {
-    pub(crate) async fn get(&self, id: &str) -> Result<Option<T>, Error> {
+    pub async fn get(&self, id: &str) -> Result<Option<T>, Error> {
         if !is_id(id) {
             return Ok(None);
         }
@@ -129,12 +129,12 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Creates or replaces a record.
-    pub(crate) async fn put(&self, id: &str, record: &T) -> Result<(), Error> {
+    pub async fn put(&self, id: &str, record: &T) -> Result<(), Error> {
         Ok(self.write(id, record, Condition::Any).await?)
     }
 
     /// Creates a record. Returns `false` if it exists.
-    pub(crate) async fn insert(&self, id: &str, record: &T) -> Result<bool, Error> {
+    pub async fn insert(&self, id: &str, record: &T) -> Result<bool, Error> {
         match self.write(id, record, Condition::Absent).await {
             Err(error) if error.errno() == libc::EEXIST => Ok(false),
             result => Ok(result.map(|()| true)?),
@@ -153,7 +153,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Removes a record durably. Returns whether it existed.
-    pub(crate) async fn remove(&self, id: &str) -> Result<bool, Error> {
+    pub async fn remove(&self, id: &str) -> Result<bool, Error> {
         if !is_id(id) || if_exists(self.fs.remove_file(self.dir.join(id)).await)?.is_none() {
             return Ok(false);
         }
@@ -162,7 +162,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Returns all records, ordered by ID. Unreadable ones are logged and left out.
-    pub(crate) async fn list(&self) -> Result<Vec<(String, T)>, Error> {
+    pub async fn list(&self) -> Result<Vec<(String, T)>, Error> {
         let mut records = Vec::new();
         for id in names(&self.fs, &self.dir).await? {
             match self.get(&id).await {
@@ -176,7 +176,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 }
 
 /// Returns the sorted names in a directory of the state, or none if it does not exist.
-pub(crate) async fn names(fs: &Filesystem, dir: &Path) -> fs::Result<Vec<String>> {
+pub async fn names(fs: &Filesystem, dir: &Path) -> fs::Result<Vec<String>> {
     let mut names = Vec::new();
     if let Some(mut entries) = if_exists(fs.read_dir(dir).await)? {
         while let Some(entry) = entries.next_entry().await? {

@@ -20,7 +20,7 @@ const IDENTIFIER_VERSION: u8 = 0;
 ///
 /// Hadoop uses a token only if its service equals the `IP:PORT` of the URL, or with some settings its `HOST:PORT`. The
 /// file therefore has tokens for each of `services` and for all their addresses. The default is `localhost:9870`.
-pub(crate) fn token_file(key_id: &str, secret: &str, services: &[String]) -> Vec<u8> {
+pub fn token_file(key_id: &str, secret: &str, services: &[String]) -> Vec<u8> {
     let default = services.is_empty().then_some(DEFAULT_SERVICE);
     let services: BTreeSet<_> =
         services.iter().map(String::as_str).chain(default).flat_map(spellings).collect();
@@ -67,7 +67,7 @@ fn identifier(key_id: &str) -> Vec<u8> {
 }
 
 /// Returns the access key ID and the secret in a `delegation` parameter: `ID:SECRET`, or a token as Hadoop encodes it.
-pub(super) fn parse(text: &str) -> Option<(String, Vec<u8>)> {
+pub fn parse(text: &str) -> Option<(String, Vec<u8>)> {
     if let Some((id, secret)) = text.split_once(':') {
         return Some((id.to_owned(), secret.into()));
     }

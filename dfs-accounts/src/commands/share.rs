@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::output::{date, print_json, say, table};
 use super::{prompt, user};
+use crate::Cluster;
 use crate::accounts::Account;
-use crate::gateway::Cluster;
 use crate::password;
 use crate::shares::{self, Shares, Terms};
 

@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::output::{date, note, pairs, print_json, say, table};
 use super::{home, key, prompt};
+use crate::Cluster;
 use crate::accounts::Account;
-use crate::gateway::Cluster;
-use crate::{clock, password, secret, state, web};
+use crate::{clock, password, secret, state};
 
 fn apply(changes: SetArgs, account: Account) -> Account {
     Account {
@@ -158,7 +158,7 @@ async fn remove(cluster: &Cluster, name: &str, json: bool) -> anyhow::Result<()>
     ensure!(cluster.accounts.users.remove(name).await?, "there is no account {name}; see `dfs user list`");
     let clean_up = async {
         key::remove_orphans(cluster, name).await?;
-        anyhow::Ok(web::expire(cluster).await?)
+        cluster.expire().await
     };
     if let Err(error) = clean_up.await {
         let error = in_words(error.as_ref());

@@ -1,17 +1,17 @@
-//! The only place where the gateway reads the time of day.
+//! The only place where this crate and the gateway read the time of day.
 
 use std::time::SystemTime;
 
 #[expect(clippy::disallowed_methods, reason = "this is the crate's clock")]
-pub(crate) fn now() -> SystemTime {
+pub fn now() -> SystemTime {
     SystemTime::now()
 }
 
 /// Returns the seconds since 1970, the form in which records store times.
-pub(crate) fn unix_now() -> u64 {
+pub fn unix_now() -> u64 {
     unix(now())
 }
 
-pub(crate) fn unix(time: SystemTime) -> u64 {
+pub fn unix(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use dfs_proto::conn::{Endpoint, MasterList, PeerAddr};
 use dfs_proto::security::PrincipalRole;
 
-use crate::config::ClusterArgs;
+use crate::ClusterArgs;
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTENING: &str = "0A";

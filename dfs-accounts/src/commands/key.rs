@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::output::{date, note, pairs, print_json, say, table};
 use super::user;
+use crate::Cluster;
 use crate::accounts::{Account, Key};
-use crate::gateway::Cluster;
-use crate::{clock, secret, state, webhdfs};
+use crate::{clock, hadoop_token, secret, state};
 
 const DEFAULT_SERVICE: &str = "localhost:9870";
 
@@ -94,7 +94,8 @@ fn deliver(id: &str, key: &Key, hadoop: Option<TokenFile>, json: bool) -> anyhow
         ensure!(secret_file::parent(path).is_dir(), "{}: its directory does not exist", failed());
         // The file is replaced by a rename, which must not hit a device or a link such as /dev/stdout.
         ensure!(!path.symlink_metadata().is_ok_and(|old| !old.is_file()), "{}: not a regular file", failed());
-        secret_file::write(path, &webhdfs::token_file(id, &key.secret, services)).with_context(failed)?;
+        secret_file::write(path, &hadoop_token::token_file(id, &key.secret, services))
+            .with_context(failed)?;
     }
     if json {
         let (account, created) = (&key.owner.name, date(key.created));

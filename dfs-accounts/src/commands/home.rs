@@ -8,8 +8,8 @@ use anyhow::{Context, bail, ensure};
 use dfs_client::fs::{DirBuilder, Filesystem};
 
 use super::output::note;
+use crate::Cluster;
 use crate::accounts::{self, Account};
-use crate::gateway::Cluster;
 use crate::state::if_exists;
 
 const HOME_MODE: u32 = 0o750;
