@@ -9,7 +9,17 @@ use dfs_admin::{Caller, Denied};
 const HTML: &str = include_str!("page/page.html");
 const LOGIN: &str = include_str!("page/login.html");
 const STYLE: &str = include_str!("page/page.css");
-const SCRIPT: &str = include_str!("page/page.js");
+/// The JavaScript modules by route. The page loads the first, which imports the others.
+const SCRIPTS: [(&str, &str); 8] = [
+    ("/page.js", include_str!("page/page.js")),
+    ("/chart.js", include_str!("page/chart.js")),
+    ("/dom.js", include_str!("page/dom.js")),
+    ("/format.js", include_str!("page/format.js")),
+    ("/history.js", include_str!("page/history.js")),
+    ("/members.js", include_str!("page/members.js")),
+    ("/table.js", include_str!("page/table.js")),
+    ("/verdict.js", include_str!("page/verdict.js")),
+];
 const ICON: &str = include_str!("page/page.svg");
 const HTML_TYPE: &str = "text/html; charset=utf-8";
 
@@ -17,10 +27,12 @@ pub(super) fn routes() -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move { ([(CONTENT_TYPE, kind)], text).into_response() })
     };
-    Router::new()
+    let scripts = SCRIPTS.into_iter().fold(Router::new(), |router, (route, text)| {
+        router.route(route, file("text/javascript; charset=utf-8", text))
+    });
+    scripts
         .route("/", get(page))
         .route("/page.css", file("text/css; charset=utf-8", STYLE))
-        .route("/page.js", file("text/javascript; charset=utf-8", SCRIPT))
         .route("/page.svg", file("image/svg+xml", ICON))
 }
 
@@ -51,27 +63,37 @@ mod tests {
             assert!(!HTML.contains(banned) && !LOGIN.contains(banned), "{banned}");
         }
         assert_eq!(HTML.matches("<script").count(), 1);
-        for banned in [
-            "innerHTML",
-            "outerHTML",
-            "insertAdjacentHTML",
-            "document.write",
-            "eval(",
-            "setAttribute(\"style\"",
-        ] {
-            assert!(!SCRIPT.contains(banned), "{banned}");
+        let markup = ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write"];
+        let inline = ["eval(", "setAttribute(\"style\""];
+        let writes = ["POST", "PUT", "DELETE", "PATCH", "method:"];
+        for (route, script) in SCRIPTS {
+            for banned in markup.into_iter().chain(inline).chain(writes) {
+                assert!(!script.contains(banned), "{route}: {banned}");
+            }
         }
-        for method in ["POST", "PUT", "DELETE", "PATCH", "method:"] {
-            assert!(!SCRIPT.contains(method), "{method}");
+    }
+
+    /// Returns the text between each occurrence of `prefix` and the next double quote.
+    fn quoted_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
+        text.split(prefix).skip(1).filter_map(|rest| rest.split('"').next()).collect()
+    }
+
+    #[test]
+    fn scripts_use_only_existing_element_ids() {
+        let ids = quoted_after(HTML, " id=\"");
+        for (route, script) in SCRIPTS {
+            for id in [quoted_after(script, "byId(\""), quoted_after(script, "new Table(\"")].concat() {
+                assert!(ids.contains(&id), "{route}: {id}");
+            }
         }
     }
 
     #[test]
-    fn script_uses_only_existing_element_ids() {
-        let ids: Vec<&str> = HTML.split(" id=\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
-        for call in ["byId(\"", "fill(\""] {
-            for id in SCRIPT.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
-                assert!(ids.contains(&id), "{id}");
+    fn scripts_import_only_served_modules() {
+        for (route, script) in SCRIPTS {
+            for import in quoted_after(script, "} from \"") {
+                let is_served = SCRIPTS.iter().any(|(served, _)| import.strip_prefix('.') == Some(*served));
+                assert!(is_served, "{route}: {import}");
             }
         }
     }
