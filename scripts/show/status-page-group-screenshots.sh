@@ -23,7 +23,7 @@ start_cluster_apart --masters 3 --servers 3 --replicas 2
 wait_status "three chunk servers" 30 '.servers_up == 3'
 leader=$(first_with_role leader)
 follower=$(first_with_role follower)
-shot status-leader "$leader" 550 "Failures tolerated: 1"
-shot status-follower "$follower" 510 "is a follower"
+shot status-leader "$leader" 700 "Failures tolerated: 1"
+shot status-follower "$follower" 700 "via $follower"
 dev kill "$follower"
-shot status-master-down "$leader" 630 "Master $follower is down"
+shot status-master-down "$leader" 800 "Master $follower is down"

@@ -18,7 +18,7 @@ start_cluster_apart --servers 5 --replicas 2 --chunk-size $((4 << 20)) -- cs --c
 page=http://$("$bin/dfs" dev admin --dir "$work/cluster" master)/
 # shot NAME WHEN: a picture once the expression is true on the page.
 shot() {
-  "$root/target/tools/gateway/bin/python" "$root/tests/gateway/pageshot.py" "$page" 1100 1420 "$2" | pngquant 128 - >"$out/$1.png"
+  "$root/target/tools/gateway/bin/python" "$root/tests/gateway/pageshot.py" "$page" 1100 1700 "$2" | pngquant 128 - >"$out/$1.png"
   local size
   size=$(stat -c %s "$out/$1.png")
   [ "$size" -le $limit ] || die "$1.png has $size bytes, more than $limit"
@@ -32,12 +32,13 @@ sync -f "$mnt"
 
 say "healthy"
 (while dd if="$mnt/photos/holiday-1.raw" of=/dev/null bs=1M iflag=direct status=none; do sleep 0.7; done) & readers+=($!)
-shot status-healthy "document.querySelectorAll('#server-table .good').length === 5 && document.querySelectorAll('.cells i').length >= 8"
+shot status-healthy "document.title.startsWith('Healthy') && document.querySelectorAll('#server-table .good').length === 5 && document.querySelectorAll('.cells i').length >= 8"
 kill "${readers[@]}"; wait "${readers[@]}" 2>/dev/null || true; readers=()
 
 say "a server down"
 dev kill cs3
 shot status-server-down "document.querySelector('#server-table .bad') !== null && document.querySelector('#alerts').innerText.includes('cs3 is down')"
+"$root/target/tools/gateway/bin/python" "$root/tests/gateway/pageshot.py" "$page" 360 760 true | pngquant 128 - >"$out/status-phone.png"
 dev start cs3
 wait_status "cluster of five again" 60 '.servers_up == 5'
 
@@ -46,6 +47,6 @@ say "a hot file"
 for _ in 1 2 3 4; do
   (while dd if="$mnt/db/hot.table" of=/dev/null bs=1M iflag=direct status=none; do sleep 0.05; done) & readers+=($!)
 done
-shot status-hot-file "document.querySelector('#change-list').innerText.includes('serves it: 3 replicas') && document.querySelector('#heat-table').innerText.includes('/db/hot.table') && document.querySelectorAll('.cells i').length >= 20"
+shot status-hot-file "document.querySelector('#change-list').innerText.includes('added a replica') && document.querySelector('#heat-table').innerText.includes('/db/hot.table') && document.querySelectorAll('.cells i').length >= 20"
 kill "${readers[@]}"; wait "${readers[@]}" 2>/dev/null || true; readers=()
-echo "three pictures in $out"
+echo "four pictures in $out"
