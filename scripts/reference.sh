@@ -17,7 +17,7 @@ help_of() {
   local text name subcommands fence='```'
   # Without a terminal or an environment, the text is the same everywhere.
   text=$(env -i COLUMNS=120 "$bin/$1" "${@:2}" --help </dev/null 2>&1 | sed 's/ *$//')
-  subcommands=$(sed -n '/^Commands:/,/^$/s/^  \([a-z][a-z-]*\).*/\1/p' <<<"$text")
+  subcommands=$(sed -n '/^[A-Za-z -]*[Cc]ommands:/,/^$/s/^  \([a-z][a-z-]*\).*/\1/p' <<<"$text")
   if [ $# -gt 1 ]; then
     # The program's own section already has the global options.
     text=$(awk '/^  -/ || /^      --/ || /^[^ ]/ { skip = /^ +(-h, --help|--master |--json)/ } !skip' <<<"$text" | sed '${/^Options:$/d}')

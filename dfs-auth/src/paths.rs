@@ -28,6 +28,16 @@ pub fn default_credential(role: PrincipalRole) -> PathBuf {
     }
 }
 
+/// Returns the directory for what a chunk server must know when its disks are missing.
+#[must_use]
+pub fn chunk_server_state() -> PathBuf {
+    // systemd lists the instance's own directory first.
+    let of_unit = std::env::var_os("STATE_DIRECTORY").and_then(|list| std::env::split_paths(&list).next());
+    let is_root = rustix::process::geteuid().is_root();
+    let default = || if is_root { "/var/lib/dfs-chunkserver".into() } else { user_dir() };
+    absolute_var("DFS_STATE_DIR").or(of_unit).unwrap_or_else(default)
+}
+
 fn user_dir() -> PathBuf {
     let state = absolute_var("XDG_STATE_HOME").or_else(|| Some(absolute_var("HOME")?.join(".local/state")));
     state

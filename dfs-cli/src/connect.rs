@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use dfs_manage::retry::{CONNECT_TIMEOUT, REPLY_TIMEOUT};
-use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, port};
+use dfs_proto::conn::{Conn, Endpoint, Keyring, MasterList, PeerAddr, port};
 use dfs_proto::ids::{ClusterId, Ino};
 use dfs_proto::request::Request;
 
@@ -151,6 +151,14 @@ impl Target {
     pub(crate) fn credential(&self) -> anyhow::Result<Credential> {
         let has_masters = self.master.is_some() || self.leaders().contains_key(&None);
         if has_masters { Ok(self.leader(None)?.route().credential.clone()) } else { self.own_credential() }
+    }
+
+    /// Connects to one master, which need not lead.
+    pub(crate) fn member(&self, addr: &PeerAddr) -> anyhow::Result<Connection> {
+        let (runtime, credential) = (Runtime::new()?, self.leader(None)?.route().credential.clone());
+        let (endpoint, hello) = (Endpoint::Literal(addr.clone()), credential.hello(None));
+        let (conn, welcome) = runtime.block_on(Conn::dial(&endpoint, &hello, CONNECT_TIMEOUT))?;
+        Ok(Connection::new(runtime, (Link::Direct(conn), welcome), credential, None, CONNECT_TIMEOUT))
     }
 
     /// Asks each master for its own view.

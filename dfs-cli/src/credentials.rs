@@ -57,7 +57,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
 }
 
 /// Returns all credentials, by role and name.
-fn fetch(conn: &Connection) -> anyhow::Result<Vec<CredentialReport>> {
+pub(crate) fn fetch(conn: &Connection) -> anyhow::Result<Vec<CredentialReport>> {
     let (mut credentials, mut from) = (Vec::new(), None);
     loop {
         let part = conn.call(&ListCredentials { from })?;

@@ -15,6 +15,7 @@ use dfs_proto::words::path_in_words;
 use self::holder::{Holder, holders};
 use crate::connect::{Connection, Target};
 use crate::output::{Tone, bytes, colour, ended, from_root, paint, print_json, say, span};
+use crate::progress::Progress;
 
 const FOUND: u8 = 1;
 const FAILED: u8 = 2;
@@ -68,12 +69,13 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
 /// Returns the chunks without a good replica, of one file or of all, sorted by inode and offset.
 pub(crate) fn losses(conn: &Connection, ino: Option<Ino>) -> anyhow::Result<Vec<Loss>> {
     let mut all = Vec::new();
-    let mut from = Some(0);
+    let (mut from, progress) = (Some(0), Progress::show("searching for damage"));
     while let Some(at) = from {
         let part = conn.call(&Damaged { ino, from: at })?;
         let size = part.chunk_size;
         all.extend(part.chunks.into_iter().map(|chunk| Loss { ranges: ranges(&chunk, size), chunk }));
         from = part.next;
+        progress.say(format!("searching for damage: {} chunks found", all.len()));
     }
     // The master lists by chunk ID, and IDs are not assigned in offset order.
     all.sort_by_key(|loss| (loss.chunk.ino, loss.chunk.index));

@@ -94,7 +94,7 @@ impl Process {
 }
 
 /// Replaces a wildcard address with loopback.
-fn dialable(mut endpoint: Endpoint) -> Endpoint {
+pub(crate) fn dialable(mut endpoint: Endpoint) -> Endpoint {
     if let Endpoint::Literal(PeerAddr::Tcp(addr)) = &mut endpoint
         && addr.ip().is_unspecified()
     {

@@ -5,7 +5,7 @@
 //! (connections to and between chunk servers).
 
 mod cluster;
-mod disks;
+pub(crate) mod disks;
 mod machine;
 mod masters;
 mod network;
@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use crate::connect::Target;
 use crate::output::{Tone, colour, ended, paint, print_json, say};
+use crate::progress::Progress;
 
 /// The exit code if a check found an error.
 const FOUND: u8 = 1;
@@ -86,7 +87,9 @@ pub(crate) fn findings(target: &Target, etc: &Path) -> Findings {
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> ExitCode {
+    let progress = Progress::show("checking this machine and the cluster");
     let findings = findings(target, &args.etc);
+    drop(progress);
     let wrong = findings.0.iter().any(|finding| finding.level == Level::Wrong);
     let code = if wrong { ExitCode::from(FOUND) } else { ExitCode::SUCCESS };
     ended(show(target, &findings.0).map(|()| code), ExitCode::FAILURE)

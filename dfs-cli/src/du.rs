@@ -15,6 +15,7 @@ use dfs_proto::words::in_words;
 use crate::connect::{Connection, Target, status_of};
 use crate::location::Resolver;
 use crate::output::{Table, bytes, print_json, shown, warn};
+use crate::progress::Progress;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -54,6 +55,7 @@ impl Report {
         let depth = if location.rest.is_empty() { depth } else { 0 };
         let top = fetch(&location.conn, location.inode()?, depth > 0).with_context(|| shown(path))?;
         self.rows.push((path.to_owned(), top.usage));
+        let _progress = Progress::show("reading the totals");
         let mut pending = children(path, top, depth);
         while let Some((path, ino, usage, depth)) = pending.pop() {
             // A directory with one inode is empty.

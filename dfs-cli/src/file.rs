@@ -12,7 +12,8 @@ use crate::output::{Table, Tone, bytes, from_root, pairs, print_json};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show a file's size and goal, and the state and replicas of each chunk
-    Info {
+    #[command(visible_alias = "info")]
+    Show {
         /// A path on a dfs mount
         path: PathBuf,
     },
@@ -20,7 +21,7 @@ pub(crate) enum Command {
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Info { path } => info(target, path),
+        Command::Show { path } => info(target, path),
     }
 }
 

@@ -15,7 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List the busiest chunks in the cluster
-    Top {
+    #[command(visible_alias = "top")]
+    List {
         /// Number of chunks to show
         #[arg(short, long, default_value_t = 20)]
         number: u32,
@@ -24,7 +25,8 @@ pub(crate) enum Command {
         watch: bool,
     },
     /// Show the load on each chunk of a file
-    File {
+    #[command(visible_alias = "file")]
+    Show {
         /// A path on a dfs mount
         path: PathBuf,
     },
@@ -32,7 +34,7 @@ pub(crate) enum Command {
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Top { number, watch } => loop {
+        Command::List { number, watch } => loop {
             let report = target.call(&Heat { ino: None, most: *number }, None)?;
             if *watch && on_terminal() {
                 print!("\x1b[H\x1b[2J");
@@ -43,7 +45,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
             }
             std::thread::sleep(POLL_INTERVAL);
         },
-        Command::File { path } => {
+        Command::Show { path } => {
             let ino = target.inode_of(path)?;
             show(target, &target.call(&Heat { ino: Some(ino), most: u32::MAX }, Some(path))?)
         }

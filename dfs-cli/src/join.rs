@@ -2,7 +2,7 @@
 //!
 //! A token may have only one use, so everything that can be checked is checked before it is sent.
 
-mod master;
+pub(crate) mod master;
 
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;

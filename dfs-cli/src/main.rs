@@ -22,6 +22,7 @@ mod fsck;
 mod gateway;
 mod goal;
 mod heat;
+mod help;
 mod join;
 mod location;
 mod master;
@@ -42,6 +43,7 @@ mod repair;
 mod secure;
 mod server;
 mod session;
+mod setup;
 mod signals;
 mod snapshot;
 mod status;
@@ -55,7 +57,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use dfs_daemon::pages;
 use dfs_manage::options;
 use dfs_proto::words::{printable, wrong_usage};
@@ -81,76 +83,13 @@ struct Args {
     command: Command,
 }
 
+// In the order of the help; see `help::TASKS`. The first paragraph of each text must fit on its line there.
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Show cluster health and capacity
     Status,
-    /// Show the event log: server failures, repairs and administrative commands
-    Events(events::Args),
-    /// Show live throughput and latency per server, and the busiest chunks
-    Top(top::Args),
-    /// List in-progress and recent slow operations on the master, chunk servers and clients
-    Ops(ops::Args),
-    /// Recover from metadata loss: end a hold, restore from log mirrors, or delete unknown replicas
-    Recover(recover::Args),
-    /// Back up the metadata of a running master and verify the backup
-    Backup(backup::BackupArgs),
-    /// Verify a metadata backup, and restore it if --to is given
-    Restore(backup::RestoreArgs),
-    /// Rebuild metadata from chunk headers, as a last resort when no log mirror or backup exists
-    RebuildNamespace(rebuild::Args),
-    /// Check metadata and replicas for consistency. Exit code: 0 clean, 1 problems found, 2 check incomplete
-    Fsck(fsck::Args),
-    /// List files with lost or unreachable data. Exit code: 0 none, 1 damage found, 2 check failed
-    Damaged(damaged::Args),
-    /// Discard the unrecoverable parts of a damaged file so that it can be read again
-    #[command(visible_alias = "repair-file")]
-    DiscardDamaged(repair::Args),
-    /// Create a secure cluster
-    #[command(subcommand)]
-    Cluster(cluster::Command),
-    /// Create, list and revoke the tokens with which machines join a secure cluster
-    #[command(subcommand)]
-    Token(token::Command),
-    /// Join this machine to a secure cluster: redeem a token and store the credential
-    Join(join::Args),
-    /// List and revoke the credentials of a secure cluster
-    #[command(subcommand)]
-    Credential(credentials::Command),
-    /// Convert an open cluster to a secure one, set the protection of file data, or recover the certificate authority
-    #[command(subcommand)]
-    Secure(secure::Command),
-    /// Print a link to the status page, or a token for Prometheus and scripts
-    Page(page::Args),
-    /// List and manage the masters
-    #[command(subcommand)]
-    Master(master::Command),
-    /// List and manage chunk servers
-    #[command(subcommand)]
-    Server(server::Command),
-    /// List and evict client sessions
-    #[command(subcommand)]
-    Session(session::Command),
-    /// Verify stored data against its checksums
-    #[command(subcommand)]
-    Scrub(scrub::Command),
-    /// Inspect a file's chunks and replicas
-    #[command(subcommand)]
-    File(file::Command),
-    /// Show read and write load per chunk
-    #[command(subcommand)]
-    Heat(heat::Command),
-    /// Show and tune load-adaptive replication
-    #[command(subcommand)]
-    Policy(policy::Command),
-    /// Show and set the goal (replication factor) of files and directories
-    #[command(subcommand)]
-    Goal(goal::Command),
     /// Show the space and inodes that a tree uses, without walking it
     Du(du::Args),
-    /// Show and set quotas of directories, users and groups
-    #[command(subcommand)]
-    Quota(quota::Command),
     /// List and restore deleted files and earlier versions
     #[command(subcommand)]
     Trash(trash::Command),
@@ -159,22 +98,111 @@ enum Command {
     Snapshot(snapshot::Command),
     /// Make a writable copy of a file or tree that shares its data
     Clone(clone::Args),
-    /// Explain a chunk's replica count
+    /// Show and set quotas of directories, users and groups
     #[command(subcommand)]
-    Chunk(chunk::Command),
-    /// Manage the gateway's accounts. Needs root or an admin credential
-    User(gateway::Args<options::user::Command>),
-    /// Manage the accounts' access keys for S3 and WebHDFS. Needs the same as `dfs user`
-    Key(gateway::Args<options::key::Command>),
-    /// Manage the file browser's share links. Needs the same as `dfs user`
-    Share(gateway::Args<options::share::Command>),
-    /// Diagnose this machine and its cluster. Exit code: 0 no errors, 1 errors found
+    Quota(quota::Command),
+    /// Print a link to the status page, or a token for Prometheus and scripts
+    Page(page::Args),
+    /// Diagnose this machine and its cluster
+    ///
+    /// Exit code: 0 no errors, 1 errors found.
     Doctor(doctor::Args),
-    /// Collect cluster status, configuration and logs into an archive for a bug report
-    SupportBundle(support::Args),
+
+    /// Make this machine a master, chunk server, client or gateway
+    ///
+    /// It joins the cluster, writes the configuration, starts the service and waits until that works. It can be repeated, and
+    /// leaves edited files alone.
+    Setup(setup::Args),
+    /// Create, list and revoke the tokens with which machines join
+    #[command(subcommand)]
+    Token(token::Command),
+    /// Redeem a token and store the credential, without setting up a service
+    Join(join::Args),
+    /// Create a secure cluster, without setting up a service
+    #[command(subcommand)]
+    Cluster(cluster::Command),
+    /// List and revoke the credentials of a secure cluster
+    #[command(subcommand)]
+    Credential(credentials::Command),
+    /// Secure an open cluster, set the protection of file data, or recover the CA
+    #[command(subcommand)]
+    Secure(secure::Command),
     /// Run a local cluster for evaluation and testing
     #[command(subcommand)]
     Dev(dev::Command),
+
+    /// List and manage chunk servers
+    #[command(subcommand)]
+    Server(server::Command),
+    /// List and manage the masters
+    #[command(subcommand)]
+    Master(master::Command),
+    /// List and evict client sessions
+    #[command(subcommand)]
+    Session(session::Command),
+
+    /// Show and set the goal (replication factor) of files and directories
+    #[command(subcommand)]
+    Goal(goal::Command),
+    /// Show and tune load-adaptive replication
+    #[command(subcommand)]
+    Policy(policy::Command),
+    /// Show read and write load per chunk
+    #[command(subcommand)]
+    Heat(heat::Command),
+    /// Inspect a file's chunks and replicas
+    #[command(subcommand)]
+    File(file::Command),
+    /// Explain a chunk's replica count
+    #[command(subcommand)]
+    Chunk(chunk::Command),
+
+    /// Manage the gateway's accounts
+    ///
+    /// This needs root on a client or a gateway, or an admin credential.
+    User(gateway::Args<options::user::Command>),
+    /// Manage the accounts' access keys for S3 and WebHDFS
+    ///
+    /// This needs the same rights as `dfs user`.
+    Key(gateway::Args<options::key::Command>),
+    /// Manage the file browser's share links
+    ///
+    /// This needs the same rights as `dfs user`.
+    Share(gateway::Args<options::share::Command>),
+
+    /// Show the event log: server failures, repairs and administrative commands
+    Events(events::Args),
+    /// Show live throughput and latency per server, and the busiest chunks
+    Top(top::Args),
+    /// List in-progress and recent slow operations on all machines
+    Ops(ops::Args),
+    /// Collect status, configuration and logs into an archive for a bug report
+    SupportBundle(support::Args),
+
+    /// Back up the metadata of a running master and verify the backup
+    Backup(backup::BackupArgs),
+    /// Verify a metadata backup, and restore it if --to is given
+    Restore(backup::RestoreArgs),
+    /// Check metadata and replicas for consistency
+    ///
+    /// Exit code: 0 clean, 1 problems found, 2 check incomplete.
+    Fsck(fsck::Args),
+    /// Verify stored data against its checksums
+    #[command(subcommand)]
+    Scrub(scrub::Command),
+    /// List files with lost or unreachable data
+    ///
+    /// Exit code: 0 none, 1 damage found, 2 check failed.
+    Damaged(damaged::Args),
+    /// Discard the unrecoverable parts of a damaged file
+    ///
+    /// The file can then be read again.
+    #[command(visible_alias = "repair-file")]
+    DiscardDamaged(repair::Args),
+    /// End a hold, restore metadata from log mirrors, or delete unknown replicas
+    Recover(recover::Args),
+    /// Rebuild metadata from chunk headers, if no log mirror or backup exists
+    RebuildNamespace(rebuild::Args),
 }
 
 impl Command {
@@ -192,6 +220,10 @@ impl Command {
     }
 }
 
+fn command() -> clap::Command {
+    help::arrange(Args::command())
+}
+
 /// Lets a closed pipe (`dfs ... | head`) end the command, as it ends other programs. Rust ignores SIGPIPE, and printing
 /// would panic.
 fn obey_closed_pipes() {
@@ -206,7 +238,7 @@ fn main() -> ExitCode {
             writeln!(out, "dfs: {}: {}", record.level(), printable(&record.args().to_string()))
         })
         .init();
-    match pages::generate_if_requested(|| vec![Args::command()]) {
+    match pages::generate_if_requested(|| vec![command()]) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         Err(error) => {
@@ -217,9 +249,11 @@ fn main() -> ExitCode {
     if let Some(exposed) = token::text::in_arguments(std::env::args_os()) {
         return wrong_usage("dfs", &format!("error: {exposed}"));
     }
-    let args = match Args::try_parse() {
+    let args = match command().try_get_matches().and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
-        Err(wrong) if wrong.use_stderr() => return wrong_usage("dfs", &wrong),
+        Err(wrong) if wrong.use_stderr() => {
+            return wrong_usage("dfs", &help::with_suggestions(&command(), &wrong));
+        }
         Err(help) => help.exit(),
     };
     dispatch(args)
@@ -248,6 +282,7 @@ fn dispatch(args: Args) -> ExitCode {
         Command::Cluster(command) => {
             return output::ended(cluster::run(&target, &command), ExitCode::FAILURE);
         }
+        Command::Setup(args) => setup::run(&target, &args),
         Command::Token(command) => token::run(&target, &command),
         Command::Join(join) => join::run(&target, args.credential.as_deref(), &join),
         Command::Credential(command) => credentials::run(&target, &command),

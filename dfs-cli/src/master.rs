@@ -1,6 +1,7 @@
 //! `dfs master`: lists the masters of a group, changes its members and moves its leadership.
 
 pub(crate) mod health;
+pub(crate) mod leftovers;
 mod list;
 
 use std::time::Duration;
@@ -12,12 +13,13 @@ use dfs_proto::conn::{Endpoint, endpoint_of, port};
 use dfs_proto::group::{GroupReport, HandOver, ListMasters, MasterReport, PromoteMasters, RemoveMaster};
 use dfs_proto::ids::NodeId;
 use dfs_proto::request::Request;
+use dfs_proto::security::{Authn, CredentialReport, Mode, Revoke};
 use dfs_proto::words::printable;
 
 use self::health::{is_settled, is_up, label, quorum};
 use crate::clock::Deadline;
 use crate::connect::{Connection, OutcomeUnknown, Target};
-use crate::output::{print_json, say};
+use crate::output::{agrees, print_json, say};
 use crate::progress::Progress;
 
 /// How long a change may take to show in the leader's report.
@@ -36,10 +38,15 @@ pub(crate) enum Command {
     ///
     /// A running master then exits, and the leader hands over first. The command is refused if the remaining masters
     /// would have no quorum. To return, the master must join again with an empty data directory.
+    ///
+    /// In a secure cluster, it then offers to revoke that machine's master and admin credentials.
     Remove {
         /// Master ID, name or address, as shown by `dfs master list`
         #[arg(value_name = "MASTER")]
         member: String,
+        /// Revoke the machine's credentials without asking
+        #[arg(long)]
+        revoke: bool,
     },
     /// Move the leadership to another master, and wait until it serves
     HandOver {
@@ -60,7 +67,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     };
     match command {
         Command::List => list::run(target),
-        Command::Remove { member } => change(&|group| group.remove(member)),
+        Command::Remove { member, revoke } => change(&|group| group.remove(member, *revoke)),
         Command::HandOver { member } => change(&|group| group.hand_over(member.as_deref())),
         Command::Promote => change(&Group::promote),
     }
@@ -79,7 +86,7 @@ impl Group {
         Ok(Group { conn, json: target.json })
     }
 
-    fn remove(&self, text: &str) -> anyhow::Result<GroupReport> {
+    fn remove(&self, text: &str, revoke: bool) -> anyhow::Result<GroupReport> {
         let before = self.settled()?;
         let member = find(&before, text)?;
         let failed = || format!("cannot remove {}", label(member));
@@ -97,7 +104,43 @@ impl Group {
         if voters.is_multiple_of(2) && voters == after.masters.len() {
             self.say(&format!("join or remove one more master: {}", health::even_voters(voters)));
         }
+        self.offer_revocation(member, &after, revoke)
+            .context("the master was removed, but not its credentials")?;
         Ok(after)
+    }
+
+    /// Revokes the removed member's credentials if the user agrees, and otherwise prints the commands.
+    fn offer_revocation(
+        &self,
+        removed: &MasterReport,
+        group: &GroupReport,
+        is_agreed: bool,
+    ) -> anyhow::Result<()> {
+        if self.conn.authn() == Authn::Plaintext && crate::secure::report(&self.conn)?.mode != Mode::Secure {
+            return Ok(());
+        }
+        let all = crate::credentials::fetch(&self.conn)?;
+        // The credential may have another name than the member.
+        let host =
+            all.iter().find(|it| Some(it.id) == removed.credential).map_or(&removed.name, |it| &it.name);
+        let mut left = leftovers::find(&all, group, Some(host));
+        left.retain(|it| it.name.strip_prefix("root@").unwrap_or(&it.name) == host);
+        // The connection ends with its own credential.
+        left.sort_by_key(|it| Some(it.id) == self.conn.authn().principal());
+        let label = |it: &CredentialReport| format!("{} credential {} ({})", it.role, it.id, it.name);
+        let labels = left.iter().map(|it| label(it)).collect::<Vec<_>>().join(" and ");
+        if left.is_empty() || !(is_agreed || (!self.json && agrees(&format!("Revoke its {labels}?"))?)) {
+            left.iter().for_each(|it| {
+                self.say(&format!("its {} is still valid; run `dfs credential revoke {}`", label(it), it.id))
+            });
+            return Ok(());
+        }
+        for credential in left {
+            let revoked = crate::secure::order(&self.conn, &Revoke::Credential(credential.id));
+            revoked.with_context(|| format!("cannot revoke {}", label(credential)))?;
+            self.say(&format!("its {} was revoked", label(credential)));
+        }
+        Ok(())
     }
 
     fn hand_over(&self, text: Option<&str>) -> anyhow::Result<GroupReport> {

@@ -61,6 +61,18 @@ pub(crate) fn confirm(label: &str, name: &str) -> anyhow::Result<()> {
     anyhow::bail!("nothing was changed: the input does not match {label}");
 }
 
+/// Asks a question whose default is no. Without a terminal, nobody is asked.
+pub(crate) fn agrees(question: &str) -> anyhow::Result<bool> {
+    if !std::io::IsTerminal::is_terminal(&std::io::stdin()) || !on_terminal() {
+        return Ok(false);
+    }
+    print!("{} [y/N] ", printable(question));
+    std::io::stdout().flush()?;
+    let mut input = Vec::new();
+    std::io::stdin().lock().read_until(b'\n', &mut input)?;
+    Ok([&b"y"[..], b"yes"].iter().any(|yes| input.trim_ascii().eq_ignore_ascii_case(yes)))
+}
+
 /// Prints a label and a value per line.
 pub(crate) fn pairs(lines: &[(&str, String, Tone)]) {
     let colour = colour();

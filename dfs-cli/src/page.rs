@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use dfs_proto::conn::PeerAddr;
+use dfs_proto::conn::{Endpoint, PeerAddr};
 use dfs_proto::security::{IssueTicket, Ticket, TicketKind};
 use serde_json::json;
 
-use crate::connect::Target;
+use crate::connect::{Connection, NoLeader, Target, Until};
+use crate::discover::is_local;
 use crate::output::{print_json, say, span, warn};
 use crate::values;
 
@@ -37,13 +38,32 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         (true, false) => TicketKind::Bearer,
         (true, true) => TicketKind::Metrics,
     };
-    let conn = target.connection(None)?;
-    let ticket =
-        conn.call(&IssueTicket { kind, lifetime_s: args.lifetime.map(|lifetime| lifetime.as_secs()) })?;
+    let request = IssueTicket { kind, lifetime_s: args.lifetime.map(|lifetime| lifetime.as_secs()) };
     match (args.ca, args.bearer) {
-        (true, _) => print_certificate(target, &ticket),
-        (_, true) => print_token(target, &ticket),
-        _ => print_link(target, &ticket, &conn.addr()),
+        (true, _) => print_certificate(target, &target.connection(None)?.call(&request)?),
+        (_, true) => print_token(target, &target.connection(None)?.call(&request)?),
+        _ => login(target, request).and_then(|(ticket, master)| print_link(target, &ticket, &master)),
+    }
+}
+
+/// Returns a login from a master whose admin port this machine can reach, preferably the leader. Every master serves the page,
+/// also while there is no leader.
+fn login(target: &Target, request: IssueTicket) -> anyhow::Result<(Ticket, PeerAddr)> {
+    let is_reachable = |(ticket, master): &(Ticket, PeerAddr)| {
+        let admin = ticket.admin.as_deref().and_then(|admin| admin.parse::<SocketAddr>().ok());
+        admin.is_some_and(|admin| !admin.ip().is_loopback() || is_local(&Endpoint::Literal(master.clone())))
+    };
+    let ask = |conn: Connection| anyhow::Ok((conn.call(&request)?, conn.addr()));
+    let of_leader = target.connection(None).and_then(ask);
+    if of_leader.as_ref().map_or_else(|error| !error.is::<NoLeader>(), is_reachable) {
+        return of_leader;
+    }
+    let survey = target.survey(Until::All)?;
+    let logins: Vec<_> =
+        survey.replies().filter_map(|reply| target.member(&reply.addr).and_then(ask).ok()).collect();
+    match logins.iter().find(|login| is_reachable(login)) {
+        Some(login) => Ok(login.clone()),
+        None => of_leader.or_else(|error| logins.into_iter().next().ok_or(error)),
     }
 }
 
@@ -71,9 +91,12 @@ fn print_token(target: &Target, ticket: &Ticket) -> anyhow::Result<()> {
 
 fn print_link(target: &Target, ticket: &Ticket, master: &PeerAddr) -> anyhow::Result<()> {
     let admin = ticket.admin.as_deref().context("the master has no admin port; start it with --admin")?;
-    let admin = admin.parse().with_context(|| format!("the master's admin address {admin:?} is invalid"))?;
+    let admin: SocketAddr =
+        admin.parse().with_context(|| format!("the master's admin address {admin:?} is invalid"))?;
     let has_login = !ticket.secret.is_empty();
+    let is_here = admin.ip().is_loopback() && is_local(&Endpoint::Literal(master.clone()));
     let (origin, note) = origin(admin, master, has_login);
+    let note = note.filter(|_| !is_here);
     let url =
         if has_login { format!("{origin}/login?ticket={}", ticket.secret) } else { format!("{origin}/") };
     if target.json {

@@ -23,9 +23,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show scrub progress and the corruption found
-    Status,
+    #[command(visible_alias = "status")]
+    Show,
     /// Start a full-speed scrub of all replicas
-    Now {
+    #[command(visible_alias = "now")]
+    Start {
         /// Server name or number from `dfs server list` (default: all servers)
         server: Option<String>,
         /// Wait for the scrub to finish and show its results
@@ -36,8 +38,8 @@ pub(crate) enum Command {
 
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Status => status(target),
-        Command::Now { server, wait } => now(target, server.as_deref(), *wait),
+        Command::Show => status(target),
+        Command::Start { server, wait } => now(target, server.as_deref(), *wait),
     }
 }
 

@@ -98,7 +98,8 @@ fn list(target: &Target) -> anyhow::Result<()> {
         say!("no client sessions");
         return Ok(());
     }
-    let mut table = Table::new(&["SESSION", "CLIENT", "STATE", "LAST SEEN", "OPEN FILES", "LOCKS"]);
+    let mut table =
+        Table::new(&["SESSION", "CLIENT", "STATE", "LAST SEEN", "OPEN FILES", "LOCKS", "VERSION"]);
     for session in &report.sessions {
         table.row(vec![
             (session.session.to_string(), Tone::Plain),
@@ -107,10 +108,16 @@ fn list(target: &Target) -> anyhow::Result<()> {
             (format!("{} ago", span(session.silent_ms)), Tone::Plain),
             (session.open_files.to_string(), Tone::Plain),
             (session.locks.to_string(), Tone::Plain),
+            (version_of(session).to_owned(), Tone::Plain),
         ]);
     }
     table.print();
     Ok(())
+}
+
+/// Returns a client's version for display.
+pub(crate) fn version_of(session: &SessionReport) -> &str {
+    session.version.as_deref().unwrap_or(if session.connected { "0.3.0 or older" } else { "-" })
 }
 
 /// Formats the state. A disconnected session keeps its locks and grants until its lease expires.
@@ -142,6 +149,7 @@ mod tests {
             open_files: 0,
             locks: 0,
             evicted: false,
+            version: None,
         };
         assert_eq!(state(&session(true), 30_000).0, "connected");
         assert_eq!(state(&session(false), 30_000).0, "disconnected, expires within 18 s");
@@ -161,6 +169,7 @@ mod tests {
             open_files: 0,
             locks: 0,
             evicted: false,
+            version: None,
         };
         let sessions = vec![report(3, "a:/mnt"), report(4, "b:/mnt"), report(5, "b:/mnt")];
         let reports = SessionReports { sessions, lease_ms: 30_000 };

@@ -27,8 +27,9 @@ use crate::progress::Progress;
 pub(crate) enum Command {
     /// Take an atomic snapshot. It appears read-only at DIR/.snapshots/NAME
     Create(Named),
-    /// Delete a snapshot, and free the data that only it uses
-    Delete(Named),
+    /// Remove a snapshot, and free the data that only it uses
+    #[command(visible_alias = "delete")]
+    Remove(Named),
     /// List a directory's snapshots, oldest first
     List {
         /// A directory on a dfs mount
@@ -84,7 +85,7 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     let at = |dir| Resolver::new(target).follow(dir);
     match command {
         Command::Create(Named { dir, name }) => create(target, &at(dir)?, name),
-        Command::Delete(Named { dir, name }) => delete(target, &at(dir)?, name),
+        Command::Remove(Named { dir, name }) => delete(target, &at(dir)?, name),
         Command::List { dir, recursive } => list(target, &at(dir)?, *recursive),
         Command::Schedule(args) => schedule(target, &at(&args.dir)?, args),
         Command::Limit { per_user } => limit::run(target, *per_user),

@@ -1,14 +1,15 @@
 //! `dfs status`: summarises the cluster on one page.
 
 pub(crate) mod protection;
+pub(crate) mod resources;
 
 use anyhow::ensure;
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
-use dfs_proto::group::GroupReport;
+use dfs_proto::group::{GroupReport, MasterUsage};
 
 use crate::connect::Target;
 use crate::master::health;
-use crate::output::{Tone, bytes, pairs, print_json, span};
+use crate::output::{Tone, bytes, counted, pairs, print_json, span};
 use crate::secure::summary::{Statement, statements};
 
 /// Prints the status. A degraded cluster is not an error.
@@ -88,6 +89,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
         ("  unknown replicas", unknown, unknown_tone),
     ];
     lines.splice(2..2, report.security.iter().flat_map(statements).map(line_of));
+    lines.splice(2..2, report.master_resources.iter().map(master_line));
     lines.splice(2..2, report.group.iter().flat_map(group));
     lines.extend(data_usage(&report));
     if report.deletions_held > 0 {
@@ -145,6 +147,13 @@ fn line_of(Statement { label, text, remedy }: Statement) -> (&'static str, Strin
     }
 }
 
+fn master_line(master: &MasterUsage) -> (&'static str, String, Tone) {
+    let shortages = master.resources.shortages();
+    let warnings: String = shortages.iter().map(|shortage| format!("; {}", shortage.text())).collect();
+    let text = format!("{}: {}{warnings}", master.name, resources::describe(&master.resources));
+    ("  resources", text, if shortages.is_empty() { Tone::Plain } else { Tone::Bad })
+}
+
 /// Returns the lines that follow the leader's own.
 fn group(report: &GroupReport) -> Vec<(&'static str, String, Tone)> {
     let faults = report.masters.iter().filter_map(|member| Some((member, health::fault(member)?)));
@@ -155,6 +164,13 @@ fn group(report: &GroupReport) -> Vec<(&'static str, String, Tone)> {
     }
     lines.push(("  group", health::summary(report), if faults.is_empty() { Tone::Good } else { Tone::Bad }));
     lines.extend(faults.into_iter().map(|fault| ("  member", fault, Tone::Bad)));
+    if report.election_backoff_ms > 0 {
+        let text = format!(
+            "timeout raised to {} after failed terms; check the masters for overload",
+            span(report.election_timeout_ms)
+        );
+        lines.push(("  elections", text, Tone::Bad));
+    }
     let learners = report.masters.len() - report.voters().count();
     if learners > 0 {
         let waits = report.promotion_waits.as_ref().map(|why| format!("; promotion is waiting: {why}"));
@@ -176,8 +192,12 @@ fn data_usage(report: &ClusterReport) -> Vec<(&'static str, String, Tone)> {
     let Some(data) = report.data else {
         return vec![("tombstones", report.tombstones.to_string(), Tone::Plain)];
     };
-    let stored =
-        format!("{} of file data, {} with replicas", bytes(data.stored_bytes), bytes(data.replica_bytes));
+    let stored = match data.is_counting {
+        true => "being counted".to_owned(),
+        false => {
+            format!("{} of file data, {} with replicas", bytes(data.stored_bytes), bytes(data.replica_bytes))
+        }
+    };
     let mut deleting =
         format!("{} chunks, {} with replicas", data.deleting_chunks, bytes(data.deleting_bytes));
     if data.deleting_unsized > 0 {
@@ -202,7 +222,19 @@ fn own_goals(count: u64, highest: u8) -> String {
 /// Returns the line on the log mirrors. Those that lag most come first.
 fn log_mirrors(copies: &[LogCopy]) -> (&'static str, String, Tone) {
     let lags = |mirror: &&LogCopy| mirror.behind > 0 || mirror.trouble.is_some();
+    let is_new = |mirror: &LogCopy| mirror.up && mirror.whole_ms.is_none() && mirror.trouble.is_none();
     let mut lagging: Vec<&LogCopy> = copies.iter().filter(lags).collect();
+    if copies.is_empty() {
+        return ("  mirrors", "none yet; every chunk server keeps one".to_owned(), Tone::Plain);
+    }
+    // Mirrors fetch once a second, so in a cluster that is in use most of them lack the last records.
+    if !lagging.is_empty() && lagging.iter().all(|mirror| mirror.is_current || is_new(mirror)) {
+        let most = lagging.iter().map(|mirror| mirror.behind).max().unwrap_or(0);
+        let text =
+            format!("{} following the log, by up to {}", copies.len(), counted(most, "record", "records"));
+        return ("  mirrors", text, Tone::Plain);
+    }
+    lagging.retain(|mirror| !mirror.is_current);
     lagging.sort_by_key(|mirror| std::cmp::Reverse((mirror.trouble.is_some(), mirror.behind)));
     let mut text = format!("{} of {} log mirrors are up to date", copies.len() - lagging.len(), copies.len());
     for mirror in lagging.iter().take(NAMED) {
@@ -235,10 +267,16 @@ mod tests {
             behind,
             whole_ms,
             trouble: trouble.map(str::to_owned),
+            is_current: whole_ms < Some(10_000) && whole_ms.is_some(),
         };
         let all = [mirror("a", 0, Some(10), None), mirror("b", 3, Some(900), None)];
-        let (_, text, tone) = log_mirrors(&all);
-        assert_eq!(text, "1 of 2 log mirrors are up to date; b 3 records behind, last in sync 900 ms ago");
+        assert_eq!(log_mirrors(&all[..1]).1, "1 of 1 log mirrors are up to date");
+        assert_eq!(
+            log_mirrors(&[all[1].clone(), mirror("c", 9, None, None)]).1,
+            "2 following the log, by up to 9 records"
+        );
+        let (_, text, tone) = log_mirrors(&[all[1].clone(), mirror("c", 4, Some(11_000), None)]);
+        assert_eq!(text, "1 of 2 log mirrors are up to date; c 4 records behind, last in sync 11 s ago");
         assert_eq!(tone, Tone::Plain);
         let (_, text, tone) =
             log_mirrors(&[mirror("a", 9, None, Some("full")), mirror("b", 3, Some(61_000), None)]);

@@ -4,6 +4,7 @@
 
 mod clock;
 pub mod descriptors;
+pub mod fstab;
 pub mod logging;
 pub mod memory;
 pub mod mountinfo;

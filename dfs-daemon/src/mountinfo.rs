@@ -43,7 +43,7 @@ fn entry(line: &[u8]) -> Option<Entry> {
 }
 
 /// Decodes the octal escapes that the kernel uses for whitespace and backslashes.
-fn unescape(field: &[u8]) -> Vec<u8> {
+pub(crate) fn unescape(field: &[u8]) -> Vec<u8> {
     let mut parts = field.split(|byte| *byte == b'\\');
     let mut bytes = parts.next().unwrap_or_default().to_vec();
     for part in parts {

@@ -80,6 +80,18 @@ pub struct Settings<T> {
     of: PhantomData<fn() -> T>,
 }
 
+// A derived implementation would require `T: Clone`.
+impl<T> Clone for Settings<T> {
+    fn clone(&self) -> Settings<T> {
+        Settings {
+            argv: self.argv.clone(),
+            path: self.path.clone(),
+            in_effect: self.in_effect.clone(),
+            ..*self
+        }
+    }
+}
+
 /// The parsed options and their source.
 #[derive(Debug)]
 pub struct Read<T> {

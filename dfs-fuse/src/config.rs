@@ -10,7 +10,9 @@ mod options;
 mod spec;
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
 use dfs_admin::AdminArgs;
@@ -29,6 +31,12 @@ const HELPER_NAME: &str = "mount.dfs";
 /// The same for the type `fuse.dfs`, which the mount table shows.
 const FUSE_HELPER_NAME: &str = "mount.fuse.dfs";
 
+/// The defaults of `retry=`. The first two are those of NFS.
+const WAIT_BACKGROUND: Duration = Duration::from_mins(10_000);
+const WAIT_SCRIPT: Duration = Duration::from_mins(2);
+/// The unit `dfs-fuse@` delays the boot for this long, and is then restarted.
+const WAIT_SERVICE: Duration = Duration::from_secs(40);
+
 /// The source, mount point and options of a mount.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Config {
@@ -45,6 +53,8 @@ pub(crate) struct Config {
     pub(crate) admin: AdminArgs,
     /// The log filter.
     pub(crate) log_level: String,
+    /// How long to repeat the first attempt to connect.
+    pub(crate) wait: Duration,
     /// Replace a mount whose daemon is gone, instead of refusing it.
     pub(crate) replace_dead: bool,
     /// The device of the mount to replace, if known.
@@ -189,7 +199,9 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         return Ok(Action::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
     }
     let origin = settings.path().is_some().then_some(settings);
+    let is_service = args.foreground && std::env::var_os("NOTIFY_SOCKET").is_some();
     let config = Box::new(Config {
+        wait: wait(&options, if is_service { WAIT_SERVICE } else { Duration::ZERO }),
         spec,
         mount_point: args.mount_point,
         credential: args.credential.or_else(|| options.credential.clone()).map(credential_path),
@@ -218,7 +230,7 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
     if let Some(namespace) = &args.namespace {
         mount::enter_namespace(namespace)?;
     }
-    let dropped = parent.map(|parent| parent.dropped(&args.spec, &args.mount_point, &args.options));
+    let dropped = parent.as_ref().map(|parent| parent.dropped(&args.spec, &args.mount_point, &args.options));
     let lists = [dropped.unwrap_or_default(), args.options].concat();
     if split(&lists).iter().any(|item| item == "remount") {
         let remount = Remount::new(args.mount_point, &lists, unknown)?;
@@ -227,12 +239,23 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let spec = Spec::parse(&args.spec)?;
     // No other process would restart the client: systemd does not track the daemon of a mount unit.
     let supervised = std::iter::once(OsString::from("supervise")).chain(lists).collect::<Vec<_>>();
-    let options = Options::parse(&supervised, &spec, unknown)?;
+    let mut options = Options::parse(&supervised, &spec, unknown)?;
     let spec = with_subdir(spec, &options)?;
     if args.fake {
         return Ok(Action::Nothing);
     }
+    let is_of_systemd = parent.as_ref().is_some_and(|parent| parent.is_of_systemd);
+    let usual = match parent {
+        // An application is waiting, and the next access tries again.
+        _ if mount::is_automounted(&args.mount_point) => Duration::ZERO,
+        _ if is_of_systemd => WAIT_BACKGROUND,
+        Some(parent) if parent.is_all && !std::io::stdin().is_terminal() => WAIT_SCRIPT,
+        Some(_) | None => Duration::ZERO,
+    };
+    // systemd kills what a mount command leaves behind without a mount. Its unit is in the background already.
+    options.background &= !is_of_systemd;
     let config = Box::new(Config {
+        wait: wait(&options, usual),
         spec,
         mount_point: args.mount_point,
         credential: options.credential.clone().map(credential_path),
@@ -248,6 +271,10 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
         dead_session: None,
     });
     Ok(Action::Mount(config, None))
+}
+
+fn wait(options: &Options, usual: Duration) -> Duration {
+    options.retry.unwrap_or(if options.background { WAIT_BACKGROUND } else { usual })
 }
 
 /// Applies the option `subdir`. The mount table still shows the source as in fstab, so that mount(8) can match its
@@ -322,6 +349,19 @@ mod tests {
         for wrong in ["mount.dfs m1 /mnt/a -o credential", "mount.dfs m1 /mnt/a -o credential="] {
             assert!(parse(wrong).unwrap_err().to_string().contains("needs a value"), "{wrong}");
         }
+    }
+
+    #[test]
+    fn wait_follows_bg_and_retry_as_on_nfs() {
+        let wait = |options| config(&format!("mount.dfs m1 /mnt/a -o {options}")).wait.as_secs();
+        assert_eq!(
+            ["rw", "bg", "bg,fg", "retry=2", "bg,retry=90s", "bg,retry=0"].map(wait),
+            [0, 600_000, 0, 120, 90, 0]
+        );
+        assert!(
+            parse("mount.dfs m1 /mnt/a -o retry=soon").is_err()
+                && parse("mount.dfs m1 /mnt/a -o bg=1").is_err()
+        );
     }
 
     #[test]

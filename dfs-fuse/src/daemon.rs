@@ -8,7 +8,6 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::process::ExitCode;
 
 use rustix::pipe::PipeFlags;
 use serde::{Deserialize, Serialize};
@@ -21,6 +20,9 @@ const LIVE: u8 = 0;
 
 /// The report when there was nothing to mount. No error text begins with it either.
 const LEFT: u8 = 1;
+
+/// The first byte of an error that may pass once the cluster is up.
+const UNREACHABLE: u8 = 2;
 
 /// The longest report that is read. An error is one line.
 const REPORT_MAX: u64 = 4096;
@@ -49,6 +51,8 @@ pub(crate) enum Outcome {
     LeftToAutomount,
     /// A one-line error message.
     Failed(String),
+    /// The same, if no leader could be reached.
+    Unreachable(String),
 }
 
 /// The mount as the daemon created it. The mount table would show its current state instead, which may differ.
@@ -96,12 +100,9 @@ pub(crate) fn fork() -> io::Result<Side> {
 }
 
 impl Child {
-    /// Waits for the report, and turns it into the command's message and exit code.
-    pub(crate) fn forward(self) -> ExitCode {
-        match self.outcome() {
-            Outcome::Live(_) | Outcome::LeftToAutomount => ExitCode::SUCCESS,
-            Outcome::Failed(line) => crate::fail(&line),
-        }
+    /// Waits until the child has closed its end of the pipe.
+    pub(crate) fn wait_for_pipe(&self) {
+        drop(io::copy(&mut &self.pipe, &mut io::sink()));
     }
 
     /// Waits for the report.
@@ -115,6 +116,7 @@ impl Child {
                 Outcome::Live,
             ),
             Some((&LEFT, _)) => Outcome::LeftToAutomount,
+            Some((&UNREACHABLE, line)) => Outcome::Unreachable(String::from_utf8_lossy(line).into_owned()),
             Some(_) => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
             None => {
                 Outcome::Failed(format!("the client {} before the mount was ready", self.wait_for_exit()))
@@ -157,14 +159,15 @@ impl Report {
     /// the command's process group, so that Ctrl-C ends both.
     pub(crate) fn live(self, mounted: Mounted) -> io::Result<()> {
         let Some(mut pipe) = self.pipe else { return Ok(()) };
-        rustix::process::setsid()?;
-        // The daemon must not keep the directory it was started in from being unmounted or removed.
-        rustix::process::chdir(c"/")?;
-        let null = File::options().read(true).write(true).open("/dev/null")?;
-        redirect_standard_streams(&null.into())?;
+        leave_terminal()?;
         let mut report = vec![LIVE];
         serde_json::to_writer(&mut report, &mounted)?;
         pipe.write_all(&report)
+    }
+
+    /// Detaches from the terminal, and reports nothing.
+    pub(crate) fn detach(self) -> io::Result<()> {
+        leave_terminal()
     }
 
     /// Forwards the report of this process's own child.
@@ -179,6 +182,10 @@ impl Report {
                 self.failed(line);
                 Ok(())
             }
+            Outcome::Unreachable(line) => {
+                self.unreachable(line);
+                Ok(())
+            }
         }
     }
 
@@ -190,6 +197,12 @@ impl Report {
         }
     }
 
+    /// Reports that no leader could be reached.
+    pub(crate) fn unreachable(mut self, line: &str) {
+        self.pipe.iter_mut().for_each(|pipe| drop(pipe.write_all(&[UNREACHABLE])));
+        self.failed(line);
+    }
+
     /// Reports a failure. The command prints `line`.
     pub(crate) fn failed(self, line: &str) {
         match self.pipe {
@@ -198,6 +211,14 @@ impl Report {
             None => crate::print_error(&line),
         }
     }
+}
+
+fn leave_terminal() -> io::Result<()> {
+    rustix::process::setsid()?;
+    // The daemon must not keep the directory it was started in from being unmounted or removed.
+    rustix::process::chdir(c"/")?;
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    redirect_standard_streams(&null.into())
 }
 
 fn redirect_standard_streams(null: &OwnedFd) -> io::Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! Reading order:
 //! - [`config`] parses the command line.
-//! - [`daemon`] forks into the background, and [`supervise`] restarts a crashed daemon.
+//! - [`daemon`] forks into the background, [`background`] retries there, and [`supervise`] restarts a crashed daemon.
 //! - [`serve`] runs the life cycle of a mount, and [`mount`] creates it in the kernel.
 //! - [`adapter`] handles each request.
 //! - [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] keep the kernel's caches coherent.
@@ -10,6 +10,7 @@
 
 mod adapter;
 mod admin;
+mod background;
 mod callbacks;
 mod clock;
 mod config;
@@ -28,9 +29,10 @@ mod supervise;
 
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use config::{Action, Config, ConfigError, Origin};
-use daemon::{Report, Side};
+use daemon::{Outcome, Report, Side};
 use dfs_daemon::pages;
 use dfs_proto::words::{in_words, printable};
 
@@ -63,11 +65,23 @@ fn start(config: Config, origin: Option<Origin>) -> ExitCode {
     if config.foreground {
         return serve::run(&config, origin, Report::foreground());
     }
+    let continues = config.options.background && !config.wait.is_zero();
+    let first = Config { wait: if continues { Duration::ZERO } else { config.wait }, ..config.clone() };
+    match spawn(first, origin.clone()) {
+        Err(code) => code,
+        Ok(Outcome::Live(_) | Outcome::LeftToAutomount) => ExitCode::SUCCESS,
+        Ok(Outcome::Unreachable(line)) if continues => background::retry(config, origin, &line),
+        Ok(Outcome::Failed(line) | Outcome::Unreachable(line)) => fail(&line),
+    }
+}
+
+/// Starts the daemon and waits for its report. Returns an exit code in the daemon itself, and if it cannot be started.
+fn spawn(config: Config, origin: Option<Origin>) -> Result<Outcome, ExitCode> {
     match daemon::fork() {
-        Ok(Side::Parent(child)) => child.forward(),
-        Ok(Side::Child(report)) if config.options.supervise => supervise::run(config, origin, report),
-        Ok(Side::Child(report)) => serve::run(&config, origin, report),
-        Err(error) => fail(&format!("cannot start the background process: {error}")),
+        Ok(Side::Parent(child)) => Ok(child.outcome()),
+        Ok(Side::Child(report)) if config.options.supervise => Err(supervise::run(config, origin, report)),
+        Ok(Side::Child(report)) => Err(serve::run(&config, origin, report)),
+        Err(error) => Err(fail(&format!("cannot start the background process: {error}"))),
     }
 }
 

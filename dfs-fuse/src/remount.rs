@@ -87,7 +87,7 @@ impl Remount {
         let (first, last) = ([running], [access]);
         let with = |more: &[OsString]| {
             let options = Options::parse(&[&first, more, &last].concat(), &Spec::default(), Unknown::Ignore);
-            options.map(|options| Options { flags, remount: true, ..options })
+            options.map(|options| Options { flags, remount: true, background: false, retry: None, ..options })
         };
         let before = Ok(with(&[])?);
         if with(&self.lists) == before {

@@ -4,6 +4,7 @@
 //! application never sees a mount whose first request fails. Signal handlers are installed before mounting, so that no
 //! signal can end the process between mount and unmount.
 
+mod connect;
 mod stop;
 mod watch;
 
@@ -16,11 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use dfs_client::fs::common::{client_setup, explain, lookup_failure};
 use dfs_client::net::tcp::{TcpNet, open_keyring};
 use dfs_client::{Client, Error};
 use dfs_daemon::{logging, memory, notify as manager, reload};
-use dfs_proto::conn::Keyring;
 use dfs_proto::ids::{Ino, SessionId};
 use dfs_proto::meta::FileKind;
 use dfs_proto::words::{in_words, printable};
@@ -28,20 +27,17 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use crate::adapter::{Recalls, Session, Shared};
-use crate::config::{Config, Origin, RetryMode};
+use crate::config::{Config, Origin};
 use crate::daemon::{Mounted, Report};
 use crate::inodes::Inodes;
 use crate::mount::{self, Mount, MountPoint, UnmountMode};
 use crate::page_cache::PageCache;
 use crate::{admin, callbacks, notify};
+use connect::{Unreachable, connect};
 use stop::{End, Signals};
 
 /// The most runtime workers. They only wait for the network and copy data.
 const WORKERS_MAX: usize = 4;
-
-/// The time to search for a master before the command fails. If this machine boots faster than the master's, `nofail`
-/// and systemd's retries cover the gap.
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The timeout for closing the session after a failed mount.
 const CLOSE_SESSION_LIMIT: Duration = Duration::from_secs(2);
@@ -85,7 +81,12 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report) -> Ex
             return ExitCode::SUCCESS;
         }
         Err(error) => {
-            report.failed(&in_words(error.as_ref()));
+            let line = in_words(error.as_ref());
+            if error.is::<Unreachable>() {
+                report.unreachable(&line)
+            } else {
+                report.failed(&line)
+            }
             return ExitCode::FAILURE;
         }
     };
@@ -155,6 +156,7 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
     let (callbacks, name_jobs) = callbacks::channel(&inodes);
     let pages = PageCache::new(&inodes, notify);
     let recalls = Recalls { inodes, pages, callbacks, runtime: runtime.handle().clone() };
+    let covered = mount::Device::at(point.path());
     let connected = runtime.block_on(async {
         tokio::select! {
             connected = connect(config, &point, &recalls, &keyring) => connected,
@@ -162,6 +164,10 @@ fn start(config: &Config, origin: Option<Origin>) -> anyhow::Result<Started> {
         }
     });
     let client = connected?;
+    if !config.replace_dead && mount::Device::at(point.path()) != covered {
+        close_session(&runtime, &client);
+        bail!("another filesystem was mounted on {} meanwhile", point.path().display());
+    }
     if let Some(session) = config.dead_session {
         // Closing the crashed client's session frees its grants and locks, also for this mount's applications.
         let ended = runtime.block_on(client.end_session_of_dead(SessionId(session)));
@@ -257,36 +263,6 @@ fn serve(
         supervised,
         writes_behind,
     })
-}
-
-/// Opens a session with the cluster.
-async fn connect(
-    config: &Config,
-    point: &MountPoint,
-    recalls: &Recalls,
-    keyring: &Keyring,
-) -> anyhow::Result<Client<TcpNet>> {
-    let (masters, unix) = (config.spec.masters.clone(), !config.options.tcp_only);
-    let (mut settings, net) =
-        client_setup(masters, &point.path().display().to_string(), unix, keyring.clone())
-            .context("cannot read the kernel's boot id")?;
-    settings.connect_timeout = CONNECT_LIMIT;
-    settings.recover = config.options.recover;
-    settings.patience = match config.options.retry_mode {
-        RetryMode::Hard => dfs_client::Patience::Hard,
-        RetryMode::Soft { timeo } => dfs_client::Patience::Soft(timeo),
-    };
-    if let Some(bytes) = config.options.cache_bytes {
-        settings.memory_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-    }
-    let error = match Client::connect(settings, net, Arc::new(recalls.clone())).await {
-        Ok(client) => return Ok(client),
-        Err(error) => error,
-    };
-    match tokio::time::timeout(CONNECT_LIMIT, lookup_failure(&config.spec.masters)).await {
-        Ok(Some(why)) => bail!("cannot reach the master: {why}"),
-        Ok(None) | Err(_) => bail!(explain(&config.spec.masters, "mount", &error)),
-    }
 }
 
 /// Walks from the export's root to the directory to mount, with as many rights as the export gives.

@@ -68,7 +68,7 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
             if let Err(error) = report.forward(&outcome) {
                 log_line(Level::Error, &format!("cannot detach from the terminal: {error}"));
             }
-            if matches!(outcome, Outcome::Failed(_)) {
+            if matches!(outcome, Outcome::Failed(_) | Outcome::Unreachable(_)) {
                 return ExitCode::FAILURE;
             }
         }
@@ -90,7 +90,7 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
                 log_line(Level::Info, "detached the stale mount; the next access triggers the automounter");
                 return ExitCode::SUCCESS;
             }
-            Outcome::Failed(line) => {
+            Outcome::Failed(line) | Outcome::Unreachable(line) => {
                 child.wait_for_exit();
                 log_line(Level::Warn, &format!("{line}; retrying"));
             }
@@ -107,6 +107,8 @@ pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) ->
         };
         std::thread::sleep(pause);
         pause = (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        // This loop checks the mount point between two attempts.
+        config.wait = Duration::ZERO;
         config.replace_dead = true;
         config.dead_device = left;
     }

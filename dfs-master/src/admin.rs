@@ -4,6 +4,8 @@
 
 mod api;
 mod alerts;
+mod history;
+mod view;
 mod watch;
 mod page;
 mod metrics;
@@ -32,12 +34,12 @@ struct Port {
 pub(crate) fn serve(port: Bound, driver: &Arc<Driver>) -> anyhow::Result<()> {
     let runtime = DaemonRuntime::new(Handle::current());
     let client = api::CoreClient::new(runtime.clone(), driver);
-    let watch = Arc::new(watch::Watch::default());
+    let watch = Arc::new(watch::Watch::new(driver.data()));
     let routes = api::routes(client.clone()).merge(watch::routes(&watch, client.clone()));
     let port = port.with_keyring(driver.keyring()).with_public(page::routes().merge(login::routes(driver)));
     driver.admin_address.get_or_init(|| port.addr());
     let daemon = Port { driver: Arc::clone(driver), started_ms: clock::mono().as_ms() };
-    port.serve(runtime, Arc::new(daemon), routes, watch.run(client))
+    port.serve(runtime, Arc::new(daemon), routes, watch.run(client, Arc::clone(driver)))
 }
 
 impl Daemon for Port {

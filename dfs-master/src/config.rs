@@ -274,6 +274,11 @@ pub(crate) struct Run {
     /// How long a chunk server may serve after its last heartbeat: 500ms to 60s (bare number: milliseconds)
     #[arg(long, value_name = "DURATION", default_value_t = 6000, value_parser = parse::server_lease_ms)]
     pub(crate) lease_ms: u64,
+    /// How long the leader may be silent before the other masters elect another: 750ms to 15s. Raise it on slow or overloaded
+    /// machines. It doubles by itself, up to 12s, while leaders keep being deposed
+    #[arg(long = "election-timeout", value_name = "DURATION", default_value = "750ms")]
+    #[arg(value_parser = parse::election_timeout_ms)]
+    pub(crate) election_timeout_ms: u64,
     /// How long an unresponsive client keeps its session and locks: 2s to 100s (bare number: milliseconds)
     #[arg(long, value_name = "DURATION", default_value_t = 30_000, value_parser = parse::session_lease_ms)]
     pub(crate) session_lease_ms: u64,

@@ -8,6 +8,7 @@
 //! Lock order: no other lock is held while waiting for the driver's lock.
 
 mod cork;
+mod leader;
 mod lock;
 mod membership;
 mod fetch;
@@ -20,6 +21,7 @@ mod security;
 mod service;
 mod tickets;
 mod checkpoints;
+mod space;
 mod stats;
 mod sync;
 mod tool;
@@ -65,6 +67,7 @@ pub(crate) struct Driver {
     identity: Identity,
     runtime: tokio::runtime::Handle,
     peers: Peers,
+    leader_link: leader::LeaderLink,
     read_limiter: log_mirror::ReadLimiter,
     load_log: Option<LoadLog>,
     stats: Stats,
@@ -150,6 +153,7 @@ impl Driver {
             identity,
             runtime,
             peers,
+            leader_link: leader::LeaderLink::default(),
             read_limiter,
             load_log,
             stats,
@@ -358,6 +362,11 @@ impl Driver {
         for conn in inner.conns.values() {
             conn.close();
         }
+    }
+
+    /// Returns the data directory.
+    pub(crate) fn data(&self) -> &std::path::Path {
+        self.disk.root()
     }
 
     /// Returns the reason if the master has halted.

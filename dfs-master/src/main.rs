@@ -224,6 +224,7 @@ async fn run_until_end(driver: &Arc<Driver>, mut meter: Meter) -> anyhow::Result
             _ = idle.tick() => driver.note_idle(),
             _ = tick.tick() => {
                 meter.measure().into_iter().for_each(|memory| driver.input(Input::Memory(memory)));
+                driver.measure_disk();
                 driver.input(Input::Tick);
                 if driver.failure().is_some() {
                     break;

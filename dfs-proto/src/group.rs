@@ -3,11 +3,14 @@
 //! Only a master whose handshake has [`GROUPS`](crate::conn::GROUPS) knows these operations. The reports are also the
 //! schema of `dfs master list --json` and `/api/v1/masters`.
 
+mod resources;
+
 use serde::{Deserialize, Serialize};
 
+pub use self::resources::{MasterUsage, Resources, Shortage};
 use crate::admin::OrderReport;
 use crate::control::ClusterFacts;
-use crate::ids::{LogIndex, NodeId, Term};
+use crate::ids::{LogIndex, NodeId, PrincipalId, Term};
 use crate::meta::request;
 use crate::request::{Op, Request};
 
@@ -72,6 +75,11 @@ pub struct GroupReport {
     /// Why learners that have caught up are not promoted.
     pub promotion_waits: Option<String>,
     pub masters: Vec<MasterReport>,
+    /// The replying master's election timeout, and how much of it is backoff after failed terms. 0 from an older master.
+    #[serde(default)]
+    pub election_timeout_ms: u64,
+    #[serde(default)]
+    pub election_backoff_ms: u64,
 }
 
 /// One member of a group.
@@ -94,6 +102,12 @@ pub struct MasterReport {
     pub version: String,
     /// A fault that needs an operator.
     pub trouble: Option<String>,
+    /// Its disk space and memory, as last reported.
+    #[serde(default)]
+    pub resources: Option<Resources>,
+    /// The credential that it uses, as last reported.
+    #[serde(default)]
+    pub credential: Option<PrincipalId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -37,7 +37,7 @@ flags() {
   local help subcommand
   help=$("$@" -h)
   sed -n '/^Options:/,$p' <<<"$help" | grep -oP '^ {2,6}(-\w, )?-[-\w]+|\[alias(es)?: [^]]*' | grep -oP -- '-[-\w]+' | note "flag $*:"
-  sed -nE '/^Commands:/,/^$/p' <<<"$help" | { grep -oP '^  \K[a-z-]+|\[alias: \K[a-z-]+' || true; } | while read -r subcommand; do
+  sed -nE '/^[A-Za-z -]*[Cc]ommands:/,/^$/p' <<<"$help" | { grep -oP '^  \K[a-z-]+|\[alias: \K[a-z-]+' || true; } | while read -r subcommand; do
     [ "$subcommand" = help ] || flags "$@" "$subcommand"
   done
 }

@@ -75,7 +75,8 @@ impl Sandbox {
         self.start(name, &command, &format!("mountpoint -q {name}"));
     }
 
-    fn start(&mut self, name: &str, command: &str, ready: &str) {
+    /// Starts a daemon, and waits until the script `ready` succeeds.
+    pub fn start(&mut self, name: &str, command: &str, ready: &str) {
         self.sh(&format!("rm -f {name}.port"));
         let mut daemon = Daemon::new(name, self.dir.path().join(format!("{name}.log")));
         daemon.spawn(&Host::default(), Path::new("bash"), &self.bash_args(command)).expect("bash runs");

@@ -68,7 +68,7 @@ impl Report {
 
 pub(super) async fn run(cluster: &Cluster, command: Command, json: bool) -> anyhow::Result<()> {
     let account = match command {
-        Command::Add { name, uid, gid, groups, root, password, password_stdin } => {
+        Command::Create { name, uid, gid, groups, root, password, password_stdin } => {
             let account = Account {
                 id: secret::token(),
                 uid,

@@ -5,6 +5,7 @@
 mod advertise;
 mod credential;
 mod disks;
+mod mounts;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,6 +44,15 @@ pub(crate) enum StartError {
     NoDisk(PathBuf),
     #[error("cannot use disk {path}: {source}; it must be a directory that this user can write to")]
     Unusable { path: PathBuf, source: std::io::Error },
+    #[error(
+        "disk {path} is not mounted: mount its filesystem at {at}. If none belongs there any more, delete {evidence}"
+    )]
+    NotMounted { path: PathBuf, at: PathBuf, evidence: String },
+    #[error(
+        "disk {0} seems not to be mounted: it is an empty directory that this user cannot write to, and no mount point. Mount \
+         the disk; change the directory's owner only if it is meant to stay on its parent's filesystem"
+    )]
+    Bare(PathBuf),
     #[error("disk {0} is full: free some space, because the server writes to it at startup")]
     Full(PathBuf),
     #[error("disk {path} is too small: it has {total} bytes, and at least {DISK_MIN} are needed")]
@@ -84,7 +94,7 @@ impl StartError {
                 source.kind() != std::io::ErrorKind::NotADirectory && !is_resource_exhaustion(source)
             }
             StartError::Disk { source, .. } => source.is_disk_fault(),
-            StartError::Full(_) => true,
+            StartError::Full(_) | StartError::NotMounted { .. } | StartError::Bare(_) => true,
             StartError::NoDisk(_)
             | StartError::TooSmall { .. }
             | StartError::Locked(_)

@@ -1,14 +1,23 @@
 //! Checks the master's reports on itself and on the chunk servers.
 
-use dfs_proto::admin::{ClusterReport, ClusterStatus, ServerList, ServerReports};
+use std::collections::BTreeMap;
+
+use dfs_proto::admin::{
+    ClusterReport, ClusterStatus, ServerList, ServerReports, SessionList, SessionReports,
+};
 use dfs_proto::conn::CallError;
+use dfs_proto::group::{ListMasters, Shortage};
 use dfs_proto::status::Status;
 
 use super::{Findings, NEEDS_CREDENTIAL, masters, network};
 use crate::connect::{NoLeader, Refused, Target};
+use crate::credentials;
 use crate::master::health::is_up;
+use crate::master::leftovers;
+use crate::output::counted;
 use crate::secure::summary::{Statement, statements};
-use crate::status::protection;
+use crate::session::version_of;
+use crate::status::{protection, resources};
 
 /// Checks the cluster, and returns its status if the master provided it.
 pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterReport> {
@@ -21,11 +30,13 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
     };
     let replies = target.call(&ClusterStatus {}, None).and_then(|status| {
         let servers = target.call(&ServerList {}, None)?;
-        Ok((status, servers))
+        Ok((status, servers, target.call(&SessionList {}, None)?))
     });
     match replies {
-        Ok((status, servers)) => {
-            evaluate(&status, &servers, env!("CARGO_PKG_VERSION"), findings);
+        Ok((status, servers, sessions)) => {
+            evaluate(&status, &servers, findings);
+            versions(&status, &servers, &sessions, findings);
+            leftovers(target, &status, findings);
             record(status.protection.iter().flat_map(protection::statements), "protection", findings);
             record(status.security.iter().flat_map(statements), "security", findings);
             if let Some(group) = &status.group {
@@ -81,7 +92,7 @@ fn record(statements: impl Iterator<Item = Statement>, page: &str, findings: &mu
     }
 }
 
-fn evaluate(status: &ClusterReport, servers: &ServerReports, ours: &str, findings: &mut Findings) {
+fn evaluate(status: &ClusterReport, servers: &ServerReports, findings: &mut Findings) {
     match &status.hold {
         Some(why) => findings.wrong(
             "master",
@@ -90,24 +101,17 @@ fn evaluate(status: &ClusterReport, servers: &ServerReports, ours: &str, finding
         ),
         None => findings.good("master", format!("serves cluster {}", status.cluster)),
     }
-    let mut versions = vec![("dfs command", ours)];
-    match &status.group {
-        Some(group) => {
-            let known = group.masters.iter().filter(|master| is_up(master) && !master.version.is_empty());
-            versions.extend(known.map(|master| (master.name.as_str(), master.version.as_str())));
+    for master in &status.master_resources {
+        let (subject, found) =
+            (format!("resources of master {}", master.name), resources::describe(&master.resources));
+        let shortages = master.resources.shortages();
+        if shortages.is_empty() {
+            findings.good(&subject, &found);
         }
-        None => versions.push(("master", status.version.as_str())),
-    }
-    versions.extend(servers.servers.iter().filter(|s| s.up).map(|s| (s.name.as_str(), s.version.as_str())));
-    if versions.iter().all(|(_, version)| *version == ours) {
-        findings.good("versions", format!("all {ours} (master and chunk servers; clients are not checked)"));
-    } else {
-        let found: Vec<String> = versions.iter().map(|(name, version)| format!("{name} {version}")).collect();
-        findings.advice(
-            "versions",
-            found.join(", "),
-            "upgrade all machines to the same version; see docs/guide/install.md",
-        );
+        for shortage in shortages {
+            let report = if shortage == Shortage::DiskFull { Findings::wrong } else { Findings::advice };
+            report(findings, &subject, format!("{}: {found}", shortage.text()), shortage.remedy());
+        }
     }
     for server in servers.servers.iter().filter(|server| !server.is_gone()) {
         let subject = format!("server {}", server.name);
@@ -135,6 +139,75 @@ fn evaluate(status: &ClusterReport, servers: &ServerReports, ours: &str, finding
     // Servers cannot report their replicas during a hold.
     if status.hold.is_none() {
         chunks(status, findings);
+    }
+}
+
+fn versions(
+    status: &ClusterReport,
+    servers: &ServerReports,
+    sessions: &SessionReports,
+    findings: &mut Findings,
+) {
+    /// The most machines that are named per version.
+    const NAMED: usize = 8;
+    let ours = env!("CARGO_PKG_VERSION");
+    let mut all = vec![(ours, "dfs command".to_owned())];
+    match &status.group {
+        Some(group) => {
+            let known = group.masters.iter().filter(|master| is_up(master) && !master.version.is_empty());
+            all.extend(known.map(|master| (master.version.as_str(), master.name.clone())));
+        }
+        None => all.push((&status.version, "master".to_owned())),
+    }
+    all.extend(
+        servers
+            .servers
+            .iter()
+            .filter(|server| server.up)
+            .map(|server| (server.version.as_str(), server.name.clone())),
+    );
+    // An older master does not report the clients' versions.
+    let clients = || {
+        sessions.sessions.iter().filter(|session| session.connected && !status.master_resources.is_empty())
+    };
+    all.extend(clients().map(|session| (version_of(session), format!("client {}", session.name))));
+    let mut names: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    all.into_iter().for_each(|(version, name)| names.entry(version).or_default().push(name));
+    if names.len() == 1 {
+        let clients = counted(clients().count() as u64, "client", "clients");
+        return findings.good("versions", format!("all {ours} (masters, chunk servers and {clients})"));
+    }
+    let listed = |(version, names): (&&str, &Vec<String>)| {
+        let more = names
+            .len()
+            .checked_sub(NAMED + 1)
+            .map(|rest| format!(" and {} more", rest + 1))
+            .unwrap_or_default();
+        format!("{version}: {}{more}", names[..names.len().min(NAMED)].join(", "))
+    };
+    let todo =
+        "upgrade all machines to the same version, and mount the clients again; see docs/guide/install.md";
+    findings.advice("versions", names.iter().map(listed).collect::<Vec<_>>().join("; "), todo);
+}
+
+/// Reports the credentials of former masters. Only an admin can list them.
+fn leftovers(target: &Target, status: &ClusterReport, findings: &mut Findings) {
+    let Some(conn) = target
+        .connection(None)
+        .ok()
+        .filter(|_| status.security.as_ref().is_some_and(|it| it.credentials > 0))
+    else {
+        return;
+    };
+    let (Ok(all), Ok(group)) = (credentials::fetch(&conn), conn.call(&ListMasters {})) else { return };
+    for credential in leftovers::find(&all, &group, None) {
+        let found = format!(
+            "{} credential of {}, which no master of the group uses",
+            credential.role, credential.name
+        );
+        let todo =
+            format!("unless that machine is about to join, run `dfs credential revoke {}`", credential.id);
+        findings.advice(&format!("leftover credential {}", credential.id), found, &todo);
     }
 }
 

@@ -17,7 +17,7 @@ use crate::dev::print_config;
 use crate::output::bytes;
 
 /// The unit may write here without a drop-in.
-const DEFAULT_DISK_DIR: &str = "/srv/dfs";
+pub(crate) const DEFAULT_DISK_DIR: &str = "/srv/dfs";
 const UNIT: &str = "dfs-chunkserver@";
 const USER: &str = "dfs-chunkserver";
 
@@ -38,8 +38,8 @@ struct Options {
 
 /// The part of a disk's label that is checked.
 #[derive(Deserialize)]
-struct Label {
-    cluster: ClusterId,
+pub(crate) struct Label {
+    pub(crate) cluster: ClusterId,
 }
 
 pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut Findings) {
@@ -61,7 +61,13 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
         findings.good(&subject, format!("is valid (disks: {})", disks.len()));
         processes::port("dfs-chunkserver", &file, &listen, port::CHUNK_SERVER, findings);
         let writable = writable(etc, &name);
+        let table = std::fs::read(etc.join("fstab")).unwrap_or_default();
         for disk in disks {
+            if let Some(at) = dfs_daemon::fstab::missing_mount(&table, &disk) {
+                let todo = format!("run `mount {}`, and restart {UNIT}{name}", at.display());
+                findings.wrong(&format!("disk {}", disk.display()), "is not mounted", &todo);
+                continue;
+            }
             check_disk(&name, &disk, user, &writable, cluster, findings);
             if let Some(status) = status {
                 check_reflinks(&disk, status, findings);
@@ -71,7 +77,7 @@ pub(super) fn check(etc: &Path, status: Option<&ClusterReport>, findings: &mut F
 }
 
 /// Returns each instance's name and configuration file.
-fn files(dir: &Path) -> Vec<(String, PathBuf)> {
+pub(crate) fn files(dir: &Path) -> Vec<(String, PathBuf)> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<(String, PathBuf)> = entries
         .filter_map(|entry| {
@@ -122,6 +128,17 @@ fn check_disk(
         return findings.wrong(&subject, "is read-only for the systemd unit", &todo);
     }
     if let Some(user) = user.filter(|user| *user != meta.uid()) {
+        if label(disk).is_none() && !dfs_daemon::fstab::is_mount_point(disk) {
+            let todo = format!(
+                "mount the disk. Only if this is meant to be a plain directory, run `chown {USER}: {}`",
+                disk.display()
+            );
+            return findings.wrong(
+                &subject,
+                format!("is not mounted, and belongs to user {}, not {user}", meta.uid()),
+                &todo,
+            );
+        }
         let todo = format!("mount the disk, then run `chown {USER}: {}`", disk.display());
         return findings.wrong(&subject, format!("belongs to user {}, not {user}", meta.uid()), &todo);
     }
@@ -171,17 +188,17 @@ fn magic(disk: &Path) -> Option<u64> {
     u64::try_from(rustix::fs::statfs(disk).ok()?.f_type).ok()
 }
 
-fn unsupported_filesystem(disk: &Path) -> Option<&'static str> {
+pub(crate) fn unsupported_filesystem(disk: &Path) -> Option<&'static str> {
     let kind = magic(disk)?;
     UNSUPPORTED.iter().find(|(magic, _)| *magic == kind).map(|(_, name)| *name)
 }
 
-fn label(disk: &Path) -> Option<Label> {
+pub(crate) fn label(disk: &Path) -> Option<Label> {
     serde_json::from_slice(&std::fs::read(disk.join("disk.json")).ok()?).ok()
 }
 
 /// Returns the directories that the instance's unit may write to, including those of its drop-ins.
-fn writable(etc: &Path, name: &str) -> Vec<PathBuf> {
+pub(crate) fn writable(etc: &Path, name: &str) -> Vec<PathBuf> {
     let mut dirs = vec![PathBuf::from(DEFAULT_DISK_DIR)];
     for unit in [format!("{UNIT}{name}.service.d"), format!("{UNIT}.service.d")] {
         let drop_ins =

@@ -52,6 +52,15 @@ fn quorum(report: &GroupReport, findings: &mut Findings) {
     if voters.is_multiple_of(2) {
         findings.advice("voters", even_voters(voters), &format!("join or remove one master; {GUIDE}"));
     }
+    if report.election_backoff_ms > 0 {
+        let found =
+            format!("terms keep failing, so a failover now takes over {} ms", report.election_timeout_ms);
+        findings.advice(
+            "elections",
+            found,
+            &format!("check the masters for overload and packet loss; {GUIDE}"),
+        );
+    }
     if let Some(why) = &report.promotion_waits {
         findings.advice("promotion", format!("is waiting: {why}"), GUIDE);
     }

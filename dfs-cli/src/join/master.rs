@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail, ensure};
 use dfs_auth::MasterFiles;
 use dfs_auth::paths::MASTER_DATA;
-use dfs_proto::conn::{MasterList, host_name};
-use dfs_proto::security::{Fingerprint, Token};
+use dfs_proto::conn::{Endpoint, MasterList, host_name};
+use dfs_proto::security::{Fingerprint, Identity, PrincipalRole, Token};
 
 use super::{Args, advise_owner, already_joined, enrol, show};
 use crate::connect::Target;
@@ -16,46 +16,74 @@ use crate::master_dir::MasterDir;
 use crate::output::{say, shown};
 
 pub(super) fn run(target: &Target, token: &Token, masters: &MasterList, args: &Args) -> anyhow::Result<()> {
-    let dir = directory(token, args.data.as_deref())?;
-    let (at, path) = (shown(&dir.0), dir.files().credential());
-    let is_member = match dir.cluster()? {
-        Some(own) if own != token.cluster => {
-            bail!(
-                "{at} belongs to cluster {own}, but the token is for cluster {}; check --data",
-                token.cluster
-            )
-        }
-        own => own.is_some(),
-    };
-    if is_member {
-        ensure!(
-            args.advertise.is_none(),
-            "{at} is already a member; set `advertise` in the master's configuration"
-        );
-    } else {
-        check_unused(&dir)?;
-    }
-    // An earlier attempt may have used the token, and then failed to register the member.
-    let is_resumed = !is_member
-        && !args.force
-        && dir.authority().is_some_and(|root| Fingerprint::of(&root.0) == token.authority);
-    ensure!(is_resumed || args.force || !path.exists(), already_joined(&path));
-    let program = (!is_member).then(|| crate::dev::find("dfs-master")).transpose()?;
-
-    let name = args.name.clone().unwrap_or_else(host_name);
-    let stored = if is_resumed { dir.files().keyring()?.identity() } else { None };
-    let identity = stored.map_or_else(|| enrol(token, masters, &name, &path), Ok)?;
-    let next = match program {
-        Some(program) => register(&program, &dir, masters, &name, args)?,
-        None => "A running master switches to it by itself.".to_owned(),
-    };
+    let (dir, name) = (directory(token, args.data.as_deref())?, args.name.clone().unwrap_or_else(host_name));
+    let (identity, next) = join(token, masters, &dir, (&name, args.advertise.as_ref()), args.force)?;
+    let path = dir.files().credential();
     show(target, &identity, &path, masters)?;
+    // During a conversion, the leader refuses this until all masters have joined.
+    let admin = add_admin(&dir, masters, &name);
     if !target.json {
         say!("{next}");
         advise_owner(&path, "dfs-master");
-        say!("To run `dfs` on this machine while another master leads, also join with an admin token.");
+        if admin.is_err() {
+            say!("To run `dfs` on this machine while another master leads, also join with an admin token.");
+        }
     }
     Ok(())
+}
+
+/// Returns whether the directory has metadata of the token's cluster. Fails if it has anything else.
+pub(crate) fn is_member(dir: &MasterDir, token: &Token) -> anyhow::Result<bool> {
+    match dir.cluster()? {
+        Some(own) if own != token.cluster => bail!(
+            "{} belongs to cluster {own}, but the token is for cluster {}; use an empty data directory",
+            shown(&dir.0),
+            token.cluster
+        ),
+        Some(_) => Ok(true),
+        None => check_unused(dir).map(|()| false),
+    }
+}
+
+/// Stores the master's credential, and registers a new member. Returns its identity and advice on the next step.
+pub(crate) fn join(
+    token: &Token,
+    masters: &MasterList,
+    dir: &MasterDir,
+    (name, advertise): (&str, Option<&Endpoint>),
+    force: bool,
+) -> anyhow::Result<(Identity, String)> {
+    let (path, is_member) = (dir.files().credential(), is_member(dir, token)?);
+    ensure!(
+        !is_member || advertise.is_none(),
+        "{} is already a member; set `advertise` in the master's configuration",
+        shown(&dir.0)
+    );
+    // An earlier attempt may have used the token, and then failed to register the member.
+    let is_resumed = !is_member
+        && !force
+        && dir.authority().is_some_and(|root| Fingerprint::of(&root.0) == token.authority);
+    ensure!(is_resumed || force || !path.exists(), already_joined(&path));
+    let program = (!is_member).then(|| crate::dev::find("dfs-master")).transpose()?;
+
+    let stored = if is_resumed { dir.files().keyring()?.identity() } else { None };
+    let identity = stored.map_or_else(|| enrol(token, masters, name, &path), Ok)?;
+    let next = match program {
+        Some(program) => register(&program, dir, masters, name, advertise)?,
+        None => "A running master switches to it by itself.".to_owned(),
+    };
+    Ok((identity, next))
+}
+
+/// Gives the master's directory an admin credential, as the first master's has, so that `dfs` works on every master.
+pub(crate) fn add_admin(dir: &MasterDir, masters: &MasterList, name: &str) -> anyhow::Result<()> {
+    let path = dir.files().admin_credential();
+    if crate::master_dir::authority_of(&path) == dir.authority() {
+        return Ok(());
+    }
+    let target = Target::at(&masters.to_string(), &dir.files().credential());
+    let token = crate::token::create::for_this_machine(&target, PrincipalRole::Admin)?;
+    enrol(&token, masters, name, &path).map(drop)
 }
 
 /// Returns `data`, or else the directory of the running master that has yet to join, or else the packaged one.
@@ -70,13 +98,13 @@ fn directory(token: &Token, data: Option<&Path>) -> anyhow::Result<MasterDir> {
 }
 
 /// Fails if the directory holds anything but the remains of an interrupted join.
-fn check_unused(dir: &MasterDir) -> anyhow::Result<()> {
+pub(crate) fn check_unused(dir: &MasterDir) -> anyhow::Result<()> {
     const OWN: [&str; 6] = [MasterFiles::DIR, ".lock", "member.json", "log", "snapshot", "lost+found"];
     for entry in std::fs::read_dir(&dir.0).into_iter().flatten().flatten() {
         let name = shown(entry.file_name());
         ensure!(
             OWN.contains(&name.as_str()) || name.ends_with(".tmp"),
-            "{} is not empty (it contains {name}), and the token was not used; choose an empty directory with --data",
+            "{} is not empty (it contains {name}), and the token was not used; use an empty data directory",
             shown(&dir.0)
         );
     }
@@ -89,11 +117,11 @@ fn register(
     dir: &MasterDir,
     masters: &MasterList,
     name: &str,
-    args: &Args,
+    advertise: Option<&Endpoint>,
 ) -> anyhow::Result<String> {
     let mut master = Command::new(program);
     master.args(["join", &format!("--master={masters}"), &format!("--name={name}"), "--data"]).arg(&dir.0);
-    master.args(args.advertise.as_ref().map(|address| format!("--advertise={address}")));
+    master.args(advertise.map(|address| format!("--advertise={address}")));
     let output = master.stdin(Stdio::null()).output().context("cannot start dfs-master")?;
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     ensure!(

@@ -96,6 +96,8 @@ pub(crate) mod tests {
             catching_up: false,
             version: "1.0.0".to_owned(),
             trouble: None,
+            resources: None,
+            credential: None,
         };
         let masters: Vec<_> = (1..).zip(members.chars()).map(member).collect();
         GroupReport {
@@ -108,6 +110,8 @@ pub(crate) mod tests {
             applied: LogIndex(9),
             record_version: 1,
             promotion_waits: None,
+            election_timeout_ms: 750,
+            election_backoff_ms: 0,
             masters,
         }
     }

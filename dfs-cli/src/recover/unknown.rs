@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::clock::Deadline;
 use crate::connect::{Connection, Target};
 use crate::output::{Table, Tone, confirm, print_json};
+use crate::progress::Progress;
 use crate::status::require_upgraded_master;
 
 /// Servers register again after a hold ends. The list is incomplete until they have.
@@ -24,6 +25,7 @@ fn fetch(conn: &Connection) -> anyhow::Result<Vec<UnknownChunk>> {
         }
         Ok((status.servers_up == status.servers_known && status.chunks_unavailable == 0).then_some(()))
     })?;
+    let _progress = Progress::show("listing the unknown replicas");
     let (mut chunks, mut next) = (Vec::new(), Some(ChunkId(0)));
     while let Some(from) = next {
         let batch = conn.call(&ListUnknown { from })?;

@@ -1,6 +1,6 @@
 //! `dfs token create`. The secret is drawn here, and the master receives only its hash.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,11 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use dfs_auth::secret_file;
 use dfs_proto::conn::{Endpoint, PeerAddr, host_name, port};
+use dfs_proto::group::ListMasters;
 use dfs_proto::ids::PrincipalId;
 use dfs_proto::security::{
-    CREDENTIALS_MAX, CreateToken, Fingerprint, PrincipalRole, Squash, TOKEN_LIFETIME_MAX_S, Token,
-    TokenCreated, TokenSecret,
+    CREDENTIALS_MAX, CreateToken, Fingerprint, ListCredentials, PrincipalRole, Squash, TOKEN_LIFETIME_MAX_S,
+    Token, TokenCreated, TokenSecret,
 };
+use rustix::fs::FileType;
 use tempfile::NamedTempFile;
 
 use crate::connect::{Connection, Target};
@@ -106,9 +108,7 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 
     let conn = admin_connection(target)?;
     let created = log(&conn, &request)?;
-    let masters = addresses(&created, &conn.addr(), &target.credential()?.advertised(), &host_name());
-    let token =
-        Token { role: args.role, cluster: created.cluster, authority: created.authority, secret, masters };
+    let token = assemble(target, &conn, (args.role, secret), &created)?;
     let id = PrincipalId(request.hash.short());
     if let Some((file, path)) = output.zip(path) {
         store(file, path, &token).with_context(|| {
@@ -131,11 +131,62 @@ pub(super) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     if path.is_none() {
         println!("{}", token.encode());
     }
+    // The command at the other end of a pipe reports the rest.
+    let is_piped = rustix::fs::fstat(std::io::stdout())
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
     let uses = if args.uses == 1 { "1 use".to_owned() } else { format!("{} uses", args.uses) };
     warn(&format!("created {} token {id}: {uses}, until {}", token.role, date(created.expires_unix_s)));
+    if path.is_none() && is_piped && std::io::stderr().is_terminal() {
+        return Ok(());
+    }
     warn(&format!("masters: {}{}", token.masters.join(", "), address_advice(&token.masters)));
-    warn("Keep it secret. Copy it to a file on the new machine, and run `dfs join --token-file FILE` there.");
+    let command = match token.role {
+        PrincipalRole::Admin | PrincipalRole::Monitor => "join".to_owned(),
+        role => format!("setup {role}"),
+    };
+    warn(&format!("Keep it secret. On the new machine, give it to `dfs {command} --token-file FILE`."));
     Ok(())
+}
+
+fn assemble(
+    target: &Target,
+    conn: &Connection,
+    (role, secret): (PrincipalRole, TokenSecret),
+    created: &TokenCreated,
+) -> anyhow::Result<Token> {
+    let masters = addresses(created, &conn.addr(), &target.credential()?.advertised(), &host_name());
+    Ok(Token { role, cluster: created.cluster, authority: created.authority, secret, masters })
+}
+
+/// Creates a token that this process redeems at once.
+pub(crate) fn for_this_machine(target: &Target, role: PrincipalRole) -> anyhow::Result<Token> {
+    const LIFETIME_S: u64 = 300;
+    let (secret, conn) = (TokenSecret::generate()?, admin_connection(target)?);
+    let args = Args {
+        role,
+        name: None,
+        path: None,
+        ro: false,
+        squash: None,
+        uses: 1,
+        lifetime_s: LIFETIME_S,
+        output: None,
+    };
+    let created = log(&conn, &args.request(secret.hash())?)?;
+    assemble(target, &conn, (role, secret), &created)
+}
+
+/// Returns the addresses that a token would have. Fails unless the caller may create one.
+pub(crate) fn addresses_for_others(target: &Target, conn: &Connection) -> anyhow::Result<Vec<String>> {
+    conn.call(&ListCredentials { from: Some(PrincipalId(u64::MAX)) })?;
+    let members = conn.call(&ListMasters {})?.masters.into_iter().map(|member| member.address);
+    let port = if let PeerAddr::Tcp(addr) = conn.addr() { Some(addr.port()) } else { None };
+    let known = TokenCreated {
+        masters: members.filter(|address| !address.is_empty()).collect(),
+        port,
+        ..TokenCreated::default()
+    };
+    Ok(addresses(&known, &conn.addr(), &target.credential()?.advertised(), &host_name()))
 }
 
 /// Has the master log a token, and waits until it has marked the export.

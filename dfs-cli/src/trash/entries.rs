@@ -15,6 +15,7 @@ use dfs_proto::words::shell_word;
 use crate::connect::status_of;
 use crate::location::Location;
 use crate::output::shown;
+use crate::progress::Progress;
 
 pub(super) struct Listing {
     /// Oldest first, so the contents of a deleted directory precede it.
@@ -41,6 +42,7 @@ impl Listing {
         };
         let mut request = request_from(starts.pop().unwrap_or(&location.top))?;
         let (mut listing, mut started) = (Listing { items: Vec::new(), has_older: false }, None);
+        let _progress = Progress::show("reading the trash");
         loop {
             let page = location.conn.call_protect(&request);
             let is_missing = page.as_ref().is_err_and(|error| status_of(error) == Some(Status::NotFound));

@@ -78,7 +78,9 @@ impl<N: Net> Caches<N> {
             }
             match rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
                 Ok(_) | Err(Refused::SessionLost) => {}
-                Err(error) => log::warn!("cannot acknowledge cache invalidations: {error}"),
+                Err(error) => {
+                    rpc.warn_unless_closed(format_args!("cannot acknowledge cache invalidations: {error}"))
+                }
             }
         }
     }

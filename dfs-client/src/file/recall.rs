@@ -139,9 +139,9 @@ impl<N: Net> Files<N> {
         match self.rpc.call_in(&request, Scope::Session(incarnation), Until::NEVER).await {
             Ok(_) => self.note_reported(left),
             Err(Refused::SessionLost) => {}
-            // Closing the session has released them.
-            Err(_) if self.session.view().closed => {}
-            Err(error) => log::warn!("cannot release {} grants: {error}", request.grants.len()),
+            Err(error) => self
+                .rpc
+                .warn_unless_closed(format_args!("cannot release {} grants: {error}", request.grants.len())),
         }
         let mut returns = lock(&self.returns);
         request.grants.iter().for_each(|(ino, grant)| returns.taken(*ino, *grant));

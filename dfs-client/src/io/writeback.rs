@@ -341,7 +341,9 @@ impl<N: Net> Io<N> {
             if let Some(inode) = &inode
                 && let Err(error) = io.commit_times(inode).await
             {
-                log::warn!(ino:%; "cannot report the file's mtime to another client: {error}");
+                io.rpc.warn_unless_closed(format_args!(
+                    "cannot report the mtime of inode {ino} to another client: {error}"
+                ));
             }
             // After the grant is returned, the master has the size.
             let buffered = |inode: &Arc<Inode>| {
@@ -355,7 +357,9 @@ impl<N: Net> Io<N> {
                 .await
             {
                 Ok(_) | Err(Refused::SessionLost) => {}
-                Err(error) => log::warn!(ino:%; "cannot report the file's size to another client: {error}"),
+                Err(error) => io.rpc.warn_unless_closed(format_args!(
+                    "cannot report the size of inode {ino} to another client: {error}"
+                )),
             }
         });
     }

@@ -237,7 +237,8 @@ impl Net for TcpNet {
 impl Inner {
     fn hello(&self) -> Hello {
         let cluster = self.config.cluster.or_else(|| self.found.get().copied());
-        Hello::new(Role::Client, self.config.name.clone(), cluster).with_keyring(&self.keyring)
+        let hello = Hello::new(Role::Client, self.config.name.clone(), cluster).with_keyring(&self.keyring);
+        Hello { version: Some(env!("CARGO_PKG_VERSION").to_owned()), ..hello }
     }
 
     /// Closes the master link if its credential was replaced. New connections to chunk servers already use the new one,

@@ -124,7 +124,9 @@ impl<N: Net> Rpc<N> {
     async fn refresh_servers(&self) {
         match self.call(&GetServers {}).await {
             Ok(servers) => self.replace_servers(servers),
-            Err(error) => log::warn!("cannot fetch the chunk server list: {error}"),
+            Err(error) => {
+                self.warn_unless_closed(format_args!("cannot fetch the chunk server list: {error}"))
+            }
         }
     }
 

@@ -208,6 +208,13 @@ impl<N: Net> Rpc<N> {
         }
     }
 
+    /// Logs the failure of a background request, unless the client was shut down meanwhile, which ends the need for it.
+    pub(crate) fn warn_unless_closed(&self, message: std::fmt::Arguments<'_>) {
+        if !self.session.view().closed {
+            log::warn!("{message}");
+        }
+    }
+
     /// Waits for the link. Fails with `Access` while the master refuses this client's credential.
     pub(crate) async fn link(&self, until: Until) -> Result<(LinkId, u64)> {
         let found = self.session.wait_for(|view| match view.link {

@@ -41,14 +41,24 @@ pub(super) struct MountCommand {
     forces_fstab: bool,
     ignores_fstab: bool,
     target_prefix: OsString,
+    /// It mounts all of fstab.
+    pub(super) is_all: bool,
+    /// It is the command of a mount unit.
+    pub(super) is_of_systemd: bool,
 }
 
 impl MountCommand {
     /// Returns `None` if the parent process is not mount(8).
     pub(super) fn of_parent() -> Option<MountCommand> {
-        let line = std::fs::read(format!("/proc/{}/cmdline", std::os::unix::process::parent_id())).ok()?;
+        let parent = std::os::unix::process::parent_id();
+        let line = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
+        let status = std::fs::read_to_string(format!("/proc/{parent}/status")).unwrap_or_default();
+        let is_of_systemd = status.lines().any(|line| line == "PPid:\t1")
+            && std::fs::read("/proc/1/comm").is_ok_and(|name| name == b"systemd\n");
         let mut args = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
-        Path::new(OsStr::from_bytes(args.next()?)).ends_with("mount").then(|| MountCommand::parse(args))
+        Path::new(OsStr::from_bytes(args.next()?))
+            .ends_with("mount")
+            .then(|| MountCommand { is_of_systemd, ..MountCommand::parse(args) })
     }
 
     fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> MountCommand {
@@ -56,6 +66,7 @@ impl MountCommand {
         while let Some(arg) = args.next() {
             match arg {
                 b"--" => command.operands += args.by_ref().count(),
+                b"--all" => command.is_all = true,
                 b"--options-source-force" => command.forces_fstab = true,
                 [b'-', b'-', long @ ..] => {
                     let mut parts = long.splitn(2, |byte| *byte == b'=');
@@ -67,6 +78,8 @@ impl MountCommand {
                     }
                 }
                 [b'-', letters @ ..] => {
+                    let mut flags = letters.iter().take_while(|letter| !SHORT_WITH_VALUE.contains(letter));
+                    command.is_all |= flags.any(|letter| *letter == b'a');
                     if let Some(at) = letters.iter().position(|letter| SHORT_WITH_VALUE.contains(letter)) {
                         let attached = Some(&letters[at + 1..]).filter(|value| !value.is_empty());
                         command.set(&letters[at..=at], attached.or_else(|| args.next()));

@@ -62,6 +62,10 @@ pub(crate) struct Options {
     pub(crate) non_empty: bool,
     /// Mount again if the daemon crashes.
     pub(crate) supervise: bool,
+    /// If the first attempt finds no cluster, return success and continue in the background.
+    pub(crate) background: bool,
+    /// How long to wait for the cluster. `None` leaves it to the circumstances of the mount.
+    pub(crate) retry: Option<Duration>,
     pub(crate) fs_name: OsString,
     pub(crate) subtype: String,
 }
@@ -197,6 +201,8 @@ impl Options {
             default_permissions: true,
             non_empty: false,
             supervise: false,
+            background: false,
+            retry: None,
             fs_name: spec.source(),
             subtype: "dfs".to_owned(),
         }
@@ -251,6 +257,8 @@ impl Options {
             "tcp" => self.tcp_only = true,
             "nonempty" => self.non_empty = true,
             "supervise" => self.supervise = true,
+            "bg" => self.background = true,
+            "fg" => self.background = false,
             "nosupervise" => self.supervise = false,
             name => return self.flags.apply(name) || without_effect(name),
         }
@@ -267,6 +275,7 @@ impl Options {
             "max_background" => {
                 self.max_background = unless_auto(value, background)?.unwrap_or(MAX_BACKGROUND)
             }
+            "retry" => self.retry = unless_auto(value, retry)?,
             "fsname" => self.fs_name = plain("fsname", value)?.into(),
             "acl" | "user_xattr" | "soft" | "hard" => return Err(OptionsError::NoValue(name.to_owned())),
             "subtype" => self.subtype = plain("subtype", value)?,
@@ -294,6 +303,7 @@ fn refuse(name: &str, unknown: Unknown) -> Result<(), OptionsError> {
         "mand" => unsupported("locks are advisory"),
         "iversion" => unsupported("FUSE has no inode change counter"),
         "timeo" => needs("90s"),
+        "retry" => needs("5m"),
         "cache" => needs("64MiB"),
         "max_background" => needs("64"),
         "subdir" => needs("/home"),
@@ -352,6 +362,13 @@ fn timeout(value: &str) -> Result<Duration, OptionsError> {
         value: value.to_owned(),
         wanted,
     })
+}
+
+fn retry(value: &str) -> Result<Duration, OptionsError> {
+    // Keeps the deadline far from overflow.
+    const YEAR: Duration = Duration::from_hours(365 * 24);
+    let time = values::duration(value, Some(Duration::from_mins(1)));
+    time.map(|time| time.min(YEAR)).map_err(|error| OptionsError::Syntax("retry", error))
 }
 
 fn label(name: &'static str, value: &str) -> Result<String, OptionsError> {

@@ -8,8 +8,9 @@ const GROUPS_MAX: usize = 1024;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Add an account. Its requests have the rights of its uid and groups, and cannot leave its root directory
-    Add {
+    /// Create an account. Its requests have the rights of its uid and groups, and cannot leave its root directory
+    #[command(visible_alias = "add")]
+    Create {
         /// Account name: up to 128 ASCII letters, digits and -_.@
         name: String,
         /// User ID, or the name of a user of this machine

@@ -158,6 +158,7 @@ impl Live {
         let conn = ConnId(self.number());
         let peer = Peer {
             relayed: None,
+            version: None,
             role,
             name: "peer".into(),
             server: None,

@@ -2,6 +2,7 @@
 
 mod group;
 mod protection;
+mod resources;
 mod security;
 
 use dfs_proto::admin::{ClusterReport, ServerReport, ServerReports, SessionReports};
@@ -63,6 +64,7 @@ pub(super) fn alerts(
     if let Some(report) = &status.protection {
         protection::check(report, &mut emit);
     }
+    resources::check(&status.master_resources, &mut emit);
     if let Some(masters) = &status.group {
         group::check(masters, elections, &mut emit);
     }
@@ -126,6 +128,19 @@ fn cluster(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
             "Repair is automatic. If the count does not fall, add servers or free space.",
         );
     }
+    if status.blocks_damaged > status.blocks_hopeless {
+        let what =
+            format!("Corrupt blocks awaiting repair: {}", status.blocks_damaged - status.blocks_hopeless);
+        emit(Level::Warning, what, "Repair is automatic. `dfs scrub show` names the disks.");
+    }
+    if status.replicas_diverged > 0 {
+        let what = format!("Replicas that have differed from their peers: {}", status.replicas_diverged);
+        emit(
+            Level::Info,
+            what,
+            "They are replaced automatically. Check `dfs events`, and the memory of those servers.",
+        );
+    }
     if status.replicas_unknown > 0 {
         let what = format!("Replicas of unknown chunks: {}", status.replicas_unknown);
         emit(
@@ -179,6 +194,9 @@ fn check_server(server: &ServerReport, emit: &mut impl FnMut(Level, String, &str
                 what,
                 "The disk accepts no writes. Check the kernel log and replace the disk.",
             );
+        } else if disk.stalled && server.up {
+            let what = format!("Disk {} of {} is not responding", disk.path, server.name);
+            emit(Level::Warning, what, "Check the kernel log, and replace the disk if this lasts.");
         }
     }
     if server.removable {
@@ -246,6 +264,7 @@ mod tests {
             group: None,
             security: None,
             protection: None,
+            master_resources: Vec::new(),
         }
     }
 
@@ -304,6 +323,7 @@ mod tests {
             silent_ms: 9_000,
             open_files: 0,
             locks: 0,
+            version: None,
         };
         SessionReports { sessions: vec![session], lease_ms: 30_000 }
     }

@@ -126,6 +126,8 @@ pub(super) mod tests {
             catching_up: false,
             version: String::new(),
             trouble: None,
+            resources: None,
+            credential: None,
         };
         GroupReport {
             me: NodeId(1),
@@ -137,6 +139,8 @@ pub(super) mod tests {
             applied: LogIndex(9),
             record_version: 1,
             promotion_waits: None,
+            election_timeout_ms: 750,
+            election_backoff_ms: 0,
             masters: (1..=voters + learners).map(master).collect(),
         }
     }

@@ -1,37 +1,36 @@
 //! The status page's data feed. Streams the state to subscribers every second as server-sent events, and keeps half an
-//! hour of samples, taken every two seconds.
+//! hour of samples, taken every two seconds, and a day of minutes.
 //!
-//! One task polls the core for all subscribers. Without subscribers, it collects only the samples.
+//! One task polls for all subscribers. Without subscribers, it collects only the samples. A follower polls the leader.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
+use dfs_admin::clock::unix_s;
 use dfs_admin::{Caller, Tally};
-use dfs_proto::admin::{
-    ChangeReport, ChunkChanges, ChunkHeatShown, ClusterReport, ClusterStatus, EventList, Events, Heat,
-    HeatShown, Policy, PolicyReport, ServerList, ServerReports, SessionList, SessionReports,
-};
+use dfs_proto::admin::ClusterStatus;
 use dfs_proto::group::{GroupReport, ListMasters};
-use dfs_proto::ids::ChunkId;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 
-use super::alerts::{Alert, alerts, standby_alerts};
-use super::api::{CoreClient, EVENTS, json_response};
+use super::alerts::{Alert, standby_alerts};
+use super::api::{CoreClient, json_response};
 use super::elections::Elections;
+use super::history::{Day, Minute};
 use super::role::{self, Refusal};
-use crate::driver::Driver;
-use crate::driver::clock;
+use super::view::{MasterStats, Sample, Source, View};
+use crate::driver::{Driver, clock};
 
 /// The interval between updates to subscribers.
 const UPDATE_EVERY: Duration = Duration::from_secs(1);
@@ -39,27 +38,8 @@ const UPDATE_EVERY: Duration = Duration::from_secs(1);
 const SAMPLE_EVERY: u32 = 2;
 /// The length of the history: half an hour.
 const SAMPLES: usize = 900;
-/// The numbers of hot chunks and of replica changes that the page shows.
-const HOT: u32 = 12;
-const CHANGES: u32 = 50;
 /// The limit on subscribers. It leaves connections free for metric scrapes and health checks.
 const SUBSCRIBERS_MAX: usize = 64;
-
-/// The contents of the status page.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-struct View {
-    alerts: Vec<Alert>,
-    status: ClusterReport,
-    servers: ServerReports,
-    heat: HeatShown,
-    changes: ChangeReport,
-    event_log: EventList,
-    policy: PolicyReport,
-    sessions: SessionReports,
-    master: MasterStats,
-    /// Set if a sample was taken with this update.
-    sample: Option<Sample>,
-}
 
 /// The page of a group member that does not serve requests.
 #[derive(Serialize)]
@@ -69,51 +49,30 @@ struct StandbyView<'a> {
     group: &'a GroupReport,
 }
 
-/// The master's own statistics. The latencies cover the last sampling interval.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-struct MasterStats {
-    queue: u64,
-    snapshot_age_ms: u64,
-    answer_p50_us: u64,
-    answer_p99_us: u64,
-    sync_p50_us: u64,
-    sync_p99_us: u64,
-}
-
-/// The cluster's load at one moment.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-struct Sample {
-    /// Time since the master's machine booted.
-    at_ms: u64,
-    bytes_in_per_s: u64,
-    bytes_out_per_s: u64,
-    requests_per_s: u64,
-    /// The p99 service time of the slowest server.
-    p99_us: u32,
-    /// The hottest chunks, with their load in thousandths of a unit per second.
-    hot: Vec<Hot>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-struct Hot {
-    chunk: ChunkId,
-    milli: u64,
-    read_bytes_per_s: u64,
-}
-
 #[derive(Serialize)]
 struct History {
     samples: Vec<Sample>,
+    day: Vec<Minute>,
+    now_unix_s: u64,
+}
+
+#[derive(Deserialize)]
+struct FeedQuery {
+    /// With any value, a follower replies as the leader would.
+    leader: Option<String>,
 }
 
 /// A server-sent event: its name and its data.
 type Update = Arc<(&'static str, String)>;
 
-/// The latest update and the history of samples.
+/// The latest updates and the history.
 #[derive(Debug)]
 pub(super) struct Watch {
-    updates: watch::Sender<Update>,
+    own: watch::Sender<Update>,
+    /// The same, but with the leader's view on a follower.
+    relayed: watch::Sender<Update>,
     samples: Mutex<VecDeque<Sample>>,
+    day: Mutex<Day>,
 }
 
 /// The latency tallies at the last sample, and the percentiles derived from them.
@@ -124,27 +83,28 @@ struct LastSample {
     now: MasterStats,
 }
 
-impl Default for Watch {
-    fn default() -> Watch {
-        let initial = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
-        Watch { updates: watch::Sender::new(initial), samples: Mutex::default() }
-    }
-}
-
 pub(super) fn routes(watch: &Arc<Watch>, client: CoreClient) -> Router {
     Router::new()
         .route("/api/v1/events", get(events))
-        .route("/api/v1/history", get(|State(watch)| history(watch, client)))
+        .route("/api/v1/history", get(|State(watch), Query(query)| history(watch, query, client)))
         .with_state(Arc::clone(watch))
 }
 
 /// Streams the updates. When the caller's login ends, sends the reason as a `login` event and ends the stream.
-async fn events(State(watch): State<Arc<Watch>>, Extension(caller): Extension<Caller>) -> Response {
-    if watch.updates.receiver_count() >= SUBSCRIBERS_MAX {
+async fn events(
+    State(watch): State<Arc<Watch>>,
+    Query(query): Query<FeedQuery>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    if watch.subscribers() >= SUBSCRIBERS_MAX {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many open event streams").into_response();
     }
     // The stored view is not updated without subscribers, so it can be hours old.
-    let update = WatchStream::from_changes(watch.updates.subscribe());
+    let update = WatchStream::from_changes(if query.leader.is_some() {
+        watch.relayed.subscribe()
+    } else {
+        watch.own.subscribe()
+    });
     let mut is_denied = false;
     let events = update.map_while(move |update| {
         let event = match caller.check_reports() {
@@ -160,163 +120,148 @@ async fn events(State(watch): State<Arc<Watch>>, Extension(caller): Extension<Ca
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
 
-async fn history(watch: Arc<Watch>, client: CoreClient) -> Response {
-    // A former leader still has the samples from its term.
-    if let Ok(Some(group)) = client.call_all(|driver| async move { Ok(role::standby(&driver).await) }).await {
+async fn history(watch: Arc<Watch>, query: FeedQuery, client: CoreClient) -> Response {
+    if query.leader.is_none()
+        && let Ok(Some(group)) =
+            client.call_all(|driver| async move { Ok(role::standby(&driver).await) }).await
+    {
         return json_response::<History>(Err(Refusal::Standby(group)));
     }
-    let samples = watch.samples().iter().cloned().collect();
-    json_response(Ok(History { samples }))
+    let (samples, now_unix_s) = (lock(&watch.samples).iter().cloned().collect(), unix_s());
+    json_response(Ok(History { samples, day: lock(&watch.day).minutes(now_unix_s), now_unix_s }))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn publish(to: &watch::Sender<Update>, update: &serde_json::Result<Update>) {
+    match update {
+        Ok(update) => drop(to.send_replace(Arc::clone(update))),
+        Err(error) => log::error!("cannot encode the status page update: {error}"),
+    }
+}
+
+fn encode(name: &'static str, data: &impl Serialize) -> serde_json::Result<Update> {
+    serde_json::to_string(data).map(|text| Arc::new((name, text)))
+}
+
+fn standby(group: &GroupReport, elections: usize) -> serde_json::Result<Update> {
+    encode(
+        "standby",
+        &StandbyView { message: role::describe(group), alerts: standby_alerts(group, elections), group },
+    )
+}
+
+/// Runs a fetch on the core's runtime, from the leader at that address or else from this master.
+async fn fetch<T: Send + 'static, F: Future<Output = Result<T, String>> + Send + 'static>(
+    client: &CoreClient,
+    leader: Option<&str>,
+    from: impl FnOnce(Source) -> F,
+) -> Result<T, Refusal> {
+    client.call_all(|driver| from(Source { driver, leader: leader.map(str::to_owned) })).await
 }
 
 impl Watch {
-    fn samples(&self) -> std::sync::MutexGuard<'_, VecDeque<Sample>> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+    /// `data` is the master's directory.
+    pub(super) fn new(data: &Path) -> Watch {
+        let initial = Arc::new(("refused", "\"waiting for the first update\"".to_owned()));
+        let (own, relayed) = (watch::Sender::new(Arc::clone(&initial)), watch::Sender::new(initial));
+        Watch { own, relayed, samples: Mutex::default(), day: Mutex::new(Day::open(data)) }
     }
 
-    /// Polls the core and publishes updates until the process exits.
-    pub(super) async fn run(self: Arc<Self>, client: CoreClient) {
+    fn subscribers(&self) -> usize {
+        self.own.receiver_count() + self.relayed.receiver_count()
+    }
+
+    /// Polls and publishes updates until the process exits.
+    pub(super) async fn run(self: Arc<Self>, client: CoreClient, driver: Arc<Driver>) {
         let mut ticks = tokio::time::interval(UPDATE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut count = 0u32;
-        let mut last = LastSample::default();
-        let mut elections = Elections::default();
+        let (mut count, mut last, mut elections) = (0u32, LastSample::default(), Elections::default());
         loop {
             ticks.tick().await;
             count = count.wrapping_add(1);
             let samples = count.is_multiple_of(SAMPLE_EVERY);
-            if !samples && self.updates.receiver_count() == 0 {
+            if !samples && self.subscribers() == 0 {
                 continue;
             }
-            if samples && let Ok(group) = client.call(ListMasters {}).await {
-                elections.observe(clock::mono().as_ms(), group.leader_changes);
-            }
-            if self.updates.receiver_count() == 0 {
+            let group = client.call(ListMasters {}).await.ok();
+            group.iter().for_each(|group| elections.observe(clock::mono().as_ms(), group.leader_changes));
+            let following = group
+                .as_ref()
+                .and_then(|group| Some((group, role::leader(group).filter(|it| it.id != group.me)?)));
+            let (leader, recent) = (following.map(|(_, leader)| leader.address.as_str()), elections.recent());
+            following.iter().for_each(|(group, _)| publish(&self.own, &standby(group, recent)));
+            if self.relayed.receiver_count() == 0 && (leader.is_some() || self.own.receiver_count() == 0) {
                 // Without subscribers, skip the full view: its lists are long in a large cluster.
-                if let Ok(sample) = client.call_all(|driver| async move { Sample::now(&driver).await }).await
+                if samples
+                    && let Ok(sample) =
+                        fetch(&client, leader, async |source| Sample::fetch(&source).await).await
                 {
-                    self.push_sample(sample);
+                    self.record(sample, &client, leader).await;
                 }
                 continue;
             }
-            let recent = elections.recent();
-            let view =
-                client.call_all(move |driver| async move { View::now(&driver, samples, recent).await });
-            let update = match view.await {
-                Ok((view, latencies)) => self.encode_update(view, latencies, &mut last),
-                Err(Refusal::Failed(why)) => serde_json::to_string(&why).map(|why| ("refused", why)),
-                Err(Refusal::Standby(group)) => {
-                    let (message, alerts) = (role::describe(&group), standby_alerts(&group, recent));
-                    let view = StandbyView { message, alerts, group: &group };
-                    serde_json::to_string(&view).map(|text| ("standby", text))
-                }
-            };
-            match update {
-                Ok(update) => drop(self.updates.send_replace(Arc::new(update))),
-                Err(error) => log::error!("cannot encode the status page update: {error}"),
+            let update =
+                match fetch(&client, leader, async move |source| View::fetch(&source, recent).await).await {
+                    Ok(mut view) => {
+                        if samples {
+                            last.take(&driver);
+                            view.sample = Some(view.take_sample());
+                            self.record(view.take_sample(), &client, leader).await;
+                        }
+                        let own = following
+                            .and_then(|(group, _)| group.masters.iter().find(|master| master.id == group.me));
+                        view.via = own.map(|own| own.name.clone());
+                        view.master = leader.is_none().then(|| last.stats(&driver));
+                        encode("view", &view)
+                    }
+                    Err(Refusal::Failed(why)) => encode("refused", &why),
+                    Err(Refusal::Standby(group)) => standby(&group, recent),
+                };
+            publish(&self.relayed, &update);
+            if leader.is_none() {
+                publish(&self.own, &update);
             }
         }
     }
 
-    fn push_sample(&self, sample: Sample) {
-        let mut samples = self.samples();
-        if samples.len() >= SAMPLES {
-            samples.pop_front();
+    async fn record(&self, sample: Sample, client: &CoreClient, leader: Option<&str>) {
+        let finished = lock(&self.day).sample(unix_s(), sample.load);
+        {
+            let mut samples = lock(&self.samples);
+            if samples.len() >= SAMPLES {
+                samples.pop_front();
+            }
+            samples.push_back(sample);
         }
-        samples.push_back(sample);
-    }
-
-    fn encode_update(
-        &self,
-        mut view: View,
-        latencies: Option<Latencies>,
-        last: &mut LastSample,
-    ) -> serde_json::Result<(&'static str, String)> {
-        if let Some(latencies) = latencies {
-            last.take(latencies);
-            let sample = Sample::of(&view.servers, &view.heat);
-            self.push_sample(sample.clone());
-            view.sample = Some(sample);
+        if let Some(minute) = finished
+            && let Ok(status) =
+                fetch(client, leader, async |source| source.call(&ClusterStatus {}).await).await
+            && let Some(save) = lock(&self.day).push(minute.with_state(&status))
+        {
+            tokio::task::spawn_blocking(save);
         }
-        view.master = MasterStats {
-            queue: view.master.queue,
-            snapshot_age_ms: view.master.snapshot_age_ms,
-            ..last.now
-        };
-        serde_json::to_string(&view).map(|text| ("view", text))
     }
-}
-
-/// The latency histograms of replies and log syncs since startup.
-struct Latencies {
-    replies: Tally,
-    syncs: Tally,
 }
 
 impl LastSample {
-    fn take(&mut self, latencies: Latencies) {
-        let (replies, syncs) = (latencies.replies.since(&self.replies), latencies.syncs.since(&self.syncs));
+    fn take(&mut self, driver: &Driver) {
+        let (all_replies, all_syncs) = (driver.stats().ops.tally(), driver.stats().log_syncs.tally());
+        let (replies, syncs) = (all_replies.since(&self.replies), all_syncs.since(&self.syncs));
         self.now.answer_p50_us = replies.percentile_us(50);
         self.now.answer_p99_us = replies.percentile_us(99);
         self.now.sync_p50_us = syncs.percentile_us(50);
         self.now.sync_p99_us = syncs.percentile_us(99);
-        (self.replies, self.syncs) = (latencies.replies, latencies.syncs);
-    }
-}
-
-impl View {
-    /// Fetches the view. Also returns the latencies if a sample is due.
-    async fn now(
-        driver: &Arc<Driver>,
-        samples: bool,
-        elections: usize,
-    ) -> Result<(View, Option<Latencies>), String> {
-        let status = driver.call(&ClusterStatus {}).await?;
-        let servers = driver.call(&ServerList {}).await?;
-        let sessions = driver.call(&SessionList {}).await?;
-        let stats = driver.stats();
-        let view = View {
-            alerts: alerts(&status, &servers, &sessions, elections),
-            status,
-            servers,
-            heat: driver.call(&Heat { ino: None, most: HOT }).await?.shown(),
-            changes: driver.call(&ChunkChanges { most: CHANGES }).await?,
-            event_log: driver.call(&Events { most: EVENTS }).await?,
-            policy: driver.call(&Policy::default()).await?,
-            sessions,
-            master: MasterStats {
-                queue: driver.queue() as u64,
-                snapshot_age_ms: stats.checkpoint_age_ms(),
-                ..MasterStats::default()
-            },
-            sample: None,
-        };
-        let latencies = || Latencies { replies: stats.ops.tally(), syncs: stats.log_syncs.tally() };
-        Ok((view, samples.then(latencies)))
-    }
-}
-
-impl Sample {
-    async fn now(driver: &Arc<Driver>) -> Result<Sample, String> {
-        let servers = driver.call(&ServerList {}).await?;
-        let heat = driver.call(&Heat { ino: None, most: HOT }).await?.shown();
-        Ok(Sample::of(&servers, &heat))
+        (self.replies, self.syncs) = (all_replies, all_syncs);
     }
 
-    fn of(servers: &ServerReports, heat: &HeatShown) -> Sample {
-        let up = || servers.servers.iter().filter(|server| server.up).map(|server| server.traffic);
-        let hot = |chunk: &ChunkHeatShown| Hot {
-            chunk: chunk.chunk,
-            milli: chunk.read_milli + chunk.write_milli,
-            read_bytes_per_s: chunk.read_bytes_per_s,
-        };
-        Sample {
-            at_ms: clock::mono().as_ms(),
-            bytes_in_per_s: up().map(|traffic| traffic.bytes_in_per_s).sum(),
-            bytes_out_per_s: up().map(|traffic| traffic.bytes_out_per_s).sum(),
-            requests_per_s: up().map(|traffic| traffic.requests_per_s).sum(),
-            p99_us: up().map(|traffic| traffic.service_p99_us).max().unwrap_or(0),
-            hot: heat.chunks.iter().map(hot).collect(),
+    fn stats(&self, driver: &Driver) -> MasterStats {
+        MasterStats {
+            queue: driver.queue() as u64,
+            snapshot_age_ms: driver.stats().checkpoint_age_ms(),
+            ..self.now
         }
     }
 }

@@ -38,6 +38,12 @@ pub(super) fn server_lease_ms(text: &str) -> Result<u64> {
     Ok(ms)
 }
 
+pub(super) fn election_timeout_ms(text: &str) -> Result<u64> {
+    let ms = delay_ms(text)?;
+    ensure!((750..=15_000).contains(&ms), "{ms}ms is out of range; use 750ms to 15s, such as 3s");
+    Ok(ms)
+}
+
 pub(super) fn session_lease_ms(text: &str) -> Result<u64> {
     let ms = milliseconds(text, Duration::from_millis(1))?;
     ensure!((2000..=100_000).contains(&ms), "{ms}ms is out of range; use 2s to 100s, such as 30s");

@@ -41,8 +41,10 @@ pub struct CoreConfig {
     pub trash_keep_s: u64,
     /// When the cluster was created, in seconds since 1970.
     pub created: i64,
-    /// How long a leader serves after a majority last confirmed it. Elections begin after 1.25 to 2.1 times as long.
+    /// How long a leader serves after a majority last confirmed it. All members must agree on it.
     pub leader_lease_ms: u64,
+    /// The shortest silence of the leader after which an election starts, without backoff. It never cuts the lease short.
+    pub election_timeout_ms: u64,
     /// In a group, how long a client may use its caches after its last reply.
     pub cache_lease_ms: u64,
     /// Applied entries kept in memory for lagging members. One that lags further is sent a checkpoint.
@@ -111,6 +113,7 @@ impl CoreConfig {
             trash_keep_s: dfs_proto::protect::TRASH_KEEP_DEFAULT_S,
             created: 0,
             leader_lease_ms: 600,
+            election_timeout_ms: 750,
             cache_lease_ms: 1_500,
             entries_kept: 65_536,
             record_version: command::VERSION,

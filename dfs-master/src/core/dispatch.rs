@@ -65,9 +65,10 @@ impl Core {
             Input::Bootstrap(bootstrap) => self.guard.set_bootstrap(*bootstrap),
             Input::OwnIdentity(identity) => {
                 self.guard.set_own(identity);
-                self.group.note_credential();
+                self.group.note_credential(identity.principal);
             }
             Input::Memory(memory) => self.memory_measured(memory),
+            Input::Disk(disk) => self.disk_measured(disk),
             Input::Resign => self.resign(),
             Input::Tick => self.tick(),
         }
@@ -81,6 +82,7 @@ impl Core {
     /// Serves a request, defers it until this leader can serve, or refuses it on a follower.
     fn admit(&mut self, request: Deferred) {
         let caller = request.caller;
+        self.note_reached_by(caller.conn);
         match caller.op {
             Op::FindLeader => return self.find_leader(caller),
             Op::ListMasters => return self.reply(caller, &self.group_report()),

@@ -5,6 +5,7 @@
 //! `state`, `raft`, `io` and `config`.
 
 pub(crate) mod log;
+pub(crate) mod log_space;
 mod persist;
 pub(crate) mod reply;
 pub(crate) mod safe_mode;
@@ -30,6 +31,7 @@ use self::growth::Growth;
 use self::held_replies::HeldReplies;
 use self::links::Link;
 use self::log::{LogProgress, Pending};
+use self::log_space::LogSpace;
 use self::safe_mode::Hold;
 use crate::core::Core;
 use crate::core::dispatch::continuations::PendingCall;
@@ -54,6 +56,11 @@ pub(crate) struct Engine {
     effects: Vec<Effect>,
     hold: Hold,
     growth: Growth,
+    space: LogSpace,
+    /// Whether the last event about the disk said that it was full.
+    was_full: bool,
+    /// The log reserve that a majority of the voters has, while this master leads a group.
+    quorum_reserve: Option<u64>,
     /// When this node became the leader. This field and those below are reset then.
     elected: Micros,
     ids: Ids,
@@ -74,6 +81,9 @@ impl Engine {
             effects: Vec::new(),
             hold: Hold::default(),
             growth: Growth::default(),
+            space: LogSpace::default(),
+            was_full: false,
+            quorum_reserve: None,
             elected: now,
             ids: Ids::of(state),
             events: Recorder::default(),
@@ -83,6 +93,10 @@ impl Engine {
 
     pub(crate) fn growth(&self) -> &Growth {
         &self.growth
+    }
+
+    pub(crate) fn space(&self) -> LogSpace {
+        self.space
     }
 
     /// Resets the fields that belong to one leader.

@@ -4,6 +4,7 @@
 //! It is the only folder with work on followers, and its state survives a change of leader. A single master uses none
 //! of it but the subscriptions. May use `engine`.
 
+mod backoff;
 mod election;
 mod peers;
 mod leadership;
@@ -16,7 +17,7 @@ mod reconcile;
 mod discovery;
 mod report;
 
-use dfs_proto::ids::{LogIndex, NodeId, Term};
+use dfs_proto::ids::{LogIndex, NodeId, PrincipalId, Term};
 use dfs_proto::units::Micros;
 
 pub(crate) use self::orders::is_loopback;
@@ -47,7 +48,14 @@ pub(crate) struct Group {
     trouble: Option<String>,
     /// The process is stopping, and must not become the leader.
     resigned: bool,
-    has_credential: bool,
+    credential: Option<PrincipalId>,
+    /// When a chunk server or a client last sent this master a request.
+    reached: Option<Micros>,
+    last_tick: Micros,
+    /// When this process last resumed after a stall, unless it has heard from the group since.
+    resumed: Option<Micros>,
+    /// The last term that was counted as failed.
+    failed_term: Term,
     published: Published,
     term: TermState,
 }
@@ -65,12 +73,14 @@ struct TermState {
     /// An operator has allowed promotion despite peers that cannot follow a failover.
     promotion_forced: bool,
     checkpoint_needed: LogIndex,
+    /// Since when a follower has been reached by chunk servers or clients that do not reach this leader.
+    bypassed: Option<Micros>,
 }
 
 impl Group {
     pub(super) fn new(config: &CoreConfig, now: Micros) -> Group {
         Group {
-            election: Election::new(config.seed, config.leader_lease_ms, now),
+            election: Election::new(config.seed, config.leader_lease_ms, config.election_timeout_ms, now),
             peers: Peers::default(),
             leader: None,
             leader_known: now,
@@ -79,14 +89,32 @@ impl Group {
             fetching: None,
             trouble: None,
             resigned: false,
-            has_credential: false,
+            credential: None,
+            reached: None,
+            last_tick: now,
+            resumed: None,
+            failed_term: Term(0),
             published: Published::default(),
             term: TermState::default(),
         }
     }
 
-    pub(super) fn note_credential(&mut self) {
-        self.has_credential = true;
+    pub(super) fn note_credential(&mut self, id: PrincipalId) {
+        self.credential = Some(id);
+    }
+
+    /// Counts a term against the election timeout, once.
+    fn term_failed(&mut self, term: Term, now: Micros) {
+        if term > std::mem::replace(&mut self.failed_term, term) {
+            self.election.backoff.term_failed(now);
+        }
+    }
+
+    /// Records the end of a term that this member led. A hand-over is no failure.
+    pub(super) fn deposed(&mut self, term: Term, now: Micros) {
+        if self.term.transfer.is_none() {
+            self.term_failed(term, now);
+        }
     }
 
     /// Resets the leader's part, when an election is won or leadership is lost.

@@ -37,6 +37,15 @@ pub struct Memory {
     pub limit: u64,
 }
 
+/// The disk of the data directory, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskSpace {
+    pub free: u64,
+    pub total: u64,
+    /// How much more the log can take without allocating.
+    pub reserve: u64,
+}
+
 /// Identifies a connection. The driver assigns it and never reuses it within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct ConnId(pub u64);
@@ -57,6 +66,8 @@ pub struct Peer {
     pub server: Option<ServerNum>,
     pub boot: Option<BootId>,
     pub authn: Authn,
+    /// A client's build.
+    pub version: Option<String>,
     /// The user that runs a tool.
     pub user: Option<Creds>,
     /// The limits of a connection that a mount has opened for that user.
@@ -119,6 +130,8 @@ pub enum Input {
     OwnIdentity(Identity),
     /// A new measurement of the process's memory.
     Memory(Memory),
+    /// A measurement of the disk.
+    Disk(DiskSpace),
     /// The process is about to stop. A leader hands over.
     Resign,
     /// A timer tick, every 50 to 100 ms.

@@ -41,7 +41,7 @@ use crate::core::state::security::Limits;
 /// The interval of the work that need not run on every tick.
 const ROUND_MS: u64 = 1_000;
 
-const SHORT_OF_MEMORY: &str = "the master is near its memory limit; see `dfs status`";
+const SHORT_OF_MEMORY: &str = "the master is near its memory limit, or its disk is full; see `dfs status`";
 
 /// The leader's state.
 #[derive(Debug, Default)]

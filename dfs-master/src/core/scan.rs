@@ -31,6 +31,8 @@ use crate::core::state::command::Command;
 const PAUSE_MS: u64 = 2_000;
 /// The pause while the cluster is healthy. Every pass examines each new file until it is finalized.
 const CALM_PAUSE_MS: u64 = 10_000;
+/// The most slices that are counted in one step for a report.
+const RECOUNT_SLICES: usize = 4;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scan {
@@ -254,6 +256,25 @@ impl Core {
         if is_above && (self.balancing.goals().is_lower(meta.ino) || self.is_left_over(chunk, meta)) {
             scan.left_over.push(chunk);
         }
+    }
+
+    /// Returns the totals for a report. They are those of the last pass, unless that has missed most chunks or there are so few
+    /// that counting takes no time. Returns `None` if there are too many to count now.
+    pub(crate) fn current_counts(&self) -> Option<Counts> {
+        let (counted, chunks) = (self.cluster.census().counts(), self.state.chunks.len());
+        let slices = usize::try_from(chunks).unwrap_or(usize::MAX).div_ceil(self.config.scan_slice);
+        if slices > 1 && counted.all.chunks >= chunks / 2 {
+            return Some(counted);
+        }
+        (slices <= RECOUNT_SLICES).then(|| {
+            let mut counts = Counts::default();
+            for (chunk, meta) in
+                self.state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| !meta.index.is_spare())
+            {
+                self.count_chunk(chunk, &meta, self.chunk_bytes(&meta), &mut counts);
+            }
+            counts
+        })
     }
 
     /// Adds the chunk to the cluster's totals.

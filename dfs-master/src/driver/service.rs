@@ -11,6 +11,9 @@ use dfs_proto::status::Status;
 
 use crate::driver::Driver;
 
+/// The most characters of a peer's version that reports show.
+const VERSION_MAX: usize = 32;
+
 /// Serves every connection of the master.
 #[derive(Debug)]
 pub(crate) struct Service {
@@ -86,6 +89,7 @@ impl Handler for Service {
             server: hello.server,
             boot: hello.boot,
             authn,
+            version: hello.version.as_ref().map(|version| version.chars().take(VERSION_MAX).collect()),
             user: hello.user.clone(),
             relayed: hello.relayed,
         };

@@ -229,6 +229,7 @@ fn config(run: &Run, identity: &Identity, member: Member, port: u16) -> anyhow::
         server_lease_ms: run.lease_ms,
         // Six heartbeats per lease, so five may be lost.
         heartbeat_ms: run.lease_ms / 6,
+        election_timeout_ms: run.election_timeout_ms,
         session_lease_ms: run.session_lease_ms,
         directory_grants: run.directory_grants == crate::config::Switch::On,
         repair_delay_ms: run.repair_delay_ms,

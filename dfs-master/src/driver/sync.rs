@@ -38,6 +38,8 @@ pub(super) struct Schedule {
     is_waiting: bool,
     needs_wake: bool,
     spare: SpareState,
+    /// The disk had no space for a spare when it was last measured.
+    lacks_space: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,6 +59,18 @@ impl Schedule {
             self.urgency = urgency;
             self.needs_wake = self.is_waiting;
         }
+    }
+
+    /// Ends the pause after a failed spare once space has been freed.
+    pub(super) fn note_space(&mut self, has_space: bool) {
+        if has_space && self.lacks_space && matches!(self.spare, SpareState::Failed { .. }) {
+            self.spare = SpareState::Idle;
+        }
+        self.lacks_space = !has_space;
+    }
+
+    pub(super) fn is_writing_spare(&self) -> bool {
+        matches!(self.spare, SpareState::Writing) && !self.lacks_space
     }
 
     /// Returns whether the thread must be woken for a request since the last call.
@@ -121,7 +135,7 @@ impl Driver {
 
     /// Starts creating the next segment's file, unless it exists. That takes a thread of its own, because no change
     /// commits while the sync threads of a majority write zeros, and members fill their segments at the same time.
-    fn start_spare(self: &Arc<Driver>, inner: &mut Inner, now: Micros) {
+    pub(super) fn start_spare(self: &Arc<Driver>, inner: &mut Inner, now: Micros) {
         let is_due = match inner.sync.spare {
             SpareState::Idle => true,
             SpareState::Writing => false,
@@ -145,7 +159,7 @@ impl Driver {
                 inner.sync.spare = SpareState::Idle;
             }
             Err(error) => {
-                // The append that needs the segment tries once more. If that fails too, the master halts.
+                // The core refuses changes before the current segment is used up.
                 log::warn!("cannot create the next log segment: {error}; free space on the master's disk");
                 let retry_at = clock::mono().plus_ms(SPARE_RETRY_MS);
                 self.lock().sync.spare = SpareState::Failed { retry_at };

@@ -42,6 +42,7 @@ fn connected() -> Input {
         authn: Authn::LocalAdmin,
         user: None,
         relayed: None,
+        version: None,
     };
     Input::Connected { conn: CONN, peer }
 }

@@ -133,6 +133,12 @@ impl<D: Disk> LogWriter<D> {
         (firsts.filter(|first| *first <= last).collect(), self.durable_end)
     }
 
+    /// Returns how many bytes can be appended without allocating disk space.
+    #[must_use]
+    pub fn reserve(&self) -> u64 {
+        self.end - self.at + self.spares.iter().map(|spare| spare.len).sum::<u64>()
+    }
+
     /// Returns the last hard state written.
     #[must_use]
     pub fn hard_state(&self) -> HardState {

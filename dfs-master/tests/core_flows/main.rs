@@ -93,6 +93,7 @@ mod engine {
 mod group {
     mod commit;
     mod dir_grants;
+    mod elections;
     mod failover;
     mod harness;
     mod members;

@@ -99,6 +99,9 @@ pub struct ClusterReport {
     /// `None` from a master that predates quotas, the trash and snapshots.
     #[serde(default)]
     pub protection: Option<crate::protect::ProtectionReport>,
+    /// The disk space and memory of each master that is up.
+    #[serde(default)]
+    pub master_resources: Vec<crate::group::MasterUsage>,
 }
 
 /// Estimates of the data in the cluster. The stored sizes come from the last chunk scan.
@@ -114,6 +117,9 @@ pub struct DataUsage {
     pub deleting_bytes: u64,
     /// Replicas missing from `deleting_bytes`: unknown replicas, and those deleted before the master started.
     pub deleting_unsized: u64,
+    /// The scan has yet to count most chunks, so the stored sizes are too low.
+    #[serde(default)]
+    pub is_counting: bool,
 }
 
 /// A server in maintenance.
@@ -139,6 +145,9 @@ pub struct LogCopy {
     pub whole_ms: Option<u64>,
     /// Why the mirror makes no progress.
     pub trouble: Option<String>,
+    /// It lags by no more than a working mirror does, which fetches records once a second.
+    #[serde(default)]
+    pub is_current: bool,
 }
 
 /// Reports why the master is on hold, and the data loss that ending the hold would cause.

@@ -35,6 +35,9 @@ pub struct SessionReport {
     /// An operator has evicted it: its requests are no longer served, and its lease is not renewed.
     #[serde(default)]
     pub evicted: bool,
+    /// The client's build. `None` if it is disconnected, or of release 0.3.0 or older.
+    #[serde(default)]
+    pub version: Option<String>,
 }
 
 /// Evicts a session. The master stops serving its requests, including releases, and the session ends when its lease

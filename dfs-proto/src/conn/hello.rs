@@ -109,6 +109,9 @@ pub struct Hello {
     /// The incarnation of its process.
     #[serde(default)]
     pub boot: Option<BootId>,
+    /// A client's build.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// The user who runs a tool. Commands on a path are checked against it, unless the tool is an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Creds>,
@@ -138,6 +141,7 @@ impl Hello {
             name: name.into(),
             server: None,
             boot: None,
+            version: None,
             user: None,
             relayed: None,
             plain: false,

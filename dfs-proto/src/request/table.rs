@@ -144,10 +144,10 @@ ops! {
     /// Master to master, one-way: log replication and elections.
     Replicate = 160:        Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
 
-    // Tools to master.
+    // Tools to master. A follower reads the reports of its status page like a monitor.
     //                      route  retry    audit   hold     freeze export  subject callers
-    ClusterStatus = 192:    Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
-    ServerList = 193:       Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
+    ClusterStatus = 192:    Tool   Reads    No      Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
+    ServerList = 193:       Tool   Reads    No      Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
     FileInfo = 194:         Tool   Reads    No      Serve    No     Path    No      CLIENT | ADMIN | MONITOR | OPEN;
     Recover = 195:          Tool   Once     Command Serve    No     No      No      ADMIN | MONITOR | OPEN;
     Fsck = 196:             Tool   Reads    No      Serve    No     No      No      ADMIN | OPEN;
@@ -159,17 +159,17 @@ ops! {
     ExamineChunk = 202:     Tool   Reads    No      Serve    No     No      No      ADMIN | OPEN;
     DrainServer = 203:      Tool   Safe     Command Serve    No     No      No      ADMIN | OPEN;
     // The master refuses a change to a monitor, as for `Recover`.
-    Policy = 204:           Tool   Safe     Command Serve    No     No      No      ADMIN | MONITOR | OPEN;
-    Heat = 205:             Tool   Reads    No      Serve    No     Path    No      CLIENT | ADMIN | MONITOR | OPEN;
+    Policy = 204:           Tool   Safe     Command Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
+    Heat = 205:             Tool   Reads    No      Serve    No     Path    No      MASTER | CLIENT | ADMIN | MONITOR | OPEN;
     ExplainChunk = 206:     Tool   Reads    No      Serve    No     Path    No      CLIENT | ADMIN | MONITOR | OPEN;
     MaintainServer = 207:   Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     SetGoal = 209:          Tool   Safe     Command Serve    No     Path    No      CLIENT | ADMIN | OPEN;
     ShowGoal = 210:         Tool   Reads    No      Serve    No     Path    No      CLIENT | ADMIN | MONITOR | OPEN;
-    SessionList = 211:      Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
-    ChunkChanges = 212:     Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
+    SessionList = 211:      Tool   Reads    No      Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
+    ChunkChanges = 212:     Tool   Reads    No      Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
     EvictSession = 215:     Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     Ops = 216:              Other  Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
-    Events = 217:           Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
+    Events = 217:           Tool   Reads    No      Serve    No     No      No      MASTER | ADMIN | MONITOR | OPEN;
     RemoveServer = 218:     Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
     ListUnknown = 219:      Tool   Reads    No      Serve    No     No      No      ADMIN | MONITOR | OPEN;
     DeleteUnknown = 220:    Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;

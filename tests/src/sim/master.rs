@@ -321,7 +321,7 @@ impl Master {
             NodeEvent::Opened { conn, origin } => {
                 let Origin { role, name, server, boot, .. } = origin;
                 let authn = fabric.peer_authn(self.node, conn).unwrap_or_default();
-                let peer = Peer { relayed: None, role, name, server, boot, authn, user: None };
+                let peer = Peer { relayed: None, version: None, role, name, server, boot, authn, user: None };
                 fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
             }

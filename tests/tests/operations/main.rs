@@ -10,3 +10,4 @@ mod many_replicas;
 mod masters;
 mod rebalance;
 mod routine;
+mod site;

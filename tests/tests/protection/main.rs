@@ -9,6 +9,7 @@ mod limits;
 mod operations;
 mod quota;
 mod quota_bounds;
+mod relay;
 mod shell;
 mod snapshot;
 mod snapshot_undo;

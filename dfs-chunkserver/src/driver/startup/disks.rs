@@ -16,7 +16,7 @@ use dfs_proto::conn::descriptor_limit;
 use dfs_proto::ids::{ClusterId, DiskId, OsBootId};
 use dfs_proto::units::CHUNK_SIZE_MAX;
 
-use super::{OpenedStore, RETRY, StartError, random};
+use super::{OpenedStore, RETRY, StartError, mounts, random};
 use crate::clock;
 use crate::config::Config;
 use crate::driver::saved_masters::{self, Saved};
@@ -57,6 +57,7 @@ pub(super) async fn check_directories<'a>(
         let checked: Vec<_> = config.disks.iter().map(|path| check_directory(path)).collect();
         let is_late = |error: &StartError| match error {
             StartError::Unusable { source, .. } => source.kind() == ErrorKind::PermissionDenied,
+            StartError::NotMounted { .. } | StartError::Bare(_) => true,
             _ => false,
         };
         let waits = checked.iter().any(Result::is_ok)
@@ -143,6 +144,7 @@ impl Disks<'_> {
             match store.begin(starts) {
                 Ok(()) => {
                     log_found(&path, &opened);
+                    mounts::remember(&path);
                     stores.push((path, Arc::new(store), opened));
                 }
                 Err(error) => self.exclude(&path, self.named(at, error))?,
@@ -223,7 +225,12 @@ fn store_config(config: &Config) -> StoreConfig {
 }
 
 fn check_directory(path: &Path) -> Result<RealDisk, StartError> {
-    let unusable = |source| StartError::Unusable { path: path.to_owned(), source };
+    // Before the lock file is created in the directory.
+    mounts::check(path)?;
+    let unusable = |source: std::io::Error| match source.kind() {
+        ErrorKind::PermissionDenied if mounts::is_bare(path) => StartError::Bare(path.to_owned()),
+        _ => StartError::Unusable { path: path.to_owned(), source },
+    };
     let disk = RealDisk::new(path).map_err(|source| match source.kind() {
         ErrorKind::NotFound => StartError::NoDisk(path.to_owned()),
         _ => unusable(source),

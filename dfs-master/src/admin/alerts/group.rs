@@ -28,6 +28,16 @@ pub(super) fn check(group: &GroupReport, elections: usize, emit: &mut impl FnMut
             "Check the masters for slow log syncs, overload and packet loss. `dfs events` lists the elections.",
         );
     }
+    if group.election_backoff_ms > 0 {
+        emit(
+            Level::Warning,
+            format!(
+                "Terms keep failing, so a failover now takes over {} s",
+                group.election_timeout_ms / 1000
+            ),
+            "Check the masters for overload and packet loss. The timeout shrinks again by itself; `--election-timeout` sets its base.",
+        );
+    }
     // Only the leader knows the state of every member.
     if group.serving {
         redundancy(group, emit);
@@ -66,7 +76,7 @@ fn redundancy(group: &GroupReport, emit: &mut impl FnMut(Level, String, &str)) {
             (3.., _) => {
                 "The cluster stops if another voter fails. Restore the others before you restart one."
             }
-            (1, 1) | (2, 0) => "Failover needs three voters. Add a master with `dfs-master join`.",
+            (1, 1) | (2, 0) => "Failover needs three voters. Add a master with `dfs setup master`.",
             _ => "Failover needs three voters. Learners are promoted once they have caught up.",
         };
         emit(Level::Warning, "The masters tolerate no failure".to_owned(), todo);
@@ -76,7 +86,7 @@ fn redundancy(group: &GroupReport, emit: &mut impl FnMut(Level, String, &str)) {
         emit(
             Level::Info,
             format!("{voters} voters tolerate no more failures than {}", voters - 1),
-            "Add a master with `dfs-master join`, or remove one with `dfs master remove`.",
+            "Add a master with `dfs setup master`, or remove one with `dfs master remove`.",
         );
     }
     if let Some(why) = &group.promotion_waits {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use dfs_admin::{Page, number, state};
-use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole, Resources};
 use dfs_proto::words::printable;
 
 use super::ms;
@@ -23,7 +23,42 @@ pub(super) fn own(page: &mut Page<'_>, group: &GroupReport) -> fmt::Result {
     let changes = "Leaders that this master has seen take over";
     page.counter("dfs_master_leader_changes", changes, group.leader_changes)?;
     let applied = "Index of the last metadata log record that this master has applied";
-    page.gauge("dfs_master_log_applied_records", applied, number(group.applied.0))
+    page.gauge("dfs_master_log_applied_records", applied, number(group.applied.0))?;
+    let timeout = "This master's election timeout, including the backoff after failed terms";
+    page.gauge("dfs_master_election_timeout_seconds", timeout, ms(group.election_timeout_ms))?;
+    let own = group.masters.iter().find(|master| master.id == group.me).and_then(|master| master.resources);
+    own.iter().try_for_each(|own| resources(page, own))
+}
+
+fn resources(page: &mut Page<'_>, own: &Resources) -> fmt::Result {
+    let gauges = [
+        (
+            "dfs_master_disk_free_bytes",
+            "Free space on the disk of this master's data directory",
+            own.disk_free_bytes,
+        ),
+        (
+            "dfs_master_disk_size_bytes",
+            "Size of the disk of this master's data directory",
+            own.disk_total_bytes,
+        ),
+        (
+            "dfs_master_memory_used_bytes",
+            "Memory that counts against this master's memory limit",
+            own.memory_used_bytes,
+        ),
+        (
+            "dfs_master_memory_limit_bytes",
+            "This master's tightest memory limit; as the leader, it refuses growth from 70 %",
+            own.memory_limit_bytes,
+        ),
+    ];
+    gauges.into_iter().try_for_each(|(name, help, value)| page.gauge(name, help, number(value)))?;
+    page.gauge(
+        "dfs_master_disk_full_state",
+        "1 if this master lacks the disk space for changes",
+        state(own.is_disk_full),
+    )
 }
 
 /// Writes the metrics that only the leader has.

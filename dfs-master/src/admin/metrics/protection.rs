@@ -39,16 +39,6 @@ pub(super) fn write(page: &mut Page<'_>, report: &ProtectionReport) -> fmt::Resu
             "Snapshot schedules whose last attempt failed",
             report.snapshot_schedules_failing,
         ),
-        (
-            "dfs_master_memory_used_bytes",
-            "Memory that counts against the master's memory limit",
-            report.memory_bytes,
-        ),
-        (
-            "dfs_master_memory_limit_bytes",
-            "The master's tightest memory limit; it refuses growth from 70 %",
-            report.memory_limit_bytes,
-        ),
     ];
     for (name, help, value) in gauges {
         page.gauge(name, help, number(value))?;

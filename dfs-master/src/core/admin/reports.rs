@@ -13,6 +13,8 @@ use crate::core::state::servers::{Server, address};
 
 /// The most chunks in one file report.
 const FILE_CHUNKS_MAX: usize = 1_000;
+/// The lag of a log mirror that works, also on a busy machine.
+const MIRROR_LAG_MS: u64 = 10_000;
 
 impl Core {
     pub(crate) fn cluster_report(&self) -> ClusterReport {
@@ -63,10 +65,11 @@ impl Core {
             goal_highest: u8::try_from(self.state.highest_goal()).unwrap_or(u8::MAX),
             deletions_held: self.replication.gc().held(),
             servers_waiting: u32::try_from(waiting).unwrap_or(u32::MAX),
-            data: Some(self.data_usage()),
+            data: Some(self.data_usage(self.current_counts())),
             group: self.state.group.is_replicated().then(|| self.group_report()),
             security: Some(self.security_report()),
             protection: Some(self.protection_report()),
+            master_resources: self.master_resources(),
         }
     }
 
@@ -78,14 +81,11 @@ impl Core {
         let report_age_ms = live.filter(|_| !up).map_or(0, |live| self.now.mono.ms_since(live.heard));
         let ours = reported.filter(|copy| copy.generation == self.generation());
         let index = ours.map_or(LogIndex(0), |copy| copy.index);
-        LogCopy {
-            server: server.info.name.clone(),
-            up,
-            index,
-            behind: self.engine.log().durable.0.saturating_sub(index.0),
-            whole_ms: ours.and_then(|copy| copy.whole_ms).map(|ms| ms.saturating_add(report_age_ms)),
-            trouble: reported.and_then(|copy| copy.trouble.clone()),
-        }
+        let behind = self.engine.log().durable.0.saturating_sub(index.0);
+        let whole_ms = ours.and_then(|copy| copy.whole_ms).map(|ms| ms.saturating_add(report_age_ms));
+        let trouble = reported.and_then(|copy| copy.trouble.clone());
+        let is_current = trouble.is_none() && (behind == 0 || whole_ms.is_some_and(|ms| ms <= MIRROR_LAG_MS));
+        LogCopy { server: server.info.name.clone(), up, index, behind, whole_ms, trouble, is_current }
     }
 
     pub(crate) fn server_reports(&self) -> ServerReports {
@@ -140,6 +140,7 @@ impl Core {
                 open_files: self.coherence.grants().open_files(session),
                 locks: self.coherence.locks().count(session) as u64,
                 evicted: live.is_some_and(|live| live.evicted),
+                version: live.and_then(|live| self.engine.link(live.conn?)?.peer.version.clone()),
             }
         });
         SessionReports { sessions: sessions.collect(), lease_ms: self.config.session_lease_ms }

@@ -32,7 +32,8 @@ impl Core {
     pub(super) fn follow_role(&mut self) {
         let elected_in = self.engine.raft().leads().then(|| self.term());
         if elected_in != self.dispatcher.elected_in {
-            if self.dispatcher.elected_in.is_some() {
+            if let Some(term) = self.dispatcher.elected_in {
+                self.group.deposed(term, self.now.mono);
                 self.step_down();
             }
             self.dispatcher.elected_in = elected_in;

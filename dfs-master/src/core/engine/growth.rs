@@ -79,7 +79,7 @@ impl Core {
         }
     }
 
-    /// Fails with `NoSpace` if the master lacks the memory for more of this user's metadata.
+    /// Fails with `NoSpace` if the master lacks the memory or the disk space for more of this user's metadata.
     pub(crate) fn check_memory(&self, uid: u32) -> Result<(), Status> {
         let (growth, ns, user) = (&self.engine.growth, &self.state.ns, Subject::User(uid));
         let is_refused = match growth.pressure {
@@ -92,7 +92,7 @@ impl Core {
             MemoryPressure::AllUsers => uid != 0,
             MemoryPressure::Everyone => true,
         };
-        if is_refused { Err(Status::NoSpace) } else { Ok(()) }
+        if is_refused || self.is_log_full() { Err(Status::NoSpace) } else { Ok(()) }
     }
 
     /// Checks a command that is about to be proposed. Snapshots and copies are checked when they are requested.

@@ -217,6 +217,7 @@ impl Core {
         if self.engine.pending.len() >= self.config.inflight_max {
             return Err(Status::Overloaded);
         }
+        self.check_log_space(&command)?;
         self.check_growth(&command)?;
         let group = &self.state.group;
         if group.is_formed() && command.version() > group.record_version {

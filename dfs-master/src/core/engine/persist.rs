@@ -67,6 +67,7 @@ impl Core {
         if must_sync && let Some(last) = entries.last().map(|last| last.index).or(kept) {
             engine.log.syncing.push_back(Syncing { number, last, since: self.now.mono });
         }
+        engine.space.spend(entries.iter().map(|entry| entry.data.len()));
         engine.log.records += entries.len() as u64;
         engine.log.bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
 

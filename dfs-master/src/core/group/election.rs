@@ -10,6 +10,7 @@ use dfs_proto::planted;
 use dfs_proto::units::Micros;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::backoff::Backoff;
 use crate::core::engine::lease::expiry_bound;
 
 /// The other members heard the same last heartbeat slightly later, and must be free to vote.
@@ -21,6 +22,8 @@ const BACKOFF_MAX: u64 = 2;
 pub(super) struct Election {
     seed: u64,
     lease_ms: u64,
+    base_ms: u64,
+    pub(super) backoff: Backoff,
     /// The random part of the timeout. It is redrawn after each campaign and change of leader.
     jitter_ms: u64,
     draws: u64,
@@ -29,21 +32,26 @@ pub(super) struct Election {
     due: Micros,
     /// The leader's term, id and latest send time.
     heard: Option<(Term, NodeId, Micros)>,
+    /// When a leader's message last arrived.
+    heard_at: Micros,
 }
 
 impl Election {
-    pub(super) fn new(seed: u64, lease_ms: u64, now: Micros) -> Election {
+    pub(super) fn new(seed: u64, lease_ms: u64, base_ms: u64, now: Micros) -> Election {
         // The previous process may have supported a lease until just now.
         let supports_until = if planted!(VoteAfterRestart) { now } else { expiry_bound(now, lease_ms) };
         let mut election = Election {
             seed,
             lease_ms,
+            base_ms,
+            backoff: Backoff::new(base_ms),
             jitter_ms: 0,
             draws: 0,
             failures: 0,
             supports_until,
             due: now,
             heard: None,
+            heard_at: Micros(0),
         };
         election.redraw();
         election.postpone(now);
@@ -59,7 +67,26 @@ impl Election {
     /// Restarts the election timeout.
     pub(super) fn postpone(&mut self, now: Micros) {
         let backoff_ms = self.failures.saturating_sub(1).min(BACKOFF_MAX) * self.lease_ms;
-        self.due = expiry_bound(now, self.lease_ms).plus_ms(HEAD_START_MS + self.jitter_ms + backoff_ms);
+        // The spread grows too, because slow members would split the vote.
+        let jitter_ms = self.jitter_ms + self.jitter_ms * self.extra_ms(now) / (2 * self.lease_ms);
+        self.due = self.support_end(now).plus_ms(HEAD_START_MS + jitter_ms + backoff_ms);
+    }
+
+    /// Returns how much longer the timeout is than the lease requires.
+    pub(super) fn extra_ms(&self, now: Micros) -> u64 {
+        self.backoff
+            .timeout_ms(now)
+            .saturating_sub(expiry_bound(now, self.lease_ms).ms_since(now) + HEAD_START_MS)
+    }
+
+    /// Returns the part of the timeout that failed terms have added.
+    pub(super) fn backoff_ms(&self, now: Micros) -> u64 {
+        self.backoff.timeout_ms(now) - self.base_ms
+    }
+
+    /// Returns until when a leader that is heard at `now` is supported. A member with a shorter timeout then gets no vote.
+    fn support_end(&self, now: Micros) -> Micros {
+        expiry_bound(now, self.lease_ms).plus_ms(self.extra_ms(now))
     }
 
     /// Records a message from the current leader.
@@ -68,9 +95,13 @@ impl Election {
             self.redraw();
         }
         self.heard = self.heard.max(Some((term, leader, sent)));
-        self.failures = 0;
-        self.supports_until = expiry_bound(now, self.lease_ms);
+        (self.failures, self.heard_at) = (0, now);
+        self.supports_until = self.support_end(now);
         self.postpone(now);
+    }
+
+    pub(super) fn heard_at(&self) -> Micros {
+        self.heard_at
     }
 
     /// Returns the send time to echo to `to`, if it leads in `term`.
@@ -108,7 +139,7 @@ mod tests {
     #[test]
     fn elections_begin_after_the_support_has_ended() {
         let mut timeouts = BTreeSet::new();
-        let mut election = Election::new(7, 600, ms(0));
+        let mut election = Election::new(7, 600, 750, ms(0));
         for term in 1..200 {
             let heard = term * 10_000;
             election.heard_leader(Term(term), NodeId(1), ms(5), ms(heard));
@@ -122,13 +153,21 @@ mod tests {
     }
 
     #[test]
+    fn longer_base_delays_votes_and_campaigns_alike() {
+        let mut election = Election::new(7, 600, 3_000, ms(0));
+        election.heard_leader(Term(1), NodeId(1), ms(5), ms(10_000));
+        assert!(election.supports_leader(ms(12_961)) && !election.supports_leader(ms(12_962)));
+        assert!(!election.take_timeout(ms(12_999)) && election.take_timeout(ms(14_500)));
+    }
+
+    #[test]
     fn restarted_member_waits_out_possible_leader_lease() {
-        assert!(Election::new(1, 600, ms(50)).supports_leader(ms(700)));
+        assert!(Election::new(1, 600, 750, ms(50)).supports_leader(ms(700)));
     }
 
     #[test]
     fn echo_is_latest_send_time_of_current_leader() {
-        let mut election = Election::new(1, 600, ms(0));
+        let mut election = Election::new(1, 600, 750, ms(0));
         election.heard_leader(Term(2), NodeId(1), ms(90), ms(1));
         election.heard_leader(Term(2), NodeId(1), ms(80), ms(2));
         assert_eq!(election.echo(Term(2), NodeId(1)), Some(ms(90)));

@@ -1,8 +1,10 @@
-//! Transfers leadership: on an operator's order, before a stop, and when the leader's disk is slow or it has not joined.
+//! Transfers leadership: on an operator's order, before a stop, and when another member would serve better. That is the
+//! case if the leader's disk is slow or full, if it has not joined, or if chunk servers and clients cannot reach it.
 //!
 //! Invariant (G1): the successor is elected without waiting for the leader lease, so the leader first releases the
 //! lease for the rest of its term. If the transfer fails, it steps down.
 
+use dfs_proto::conn::Role;
 use dfs_proto::group::HandOver;
 use dfs_proto::ids::NodeId;
 use dfs_proto::security::Mode;
@@ -10,7 +12,9 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use crate::core::Core;
+use crate::core::engine::log_space::is_full;
 use crate::core::engine::request::Caller;
+use crate::core::io::ConnId;
 
 /// How long proposals in flight may delay the transfer. Their clients would otherwise have to retry.
 const DRAIN_MS: u64 = 100;
@@ -20,6 +24,10 @@ const TRANSFER_MS: u64 = 1_000;
 const RESPONSIVE_MS: u64 = 500;
 /// A log sync that takes this long blocks all changes, although a majority may have stored them.
 const SLOW_SYNC_MS: u64 = 1_000;
+/// A leader is unreachable after this long without a request from any chunk server or client, if a follower has had one since.
+const UNREACHED_MS: u64 = 4_000;
+/// The time that a caller gets to move on from a follower to the leader.
+const REDIRECT_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
@@ -44,6 +52,11 @@ impl Core {
             Some("does not respond".to_owned())
         } else if self.is_catching_up(id) {
             Some("is still catching up".to_owned())
+        } else if is_full(self.log_reserve_of(id))
+            && !is_full(self.log_reserve_of(self.config.node))
+            && !self.group.resigned
+        {
+            Some("has a full disk".to_owned())
         } else {
             self.group.peers.status(id)?.trouble.as_ref().map(|trouble| format!("cannot lead: {trouble}"))
         }
@@ -53,16 +66,16 @@ impl Core {
     pub(crate) fn is_unjoined(&self, id: NodeId) -> bool {
         let is_mixed = self.state.security.settings.mode == Mode::Mixed;
         let reports_it = || self.group.peers.status(id).is_some_and(|status| status.unjoined);
-        is_mixed && if id == self.config.node { !self.group.has_credential } else { reports_it() }
+        is_mixed && if id == self.config.node { self.group.credential.is_none() } else { reports_it() }
     }
 
-    /// Returns the fit follower with the longest log, preferring those that have joined.
+    /// Returns the fit follower with the longest log, preferring those that have joined and have disk space.
     fn successor(&self) -> Option<NodeId> {
         let raft = self.engine.raft();
         let others = raft.members().voters.iter().copied().filter(|id| *id != self.config.node);
         others
             .filter(|id| self.unfit_to_lead(*id).is_none())
-            .max_by_key(|id| (!self.is_unjoined(*id), raft.matched(*id)))
+            .max_by_key(|id| (!self.is_unjoined(*id), !is_full(self.log_reserve_of(*id)), raft.matched(*id)))
     }
 
     fn begin_transfer(&mut self, to: NodeId, why: &str) {
@@ -123,11 +136,55 @@ impl Core {
 
     pub(super) fn hand_over_if_disk_is_slow(&mut self) {
         let Some((since, index)) = self.engine.log().oldest_sync() else { return };
-        if self.now.mono.ms_since(since) >= SLOW_SYNC_MS
+        let limit_ms = SLOW_SYNC_MS + self.group.election.extra_ms(self.now.mono);
+        if self.now.mono.ms_since(since) >= limit_ms
             && let Some(to) = self.successor().filter(|id| self.engine.raft().matched(*id) >= index)
         {
-            log::warn!("a sync of the log has taken over {SLOW_SYNC_MS} ms; check this master's disk");
+            log::warn!("a sync of the log has taken over {limit_ms} ms; check this master's disk");
+            // If all disks are slow, the role must not keep circling.
+            self.group.term_failed(self.term(), self.now.mono);
             self.begin_transfer(to, "the local disk is slow");
+        }
+    }
+
+    pub(super) fn hand_over_if_disk_is_full(&mut self) {
+        if is_full(self.log_reserve_of(self.config.node))
+            && let Some(to) = self.successor().filter(|id| !is_full(self.log_reserve_of(*id)))
+        {
+            self.begin_transfer(to, "the local disk is full");
+        }
+    }
+
+    pub(crate) fn note_reached_by(&mut self, conn: ConnId) {
+        if self
+            .engine
+            .link(conn)
+            .is_some_and(|link| matches!(link.peer.role, Role::ChunkServer | Role::Client))
+        {
+            self.group.reached = Some(self.now.mono);
+        }
+    }
+
+    /// Hands over to a follower that chunk servers or clients have asked for the leader, if none of them reaches this one.
+    pub(super) fn hand_over_if_bypassed(&mut self) {
+        let (now, group) = (self.now.mono, &self.group);
+        let silent_ms = now.ms_since(group.reached.unwrap_or_default().max(group.term.since));
+        let is_reached = |id: &NodeId| {
+            let ago_ms = group.peers.status(*id).and_then(|status| status.reached_ms_ago);
+            ago_ms.is_some_and(|ago_ms| ago_ms.saturating_add(REDIRECT_MS) < silent_ms)
+        };
+        let mut voters = self.engine.raft().members().voters.iter().copied().filter(is_reached);
+        let Some(to) = voters.find(|id| self.unfit_to_lead(*id).is_none() && !self.is_unjoined(*id)) else {
+            self.group.term.bypassed = None;
+            return;
+        };
+        let since = *self.group.term.bypassed.get_or_insert(now);
+        if now.ms_since(since) >= REDIRECT_MS && silent_ms >= UNREACHED_MS + self.group.election.extra_ms(now)
+        {
+            self.begin_transfer(
+                to,
+                "chunk servers and clients reach it, but not this master; check the network",
+            );
         }
     }
 

@@ -3,6 +3,7 @@
 //! Invariant (G1): a leader serves only within `leader_lease_ms` of a send time that a majority has echoed. Those
 //! members elect no successor before then, so the leases of two leaders never overlap.
 
+use dfs_proto::ids::NodeId;
 use dfs_proto::planted;
 use dfs_proto::units::Micros;
 
@@ -44,9 +45,14 @@ impl Core {
 
     /// Sends heartbeats as the leader, and starts elections otherwise.
     pub(crate) fn group_tick(&mut self) {
+        self.excuse_own_stall();
         if self.engine.raft().leads() {
             self.leader_tick();
         } else if self.group.election.take_timeout(self.now.mono) {
+            // A pre-vote does not raise the term, so a member that is merely cut off does not get here.
+            if self.group.leader.is_some_and(|(led, _)| led < self.term()) {
+                self.group.term_failed(self.term(), self.now.mono);
+            }
             let leaderless_ms = self.now.mono.ms_since(self.group.leader_known);
             if self.may_lead() || (!self.group.resigned && leaderless_ms >= LAST_RESORT_MS) {
                 self.engine.raft_mut().campaign();
@@ -59,19 +65,61 @@ impl Core {
         self.catch_up_tick();
     }
 
+    /// Restarts the timeouts after this process was not running, because the others' messages are still unread. It does so once
+    /// until it hears from them.
+    fn excuse_own_stall(&mut self) {
+        let now = self.now.mono;
+        let is_stall =
+            now.ms_since(std::mem::replace(&mut self.group.last_tick, now)) > self.config.leader_lease_ms;
+        let heard =
+            if self.engine.raft().leads() { self.supported_at() } else { self.group.election.heard_at() };
+        self.group.resumed.take_if(|resumed| heard >= *resumed);
+        if is_stall && self.group.resumed.is_none() {
+            self.group.resumed = Some(now);
+            self.group.election.postpone(now);
+        }
+    }
+
     fn leader_tick(&mut self) {
         self.engine.raft_mut().heartbeat();
+        // Members that are down lower it only as far as the fullest disk does, so an outage alone never causes ENOSPC.
+        let floor = self
+            .engine
+            .raft()
+            .members()
+            .voters
+            .iter()
+            .map(|id| self.log_reserve_of(*id))
+            .min()
+            .unwrap_or(u64::MAX);
+        self.set_quorum_reserve(
+            majority(self.engine.raft().members(), |id| {
+                if self.is_master_up(id) { self.log_reserve_of(id) } else { 0 }
+            })
+            .max(floor),
+        );
         if self.engine.raft().members().is_sole_voter(self.config.node) {
             return;
         }
-        let unsupported_ms = self.now.mono.ms_since(self.supported_at().max(self.group.term.since));
-        if unsupported_ms > 2 * self.config.leader_lease_ms {
+        let unsupported_ms = self.now.mono.ms_since(
+            self.supported_at().max(self.group.term.since).max(self.group.resumed.unwrap_or_default()),
+        );
+        if unsupported_ms > 2 * self.config.leader_lease_ms + self.group.election.extra_ms(self.now.mono) {
             log::warn!("stepping down: no majority of the masters has responded for {unsupported_ms} ms");
             self.engine.raft_mut().step_down();
         } else {
             self.hand_over_if_disk_is_slow();
+            self.hand_over_if_disk_is_full();
             self.hand_over_if_unjoined();
+            self.hand_over_if_bypassed();
         }
+    }
+
+    /// Returns a member's log reserve as last reported. One that reports none is taken to have enough.
+    pub(super) fn log_reserve_of(&self, id: NodeId) -> u64 {
+        let reported =
+            || self.group.peers.status(id).and_then(|status| status.log_reserve).unwrap_or(u64::MAX);
+        if id == self.config.node { self.engine.space().reserve() } else { reported() }
     }
 
     pub(super) fn may_lead(&self) -> bool {

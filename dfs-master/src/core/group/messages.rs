@@ -31,6 +31,9 @@ impl Core {
         if envelope.removed {
             return self.engine.emit(Effect::Retire { rolled_back: false });
         }
+        if let Some(status) = &envelope.status {
+            self.group.election.backoff.adopt(status.penalty_ms, self.now.mono);
+        }
         self.group.peers.heard(&mut envelope, self.now.mono);
         let Some(message) = envelope.raft.filter(|message| message.from == envelope.from) else { return };
         let (kind, term, from) = (message.kind, message.term, message.from);
@@ -59,7 +62,7 @@ impl Core {
         }
     }
 
-    /// Applies the rules that Raft does not know: the leader lease, and record versions.
+    /// Applies the rules that Raft does not know: the leader lease, record versions, and disk space.
     fn admits(&mut self, message: &RaftMessage) -> bool {
         match message.kind {
             MessageKind::RequestVote if message.is_hand_over() => true,
@@ -76,7 +79,9 @@ impl Core {
                         "the group uses log records of version {version}; upgrade this master"
                     ));
                 }
+                // The leader sends the entries again, so they are accepted once there is space.
                 unsupported.is_none()
+                    && self.engine.space().fits(message.entries.iter().map(|entry| entry.data.len()))
             }
             _ => true,
         }
@@ -169,6 +174,11 @@ impl Core {
             checkpoint_needed: self.group.term.checkpoint_needed,
             fetching: self.group.fetching.is_some(),
             trouble: self.own_trouble(),
+            resources: self.own_resources(),
+            log_reserve: self.engine.space().disk().map(|disk| disk.reserve),
+            credential: self.group.credential,
+            penalty_ms: self.group.election.backoff.penalty_ms(self.now.mono),
+            reached_ms_ago: self.group.reached.map(|at| self.now.mono.ms_since(at)),
         }
     }
 }

@@ -1,13 +1,14 @@
 //! The report on the group, from the leader's or a follower's point of view.
 
 use dfs_proto::control::LogSource;
-use dfs_proto::group::{GroupReport, MasterReport, MasterRole};
+use dfs_proto::group::{GroupReport, MasterReport, MasterRole, MasterUsage, Resources};
 use dfs_proto::ids::{Generation, LogIndex, NodeId};
 use dfs_proto::status::Status;
 
 use super::peers::DOWN_MS;
 use super::reconcile::CAUGHT_UP;
 use crate::core::Core;
+use crate::core::engine::log_space::is_full;
 
 /// The part of the log that chunk servers and backups may copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +48,27 @@ impl Core {
             },
             promotion_waits: if raft.leads() { self.promotion_waits() } else { None },
             masters: ids.into_iter().map(|id| self.master_report(id)).collect(),
+            election_timeout_ms: self.group.election.backoff.timeout_ms(self.now.mono),
+            election_backoff_ms: self.group.election.backoff_ms(self.now.mono),
         }
+    }
+
+    /// Returns this master's resources, once the driver has measured them.
+    pub(super) fn own_resources(&self) -> Option<Resources> {
+        let (disk, memory) = (self.engine.space().disk()?, self.engine.growth().memory());
+        Some(Resources {
+            disk_free_bytes: disk.free,
+            disk_total_bytes: disk.total,
+            is_disk_full: is_full(disk.reserve),
+            memory_used_bytes: memory.used,
+            memory_limit_bytes: memory.limit,
+        })
+    }
+
+    /// Returns the resources of the members that are up.
+    pub(crate) fn master_resources(&self) -> Vec<MasterUsage> {
+        let up = self.group_report().masters.into_iter().filter(|master| master.up == Some(true));
+        up.filter_map(|it| Some(MasterUsage { id: it.id, resources: it.resources?, name: it.name })).collect()
     }
 
     fn master_report(&self, id: NodeId) -> MasterReport {
@@ -76,6 +97,8 @@ impl Core {
             },
             version: status.map(|status| status.version.clone()).unwrap_or_default(),
             trouble: status.and_then(|status| status.trouble.clone()).or_else(|| self.unreachable_reason(id)),
+            resources: status.and_then(|status| status.resources),
+            credential: status.and_then(|status| status.credential),
         }
     }
 

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use dfs_proto::frame::decode_message;
-use dfs_proto::ids::{LogIndex, NodeId, Term};
+use dfs_proto::group::Resources;
+use dfs_proto::ids::{LogIndex, NodeId, PrincipalId, Term};
 use dfs_proto::units::Micros;
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +57,19 @@ pub struct MemberStatus {
     pub fetching: bool,
     /// Why it must not lead.
     pub trouble: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<Resources>,
+    /// The bytes that its log can take without allocating.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_reserve: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<PrincipalId>,
+    /// What remains of its penalty for failed terms.
+    #[serde(default)]
+    pub penalty_ms: u64,
+    /// The time since a chunk server or a client last sent it a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reached_ms_ago: Option<u64>,
 }
 
 impl Envelope {

@@ -42,10 +42,11 @@ impl Core {
     pub(crate) fn check_tool(&self, caller: Caller, limits: Limits, body: &[u8]) -> Result<(), Denial> {
         let Some(peer) = self.engine.link(caller.conn).map(|link| &link.peer) else { return Ok(()) };
         let role = role_of(peer);
-        if role == Some(PrincipalRole::Monitor) {
+        let is_master = role == Some(PrincipalRole::Master);
+        if role == Some(PrincipalRole::Monitor) || (is_master && caller.op == Op::Policy) {
             return check_monitor(caller.op, body);
         }
-        if role == Some(PrincipalRole::Admin) {
+        if role == Some(PrincipalRole::Admin) || is_master {
             return Ok(());
         }
         let (user, export) = (self.tool_user(caller, limits), self.tool_confinement(caller, limits));

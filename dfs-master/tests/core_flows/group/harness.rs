@@ -198,6 +198,7 @@ impl Group {
                 conn,
                 peer: Peer {
                     relayed: None,
+                    version: None,
                     role,
                     name: "peer".into(),
                     server: None,
@@ -284,7 +285,7 @@ impl Group {
         self.traffic.remove(&id).unwrap_or_default()
     }
 
-    fn input(&mut self, id: u64, input: Input) {
+    pub(super) fn input(&mut self, id: u64, input: Input) {
         self.inputs.push_back((id, input));
         self.deliver();
     }

@@ -60,6 +60,7 @@ impl Site {
         let (conn, user) = (ConnId(u64::MAX / 2 + u64::from(uid)), Some(creds(uid)));
         let peer = Peer {
             relayed: None,
+            version: None,
             role: Role::Tool,
             name: "user".into(),
             server: None,

@@ -122,6 +122,7 @@ fn connect_as(site: &mut Site, uid: u32) {
     let (conn, user) = (ConnId(1_000_000 + u64::from(uid)), Some(Creds { uid, gid: uid, groups: None }));
     let peer = Peer {
         relayed: None,
+        version: None,
         role: Role::Tool,
         name: "tool".into(),
         server: None,

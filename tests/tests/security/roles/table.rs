@@ -58,7 +58,8 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         Join => (AT_MASTER, &[JOINER]),
         Renew => (AT_MASTER, &[SERVER, CLIENT, ADMIN, MONITOR]),
         WatchTrust => (AT_MASTER, &[MASTER, SERVER, CLIENT, ADMIN, MONITOR]),
-        CreateToken | ListCredentials | Revoke | SetSecurity | ExportAuthority => (AT_MASTER, &[ADMIN]),
+        CreateToken => (AT_MASTER, &[MASTER, ADMIN]),
+        ListCredentials | Revoke | SetSecurity | ExportAuthority => (AT_MASTER, &[ADMIN]),
         // In plaintext, the reply has only the admin port's address.
         IssueTicket => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
 
@@ -71,7 +72,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         // A listing of the trash shows the names of users' files.
         SetGoal | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
         | SetSchedule | CopyTree | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
-        FileInfo | ShowGoal | Heat | ExplainChunk | ShowUsage | ListQuotas
+        FileInfo | ShowGoal | ExplainChunk | ShowUsage | ListQuotas
         | ListSnapshots => (AT_MASTER, &[CLIENT, ADMIN, MONITOR, PLAIN]),
 
         Read => (AT_SERVER, &[CLIENT, ADMIN, SERVER, PLAIN]),
@@ -85,9 +86,11 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         JoinMaster => (AT_MASTER, &[MASTER, ADMIN, PLAIN]),
 
         // A chunk server takes this number as the request to probe its peers.
-        ServerList => (BOTH, &[ADMIN, MONITOR, PLAIN]),
-        ClusterStatus | Damaged | ScrubStatus | SessionList | ChunkChanges | Ops | Events | ListUnknown | Policy
-        | Recover => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
+        ServerList => (BOTH, &[MASTER, ADMIN, MONITOR, PLAIN]),
+        // A follower shows these on its status page.
+        ClusterStatus | SessionList | ChunkChanges | Events | Policy => (AT_MASTER, &[MASTER, ADMIN, MONITOR, PLAIN]),
+        Heat => (AT_MASTER, &[MASTER, CLIENT, ADMIN, MONITOR, PLAIN]),
+        Damaged | ScrubStatus | Ops | ListUnknown | Recover => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
         Fsck | FsckServer | RepairChunk | ScrubNow | ExamineChunk | DrainServer | MaintainServer | EvictSession
         | RemoveServer | DeleteUnknown | RemoveMaster | HandOver | PromoteMasters => (AT_MASTER, &[ADMIN, PLAIN]),
 

@@ -12,6 +12,7 @@ use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros, RESERVE_PARTS};
 
 use super::backlog::{Backlog, Size};
 use crate::core::Core;
+use crate::core::cluster::census::Counts;
 use crate::core::placement::{self, FULL_PARTS, SPARE_PARTS};
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
@@ -215,12 +216,14 @@ impl Core {
     }
 
     /// Returns the amounts of data that are stored and that await deletion.
-    pub(crate) fn data_usage(&self) -> DataUsage {
+    pub(crate) fn data_usage(&self, counts: Option<Counts>) -> DataUsage {
         let listed =
             self.replication.gc.reclaim.servers.iter().filter(|(server, _)| !self.is_unlisted(**server));
         let pending = listed.fold(Size::default(), |size, (_, state)| size.plus(state.backlog.pending()));
-        let counts = self.cluster.census().counts();
+        let (is_counting, counts) =
+            (counts.is_none(), counts.unwrap_or_else(|| self.cluster.census().counts()));
         DataUsage {
+            is_counting,
             stored_bytes: counts.stored_bytes,
             replica_bytes: counts.replica_bytes,
             deleting_chunks: self.replication.gc.unfinished.len() as u64,

@@ -50,6 +50,8 @@ impl Inventory<'_> {
                     }
                 }
                 None if state.tombstones.get(*chunk).is_some() => {}
+                // It holds no data, so no inventory lists it and there is nothing to delete.
+                None if replica.state != HeldState::Present => {}
                 None => find(
                     FindingKind::Unknown,
                     *chunk,

@@ -1,0 +1,69 @@
+//! The documented restore of a backup leaves a cluster in which nothing looks like a fault.
+
+use dfs_tests::cluster::{Cluster, sh};
+
+#[test]
+fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
+    let options = [
+        "--secure",
+        "--tcp",
+        "--",
+        "master",
+        "--close-after=2",
+        "--session-lease-ms=4000",
+        "--lease-ms=2000",
+    ];
+    let cluster = Cluster::up(&options);
+    let files = "kept overwritten appended truncated emptied removed cloned";
+    sh(
+        &cluster.mount(),
+        &format!("for name in {files}; do head -c 300000 /dev/urandom > $name; done; sync *"),
+    );
+    cluster.wait_for("finalization", |status| status["chunks_open"] == 0 && status["chunks"] == 7);
+    sh(&cluster.mount(), "echo a > recent; echo a > recent-changed; touch empty empty-filled; sync *");
+    let backup = cluster.local("backup");
+    _ = cluster.dfs(&["backup", backup.to_str().unwrap()]);
+    sh(
+        &cluster.mount(),
+        "echo b | dd of=overwritten conv=notrunc; for name in appended recent-changed empty-filled; do echo b >> $name; done
+        truncate -s 1000 truncated; : > emptied; rm removed; cp cloned copy; echo b >> copy
+        for number in $(seq 10); do echo lost > lost$number; touch nothing$number; done; sync *",
+    );
+    cluster.wait_for("finalization", |status| status["chunks_open"] == 0);
+    sh(&cluster.mount(), "echo c >> appended; for number in $(seq 10); do : > blank$number; done; sync *");
+
+    cluster.dev("stop", &["mount"]);
+    cluster.dev("kill", &["master"]);
+    std::fs::rename(cluster.master_dir(), cluster.local("lost")).unwrap();
+    _ = cluster.dfs(&["restore", backup.to_str().unwrap(), "--to", cluster.master_dir().to_str().unwrap()]);
+    cluster.dev("start", &["master"]);
+    cluster.wait_for("the hold", |status| status["servers_waiting"] == 3);
+    let index = cluster.json(&["status"])["last_index"].to_string();
+    _ = cluster.dfs(&["recover", "--accept-metadata-loss", &index]);
+    cluster.wait_for("the servers", |status| status["servers_up"] == 3 && status["chunks_unavailable"] == 0);
+
+    let unknown = |text: &[u8]| {
+        String::from_utf8_lossy(text).lines().filter(|line| line.starts_with("unknown:")).count()
+    };
+    cluster.wait_for("the inventories", |status| {
+        status["replicas_unknown"] != 0
+            && status["replicas_unknown"] == unknown(&cluster.try_dfs(&["fsck"]).stdout)
+    });
+    _ = cluster.dfs(&["recover", "--delete-unknown", "--yes"]);
+    cluster.dev("start", &["mount"]);
+    sh(&cluster.mount(), "cat * > /dev/null");
+    cluster.wait_for("a calm cluster", |status| {
+        ["chunks_open", "chunks_recovering", "chunks_below_goal", "replicas_unknown"]
+            .iter()
+            .all(|key| status[key] == 0)
+    });
+    _ = cluster.dfs(&["fsck"]);
+    for server in cluster.json(&["server", "list"])["servers"].as_array().unwrap() {
+        assert_eq!(
+            (&server["disks"][0]["errors"], &server["disks"][0]["failed"]),
+            (&0.into(), &().into()),
+            "{}",
+            cluster.logs()
+        );
+    }
+}
