@@ -136,6 +136,8 @@ is_up() {
   on "$1" systemctl is-system-running --quiet || [ "$(on "$1" systemctl is-system-running)" = degraded ]
 }
 
+is_usable() { find_leader "$1" && on "$1" systemctl is-active --quiet multi-user.target; }
+
 await_boot() {
   await - 120 "init of $1" find_leader "$1"
   await - 120 "boot of $1" is_up "$1"
@@ -151,13 +153,13 @@ join_machines() {
   for name in "${@:3}"; do on "$name" dfs join --token-file - <<<"$token"; done
 }
 
-# reboot_machine NAME: returns when it is up again.
+# reboot_machine NAME [starting]: returns when it is up again. With "starting", a job may still be waiting.
 reboot_machine() {
   local before
   before=$(cat "$work/$1/nspawn")
   on "$1" systemctl reboot
   await - 60 "reboot of $1" rebooted "$1" "$before"
-  await_boot "$1"
+  if [ -z "${2:-}" ]; then await_boot "$1"; else await - 120 "boot of $1" is_usable "$1"; fi
 }
 rebooted() { [ "$(cat "$work/$1/nspawn")" != "$2" ] && ! kill -0 "$2" 2>/dev/null; }
 

@@ -29,7 +29,7 @@ DELEGATED = {
     "cargo install ": "scripts/test-install.sh",
     "scripts/package.sh": "scripts/test-systemd.sh",
     "dpkg -i dfs-gateway_": "scripts/systemd/gateway.sh",
-    "dpkg -i ": "scripts/test-systemd.sh",
+    "dpkg -i ": "scripts/systemd/setup.sh",
 }
 CRATES = {"dfs-client": "dfs-fuse", "dfs-tools": "dfs-cli"}
 PROMPT = re.compile(r"([\w\[\]-]*)# (.+)")
@@ -190,11 +190,11 @@ class Lab:
         environment = ["PATH=/usr/sbin:/usr/bin", "HOME=/root", "USER=root", "LANG=C.UTF-8"]
         return ["nsenter", "-t", self.pids[host], "-m", "-u", "-i", "-n", "-p", "-r", "-w", "env", "-i", *environment]
 
-    def shell(self, host: str, command: str) -> tuple[int, str]:
+    def shell(self, host: str, command: str, stdin: bytes = b"") -> tuple[int, str]:
         # A pipe would stay open in the daemons that the command starts.
         with tempfile.TemporaryFile("a+", errors="replace") as output:
             line = [*self.enter(host), "timeout", "-k", "5", str(TIMEOUT_S), "bash", "-eo", "pipefail", "-c", command]
-            code = subprocess.call(line, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            code = subprocess.run(line, input=stdin, stdout=output, stderr=output, check=False).returncode
             output.seek(0)
             return code, output.read()
 
@@ -227,13 +227,19 @@ class Lab:
         if copied := re.fullmatch(r"scp (\w+):(\S+) \.", command):
             self.copy(copied[1], copied[2], host)
             return
+        stdin = b""
+        if piped := re.fullmatch(r"(.+) \| ssh root@(\w+) (.+)", command):
+            source = subprocess.run([*self.enter(host), "bash", "-c", piped[1]], capture_output=True, check=False)
+            if source.returncode:
+                raise Failure(f"{example.where}: `{piped[1]}` on {host} failed: {source.stderr.decode()}")
+            stdin, host, command = source.stdout, piped[2], piped[3]
         if index := re.search(r"--accept-metadata-loss (\d+)", previous):
             command = command.replace("INDEX", index[1])
         until = re.search(r'repeat until "(.+)"', example.comment)
         exits = re.search(r"exits (\d+)", example.comment)
         start = time.monotonic()
         while True:
-            code, example.output = self.shell(host, command)
+            code, example.output = self.shell(host, command, stdin)
             done = not until or contains(example.output, until[1])
             elapsed = time.monotonic() - start
             if done or elapsed > TIMEOUT_S:

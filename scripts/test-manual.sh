@@ -36,7 +36,7 @@ add_disk() {
 start_machines master1 chunk{1..4} client{1,2} laptop master{2,3}
 for host in chunk{1..4}; do
   add_disk "$host" /dev/sdb1
-  on "$host" sh -ec 'umount /srv/dfs/disk1; mount /dev/sdb1 /srv/dfs/disk1'
+  on "$host" sh -ec 'umount /srv/dfs/disk1; mount /dev/sdb1 /srv/dfs/disk1; echo "/dev/sdb1 /srv/dfs/disk1 ext4 nofail 0 0" >>/etc/fstab'
 done
 add_disk chunk2 /dev/sdc1
 add_disk laptop /dev/sdb1

@@ -2,7 +2,7 @@
 # From packages to a cluster of five machines that boot real systemd: a master, three chunk servers and a client on a
 # private network. Installs, mounts by fstab and by a unit, copies a tree; kills daemons, reboots machines one by one,
 # upgrades from the version before this one, converts the cluster to a secure one, and purges, and looks at the tree after each.
-# Then RPM packages over what the purge left, upgrade and removal. Last, a new secure cluster is set up as in the manual, with a gateway.
+# Then RPM packages over what the purge left, upgrade and removal. Last, a new secure cluster comes from `dfs setup`, with a gateway.
 # Mounts that systemd makes when somebody goes in have a machine of their own (test-automount.sh): it takes a kernel that has them.
 # As root, with /dev/fuse.
 # Usage: scripts/test-systemd.sh [prepare | five | group]
@@ -11,6 +11,7 @@
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/machines.sh"
 . "$(dirname "$0")/systemd/gateway.sh"
+. "$(dirname "$0")/systemd/setup.sh"
 cd "$root"
 [ "$(id -u)" = 0 ] || die "run as root: it boots machines"
 need_packages procps util-linux
@@ -209,7 +210,7 @@ purge() {
   for name in master "${servers[@]}" client; do
     # shellcheck disable=SC2016
     left=$(on "$name" sh -c 'ls /usr/bin/dfs* /usr/sbin/mount.dfs /usr/lib/systemd/system/dfs* /etc/systemd/system/*.wants/dfs* \
-      /usr/lib/sysusers.d/dfs* /usr/lib/tmpfiles.d/dfs* /etc/dfs/master.toml; pgrep -a dfs || true' 2>/dev/null) || true
+      /usr/lib/systemd/system-generators/dfs* /usr/lib/sysusers.d/dfs* /usr/lib/tmpfiles.d/dfs* /etc/dfs/master.toml; pgrep -a dfs || true' 2>/dev/null) || true
     [ -z "$left" ] || die "$name: left by the purge: $left"
   done
   on master test -e /var/lib/dfs-master/cluster.json || die "the purge took the cluster's names"
@@ -268,41 +269,29 @@ upgrade /packages/upgrade
 step "removal of RPM packages"
 purge rpm -e --force-debian
 
-step "a new secure cluster, as in the manual"
-on master sh -ec 'rm -r /var/lib/dfs-master
-  dpkg -i /packages/dfs-master_*.deb /packages/dfs-tools_*.deb >/dev/null
-  dfs cluster create --data /var/lib/dfs-master --replicas 2
-  echo "renew-after = \"2s\"" >>/etc/dfs/master.toml
-  systemctl enable --now --quiet dfs-master'
-for server in "${servers[@]}"; do
-  # A new directory, because deleting the old chunks takes longer than the rest of this step.
-  on "$server" sh -ec 'rm -r /var/lib/dfs-chunkserver
-    install -d -o dfs-chunkserver /srv/dfs/disk1/new; sed -i s,disk1,disk1/new, /etc/dfs/chunkserver-a.toml
-    dpkg -i /packages/dfs-chunkserver_*.deb /packages/dfs-tools_*.deb >/dev/null'
-done
-join_machines master chunkserver "${servers[@]}"
-for server in "${servers[@]}"; do on "$server" systemctl enable --now --quiet dfs-chunkserver@a; done
-step "its client"
-on client sh -ec 'rm -r /var/lib/dfs; dpkg -i /packages/dfs-client_*.deb /packages/dfs-tools_*.deb >/dev/null'
-join_machines master client client
-on client sh -ec "systemctl daemon-reload; systemctl start $mount; cp /etc/os-release /mnt/dfs/; sync /mnt/dfs/os-release"
+step "dfs setup: all roles on one machine"
+test_setup_alone
+step "dfs setup: further machines"
+test_setup_others "${servers[@]}"
+step "a client boots before its master"
+test_boot_order
 refuses_plaintext
 
-# renewed ROLE COUNT GENERATION: whether that many credentials have reached the key generation.
+# renewed ROLE COUNT GENERATION [NAME]: whether that many credentials have reached the key generation.
 renewed() {
   on master dfs --json credential list |
-    jq -e "[.credentials[] | select(.role == \"$1\" and .generation >= $3)] | length == $2"
+    jq -e "[.credentials[] | select(.role == \"$1\" and .generation >= $3 and (.name | test(\"${4:-}\")))] | length == $2"
 }
 step "renewal of keys inside the units' sandboxes"
 await master 20 "renewal by the master" sh -c 'journalctl -b -u dfs-master | grep "renewed this master"'
-await - 20 "renewal by the chunk servers" renewed chunkserver 3 2
-await - 20 "renewal by the fstab mount" renewed client 1 2
-on client sh -ec "umount /mnt/dfs; systemctl stop $mount
+await - 20 "renewal by the chunk servers" renewed chunkserver 4 2
+await - 20 "renewal by the fstab mounts" renewed client 2 2
+on client sh -ec "umount /mnt/dfs
   printf 'master = \"master\"\nmount-point = \"/mnt/dfs\"\n' >/etc/dfs/fuse-b.toml
   systemctl start dfs-fuse@b"
-generation=$(on master dfs --json credential list | jq '.credentials[] | select(.role == "client").generation')
-await - 20 "renewal by dfs-fuse@b" renewed client 1 $((generation + 1))
+generation=$(on master dfs --json credential list | jq '.credentials[] | select(.role == "client" and .name == "client").generation')
+await - 20 "renewal by dfs-fuse@b" renewed client 1 $((generation + 1)) client
 on client cmp /etc/os-release /mnt/dfs/os-release
 step "the gateway: installation, upgrade and purge"
-test_gateway client master
+test_gateway client
 step "all passed"

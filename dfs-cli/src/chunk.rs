@@ -91,7 +91,7 @@ fn fetch(target: &Target, arg: &Path, index: Option<u64>) -> anyhow::Result<Chun
     let request = ExplainChunk::At(ino, ChunkIndex(index));
     target.call(&request, Some(path)).map_err(|error| match error.downcast_ref() {
         Some(CallError::Status(Status::NoChunk, _)) => {
-            anyhow!("{} has no chunk {index}; `dfs file info` lists its chunks", shown(path))
+            anyhow!("{} has no chunk {index}; `dfs file show` lists its chunks", shown(path))
         }
         _ => error.context(format!("chunk {index} of {}", shown(path))),
     })

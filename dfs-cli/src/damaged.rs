@@ -122,7 +122,7 @@ fn print_advice<'a>(holders: impl Iterator<Item = &'a Holder> + Clone) {
     );
     if holders.clone().any(|holder| matches!(holder, Holder::Snapshot(_))) {
         say!(
-            "Only snapshots use the chunks listed under .snapshots. `dfs snapshot delete` also removes that damage."
+            "Only snapshots use the chunks listed under .snapshots. `dfs snapshot remove` also removes that damage."
         );
     }
     if holders.into_iter().any(|holder| matches!(holder, Holder::Trash(_))) {

@@ -1,4 +1,4 @@
-//! `dfs file info`: shows a file's chunks and their replicas.
+//! `dfs file show`: shows a file's chunks and their replicas.
 
 use std::path::{Path, PathBuf};
 

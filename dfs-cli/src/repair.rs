@@ -148,7 +148,7 @@ fn wait_for_recovery(conn: &Connection, steps: &[Step]) -> anyhow::Result<()> {
         })?;
         if served.is_none() {
             bail!(
-                "chunk {} was discarded but is not available yet; check `dfs file info` and `dfs damaged`",
+                "chunk {} was discarded but is not available yet; check `dfs file show` and `dfs damaged`",
                 chunk.chunk
             );
         }

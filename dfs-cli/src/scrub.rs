@@ -155,7 +155,7 @@ fn follow(target: &Target, servers: &[ServerNum], before: &ScrubReports) -> anyh
             }
             if !server.up {
                 bail!(
-                    "{} is not reporting; check `dfs server list`, then run `dfs scrub now` again",
+                    "{} is not reporting; check `dfs server list`, then run `dfs scrub start` again",
                     server.name
                 );
             }
@@ -199,6 +199,6 @@ fn now(target: &Target, server: Option<&str>, wait: bool) -> anyhow::Result<()> 
         found.map_or_else(|| num.to_string(), |server| server.name.clone())
     };
     let names: Vec<String> = started.servers.iter().map(name).collect();
-    say!("scrub started on {}; see `dfs scrub status` for progress", names.join(", "));
+    say!("scrub started on {}; see `dfs scrub show` for progress", names.join(", "));
     Ok(())
 }

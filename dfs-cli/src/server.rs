@@ -239,7 +239,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the table of disk health. Scrub results are in `dfs scrub status`.
+/// Returns the table of disk health. Scrub results are in `dfs scrub show`.
 fn disk_table(disks: &[(&str, &DiskReport)]) -> Table {
     let mut table = Table::new(&["SERVER", "DISK", "HEALTH", "ERRORS", "REPLICAS", "FREE", "SIZE"]);
     for (server, disk) in disks {

@@ -102,7 +102,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
             0 => "being repaired".to_owned(),
             lost => format!("{lost} unrecoverable"),
         };
-        let text = format!("{} blocks, {lost}; see `dfs scrub status`", report.blocks_damaged);
+        let text = format!("{} blocks, {lost}; see `dfs scrub show`", report.blocks_damaged);
         lines.push(("damaged", text, Tone::Bad));
     }
     if report.replicas_failed_total > 0 {

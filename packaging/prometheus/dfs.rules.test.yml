@@ -161,6 +161,20 @@ tests:
       - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="DfsMasterMemoryLow", instance="a"}', value: 1}]}
       - {expr: *firing, eval_time: 28m, exp_samples: []}
 
+  - name: a master's disk has 1 GiB free, then less, is full, and then has too little for the memory in use
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x50}
+      - {series: 'dfs_master_disk_free_bytes{instance="a"}', values: 1073741824x9 1073741823x9 0x9 3e9x20}
+      - {series: 'dfs_master_disk_full_state{instance="a"}', values: 0x19 1x9 0x20}
+      - {series: 'dfs_master_memory_used_bytes{instance="a"}', values: 1e6x39 2e9x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 8m, exp_samples: []}
+      - {expr: *firing, eval_time: 18m, exp_samples: [{labels: '{alertname="DfsMasterDiskLow", instance="a"}', value: 1}]}
+      - {expr: *firing, eval_time: 22m, exp_samples: [{labels: '{alertname="DfsMasterDiskFull", instance="a"}', value: 1}]}
+      - {expr: *firing, eval_time: 38m, exp_samples: []}
+      - {expr: *firing, eval_time: 48m, exp_samples: [{labels: '{alertname="DfsMasterDiskLow", instance="a"}', value: 1}]}
+
   - name: a gateway fails 2 % of its requests, then 10 %, and later loses its session
     interval: 1m
     input_series:

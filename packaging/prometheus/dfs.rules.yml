@@ -209,7 +209,18 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The dfs master {{ $labels.instance }} is near its memory limit and refuses new files"
+          summary: "The dfs master {{ $labels.instance }} is near its memory limit and refuses new files as the leader"
+      - alert: DfsMasterDiskLow
+        expr: dfs_master_disk_free_bytes < clamp_min(2 * dfs_master_memory_used_bytes, 2 ^ 30) unless dfs_master_disk_full_state == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of the dfs master {{ $labels.instance }} is low on free space"
+      - alert: DfsMasterDiskFull
+        expr: dfs_master_disk_full_state == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of the dfs master {{ $labels.instance }} is full"
       - alert: DfsTrashPurgedEarly
         expr: sum without (instance) (increase(dfs_master_trash_purged_early_entries_total[1h])) > 0
         labels: {severity: warning}

@@ -1,16 +1,15 @@
 # Sourced by test-systemd.sh: the gateway's package on a machine of a running secure cluster that renews keys every 2 s.
 # shellcheck shell=bash
 
-# test_gateway HOST MASTER_HOST
+# test_gateway HOST
 test_gateway() {
-  local host=$1 issuer=$2 credential=/var/lib/dfs-gateway/client.credential before left
+  local host=$1 credential=/var/lib/dfs-gateway/client.credential before left
   on "$host" sh -ec 'dpkg -i /packages/dfs-gateway_*.deb /packages/dfs-tools_*.deb >/dev/null'
-  on "$issuer" dfs token create --role client | on "$host" dfs join --token-file - --name gateway --credential $credential
-  on "$host" sed -i "s/^master = .*/master = \"$issuer\"/" /etc/dfs/gateway.toml
+  set_up "$host" client gateway --name gateway
+  is_idempotent "$host" gateway
   before=$(on "$host" cksum $credential)
-  on "$host" systemctl enable --now --quiet dfs-gateway
   await "$host" 20 "renewal by the gateway" sh -c "[ \"\$(cksum $credential)\" != '$before' ]"
-  on "$host" dfs --credential $credential user add alice --uid 1000
+  on "$host" dfs user create alice --uid 1000
 
   before=$(on "$host" systemctl show -P MainPID dfs-gateway)
   on "$host" sh -ec 'dpkg -i /packages/upgrade/dfs-gateway_*.deb >/dev/null'

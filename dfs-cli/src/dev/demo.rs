@@ -73,7 +73,7 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
     std::fs::remove_file(&saved)?;
     outcome.context("the demo stopped early and restored the previous policy")?;
     say(
-        "\nRemoved the file and restored the previous policy. For your own files, see `dfs heat top` and `dfs chunk explain`.",
+        "\nRemoved the file and restored the previous policy. For your own files, see `dfs heat list` and `dfs chunk explain`.",
     )
 }
 
