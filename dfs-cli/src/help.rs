@@ -136,8 +136,7 @@ mod tests {
     #[test]
     fn every_command_is_listed_on_one_line_under_a_task() {
         let help = crate::command().render_help().to_string();
-        let listing =
-            help.split_once("\nEveryday commands:\n  status ").unwrap().1.split_once("Options:").unwrap().0;
+        let listing = help.split_once("\nEveryday commands:\n").unwrap().1.split_once("Options:").unwrap().0;
         assert!(listing.lines().all(|line| line.len() <= 100 && !line.starts_with("   ")), "{listing}");
         assert!(TASKS.iter().all(|(task, first)| help.contains(&format!("{task} commands:\n  {first} "))));
         assert!(

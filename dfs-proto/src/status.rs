@@ -63,7 +63,7 @@ statuses! {
     /// EFBIG
     TooBig = 10, "file too large";
     /// ENOSPC
-    NoSpace = 11, "no space left on the chunk servers";
+    NoSpace = 11, "no space left on the chunk servers or the masters";
     /// EMLINK
     TooManyLinks = 12, "too many links";
     /// ENODATA: the extended attribute does not exist.

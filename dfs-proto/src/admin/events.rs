@@ -9,7 +9,7 @@ use crate::request::{Op, Request};
 pub const EVENTS_MAX: u32 = 1_000;
 
 /// Every value of [`ClusterEvent::kind`] that this build logs.
-pub const EVENT_KINDS: [&str; 32] = [
+pub const EVENT_KINDS: [&str; 33] = [
     "command",
     "credential-joined",
     "credential-revoked",
@@ -17,6 +17,7 @@ pub const EVENT_KINDS: [&str; 32] = [
     "hold",
     "leader-elected",
     "maintenance-expired",
+    "master-disk",
     "master-down",
     "master-joined",
     "master-promoted",

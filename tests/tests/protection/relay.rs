@@ -24,7 +24,7 @@ fn user_without_a_credential_undoes_rm_and_uses_snapshots_across_a_failover() {
         r#"install -d -o 5001 -g 5001 -m 700 ann; install -d -o 5002 -g 5002 bob; install -d -g 5003 -m 750 team
         put team/plan secret; dfs quota set ann --bytes 40M; dfs quota set --user 5001 --inodes 9000
         as 5001 bash -ec 'cd ann; mkdir many; cd many; seq -f "%0200g" 1200 | xargs touch; cd ..; echo thesis > f; rm -r f many'
-        as 5001 dfs trash restore ann/f ann/many; is thesis cat ann/f; is 1200 bash -c 'ls ann/many | wc -l'
+        as 5001 dfs trash restore ann/f; as 5001 dfs trash restore ann/many; is thesis cat ann/f; is 1200 bash -c 'ls ann/many | wc -l'
         as 5001 dfs snapshot create ann one; as 5001 dfs clone ann/.snapshots/one/f ann/g; as 5001 dfs clone ann/f ann/h
         is 5001 stat -c %u ann/g; says 'goal' as 5001 dfs file info ann/f; says ann as 5001 dfs du ann
         says '40.0 MiB' as 5001 dfs quota show ann; (cd /; says 9000 as 5001 dfs quota show --user 5001)

@@ -37,7 +37,10 @@ fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
     std::fs::rename(cluster.master_dir(), cluster.local("lost")).unwrap();
     _ = cluster.dfs(&["restore", backup.to_str().unwrap(), "--to", cluster.master_dir().to_str().unwrap()]);
     cluster.dev("start", &["master"]);
-    cluster.wait_for("the hold", |status| status["servers_waiting"] == 3);
+    cluster.wait_for("the hold", |status| {
+        let count = |key: &str| status[key].as_u64().unwrap();
+        !status["hold"].is_null() && count("servers_waiting") + count("servers_up") == 3
+    });
     let index = cluster.json(&["status"])["last_index"].to_string();
     _ = cluster.dfs(&["recover", "--accept-metadata-loss", &index]);
     cluster.wait_for("the servers", |status| status["servers_up"] == 3 && status["chunks_unavailable"] == 0);

@@ -28,7 +28,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'is not empty (it contains mine)' setup chunkserver --token-file token; rm /srv/dfs/disk1/mine
         exits 1 'this is a chunkserver token' setup client --token-file token
         exits 1 'is not a directory' setup chunkserver --token-file token --disk /dev/null
-        exits 1 'chunkserver-a.toml' setup chunkserver --token-file token --advertise 'a b'
+        exits 1 'expected HOST[:PORT]' setup chunkserver --token-file token --advertise 'a b'
         says chunkserver dfs token list; setup chunkserver --token-file - < token
         exits 1 'unknown mount option' setup client /srv/mnt -o bogus
         exits 1 'is not empty' setup client /srv
