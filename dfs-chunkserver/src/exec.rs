@@ -66,7 +66,8 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
                 results.into_iter().map(|result| result.map_err(|error| fault_of(&error))).collect(),
             )
         }
-        DiskOp::Header(header) => done(set_header(store, context, header)),
+        DiskOp::Header(header) => done(set_header(store, context, header, false)),
+        DiskOp::Rewind(header) => done(set_header(store, context, header, true)),
         DiskOp::Fence { chunks } => fence(store, chunks),
         DiskOp::Digest { chunk } => digest(store, *chunk),
         DiskOp::ReadBlocks { chunk, range } => or_fault(
@@ -193,7 +194,7 @@ fn ensure_created<D: Disk>(
 ) -> Result<(), StoreError> {
     let Some(header) = create else { return Ok(()) };
     match store.create(header_of(context, header)) {
-        Err(StoreError::Exists(_)) => match set_header(store, context, header) {
+        Err(StoreError::Exists(_)) => match set_header(store, context, header, false) {
             // A configuration of the same version overtook this write on its way to the disk. Its header is newer, but
             // the data still belongs to the chunk.
             Err(StoreError::Older { version, .. }) if version == header.version => Ok(()),
@@ -203,7 +204,12 @@ fn ensure_created<D: Disk>(
     }
 }
 
-fn set_header<D: Disk>(store: &Store<D>, context: Context, header: &ReplicaHeader) -> Result<(), StoreError> {
+fn set_header<D: Disk>(
+    store: &Store<D>,
+    context: Context,
+    header: &ReplicaHeader,
+    rewinds: bool,
+) -> Result<(), StoreError> {
     let was_learner = store.header(header.chunk)?.learner;
     let change = HeaderChange {
         version: Some(header.version),
@@ -213,10 +219,13 @@ fn set_header<D: Disk>(store: &Store<D>, context: Context, header: &ReplicaHeade
         open: Some(header.open),
         members: (header.members > 0).then_some(header.members),
         os_boot: Some(context.os_boot),
+        size_epoch: rewinds.then_some(header.size_epoch),
+        rewinds,
         ..HeaderChange::default()
     };
     // A member that a power cut turned back into a learner would be discarded.
-    let durability = if was_learner && !header.learner { Durability::Synced } else { Durability::Later };
+    let durability =
+        if rewinds || (was_learner && !header.learner) { Durability::Synced } else { Durability::Later };
     store.set_header(header.chunk, &change, durability).map(drop)
 }
 

@@ -308,6 +308,8 @@ pub enum DiskOp {
     Sync { chunks: Vec<(ChunkId, Seq)> },
     /// Replaces the header, not necessarily durably. Result: `Done`.
     Header(ReplicaHeader),
+    /// Durably replaces the header, even with a lower configuration number and lower epochs. Result: `Done`.
+    Rewind(ReplicaHeader),
     /// Durably fences out older versions, then summarizes each replica from its checksum table. Result: `Fenced`.
     Fence { chunks: Vec<FenceItem> },
     /// Computes the replica's digest. Result: `Digest`.
@@ -358,6 +360,7 @@ impl DiskOp {
     pub(crate) fn source(&self) -> Option<ChunkId> {
         match self {
             DiskOp::Header(ReplicaHeader { chunk, .. })
+            | DiskOp::Rewind(ReplicaHeader { chunk, .. })
             | DiskOp::Digest { chunk }
             | DiskOp::ReadBlocks { chunk, .. }
             | DiskOp::Table { chunk, .. }

@@ -76,6 +76,10 @@ impl Node {
         self.chunk_size
     }
 
+    pub(crate) fn generation(&self) -> Generation {
+        self.generation
+    }
+
     /// Returns the highest term seen in this generation.
     pub(crate) fn term(&self) -> Term {
         self.max_term

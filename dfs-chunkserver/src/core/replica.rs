@@ -330,6 +330,26 @@ impl Replica {
         self.pending.iter().any(|(_, pending)| pending.overlaps(blocks))
     }
 
+    /// Returns to the configuration's number and epochs if the log that raised them is lost, and says whether it did. The replica
+    /// would otherwise refuse every capability and finalization.
+    ///
+    /// Only a replica that awaits its confirmation can tell: it has applied nothing since the master read them.
+    pub(crate) fn rewind_epochs(&mut self, config: &ActiveConfig) -> bool {
+        let is_waiting =
+            matches!(self.state, MemberState::Unconfirmed | MemberState::Reconfirming | MemberState::Fenced);
+        let is_ahead = self.config > config.config
+            || self.open_num > config.open_num
+            || self.size_epoch > config.size_epoch;
+        if !is_waiting || !is_ahead || self.epoch_before_truncation.is_some() {
+            return false;
+        }
+        if self.open_num > config.open_num {
+            (self.open_num, self.finalized, self.digest) = (config.open_num, false, None);
+        }
+        self.size_epoch = self.size_epoch.min(config.size_epoch);
+        true
+    }
+
     /// Adopts a configuration that the master has confirmed.
     ///
     /// An unclean change (a higher version) starts from the state of the recovery's base. A clean change keeps the

@@ -118,13 +118,15 @@ pub struct HeaderChange {
     pub os_boot: Option<OsBootId>,
     pub digest: Option<Digest>,
     pub members: Option<u8>,
+    /// The configuration and the write epoch may decrease, because the master's log was rolled back.
+    pub rewinds: bool,
 }
 
 impl HeaderChange {
     /// Applies the change. Returns false and changes nothing if the version or the configuration would decrease.
     pub(super) fn apply(&self, header: &mut Header) -> bool {
-        if self.version.is_some_and(|v| v < header.version) || self.config.is_some_and(|c| c < header.config)
-        {
+        let is_older_config = !self.rewinds && self.config.is_some_and(|c| c < header.config);
+        if self.version.is_some_and(|v| v < header.version) || is_older_config {
             return false;
         }
         // A slow disk can apply changes out of order. An earlier write epoch must not return, and a finalized one must
@@ -132,7 +134,7 @@ impl HeaderChange {
         let is_stale =
             |write_epoch| write_epoch < header.open_num || (write_epoch == header.open_num && !header.open);
         let same_version = self.version.is_none_or(|version| version == header.version);
-        if !(same_version && self.open_num.is_some_and(is_stale)) {
+        if self.rewinds || !(same_version && self.open_num.is_some_and(is_stale)) {
             header.open_num = self.open_num.unwrap_or(header.open_num);
             header.open = self.open.unwrap_or(header.open);
             header.digest = self.digest.unwrap_or(header.digest);

@@ -12,6 +12,7 @@ fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
         "--close-after=2",
         "--session-lease-ms=4000",
         "--lease-ms=2000",
+        "--gc-delay=1",
     ];
     let cluster = Cluster::up(&options);
     let files = "kept overwritten appended truncated emptied removed cloned";
@@ -20,17 +21,32 @@ fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
         &format!("for name in {files}; do head -c 300000 /dev/urandom > $name; done; sync *"),
     );
     cluster.wait_for("finalization", |status| status["chunks_open"] == 0 && status["chunks"] == 7);
-    sh(&cluster.mount(), "echo a > recent; echo a > recent-changed; touch empty empty-filled; sync *");
+    sh(
+        &cluster.mount(),
+        "for name in recent recent-changed recent-truncated; do echo abc > $name; done; touch empty empty-filled; sync *",
+    );
     let backup = cluster.local("backup");
     _ = cluster.dfs(&["backup", backup.to_str().unwrap()]);
     sh(
         &cluster.mount(),
         "echo b | dd of=overwritten conv=notrunc; for name in appended recent-changed empty-filled; do echo b >> $name; done
-        truncate -s 1000 truncated; : > emptied; rm removed; cp cloned copy; echo b >> copy
+        truncate -s 1000 truncated; truncate -s 2 recent-truncated; truncate -s 1 recent-truncated
+        : > emptied; rm removed; cp cloned copy; echo b >> copy
         for number in $(seq 10); do echo lost > lost$number; touch nothing$number; done; sync *",
     );
     cluster.wait_for("finalization", |status| status["chunks_open"] == 0);
-    sh(&cluster.mount(), "echo c >> appended; for number in $(seq 10); do : > blank$number; done; sync *");
+    sh(
+        &cluster.mount(),
+        "echo c >> appended; echo c >> recent-changed; for number in $(seq 10); do : > blank$number; done; sync *",
+    );
+    // A drain raises configuration numbers, and leaves stale replicas that the restored log takes for members.
+    _ = cluster.dfs(&["server", "drain", "cs1", "--wait"]);
+    _ = cluster.dfs(&["server", "undrain", "cs1"]);
+    // A crash of all servers raises the versions of the open chunks.
+    for verb in ["kill", "start"] {
+        ["cs1", "cs2", "cs3"].iter().for_each(|server| drop(cluster.dev(verb, &[server])));
+    }
+    sh(&cluster.mount(), "echo d >> appended; echo d >> recent-changed; sync *");
 
     cluster.dev("stop", &["mount"]);
     cluster.dev("kill", &["master"]);
@@ -54,11 +70,20 @@ fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
     });
     _ = cluster.dfs(&["recover", "--delete-unknown", "--yes"]);
     cluster.dev("start", &["mount"]);
-    sh(&cluster.mount(), "cat * > /dev/null");
+    // The lost log had raised the write and size epochs of these files.
+    sh(
+        &cluster.mount(),
+        "timeout 60 cat * > /dev/null
+        for name in *truncated appended recent-changed; do
+          echo xyz | timeout 60 dd of=$name conv=notrunc,fsync; truncate -s 1 $name; truncate -s 3 $name
+          printf 'x\\0\\0' | cmp - $name
+        done",
+    );
     cluster.wait_for("a calm cluster", |status| {
         ["chunks_open", "chunks_recovering", "chunks_below_goal", "replicas_unknown"]
             .iter()
             .all(|key| status[key] == 0)
+            && status["data"]["deleting_chunks"] == 0
     });
     _ = cluster.dfs(&["fsck"]);
     for server in cluster.json(&["server", "list"])["servers"].as_array().unwrap() {

@@ -36,10 +36,11 @@ impl Core {
         }
         self.replicas.stop_pulling(chunk, Status::WrongRole, out);
         self.replicas.unindex_sessions(chunk);
-        let term = self.node.term();
+        let (term, may_be_rolled_back) = (self.node.term(), chunk.generation() < self.node.generation());
         let Some(replica) = self.replicas.get_mut(&chunk) else { return false };
         let before = replica.header();
         let follows = config.config > replica.config;
+        let is_rewound = may_be_rolled_back && replica.rewind_epochs(config);
         replica.adopt(config, term);
         replica.goal = config.goal;
         let header = replica.header();
@@ -51,7 +52,8 @@ impl Core {
         // Skip unchanged headers: at startup, a server may confirm a million finalized replicas.
         if replica.has_file && (header.open || header != before) {
             replica.header_due = false;
-            self.work.disk(replica.disk, DiskWork::Nothing, DiskOp::Header(header), out);
+            let op = if is_rewound { DiskOp::Rewind(header) } else { DiskOp::Header(header) };
+            self.work.disk(replica.disk, DiskWork::Nothing, op, out);
         }
         // A backfill ends when its server is a member, even with another boot id: nothing else would end it. The same
         // holds for a learner that was promoted and has left again.

@@ -71,7 +71,8 @@ impl Core {
             // - A fenced one has missed the event that says where to continue.
             // - One with a configuration that this log has lost. A server never returns to an older configuration, and
             //   only a recovery supersedes both.
-            let lost = replica.config > meta.config;
+            // - One with a write epoch that this log has lost. Its data may differ from the logged digest.
+            let lost = replica.config > meta.config || replica.open_num > meta.open_num;
             let current = meta.is_active() && replica.version == meta.version && !replica.fenced && !lost;
             let unchanged = !meta.open
                 && !replica.learner
