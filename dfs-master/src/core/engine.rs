@@ -109,6 +109,7 @@ impl Engine {
 
     /// Drops the proposals, calls and hold of a leader that has stepped down.
     pub(super) fn end_term(&mut self) {
+        self.quorum_reserve = None;
         self.pending.clear();
         self.inflight.clear();
         self.calls.clear();

@@ -81,6 +81,10 @@ impl Core {
 
     /// Fails with `NoSpace` if the master lacks the memory or the disk space for more of this user's metadata.
     pub(crate) fn check_memory(&self, uid: u32) -> Result<(), Status> {
+        if self.is_log_full() { Err(Status::NoSpace) } else { self.check_pressure(uid) }
+    }
+
+    fn check_pressure(&self, uid: u32) -> Result<(), Status> {
         let (growth, ns, user) = (&self.engine.growth, &self.state.ns, Subject::User(uid));
         let is_refused = match growth.pressure {
             MemoryPressure::None => false,
@@ -92,7 +96,7 @@ impl Core {
             MemoryPressure::AllUsers => uid != 0,
             MemoryPressure::Everyone => true,
         };
-        if is_refused || self.is_log_full() { Err(Status::NoSpace) } else { Ok(()) }
+        if is_refused { Err(Status::NoSpace) } else { Ok(()) }
     }
 
     /// Checks a command that is about to be proposed. Snapshots and copies are checked when they are requested.
@@ -100,7 +104,7 @@ impl Core {
         match command {
             Command::Ns(command) => self.check_ns_growth(command),
             Command::Create { create, .. } => self.check_memory(create.by.uid),
-            Command::Stage { stage, .. } => self.check_memory(stage.by.uid),
+            Command::Stage { stage, .. } => self.check_pressure(stage.by.uid),
             Command::Publish { publish, .. } => match &publish.xattr {
                 Some((_, value)) if value.len() as u64 > INODE_BYTES => {
                     self.check_attributes(publish.parent, Some(publish.ino), &publish.by, value.len() as u64)
@@ -108,7 +112,7 @@ impl Core {
                 _ => Ok(()),
             },
             // Writers have been told that their data was accepted, so new chunks are refused last. A spare replaces one.
-            Command::Allocate { index, .. } if !index.is_spare() => self.check_memory(0),
+            Command::Allocate { index, .. } if !index.is_spare() => self.check_pressure(0),
             _ => Ok(()),
         }
     }

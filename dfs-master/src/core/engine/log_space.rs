@@ -4,17 +4,22 @@
 //! A commit needs the leader's reserve and that of a majority.
 
 use dfs_proto::admin::Severity;
+use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
 use crate::core::io::DiskSpace;
 use crate::core::state::command::Command;
+use crate::core::state::dir_grants::{DirCommand, Step};
+use crate::core::state::ops::NsCommand;
 
 /// Below this reserve the disk counts as full, and new changes by users are refused. The rest is for completing accepted
 /// writes, for sessions and for repairs.
 const FULL_BELOW: u64 = 32 << 20;
-/// Below this, nothing is proposed.
+/// Below this, those wait too, as they do without a quorum. A refusal would lose changes that have already succeeded.
 const EXHAUSTED_BELOW: u64 = 8 << 20;
+/// Down to this, grants and sessions can end, so that reads continue, and the group can change.
+const RELEASES_ABOVE: u64 = 2 << 20;
 /// A follower leaves this much for its votes.
 const VOTES: u64 = 1 << 20;
 /// An upper bound of the bytes that the log adds to a record.
@@ -86,10 +91,35 @@ impl Core {
         is_full(self.commit_reserve())
     }
 
-    /// Checks a command that is about to be proposed. [`Core::check_memory`] covers those that add metadata.
+    /// Makes clients send their queued changes while the log has space for them. Further ones are refused one by one.
+    pub(crate) fn recall_grants_if_log_is_full(&mut self) {
+        if self.is_leading() && self.is_log_full() {
+            self.recall_tree(Ino::ROOT);
+        }
+    }
+
+    /// Checks a command that is about to be proposed. [`Core::check_memory`] covers snapshots and copies.
     pub(super) fn check_log_space(&self, command: &Command) -> Result<(), Status> {
-        let is_users = matches!(command, Command::Ns(_) | Command::SetGoal(_) | Command::Publish { .. });
-        let is_refused = self.commit_reserve() < if is_users { FULL_BELOW } else { EXHAUSTED_BELOW };
-        if is_refused { Err(Status::NoSpace) } else { Ok(()) }
+        let only_returns = |steps: &[Step]| steps.iter().all(|step| matches!(step, Step::Return(_)));
+        let (needed, refusal) = match command {
+            // It is proposed only once, and keeps inode numbers from being reused.
+            Command::SkipInodes { .. } => return Ok(()),
+            Command::Ns(NsCommand::TruncateFinal(_) | NsCommand::Commit(_) | NsCommand::FreeInodes(_)) => {
+                (EXHAUSTED_BELOW, Status::Overloaded)
+            }
+            Command::Ns(_)
+            | Command::Create { .. }
+            | Command::Remove { .. }
+            | Command::SetGoal(_)
+            | Command::Publish { .. } => (FULL_BELOW, Status::NoSpace),
+            Command::Dirs(DirCommand::Batch { steps, .. }) if only_returns(steps) => {
+                (RELEASES_ABOVE, Status::Overloaded)
+            }
+            Command::OpenSession { .. } | Command::EndSession { .. } | Command::Group(_) => {
+                (RELEASES_ABOVE, Status::Overloaded)
+            }
+            _ => (EXHAUSTED_BELOW, Status::Overloaded),
+        };
+        if self.commit_reserve() < needed { Err(refusal) } else { Ok(()) }
     }
 }

@@ -89,7 +89,7 @@ impl Core {
         let note = self.backref_of(dir);
         let (ns, (total, free)) = (&self.state.ns, self.space());
         let has_quota = ns.quotas_above(dir).chain(ns.owner_quotas()).next().is_some();
-        let has_memory = self.engine.growth().pressure() == MemoryPressure::None && !self.is_log_full();
+        let has_memory = self.engine.growth().pressure() == MemoryPressure::None;
         GrantTerms {
             class: (ns.subtrees().of(dir).0, u8::try_from(self.state.goal_at(dir)).unwrap_or(u8::MAX)),
             may_grow: !has_quota && has_memory && free > (total / FREE_PARTS_MIN).min(FREE_BYTES_MIN),

@@ -98,6 +98,7 @@ impl Core {
             })
             .max(floor),
         );
+        self.recall_grants_if_log_is_full();
         if self.engine.raft().members().is_sole_voter(self.config.node) {
             return;
         }

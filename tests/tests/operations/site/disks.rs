@@ -2,25 +2,32 @@
 
 use super::{MASTERS, Site};
 
-/// Defines `grow_log`, which writes log records until one is refused or 120 MiB are written, and prints the error.
+/// Defines `grow_log COUNT`, which writes that many log records of 60 kB or until one is refused, and prints the error.
 const GROW_LOG: &str = r#"grow_log() { python3 -c '
-import os
-for count in range(2000):
-    os.setxattr("mnt/file", "user.filler", os.urandom(60_000))' 2>&1; }
+import os, sys
+for count in range(int(sys.argv[1])):
+    os.setxattr("mnt/file", "user.filler", os.urandom(60_000))' "$1" 2>&1; }
 "#;
 
 #[test]
 fn full_master_disks_refuse_changes_and_end_no_process() {
     let mut site = Site::empty();
-    MASTERS.iter().for_each(|name| site.0.disk(name, 180));
+    MASTERS.iter().for_each(|name| site.0.disk(name, 400));
     site.create("");
     site.grow("");
     site.start_server("");
     site.mount();
     site.sh(&format!(
         r#"{GROW_LOG}echo kept > mnt/file; says 'm3: disk ' admin status; says 'low on free space' bash -c "$(declare -f admin); admin doctor || true"
-        for master in m1 m2 m3; do head -c 1G /dev/zero > $master/junk 2>/dev/null || true; done
-        exits 1 'No space left on device' grow_log
+        for master in m1 m2 m3; do
+          fallocate -l $(($(df --output=avail -B1 $master | tail -n 1) - 2 ** 22)) $master/junk
+          head -c 1G /dev/zero >> $master/junk 2>/dev/null || true
+        done
+        mkdir mnt/granted; touch mnt/granted/{{1..50}}; exec 3>> mnt/open
+        exits 1 'No space left on device' grow_log 2000
+        is_refused() {{ exits 1 'No space left on device' mktemp -p mnt/granted; }}; eventually is_refused
+        exits 1 'No space left on device' rm mnt/granted/1
+        head -c 1M /dev/urandom | tee written >&3; sync mnt/open; cmp written mnt/open; test -e mnt/granted/50
         exits 1 'No space left on device' mkdir mnt/new; says kept cat mnt/file
         eventually exits 1 'resources of master m3: its disk is full' admin doctor
         says 'dfs_master_disk_full_state 1' curl -sk -H "Authorization: Bearer $(admin page --bearer)" https://m2:9401/metrics"#
@@ -32,7 +39,7 @@ fn full_master_disks_refuse_changes_and_end_no_process() {
         r#"{GROW_LOG}eventually says '3 of 3 voters up' admin master list; full=$(leader)
         for master in m1 m2 m3; do [ $master = $full ] || rm $master/junk; done
         eventually mkdir mnt/new; [ "$(leader)" != $full ]; exits 1 'has a full disk' admin master hand-over $full
-        grow_log; kill -0 $(cat m?.pid); rm $full/junk; mkdir mnt/last
+        grow_log 700; kill -0 $(cat m?.pid); rm $full/junk; mkdir mnt/last
         eventually says '1 failure is tolerated' admin master list; eventually admin master hand-over $full; test -d mnt/last"#
     ));
 }
