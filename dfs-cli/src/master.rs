@@ -124,7 +124,7 @@ impl Group {
         let host =
             all.iter().find(|it| Some(it.id) == removed.credential).map_or(&removed.name, |it| &it.name);
         let mut left = leftovers::find(&all, group, Some(host));
-        left.retain(|it| it.name.strip_prefix("root@").unwrap_or(&it.name) == host);
+        left.retain(|it| it.name == *host || it.name.ends_with(&format!("@{host}")));
         // The connection ends with its own credential.
         left.sort_by_key(|it| Some(it.id) == self.conn.authn().principal());
         let label = |it: &CredentialReport| format!("{} credential {} ({})", it.role, it.id, it.name);

@@ -98,9 +98,11 @@ fn select(target: &Target, args: &SubjectArgs) -> anyhow::Result<Selected> {
 pub(crate) fn connect(target: &Target) -> anyhow::Result<Connection> {
     let here = Path::new(".");
     let path = (target.master.is_none() && mounts::containing(here).is_ok()).then_some(here);
-    match (target.connection(path), mounts::of_dfs()?.first()) {
-        // All mounts are of one cluster, or none would have been chosen. One of them can relay.
-        (Err(error), Some(mount)) if error.is::<Refused>() && path.is_none() && target.master.is_none() => {
+    // Without --master, all mounts are of one cluster, or none would have been chosen. One of them can relay.
+    let is_of_cluster =
+        |mount: &mounts::Mount| target.master.as_ref().is_none_or(|master| *master == mount.master());
+    match (target.connection(path), mounts::of_dfs()?.into_iter().find(is_of_cluster)) {
+        (Err(error), Some(mount)) if error.is::<Refused>() && path.is_none() => {
             target.connection(Some(&mount.at))
         }
         (result, _) => result,

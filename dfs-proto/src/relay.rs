@@ -23,13 +23,13 @@ const HEADER_LEN: usize = 8;
 /// The longest request. A full batch of trash entries takes a third of it.
 pub const REQUEST_MAX: usize = 1 << 20;
 
-/// The ioctl that takes a part of a request. The last part starts its execution.
+/// The ioctl that takes a part of a request. The last part starts its execution. It returns the relay's number.
 pub const SEND: u32 = rustix::ioctl::opcode::write::<[u8; PART_LEN]>(b'd', 0xf1) as u32;
 /// The ioctl that waits for the reply, and returns the part at the argument's offset.
 pub const RECEIVE: u32 = rustix::ioctl::opcode::read_write::<[u8; PART_LEN]>(b'd', 0xf2) as u32;
 
-/// Setting this attribute on the directory permits changes by the caller's next connection. The kernel refuses that on a
-/// read-only mount or bind mount, which it does not do for an ioctl.
+/// Setting this attribute on the directory to a relay's decimal number permits changes by its next connection.
+/// The kernel refuses that on a read-only mount or bind mount, which it does not do for an ioctl.
 pub const WRITABLE_XATTR: &str = "system.dfs.relay";
 
 /// The limits that a mount puts on a connection which it opens for a user.

@@ -53,4 +53,6 @@ test_boot_order() {
   [ "$(on client systemctl show -P TimeoutUSec mnt-dfs.mount)" = infinity ] || die "systemd would give up the mount"
   on master systemctl start dfs-master
   await client 60 "mount" cmp /etc/os-release /mnt/dfs/os-release
+  on client sh -ec 'systemctl mask --quiet mnt-dfs.mount; [ "$(systemctl show -P LoadState mnt-dfs.mount)" = masked ]
+    systemctl unmask --quiet mnt-dfs.mount'
 }

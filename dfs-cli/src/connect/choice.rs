@@ -111,7 +111,9 @@ fn defaults() -> anyhow::Result<Vec<Credential>> {
         default_credential(PrincipalRole::Monitor),
         default_credential(PrincipalRole::Client),
     ];
-    paths.iter().filter_map(|path| Credential::at_default(path).transpose()).collect()
+    let own = paths.iter().filter_map(|path| Credential::at_default(path).transpose());
+    // The gateway renews its own key.
+    own.chain(Credential::borrowed(Path::new(crate::gateway::SERVICE_CREDENTIAL)).map(Ok)).collect()
 }
 
 fn was_joined_through(credential: &Credential, masters: &MasterList) -> bool {

@@ -43,17 +43,23 @@ impl Way {
     pub(super) fn connect(&self) -> anyhow::Result<Option<(Relay, Welcome)>> {
         let failed = || format!("cannot reach the master through the mount {}", shown(&self.mount.at));
         let dir = self.open().with_context(failed)?;
-        match ioctl(&dir, relay::SEND, Part::of(&[], 0)) {
+        let number = match ioctl(&dir, relay::SEND, Part::of(&[], 0)) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::ENOSYS)) => {
                 return Ok(None);
             }
             Err(error) if error.raw_os_error() == Some(libc::EMFILE) => {
                 return Err(anyhow!("too many commands are using it at once; try again").context(failed()));
             }
-            other => drop(other.with_context(failed)?),
-        }
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
+                return Err(anyhow!(
+                    "root needs CAP_SYS_ADMIN for that; run the command as the files' owner"
+                )
+                .context(failed()));
+            }
+            other => other.with_context(failed)?.0.to_string(),
+        };
         // This call always fails. On a read-only mount it does not reach the client, and the master then refuses changes.
-        let _ = rustix::fs::fsetxattr(&dir, relay::WRITABLE_XATTR, b"1", XattrFlags::empty());
+        let _ = rustix::fs::fsetxattr(&dir, relay::WRITABLE_XATTR, number.as_bytes(), XattrFlags::empty());
         match exchange(&dir, &RelayRequest::Connect).with_context(failed)? {
             RelayReply::Connected { welcome, is_group } => {
                 Ok(Some((Relay { dir, boot: welcome.boot, is_group, is_closed: Cell::new(false) }, *welcome)))
@@ -111,7 +117,7 @@ fn exchange(dir: &File, request: &RelayRequest) -> io::Result<RelayReply> {
     }
     let mut reply = Vec::new();
     loop {
-        let argument = ioctl(dir, relay::RECEIVE, Part::of(&[], reply.len()))?;
+        let (_, argument) = ioctl(dir, relay::RECEIVE, Part::of(&[], reply.len()))?;
         let part = Part::parse(&argument).ok_or(io::ErrorKind::InvalidData)?;
         reply.extend(part.bytes);
         if part.next().is_none() {
@@ -120,16 +126,19 @@ fn exchange(dir: &File, request: &RelayRequest) -> io::Result<RelayReply> {
     }
 }
 
-/// Returns the argument as the call has left it.
-fn ioctl(dir: &File, command: u32, part: Part<'_>) -> io::Result<Vec<u8>> {
+/// Returns the result, and the argument as the call has left it.
+fn ioctl(dir: &File, command: u32, part: Part<'_>) -> io::Result<(i32, Vec<u8>)> {
     let mut argument = part.to_argument();
     assert_eq!(argument.len(), relay::PART_LEN);
-    // SAFETY: both commands access `PART_LEN` bytes at the pointer, and only during the call.
-    while unsafe { libc::ioctl(dir.as_raw_fd(), command as libc::Ioctl, argument.as_mut_ptr()) } == -1 {
+    loop {
+        // SAFETY: both commands access `PART_LEN` bytes at the pointer, and only during the call.
+        let result = unsafe { libc::ioctl(dir.as_raw_fd(), command as libc::Ioctl, argument.as_mut_ptr()) };
+        if result != -1 {
+            return Ok((result, argument));
+        }
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {
             return Err(error);
         }
     }
-    Ok(argument)
 }

@@ -75,6 +75,9 @@ pub(crate) fn join(
     Ok((identity, next))
 }
 
+/// Precedes the name of a joined master in that of its admin credential.
+pub(crate) const ADMIN_PREFIX: &str = "admin@";
+
 /// Gives the master's directory an admin credential, as the first master's has, so that `dfs` works on every master.
 pub(crate) fn add_admin(dir: &MasterDir, masters: &MasterList, name: &str) -> anyhow::Result<()> {
     let path = dir.files().admin_credential();
@@ -83,7 +86,8 @@ pub(crate) fn add_admin(dir: &MasterDir, masters: &MasterList, name: &str) -> an
     }
     let target = Target::at(&masters.to_string(), &dir.files().credential());
     let token = crate::token::create::for_this_machine(&target, PrincipalRole::Admin)?;
-    enrol(&token, masters, name, &path).map(drop)
+    // The plain name must stay unique for `dfs credential revoke`.
+    enrol(&token, masters, &format!("{ADMIN_PREFIX}{name}"), &path).map(drop)
 }
 
 /// Returns `data`, or else the directory of the running master that has yet to join, or else the packaged one.

@@ -3,6 +3,8 @@
 use dfs_proto::group::GroupReport;
 use dfs_proto::security::{CredentialReport, PrincipalRole};
 
+use crate::join::master::ADMIN_PREFIX;
+
 /// Returns the valid master credentials that no member uses, and the admin credentials that are named after such a machine.
 ///
 /// A member that has not reported its credential keeps all those with its name, and all others too unless they are named
@@ -33,7 +35,7 @@ pub(crate) fn find<'a>(
         // `dfs join` names an admin after the user too. That machine may have become an administrator's desk.
         PrincipalRole::Admin => {
             let host = credential.name.strip_prefix("root@").filter(|host| removed == Some(host));
-            is_former_master(host.unwrap_or(&credential.name))
+            is_former_master(host.or(credential.name.strip_prefix(ADMIN_PREFIX)).unwrap_or(&credential.name))
         }
         PrincipalRole::ChunkServer | PrincipalRole::Client | PrincipalRole::Monitor => false,
     };
@@ -55,7 +57,7 @@ mod tests {
             (Master, "m2"),
             (Master, "m2"),
             (Master, "old"),
-            (Admin, "old"),
+            (Admin, "admin@old"),
             (Admin, "root@old"),
             (Admin, "m2"),
         ];

@@ -21,7 +21,7 @@ use fuser::{Errno, FileHandle, ReplyIoctl};
 use tokio::sync::watch;
 
 use super::Shared;
-use crate::procfs;
+use crate::procfs::{self, Capability};
 
 /// The most open relays of one user, and of all. Each holds a connection, a request and a reply.
 const PER_USER_MAX: usize = 64;
@@ -63,10 +63,12 @@ impl Relays {
         self.lock().remove(&handle.0);
     }
 
-    /// Records that the kernel has let this user change an attribute of the directory.
-    pub(super) fn permit_changes(&self, caller: Caller, dir: Ino) {
-        for relay in self.lock().values_mut() {
-            relay.scope.read_only &= (relay.user.uid, relay.scope.top) != (caller.uid, dir);
+    /// Records that the kernel has let this user change an attribute of the directory. The value names the relay, because
+    /// another process of that user may see the directory read-only.
+    pub(super) fn permit_changes(&self, caller: Caller, dir: Ino, value: &[u8]) {
+        for (handle, relay) in self.lock().iter_mut() {
+            let is_named = value == number_of(*handle).to_string().as_bytes();
+            relay.scope.read_only &= !(is_named && (relay.user.uid, relay.scope.top) == (caller.uid, dir));
         }
     }
 
@@ -78,6 +80,10 @@ impl Relays {
         part: Part<'_>,
     ) -> Result<Option<Job>, Errno> {
         let is_new = !self.lock().contains_key(&handle);
+        // The master gives uid 0 every right, so a container's root must not pass for it.
+        if is_new && caller.uid == 0 && !procfs::capable(caller, Capability::SysAdmin) {
+            return Err(Errno::EPERM);
+        }
         let user = is_new.then(|| user_of(caller));
         let mut relays = self.lock();
         if let Some(user) = user {
@@ -121,6 +127,11 @@ impl Relays {
     }
 }
 
+/// Returns the result of a [`relay::SEND`] on this handle.
+fn number_of(handle: u64) -> i32 {
+    i32::try_from(handle & 0x7fff_ffff).unwrap_or_default()
+}
+
 fn user_of(Caller { uid, gid, pid }: Caller) -> Creds {
     let mut groups = procfs::groups(pid).unwrap_or_default();
     groups.truncate(GROUPS_MAX);
@@ -148,7 +159,7 @@ pub(super) fn send(
         Ok(job) => job,
         Err(code) => return reply.error(code),
     };
-    reply.ioctl(0, &[]);
+    reply.ioctl(number_of(handle.0), &[]);
     let Some(Job { request, user, scope, conn, reply }) = job else { return };
     let fs = Arc::clone(shared);
     shared.tasks.run_after_reply(async move {
@@ -239,7 +250,7 @@ mod tests {
     fn relays_are_bounded_per_user_and_in_total() {
         let relays = Relays::default();
         for handle in 0..RELAYS_MAX {
-            let uid = u32::try_from(handle / PER_USER_MAX).unwrap();
+            let uid = u32::try_from(1 + handle / PER_USER_MAX).unwrap();
             assert_eq!(open(&relays, uid, handle as u64), Ok(()));
             let is_last_of_user = (handle + 1).is_multiple_of(PER_USER_MAX);
             assert!(!is_last_of_user || open(&relays, uid, 9999) == Err(Errno::EMFILE));
@@ -260,11 +271,12 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_permitted_only_for_that_user_and_directory() {
+    fn changes_are_permitted_only_for_that_relay_user_and_directory() {
         let relays = Relays::default();
-        assert_eq!([open(&relays, 1, 1), open(&relays, 2, 2)], [Ok(()); 2]);
-        relays.permit_changes(Caller { uid: 1, gid: 1, pid: 0 }, Ino(7));
-        relays.permit_changes(Caller { uid: 2, gid: 2, pid: 0 }, Ino(8));
-        assert_eq!([1, 2].map(|handle| relays.lock()[&handle].scope.read_only), [false, true]);
+        assert_eq!([open(&relays, 1, 1), open(&relays, 2, 2), open(&relays, 1, 3)], [Ok(()); 3]);
+        relays.permit_changes(Caller { uid: 1, gid: 1, pid: 0 }, Ino(7), b"1");
+        relays.permit_changes(Caller { uid: 1, gid: 1, pid: 0 }, Ino(7), b"2");
+        relays.permit_changes(Caller { uid: 2, gid: 2, pid: 0 }, Ino(8), b"2");
+        assert_eq!([1, 2, 3].map(|handle| relays.lock()[&handle].scope.read_only), [false, true, true]);
     }
 }

@@ -158,7 +158,7 @@ pub(crate) fn set(
         return reply.error(Errno::EOPNOTSUPP);
     }
     if name == WRITABLE_XATTR {
-        shared.relays.permit_changes(caller, ino);
+        shared.relays.permit_changes(caller, ino, value);
         // Nothing has changed, so the kernel must not report a change to watchers.
         return reply.error(Errno::EALREADY);
     }

@@ -30,8 +30,8 @@ fn nothing_depends_on_the_first_master() {
         dfs --master m1 doctor > report || true
         [ "$(grep -c '^warning  leftover credential' report)" = 2 ]; grep -q 'versions: all .* 1 client' report
         dfs --master m1 master remove m3 --revoke > removal
-        grep -q 'master credential .* (m3) was revoked' removal; grep -q 'admin credential .* (m3) was revoked' removal
-        says '(m2)' bash -c 'dfs --master m1 --json credential list | jq -r ".credentials[] | \"(\(.name))\""'
+        grep -q 'master credential .* (m3) was revoked' removal; grep -q 'admin credential .* (admin@m3) was revoked' removal
+        dfs --master m1 --json credential list | jq -e '[.credentials[] | select(.revoked | not).name | select(endswith("m2"))] | length == 2'
         says '1 of 1 up' dfs --master m1 status"#,
     );
 }

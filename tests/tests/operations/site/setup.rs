@@ -6,7 +6,8 @@ use super::Site;
 fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
     let mut site = Site::empty();
     site.sh(
-        "mkdir upper work; mount -t overlay overlay -o lowerdir=/etc,upperdir=$PWD/upper,workdir=$PWD/work /etc; rm -rf /etc/dfs
+        "findmnt -rn -t fuse.dfs -o TARGET | xargs -r -n 1 umount -icl
+        mkdir upper work; mount -t overlay overlay -o lowerdir=/etc,upperdir=$PWD/upper,workdir=$PWD/work /etc; rm -rf /etc/dfs
         echo '10.9.0.1 m1' > /etc/hosts; printf 'proc /proc proc rw 0 0' > /etc/fstab
         mkdir -p lib srv; mount --bind lib /var/lib; mount --bind srv /srv; mount -t tmpfs tmpfs /run
         says 'would  create a secure cluster' dfs setup master --no-start --dry-run; [ -z \"$(ls lib)\" ]; [ ! -e /etc/dfs ]
@@ -31,7 +32,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'expected HOST[:PORT]' setup chunkserver --token-file token --advertise 'a b'
         says chunkserver dfs token list; setup chunkserver --token-file - < token
         exits 1 'unknown mount option' setup client /srv/mnt -o bogus
-        exits 1 'is not empty' setup client /srv
+        exits 1 'is not empty' setup client /srv/dfs
         setup client '/srv/my files' -o noexec; setup gateway
         [ "$(tail -n 1 /etc/fstab)" = 'm1:9400 /srv/my\040files dfs _netdev,nofail,noexec 0 0' ]
 
@@ -44,8 +45,13 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
     );
     site.0.start(
         "cs",
-        "exec dfs-chunkserver --config /etc/dfs/chunkserver-a.toml --port-file cs.port",
+        "mkdir -p /run/dfs-chunkserver/a; exec dfs-chunkserver --config /etc/dfs/chunkserver-a.toml --port-file cs.port",
         "test -s cs.port",
+    );
+    // A machine that is only a gateway has no other credential.
+    site.sh(
+        "mkdir -p only/dfs-gateway; cp lib/dfs-gateway/client.credential only/dfs-gateway/; unset DFS_STATE_DIR
+        unshare -mpf --mount-proc sh -ec 'mount --bind only /var/lib; dfs --master m1 user list'",
     );
     site.0.mount("mnt", "--master m1");
     site.sh("echo works > mnt/file; sync mnt/file; says '6 B of file data' dfs status");
