@@ -42,6 +42,8 @@ const LIVED_LONG: Duration = Duration::from_secs(10);
 
 /// Mounts, and mounts again after each crash of the daemon, until the mount is removed.
 pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) -> ExitCode {
+    // `dfs doctor` cannot tell this process from the daemon, and would warn of its limit.
+    dfs_daemon::descriptors::init();
     // The daemon reports a missing mount point.
     if let Ok(path) = config.mount_point.canonicalize() {
         config.mount_point = path;

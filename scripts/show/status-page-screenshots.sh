@@ -32,7 +32,7 @@ sync -f "$mnt"
 
 say "healthy"
 (while dd if="$mnt/photos/holiday-1.raw" of=/dev/null bs=1M iflag=direct status=none; do sleep 0.7; done) & readers+=($!)
-shot status-healthy "document.title.startsWith('Healthy') && document.querySelectorAll('#server-table .good').length === 5 && document.querySelectorAll('.cells i').length >= 8"
+shot status-healthy "document.title.startsWith('Healthy') && document.querySelectorAll('#server-table .good').length === 5 && document.querySelectorAll('.cells i[style]').length >= 8"
 kill "${readers[@]}"; wait "${readers[@]}" 2>/dev/null || true; readers=()
 
 say "a server down"
@@ -47,6 +47,6 @@ say "a hot file"
 for _ in 1 2 3 4; do
   (while dd if="$mnt/db/hot.table" of=/dev/null bs=1M iflag=direct status=none; do sleep 0.05; done) & readers+=($!)
 done
-shot status-hot-file "document.querySelector('#change-list').innerText.includes('added a replica') && document.querySelector('#heat-table').innerText.includes('/db/hot.table') && document.querySelectorAll('.cells i').length >= 20"
+shot status-hot-file "document.querySelector('#change-list').innerText.includes('added a replica') && document.querySelector('#heat-table').textContent.includes('/db/hot.table') && document.querySelectorAll('#heat-table tbody tr:first-child .cells i[style]').length >= 12"
 kill "${readers[@]}"; wait "${readers[@]}" 2>/dev/null || true; readers=()
 echo "four pictures in $out"

@@ -36,6 +36,8 @@ fn fuse(etc: &Path, findings: &mut Findings) {
     let conf = std::fs::read_to_string(etc.join("fuse.conf")).unwrap_or_default();
     if conf.lines().any(|line| line.trim() == "user_allow_other") {
         findings.good("fuse.conf", "has user_allow_other");
+    } else if rustix::process::geteuid().is_root() {
+        findings.good("fuse.conf", "has no user_allow_other, which only other users' mounts need");
     } else {
         let todo = "add this line if non-root users need to mount with allow_other";
         findings.advice("fuse.conf", "has no user_allow_other", todo);

@@ -70,7 +70,9 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
             .map(|disk| disk.to_str().with_context(|| format!("{} is not valid UTF-8", shown(disk))));
         config.set("disk", texts.collect::<anyhow::Result<Vec<_>>>()?);
     }
-    config.set_default("unix", format!("/run/{PROGRAM}/{instance}/socket"));
+    // Containers share a kernel, and a server would take its own socket for that of a neighbour with the same path.
+    let host = dfs_proto::checksum::crc32c(dfs_proto::conn::host_name().as_bytes()).0;
+    config.set_default("unix", format!("/run/{PROGRAM}/{instance}/socket-{host:08x}"));
     args.advertise.iter().for_each(|address| config.set("advertise", address.as_str()));
     args.enrol.name.iter().for_each(|name| config.set("name", name.as_str()));
     if !args.labels.is_empty() {
