@@ -24,7 +24,7 @@ use crate::progress::Progress;
 /// The exit code if a check found an error.
 const FOUND: u8 = 1;
 /// The advice for a check that was skipped because authentication failed.
-const NEEDS_CREDENTIAL: &str = "this check needs an admin or monitor credential that the process accepts";
+const NEEDS_CREDENTIAL: &str = "run `dfs doctor` on a master, or with an admin or monitor credential";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -1,6 +1,6 @@
 //! `dfs page`: prints a link to the status page, or a token and the CA's certificate for other HTTP clients.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -9,7 +9,7 @@ use dfs_proto::security::{IssueTicket, Ticket, TicketKind};
 use serde_json::json;
 
 use crate::connect::{Connection, NoLeader, Target, Until};
-use crate::discover::is_local;
+use crate::discover::{LocalMaster, is_local};
 use crate::output::{print_json, say, span, warn};
 use crate::values;
 
@@ -46,7 +46,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
 }
 
-/// Returns a login from a master whose admin port this machine can reach, preferably the leader. Every master serves the page,
+/// Returns a login from a master whose admin port this machine can reach, preferably its own or else the leader. Every master serves the page,
 /// also while there is no leader.
 fn login(target: &Target, request: IssueTicket) -> anyhow::Result<(Ticket, PeerAddr)> {
     let is_reachable = |(ticket, master): &(Ticket, PeerAddr)| {
@@ -54,14 +54,17 @@ fn login(target: &Target, request: IssueTicket) -> anyhow::Result<(Ticket, PeerA
         admin.is_some_and(|admin| !admin.ip().is_loopback() || is_local(&Endpoint::Literal(master.clone())))
     };
     let ask = |conn: Connection| anyhow::Ok((conn.call(&request)?, conn.addr()));
+    let is_here = |(_, master): &(Ticket, PeerAddr)| is_local(&Endpoint::Literal(master.clone()));
+    let is_best =
+        |login: &(Ticket, PeerAddr)| is_reachable(login) && (is_here(login) || LocalMaster::all().is_empty());
     let of_leader = target.connection(None).and_then(ask);
-    if of_leader.as_ref().map_or_else(|error| !error.is::<NoLeader>(), is_reachable) {
+    if of_leader.as_ref().map_or_else(|error| !error.is::<NoLeader>(), is_best) {
         return of_leader;
     }
     let survey = target.survey(Until::All)?;
     let logins: Vec<_> =
         survey.replies().filter_map(|reply| target.member(&reply.addr).and_then(ask).ok()).collect();
-    match logins.iter().find(|login| is_reachable(login)) {
+    match logins.iter().filter(|login| is_reachable(login)).min_by_key(|login| !is_here(login)) {
         Some(login) => Ok(login.clone()),
         None => of_leader.or_else(|error| logins.into_iter().next().ok_or(error)),
     }
@@ -94,9 +97,10 @@ fn print_link(target: &Target, ticket: &Ticket, master: &PeerAddr) -> anyhow::Re
     let admin: SocketAddr =
         admin.parse().with_context(|| format!("the master's admin address {admin:?} is invalid"))?;
     let has_login = !ticket.secret.is_empty();
-    let is_here = admin.ip().is_loopback() && is_local(&Endpoint::Literal(master.clone()));
-    let (origin, note) = origin(admin, master, has_login);
-    let note = note.filter(|_| !is_here);
+    let is_here = (admin.ip().is_loopback() || admin.ip().is_unspecified())
+        && is_local(&Endpoint::Literal(master.clone()));
+    let loopback = PeerAddr::Tcp((Ipv4Addr::LOCALHOST, 0).into());
+    let (origin, note) = origin(admin, if is_here { &loopback } else { master }, has_login);
     let url =
         if has_login { format!("{origin}/login?ticket={}", ticket.secret) } else { format!("{origin}/") };
     if target.json {

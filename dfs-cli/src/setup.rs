@@ -12,8 +12,11 @@ mod master;
 mod plan;
 mod service;
 
+use std::net::ToSocketAddrs;
+
 use anyhow::ensure;
 use clap::Subcommand;
+use dfs_proto::conn::{Endpoint, port};
 
 use self::plan::Plan;
 use crate::connect::Target;
@@ -42,6 +45,18 @@ enum Role {
     Client(client::Args),
     /// Serve S3, WebHDFS and the file browser
     Gateway(gateway::Args),
+}
+
+/// Fails if a name that is to be advertised does not resolve. A master with such an address drops out of its group.
+fn check_resolves(address: &str) -> anyhow::Result<()> {
+    if let Ok(Endpoint::Name(host, port)) = Endpoint::parse(address, port::MASTER) {
+        let found = (host.as_str(), port).to_socket_addrs();
+        ensure!(
+            found.is_ok(),
+            "cannot resolve {host}; give --advertise a name that all machines resolve, or an IP address"
+        );
+    }
+    Ok(())
 }
 
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {

@@ -230,8 +230,7 @@ fn log_mirrors(copies: &[LogCopy]) -> (&'static str, String, Tone) {
     // Mirrors fetch once a second, so in a cluster that is in use most of them lack the last records.
     if !lagging.is_empty() && lagging.iter().all(|mirror| mirror.is_current || is_new(mirror)) {
         let most = lagging.iter().map(|mirror| mirror.behind).max().unwrap_or(0);
-        let text =
-            format!("{} following the log, by up to {}", copies.len(), counted(most, "record", "records"));
+        let text = format!("all {} are current, within {}", copies.len(), counted(most, "record", "records"));
         return ("  mirrors", text, Tone::Plain);
     }
     lagging.retain(|mirror| !mirror.is_current);
@@ -273,7 +272,7 @@ mod tests {
         assert_eq!(log_mirrors(&all[..1]).1, "1 of 1 log mirrors are up to date");
         assert_eq!(
             log_mirrors(&[all[1].clone(), mirror("c", 9, None, None)]).1,
-            "2 following the log, by up to 9 records"
+            "all 2 are current, within 9 records"
         );
         let (_, text, tone) = log_mirrors(&[all[1].clone(), mirror("c", 4, Some(11_000), None)]);
         assert_eq!(text, "1 of 2 log mirrors are up to date; c 4 records behind, last in sync 11 s ago");

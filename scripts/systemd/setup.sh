@@ -26,7 +26,8 @@ test_setup_alone() {
   is_idempotent master client /mnt/dfs
   reboot_machine master
   await master 60 "file after a reboot" cmp /etc/os-release /mnt/dfs/alone
-  on master sh -ec 'echo "renew-after = \"2s\"" >>/etc/dfs/master.toml; systemctl restart dfs-master'
+  on master sh -ec 'echo "renew-after = \"2s\"" >>/etc/dfs/master.toml; touch -d "2 seconds" /etc/dfs/master.toml'
+  [[ $(on master dfs setup master) == *"restart dfs-master"* ]] || die "an edited configuration was not applied"
 }
 
 # test_setup_others SERVER...: those chunk servers, and the machine "client".
@@ -53,6 +54,7 @@ test_boot_order() {
   [ "$(on client systemctl show -P TimeoutUSec mnt-dfs.mount)" = infinity ] || die "systemd would give up the mount"
   on master systemctl start dfs-master
   await client 60 "mount" cmp /etc/os-release /mnt/dfs/os-release
-  on client sh -ec 'systemctl mask --quiet mnt-dfs.mount; [ "$(systemctl show -P LoadState mnt-dfs.mount)" = masked ]
-    systemctl unmask --quiet mnt-dfs.mount'
+  on client systemctl mask --quiet mnt-dfs.mount
+  [ "$(on client systemctl show -P LoadState mnt-dfs.mount)" = masked ] || die "the generator overrides a masked unit"
+  on client systemctl unmask --quiet mnt-dfs.mount
 }

@@ -58,16 +58,12 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
         // A client's machine is healthy, although its credential cannot read the cluster's status.
         Err(error) if matches!(error.downcast_ref(), Some(CallError::Status(Status::WrongRole, _))) => {
             findings.good("master", "accepts this machine's credential");
-            findings.advice("cluster", "not checked", NEEDS_CREDENTIAL);
+            findings.good("cluster", format!("not checked from here; {NEEDS_CREDENTIAL}"));
             None
         }
         // The same for a chunk server's machine, whose credential commands cannot use.
         Err(error) if error.is::<Refused>() && keyring.identity().is_none() => {
-            findings.advice(
-                "cluster",
-                "not checked: it is secure, and this user has no credential",
-                NEEDS_CREDENTIAL,
-            );
+            findings.good("cluster", format!("is secure, and not checked from here; {NEEDS_CREDENTIAL}"));
             None
         }
         Err(error) if error.is::<Refused>() => {

@@ -21,6 +21,16 @@ pub(super) fn check(etc: &Path, findings: &mut Findings) {
 fn fuse(etc: &Path, findings: &mut Findings) {
     match std::fs::File::options().read(true).write(true).open("/dev/fuse") {
         Ok(_) => findings.good("/dev/fuse", "can be opened"),
+        Err(error)
+            if error.kind() == std::io::ErrorKind::PermissionDenied
+                && !rustix::process::geteuid().is_root() =>
+        {
+            findings.advice(
+                "/dev/fuse",
+                "this user may not open it",
+                "give it mode 666 if users other than root need to mount",
+            );
+        }
         Err(error) => findings.wrong(
             "/dev/fuse",
             error.to_string(),

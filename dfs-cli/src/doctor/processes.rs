@@ -141,7 +141,12 @@ pub(super) fn limits(findings: &mut Findings) {
         let Some(limit) = open_files(&limits) else { continue };
         // The descriptors of another user's process are not visible.
         let open = std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as u64;
-        let (subject, found) = (format!("{name} {pid}"), format!("has {open} of {limit} files open"));
+        let subject = format!("{name} {pid}");
+        let found = if open == 0 {
+            format!("may open {limit} files")
+        } else {
+            format!("has {open} of {limit} files open")
+        };
         let todo = "raise the limit with LimitNOFILE= in the systemd unit, or with `ulimit -n`";
         if open.saturating_mul(10) >= limit.saturating_mul(FULL_TENTHS) {
             findings.wrong(&subject, found, todo);

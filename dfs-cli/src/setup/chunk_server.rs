@@ -39,6 +39,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
+    args.advertise.as_deref().map(super::check_resolves).transpose()?;
     let instance = instance()?;
     let unit = format!("{PROGRAM}@{instance}");
     service::require(PROGRAM, &unit, plan)?;
@@ -47,7 +48,8 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     let membership =
         enrol::plan(target, &args.enrol, (role, &dfs_auth::paths::default_credential(role)), plan)?;
 
-    let mut config = ConfigFile::open(format!("/etc/dfs/chunkserver-{instance}.toml"), TEMPLATE)?;
+    let path = PathBuf::from(format!("/etc/dfs/chunkserver-{instance}.toml"));
+    let mut config = ConfigFile::open(&path, TEMPLATE)?;
     let mut all: Vec<PathBuf> = config.list("disk").iter().map(PathBuf::from).collect();
     let (table, known) = (std::fs::read(fstab::PATH).unwrap_or_default(), all.len());
     let given = args.disks.iter().map(|disk| disk.canonicalize().or_else(|_| std::path::absolute(disk)));
@@ -80,7 +82,7 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     }
     config.check(PROGRAM)?;
     let is_changed = config.plan(plan)? | plan_access(&instance, &all, plan)?;
-    service::plan_start(unit, is_changed, plan);
+    service::plan_start(unit, (&path, is_changed), plan);
     Ok(())
 }
 

@@ -44,7 +44,7 @@ impl Args {
         };
         ensure!(
             token.role == role,
-            "this is a {} token, and it was not used; create one with `dfs token create --role {role}`",
+            "this token is for the role {}, and it was not used; create one with `dfs token create --role {role}`",
             token.role
         );
         Ok(Some(token))

@@ -53,7 +53,7 @@ pub(super) fn plan<'a>(target: &'a Target, args: &Args, plan: &mut Plan<'a>) -> 
     }
     config.check(PROGRAM)?;
     let is_changed = config.plan(plan)?;
-    service::plan_start(PROGRAM.to_owned(), is_changed, plan);
+    service::plan_start(PROGRAM.to_owned(), (Path::new(CONFIG), is_changed), plan);
     plan.next(
         "S3 is on port 9000, WebHDFS on 9870 and the file browser on 8080, unless gateway.toml says otherwise.\n\
          Create an account with `dfs user create NAME --uid UID`, here or on a master.",

@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use dfs_auth::paths::MASTER_DATA;
-use dfs_proto::admin::ClusterStatus;
 use dfs_proto::conn::{Endpoint, host_name, port};
 use dfs_proto::security::{PrincipalRole, Token};
 
@@ -35,6 +34,7 @@ pub(super) struct Args {
 
 pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) -> anyhow::Result<()> {
     let token = args.enrol.token(PrincipalRole::Master)?;
+    args.advertise.iter().try_for_each(|address| super::check_resolves(&address.to_string()))?;
     service::require(PROGRAM, PROGRAM, plan)?;
     let mut config = ConfigFile::open(CONFIG, TEMPLATE)?;
     let dir = MasterDir(config.get("data").unwrap_or(MASTER_DATA).into());
@@ -72,12 +72,14 @@ pub(super) fn plan<'a>(target: &'a Target, args: &'a Args, plan: &mut Plan<'a>) 
     }
     let listen = Endpoint::parse(config.get("listen").unwrap_or("0.0.0.0"), port::MASTER).context(CONFIG)?;
     let is_changed = config.plan(plan)?;
-    service::plan_start(PROGRAM.to_owned(), is_changed, plan);
+    service::plan_start(PROGRAM.to_owned(), (Path::new(CONFIG), is_changed), plan);
     if plan.starts {
-        let goal = args.replicas.filter(|_| !creates);
-        plan.step("wait until this master has the cluster's metadata", move || {
-            await_member(&dir, listen, goal)
-        });
+        plan.step("wait until this master has the cluster's metadata", move || await_member(&dir, listen));
+    }
+    if args.replicas.is_some() && !creates {
+        plan.note(
+            "--replicas applies only to a new cluster; change the goal of this one with `dfs goal set`",
+        );
     }
     if args.enrol.is_tokenless() {
         plan.next(NEXT);
@@ -165,8 +167,8 @@ fn plan_join(
     Ok(())
 }
 
-/// Waits until a leader serves, and this member has caught up with it. `goal` is one that was asked of an existing cluster.
-fn await_member(dir: &MasterDir, listen: Endpoint, goal: Option<u8>) -> anyhow::Result<()> {
+/// Waits until a leader serves, and this member has caught up with it.
+fn await_member(dir: &MasterDir, listen: Endpoint) -> anyhow::Result<()> {
     let (id, credential) = (dir.member()?, dir.files().credential());
     let credential = if dir.is_open() { dfs_auth::NONE.into() } else { credential };
     let target = Target::at(&crate::discover::dialable(listen).to_string(), &credential);
@@ -179,9 +181,5 @@ fn await_member(dir: &MasterDir, listen: Endpoint, goal: Option<u8>) -> anyhow::
         Ok(own.filter(|own| is_up(own) && !own.catching_up))
     })?;
     ready.context("it is running, but has no leader or is still catching up; see `dfs master list`")?;
-    if let Some(goal) = goal {
-        let found = target.call(&ClusterStatus {}, None)?.goal;
-        ensure!(found == goal, "the cluster exists with a goal of {found}; change it with `dfs goal set`");
-    }
     Ok(())
 }

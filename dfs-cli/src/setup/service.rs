@@ -1,6 +1,8 @@
 //! Enables and starts systemd units, and explains why one does not come up.
 
 use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -62,13 +64,14 @@ pub(super) fn require(program: &str, unit: &str, plan: &Plan<'_>) -> anyhow::Res
     Ok(())
 }
 
-/// Plans the start of a service. One that runs is restarted only if its configuration has changed.
-pub(super) fn plan_start(unit: String, is_changed: bool, plan: &mut Plan<'_>) {
+/// Plans the start of a service. One that runs is restarted only if its configuration has changed, now or since it started.
+pub(super) fn plan_start(unit: String, (config, is_changed): (&Path, bool), plan: &mut Plan<'_>) {
     if !plan.starts {
         return plan.note(format!("nothing was started; run `systemctl enable --now {unit}`"));
     }
     let is = |verb, state| systemctl(&[verb, &unit]).is_ok_and(|text| text.trim() == state);
     let (is_enabled, is_active) = (is("is-enabled", "enabled"), is("is-active", "active"));
+    let is_changed = is_changed || (is_active && was_edited_since_start(&unit, config) == Some(true));
     if is_enabled && is_active && !is_changed {
         return plan.found(format!("{unit} enabled and running"));
     }
@@ -79,6 +82,13 @@ pub(super) fn plan_start(unit: String, is_changed: bool, plan: &mut Plan<'_>) {
         // A service that is still starting has read the former configuration.
         bring_up(if is_changed { "restart" } else { "start" }, &unit)
     });
+}
+
+fn was_edited_since_start(unit: &str, config: &Path) -> Option<bool> {
+    let started =
+        systemctl(&["show", "--timestamp=unix", "--property=ExecMainStartTimestamp", "--value", unit])
+            .ok()?;
+    Some(config.metadata().ok()?.mtime() > started.trim().strip_prefix('@')?.parse().ok()?)
 }
 
 /// Returns the IDs of a service's user, or `None` without its package, if nothing is to be started.

@@ -128,6 +128,10 @@ fn cluster(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
             "Repair is automatic. If the count does not fall, add servers or free space.",
         );
     }
+    replicas_and_space(status, emit);
+}
+
+fn replicas_and_space(status: &ClusterReport, emit: &mut impl FnMut(Level, String, &str)) {
     if status.blocks_damaged > status.blocks_hopeless {
         let what =
             format!("Corrupt blocks awaiting repair: {}", status.blocks_damaged - status.blocks_hopeless);

@@ -170,8 +170,13 @@ impl Reader {
 fn denial(peer: Authn, op: Op) -> String {
     match peer.role() {
         Some(role) => {
-            let needed =
-                if security::allows(Authn::LocalAdmin, op) { "an admin credential" } else { "another role" };
+            let needed = match security::allows(Authn::LocalAdmin, op) {
+                true if op.row().callers & crate::request::columns::callers::MONITOR != 0 => {
+                    "a monitor or an admin credential"
+                }
+                true => "an admin credential",
+                false => "another role",
+            };
             format!(
                 "a {role} credential lacks the right for this request ({op:?}); it needs {needed}, named with --credential"
             )

@@ -1,5 +1,7 @@
 //! The documented restore of a backup leaves a cluster in which nothing looks like a fault.
 
+use std::path::PathBuf;
+
 use dfs_tests::cluster::{Cluster, sh};
 
 #[test]
@@ -15,39 +17,7 @@ fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
         "--gc-delay=1",
     ];
     let cluster = Cluster::up(&options);
-    let files = "kept overwritten appended truncated emptied removed cloned";
-    sh(
-        &cluster.mount(),
-        &format!("for name in {files}; do head -c 300000 /dev/urandom > $name; done; sync *"),
-    );
-    cluster.wait_for("finalization", |status| status["chunks_open"] == 0 && status["chunks"] == 7);
-    sh(
-        &cluster.mount(),
-        "for name in recent recent-changed recent-truncated; do echo abc > $name; done; touch empty empty-filled; sync *",
-    );
-    let backup = cluster.local("backup");
-    _ = cluster.dfs(&["backup", backup.to_str().unwrap()]);
-    sh(
-        &cluster.mount(),
-        "echo b | dd of=overwritten conv=notrunc; for name in appended recent-changed empty-filled; do echo b >> $name; done
-        truncate -s 1000 truncated; truncate -s 2 recent-truncated; truncate -s 1 recent-truncated
-        : > emptied; rm removed; cp cloned copy; echo b >> copy
-        for number in $(seq 10); do echo lost > lost$number; touch nothing$number; done; sync *",
-    );
-    cluster.wait_for("finalization", |status| status["chunks_open"] == 0);
-    sh(
-        &cluster.mount(),
-        "echo c >> appended; echo c >> recent-changed; for number in $(seq 10); do : > blank$number; done; sync *",
-    );
-    // A drain raises configuration numbers, and leaves stale replicas that the restored log takes for members.
-    _ = cluster.dfs(&["server", "drain", "cs1", "--wait"]);
-    _ = cluster.dfs(&["server", "undrain", "cs1"]);
-    // A crash of all servers raises the versions of the open chunks.
-    for verb in ["kill", "start"] {
-        ["cs1", "cs2", "cs3"].iter().for_each(|server| drop(cluster.dev(verb, &[server])));
-    }
-    sh(&cluster.mount(), "echo d >> appended; echo d >> recent-changed; sync *");
-
+    let backup = back_up_and_continue(&cluster);
     cluster.dev("stop", &["mount"]);
     cluster.dev("kill", &["master"]);
     std::fs::rename(cluster.master_dir(), cluster.local("lost")).unwrap();
@@ -94,4 +64,41 @@ fn restore_ends_with_clean_fsck_healthy_disks_and_finalized_chunks() {
             cluster.logs()
         );
     }
+}
+
+/// Takes a backup, and then changes its files in every way that leaves a trace on the chunk servers.
+fn back_up_and_continue(cluster: &Cluster) -> PathBuf {
+    let files = "kept overwritten appended truncated emptied removed cloned";
+    sh(
+        &cluster.mount(),
+        &format!("for name in {files}; do head -c 300000 /dev/urandom > $name; done; sync *"),
+    );
+    cluster.wait_for("finalization", |status| status["chunks_open"] == 0 && status["chunks"] == 7);
+    sh(
+        &cluster.mount(),
+        "for name in recent recent-changed recent-truncated; do echo abc > $name; done; touch empty empty-filled; sync *",
+    );
+    let backup = cluster.local("backup");
+    _ = cluster.dfs(&["backup", &backup.to_string_lossy()]);
+    sh(
+        &cluster.mount(),
+        "echo b | dd of=overwritten conv=notrunc; for name in appended recent-changed empty-filled; do echo b >> $name; done
+        truncate -s 1000 truncated; truncate -s 2 recent-truncated; truncate -s 1 recent-truncated
+        : > emptied; rm removed; cp cloned copy; echo b >> copy
+        for number in $(seq 10); do echo lost > lost$number; touch nothing$number; done; sync *",
+    );
+    cluster.wait_for("finalization", |status| status["chunks_open"] == 0);
+    sh(
+        &cluster.mount(),
+        "echo c >> appended; echo c >> recent-changed; for number in $(seq 10); do : > blank$number; done; sync *",
+    );
+    // A drain raises configuration numbers, and leaves stale replicas that the restored log takes for members.
+    _ = cluster.dfs(&["server", "drain", "cs1", "--wait"]);
+    _ = cluster.dfs(&["server", "undrain", "cs1"]);
+    // A crash of all servers raises the versions of the open chunks.
+    for verb in ["kill", "start"] {
+        ["cs1", "cs2", "cs3"].iter().for_each(|server| drop(cluster.dev(verb, &[server])));
+    }
+    sh(&cluster.mount(), "echo d >> appended; echo d >> recent-changed; sync *");
+    backup
 }

@@ -11,6 +11,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         echo '10.9.0.1 m1' > /etc/hosts; printf 'proc /proc proc rw 0 0' > /etc/fstab
         mkdir -p lib srv; mount --bind lib /var/lib; mount --bind srv /srv; mount -t tmpfs tmpfs /run
         says 'would  create a secure cluster' dfs setup master --no-start --dry-run; [ -z \"$(ls lib)\" ]; [ ! -e /etc/dfs ]
+        exits 1 'cannot resolve mastr1' dfs setup master --no-start --dry-run --advertise mastr1
         exits 1 'add --no-start' dfs setup master
         exits 1 'no cluster was created' dfs --master m2 setup master --no-start
         says '| ssh root@HOST dfs setup chunkserver --token-file -' dfs setup master --no-start --replicas 1 --advertise m1",
@@ -27,7 +28,7 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'no disk is mounted at /srv/dfs/disk1' setup chunkserver --token-file token
         mount --move disk /srv/dfs/disk1 || mount --bind disk /srv/dfs/disk1; touch /srv/dfs/disk1/mine
         exits 1 'is not empty (it contains mine)' setup chunkserver --token-file token; rm /srv/dfs/disk1/mine
-        exits 1 'this is a chunkserver token' setup client --token-file token
+        exits 1 'is for the role chunkserver' setup client --token-file token
         exits 1 'is not a directory' setup chunkserver --token-file token --disk /dev/null
         exits 1 'expected HOST[:PORT]' setup chunkserver --token-file token --advertise 'a b'
         says chunkserver dfs token list; setup chunkserver --token-file - < token
