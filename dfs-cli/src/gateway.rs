@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use clap::{Arg, Subcommand};
 use dfs_accounts::ClusterArgs;
 use dfs_accounts::commands::validate;
-use dfs_manage::options::user::Groups;
+use dfs_manage::options::user;
 use dfs_proto::words::shell_word;
 
 use crate::accounts;
@@ -29,11 +29,11 @@ pub(crate) struct Args<C: Subcommand> {
 /// Lets an option take the names of this machine's users or groups.
 fn accept_names(arg: Arg) -> Arg {
     match arg.get_long() {
-        Some("uid") => arg.value_parser(accounts::uid),
-        Some("gid") => arg.value_parser(accounts::gid),
+        Some("uid") => arg.value_parser(|text: &str| user::id(&accounts::uid(text)?.to_string())),
+        Some("gid") => arg.value_parser(|text: &str| user::id(&accounts::gid(text)?.to_string())),
         Some("groups") => arg.value_parser(|text: &str| {
-            let ids = text.split_terminator(',').map(|group| accounts::gid(group.trim()));
-            ids.collect::<anyhow::Result<_>>().map(Groups)
+            let ids = text.split_terminator(',').map(|group| Ok(accounts::gid(group.trim())?.to_string()));
+            user::groups(&ids.collect::<anyhow::Result<Vec<_>>>()?.join(","))
         }),
         _ => arg,
     }

@@ -1,6 +1,6 @@
 //! `dfs page`: prints a link to the status page, or a token and the CA's certificate for other HTTP clients.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -97,10 +97,9 @@ fn print_link(target: &Target, ticket: &Ticket, master: &PeerAddr) -> anyhow::Re
     let admin: SocketAddr =
         admin.parse().with_context(|| format!("the master's admin address {admin:?} is invalid"))?;
     let has_login = !ticket.secret.is_empty();
-    let is_here = (admin.ip().is_loopback() || admin.ip().is_unspecified())
-        && is_local(&Endpoint::Literal(master.clone()));
-    let loopback = PeerAddr::Tcp((Ipv4Addr::LOCALHOST, 0).into());
-    let (origin, note) = origin(admin, if is_here { &loopback } else { master }, has_login);
+    let is_here = admin.ip().is_loopback() && is_local(&Endpoint::Literal(master.clone()));
+    let (origin, note) = origin(admin, master, has_login);
+    let note = note.filter(|_| !is_here);
     let url =
         if has_login { format!("{origin}/login?ticket={}", ticket.secret) } else { format!("{origin}/") };
     if target.json {

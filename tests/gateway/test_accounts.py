@@ -212,11 +212,11 @@ def test_state_directories_are_separate(cluster, account):
     assert {account.name, "elsewhere"} & {entry["name"] for entry in report(cluster, "user", "list")} == {account.name}
 
 
-def test_missing_program_is_explained(cluster, tmp_path):
-    alone = shutil.copy(BIN / "dfs", tmp_path)
-    for command in [["--master", cluster.master, "user", "list"], ["dev", "up", "--gateway", "--dir", tmp_path / "cluster"]]:
-        result = run(alone, *command, check=False, env={"PATH": str(tmp_path)})
-        assert result.returncode == 1 and "install the package dfs-gateway" in result.stderr
+def test_only_dev_up_needs_the_gateway_program(cluster, tmp_path):
+    alone, env = shutil.copy(BIN / "dfs", tmp_path), {"PATH": str(tmp_path)}
+    assert run(alone, "--master", cluster.master, "user", "list", env=env).stdout == cluster.dfs("user", "list").stdout
+    result = run(alone, "dev", "up", "--gateway", "--dir", tmp_path / "cluster", check=False, env=env)
+    assert result.returncode == 1 and "install the package dfs-gateway" in result.stderr
     assert not (tmp_path / "cluster").exists()
 
 

@@ -82,12 +82,20 @@ pub struct SetArgs {
 #[derive(Clone, Debug)]
 pub struct Groups(pub Vec<u32>);
 
-fn id(text: &str) -> anyhow::Result<u32> {
+/// Parses a uid or gid.
+///
+/// # Errors
+/// If it is out of range.
+pub fn id(text: &str) -> anyhow::Result<u32> {
     // chown(2) takes the highest value for "unchanged".
     text.parse().ok().filter(|id| *id != u32::MAX).context("use a number from 0 to 4294967294")
 }
 
-fn groups(text: &str) -> anyhow::Result<Groups> {
+/// Parses a comma-separated list of gids.
+///
+/// # Errors
+/// If one is out of range, or there are too many.
+pub fn groups(text: &str) -> anyhow::Result<Groups> {
     let mut groups = text.split_terminator(',').map(id).collect::<anyhow::Result<Vec<_>>>()?;
     groups.sort_unstable();
     groups.dedup();

@@ -69,8 +69,10 @@ pub(super) struct MasterStats {
 pub(super) struct Sample {
     /// Time since the master's machine booted.
     pub(super) at_ms: u64,
-    #[serde(flatten)]
-    pub(super) load: Load,
+    bytes_in_per_s: u64,
+    bytes_out_per_s: u64,
+    requests_per_s: u64,
+    p99_us: u32,
     /// The hottest chunks, with their load in thousandths of a unit per second.
     hot: Vec<Hot>,
 }
@@ -121,12 +123,18 @@ impl Sample {
             milli: chunk.read_milli + chunk.write_milli,
             read_bytes_per_s: chunk.read_bytes_per_s,
         };
-        let load = Load {
+        Sample {
+            at_ms: clock::mono().as_ms(),
             bytes_in_per_s: up().map(|traffic| traffic.bytes_in_per_s).sum(),
             bytes_out_per_s: up().map(|traffic| traffic.bytes_out_per_s).sum(),
             requests_per_s: up().map(|traffic| traffic.requests_per_s).sum(),
             p99_us: up().map(|traffic| traffic.service_p99_us).max().unwrap_or(0),
-        };
-        Sample { at_ms: clock::mono().as_ms(), load, hot: heat.chunks.iter().map(hot).collect() }
+            hot: heat.chunks.iter().map(hot).collect(),
+        }
+    }
+
+    pub(super) fn load(&self) -> Load {
+        let Sample { bytes_in_per_s, bytes_out_per_s, requests_per_s, p99_us, .. } = *self;
+        Load { bytes_in_per_s, bytes_out_per_s, requests_per_s, p99_us }
     }
 }

@@ -228,7 +228,7 @@ impl Watch {
     }
 
     async fn record(&self, sample: Sample, client: &CoreClient, leader: Option<&str>) {
-        let finished = lock(&self.day).sample(unix_s(), sample.load);
+        let finished = lock(&self.day).sample(unix_s(), sample.load());
         {
             let mut samples = lock(&self.samples);
             if samples.len() >= SAMPLES {

@@ -26,7 +26,6 @@ pub struct Resources {
 pub struct MasterUsage {
     pub id: NodeId,
     pub name: String,
-    #[serde(flatten)]
     pub resources: Resources,
 }
 

@@ -157,7 +157,7 @@ fn damage_in_snapshots_and_the_trash_is_named_and_can_be_cleared() {
         assert!(listed.iter().any(|listed| listed == name), "{name}: {listed:?}");
     }
     let text = String::from_utf8(cluster.try_dfs(&["damaged"]).stdout).unwrap();
-    for part in ["(in the trash, deleted from /purged)", "dfs trash purge", "dfs snapshot delete"] {
+    for part in ["(in the trash, deleted from /purged)", "dfs trash purge", "dfs snapshot remove"] {
         assert!(text.contains(part), "{part}: {text}");
     }
     // The lost server cannot be checked, but the master's own state is consistent.

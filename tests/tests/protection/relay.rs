@@ -27,15 +27,15 @@ fn user_without_a_credential_undoes_rm_and_uses_snapshots_across_a_failover() {
         as 5001 dfs trash restore ann/f; as 5001 dfs trash restore ann/many; is thesis cat ann/f; is 1200 bash -c 'ls ann/many | wc -l'
         as 5001 dfs snapshot create ann one; as 5001 dfs clone ann/.snapshots/one/f ann/g; as 5001 dfs clone ann/f ann/h
         is 5001 stat -c %u ann/g; says 'goal' as 5001 dfs file info ann/f; says ann as 5001 dfs du ann
-        says '40.0 MiB' as 5001 dfs quota show ann; (source=$(findmnt -no SOURCE -T .); cd /; says 9000 as 5001 dfs --master "$source" quota show --user 5001)
-        says 'uid 5001@' dfs events
+        says '40.0 MiB' as 5001 dfs quota show ann; source=$(findmnt -no SOURCE -T .); (cd /; says 9000 as 5001 dfs --master "$source" quota show --user 5001)
+        says 'uid 5001@' dfs --master "$source" events
 
         fails 'only root' as 5001 dfs quota set ann --bytes 1G
         fails 'only the owner' as 5001 dfs snapshot create bob mine
         as 5001 rm ann/h; says 'nothing of yours' as 5002 dfs trash list ann
         fails 'ermission denied' as 5002 dfs clone team/plan bob/plan
         PATH=$LOCAL/public:$PATH setpriv --reuid 5002 --regid 5002 --groups 5003 dfs clone team/plan bob/plan; is secret cat bob/plan
-        fails 'requires a credential' as 5001 dfs status
+        fails 'requires a credential' as 5001 dfs --master "$source" status
 
         # Only the kernel knows that a bind mount is read-only, and where it begins.
         mkdir "$LOCAL/view"; as 5001 rm ann/g

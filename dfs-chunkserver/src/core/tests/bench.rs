@@ -26,7 +26,8 @@ use crate::core::{Core, ReadEnd, ReadStart};
 use crate::exec::{self, Context};
 use crate::store::{Expect, Label, ReadMode, Store, StoreConfig};
 
-pub(crate) const CHUNK: ChunkId = ChunkId(7);
+/// Chunk 7 of the first generation.
+pub(crate) const CHUNK: ChunkId = ChunkId(1 << 48 | 7);
 pub(crate) const CHUNK_SIZE: u32 = 64 << 10;
 pub(crate) const TERM: Term = Term(1);
 const CLUSTER: ClusterId = ClusterId(1);

@@ -188,11 +188,11 @@ export function showGroup(group, via) {
   })));
 }
 
-/** @param {{version: string, master_resources?: (Resources & {id: number, name: string})[]}} status */
+/** @param {{version: string, master_resources?: {id: number, name: string, resources: Resources}[]}} status */
 export function showSingleMaster({ version, master_resources: all }) {
-  const resources = all?.[0];
+  const { id = 1, name = "", resources = undefined } = all?.[0] ?? {};
   const master = {
-    id: resources?.id ?? 1, name: resources?.name || "master", address: "", role: "single master", version, resources,
+    id, name: name || "master", address: "", role: "single master", version, resources,
     up: true, silent_ms: null, behind: null, catching_up: false, trouble: null,
   };
   setText(byId("masters-note"), "");

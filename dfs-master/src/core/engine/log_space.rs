@@ -4,7 +4,6 @@
 //! A commit needs the leader's reserve and that of a majority.
 
 use dfs_proto::admin::Severity;
-use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 
 use crate::core::Core;
@@ -89,13 +88,6 @@ impl Core {
     /// Returns whether users' changes are refused for lack of disk space.
     pub(crate) fn is_log_full(&self) -> bool {
         is_full(self.commit_reserve())
-    }
-
-    /// Makes clients send their queued changes while the log has space for them. Further ones are refused one by one.
-    pub(crate) fn recall_grants_if_log_is_full(&mut self) {
-        if self.is_leading() && self.is_log_full() {
-            self.recall_tree(Ino::ROOT);
-        }
     }
 
     /// Checks a command that is about to be proposed. [`Core::check_memory`] covers snapshots and copies.

@@ -98,7 +98,10 @@ impl Core {
             })
             .max(floor),
         );
-        self.recall_grants_if_log_is_full();
+        if self.is_leading() && self.is_log_full() {
+            // Clients send their queued changes while the log has space for them. Further ones are refused one by one.
+            self.recall_tree(dfs_proto::ids::Ino::ROOT);
+        }
         if self.engine.raft().members().is_sole_voter(self.config.node) {
             return;
         }

@@ -70,11 +70,14 @@ fn backup_starts_again_when_the_leader_fails() {
 fn every_members_directory_can_be_checked() {
     let cluster = Cluster::group(3, &[]);
     populate(&cluster, "before");
+    let inodes: u64 =
+        sh(&cluster.mount(), "find . -printf '%i\\n' | sort -u | wc -l").trim().parse().unwrap();
     cluster.dev("stop", &["mount"]);
+    // The client's unused inodes are freed after its session has ended.
+    cluster.wait_for("only the files' inodes", |status| status["inodes"] == inodes);
     cluster.wait_for_group("all records on all masters", |group| {
         group.masters.iter().all(|master| master.behind == Some(0))
     });
-    let inodes = cluster.json(&["fsck"])["looked"]["inodes"].as_u64().unwrap();
     each(&cluster, "kill", &MASTERS);
     for master in MASTERS {
         let report = stdout(dfs_master(&["check", "--json", "--data", utf8(&cluster.dir_of(master))]));
