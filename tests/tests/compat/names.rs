@@ -43,7 +43,9 @@ fn current_shapes() -> Vec<Shape> {
         if path.is_dir() {
             pending.extend(entries(&path));
         } else if path.extension().is_some_and(|ext| ext == "rs") && !is_postcard_only(relative) {
-            let package = relative.iter().next().unwrap().display();
+            // The releases had the accounts in the gateway.
+            let package =
+                relative.iter().next().unwrap().to_string_lossy().replace("dfs-accounts", "dfs-gateway");
             let found = shapes(&fs::read_to_string(&path).unwrap()).into_iter();
             all.extend(found.map(|shape| Shape { label: format!("{package} {}", shape.label), ..shape }));
         }

@@ -44,7 +44,7 @@ fn user_without_a_credential_undoes_rm_and_uses_snapshots_across_a_failover() {
           says view/g as 5001 dfs trash list "$LOCAL/view"; fails read-only as 5001 dfs trash restore "$LOCAL/view/g"'"#,
     );
     cluster.dev("kill", &[&cluster.leader()]);
-    shell.run("as 5001 dfs trash restore ann/g; as 5001 dfs snapshot restore ann one --yes; test ! -e ann/g");
+    shell.run("as 5001 dfs trash restore ann/g; as 5001 dfs snapshot restore ann one; test ! -e ann/g");
     shell.fsck();
 }
 

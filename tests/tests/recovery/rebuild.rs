@@ -156,6 +156,8 @@ fn modify_and_restart(cluster: &Cluster, tree: &mut Tree) {
         create_file(cluster, tree, &format!("a/b/new{n}"), bytes(CHUNK + n, 20 + n));
     }
     fs::remove_file(cluster.path("many/f0")).unwrap();
+    // The removal may be queued, and the client is about to be killed.
+    fs::File::open(cluster.path("many")).unwrap().sync_all().unwrap();
     tree.remove(Path::new("many/f0"));
     for member in ["mount", "cs1", "cs2", "cs3", "master"] {
         cluster.dev("kill", &[member]);

@@ -26,8 +26,7 @@ use crate::core::{Core, ReadEnd, ReadStart};
 use crate::exec::{self, Context};
 use crate::store::{Expect, Label, ReadMode, Store, StoreConfig};
 
-/// Chunk 7 of the first generation.
-pub(crate) const CHUNK: ChunkId = ChunkId(1 << 48 | 7);
+pub(crate) const CHUNK: ChunkId = ChunkId(7);
 pub(crate) const CHUNK_SIZE: u32 = 64 << 10;
 pub(crate) const TERM: Term = Term(1);
 const CLUSTER: ClusterId = ClusterId(1);
@@ -82,6 +81,8 @@ pub(crate) struct Bench {
     /// The sender of each peer request that is being served.
     calls: BTreeMap<CallToken, (ServerNum, PeerToken)>,
     pub(crate) replies: BTreeMap<CallToken, Reply>,
+    /// The file's size epoch, as the master would have it.
+    size_epoch: SizeEpoch,
     pub(crate) retry_reads: Vec<CallToken>,
     pub(crate) troubles: Vec<(ServerNum, ReportTrouble)>,
     pub(crate) learners: Vec<LearnerReady>,
@@ -154,6 +155,7 @@ impl Bench {
             next_call: 0,
             calls: BTreeMap::new(),
             replies: BTreeMap::new(),
+            size_epoch: SizeEpoch(0),
             retry_reads: Vec::new(),
             troubles: Vec::new(),
             learners: Vec::new(),
@@ -354,7 +356,7 @@ impl Bench {
         ops: Vec<OpRecord>,
         seq: Seq,
     ) {
-        let body = ActiveConfig { ops, seq, ..active(version, config, members) };
+        let body = ActiveConfig { ops, seq, size_epoch: self.size_epoch, ..active(version, config, members) };
         for n in to {
             self.event(*n, ServerEvent::Active(body.clone()));
         }
@@ -393,6 +395,7 @@ impl Bench {
     }
 
     pub(crate) fn zero(&mut self, at: u16, offset: u32, epoch: u32) -> CallToken {
+        self.size_epoch = self.size_epoch.max(SizeEpoch(epoch));
         let body = Zero {
             term: TERM,
             chunk: CHUNK,
