@@ -193,6 +193,10 @@ impl Core {
     }
 
     pub(crate) fn dir_recalls_tick(&mut self) {
+        if self.is_log_full() {
+            // Clients send their queued changes while the log has space for them. Further ones are refused one by one.
+            self.recall_tree(Ino::ROOT);
+        }
         let (now, recalls) = (self.now.mono, &mut self.fs.recalls);
         recalls.recalled.retain(|_, last| now.ms_since(*last) < WITHHELD_MS);
         recalls.withheld_trees.retain(|_, until| now < *until);

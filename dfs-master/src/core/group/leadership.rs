@@ -98,10 +98,6 @@ impl Core {
             })
             .max(floor),
         );
-        if self.is_leading() && self.is_log_full() {
-            // Clients send their queued changes while the log has space for them. Further ones are refused one by one.
-            self.recall_tree(dfs_proto::ids::Ino::ROOT);
-        }
         if self.engine.raft().members().is_sole_voter(self.config.node) {
             return;
         }
