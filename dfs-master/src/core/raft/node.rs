@@ -373,7 +373,7 @@ impl RaftNode {
     }
 
     /// Queues a batch to persist. It is merged into the last batch that the driver has not taken, unless it installs a
-    /// checkpoint or replaces entries of that batch.
+    /// checkpoint, replaces entries of that batch, or has a later term than they have.
     fn queue(&mut self, number: u64, install: Option<CheckpointOffer>, entries: Vec<LogEntry>) {
         let hard_state = self.deferred_hard_state.take();
         let install = install.map(|CheckpointOffer { id, conf }| Install { id, conf });
@@ -383,8 +383,12 @@ impl RaftNode {
         let continues = |out: &ReadyOut| {
             out.entries.last().zip(entries.first()).is_none_or(|(last, first)| last.index < first.index)
         };
+        // A batch's term is written before its entries, and the log lets no entry be replaced in the term in which it was written.
+        let keeps_term = |out: &ReadyOut| {
+            out.entries.last().zip(hard_state).is_none_or(|(last, state)| state.term <= last.term)
+        };
         match self.out.back_mut() {
-            Some(out) if install.is_none() && continues(out) => {
+            Some(out) if install.is_none() && continues(out) && keeps_term(out) => {
                 out.number = number;
                 out.hard_state = hard_state.or(out.hard_state);
                 out.entries.extend(entries);

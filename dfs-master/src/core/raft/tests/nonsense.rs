@@ -175,3 +175,23 @@ fn no_message_panics() {
         assert!(accepted > 20, "seed {seed}: {accepted}");
     }
 }
+
+#[test]
+fn corked_entries_are_written_before_a_later_term() {
+    let mut node = follower();
+    let (term, last) = (node.term(), node.last());
+    let append = RaftMessage { term, index: last, log_term: term, ..message(MessageKind::Append) };
+    node.cork();
+    node.step(RaftMessage { entries: vec![entry(last.0 + 1, term.0)], ..append.clone() }).unwrap();
+    assert!(node.ready().is_none());
+    node.step(RaftMessage { term: Term(term.0 + 1), ..append }).unwrap();
+    assert!(node.ready().is_none());
+    node.uncork();
+    let batches = std::iter::from_fn(|| node.ready());
+    let has_later_term =
+        |out: &crate::core::raft::ReadyOut| out.hard_state.is_some_and(|state| state.term > term);
+    assert_eq!(
+        Vec::from_iter(batches.map(|out| (out.entries.len(), has_later_term(&out)))),
+        [(1, false), (0, true)]
+    );
+}
