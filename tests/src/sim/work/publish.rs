@@ -49,7 +49,11 @@ pub(super) async fn run(mut program: Program) {
         program.judge("publish", &done, Some(session));
         program.pause().await;
         let session = program.client.session();
-        let read = verify(&program, &target).await;
+        let mut read = verify(&program, &target).await;
+        if matches!(read, Err(Error::Stale)) && !target.in_doubt.is_empty() {
+            // A replacement in doubt can land between the lookup and the open. The kernel would look the name up again.
+            read = verify(&program, &target).await;
+        }
         program.judge("read of a published file", &read, Some(session));
         program.shared.act(|world| {
             world.operations += 2;
