@@ -46,15 +46,20 @@ pub(crate) fn ended(result: anyhow::Result<ExitCode>, failed: ExitCode) -> ExitC
     })
 }
 
-/// Makes the user type the name of the object that will change, because "yes" is typed too easily.
-pub(crate) fn confirm(label: &str, name: &str) -> anyhow::Result<()> {
-    let name = printable(name);
-    print!("To continue, type {label} ({name}): ");
+/// Prints the text, and returns the next line of input without its end.
+fn prompt(text: &str) -> std::io::Result<Vec<u8>> {
+    print!("{text}");
     std::io::stdout().flush()?;
     let mut input = Vec::new();
     std::io::stdin().lock().read_until(b'\n', &mut input)?;
     while input.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
-    if printable_bytes(&input) == name {
+    Ok(input)
+}
+
+/// Makes the user type the name of the object that will change, because "yes" is typed too easily.
+pub(crate) fn confirm(label: &str, name: &str) -> anyhow::Result<()> {
+    let name = printable(name);
+    if printable_bytes(&prompt(&format!("To continue, type {label} ({name}): "))?) == name {
         return Ok(());
     }
     println!();
@@ -66,10 +71,7 @@ pub(crate) fn agrees(question: &str) -> anyhow::Result<bool> {
     if !std::io::IsTerminal::is_terminal(&std::io::stdin()) || !on_terminal() {
         return Ok(false);
     }
-    print!("{} [y/N] ", printable(question));
-    std::io::stdout().flush()?;
-    let mut input = Vec::new();
-    std::io::stdin().lock().read_until(b'\n', &mut input)?;
+    let input = prompt(&format!("{} [y/N] ", printable(question)))?;
     Ok([&b"y"[..], b"yes"].iter().any(|yes| input.trim_ascii().eq_ignore_ascii_case(yes)))
 }
 

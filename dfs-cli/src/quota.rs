@@ -101,11 +101,12 @@ pub(crate) fn connect(target: &Target) -> anyhow::Result<Connection> {
     // Without --master, all mounts are of one cluster, or none would have been chosen. One of them can relay.
     let is_of_cluster =
         |mount: &mounts::Mount| target.master.as_ref().is_none_or(|master| *master == mount.master());
-    match (target.connection(path), mounts::of_dfs()?.into_iter().find(is_of_cluster)) {
-        (Err(error), Some(mount)) if error.is::<Refused>() && path.is_none() => {
+    match target.connection(path) {
+        Err(error) if error.is::<Refused>() && path.is_none() => {
+            let mount = mounts::of_dfs()?.into_iter().find(is_of_cluster).ok_or(error)?;
             target.connection(Some(&mount.at))
         }
-        (result, _) => result,
+        result => result,
     }
 }
 

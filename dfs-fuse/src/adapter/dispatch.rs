@@ -235,13 +235,11 @@ impl Filesystem for Adapter {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
+        // Files and directories number their handles separately.
+        let is_dir = flags.contains(IoctlFlags::FUSE_IOCTL_DIR);
         self.guarded(req, Kind::Ioctl, ino, || match command {
-            // Files and directories number their handles separately.
-            _ if !flags.contains(IoctlFlags::FUSE_IOCTL_DIR) => {
-                flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply)
-            }
-            SEND => relay::send(&self.shared, caller(req), (self.inode(ino), fh), input, reply),
-            RECEIVE => relay::receive(&self.shared, caller(req), fh, input, reply),
+            SEND if is_dir => relay::send(&self.shared, caller(req), (self.inode(ino), fh), input, reply),
+            RECEIVE if is_dir => relay::receive(&self.shared, caller(req), fh, input, reply),
             _ => flags::ioctl(&self.shared, caller(req), self.inode(ino), command, input, reply),
         });
     }

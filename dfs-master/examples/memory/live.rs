@@ -156,16 +156,7 @@ impl Live {
 
     fn connect(&mut self, role: Role) -> ConnId {
         let conn = ConnId(self.number());
-        let peer = Peer {
-            relayed: None,
-            version: None,
-            role,
-            name: "peer".into(),
-            server: None,
-            boot: None,
-            authn: Default::default(),
-            user: None,
-        };
+        let peer = Peer::new(role, "peer");
         self.input(Input::Connected { conn, peer });
         conn
     }

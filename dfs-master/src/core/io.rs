@@ -74,6 +74,15 @@ pub struct Peer {
     pub relayed: Option<Relayed>,
 }
 
+impl Peer {
+    /// Returns an unauthenticated peer whose HELLO has no optional field.
+    #[must_use]
+    pub fn new(role: Role, name: &str) -> Peer {
+        let (name, authn) = (name.to_owned(), Authn::default());
+        Peer { role, name, server: None, boot: None, authn, version: None, user: None, relayed: None }
+    }
+}
+
 /// An event that the driver passes to the core.
 #[derive(Clone, Debug)]
 pub enum Input {

@@ -34,16 +34,7 @@ impl Tool {
 }
 
 fn connected() -> Input {
-    let peer = Peer {
-        role: Role::Tool,
-        name: "admin port".to_owned(),
-        server: None,
-        boot: None,
-        authn: Authn::LocalAdmin,
-        user: None,
-        relayed: None,
-        version: None,
-    };
+    let peer = Peer { authn: Authn::LocalAdmin, ..Peer::new(Role::Tool, "admin port") };
     Input::Connected { conn: CONN, peer }
 }
 

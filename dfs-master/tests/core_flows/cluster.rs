@@ -339,16 +339,7 @@ impl Cluster {
 
     fn connect_as(&mut self, role: Role, authn: Authn) -> ConnId {
         let conn = ConnId(self.number());
-        let peer = Peer {
-            relayed: None,
-            version: None,
-            role,
-            name: "peer".into(),
-            server: None,
-            boot: None,
-            authn,
-            user: None,
-        };
+        let peer = Peer { authn, ..Peer::new(role, "peer") };
         self.input(Input::Connected { conn, peer });
         conn
     }

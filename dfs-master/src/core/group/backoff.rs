@@ -43,6 +43,11 @@ impl Backoff {
         self.until = now.plus_ms(penalty_ms.min(PENALTIES_MAX * PENALTY_MS));
     }
 
+    /// Returns the part of the timeout that failed terms have added.
+    pub(super) fn added_ms(&self, now: Micros) -> u64 {
+        self.timeout_ms(now) - self.base_ms
+    }
+
     /// Returns the shortest silence of the leader after which an election starts.
     pub(super) fn timeout_ms(&self, now: Micros) -> u64 {
         let doublings = self.penalty_ms(now).div_ceil(PENALTY_MS).saturating_sub(1);

@@ -22,7 +22,6 @@ const BACKOFF_MAX: u64 = 2;
 pub(super) struct Election {
     seed: u64,
     lease_ms: u64,
-    base_ms: u64,
     pub(super) backoff: Backoff,
     /// The random part of the timeout. It is redrawn after each campaign and change of leader.
     jitter_ms: u64,
@@ -43,7 +42,6 @@ impl Election {
         let mut election = Election {
             seed,
             lease_ms,
-            base_ms,
             backoff: Backoff::new(base_ms),
             jitter_ms: 0,
             draws: 0,
@@ -77,11 +75,6 @@ impl Election {
         self.backoff
             .timeout_ms(now)
             .saturating_sub(expiry_bound(now, self.lease_ms).ms_since(now) + HEAD_START_MS)
-    }
-
-    /// Returns the part of the timeout that failed terms have added.
-    pub(super) fn backoff_ms(&self, now: Micros) -> u64 {
-        self.backoff.timeout_ms(now) - self.base_ms
     }
 
     /// Returns until when a leader that is heard at `now` is supported. A member with a shorter timeout then gets no vote.

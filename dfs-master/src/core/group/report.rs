@@ -49,7 +49,7 @@ impl Core {
             promotion_waits: if raft.leads() { self.promotion_waits() } else { None },
             masters: ids.into_iter().map(|id| self.master_report(id)).collect(),
             election_timeout_ms: self.group.election.backoff.timeout_ms(self.now.mono),
-            election_backoff_ms: self.group.election.backoff_ms(self.now.mono),
+            election_backoff_ms: self.group.election.backoff.added_ms(self.now.mono),
         }
     }
 

@@ -192,22 +192,7 @@ impl Group {
     pub(super) fn connect(&mut self, id: u64, role: Role) -> Link {
         self.next += 1;
         let conn = ConnId(self.next);
-        self.input(
-            id,
-            Input::Connected {
-                conn,
-                peer: Peer {
-                    relayed: None,
-                    version: None,
-                    role,
-                    name: "peer".into(),
-                    server: None,
-                    boot: None,
-                    authn: Default::default(),
-                    user: None,
-                },
-            },
-        );
+        self.input(id, Input::Connected { conn, peer: Peer::new(role, "peer") });
         Link(id, conn)
     }
 

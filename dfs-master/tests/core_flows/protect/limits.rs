@@ -58,16 +58,7 @@ impl Site {
 
     fn order_as<R: Request>(&mut self, uid: u32, request: &R) -> Result<R::Reply, Status> {
         let (conn, user) = (ConnId(u64::MAX / 2 + u64::from(uid)), Some(creds(uid)));
-        let peer = Peer {
-            relayed: None,
-            version: None,
-            role: Role::Tool,
-            name: "user".into(),
-            server: None,
-            boot: None,
-            authn: Default::default(),
-            user,
-        };
+        let peer = Peer { user, ..Peer::new(Role::Tool, "user") };
         self.cluster.input(Input::Connected { conn, peer });
         let admin = std::mem::replace(&mut self.tool, conn);
         let reply = self.order(request);

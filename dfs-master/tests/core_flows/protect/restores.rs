@@ -120,16 +120,7 @@ fn restore(site: &mut Site, request: &CopyTree) -> Result<(u64, u64), Status> {
 
 fn connect_as(site: &mut Site, uid: u32) {
     let (conn, user) = (ConnId(1_000_000 + u64::from(uid)), Some(Creds { uid, gid: uid, groups: None }));
-    let peer = Peer {
-        relayed: None,
-        version: None,
-        role: Role::Tool,
-        name: "tool".into(),
-        server: None,
-        boot: None,
-        authn: Default::default(),
-        user,
-    };
+    let peer = Peer { user, ..Peer::new(Role::Tool, "tool") };
     site.cluster.input(Input::Connected { conn, peer });
     site.tool = conn;
 }
