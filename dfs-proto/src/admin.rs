@@ -12,6 +12,7 @@ mod in_flight;
 mod policy;
 mod scrub;
 mod sessions;
+mod storage;
 mod unknown;
 
 pub use cluster::*;
@@ -23,4 +24,5 @@ pub use in_flight::*;
 pub use policy::*;
 pub use scrub::*;
 pub use sessions::*;
+pub use storage::*;
 pub use unknown::*;

@@ -95,6 +95,8 @@ pub const RANGES_MAX: usize = 256;
 impl OpId {
     /// From here on, a session's ids are unique per chunk slot of a file, across the chunks that replace each other there.
     pub const PER_SLOT: OpId = OpId(1 << 62);
+    /// In a FORWARD that fetches blocks: the fetch has no priority over reads.
+    pub const BACKGROUND_FETCH: OpId = OpId(1);
 }
 
 /// A WRITE's metadata. The payload is the concatenated data of the ranges, and is empty if `zeros` is set.

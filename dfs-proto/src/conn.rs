@@ -46,7 +46,9 @@ pub use error::{BindError, CallError, ConnError};
 pub use flight::Book;
 pub use flight::{in_flight, tell_more};
 pub use handshake::{Acceptor, HANDSHAKE_MAX};
-pub use hello::{DURABLE_WRITES, FEATURES, GROUPS, Hello, RELAY, Role, RoleSet, Target, Welcome, host_name};
+pub use hello::{
+    CODING, DURABLE_WRITES, FEATURES, GROUPS, Hello, RELAY, Role, RoleSet, Target, Welcome, host_name,
+};
 pub use keyring::{Configured, CredentialStore, Keyring};
 pub use limit::{Activity, Admission, ConnLimit, descriptor_limit};
 pub use listen::{Listener, evict_idle_connection};

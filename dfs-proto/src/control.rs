@@ -4,12 +4,14 @@
 //! reach the server as an ordered sequence of numbered [`ServerEvent`]s. [`Apply`] pushes each event at once, and every
 //! heartbeat reply repeats it until the server confirms it. Thus no event is missed or applied late (L5).
 
+mod build;
 mod copy;
 mod headers;
 mod look;
 mod probe;
 mod scrub;
 
+pub use build::*;
 pub use copy::*;
 pub use headers::*;
 pub use look::*;
@@ -304,6 +306,9 @@ pub struct ActiveConfig {
     /// The chunk's goal, or 0 if unknown. It only affects the priority of traffic.
     #[serde(default)]
     pub goal: u8,
+    /// The replica is a fragment, or belongs to a coded chunk. It is never empty, and the master replaces it if it is corrupt.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub coded: bool,
 }
 
 /// An applied write. It is recorded so that a retry gets a reply without being applied again.

@@ -7,6 +7,7 @@
 //! | [`meta`] | Messages between a client and the master |
 //! | [`admin`] | Messages from an operator to the master |
 //! | [`chunk`], [`key`], [`note`] | The data path, its capabilities and a chunk's back-reference |
+//! | [`coding`] | Stripes and the erasure codec |
 //! | [`control`] | Messages between the master and a chunk server |
 //! | [`group`] | Finding the leader of a group of masters, and changing its members |
 //! | [`security`] | Identities, tokens, the check of roles, and credential management |
@@ -30,6 +31,7 @@ pub mod request;
 pub mod meta;
 pub mod admin;
 pub mod chunk;
+pub mod coding;
 pub mod note;
 pub mod listing;
 pub mod key;

@@ -85,12 +85,14 @@ pub struct ListedFile {
     pub chunk_size: ChunkSize,
     #[serde(default, skip_serializing_if = "NotedGoals::is_empty")]
     pub goals: NotedGoals,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fragment: Option<Box<crate::coding::FragmentOf>>,
 }
 
 impl From<FileNote> for ListedFile {
     fn from(note: FileNote) -> ListedFile {
-        let FileNote { path, size, epoch, chunk_size, goals } = note;
-        ListedFile { path: Text::of(path.into_vec()), size, epoch, chunk_size, goals }
+        let FileNote { path, size, epoch, chunk_size, goals, fragment } = note;
+        ListedFile { path: Text::of(path.into_vec()), size, epoch, chunk_size, goals, fragment }
     }
 }
 
@@ -162,6 +164,20 @@ pub const BACKUP: &str = "backup.json";
 pub struct ListedUnfit {
     pub file: String,
     pub why: String,
+}
+
+/// Like [`hex`], for a digest that is always present.
+pub(crate) mod hex_digest {
+    use super::{Deserializer, Digest, Serializer};
+    use serde::de::Error;
+
+    pub(crate) fn serialize<S: Serializer>(digest: &u128, to: S) -> Result<S::Ok, S::Error> {
+        super::hex::serialize(&Some(Digest(*digest)), to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u128, D::Error> {
+        Ok(super::hex::deserialize(from)?.ok_or_else(|| D::Error::custom("the digest is missing"))?.0)
+    }
 }
 
 /// Encodes digests as hex strings, because JSON readers parse 128-bit numbers as floating point.

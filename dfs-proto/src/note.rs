@@ -9,6 +9,7 @@ use zerocopy::byteorder::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::admin::Goal;
+use crate::coding::FragmentOf;
 use crate::ids::SizeEpoch;
 use crate::units::ChunkSize;
 
@@ -33,6 +34,9 @@ pub struct FileNote {
     pub chunk_size: ChunkSize,
     #[serde(rename = "g", default, skip_serializing_if = "NotedGoals::is_empty")]
     pub goals: NotedGoals,
+    /// Set for a fragment. Only the master supplies it, so a WRITE has no encoding for it.
+    #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
+    pub fragment: Option<Box<FragmentOf>>,
 }
 
 /// The goals that an operator set on a file and on its directory. No other replica records the directory's goal.
@@ -83,16 +87,26 @@ struct RawNote {
     chunk_size: U32,
 }
 
+fn path_suffix(path: &[u8], most: usize) -> serde_bytes::ByteBuf {
+    let end = &path[path.len().saturating_sub(most)..];
+    // A truncated path must not look like an absolute one.
+    let is_truncated = end.len() < path.len();
+    end.strip_prefix(b"/").filter(|_| is_truncated).unwrap_or(end).to_vec().into()
+}
+
 impl FileNote {
     /// Creates the back-reference of a file. It keeps at most the last [`NOTE_PATH_MAX`] bytes of `path`.
     #[must_use]
     pub fn new(path: &[u8], size: u64, epoch: SizeEpoch, chunk_size: ChunkSize) -> FileNote {
-        let end = &path[path.len().saturating_sub(NOTE_PATH_MAX)..];
-        // A truncated path must not look like an absolute one.
-        let is_truncated = end.len() < path.len();
-        let end = end.strip_prefix(b"/").filter(|_| is_truncated).unwrap_or(end);
-        let path = serde_bytes::ByteBuf::from(end.to_vec());
-        FileNote { path, size, epoch, chunk_size, goals: NotedGoals::default() }
+        let path = path_suffix(path, NOTE_PATH_MAX);
+        FileNote { path, size, epoch, chunk_size, goals: NotedGoals::default(), fragment: None }
+    }
+
+    /// Returns the back-reference of a fragment, whose identity takes the place of a long path's beginning.
+    #[must_use]
+    pub fn for_fragment(self, fragment: FragmentOf) -> FileNote {
+        let path = path_suffix(&self.path, NOTE_PATH_MAX - FragmentOf::LEN);
+        FileNote { path, fragment: Some(Box::new(fragment)), ..self }
     }
 
     /// Returns the encoded goals that follow the path, if any are set. They start with a NUL byte, which no path
@@ -135,7 +149,14 @@ impl FileNote {
         };
         let path = (path.len() <= NOTE_PATH_MAX).then(|| serde_bytes::ByteBuf::from(path.to_vec()))?;
         let chunk_size = ChunkSize::try_from(raw.chunk_size.get()).ok()?;
-        Some(FileNote { path, size: raw.size.get(), epoch: SizeEpoch(raw.epoch.get()), chunk_size, goals })
+        Some(FileNote {
+            path,
+            size: raw.size.get(),
+            epoch: SizeEpoch(raw.epoch.get()),
+            chunk_size,
+            goals,
+            fragment: None,
+        })
     }
 }
 

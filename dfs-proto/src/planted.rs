@@ -135,6 +135,16 @@ mod active {
         SizeBeforeData,
         /// The pending size of a failed client is applied whatever its chunk contains (N4).
         PendingSizeUnchecked,
+        /// The replicas of a coded chunk are deleted while a fragment is not served (E3).
+        ReplicasDeletedEarly,
+        /// A stripe is committed with two fragments under each other's numbers (E1).
+        FragmentsSwapped,
+        /// A stripe with wrong parity is committed, because no server has decoded it (E1).
+        StripeNotVerified,
+        /// Two fragments of a stripe are placed on one host (E2).
+        FragmentsShareHost,
+        /// A client takes a fragment that it cannot read for zeros (E4).
+        LostFragmentIsZeros,
         /// A client releases a write grant without flushing its buffer.
         GrantBackUnflushed,
         /// A failed writeback is not reported to the application (I24).

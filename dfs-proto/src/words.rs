@@ -71,6 +71,19 @@ fn usage(program: &str, message: &str) -> String {
     format!("{program}: {}; see --help", printable(&lines.join(" ")))
 }
 
+/// Formats a duration as options take it, such as `7d` or `1h30m`.
+#[must_use]
+pub fn duration_in_words(duration: std::time::Duration) -> String {
+    let (mut left, mut text) = (duration.as_secs(), String::new());
+    for (unit, seconds) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
+        if left >= seconds {
+            text += &format!("{}{unit}", left / seconds);
+            left %= seconds;
+        }
+    }
+    if text.is_empty() { "0s".to_owned() } else { text }
+}
+
 #[cfg(test)]
 mod tests {
     use std::io;

@@ -102,6 +102,9 @@ pub struct ClusterReport {
     /// The disk space and memory of each master that is up.
     #[serde(default)]
     pub master_resources: Vec<crate::group::MasterUsage>,
+    /// `None` from a master that predates storage classes and erasure coding.
+    #[serde(default)]
+    pub storage: Option<super::StorageReport>,
 }
 
 /// Estimates of the data in the cluster. The stored sizes come from the last chunk scan.
@@ -109,7 +112,7 @@ pub struct ClusterReport {
 pub struct DataUsage {
     /// File data, counting each chunk once.
     pub stored_bytes: u64,
-    /// File data, counting every replica.
+    /// File data, counting every replica and fragment.
     pub replica_bytes: u64,
     /// Deleted chunks that still have replicas.
     pub deleting_chunks: u64,
@@ -360,6 +363,8 @@ pub struct FileReport {
     pub chunks: Vec<ChunkReport>,
     #[serde(default)]
     pub more: Option<ChunkIndex>,
+    #[serde(default)]
+    pub settings: super::Settings,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -377,6 +382,9 @@ pub struct ChunkReport {
     /// The number of chunk slots that share the chunk, including this one. It exceeds 1 after a clone, until a write.
     #[serde(default = "one")]
     pub places: u32,
+    /// The fragments of a coded chunk. `members` then lists only its replicas for read load.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stripe: Option<super::StripeReport>,
 }
 
 fn one() -> u32 {

@@ -37,8 +37,11 @@ pub struct DamagedChunk {
     pub size: u64,
     /// A commit has recorded data in the chunk.
     pub written: bool,
-    /// The fault of each replica.
+    /// The fault of each replica, or of each unusable fragment.
     pub replicas: Vec<DamagedReplica>,
+    /// For a coded chunk, the runs of blocks in its unusable data fragments, each as its first block and its length.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_runs: Option<Vec<(u32, u32)>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -83,7 +86,7 @@ request!(RepairChunk => Done);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RepairWay {
-    /// Replaces the whole chunk with zeros, on other servers.
+    /// Replaces the whole chunk with zeros, on other servers. A coded chunk keeps the blocks that can still be read.
     Zeros,
     /// Zeroes the corrupt blocks in place.
     BadBlocks,

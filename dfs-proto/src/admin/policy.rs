@@ -22,6 +22,9 @@ pub struct Policy {
     pub lower_after_ms: Option<u64>,
     pub cooldown_ms: Option<u64>,
     pub surplus_permille: Option<u64>,
+    /// The class of the servers that load-driven replicas prefer; empty for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hot_class: Option<String>,
 }
 request!(Policy => PolicyReport);
 
@@ -86,6 +89,9 @@ pub struct ChunkHeatReport {
     /// The load per replica is above the max threshold.
     #[serde(default)]
     pub hot: bool,
+    /// The code of a coded chunk, such as `4+2`. `replicas` then lists only those for read load, and `goal` is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 /// A [`HeatReport`] in the form that users and scripts read.
@@ -109,6 +115,7 @@ pub struct ChunkHeatShown {
     pub replicas: Vec<String>,
     pub read_bytes_per_s: u64,
     pub read_requests_per_s: u64,
+    pub code: Option<String>,
 }
 
 impl HeatReport {
@@ -127,6 +134,7 @@ impl HeatReport {
             replicas: chunk.replicas.clone(),
             read_bytes_per_s: chunk.read_bytes_per_s,
             read_requests_per_s: chunk.read_requests_per_s,
+            code: chunk.code.clone(),
         };
         HeatShown { max_milli: self.max_milli, chunks: self.chunks.iter().map(chunk).collect() }
     }
@@ -188,6 +196,11 @@ pub struct ChunkExplained {
     /// Time until the next surplus replica is removed, if the load stays below the min threshold.
     #[serde(default)]
     pub lower_in_ms: Option<u64>,
+    /// Why the chunk is coded or replicated, and which class it prefers.
+    #[serde(default)]
+    pub layout: Option<String>,
+    #[serde(default)]
+    pub stripe: Option<super::StripeReport>,
 }
 
 /// A chunk's current read load and its thresholds, formatted in one unit.

@@ -10,13 +10,16 @@ use crate::relay::Relayed;
 use crate::request::{Op, Request};
 
 /// The optional parts of the protocol, one bit each, that every connection of this build offers.
-pub const FEATURES: u64 = 0;
+pub const FEATURES: u64 = CODING;
 /// The feature bit of the operations in [`crate::group`]. Masters offer it, and so do callers that look for the leader.
 pub const GROUPS: u64 = 1;
 /// The feature bit of [durable writes](crate::chunk::DURABLE). Chunk servers offer it, and so do callers on the data path.
 pub const DURABLE_WRITES: u64 = 2;
 /// The feature bit of [`Hello::relayed`]. Masters offer it, and so do mounts that relay.
 pub const RELAY: u64 = 4;
+
+/// The feature bit of [erasure coding](crate::coding). A cluster with coded chunks refuses clients and servers without it.
+pub const CODING: u64 = 8;
 
 /// A process's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]

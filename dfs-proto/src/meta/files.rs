@@ -91,6 +91,9 @@ pub struct ChunkPlace {
     /// The file is under a byte quota, so writers need an [`Allowance`]. Set only with the right to write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub under_quota: bool,
+    /// The fragments of a coded chunk. `members` then lists its replicas for read load, and is usually empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stripe: Option<Box<crate::coding::StripePlace>>,
 }
 
 impl ChunkPlace {

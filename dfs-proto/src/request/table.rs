@@ -140,6 +140,7 @@ ops! {
     Withdraw = 155:         Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
     CloneChunk = 156:       Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
     ReportReplicas = 157:   Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
+    BuildChunk = 158:       Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
 
     /// Master to master, one-way: log replication and elections.
     Replicate = 160:        Other  Safe     No      Serve    No     No      No      MASTER | OPEN;
@@ -199,6 +200,7 @@ ops! {
     SetSchedule = 242:      Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     CopyTree = 243:         Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     SnapshotLimit = 244:    Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
+    SetStorage = 245:       Tool   Safe     Command Serve    No     Path    No      CLIENT | ADMIN | OPEN;
 
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers

@@ -58,6 +58,7 @@ fn view() -> DirView {
         xattrs: false,
     };
     let first = ChunkPlace {
+        stripe: None,
         index: ChunkIndex(0),
         members: vec![Member { server: ServerNum(1), boot: BootId(2) }],
         capability: capability(),

@@ -1,0 +1,181 @@
+//! Storage classes and erasure coding: the settings of files and directories, and the reports.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Goal, GoalSet, ReplicaReport, SetGoal};
+use crate::coding::Code;
+use crate::ids::{ChunkId, Ino};
+use crate::meta::request;
+use crate::request::{Op, Request};
+use crate::words::duration_in_words;
+
+/// The server label that names its storage class.
+pub const CLASS_LABEL: &str = "class";
+
+/// The layout of a file's cold chunks.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Cold {
+    pub code: Code,
+    /// The time since the file's last change after which its chunks are cold.
+    pub after_s: u64,
+    /// The class of the fragments; `None` uses the file's class.
+    pub class: Option<String>,
+}
+
+/// One inherited setting of a file or directory, where `None` clears it. The master's log and checkpoints store this
+/// type, so a further setting is one more variant, at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Setting {
+    Class(Option<String>),
+    Cold(Option<Cold>),
+}
+
+impl Setting {
+    /// Drops the changes that a later one overrides.
+    #[must_use]
+    pub fn last_of_each(changes: Vec<Setting>) -> Vec<Setting> {
+        let mut kept: Vec<Setting> = Vec::new();
+        for change in changes {
+            kept.retain(|earlier| std::mem::discriminant(earlier) != std::mem::discriminant(&change));
+            kept.push(change);
+        }
+        kept
+    }
+}
+
+impl std::fmt::Display for Setting {
+    /// Writes the options of `dfs goal set` that make this change.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Setting::Class(class) => write!(f, "--class {}", class.as_deref().unwrap_or("any")),
+            Setting::Cold(None) => f.write_str("--cold off"),
+            Setting::Cold(Some(Cold { code, after_s, class })) => {
+                write!(f, "--cold {code} --cold-after {}", duration_in_words(Duration::from_secs(*after_s)))?;
+                class.iter().try_for_each(|class| write!(f, " --cold-class {class}"))
+            }
+        }
+    }
+}
+
+/// The inherited settings of a file or directory, apart from its goal.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct Settings {
+    /// The class of the servers that its replicas prefer.
+    pub class: Option<String>,
+    pub cold: Option<Cold>,
+}
+
+impl Settings {
+    /// Returns the settings after these changes.
+    #[must_use]
+    pub fn changed_by(&self, changes: &[Setting]) -> Settings {
+        let mut settings = self.clone();
+        for change in changes {
+            match change {
+                Setting::Class(class) => settings.class.clone_from(class),
+                Setting::Cold(cold) => settings.cold.clone_from(cold),
+            }
+        }
+        settings
+    }
+
+    /// Returns the changes that lead here from the defaults.
+    #[must_use]
+    pub fn as_changes(&self) -> Vec<Setting> {
+        let Settings { class, cold } = self.clone();
+        let set =
+            [class.is_some().then_some(Setting::Class(class)), cold.is_some().then_some(Setting::Cold(cold))];
+        set.into_iter().flatten().collect()
+    }
+
+    /// Returns the class of the servers that its fragments prefer.
+    #[must_use]
+    pub fn cold_class(&self) -> Option<&str> {
+        self.cold.as_ref().and_then(|cold| cold.class.as_deref()).or(self.class.as_deref())
+    }
+}
+
+/// Like [`SetGoal`], for the goal and any other settings. It is idempotent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetStorage {
+    pub ino: Ino,
+    /// `None` keeps each inode's goal.
+    pub goal: Option<Goal>,
+    pub changes: Vec<Setting>,
+    pub below: Option<u64>,
+}
+request!(SetStorage => GoalSet);
+
+impl From<SetGoal> for SetStorage {
+    fn from(SetGoal { ino, goal, below }: SetGoal) -> SetStorage {
+        SetStorage { ino, goal: Some(goal), changes: Vec::new(), below }
+    }
+}
+
+/// The cluster's data by layout, as of the last chunk scan.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StorageReport {
+    /// The replicated chunks, then those of each code in use.
+    pub layouts: Vec<LayoutUsage>,
+    /// The disk space that coded chunks would take in addition as replicas.
+    pub saved_bytes: u64,
+    /// The fewest further failures that any available chunk survives; `None` without data.
+    pub lowest_redundancy: Option<u8>,
+    /// Stripes with a fragment that is offline, missing or corrupt.
+    pub degraded: u64,
+    /// Chunks that wait for a conversion to another layout.
+    pub converting: u64,
+    /// Why conversions cannot start.
+    pub blocked: Vec<String>,
+    /// Chunks that wait for a move into their class.
+    pub misplaced: u64,
+    /// Chunks that stay partly outside their class, because it is full or has too few failure domains.
+    pub spilled: Vec<Spill>,
+}
+
+impl StorageReport {
+    #[must_use]
+    pub fn has_coded_data(&self) -> bool {
+        self.layouts.iter().any(|usage| usage.layout != LayoutUsage::REPLICAS)
+    }
+}
+
+impl LayoutUsage {
+    pub const REPLICAS: &str = "replicas";
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LayoutUsage {
+    /// `replicas`, or a code such as `4+2`.
+    pub layout: String,
+    pub chunks: u64,
+    /// File data, counting each chunk once.
+    pub file_bytes: u64,
+    /// File data in all replicas and fragments.
+    pub disk_bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Spill {
+    pub class: String,
+    pub chunks: u64,
+}
+
+/// The stripe of a coded chunk.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StripeReport {
+    pub code: Code,
+    /// By number; `None` for a fragment that a namespace rebuild did not find.
+    pub fragments: Vec<Option<FragmentReport>>,
+    /// The further failures that it survives; `None` if it cannot be decoded now.
+    pub redundancy: Option<u8>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FragmentReport {
+    /// The ID under which its server stores it.
+    pub id: ChunkId,
+    pub holder: ReplicaReport,
+}
