@@ -15,6 +15,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `membership` | The master's commands that change a replica set |
+//! | `build` | Fragments and replicas of erasure-coded chunks |
 //! | `integrity` | Scrub, block repair and replica comparison |
 //! | `backfill` | Copying a chunk to a new replica |
 //! | `data` | Client I/O and primary-backup replication |
@@ -30,6 +31,7 @@ pub mod io;
 
 mod dispatch;
 mod membership;
+mod build;
 mod integrity;
 mod backfill;
 mod data;
@@ -43,6 +45,7 @@ mod work;
 #[cfg(test)]
 mod tests;
 
+use crate::core::build::Builds;
 use crate::core::damage::Damage;
 use crate::core::data::DataPath;
 use crate::core::disks::Disks;
@@ -66,6 +69,7 @@ pub use crate::core::replica::table::RECENT_MAX;
 #[derive(Debug)]
 pub struct Core {
     membership: Membership,
+    builds: Builds,
     scrubs: Scrubs,
     data: DataPath,
     faults: Faults,
@@ -88,6 +92,7 @@ impl Core {
     ) -> Core {
         Core {
             membership: Membership::default(),
+            builds: Builds::default(),
             data: DataPath::default(),
             faults: Faults::default(),
             damage: Damage::default(),

@@ -1,6 +1,8 @@
 //! Executes the core's [`DiskOp`]s on a chunk [`Store`], both for the real server's disk threads and for the simulator.
 //! It may block on the disk, and makes no decisions.
 
+mod build;
+
 use bytes::Bytes;
 use dfs_disk::Disk;
 use dfs_proto::checksum::{Crc, LOST, digest_of};
@@ -83,6 +85,10 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
         }
         DiskOp::Finalize { chunks } => finalize(store, chunks),
         DiskOp::Clone { from, header, seq } => or_fault(clone(store, context, *from, header, *seq)),
+        DiskOp::Combine(step) => or_fault(build::combine(store, step).map(DiskDone::Table)),
+        DiskOp::FinishBuild { chunk, seq, table, expected } => {
+            or_fault(build::finish(store, *chunk, *seq, table.as_ref(), *expected).map(DiskDone::Digest))
+        }
         DiskOp::ReadRepairData { chunk, range } => read_repair_data(store, *chunk, *range),
         DiskOp::Repair { chunk, offset, entries, data, insist } => {
             let repair_data = RepairData { entries: entries.clone(), data: data.clone() };
@@ -91,16 +97,7 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
                 DiskDone::Repaired(RepairDone { repaired, bad, differ })
             }))
         }
-        DiskOp::Scrub { chunk, from, .. } => {
-            let scrubbed =
-                from.map_or_else(|| store.scrub_head(*chunk), |first| store.scrub_blocks(*chunk, first));
-            match scrubbed {
-                Ok(Scrubbed { bytes, rewritten, bad, next }) => {
-                    DiskDone::Scrubbed(ScrubDone { bytes, rewritten, bad, next })
-                }
-                Err(error) => DiskDone::Failed(fault_of(&error)),
-            }
-        }
+        DiskOp::Scrub { chunk, from, .. } => scrub(store, *chunk, *from),
         DiskOp::SaveScrub(mark) => done(store.save_progress(&progress_of(mark), context.now_s)),
         DiskOp::CheckFiles { chunks } => {
             DiskDone::FilesPresent(chunks.iter().map(|chunk| store.is_on_disk(*chunk)).collect())
@@ -114,6 +111,13 @@ pub fn execute<D: Disk>(store: &Store<D>, context: Context, op: &DiskOp) -> Disk
             done(store.set_mhwm(Mhwm { generation: *generation, max_term, max_meta_index }))
         }
     }
+}
+
+fn scrub<D: Disk>(store: &Store<D>, chunk: ChunkId, from: Option<u32>) -> DiskDone {
+    let scrubbed = from.map_or_else(|| store.scrub_head(chunk), |first| store.scrub_blocks(chunk, first));
+    or_fault(scrubbed.map(|Scrubbed { bytes, rewritten, bad, next }| {
+        DiskDone::Scrubbed(ScrubDone { bytes, rewritten, bad, next })
+    }))
 }
 
 fn progress_of(mark: &ScrubMark) -> Progress {
@@ -255,10 +259,14 @@ fn begin_learner<D: Disk>(
             }
         }
     }
+    let header = header_of(context, header);
+    if header.is_fragment() {
+        store.allow_fragments()?;
+    }
     if store.contains(header.chunk) {
         store.trash(header.chunk, context.now_s)?;
     }
-    store.create(header_of(context, header))
+    store.create(header)
 }
 
 fn fence<D: Disk>(store: &Store<D>, items: &[FenceItem]) -> DiskDone {

@@ -14,6 +14,7 @@
 mod zero;
 mod block_ops;
 mod chunk;
+mod build;
 mod clone;
 mod finalize;
 mod compact;

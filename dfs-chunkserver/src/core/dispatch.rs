@@ -43,6 +43,7 @@ impl Core {
             Input::Delete { call, body } => self.delete(now, call, &body, out),
             Input::Close { call, body } => self.finalize(now, call, &body, out),
             Input::CloneChunk { call, body } => self.clone_chunk(now, call, body, out),
+            Input::BuildChunk { call, body } => self.build_chunk(now, call, *body, out),
             Input::Withdraw { call, body } => self.withdraw(now, call, &body, out),
             Input::StartScrub { call, body } => self.force_scrubs(now, call, &body, out),
             Input::ReportReplicas { call, body } => self.report_replicas(call, &body, out),

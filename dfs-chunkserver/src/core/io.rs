@@ -5,11 +5,13 @@
 //! only message types and uses no other part of the core.
 
 use bytes::Bytes;
+use dfs_proto::checksum::HOLE;
 use dfs_proto::chunk::{AskMend, ForwardMeta, ForwardSyncChunk, Member, Range, SyncChunk, WriteMeta};
+use dfs_proto::coding::Code;
 use dfs_proto::control::{
-    AddLearner, Apply, CloneChunk, Close, Closed, Delete, Examine, Examined, Fence, Fenced, HeartbeatReply,
-    Holdings, LearnerReady, Look, Reconcile, Reconciled, Registered, ReportReplicas, ReportTrouble,
-    ReportedReplicas, Settle, StartScrub, Withdraw, Withdrawn, Zero,
+    AddLearner, Apply, BuildChunk, Built, CloneChunk, Close, Closed, Delete, Examine, Examined, Fence,
+    Fenced, HeartbeatReply, Holdings, LearnerReady, Look, Reconcile, Reconciled, Registered, ReportReplicas,
+    ReportTrouble, ReportedReplicas, Settle, StartScrub, Withdraw, Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, Seq, SizeEpoch,
@@ -154,6 +156,10 @@ pub enum Input {
     CloneChunk {
         call: CallToken,
         body: CloneChunk,
+    },
+    BuildChunk {
+        call: CallToken,
+        body: Box<BuildChunk>,
     },
     Withdraw {
         call: CallToken,
@@ -339,6 +345,12 @@ pub enum DiskOp {
     /// Creates a replica with the data and checksums of another, durable and finalized at `seq`. Result: the new
     /// replica's `Digest`.
     Clone { from: ChunkId, header: ReplicaHeader, seq: Seq },
+    /// Verifies, decodes or encodes the pieces of one step of a build, and writes the result. Result: `Table`, with the
+    /// entries of the wanted pieces in order, or `BadChecksum`.
+    Combine(Box<Combine>),
+    /// Writes a parity fragment's table at its block, and makes the built replica durable and finalized at `seq`. Result:
+    /// `Digest`, or `BadChecksum` if that is not the expected one.
+    FinishBuild { chunk: ChunkId, seq: Seq, table: Option<(u32, Bytes)>, expected: Option<u128> },
     /// Reads whole blocks for another member's repair or pull, marking corrupt blocks and holes. Result: `RepairData`.
     ReadRepairData { chunk: ChunkId, range: Range },
     /// Replaces corrupt blocks with a member's, after saving the corrupt bytes as evidence. Result: `Repaired`.
@@ -378,6 +390,8 @@ impl DiskOp {
             | DiskOp::BeginLearner { .. }
             | DiskOp::Compare { .. }
             | DiskOp::Finalize { .. }
+            | DiskOp::Combine(_)
+            | DiskOp::FinishBuild { .. }
             | DiskOp::Repair { .. }
             | DiskOp::Scrub { .. }
             | DiskOp::SaveScrub(_)
@@ -385,6 +399,62 @@ impl DiskOp {
             | DiskOp::HighWater { .. } => None,
         }
     }
+}
+
+/// The payload of [`DiskOp::Combine`]. All pieces have the same number of blocks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Combine {
+    /// The replica to write; `None` only verifies.
+    pub to: Option<ChunkId>,
+    /// The source's code, unless it consists of replicas.
+    pub code: Option<Code>,
+    pub pieces: Vec<Piece>,
+    pub wanted: Vec<WantedPiece>,
+    pub output: Output,
+}
+
+/// Blocks that were fetched from one source.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Piece {
+    /// The fragment's number, or 0 for a replica.
+    pub number: u8,
+    pub entries: Vec<u32>,
+    /// The blocks that are not holes.
+    pub data: Bytes,
+}
+
+impl Piece {
+    /// Returns the data with zeros for the holes.
+    #[must_use]
+    pub fn with_holes(&self) -> Bytes {
+        const BLOCK: usize = dfs_proto::units::BLOCK_SIZE as usize;
+        if !self.entries.contains(&HOLE) {
+            return self.data.clone();
+        }
+        let mut all = vec![0; self.entries.len() * BLOCK];
+        let filled = all.chunks_exact_mut(BLOCK).zip(&self.entries).filter(|(_, entry)| **entry != HOLE);
+        filled.zip(self.data.chunks_exact(BLOCK)).for_each(|((to, _), block)| to.copy_from_slice(block));
+        all.into()
+    }
+}
+
+/// A piece of a data fragment that a step needs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WantedPiece {
+    pub number: u8,
+    /// Its first block in the chunk.
+    pub first: u32,
+    /// Its entries in the stripe's table, if it must be decoded.
+    pub decoded: Option<Vec<u32>>,
+}
+
+/// What a step writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Output {
+    /// The wanted blocks among the chunk's blocks `first..end`, which start at block 0.
+    Blocks { first: u32, end: u32 },
+    /// The parity of the wanted pieces, at this block.
+    Parity { number: u8, at: u32 },
 }
 
 /// One chunk of a [`DiskOp::Fence`].
@@ -585,6 +655,7 @@ pub enum Reply {
     Closed(Closed),
     Withdrawn(Withdrawn),
     Deleted(Vec<Status>),
+    Built(Built),
     Held(Holdings),
     Reported(ReportedReplicas),
     Examined(Examined),

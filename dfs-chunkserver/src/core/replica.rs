@@ -77,6 +77,8 @@ pub(crate) struct Replica {
     pub(crate) suspect_base: bool,
     /// The goal as of the last configuration; 0 if unknown.
     pub(crate) goal: u8,
+    /// See [`ActiveConfig::coded`].
+    pub(crate) is_coded: bool,
     pub(crate) applied: SeqWindow,
     /// Every write up to here is on all members.
     pub(crate) committed: Seq,
@@ -182,6 +184,7 @@ impl Replica {
             learner: false,
             suspect_base: false,
             goal: 0,
+            is_coded: false,
             applied: SeqWindow::default(),
             committed: Seq(0),
             ops: OpTable::default(),
@@ -379,6 +382,7 @@ impl Replica {
         }
         self.ino = config.ino;
         self.index = config.index;
+        self.is_coded = config.coded;
         self.members.clone_from(&config.members);
         if unclean {
             let ops = if planted!(ForgetOps) { &[] } else { config.ops.as_slice() };

@@ -124,6 +124,12 @@ pub(crate) enum DiskWork {
         chunk: ChunkId,
         range: Range,
         call: CallToken,
+        is_background: bool,
+    },
+    /// A step of a build, or with `None` its beginning or end.
+    Build {
+        job: JobId,
+        step: Option<u32>,
     },
     /// The primary's read of repair data for a secondary.
     RepairRead {
@@ -239,6 +245,12 @@ pub(crate) enum PeerWork {
     Backfill(BackfillId),
     /// A learner's fetch of missing blocks.
     Pull(Pulled),
+    /// A build's fetch from one source: for a step, or with `None` of the stripe's table.
+    Build {
+        job: JobId,
+        step: Option<u32>,
+        source: u8,
+    },
     /// The primary's fetch of repair data for its own blocks.
     Fetch {
         chunk: ChunkId,

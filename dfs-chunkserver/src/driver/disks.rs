@@ -418,6 +418,7 @@ fn ends_with_sync(op: &DiskOp) -> bool {
             | DiskOp::Fence { .. }
             | DiskOp::Finalize { .. }
             | DiskOp::Clone { .. }
+            | DiskOp::FinishBuild { .. }
     )
 }
 

@@ -16,8 +16,8 @@ use dfs_proto::chunk::{
 };
 use dfs_proto::conn::{Conn, Handler, PeerSaid, Responder, Role};
 use dfs_proto::control::{
-    AddLearner, Applied, Apply, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look, PROBES_MAX,
-    PeerProbes, ProbePeers, Reconcile, ReportReplicas, StartScrub, Withdraw, Zero,
+    AddLearner, Applied, Apply, BuildChunk, CloneChunk, Close, Delete, Deleted, Examine, Fence, Look,
+    PROBES_MAX, PeerProbes, ProbePeers, Reconcile, ReportReplicas, StartScrub, Withdraw, Zero,
 };
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{Load, Words};
@@ -219,6 +219,9 @@ impl Handler for FromMaster {
                     body,
                 });
             }
+            Op::BuildChunk => take_message::<BuildChunk>(server, &frame, reply, |call, body| {
+                Input::BuildChunk { call, body: Box::new(body) }
+            }),
             Op::Withdraw => {
                 take_message::<Withdraw>(server, &frame, reply, |call, body| Input::Withdraw { call, body })
             }
@@ -285,6 +288,7 @@ pub(crate) fn send_reply(call: PendingCall, reply: &Reply, load: Load) {
         Reply::Withdrawn(body) => Outgoing::reply(header, body),
         Reply::Deleted(results) => Outgoing::reply(header, &Deleted { results: results.clone() }),
         Reply::Reported(body) => Outgoing::reply(header, body),
+        Reply::Built(body) => Outgoing::reply(header, body),
         Reply::Held(body) => Outgoing::reply(header, body),
         Reply::Examined(body) => Outgoing::reply(header, body),
     };

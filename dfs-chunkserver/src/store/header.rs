@@ -8,6 +8,7 @@ use std::mem::offset_of;
 use std::ops::Range;
 
 use dfs_proto::checksum::{Digest, crc32c};
+use dfs_proto::coding::FragmentOf;
 use dfs_proto::control::ReplicaInfo;
 use dfs_proto::ids::{
     ChunkId, ChunkVersion, ClusterId, ConfigNum, DiskId, Ino, OpenNum, OsBootId, Seq, SizeEpoch,
@@ -22,11 +23,14 @@ use super::layout::SECTOR;
 const MAGIC: [u8; 8] = *b"DFSCHUNK";
 /// Incremented when a release writes headers that an older one would misread.
 const FORMAT: u32 = 1;
+/// The format of a fragment's header, whose identity follows the path.
+const FORMAT_FRAGMENT: u32 = 2;
 
 const FLAG_OPEN: u32 = 1;
 const FLAG_LEARNER: u32 = 1 << 1;
 const FLAG_FAILED: u32 = 1 << 2;
 const FLAG_NOTE: u32 = 1 << 3;
+const FLAG_FRAGMENT: u32 = 1 << 4;
 /// The back-reference's goals are stored in the bits above the flags.
 const GOALS_SHIFT: u32 = 8;
 
@@ -85,6 +89,11 @@ impl Header {
             note: None,
             written_s: 0,
         }
+    }
+
+    #[must_use]
+    pub fn is_fragment(&self) -> bool {
+        self.note.as_ref().is_some_and(|note| note.fragment.is_some())
     }
 
     /// Returns the description of the replica for the master.
@@ -199,6 +208,25 @@ fn shift_of(size: ChunkSize) -> u8 {
     u8::try_from(size.bytes().trailing_zeros()).unwrap_or(0)
 }
 
+fn format_of(flags: u32) -> u32 {
+    if flags & FLAG_FRAGMENT == 0 { FORMAT } else { FORMAT_FRAGMENT }
+}
+
+/// Returns the end of the path, followed by the identity of a fragment.
+fn path_field(header: &Header) -> Vec<u8> {
+    let Some(note) = &header.note else { return Vec::new() };
+    let identity = note.fragment.as_ref().map(|fragment| fragment.to_bytes()).unwrap_or_default();
+    [&note.path[note.path.len().saturating_sub(NOTE_PATH_MAX - identity.len())..], &identity].concat()
+}
+
+fn split_path_field(field: &[u8], flags: u32) -> Option<(&[u8], Option<FragmentOf>)> {
+    if flags & FLAG_FRAGMENT == 0 {
+        return Some((field, None));
+    }
+    let (path, identity) = field.split_at(field.len().checked_sub(FragmentOf::LEN)?);
+    Some((path, Some(FragmentOf::from_bytes(identity)?)))
+}
+
 /// Encodes a header as a slot.
 pub(super) fn encode(header: &Header, cluster: ClusterId, slot_gen: u64) -> [u8; SECTOR] {
     let flag = |set: bool, flag: u32| if set { flag } else { 0 };
@@ -206,14 +234,15 @@ pub(super) fn encode(header: &Header, cluster: ClusterId, slot_gen: u64) -> [u8;
         | flag(header.learner, FLAG_LEARNER)
         | flag(header.failed, FLAG_FAILED)
         | flag(header.note.is_some(), FLAG_NOTE)
+        | flag(header.is_fragment(), FLAG_FRAGMENT)
         | header.note.as_ref().map_or(0, |note| note.goals.to_bits() << GOALS_SHIFT);
     let note = header.note.as_ref();
-    let tail = note.map_or(&[][..], |note| &note.path[note.path.len().saturating_sub(NOTE_PATH_MAX)..]);
+    let tail = path_field(header);
     let mut path = [0; NOTE_PATH_MAX];
-    path[..tail.len()].copy_from_slice(tail);
+    path[..tail.len()].copy_from_slice(&tail);
     let mut raw = RawHeader {
         magic: MAGIC,
-        format: FORMAT.into(),
+        format: format_of(flags).into(),
         flags: flags.into(),
         cluster: cluster.0.into(),
         chunk: header.chunk.0.into(),
@@ -248,7 +277,7 @@ pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -
     let raw: RawHeader = zerocopy::transmute!(*bytes);
     let path_len = usize::from(raw.path_len.get());
     let is_valid = raw.magic == MAGIC
-        && raw.format.get() == FORMAT
+        && raw.format.get() == format_of(raw.flags.get())
         && raw.crc.get() == crc32c(&bytes[..SECTOR - 4]).0
         && raw.cluster.get() == cluster.0
         && raw.chunk.get() == chunk.0
@@ -257,10 +286,14 @@ pub(super) fn decode(bytes: &[u8; SECTOR], cluster: ClusterId, chunk: ChunkId) -
         return SlotContent::Damaged;
     }
     let flags = raw.flags.get();
+    let Some((path, fragment)) = split_path_field(&raw.path[..path_len], flags) else {
+        return SlotContent::Damaged;
+    };
     let size_of = |shift: u8| ChunkSize::try_from(1_u32.checked_shl(shift.into()).unwrap_or(0)).ok();
     let note = match (flags & FLAG_NOTE != 0, size_of(raw.chunk_shift)) {
         (true, Some(chunk_size)) => Some(FileNote {
-            path: raw.path[..path_len].to_vec().into(),
+            path: path.to_vec().into(),
+            fragment: fragment.map(Box::new),
             size: raw.size.get(),
             epoch: SizeEpoch(raw.size_as_of.get()),
             chunk_size,
@@ -302,7 +335,8 @@ const COMPACT: [Range<usize>; 3] = [
 const PATH_AT: usize = offset_of!(RawHeader, path);
 
 fn path_len(header: &Header) -> usize {
-    header.note.as_ref().map_or(0, |note| note.path.len().min(NOTE_PATH_MAX))
+    let identity = if header.is_fragment() { FragmentOf::LEN } else { 0 };
+    header.note.as_ref().map_or(0, |note| (note.path.len() + identity).min(NOTE_PATH_MAX))
 }
 
 pub(super) fn compact_len(header: &Header) -> usize {
@@ -323,6 +357,9 @@ pub(super) fn decode_compact(mut bytes: &[u8], chunk: ChunkId) -> Option<Header>
         let field = bytes.split_off(..range.len())?;
         slot[range].copy_from_slice(field);
     }
+    let flags = u32::from_le_bytes(slot[COMPACT[0].clone()].try_into().ok()?);
+    slot[offset_of!(RawHeader, format)..offset_of!(RawHeader, flags)]
+        .copy_from_slice(&format_of(flags).to_le_bytes());
     let path = &bytes[..bytes.len().min(NOTE_PATH_MAX)];
     slot[PATH_AT..PATH_AT + path.len()].copy_from_slice(path);
     let crc = crc32c(&slot[..SECTOR - 4]).0;

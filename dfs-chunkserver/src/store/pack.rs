@@ -35,7 +35,7 @@ const SIZE_MAX: u32 = 64 << 20;
 /// A pack is at most this fraction of its disk, so that compaction fits into the free space that writers leave.
 const DISK_PARTS: u64 = 100;
 
-/// The packs of one disk. Lock order: `syncing`, `log`, `upgraded`.
+/// The packs of one disk. Lock order: `syncing`, `log`, `format`.
 pub(super) struct Packs<D: Disk> {
     disk: D,
     label: Label,
@@ -44,8 +44,8 @@ pub(super) struct Packs<D: Disk> {
     /// One sync at a time: the kernel reports an error to only one caller per descriptor.
     syncing: Mutex<()>,
     log: Mutex<Log<D::File>>,
-    /// The label has the format that older servers refuse.
-    upgraded: Mutex<bool>,
+    /// The label's format. Older servers refuse a higher one than they know.
+    format: Mutex<u32>,
 }
 
 struct Log<F> {
@@ -194,12 +194,16 @@ impl<D: Disk> Packs<D> {
 
     /// Raises the label's format, before the first pack or index is written.
     pub(super) fn upgrade(&self) -> io::Result<()> {
-        let mut upgraded = locked(&self.upgraded);
-        if !*upgraded {
+        self.upgrade_to(record::FORMAT_PACKS)
+    }
+
+    pub(super) fn upgrade_to(&self, wanted: u32) -> io::Result<()> {
+        let mut format = locked(&self.format);
+        if *format < wanted {
             self.disk.create_dir_all(PACKS)?;
             self.disk.sync_dir("")?;
-            record::upgrade_label(&self.disk, &self.label)?;
-            *upgraded = true;
+            record::upgrade_label(&self.disk, &self.label, wanted)?;
+            *format = wanted;
         }
         Ok(())
     }

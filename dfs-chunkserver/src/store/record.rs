@@ -10,7 +10,9 @@ use super::error::OpenError;
 use super::layout::{BOOT, CLEAN, LABEL, MHWM, SUSPECT};
 
 /// The disk's format, incremented when a release uses a layout that an older one would misread.
-const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 3;
+/// The format with packs and an index, which a disk keeps until it gets its first fragment.
+pub(super) const FORMAT_PACKS: u32 = 2;
 /// A disk keeps this format until it gets its first pack or index.
 const FORMAT_FILES_ONLY: u32 = 1;
 /// A label is under 300 bytes, so a longer file is invalid.
@@ -88,8 +90,8 @@ pub(super) fn write_label<D: Disk>(disk: &D, label: &Label) -> Result<(), OpenEr
         .map_err(OpenError::io("cannot write disk.json"))
 }
 
-pub(super) fn upgrade_label<D: Disk>(disk: &D, label: &Label) -> std::io::Result<()> {
-    replace_file(disk, LABEL, &render(label, FORMAT))
+pub(super) fn upgrade_label<D: Disk>(disk: &D, label: &Label, format: u32) -> std::io::Result<()> {
+    replace_file(disk, LABEL, &render(label, format))
 }
 
 pub(super) fn read_label<D: Disk>(disk: &D) -> Result<Label, OpenError> {
@@ -98,7 +100,11 @@ pub(super) fn read_label<D: Disk>(disk: &D) -> Result<Label, OpenError> {
 
 /// Returns whether the disk may have packs and an index.
 pub(super) fn is_upgraded<D: Disk>(disk: &D) -> Result<bool, OpenError> {
-    Ok(read_label_and_format(disk)?.1 == FORMAT)
+    Ok(read_format(disk)? >= FORMAT_PACKS)
+}
+
+pub(super) fn read_format<D: Disk>(disk: &D) -> Result<u32, OpenError> {
+    Ok(read_label_and_format(disk)?.1)
 }
 
 fn read_label_and_format<D: Disk>(disk: &D) -> Result<(Label, u32), OpenError> {
@@ -264,8 +270,12 @@ mod tests {
         assert_eq!(String::from_utf8(label).unwrap(), include_str!("../../tests/fixtures/disk-v1.json"));
         let mhwm: String = read_file(&disk, MHWM, 64).unwrap().iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(mhwm, include_str!("../../tests/fixtures/mhwm-v1.hex").trim());
-        upgrade_label(&disk, &read_label(&disk).unwrap()).unwrap();
-        let label = read_file(&disk, LABEL, 4096).unwrap();
-        assert_eq!(String::from_utf8(label).unwrap(), include_str!("../../tests/fixtures/disk-v2.json"));
+        for (format, golden) in [
+            (2, include_str!("../../tests/fixtures/disk-v2.json")),
+            (3, include_str!("../../tests/fixtures/disk-v3.json")),
+        ] {
+            upgrade_label(&disk, &read_label(&disk).unwrap(), format).unwrap();
+            assert_eq!(String::from_utf8(read_file(&disk, LABEL, 4096).unwrap()).unwrap(), golden);
+        }
     }
 }

@@ -74,8 +74,9 @@ impl Core {
             DiskWork::Clone { call, from, digest, to } => {
                 self.cloned_on_disk(now, call, (from, digest), to, &done, out);
             }
-            DiskWork::ServeFetch { chunk, range, call } => {
-                self.fetch_on_disk(now, (chunk, range, call), done, out)
+            DiskWork::Build { job, step } => self.build_on_disk(job, step, &done, out),
+            DiskWork::ServeFetch { chunk, range, call, is_background } => {
+                self.fetch_on_disk(now, (chunk, range, call), is_background, done, out)
             }
             DiskWork::RepairRead { chunk, version } => self.repair_data_read(now, chunk, version, done, out),
             DiskWork::RepairPrimary { chunk, version, range } => {
@@ -105,6 +106,7 @@ impl Core {
             PeerWork::Write { id, server, .. } => self.write_replied(now, id, server, &reply, out),
             PeerWork::Sync { job, to, chunks } => self.sync_replied(now, job, to, chunks, &reply, out),
             PeerWork::Backfill(backfill) => self.backfill_replied(now, backfill, &reply, out),
+            PeerWork::Build { job, step, source } => self.build_fetched(job, (step, source), reply, out),
             PeerWork::Pull(pulled) => self.pull_replied(pulled, reply, out),
             PeerWork::Fetch { chunk, version } => self.fetched(now, chunk, version, reply, out),
             PeerWork::Repair { chunk, version } => self.repair_replied(now, chunk, version, out),

@@ -65,19 +65,23 @@ impl Core {
         }
         log::error!(
             chunk:%, blocks = fresh.len(), block = fresh[0];
-            "found corrupt blocks; requesting repair from another replica"
+            "found corrupt blocks; requesting repair"
         );
+        self.report_corrupt(chunk, &fresh, out);
+        self.schedule_repair(now, chunk, 0);
+        // A read stops at the first corrupt block, and the table of damage may not hold them all.
+        self.recheck(now.plus_ms(AFTER_REPAIR_MS), chunk);
+    }
+
+    pub(crate) fn report_corrupt(&self, chunk: ChunkId, blocks: &[u32], out: &mut Vec<Effect>) {
         if let Some(me) = self.node.me() {
             let report = |&block: &u32| {
                 let what = Suspicion::Corrupt { block };
                 SuspectReport { server: me.server, boot: me.boot, chunk: Some(chunk), what }
             };
-            let reports = fresh.iter().take(REPORTED_MAX).map(report).collect();
+            let reports = blocks.iter().take(REPORTED_MAX).map(report).collect();
             out.push(Effect::Trouble(ReportTrouble { reports, failed: Vec::new() }));
         }
-        self.schedule_repair(now, chunk, 0);
-        // A read stops at the first corrupt block, and the table of damage may not hold them all.
-        self.recheck(now.plus_ms(AFTER_REPAIR_MS), chunk);
     }
 
     pub(crate) fn schedule_repair(&mut self, now: Micros, chunk: ChunkId, pause_ms: u64) {

@@ -57,6 +57,12 @@ impl Core {
         }
         let Some(me) = self.node.me().filter(|_| self.damage.is_damaged(chunk)) else { return };
         match replica.members.first() {
+            // The master replaces the whole replica. A new leader needs the report again.
+            _ if replica.is_coded => {
+                let first = self.damage.runs(chunk, true).first().map(|run| run.offset / BLOCK_SIZE);
+                self.report_corrupt(chunk, first.as_slice(), out);
+                self.retry_repair_later(now, chunk);
+            }
             Some(first) if first.server != me.server => {
                 let mut ranges = self.damage.runs(chunk, true);
                 ranges.truncate(MEND_RANGES_MAX);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dfs_proto::checksum::LOST;
 use dfs_proto::chunk::{ForwardMeta, Range};
-use dfs_proto::ids::{ChunkId, Seq};
+use dfs_proto::ids::{ChunkId, OpId, Seq};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
@@ -13,7 +13,7 @@ use crate::core::io::{CallToken, DiskDone, DiskOp, Effect, Reply, refuse, send_r
 use crate::core::work::DiskWork;
 
 impl Core {
-    /// Serves a fetch, for a primary's block repair or a learner's pull.
+    /// Serves a fetch, for a primary's block repair, a learner's pull or a build.
     pub(crate) fn take_fetch(&mut self, call: CallToken, meta: &ForwardMeta, out: &mut Vec<Effect>) {
         let chunk = meta.chunk;
         let range =
@@ -21,7 +21,8 @@ impl Core {
         let (Some(range), Some(replica)) = (range, self.replicas.get(&chunk)) else {
             return refuse(call, Status::Invalid, out);
         };
-        let work = DiskWork::ServeFetch { chunk, range, call };
+        let work =
+            DiskWork::ServeFetch { chunk, range, call, is_background: meta.op == OpId::BACKGROUND_FETCH };
         self.work.disk(replica.disk, work, DiskOp::ReadRepairData { chunk, range }, out);
     }
 
@@ -29,6 +30,7 @@ impl Core {
         &mut self,
         now: Micros,
         (chunk, range, call): (ChunkId, Range, CallToken),
+        is_background: bool,
         done: DiskDone,
         out: &mut Vec<Effect>,
     ) {
@@ -39,7 +41,8 @@ impl Core {
                 // Repairs and copies of hot chunks have priority. Drains and rebalancing do not.
                 let replica = self.replicas.get(&chunk);
                 let (members, goal) = replica.map_or((0, 0), |replica| (replica.members.len(), replica.goal));
-                let is_urgent = members < usize::from(goal).max(2) || self.heat.is_read_hot(chunk);
+                let is_urgent =
+                    !is_background && (members < usize::from(goal).max(2) || self.heat.is_read_hot(chunk));
                 send_reply(
                     call,
                     Reply::RepairData { entries, data, priority_sources: is_urgent.then_some(members) },

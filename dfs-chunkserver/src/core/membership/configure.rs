@@ -1,6 +1,6 @@
 //! Applies the master's confirmation that this server is, or is no longer, a member of a replica set.
 
-use dfs_proto::control::ActiveConfig;
+use dfs_proto::control::{ActiveConfig, ReportTrouble};
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum};
 use dfs_proto::status::Status;
 
@@ -21,6 +21,9 @@ impl Core {
             return false;
         }
         if self.replicas.is_fenced_out(chunk, config.version) {
+            return false;
+        }
+        if config.coded && self.lacks_built_data(config, out) {
             return false;
         }
         let disk = self.disks.choose_for_new().unwrap_or(DiskIx(0));
@@ -69,6 +72,17 @@ impl Core {
         // any that were not deleted, and receives the configurations again.
         self.trash_older(chunk, false, out);
         true
+    }
+
+    /// Returns whether a fragment or a replica of a coded chunk is absent or incomplete, and reports that. Such a replica
+    /// would read as zeros.
+    fn lacks_built_data(&self, config: &ActiveConfig, out: &mut Vec<Effect>) -> bool {
+        let replica = self.replicas.get(&config.chunk);
+        let lacks = replica.as_ref().is_none_or(|replica| !replica.has_file || replica.learner);
+        if lacks && replica.is_none_or(|replica| replica.config <= config.config) {
+            out.push(Effect::Trouble(ReportTrouble { reports: Vec::new(), failed: vec![config.chunk] }));
+        }
+        lacks
     }
 
     /// Stops serving a chunk whose configuration excludes this server.

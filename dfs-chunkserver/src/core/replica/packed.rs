@@ -21,7 +21,7 @@ const FIXED_WORDS: usize = 18;
 /// The words of a session before its operations, and of each operation.
 const SESSION_WORDS: usize = 3;
 const OP_WORDS: usize = 3;
-const FLAG_BITS: usize = 8;
+const FLAG_BITS: usize = 9;
 
 const STATES: [MemberState; 7] = [
     MemberState::Unconfirmed,
@@ -103,7 +103,7 @@ impl Packed {
         #[rustfmt::skip]
         let Replica {
             chunk: _, disk, has_file, version, config, open_num, finalized, finalized_in, digest, header_due, lossy, size_epoch,
-            epoch_before_truncation: _, ino, index, note: _, members, origin, state, withdrawn, learner, suspect_base, goal, applied,
+            epoch_before_truncation: _, ino, index, note: _, members, origin, state, withdrawn, learner, suspect_base, goal, is_coded, applied,
             committed, ops, pending: _, applying: _, begun, disk_ops: _, primary, learner_state: _,
         } = replica;
         let (found, same_kernel) = match *origin {
@@ -119,6 +119,7 @@ impl Packed {
             *header_due,
             *learner,
             *suspect_base,
+            *is_coded,
         ];
         let seq = applied.highest().0;
         // The other sequence numbers nearly always equal `seq`.
@@ -170,8 +171,17 @@ impl Packed {
             committed, last, sent_commit, begun, goal,
         ] = fixed;
         let flags: [bool; FLAG_BITS] = std::array::from_fn(|bit| flags >> bit & 1 == 1);
-        let [has_primary_state, found, same_kernel, finalized, has_file, header_due, learner, suspect_base] =
-            flags;
+        let [
+            has_primary_state,
+            found,
+            same_kernel,
+            finalized,
+            has_file,
+            header_due,
+            learner,
+            suspect_base,
+            is_coded,
+        ] = flags;
         let absolute = |relative: u64| Seq(seq.wrapping_add(relative));
         let mut ops = OpTable::default();
         for ([session, done, _], applied) in sessions {
@@ -208,6 +218,7 @@ impl Packed {
             withdrawn: ConfigNum(narrow(withdrawn)),
             learner,
             suspect_base,
+            is_coded,
             goal: narrow(goal & 0xff),
             applied: SeqWindow::starting_at(Seq(seq)),
             committed: absolute(committed),

@@ -107,6 +107,7 @@ pub(crate) fn sealed(cap: Capability) -> Capability {
 
 pub(crate) fn active(version: u32, config: u32, members: Vec<Member>) -> ActiveConfig {
     ActiveConfig {
+        coded: false,
         chunk: CHUNK,
         version: ChunkVersion(version),
         config: ConfigNum(config),

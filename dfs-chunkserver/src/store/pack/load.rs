@@ -113,9 +113,9 @@ impl<D: Disk> Packs<D> {
         suspect: bool,
         step: &dyn Fn(),
     ) -> Result<(Packs<D>, Vec<Listed>), OpenError> {
-        let upgraded = record::is_upgraded(disk)?;
+        let format = record::read_format(disk)?;
         let cannot_list = || OpenError::io("cannot list the packs");
-        let exists = upgraded || disk.exists(PACKS).map_err(cannot_list())?;
+        let exists = format >= record::FORMAT_PACKS || disk.exists(PACKS).map_err(cannot_list())?;
         let names = if exists { disk.names(PACKS).map_err(cannot_list())? } else { Vec::new() };
         let numbers: BTreeSet<u32> = names.iter().filter_map(|entry| pack_number(&entry.name)).collect();
         let log = Log {
@@ -135,15 +135,9 @@ impl<D: Disk> Packs<D> {
         };
         let share = disk.space().ok().and_then(|space| u32::try_from(space.total / DISK_PARTS).ok());
         let size = share.filter(|share| *share > 0).map_or(size, |share| share.min(size));
-        let (size, upgraded) = (size.clamp(SIZE_MIN, SIZE_MAX), Mutex::new(upgraded));
-        let packs = Packs {
-            disk: disk.clone(),
-            label,
-            size,
-            syncing: Mutex::new(()),
-            log: Mutex::new(log),
-            upgraded,
-        };
+        let (size, format) = (size.clamp(SIZE_MIN, SIZE_MAX), Mutex::new(format));
+        let packs =
+            Packs { disk: disk.clone(), label, size, syncing: Mutex::new(()), log: Mutex::new(log), format };
         let (mut listed, mut torn) = (Vec::new(), BTreeMap::new());
         for number in numbers {
             match packs.load_one(number, &mut listed, &mut torn) {
