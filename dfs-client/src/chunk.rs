@@ -2,9 +2,11 @@
 //!
 //! Owns the time of the last failover, and fills each inode's location cache. May use `inode` and the folders below it.
 
+mod coded;
 mod failover;
 mod locate;
 mod read;
+mod reconstruct;
 mod sync;
 mod write;
 

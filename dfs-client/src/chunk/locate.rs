@@ -171,7 +171,7 @@ impl<N: Net> ChunkOps<N> {
         let mapped = match state.locations.get(index)? {
             Mapped::Hole => Some(Mapped::Hole),
             // No server was serving the chunk when the map was fetched. A request for this chunk alone waits for one.
-            Mapped::Place(place) if place.members.is_empty() => None,
+            Mapped::Place(place) if place.members.is_empty() && place.stripe.is_none() => None,
             Mapped::Place(place) => self.is_fresh(place).then(|| Mapped::Place(Arc::clone(place))),
         };
         mapped.map(|mapped| (mapped, state.size.epoch()))

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_proto::chunk::{self, Member, ReadRequest, bytes_read, zeros};
+use dfs_proto::chunk::{self, Member, Range, ReadRequest, bytes_read, zeros};
+use dfs_proto::coding::StripePlace;
 use dfs_proto::frame::Frame;
-use dfs_proto::ids::{GrantId, ServerNum, SizeEpoch};
+use dfs_proto::ids::{ChunkId, GrantId, ServerNum, SizeEpoch};
 use dfs_proto::meta::{ChunkPlace, Suspicion};
 use dfs_proto::planted;
 use dfs_proto::request::Op;
@@ -13,6 +14,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
 use crate::chunk::ChunkOps;
+use crate::chunk::coded::{Attempt, Miss};
 use crate::chunk::locate::MapView;
 use crate::deadline::Until;
 use crate::error::{Error, Result};
@@ -112,6 +114,7 @@ impl<N: Net> ChunkOps<N> {
         self.query_members(inode, Wanted { op: Op::DataMap, piece }, source, until).await
     }
 
+    #[expect(clippy::too_many_lines, reason = "one retry loop, whose state all its branches share")]
     async fn query_members(
         &self,
         inode: &Inode,
@@ -133,6 +136,15 @@ impl<N: Net> ChunkOps<N> {
             let Some(place) = self.place_of(inode, (piece, size_epoch), &source, until).await? else {
                 return Ok(wanted.nothing());
             };
+            if let Some(stripe) = &place.stripe {
+                match Box::pin(self.query_stripe(&place, stripe, wanted, until)).await? {
+                    Ok(bytes) => return Ok(bytes),
+                    Err(miss) => corrupt_rounds += u32::from(miss == Miss::Corrupt),
+                }
+                check_recoverable(corrupt_rounds, &place, piece)?;
+                self.relocate(inode, &place, &mut source, &mut backoff, until).await?;
+                continue;
+            }
             let first = if std::mem::take(&mut primary) {
                 place.members.first().copied()
             } else {
@@ -175,11 +187,7 @@ impl<N: Net> ChunkOps<N> {
                     }
                     corrupt = 0;
                     tried.clear();
-                    inode.invalidate_place(&place);
-                    self.rpc.pause(&mut backoff, until).await?;
-                    if let Source::Map(view) = &mut source {
-                        *view = MapView::new(&self.fetch_map(inode, piece.index, 1, until).await?);
-                    }
+                    self.relocate(inode, &place, &mut source, &mut backoff, until).await?;
                 }
             }
             if inode.lock().is_dead() {
@@ -187,6 +195,44 @@ impl<N: Net> ChunkOps<N> {
             }
             until.check()?;
         }
+    }
+
+    /// Drops a location that has failed, and waits before the next attempt.
+    async fn relocate(
+        &self,
+        inode: &Inode,
+        place: &ChunkPlace,
+        source: &mut Source,
+        backoff: &mut Backoff,
+        until: Until,
+    ) -> Result<(), Refused> {
+        inode.invalidate_place(place);
+        self.rpc.pause(backoff, until).await?;
+        if let Source::Map(view) = source {
+            *view = MapView::new(&self.fetch_map(inode, place.index, 1, until).await?);
+        }
+        if inode.lock().is_dead() { Err(Error::Stale.into()) } else { Ok(()) }
+    }
+
+    async fn query_stripe(
+        &self,
+        place: &ChunkPlace,
+        stripe: &StripePlace,
+        wanted: Wanted,
+        until: Until,
+    ) -> Attempt {
+        if !stripe.is_sound() {
+            return Err(Error::Io.into());
+        }
+        if wanted.op == Op::DataMap {
+            return self.coded_data_map(stripe, until).await;
+        }
+        let read = self.read_coded(place, stripe, wanted.piece.range, until).await?;
+        if read.is_err() && stripe.is_lost {
+            log::error!(chunk:% = place.chunk(); "read failed: too many fragments are lost; see `dfs damaged`");
+            return Err(Error::Io.into());
+        }
+        Ok(read)
     }
 
     /// Reads from `first`, and hedges to a member outside `tried`. Returns the data, or the member that failed and the
@@ -205,7 +251,10 @@ impl<N: Net> ChunkOps<N> {
             ReadRequest { capability, range, at_rest }.to_message(wanted.op)
         };
         let deadline = until.cap(self.env.config.chunk_deadline);
-        let (from, reply) = self.rpc.call_either((place, tried), first, range.len, message, deadline).await;
+        let (from, reply) = self
+            .rpc
+            .call_either((place.chunk(), &place.members, tried), first, range.len, message, deadline)
+            .await;
         admission.release(reply.is_ok().then_some(from.server));
         if let Ok(frame) = &reply
             && usize::from(frame.header.load.queue) > place.members.len()
@@ -218,13 +267,15 @@ impl<N: Net> ChunkOps<N> {
             Ok(frame) if on_our_word(&frame) && self.at_rest(inode, place.index) != grant => {
                 Err((from, ChunkNext::Again))
             }
-            Ok(frame) => self.accept(&frame, wanted, until).await?.ok_or((from, ChunkNext::Elsewhere)),
+            Ok(frame) => {
+                self.accept(&frame, wanted.op, range, until).await?.ok_or((from, ChunkNext::Elsewhere))
+            }
             // Both the master and this member consider the chunk unwritten.
             Err(NetError::Status(Status::NoChunk, _)) if place.new => Ok(wanted.nothing()),
             Err(NetError::Status(Status::Overloaded, _)) if tried.len() + 1 < place.members.len() => {
                 Err((from, ChunkNext::Elsewhere))
             }
-            Err(error) => Err((from, self.after_read(place, from, &error))),
+            Err(error) => Err((from, self.after_read(place.chunk(), from, &error))),
         })
     }
 
@@ -241,23 +292,21 @@ impl<N: Net> ChunkOps<N> {
         (lease_is_valid && state.may_cache() && all_acked).then_some(state.grant.id())
     }
 
-    fn after_read(&self, place: &ChunkPlace, member: Member, error: &NetError) -> ChunkNext {
-        log::debug!("cannot read chunk {} from server {}: {error}", place.chunk(), member.server);
+    pub(super) fn after_read(&self, chunk: ChunkId, member: Member, error: &NetError) -> ChunkNext {
+        log::debug!("cannot read chunk {chunk} from server {}: {error}", member.server);
         if matches!(error, NetError::Status(Status::NoChunk, _)) {
-            self.rpc.report(member, place.chunk(), Suspicion::Missing);
+            self.rpc.report(member, chunk, Suspicion::Missing);
         }
         let next = after_chunk(error);
         match next {
-            ChunkNext::Suspect { dead: true } => {
-                self.rpc.report(member, place.chunk(), Suspicion::RefusedUnix)
-            }
+            ChunkNext::Suspect { dead: true } => self.rpc.report(member, chunk, Suspicion::RefusedUnix),
             // Not reported: excluding an unresponsive member fences all members until its lease expires, and a read can
             // use the others.
             ChunkNext::Suspect { dead: false } => {}
             ChunkNext::Corrupt => {
                 // The server reports the block to the master. The client only logs it.
                 log::warn!(
-                    chunk:% = place.chunk(), server:% = member.server;
+                    chunk:%, server:% = member.server;
                     "corrupt block; reading another replica"
                 );
             }
@@ -272,7 +321,13 @@ impl<N: Net> ChunkOps<N> {
     }
 
     /// Validates a reply. Returns its data if it is intact and the server's lease had not expired.
-    async fn accept(&self, frame: &Frame, wanted: Wanted, until: Until) -> Result<Option<Bytes>, Refused> {
+    pub(super) async fn accept(
+        &self,
+        frame: &Frame,
+        op: Op,
+        range: Range,
+        until: Until,
+    ) -> Result<Option<Bytes>, Refused> {
         let chunk::Stamp { term, granted, .. } = chunk::Stamp::from_words(&frame.header.words);
         let stamp = || self.session.stamp(term, granted, self.env.now());
         let mut verdict = stamp();
@@ -284,10 +339,10 @@ impl<N: Net> ChunkOps<N> {
             log::info!("discarding a read reply: the server's lease may have expired");
             return Ok(None);
         }
-        if wanted.op == Op::DataMap {
+        if op == Op::DataMap {
             return Ok(Some(frame.meta.clone()));
         }
-        let bytes = bytes_read(frame, wanted.piece.range);
+        let bytes = bytes_read(frame, range);
         if bytes.is_none() {
             log::warn!("discarding a read reply: checksum mismatch");
         }

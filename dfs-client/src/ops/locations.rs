@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use dfs_proto::meta::MAP_MAX;
+use dfs_proto::ids::ServerNum;
+use dfs_proto::meta::{ChunkPlace, MAP_MAX};
 use dfs_proto::units::ChunkIndex;
 
 use crate::client::Client;
@@ -21,7 +22,19 @@ pub struct ChunkLocation {
     /// The chunk size, or less for the file's last chunk.
     pub len: u64,
     /// `HOST:PORT` of the servers that have it, the primary first. Empty for a hole, and while no server can serve it.
+    /// For an erasure-coded chunk, they include the servers of its data fragments.
     pub replicas: Vec<String>,
+}
+
+/// Returns the servers of the replicas, and then those of the data fragments.
+fn servers_of(place: &ChunkPlace) -> Vec<ServerNum> {
+    let mut servers: Vec<ServerNum> = place.members.iter().map(|member| member.server).collect();
+    let data =
+        place.stripe.iter().flat_map(|stripe| stripe.fragments.iter().take(stripe.shape.code.data.into()));
+    for fragment in data.flatten() {
+        servers.extend((!servers.contains(&fragment.member.server)).then_some(fragment.member.server));
+    }
+    servers
 }
 
 impl<N: Net> Client<N> {
@@ -57,8 +70,8 @@ impl<N: Net> Client<N> {
                 }
                 let place = map.places.iter().find(|place| place.index.0 == index);
                 let mut replicas = Vec::new();
-                for member in place.map_or(&[][..], |place| &place.members) {
-                    replicas.extend(shared.rpc.server_addr(member.server).await.map(|addr| addr.tcp.clone()));
+                for server in place.map(servers_of).unwrap_or_default() {
+                    replicas.extend(shared.rpc.server_addr(server).await.map(|addr| addr.tcp.clone()));
                 }
                 found.push(ChunkLocation { offset, len: chunk.min(map.size - offset), replicas });
             }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use dfs_proto::chunk::Member;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::meta::{ChunkPlace, Suspicion};
+use dfs_proto::meta::Suspicion;
 use dfs_proto::units::Micros;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -54,13 +54,13 @@ impl<N: Net> Rpc<N> {
     /// Returns the member that replied, and its reply.
     pub(crate) async fn call_either(
         self: &Arc<Self>,
-        (place, tried): (&ChunkPlace, &[ServerNum]),
+        (chunk, members, tried): (ChunkId, &[Member], &[ServerNum]),
         first: Member,
         bytes: u32,
         message: impl Fn(ServerNum) -> Outgoing,
         deadline: Duration,
     ) -> (Member, Result<Frame, NetError>) {
-        let (members, sent) = (&place.members[..], self.env.now());
+        let sent = self.env.now();
         let is_open = |member: &Member| member.server != first.server && !tried.contains(&member.server);
         let is_slow_after =
             members.iter().any(is_open).then(|| lock(&self.servers).hedges.begin_read(bytes)).flatten();
@@ -113,7 +113,7 @@ impl<N: Net> Rpc<N> {
             let Some(second) = self.choose(members, &tried) else { return std::future::pending().await };
             self.env.counts.unresponsive.one_more();
             log::debug!("server {} is unresponsive; reading from server {}", first.server, second.server);
-            (second, self.retry_until_served(second, place.chunk(), &message, deadline).await)
+            (second, self.retry_until_served(second, chunk, &message, deadline).await)
         });
         let (from, reply) = tokio::select! {
             biased;
@@ -130,6 +130,19 @@ impl<N: Net> Rpc<N> {
             }
         }
         (from, reply)
+    }
+
+    /// Returns once a server that was just sent a read counts as unresponsive, and records that.
+    pub(crate) async fn becomes_overdue(self: &Arc<Self>, server: ServerNum) {
+        let sent = self.env.now();
+        self.becomes_slow(OVERDUE_MIN).await;
+        self.until_unresponsive(server, &[], sent, Instant::now()).await;
+        lock(&self.servers).routes.unresponsive(server, self.env.now());
+    }
+
+    /// Returns whether the server has failed a request in the last seconds, and has served none since.
+    pub(crate) fn has_failed_lately(&self, server: ServerNum) -> bool {
+        lock(&self.servers).routes.has_failed_lately(server, self.env.now())
     }
 
     /// Returns once `after` has elapsed, or up to [`SLOW_EVERY`] later.

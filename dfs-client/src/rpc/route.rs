@@ -45,6 +45,8 @@ struct Seen {
     load: Load,
     /// The server refused a request as overloaded, and is avoided until this time.
     avoid_until: Micros,
+    /// The last failure, unless a reply has followed it.
+    failed: Option<Micros>,
 }
 
 impl Seen {
@@ -89,7 +91,7 @@ impl Routes {
     pub(crate) fn note_reply(&mut self, server: ServerNum, us: u64, bytes: u64, load: Load, now: Micros) {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
-        seen.load = load;
+        (seen.load, seen.failed) = (load, None);
         if now.0.saturating_sub(us) >= seen.avoid_until.0.saturating_sub(AVOID_MS * 1000) {
             // It has served a request that was sent after its refusal.
             seen.avoid_until = Micros(0);
@@ -102,11 +104,19 @@ impl Routes {
         let seen = self.servers.entry(server).or_default();
         seen.in_flight = seen.in_flight.saturating_sub(1);
         seen.add_sample(FAILURE_US, now);
+        seen.failed = Some(now);
+    }
+
+    pub(crate) fn has_failed_lately(&self, server: ServerNum, now: Micros) -> bool {
+        let failed = self.servers.get(&server).and_then(|seen| seen.failed);
+        failed.is_some_and(|at| now.0.saturating_sub(at.0) < HALF_LIFE_US)
     }
 
     /// Records that the server is unresponsive. The request stays in flight.
     pub(crate) fn unresponsive(&mut self, server: ServerNum, now: Micros) {
-        self.servers.entry(server).or_default().add_sample(FAILURE_US, now);
+        let seen = self.servers.entry(server).or_default();
+        seen.add_sample(FAILURE_US, now);
+        seen.failed = Some(now);
     }
 
     /// Records that a hedged read from another member won after `us`. This server is at least that slow, but has not

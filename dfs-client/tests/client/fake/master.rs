@@ -428,7 +428,16 @@ impl Master {
         let members = (1..=self.members).map(|n| Member { server: ServerNum(n), boot: BootId(1) }).collect();
         let new = !self.written.contains(&chunk);
         let under_quota = self.protection.quota.is_some();
-        ChunkPlace { index, members, capability, seals: Vec::new(), new, note: None, under_quota }
+        ChunkPlace {
+            stripe: None,
+            index,
+            members,
+            capability,
+            seals: Vec::new(),
+            new,
+            note: None,
+            under_quota,
+        }
     }
 
     fn map_read(&mut self, session: SessionId, map: MapRead) -> Result<ReadMap, Status> {

@@ -1,0 +1,201 @@
+//! Reads an erasure-coded chunk. A range comes from its data fragment or a replica for read load, and is
+//! [reconstructed](super::reconstruct) if those fail or are unresponsive.
+//!
+//! A fragment that cannot be read never counts as zeros (E4).
+
+use std::pin::pin;
+
+use bytes::{Bytes, BytesMut};
+use dfs_proto::chunk::{Capability, Member, Range, ReadRequest, zeros};
+use dfs_proto::coding::{FragmentPlace, StripePlace};
+use dfs_proto::frame::Frame;
+use dfs_proto::ids::ServerNum;
+use dfs_proto::meta::ChunkPlace;
+use dfs_proto::planted;
+use dfs_proto::request::Op;
+use dfs_proto::units::BLOCK_SIZE;
+
+use crate::chunk::ChunkOps;
+use crate::deadline::Until;
+use crate::net::{Net, NetError};
+use crate::rpc::{Admission, Assignment, ChunkNext, Refused};
+
+/// Why a range could not be read with this location.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Miss {
+    Unavailable,
+    /// Corrupt blocks were among the causes.
+    Corrupt,
+}
+
+pub(super) type Attempt = Result<Result<Bytes, Miss>, Refused>;
+
+/// A range of one data fragment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Part {
+    pub(super) number: u8,
+    pub(super) range: Range,
+}
+
+impl Part {
+    /// Splits the range at a block boundary, unless it lies in one block.
+    fn halves(self) -> Option<[Part; 2]> {
+        let Part { number, range } = self;
+        let middle = (range.offset / BLOCK_SIZE + range.blocks() / 2) * BLOCK_SIZE;
+        let part = |offset, end| Part { number, range: Range { offset, len: end - offset } };
+        (range.blocks() > 1).then(|| [part(range.offset, middle), part(middle, range.end())])
+    }
+}
+
+impl<N: Net> ChunkOps<N> {
+    pub(super) async fn read_coded(
+        &self,
+        place: &ChunkPlace,
+        stripe: &StripePlace,
+        range: Range,
+        until: Until,
+    ) -> Attempt {
+        let mut parts: Vec<Part> =
+            stripe.shape.split(range).map(|(number, range)| Part { number, range }).collect();
+        parts.reverse();
+        let mut read = Vec::new();
+        while let Some(part) = parts.pop() {
+            match (self.read_part(place, stripe, part, until).await?, part.halves()) {
+                (Ok(bytes), _) => read.push(bytes),
+                // The corrupt blocks of different fragments rarely coincide.
+                (Err(Miss::Corrupt), Some([first, second])) => parts.extend([second, first]),
+                (Err(Miss::Unavailable), _) if planted!(LostFragmentIsZeros) => {
+                    read.push(zeros(part.range.len))
+                }
+                (Err(miss), _) => return Ok(Err(miss)),
+            }
+        }
+        let len = range.len as usize;
+        Ok(Ok(match read.as_slice() {
+            [] => zeros(range.len),
+            [whole] if whole.len() == len => whole.clone(),
+            parts => {
+                let mut all = BytesMut::with_capacity(len);
+                parts.iter().for_each(|part| all.extend_from_slice(part));
+                // The blocks beyond the stripe are holes.
+                all.resize(len, 0);
+                all.freeze()
+            }
+        }))
+    }
+
+    async fn read_part(&self, place: &ChunkPlace, stripe: &StripePlace, part: Part, until: Until) -> Attempt {
+        let has_replica = |server| place.members.iter().any(|member| member.server == server);
+        let fragment = stripe.fragments[usize::from(part.number)].filter(|it| !has_replica(it.member.server));
+        let members: Vec<Member> =
+            place.members.iter().copied().chain(fragment.map(|it| it.member)).collect();
+        let request = |server: ServerNum| match fragment {
+            Some(fragment) if fragment.member.server == server => (fragment.capability, part.range),
+            _ => {
+                let offset = stripe.shape.blocks_of(part.number).0 * BLOCK_SIZE + part.range.offset;
+                (place.capability_for(server), Range { offset, ..part.range })
+            }
+        };
+        let reconstruct = || Box::pin(self.reconstruct(stripe, part, until));
+        // Otherwise each read would wait for a server that hangs.
+        if !members.is_empty()
+            && members.iter().all(|member| self.rpc.has_failed_lately(member.server))
+            && let Ok(bytes) = reconstruct().await?
+        {
+            return Ok(Ok(bytes));
+        }
+        let (mut tried, mut worst) = (Vec::new(), Miss::Unavailable);
+        let mut admission = Admission::new(&self.rpc, part.range.len);
+        loop {
+            until.check()?;
+            let first = match admission.assign(&members, &tried).await {
+                Assignment::Member(member) => member,
+                Assignment::Retry => continue,
+                Assignment::Exhausted => break,
+            };
+            let message = |server| read_request(request(server)).to_message(Op::Read);
+            let deadline = until.cap(self.env.config.chunk_deadline);
+            let (from, reply) = {
+                let either = (place.chunk(), &members[..], &tried[..]);
+                let mut direct = pin!(self.rpc.call_either(either, first, part.range.len, message, deadline));
+                let when_overdue = async {
+                    self.rpc.becomes_overdue(first.server).await;
+                    reconstruct().await
+                };
+                tokio::select! {
+                    biased;
+                    reply = &mut direct => reply,
+                    Ok(Ok(bytes)) = when_overdue => return Ok(Ok(bytes)),
+                }
+            };
+            admission.release(reply.is_ok().then_some(from.server));
+            match self.data_of(from, request(from.server), reply, until).await? {
+                Ok(bytes) => return Ok(Ok(bytes)),
+                Err(miss) => worst = worst.max(miss),
+            }
+            tried.push(from.server);
+        }
+        // A replica on the fragment's server has stood in for it so far.
+        if let Some(hidden) = stripe.fragments[usize::from(part.number)].filter(|_| fragment.is_none()) {
+            match self.read_fragment(hidden, part.range, until).await? {
+                Ok(bytes) => return Ok(Ok(bytes)),
+                Err(miss) => worst = worst.max(miss),
+            }
+        }
+        Ok(reconstruct().await?.map_err(|miss| worst.max(miss)))
+    }
+
+    pub(super) async fn read_fragment(&self, fragment: FragmentPlace, range: Range, until: Until) -> Attempt {
+        let request = (fragment.capability, range);
+        let (message, deadline) =
+            (read_request(request).to_message(Op::Read), until.cap(self.env.config.chunk_deadline));
+        let reply = self.rpc.call_server(fragment.member.server, message, deadline).await;
+        self.data_of(fragment.member, request, reply, until).await
+    }
+
+    async fn data_of(
+        &self,
+        from: Member,
+        (capability, range): (Capability, Range),
+        reply: Result<Frame, NetError>,
+        until: Until,
+    ) -> Attempt {
+        match reply {
+            Ok(frame) => Ok(self.accept(&frame, Op::Read, range, until).await?.ok_or(Miss::Unavailable)),
+            Err(error) => match self.after_read(capability.chunk, from, &error) {
+                ChunkNext::Corrupt => Ok(Err(Miss::Corrupt)),
+                ChunkNext::OldEpoch => Err(Refused::OldEpoch),
+                _ => Ok(Err(Miss::Unavailable)),
+            },
+        }
+    }
+
+    /// Returns the bitmap of the chunk's allocated blocks. Those of a fragment that does not reply count as allocated,
+    /// which `SEEK_HOLE` allows.
+    pub(super) async fn coded_data_map(&self, stripe: &StripePlace, until: Until) -> Attempt {
+        let mut all = vec![0_u8; stripe.shape.blocks.div_ceil(8) as usize];
+        for (number, fragment) in (0..stripe.shape.code.data).zip(&stripe.fragments) {
+            let mut known = None;
+            if let Some(fragment) = fragment.filter(|it| !self.rpc.has_failed_lately(it.member.server)) {
+                let range = Range { offset: 0, len: 0 };
+                let message = read_request((fragment.capability, range)).to_message(Op::DataMap);
+                let deadline = until.cap(self.env.config.chunk_deadline);
+                if let Ok(frame) = self.rpc.call_server(fragment.member.server, message, deadline).await {
+                    known = self.accept(&frame, Op::DataMap, range, until).await?;
+                }
+            }
+            let is_set = |bits: &Bytes, at: u32| {
+                bits.get(at as usize / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
+            };
+            let (first, count) = stripe.shape.blocks_of(number);
+            for block in (0..count).filter(|at| known.as_ref().is_none_or(|bits| is_set(bits, *at))) {
+                all[(first + block) as usize / 8] |= 1 << ((first + block) % 8);
+            }
+        }
+        Ok(Ok(all.into()))
+    }
+}
+
+fn read_request((capability, range): (Capability, Range)) -> ReadRequest {
+    ReadRequest { capability, range, at_rest: false }
+}
