@@ -19,6 +19,7 @@
 //! | `scan` | The background pass over all chunks |
 //! | `fs` | POSIX requests |
 //! | `balancing` | Replica counts by load, and disk usage rebalancing |
+//! | `coding` | Erasure coding: conversions, and the repair of fragments |
 //! | `replication` | Replica sets: recovery, backfill, removal, finalization, deletion |
 //! | `coherence` | Client sessions with their grants, locks and metadata leases |
 //! | `cluster` | Liveness of chunk servers, and calls to them |
@@ -38,6 +39,7 @@ mod control;
 mod scan;
 mod fs;
 mod balancing;
+mod coding;
 mod replication;
 mod coherence;
 mod cluster;
@@ -59,6 +61,7 @@ use dfs_proto::units::Micros;
 use self::admin::Admin;
 use self::balancing::Balancing;
 use self::cluster::Cluster;
+use self::coding::Coding;
 use self::coherence::Coherence;
 use self::control::Control;
 use self::dispatch::Dispatcher;
@@ -96,6 +99,7 @@ pub struct Core {
     scan: Scan,
     fs: Fs,
     balancing: Balancing,
+    coding: Coding,
     replication: Replication,
     coherence: Coherence,
     cluster: Cluster,

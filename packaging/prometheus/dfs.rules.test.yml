@@ -150,6 +150,18 @@ tests:
       - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="DfsTrashPurgedEarly"}', value: 1}]}
       - {expr: *firing, eval_time: 135m, exp_samples: []}
 
+  - name: a storage class spills for half an hour, and then erasure coding lacks hosts
+    interval: 1m
+    input_series:
+      - {series: 'dfs_master_leader_state{instance="a"}', values: 1x150}
+      - {series: 'dfs_master_spilled_chunks{instance="a"}', values: 0x9 7x29 0x110}
+      - {series: 'dfs_master_blocked_converting_chunks{instance="a"}', values: 0x49 9x100}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="DfsClassSpilled"}', value: 1}]}
+      - {expr: *firing, eval_time: 100m, exp_samples: []}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="DfsCodingBlocked"}', value: 1}]}
+
   - name: a master's memory rises to 69 % of its limit, then to 70 %, and falls again
     interval: 1m
     input_series:

@@ -198,6 +198,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: File data crosses the network unencrypted, because the dfs data path is authenticate-only
+      - alert: DfsClassSpilled
+        expr: max without (instance) (last_over_time(dfs_master_spilled_chunks[3m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} dfs chunks are partly outside their storage class"
+      - alert: DfsCodingBlocked
+        expr: max without (instance) (last_over_time(dfs_master_blocked_converting_chunks[3m])) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} cold dfs chunks cannot be erasure-coded"
       - alert: DfsQuotaFull
         expr: max without (instance) (last_over_time(dfs_master_full_quotas[3m])) > 0
         for: 15m

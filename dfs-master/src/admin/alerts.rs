@@ -2,6 +2,7 @@
 
 mod group;
 mod protection;
+mod storage;
 mod resources;
 mod security;
 
@@ -60,6 +61,9 @@ pub(super) fn alerts(
     cluster(status, &mut emit);
     if let Some(report) = &status.security {
         security::check(report, &mut emit);
+    }
+    if let Some(report) = status.storage.as_ref().filter(|_| !on_hold) {
+        storage::check(report, &mut emit);
     }
     if let Some(report) = &status.protection {
         protection::check(report, &mut emit);
@@ -268,6 +272,7 @@ mod tests {
             group: None,
             security: None,
             protection: None,
+            storage: None,
             master_resources: Vec::new(),
         }
     }

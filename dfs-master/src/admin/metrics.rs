@@ -2,6 +2,7 @@
 
 mod group;
 mod protection;
+mod storage;
 mod security;
 
 use std::collections::BTreeMap;
@@ -50,6 +51,7 @@ pub(super) async fn collect(driver: Arc<Driver>, uptime_ms: u64) -> MetricsWrite
         group::members(page, reports.status.group.as_ref().unwrap_or(masters))?;
         cluster(page, &reports.status)?;
         reports.status.security.iter().try_for_each(|report| security::write(page, report))?;
+        reports.status.storage.iter().try_for_each(|report| storage::write(page, report))?;
         reports.status.protection.iter().try_for_each(|report| protection::write(page, report))?;
         chunks(page, &reports.status)?;
         load(page, reports)?;

@@ -38,6 +38,7 @@ fn change(args: &ReplayArgs) -> Policy {
         lower_after_ms: args.lower_after_ms,
         cooldown_ms: args.cooldown_ms,
         surplus_permille: args.surplus_permille,
+        hot_class: None,
     }
 }
 

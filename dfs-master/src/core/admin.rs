@@ -8,6 +8,7 @@ mod audit;
 mod drain;
 pub(crate) mod fsck;
 mod scrub;
+mod storage;
 mod recover;
 mod maintenance;
 mod removal;

@@ -1,15 +1,16 @@
-//! Decides how many replicas a chunk has beyond its goal, and moves replicas to even out disk usage.
+//! Decides how many replicas a chunk has beyond its goal, and moves replicas into their class and to even out disk usage.
 //!
 //! Owns the load measurements, the raises and moves in progress, and recent goal changes. It runs the pure
 //! planners, and changes replica sets only through `replication`. May also use the folders below that.
 
 mod load;
 pub(crate) mod rebalance;
+mod classes;
 mod goals;
 
 use dfs_proto::control::{ChunkHeat, HeatDetail};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::units::Micros;
+use dfs_proto::units::{Micros, Timespec};
 
 use self::goals::ChangedGoals;
 use self::load::LoadPolicy;
@@ -56,6 +57,15 @@ impl Balancing {
     /// Records that a chunk has replicas above its goal because of its load.
     pub(crate) fn note_raised(&mut self, chunk: ChunkId) {
         self.load.is_above(chunk);
+    }
+
+    /// Takes bytes from the replication budget. Returns false if it has too few.
+    pub(crate) fn try_spend(&mut self, bytes: u64) -> bool {
+        self.load.try_spend(bytes)
+    }
+
+    pub(crate) fn note(&mut self, chunk: ChunkId, wall: Timespec, what: String) {
+        self.load.note(chunk, wall, what);
     }
 
     /// Selects the goal changes that the new pass of the chunk scan looks for.

@@ -64,6 +64,8 @@ pub struct CoreConfig {
     pub repair_delay_ms: u64,
     /// How long a chunk must be idle before it is finalized.
     pub close_after_ms: u64,
+    /// The least data in a chunk that is erasure-coded, unless the chunk size is smaller.
+    pub cold_min_bytes: u64,
     /// Chunks that the pass over all chunks examines in one tick.
     pub scan_slice: usize,
     /// How long a recovery that would lose acknowledged bytes waits for offline members.
@@ -125,6 +127,7 @@ impl CoreConfig {
             repair_delay_ms: 25_000,
             close_after_ms: 30_000,
             // About two milliseconds.
+            cold_min_bytes: 4 << 20,
             scan_slice: 4096,
             // Half of the minute within which a cluster must be usable again after a power cut.
             lossy_wait_ms: 30_000,

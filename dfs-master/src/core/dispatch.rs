@@ -137,7 +137,9 @@ impl Core {
         self.scan_slice();
         self.recovery_tick();
         self.load_tick();
+        self.coding_tick();
         self.repair_tick();
+        self.start_queued(usize::MAX);
         self.balance_tick();
         self.removal_tick();
         self.finalize_tick();
@@ -202,6 +204,17 @@ impl Core {
             ReplicaEvent::BackfillFailed { server } => self.raise_copy_failed(chunk, server),
             ReplicaEvent::Removed { meta, server } => self.lowered(chunk, meta, server),
             ReplicaEvent::Recovered { meta, excluded } => self.shed_by_recovery(chunk, meta, excluded),
+            ReplicaEvent::Converted { meta } => self.push_location(chunk, meta),
         }
+    }
+
+    /// Takes bytes from the replication budget for a conversion. Returns false if it has too few.
+    pub(crate) fn spend_budget(&mut self, bytes: u64) -> bool {
+        self.balancing.try_spend(bytes)
+    }
+
+    /// Adds an entry to the history that `dfs chunk explain` shows.
+    pub(crate) fn note_history(&mut self, chunk: ChunkId, what: String) {
+        self.balancing.note(chunk, self.now.wall, what);
     }
 }

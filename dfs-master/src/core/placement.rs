@@ -4,10 +4,14 @@
 //! equivalent candidates, two are drawn at random and the one with more free space and less load wins. This spreads
 //! replicas well without herding.
 
+mod fragments;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use dfs_proto::ids::ServerNum;
+
+pub use self::fragments::{FragmentRule, choose_fragments};
 
 /// A server that can take replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -16,6 +20,8 @@ pub struct Candidate {
     /// The label `rack`, if it has one.
     pub rack: Option<String>,
     pub host: String,
+    /// The label `class`, if it has one.
+    pub class: Option<String>,
     pub total_bytes: u64,
     /// Excludes the server's reserve.
     pub free_bytes: u64,
@@ -73,12 +79,29 @@ impl Candidate {
         u64::try_from(u128::from(self.free_bytes) * 1000 / u128::from(self.total_bytes.max(1))).unwrap_or(0)
     }
 
-    fn site(&self) -> Site<'_> {
+    #[must_use]
+    pub fn site(&self) -> Site<'_> {
         Site { rack: self.rack.as_deref(), host: &self.host }
     }
 
     fn shares(&self, taken: &[&Candidate]) -> u8 {
         self.site().shares(taken.iter().map(|other| other.site()))
+    }
+
+    /// Returns whether a class is wanted, and the server is not in it.
+    fn is_outside(&self, class: Option<&str>) -> bool {
+        class.is_some() && self.class.as_deref() != class
+    }
+
+    /// Ranks the server for another replica, lowest first. Failure domains come before the class.
+    fn rank(&self, taken: &[&Candidate], class: Option<&str>) -> (u8, bool) {
+        (self.shares(taken), self.is_outside(class))
+    }
+
+    /// Returns whether it has the space for work that can wait, and for taking over from a full server.
+    #[must_use]
+    pub fn has_spare_space(&self) -> bool {
+        self.usable_bytes() > self.total_bytes / SPARE_PARTS
     }
 }
 
@@ -110,9 +133,7 @@ pub fn takers(cluster: &[Candidate]) -> (usize, usize) {
 /// Returns the servers with enough space to take over from a full one.
 #[must_use]
 pub fn with_spare_space(cluster: &[Candidate]) -> Vec<ServerNum> {
-    let with_spare_space =
-        cluster.iter().filter(|candidate| candidate.usable_bytes() > candidate.total_bytes / SPARE_PARTS);
-    with_spare_space.map(|candidate| candidate.server).collect()
+    cluster.iter().filter(|candidate| candidate.has_spare_space()).map(|candidate| candidate.server).collect()
 }
 
 /// The splitmix64 generator, whose period covers every seed.
@@ -148,11 +169,12 @@ pub fn choose(
     least: usize,
     rng: &mut Rng,
 ) -> Result<Vec<ServerNum>, NoTarget> {
-    choose_after(cluster, holders, &[], want, least, rng)
+    choose_after(cluster, holders, &[], None, want, least, rng)
 }
 
 /// Like [`choose`], for a chunk whose predecessors in the file are on the servers `before`, nearest first. It prefers the
-/// least recently used servers, so that readers of a large file can use all servers at once.
+/// least recently used servers, so that readers of a large file can use all servers at once. Among servers in equally
+/// good failure domains, it prefers those of `class`.
 ///
 /// # Errors
 /// If fewer than `least` servers are available.
@@ -160,6 +182,7 @@ pub fn choose_after(
     cluster: &[Candidate],
     holders: &[ServerNum],
     before: &[ServerNum],
+    class: Option<&str>,
     want: usize,
     least: usize,
     rng: &mut Rng,
@@ -174,20 +197,50 @@ pub fn choose_after(
     }
     let mut chosen = Vec::with_capacity(want);
     while chosen.len() < want {
-        let Some(best) = left.iter().map(|candidate| candidate.shares(&taken)).min() else { break };
-        let mut equals: Vec<usize> =
-            left.iter().enumerate().filter(|(_, c)| c.shares(&taken) == best).map(|(at, _)| at).collect();
+        let Some(best) = left.iter().map(|candidate| candidate.rank(&taken, class)).min() else { break };
+        let mut equals: Vec<usize> = left
+            .iter()
+            .enumerate()
+            .filter(|(_, c)| c.rank(&taken, class) == best)
+            .map(|(at, _)| at)
+            .collect();
         if !before.is_empty() {
             let avoided = chosen.first().map(|primary| recent_partners(*primary, before, want));
             keep_least_recent(&mut equals, &left, before, &avoided.unwrap_or_default());
         }
-        let (a, b) = (equals[rng.below(equals.len())], equals[rng.below(equals.len())]);
-        let at = if left[b].score() > left[a].score() + NOISE { b } else { a };
-        let pick = left.swap_remove(at);
+        let pick = left.swap_remove(better_of_two(&equals, &left, rng));
         taken.push(pick);
         chosen.push(pick.server);
     }
     if chosen.len() >= least && !chosen.is_empty() { Ok(chosen) } else { Err(why_none(up, least)) }
+}
+
+/// Draws two of `choices`, which index `servers` and must not be empty, and returns the better one.
+fn better_of_two(choices: &[usize], servers: &[&Candidate], rng: &mut Rng) -> usize {
+    let (a, b) = (choices[rng.below(choices.len())], choices[rng.below(choices.len())]);
+    if servers[b].score() > servers[a].score() + NOISE { b } else { a }
+}
+
+/// Returns a server of `class` that can take over the replica on `from` without sharing more failure domains.
+#[must_use]
+pub fn into_class(
+    cluster: &[Candidate],
+    holders: &[ServerNum],
+    from: ServerNum,
+    class: &str,
+    rng: &mut Rng,
+) -> Option<ServerNum> {
+    let (old, others): (Vec<&Candidate>, Vec<&Candidate>) =
+        cluster.iter().filter(|c| holders.contains(&c.server)).partition(|c| c.server == from);
+    // An unknown holder may share any failure domain with the target.
+    let most = old.first().filter(|_| others.len() + 1 == holders.len())?.shares(&others);
+    let fits = |c: &&Candidate| {
+        !c.is_outside(Some(class)) && c.has_spare_space() && !c.stalled && !holders.contains(&c.server)
+    };
+    let fit: Vec<&Candidate> = cluster.iter().filter(fits).collect();
+    let best = fit.iter().map(|candidate| candidate.shares(&others)).min().filter(|best| *best <= most)?;
+    let equals: Vec<usize> = (0..fit.len()).filter(|at| fit[*at].shares(&others) == best).collect();
+    Some(fit[better_of_two(&equals, &fit, rng)].server)
 }
 
 /// Returns the servers of the previous chunk, and those of the last chunk that `primary` holds. `before` is taken to have
@@ -241,14 +294,19 @@ pub fn check_target(cluster: &[Candidate], holders: &[ServerNum]) -> Result<(), 
     if up.clone().any(Candidate::has_space) { Ok(()) } else { Err(why_none(up, 1)) }
 }
 
-/// Returns a server of `preferred` that shares no more failure domains with `holders` than the best candidate, if there
+/// Returns a server of `preferred` whose failure domains and class are as good as those of the best candidate, if there
 /// is one. This favours a server that already has most of the replica.
 #[must_use]
-pub fn prefer(cluster: &[Candidate], holders: &[ServerNum], preferred: &[ServerNum]) -> Option<ServerNum> {
+pub fn prefer(
+    cluster: &[Candidate],
+    holders: &[ServerNum],
+    preferred: &[ServerNum],
+    class: Option<&str>,
+) -> Option<ServerNum> {
     let taken: Vec<&Candidate> = cluster.iter().filter(|c| holders.contains(&c.server)).collect();
     let left = || cluster.iter().filter(|c| c.has_space() && !holders.contains(&c.server));
-    let best = left().map(|candidate| candidate.shares(&taken)).min()?;
-    let fit = left().filter(|c| c.shares(&taken) == best && !c.stalled && preferred.contains(&c.server));
+    let best = left().map(|candidate| candidate.rank(&taken, class)).min()?;
+    let fit = left().filter(|c| c.rank(&taken, class) == best && !c.stalled && preferred.contains(&c.server));
     fit.max_by_key(|candidate| candidate.score()).map(|candidate| candidate.server)
 }
 
@@ -281,6 +339,7 @@ mod tests {
 
     fn server(num: u16, rack: &str, host: &str) -> Candidate {
         Candidate {
+            class: None,
             server: ServerNum(num),
             rack: (!rack.is_empty()).then(|| rack.to_owned()),
             host: host.to_owned(),
@@ -342,7 +401,8 @@ mod tests {
     fn preference_never_reduces_failure_domain_spread() {
         let mut cluster =
             [server(1, "a", "h1"), server(2, "a", "h2"), server(3, "b", "h3"), server(4, "b", "h4")];
-        let prefer = |cluster: &[Candidate], num: u16| prefer(cluster, &[ServerNum(1)], &[ServerNum(num)]);
+        let prefer =
+            |cluster: &[Candidate], num: u16| prefer(cluster, &[ServerNum(1)], &[ServerNum(num)], None);
         assert_eq!(prefer(&cluster, 3), Some(ServerNum(3)));
         assert_eq!(prefer(&cluster, 4), Some(ServerNum(4)));
         assert_eq!(prefer(&cluster, 2), None, "same rack as a holder");
@@ -394,8 +454,8 @@ mod tests {
         for seed in 0..50 {
             let mut before = vec![ServerNum(1), ServerNum(2)];
             for _ in 0..12 {
-                before =
-                    [choose_after(&cluster, &[], &before, 2, 2, &mut Rng(seed)).unwrap(), before].concat();
+                before = [choose_after(&cluster, &[], &before, None, 2, 2, &mut Rng(seed)).unwrap(), before]
+                    .concat();
             }
             let used =
                 |servers: &[ServerNum]| servers.iter().map(|server| server.0).collect::<BTreeSet<u16>>();

@@ -192,6 +192,9 @@ pub struct ServerView {
     /// The label `rack`, if it has one.
     pub rack: Option<String>,
     pub host: String,
+    /// It is in the storage class that load-driven replicas prefer.
+    #[serde(default)]
+    pub is_hot_class: bool,
     pub condition: Condition,
     /// The worst of network, disk, CPU and queue.
     pub utilisation_permille: u16,

@@ -12,6 +12,7 @@ mod files;
 mod names;
 mod report;
 mod state;
+mod stripes;
 #[cfg(test)]
 mod tests;
 
@@ -123,7 +124,11 @@ pub fn rebuild(disks: &[Disk], options: Options, now: Timespec) -> Result<Rebuil
         }
     }
     let frame = frame(disks, &chunks, options, now)?;
-    let chosen = choose::all(&chunks, &mut remarks);
+    let fragments =
+        chunks.extract_if(.., |_, held| held.iter().any(|held| stripes::identity(held).is_some()));
+    let fragments: Vec<FoundReplica<'_>> = fragments.flat_map(|(_, held)| held).collect();
+    let mut chosen = choose::all(&chunks, &mut remarks);
+    stripes::assemble(&fragments, &chunks, &mut chosen, &mut remarks);
     let goal = options.goal.unwrap_or_else(|| usual_members(&chosen));
     let frame = Frame { goal, ..frame };
     let files = files::gather(chosen, frame.chunk_size, &mut remarks);
@@ -214,13 +219,25 @@ fn usual_members(chosen: &choose::Chosen<'_>) -> u8 {
     let has_own = |chunk: &&choose::Chunk<'_>| {
         chunk.backrefs.iter().any(|(_, backref)| backref.goals.file.goal.is_some())
     };
-    let (own, others): (Vec<&choose::Chunk<'_>>, Vec<_>) = chosen.chunks.iter().partition(has_own);
+    let (own, others): (Vec<&choose::Chunk<'_>>, Vec<_>) =
+        chosen.chunks.iter().filter(|chunk| chunk.stripe.is_none()).partition(has_own);
     let mut counts: BTreeMap<usize, u64> = BTreeMap::new();
     for chunk in if others.is_empty() { own } else { others } {
         *counts.entry(usize::from(chunk.named).max(chunk.members.len())).or_default() += 1;
     }
     let most = counts.into_iter().max_by_key(|(members, count)| (*count, *members));
-    u8::try_from(most.map_or(1, |(members, _)| members).clamp(1, MEMBERS_MAX)).unwrap_or(1)
+    // If all chunks are coded, new ones should survive as many failures as they do, up to the usual two.
+    let parity = chosen
+        .chunks
+        .iter()
+        .filter_map(|chunk| chunk.stripe.as_ref())
+        .map(|stripe| stripe.shape.code.parity)
+        .min();
+    u8::try_from(
+        most.map_or(usize::from(parity.unwrap_or(0).min(2)) + 1, |(members, _)| members)
+            .clamp(1, MEMBERS_MAX),
+    )
+    .unwrap_or(1)
 }
 
 fn report(

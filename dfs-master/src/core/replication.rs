@@ -23,6 +23,8 @@ mod reports;
 pub(crate) mod promotion;
 mod queries;
 mod intents;
+pub(crate) mod fragments;
+mod layouts;
 
 use std::collections::BTreeMap;
 
@@ -36,8 +38,10 @@ use self::damage::Damage;
 use self::failure_detector::Suspicions;
 use self::failures::Failures;
 use self::finalize::Finalizer;
+use self::fragments::Pieces;
 use self::gc::Gc;
 use self::intents::Intents;
+use self::layouts::Departures;
 use self::maintenance::AwaitedReturns;
 use self::read_only::ReadOnly;
 use self::recovery::Recovery;
@@ -69,6 +73,8 @@ pub(crate) enum ReplicaEvent<'a> {
     Removed { meta: &'a ChunkMeta, server: ServerNum },
     /// A recovery activated a new configuration.
     Recovered { meta: &'a ChunkMeta, excluded: &'a [ServerNum] },
+    /// The pieces of a chunk that is or was coded have changed.
+    Converted { meta: &'a ChunkMeta },
 }
 
 /// The leader's knowledge of replicas, and the changes to them that are in progress.
@@ -91,6 +97,8 @@ pub(crate) struct Replication {
     finalizer: Finalizer,
     backrefs: Backrefs,
     gc: Gc,
+    pieces: Pieces,
+    departures: Departures,
 }
 
 impl Replication {
@@ -127,6 +135,7 @@ impl Replication {
         self.intents.remove_chunk(chunk);
         self.maintenance.remove_chunk(chunk);
         self.finalizer.remove_chunk(chunk);
+        self.pieces.remove_chunk(chunk);
     }
 
     /// Returns whether some server is known to have a file of the chunk.
@@ -176,6 +185,15 @@ impl Replication {
         now: Micros,
     ) {
         self.backfills.begin(chunk, source, target, now);
+    }
+
+    /// Counts a coding job's builds on these servers towards the limits of backfills.
+    pub(crate) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
+        self.backfills.begin_builds(chunk, servers);
+    }
+
+    pub(crate) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
+        self.backfills.end_builds(chunk, servers);
     }
 
     /// Queues a member for graceful removal.

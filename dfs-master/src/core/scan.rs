@@ -7,6 +7,7 @@
 //! Owns the passes in progress. May use `fs` and the folders below it.
 
 mod attendance;
+mod layouts;
 mod lost;
 mod open;
 
@@ -20,8 +21,8 @@ use self::attendance::Attendance;
 use self::lost::Searches;
 use self::open::OpenPass;
 use crate::core::Core;
-use crate::core::balancing::rebalance::Offers;
-use crate::core::cluster::census::Counts;
+use crate::core::balancing::rebalance::{Move, Offers};
+use crate::core::cluster::census::{Counts, LayoutCounts};
 use crate::core::cluster::liveness::{Inventory, Liveness};
 use crate::core::placement::{self, NoTarget};
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
@@ -55,6 +56,7 @@ struct FullPass {
     /// After a pass without such work, the next one waits until this time while the cluster stays healthy.
     calm_until: Micros,
     counts: Counts,
+    layouts: LayoutCounts,
 
     /// Indexed by server number.
     impacts: Vec<ServerStake>,
@@ -88,6 +90,10 @@ enum Need {
     /// Drop the chunk, which a previous leader left at a spare index.
     Spare,
     AdoptRemoval,
+    /// Encode or decode it, or replace a fragment.
+    Coding,
+    /// Move a piece into its class.
+    Move(Box<Move>),
 }
 
 impl FullPass {
@@ -182,6 +188,8 @@ impl Core {
             Need::DropLearner(server) => self.drop_learner(chunk, server),
             Need::Leave(server) => self.remove_member(chunk, meta, server),
             Need::AdoptRemoval => self.adopt_removal(chunk, meta),
+            Need::Coding => _ = self.replication.mark_for_coding(chunk),
+            Need::Move(step) => self.plan_class_move(*step),
         }
     }
 
@@ -201,6 +209,9 @@ impl Core {
     }
 
     fn examine(&self, chunk: ChunkId, meta: &ChunkMeta, takers: usize, scan: &mut FullPass) -> Option<Need> {
+        if let Some(stripe) = meta.layout.stripe() {
+            return self.examine_coded(chunk, meta, stripe, scan);
+        }
         let goal = self.state.goal_of(meta);
         let Attendance { serving, unconfirmed, gone, needs_recovery } = self.attendance(chunk, meta);
         scan.unconfirmed.extend(unconfirmed.iter());
@@ -208,6 +219,7 @@ impl Core {
         self.note_impacts(meta, bytes, serving.as_slice(), scan);
         self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
+        self.count_layout(meta, bytes, (meta.layout.replicas().len() - gone).checked_sub(1), scan);
         let serving = serving.len();
         scan.counts.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
         scan.counts.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
@@ -241,8 +253,12 @@ impl Core {
         if complete && let Some(server) = self.surplus(chunk, meta) {
             return Some(Need::Leave(server));
         }
-        if complete {
-            self.offer_to_move(chunk, meta, bytes, &mut scan.offers);
+        if complete
+            && let Some(need) = self
+                .examine_tasks(chunk, meta, scan)
+                .or_else(|| self.examine_placement(chunk, meta, bytes, scan))
+        {
+            return Some(need);
         }
         (complete && self.is_idle(chunk, meta)).then_some(Need::Finalize)
     }
@@ -279,21 +295,21 @@ impl Core {
 
     /// Adds the chunk to the cluster's totals.
     fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) {
-        let (ns, replicas) = (&self.state.ns, meta.layout.replicas().len() as u64);
+        let ns = &self.state.ns;
+        let on_disks = |bytes| meta.layout.pieces(bytes).map(|(_, bytes)| bytes).sum::<u64>();
         counts.open += u64::from(meta.open && self.may_hold_bytes(chunk, meta));
         counts.recovering += u64::from(!meta.is_active());
         counts.all.chunks += 1;
         counts.all.bytes += bytes;
-        let blocks = ns.block_counts.get(meta.ino, meta.index);
-        let stored = blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(BLOCK_SIZE)));
+        let stored = self.stored_bytes(meta, bytes);
         counts.stored_bytes += stored;
-        counts.replica_bytes += stored * replicas;
+        counts.replica_bytes += on_disks(stored);
         let is_live = |slot: &ChunkSlot| ns.chunk_at(slot.ino, slot.index) == Ok(Some(chunk));
         let in_trash = meta.slots().filter(|slot| ns.is_trashed(slot.ino) && is_live(slot)).count() as u64;
         let allocated = stored.next_multiple_of(u64::from(BLOCK_SIZE));
         counts.trash_bytes += allocated * in_trash;
         if in_trash > 0 && self.is_only_in_trash(chunk, meta) {
-            counts.trash_replica_bytes += allocated * replicas;
+            counts.trash_replica_bytes += on_disks(allocated);
         }
         if !ns.versions(meta.ino).is_empty() && !meta.slots().any(|slot| is_live(&slot)) {
             counts.snapshot_bytes += stored;
@@ -329,7 +345,12 @@ impl Core {
         let now = self.now.mono;
         let unconfirmed = std::mem::take(&mut self.scan.full.unconfirmed);
         let began = self.scan.full.next;
-        self.cluster.scan_finished(self.scan.full.counts, std::mem::take(&mut self.scan.full.impacts));
+        let layouts = std::mem::take(&mut self.scan.full.layouts);
+        self.cluster.scan_finished(
+            self.scan.full.counts,
+            layouts,
+            std::mem::take(&mut self.scan.full.impacts),
+        );
         self.observe_repair_end(began);
         let offers = std::mem::take(&mut self.scan.full.offers);
         self.plan_moves(&offers);

@@ -21,6 +21,7 @@ pub mod dir_grants;
 pub mod pending_sizes;
 pub mod security;
 pub mod protect;
+pub mod storage;
 mod sparse;
 pub mod check;
 pub(crate) mod events;
@@ -42,6 +43,7 @@ use self::namespace::{Namespace, RootSpec};
 use self::security::Security;
 use self::servers::Registry;
 use self::sessions::Sessions;
+use self::storage::Storage;
 use self::tombstones::Tombstones;
 use crate::core::policy::Thresholds;
 
@@ -73,6 +75,7 @@ pub struct State {
     pub group: Group,
     pub claims: Claims,
     pub dir_grants: DirGrants,
+    pub storage: Storage,
     pub security: Arc<Security>,
     /// The principal of each session that was not opened in plaintext.
     pub session_owners: Arc<BTreeMap<SessionId, PrincipalId>>,
@@ -108,6 +111,7 @@ impl State {
             group: Group::default(),
             claims: Claims::default(),
             dir_grants: DirGrants::default(),
+            storage: Storage::default(),
             security: Arc::default(),
             session_owners: Arc::default(),
             truncations: Arc::default(),
@@ -126,11 +130,23 @@ impl State {
         usize::from(self.cluster.map_or(1, |cluster| cluster.goal)).clamp(1, MEMBERS_MAX)
     }
 
-    /// Returns the chunk's goal: the highest among the files that reference it.
+    /// Returns the number of replicas that the chunk needs in its present layout: none if it is coded.
     #[must_use]
     pub fn goal_of(&self, meta: &ChunkMeta) -> usize {
+        if meta.is_coded() { 0 } else { self.replicated_goal(meta) }
+    }
+
+    /// Returns the chunk's goal while it is replicated: the highest among the files that reference it. A file that keeps
+    /// the chunk from being coded must not cost the other files their redundancy (E1).
+    #[must_use]
+    pub fn replicated_goal(&self, meta: &ChunkMeta) -> usize {
+        let goal = self.goal_at(meta.ino);
+        if meta.others.is_empty() {
+            return goal;
+        }
+        let denied = self.cold_of(meta).filter(|(_, is_unanimous)| !is_unanimous);
         let others = meta.others.iter().map(|slot| self.goal_at(slot.ino));
-        others.fold(self.goal_at(meta.ino), usize::max)
+        others.chain(denied.map(|(cold, _)| usize::from(cold.code.parity) + 1)).fold(goal, usize::max)
     }
 
     /// Returns a file's effective goal. For a directory, returns the goal of files created in it.

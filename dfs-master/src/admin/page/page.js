@@ -82,7 +82,7 @@ const heatTable = new Table("heat-table", {
     numberColumn("Write load", (chunk) => chunk.write_milli, (milli) => `${count(Math.round(milli / 1000))} units/s`),
     numberColumn("Replicas", (chunk) => chunk.replicas.length,
       (value, chunk) => `${value}${chunk.to_come > 0 ? ` (+${chunk.to_come})` : ""}`),
-    numberColumn("Goal", (chunk) => chunk.goal),
+    numberColumn("Goal", (chunk) => chunk.goal, (goal, chunk) => chunk.code ?? count(goal)),
     { label: "Servers", kind: "long", value: (chunk) => chunk.replicas.join(), cell: (chunk) => shortened(chunk.replicas.join(", ")) },
     { label: "Reads, last 2 min", kind: "long", value: (chunk) => chunk.read_milli, cell: (chunk) => chunk.strip() },
   ],
@@ -149,6 +149,21 @@ function showChunks(status, policy, onHold) {
   ]);
 }
 
+function showStorage(report, onHold) {
+  const { lowest_redundancy: lowest, degraded } = report;
+  const spilled = report.spilled.reduce((sum, spill) => sum + spill.chunks, 0);
+  update(byId("storage-tiles"), [
+    ...report.layouts.map(({ layout, file_bytes: data, disk_bytes: disk }) =>
+      tile(layout === "replicas" ? "Replicated" : `Coded ${layout}`, bytes(data), { note: `${bytes(disk)} on disk` })),
+    tile("Saved by coding", bytes(report.saved_bytes)),
+    onHold || lowest === null ? tile("Lowest redundancy", "unknown") : tile("Lowest redundancy", count(lowest),
+      degraded > 0 ? { tone: "warn", note: `${count(degraded)} coded chunks degraded` } : { note: "failures survived" }),
+    tile("Converting", count(report.converting), report.blocked.length > 0 ? { tone: "warn", note: "waiting" } : {}),
+    tile("Outside their class", count(report.misplaced + spilled),
+      spilled > 0 ? { tone: "warn", note: `${count(spilled)} without space in it` } : {}),
+  ]);
+}
+
 function showProtection(report) {
   const { quotas_full: full, snapshot_schedules_failing: failing, trash_purged_early_ago_ms: purged } = report;
   update(byId("protection-tiles"), [
@@ -197,6 +212,7 @@ function show(view) {
   changeTable.show(view.changes.changes);
   eventTable.show(view.event_log.events.reverse());
   showChunks(status, policy, onHold);
+  if (status.storage) showStorage(status.storage, onHold);
   showProtection(status.protection);
   showClients(view.sessions.sessions, onHold);
   showMaster(status, view.master, onHold);

@@ -2,7 +2,7 @@
 
 use dfs_proto::admin::{
     DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover, RemoveServer,
-    RepairChunk, RepairWay, ScrubNow, SetGoal, Severity,
+    RepairChunk, RepairWay, ScrubNow, SetGoal, SetStorage, Setting, Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::request::CommandOp;
@@ -87,7 +87,8 @@ impl Core {
             },
             CommandOp::PromoteMasters => "master promote".to_owned(),
             CommandOp::RepairChunk => self.describe_discard(decode(body).ok()?),
-            CommandOp::SetGoal => self.describe_goal(caller, decode(body).ok()?)?,
+            CommandOp::SetGoal => self.describe_goal(caller, decode::<SetGoal>(body).ok()?.into())?,
+            CommandOp::SetStorage => self.describe_goal(caller, decode(body).ok()?)?,
             CommandOp::Policy => describe_policy(decode(body).ok()?)?,
         })
     }
@@ -105,14 +106,25 @@ impl Core {
     }
 
     /// Describes a recursive change only once, although it takes at least one request per directory.
-    fn describe_goal(&mut self, caller: Caller, SetGoal { ino, goal, below }: SetGoal) -> Option<String> {
+    fn describe_goal(
+        &mut self,
+        caller: Caller,
+        SetStorage { ino, goal, changes, below }: SetStorage,
+    ) -> Option<String> {
         if self.engine.set_goal_walk(caller.conn, below.is_some())? && below.is_some() {
             return None;
         }
-        let count = goal.goal.map_or_else(|| "cluster".to_owned(), |count| count.to_string());
-        let max = goal.max.map(|max| format!(" --max {max}")).unwrap_or_default();
-        let recursive = if below.is_some() { " --recursive" } else { "" };
-        Some(format!("goal set {} {count}{max}{recursive}", self.path_label(ino)))
+        let count =
+            goal.map(|goal| goal.goal.map_or_else(|| "cluster".to_owned(), |count| count.to_string()));
+        let max = goal.and_then(|goal| goal.max).map(|max| format!("--max {max}"));
+        let changes = Setting::last_of_each(changes).into_iter().map(|change| change.to_string());
+        let words: Vec<String> = count
+            .into_iter()
+            .chain(max)
+            .chain(changes)
+            .chain(below.map(|_| "--recursive".to_owned()))
+            .collect();
+        Some(format!("goal set {} {}", self.path_label(ino), words.join(" ")))
     }
 }
 
@@ -121,6 +133,7 @@ fn describe_policy(policy: Policy) -> Option<String> {
     let settings = [
         ("max-threshold", policy.max_threshold),
         ("min-threshold", policy.min_threshold),
+        ("hot-class", policy.hot_class.map(|class| if class.is_empty() { "any".to_owned() } else { class })),
         ("max-replicas", policy.max_replicas.map(|count| count.to_string())),
         ("replication-budget", policy.replication_budget),
         ("raise-after", millis(policy.raise_after_ms)),

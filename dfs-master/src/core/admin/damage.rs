@@ -69,8 +69,16 @@ impl Core {
                 size: self.state.ns.getattr(ino).map_or(0, |attr| attr.size),
                 written: meta.written,
                 replicas: replicas.clone(),
+                lost_runs: self.lost_runs(chunk, &meta),
             }));
         }
+    }
+
+    /// Returns the blocks in a coded chunk's data fragments that do not serve intact.
+    fn lost_runs(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Vec<(u32, u32)>> {
+        let (shape, health) = (meta.layout.stripe()?.shape, self.health_of(chunk, meta)?);
+        let lost = (0..shape.code.data).zip(health.fragments).filter(|(_, state)| !state.is_serving());
+        Some(lost.map(|(number, _)| shape.blocks_of(number)).collect())
     }
 
     /// Asks a server to read and verify the blocks of a replica.
@@ -106,7 +114,7 @@ impl Core {
         }
         let corrupt = |fault: &DamagedReplica| matches!(fault.why, ReplicaFault::Corrupt { .. });
         // A replica with corrupt blocks still serves its other blocks, so only the corrupt ones may be discarded.
-        if faults.iter().any(corrupt) != (way == RepairWay::BadBlocks) {
+        if (!meta.is_coded() && faults.iter().any(corrupt)) != (way == RepairWay::BadBlocks) {
             return Err(Status::Invalid);
         }
         let members = match way {
@@ -114,6 +122,11 @@ impl Core {
                 log::warn!(chunk:%; "replacing unrecoverable blocks with zeros at an operator's request");
                 self.replication.zero_bad_blocks(chunk);
                 self.recover_anyway(chunk, &meta);
+                self.reply(caller, &Done {});
+                return Ok(());
+            }
+            RepairWay::Zeros if meta.is_coded() => {
+                self.salvage(chunk, &meta)?;
                 self.reply(caller, &Done {});
                 return Ok(());
             }

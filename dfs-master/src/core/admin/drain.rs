@@ -48,7 +48,23 @@ impl Core {
                  add servers, or use --force to move as many replicas as possible"
             ));
         }
-        self.why_spread_is_worse(server, goal).or_else(|| self.why_no_space(server))
+        self.why_spread_is_worse(server, goal)
+            .or_else(|| self.why_stripes_stay(server))
+            .or_else(|| self.why_no_space(server))
+    }
+
+    /// Returns a refusal if the other hosts are too few for the widest stripes.
+    fn why_stripes_stay(&self, server: ServerNum) -> Option<String> {
+        let code = self.cluster.census().layouts().usage.keys().flatten().max_by_key(|code| code.width())?;
+        let others = self.cluster.candidates().iter().filter(|other| other.server != server);
+        let hosts = others.map(|other| &other.host).collect::<BTreeSet<_>>().len();
+        (hosts < code.width().into() && self.state.chunks.replicas_on(server) > 0).then(|| {
+            format!(
+                "the other servers span only {hosts} hosts, and data coded as {code} needs {}; add a host, \
+                 choose a narrower layout with `dfs goal set --cold`, or use --force",
+                code.width()
+            )
+        })
     }
 
     /// Describes the other servers that are up but accept no replicas.

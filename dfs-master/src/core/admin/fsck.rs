@@ -13,6 +13,7 @@ use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::engine::request::Caller;
 use crate::core::io::ConnId;
+use crate::core::replication::fragments::PieceFault;
 use crate::core::state::State;
 use crate::core::state::check::{Checker, Inventory, comparison_end};
 
@@ -110,7 +111,8 @@ impl Core {
         let blocks = self.cluster.servers().get(held.server).into_iter().flat_map(|live| &live.scrub.blocks);
         let chunks: BTreeSet<ChunkId> = blocks.map(|(chunk, _)| *chunk).collect();
         let finding = |chunk: ChunkId| {
-            let meta = self.state.chunks.get(chunk).filter(|meta| meta.layout.is_held_by(held.server))?;
+            let meta =
+                self.state.chunks.get(chunk).filter(|meta| meta.layout.replicas().contains(held.server))?;
             Some(Finding {
                 kind: FindingKind::Replica,
                 object: format!("chunk {chunk} on {}", held.server),
@@ -118,7 +120,19 @@ impl Core {
             })
         };
         let listed = held.replicas.iter().map(|replica| replica.chunk);
-        listed.filter(|chunk| chunks.contains(chunk)).filter_map(finding).collect()
+        let corrupt_fragment = |id: ChunkId| {
+            let (chunk, meta, _) = self.state.chunks.fragment(id)?;
+            matches!(self.piece_fault(id, held.server)?, PieceFault::Corrupt { .. }).then(|| Finding {
+                kind: FindingKind::Replica,
+                object: format!("chunk {chunk} on {}", held.server),
+                what: format!(
+                    "its fragment {id} has corrupt blocks; inode {}, index {}",
+                    meta.ino, meta.index.0
+                ),
+            })
+        };
+        let fragments = listed.clone().filter_map(corrupt_fragment);
+        listed.filter(|chunk| chunks.contains(chunk)).filter_map(finding).chain(fragments).collect()
     }
 
     /// Compares a server's inventory with the state, and replies with the findings.

@@ -1,6 +1,6 @@
-//! Sets and shows the goals of files and directories.
+//! Sets and shows the goals and storage settings of files and directories.
 
-use dfs_proto::admin::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
+use dfs_proto::admin::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetStorage, Setting, ShowGoal};
 use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 use serde_bytes::ByteBuf;
@@ -10,6 +10,7 @@ use crate::core::engine::request::Caller;
 use crate::core::state::command::Command;
 use crate::core::state::namespace::has_goal;
 use crate::core::state::ops;
+use crate::core::state::storage::StorageCommand;
 use crate::core::{Core, placement};
 
 /// The inodes that one request covers.
@@ -20,13 +21,14 @@ struct Part {
 }
 
 impl Core {
-    pub(crate) fn set_goal(&mut self, caller: Caller, request: SetGoal) -> Result<(), Status> {
-        let SetGoal { ino, goal, below } = request;
+    pub(crate) fn set_goal(&mut self, caller: Caller, request: SetStorage) -> Result<(), Status> {
+        let SetStorage { ino, goal, below, .. } = request;
         let kind = self.state.ns.getattr(ino).map_err(|_gone| Status::NotFound)?.kind;
         let refused = if ino.is_in_snapshot() {
             Some("a snapshot is read-only; its files follow the goals of the live ones".to_owned())
         } else if has_goal(kind) {
-            self.refuse_goal(goal, below.is_none())
+            goal.and_then(|goal| self.refuse_goal(goal, below.is_none()))
+                .or_else(|| self.refuse_settings(&request))
         } else {
             Some("only files and directories have goals".to_owned())
         };
@@ -39,11 +41,15 @@ impl Core {
             Some(cookie) => self.entries_below(ino, cookie)?,
         };
         let ns = &self.state.ns;
-        let other = inos.into_iter().filter(|ino| ns.goals.get(*ino) != goal);
+        let other = inos.into_iter().filter(|ino| self.state.is_changed_by(*ino, &request));
         let (dirs, files): (Vec<Ino>, Vec<Ino>) = other.partition(|ino| ns.dir(*ino).is_ok());
+        let notes = goal
+            .and_then(|goal| self.note_on_hosts(goal))
+            .into_iter()
+            .chain(self.notes_on_settings(&request));
         let set = GoalSet {
             refused: None,
-            note: self.note_on_hosts(goal).filter(|_| below.is_none()),
+            note: notes.reduce(|all, next| format!("{all}. {next}")).filter(|_| below.is_none()),
             files: files.len() as u64,
             dirs: dirs.len() as u64,
             inner,
@@ -55,7 +61,14 @@ impl Core {
             self.reply_at(caller, &set, self.state.applied, after);
             return Ok(());
         }
-        let command = Command::SetGoal(ops::SetGoal { inos, goal });
+        let command = match (goal, request.changes) {
+            // Masters of earlier releases can apply this one.
+            (Some(goal), changes) if changes.is_empty() => Command::SetGoal(ops::SetGoal { inos, goal }),
+            // Only the last change of each setting counts.
+            (goal, changes) => {
+                Command::Storage(StorageCommand::Set { inos, goal, changes: Setting::last_of_each(changes) })
+            }
+        };
         self.propose(None, command, Then::Goal(caller, Box::new(set)))?;
         Ok(())
     }
@@ -128,6 +141,7 @@ impl Core {
             policy_max: small(self.state.policy.max_replicas),
             servers: u32::try_from(servers).unwrap_or(u32::MAX),
             hosts: u32::try_from(hosts).unwrap_or(u32::MAX),
+            settings: self.state.settings_at(request.ino).clone(),
         })
     }
 }

@@ -4,7 +4,7 @@ use dfs_proto::admin::{
     ChunkReport, ClusterReport, FileReport, LogCopy, ReplicaReport, ServerReport, ServerReports,
     SessionReport, SessionReports, Traffic,
 };
-use dfs_proto::ids::{Ino, LogIndex, ServerNum};
+use dfs_proto::ids::{Ino, LogIndex};
 use dfs_proto::status::Status;
 use dfs_proto::units::ChunkIndex;
 
@@ -70,6 +70,7 @@ impl Core {
             security: Some(self.security_report()),
             protection: Some(self.protection_report()),
             master_resources: self.master_resources(),
+            storage: Some(self.storage_report()),
         }
     }
 
@@ -165,25 +166,22 @@ impl Core {
                 open_num: meta.open_num,
                 open: meta.open,
                 recovering: !meta.is_active(),
-                members: meta.layout.holders().map(member).collect(),
+                members: meta.layout.replicas().iter().map(member).collect(),
+                stripe: self.stripe_report(chunk, &meta),
                 learners: meta.learners.iter().map(|server| self.replica_report(*server)).collect(),
                 places: u32::try_from(meta.refs()).unwrap_or(u32::MAX),
             })
         });
         let path = serde_bytes::ByteBuf::from(ns.path_of(ino).unwrap_or_default());
         let goal = u8::try_from(self.state.goal_at(ino)).unwrap_or(u8::MAX);
-        Ok(FileReport { attr, path, goal, chunks: chunks.collect(), more })
-    }
-
-    fn replica_report(&self, server: ServerNum) -> ReplicaReport {
-        let info = self.state.servers.get(server).map(|server| &server.info);
-        ReplicaReport {
-            server,
-            name: info.map(|info| info.name.clone()).unwrap_or_default(),
-            tcp: info.map(|info| info.tcp.clone()).unwrap_or_default(),
-            up: self.cluster.servers().is_up(server, self.now.mono),
-            damaged: false,
-        }
+        Ok(FileReport {
+            attr,
+            path,
+            goal,
+            chunks: chunks.collect(),
+            more,
+            settings: self.state.settings_at(ino).clone(),
+        })
     }
 }
 

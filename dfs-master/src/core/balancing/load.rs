@@ -84,6 +84,11 @@ struct Holders {
     capacity: Option<CostRate>,
 }
 
+/// Returns the number of servers that share the reads of any one block. A stripe counts as one replica.
+fn readers(meta: &ChunkMeta) -> usize {
+    meta.layout.replicas().len() + usize::from(meta.is_coded())
+}
+
 impl TrackedChunk {
     fn note(&mut self, report: Option<&Reported>, holders: Holders, limits: &Limits, now: Micros) {
         self.read = CostRate(report.map_or(0, |heat| heat.read_milli));
@@ -248,13 +253,8 @@ impl Core {
         let capacities: BTreeMap<ServerNum, CostRate> =
             capacities.filter(|(_, capacity)| capacity.0 > 0).collect();
         let holders = |meta: &ChunkMeta| Holders {
-            count: meta.layout.replicas().len(),
-            capacity: meta
-                .layout
-                .replicas()
-                .iter()
-                .filter_map(|server| capacities.get(&server).copied())
-                .min(),
+            count: readers(meta),
+            capacity: meta.layout.holders().filter_map(|server| capacities.get(&server).copied()).min(),
         };
         let load = &mut self.balancing.load;
         for chunk in &load.above {

@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::Micros;
 
-use self::plan::{END_PERMILLE, Movable, Move, ServerUsage, plan, spread};
+use self::plan::{END_PERMILLE, Movable, ServerUsage, by_class, plan, spread};
+pub(crate) use self::plan::{Move, MoveReason};
 use crate::core::Core;
 use crate::core::policy::{COPIES_IN, COPIES_OUT};
 use crate::core::state::chunks::ChunkMeta;
@@ -28,6 +29,8 @@ use crate::core::state::command::LearnerChange;
 
 /// Most unfinished moves: a few seconds of work for a fast cluster, a few minutes for a slow one.
 const MOVES_MAX: usize = 64;
+/// Most unfinished moves with which the scan adds one into a class.
+const CLASS_MOVES_MAX: usize = 256;
 /// Most movable chunks per server that one pass of the scan collects.
 const OFFERS_MAX: usize = 64;
 /// A move that has not begun within this time is dropped, because its inputs are outdated.
@@ -126,7 +129,11 @@ impl Core {
     pub(crate) fn note_space(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, offers: &mut Offers) {
         let moving = self.balancing.rebalance.moves.get(&chunk).map(|moving| &moving.step);
         let stays = |server: &ServerNum| moving.is_none_or(|step| step.from != *server);
-        meta.layout.holders().filter(stays).for_each(|server| offers.use_more(server, bytes));
+        meta.layout
+            .pieces(bytes)
+            .filter(|(server, _)| stays(server))
+            .for_each(|(server, bytes)| offers.use_more(server, bytes));
+        let bytes = moving.map_or(bytes, |step| step.bytes);
         let coming = moving.map(|step| step.to).filter(|to| !meta.layout.is_held_by(*to));
         let learners = meta.learners.iter().copied().filter(|learner| Some(*learner) != coming);
         learners.chain(coming).for_each(|server| offers.use_more(server, bytes));
@@ -141,7 +148,9 @@ impl Core {
         {
             return;
         }
-        for from in meta.layout.holders().filter(|server| rebalancer.sources.contains(server)) {
+        for (from, bytes) in
+            meta.layout.pieces(bytes).filter(|(server, _)| rebalancer.sources.contains(server))
+        {
             let read_milli = self.balancing.load.read_milli(chunk);
             offers.offer(Movable {
                 chunk,
@@ -153,8 +162,18 @@ impl Core {
         }
     }
 
-    fn may_move(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+    /// Plans a move into a chunk's class. If too many are unfinished, a later pass offers it again.
+    pub(crate) fn plan_class_move(&mut self, step: Move) {
+        let moves = &mut self.balancing.rebalance.moves;
+        if moves.len() < CLASS_MOVES_MAX {
+            moves.entry(step.chunk).or_insert(Moving { step, stage: Stage::Planned(self.now.mono) });
+        }
+    }
+
+    pub(super) fn may_move(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         !meta.open
+            && !self.coding.is_running(chunk)
+            && self.health_of(chunk, meta).is_none_or(|health| health.is_whole())
             && meta.is_active()
             && meta.learners.is_empty()
             && meta.leaving.is_none()
@@ -169,9 +188,15 @@ impl Core {
         let usages = self.usages(offers);
         let capacity = MOVES_MAX.saturating_sub(self.balancing.rebalance.moves.len());
         let movable: Vec<Movable> = offers.movable.values().flat_map(|(_, of)| of.iter().cloned()).collect();
-        let emptiest = usages.iter().map(ServerUsage::permille).min().unwrap_or(0);
-        let full = |usage: &&ServerUsage| usage.permille() > emptiest + END_PERMILLE;
-        let sources = usages.iter().filter(full).map(|usage| usage.server).collect();
+        let full = |class: Vec<&ServerUsage>| {
+            let emptiest = class.first().map_or(0, |usage| usage.permille());
+            class
+                .iter()
+                .filter(|usage| usage.permille() > emptiest + END_PERMILLE)
+                .map(|usage| usage.server)
+                .collect::<Vec<_>>()
+        };
+        let sources = by_class(&usages).into_iter().flat_map(full).collect();
         let before = spread(&usages);
         let next = plan(usages, &movable, self.balancing.rebalance.active, capacity);
         if next.active != self.balancing.rebalance.active {
@@ -197,6 +222,7 @@ impl Core {
             server: candidate.server,
             rack: candidate.rack.clone(),
             host: candidate.host.clone(),
+            class: candidate.class.clone(),
             used: offers.used(candidate.server),
             total: candidate.total_bytes,
             free: candidate.free_bytes.saturating_sub(coming(candidate.server)),
@@ -228,13 +254,15 @@ impl Core {
                 Stage::Planned(since) if now.ms_since(since) > BEGIN_MS => self.remove_move(chunk),
                 Stage::Planned(_) => {}
                 Stage::Copying(_) if has_new => self.enter_stage(chunk, Stage::Leaving(now)),
-                Stage::Copying(_) if self.replication.backfills().is_running(chunk) => {}
+                Stage::Copying(_)
+                    if self.replication.backfills().is_running(chunk) || self.coding.is_running(chunk) => {}
                 Stage::Copying(_) => self.finish_move(chunk, "move abandoned: the copy failed"),
                 Stage::Leaving(_) if !has_old => {
+                    let piece = if meta.is_coded() { "fragment" } else { "replica" };
                     let names = (self.server_name(step.to), self.server_name(step.from));
                     self.finish_move(
                         chunk,
-                        &format!("moved: added a replica on {} and removed the one on {}", names.0, names.1),
+                        &format!("moved: added a {piece} on {} and removed the one on {}", names.0, names.1),
                     );
                 }
                 Stage::Leaving(since) if now.ms_since(since) > LEAVE_MS || !has_new => {
@@ -261,7 +289,12 @@ impl Core {
     /// Begins the planned moves that the copy limits and the budget allow.
     fn begin_moves(&mut self) {
         let copies: usize = self.replication.backfills().count_by_target().values().sum();
-        if copies > self.balancing.rebalance.copying().count() {
+        let own = self
+            .balancing
+            .rebalance
+            .copying()
+            .filter(|(moving, _)| self.replication.backfills().is_running(moving.step.chunk));
+        if copies > own.count() {
             // Other backfills are running, and have priority.
             return;
         }
@@ -281,24 +314,27 @@ impl Core {
                 self.remove_move(step.chunk);
                 continue;
             }
-            let Some(source) =
-                meta.layout.replicas().primary().filter(|source| self.have_capacity(*source, step.to))
-            else {
+            let source = meta.layout.replicas().primary().unwrap_or(step.from);
+            if !self.have_capacity(source, step.to) {
                 continue;
-            };
+            }
             if !self.balancing.load.try_spend(step.bytes) {
                 break;
             }
-            self.replication.track_backfill(step.chunk, source, step.to, self.now.mono);
+            if !meta.is_coded() {
+                self.replication.track_backfill(step.chunk, source, step.to, self.now.mono);
+                self.replication.begin_move(step.chunk, step.from, step.to);
+                learners.push(LearnerChange { chunk: step.chunk, server: step.to });
+            } else if !self.move_fragment(step.chunk, &meta, step.from, step.to) {
+                continue;
+            }
             if let Some(moving) = self.balancing.rebalance.moves.get_mut(&step.chunk) {
                 moving.stage = Stage::Copying(source);
-                self.replication.begin_move(step.chunk, step.from, step.to);
             }
             let names = (self.server_name(step.from), self.server_name(step.to));
             let text = format!("move, from {} to {}: {}", names.0, names.1, step.why);
             log::info!("chunk {}: {text}", step.chunk);
             self.balancing.load.note(step.chunk, self.now.wall, text);
-            learners.push(LearnerChange { chunk: step.chunk, server: step.to });
         }
         if !self.add_learners(&learners) {
             learners.iter().for_each(|learner| self.remove_move(learner.chunk));
@@ -307,7 +343,9 @@ impl Core {
 
     /// Returns whether the target can still take the replica, and the source still has it.
     fn is_move_valid(&self, step: &Move, meta: &ChunkMeta) -> bool {
-        self.can_accept_replica(step.to, step.chunk, meta) && meta.layout.is_held_by(step.from)
+        self.can_accept_replica(step.to, step.chunk, meta)
+            && meta.layout.is_held_by(step.from)
+            && meta.layout.stripe().is_none_or(|stripe| self.may_move_fragment(stripe, step.from, step.to))
     }
 
     /// Returns whether both servers have capacity for another backfill.

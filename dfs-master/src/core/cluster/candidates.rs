@@ -20,18 +20,19 @@ impl Cluster {
         want: usize,
         least: usize,
     ) -> Result<Vec<ServerNum>, Status> {
-        self.choose_after(holders, &[], want, least)
+        self.choose_after(holders, &[], None, want, least)
     }
 
-    /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first.
+    /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first. It prefers those of `class`.
     pub(crate) fn choose_after(
         &mut self,
         holders: &[ServerNum],
         before: &[ServerNum],
+        class: Option<&str>,
         want: usize,
         least: usize,
     ) -> Result<Vec<ServerNum>, Status> {
-        placement::choose_after(&self.candidates, holders, before, want, least, &mut self.rng).map_err(
+        placement::choose_after(&self.candidates, holders, before, class, want, least, &mut self.rng).map_err(
             |why| match why {
                 NoTarget::Servers => Status::NoServers,
                 NoTarget::Space => Status::NoSpace,
@@ -72,6 +73,7 @@ impl Core {
                 server: server.num,
                 rack: server.label("rack").map(str::to_owned),
                 host: server.host(),
+                class: server.class().map(str::to_owned),
                 total_bytes,
                 free_bytes,
                 utilisation_permille: live.load.utilisation_permille,

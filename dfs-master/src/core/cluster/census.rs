@@ -1,7 +1,10 @@
 //! The results of the chunk scan: cluster-wide counts and the data that depends on each server. Any folder
 //! may request a new pass here.
 
-use dfs_proto::admin::ServerStake;
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::admin::{LayoutUsage, ServerStake};
+use dfs_proto::coding::Code;
 use dfs_proto::ids::ServerNum;
 
 use super::Cluster;
@@ -23,7 +26,7 @@ pub(crate) struct Counts {
     /// Chunks without a usable member.
     pub(crate) unavailable: u64,
     pub(crate) all: Amount,
-    /// File data without known holes: once per chunk, and once per replica.
+    /// File data without known holes: once per chunk, and once per replica or fragment.
     pub(crate) stored_bytes: u64,
     pub(crate) replica_bytes: u64,
     /// File data that only snapshots use.
@@ -33,10 +36,26 @@ pub(crate) struct Counts {
     pub(crate) trash_replica_bytes: u64,
 }
 
+/// The totals of one pass for storage classes and erasure coding. [`dfs_proto::admin::StorageReport`] explains them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LayoutCounts {
+    /// By code; `None` stands for replicated chunks.
+    pub(crate) usage: BTreeMap<Option<Code>, LayoutUsage>,
+    pub(crate) saved_bytes: u64,
+    pub(crate) lowest_redundancy: Option<usize>,
+    pub(crate) degraded: u64,
+    pub(crate) converting: u64,
+    /// The codes that chunks wait to be encoded with.
+    pub(crate) awaited: BTreeSet<Code>,
+    pub(crate) misplaced: u64,
+    pub(crate) spilled: BTreeMap<String, u64>,
+}
+
 /// The published results of the chunk scan.
 #[derive(Debug, Default)]
 pub(crate) struct Census {
     counted: Counts,
+    layouts: LayoutCounts,
     /// Indexed by server number.
     impacts: Vec<ServerStake>,
     passes: u64,
@@ -49,6 +68,10 @@ impl Census {
     #[must_use]
     pub(crate) fn counts(&self) -> Counts {
         self.counted
+    }
+
+    pub(crate) fn layouts(&self) -> &LayoutCounts {
+        &self.layouts
     }
 
     /// Returns the chunks below their goal that the current or latest pass has found.
@@ -94,8 +117,13 @@ impl Cluster {
         self.census.below_goal_so_far = below_goal;
     }
 
-    pub(crate) fn scan_finished(&mut self, counted: Counts, impacts: Vec<ServerStake>) {
-        (self.census.counted, self.census.impacts) = (counted, impacts);
+    pub(crate) fn scan_finished(
+        &mut self,
+        counted: Counts,
+        layouts: LayoutCounts,
+        impacts: Vec<ServerStake>,
+    ) {
+        (self.census.counted, self.census.layouts, self.census.impacts) = (counted, layouts, impacts);
         self.census.passes += 1;
     }
 }

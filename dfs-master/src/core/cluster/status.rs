@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::admin::ReplicaReport;
 use dfs_proto::ids::ServerNum;
 
 use super::liveness::{LiveServer, Liveness};
@@ -32,6 +33,27 @@ impl Core {
 
     pub(crate) fn no_server_in_maintenance(&self) -> bool {
         self.state.servers.maintained().next().is_none()
+    }
+
+    /// Returns why a storage class is refused: no server has it. This also bounds the names that the log stores.
+    pub(crate) fn refuse_class(&self, class: &str) -> Option<String> {
+        let known: BTreeSet<&str> = self.listed_servers().filter_map(|server| server.class()).collect();
+        (!known.contains(class)).then(|| {
+            let names = known.into_iter().collect::<Vec<_>>().join(", ");
+            let known = if names.is_empty() { String::new() } else { format!(", or use one of: {names}") };
+            format!("no server has the class {class:.64}; start its servers with `--label class={class:.64}`{known}")
+        })
+    }
+
+    pub(crate) fn replica_report(&self, server: ServerNum) -> ReplicaReport {
+        let info = self.state.servers.get(server).map(|server| &server.info);
+        ReplicaReport {
+            server,
+            name: info.map(|info| info.name.clone()).unwrap_or_default(),
+            tcp: info.map(|info| info.tcp.clone()).unwrap_or_default(),
+            up: self.cluster.servers.is_up(server, self.now.mono),
+            damaged: false,
+        }
     }
 
     /// Counts the other servers that accept replicas.

@@ -27,6 +27,10 @@ impl Core {
         }
         self.reply_at(caller, &reply, index, self.after_durable(index));
         if reply.granted {
+            // A fragment's load counts toward its chunk.
+            if self.state.chunks.has_stripes() {
+                request.hot.iter_mut().for_each(|heat| heat.chunk = self.state.chunks.chunk_of(heat.chunk));
+            }
             self.balancing.note_chunk_loads(server, &request.hot, &request.hot_detail, self.now.mono);
             request.lost.iter().for_each(|chunk| self.replica_lost(*chunk, server));
         }

@@ -38,6 +38,7 @@ impl Core {
         for replica in &request.replicas {
             match self.state.chunks.get(replica.chunk) {
                 Some(meta) => self.inventoried(server, replica, &meta),
+                None if self.fragment_inventoried(server, replica) => {}
                 None => self.inventoried_unknown(server, replica),
             }
         }

@@ -11,6 +11,8 @@ use crate::core::state::chunks::ChunkSlot;
 use crate::core::state::command::{Command, CommandResult, Record};
 use crate::core::state::dir_grants::DirCommand;
 use crate::core::state::group::GroupCommand;
+use crate::core::state::ops::SetGoal;
+use crate::core::state::storage::StorageCommand;
 use crate::core::state::{Outcome, State};
 use crate::wal::entry::{EntryKind, LogEntry};
 
@@ -74,11 +76,6 @@ impl Core {
         // Every record was encoded by this build or an older one, or was checked when it was recovered.
         let record = Record::decode(&entry.data)
             .unwrap_or_else(|why| panic!("record {} of the log does not decode: {why}", entry.index));
-        match &record.command {
-            Command::SetGoal(set) if self.dispatcher.leading => self.note_goal_change(set),
-            Command::Publish { publish, .. } if self.dispatcher.leading => self.note_inherited_goal(publish),
-            _ => {}
-        }
         let last_master = self.state.group.last;
         if let Command::Group(GroupCommand::Remove { node }) = &record.command
             && self.dispatcher.leading
@@ -91,6 +88,7 @@ impl Core {
             if self.dispatcher.leading { self.sizes_before(&record.command) } else { ChunkSizes::new() };
         let removed = self.entries_removed_by(&record.command);
         if self.dispatcher.leading {
+            self.note_goals(&record.command);
             self.note_reconfigured(&record.command);
         }
         if let (Command::DropHoles { chunks }, true) = (&record.command, self.dispatcher.leading) {
@@ -99,6 +97,10 @@ impl Core {
             files.into_iter().for_each(|ino| self.block_count_changed(ino));
         }
         let trust = self.trust_version();
+        let converted = match &record.command {
+            Command::Storage(command) => command.basis().and_then(|basis| self.state.chunks.get(basis.chunk)),
+            _ => None,
+        };
         let outcome = self.state.0.apply(entry.index, &record);
         match &record.command {
             Command::StateHash(_) if self.dispatcher.leading => self.hold_on_hash_mismatch(),
@@ -116,6 +118,9 @@ impl Core {
             }
             self.references_dropped(&record.command, &sizes);
             self.applied(entry.index, &record, &outcome);
+            if let Command::Storage(command) = &record.command {
+                self.storage_applied(entry.index, command, converted.as_ref(), &outcome.result);
+            }
             self.log_counts(outgrown);
         }
         let mut pending = self.engine.take_pending(entry.index);
@@ -133,6 +138,18 @@ impl Core {
         if let Some(pending) = pending {
             assert_eq!(pending.term, entry.term, "G2: a proposal outlived its leader's term");
             self.then(entry.index, pending.origin, pending.then, &outcome);
+        }
+    }
+
+    /// Notes the goals that a record is about to change.
+    fn note_goals(&mut self, command: &Command) {
+        match command {
+            Command::SetGoal(set) => self.note_goal_change(set),
+            Command::Storage(StorageCommand::Set { inos, goal: Some(goal), .. }) => {
+                self.note_goal_change(&SetGoal { inos: inos.clone(), goal: *goal });
+            }
+            Command::Publish { publish, .. } => self.note_inherited_goal(publish),
+            _ => {}
         }
     }
 
@@ -212,6 +229,7 @@ impl Core {
             Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
             Command::FinalizeChunks { chunks } => {
                 self.finalize_applied(chunks);
+                self.offer_finalized(chunks);
                 self.wake_snapshot();
             }
             Command::Protect(command) => self.protect_applied(command),
@@ -229,7 +247,11 @@ impl Core {
             }
             Command::Dismiss(departure) => self.dismissed(index, departure, &outcome.result),
             Command::Unshare(unshare) => self.unshared(unshare, &outcome.result),
-            Command::AcceptDataLoss(give_up) => self.data_loss_accepted(index, give_up, &outcome.result),
+            Command::AcceptDataLoss(give_up) => {
+                self.salvage_applied(give_up.chunk);
+                self.data_loss_accepted(index, give_up, &outcome.result);
+            }
+            Command::Storage(StorageCommand::Set { .. }) => self.cluster.request_scan(),
             Command::Commit(commit) | Command::Publish { commit, .. } => {
                 self.commit_applied(record.origin, commit)
             }
@@ -248,6 +270,7 @@ impl Core {
             | Command::SkipSessions { .. }
             | Command::Group(_)
             | Command::Security(_)
+            | Command::Storage(_)
             | Command::StateHash(_) => {}
         }
         if let Some(mark) = self.state.running_hash.mark_at(index) {
@@ -258,6 +281,7 @@ impl Core {
     /// Drops the leader's state of a chunk that was deleted or discarded.
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.replication.remove_chunk(chunk);
+        self.coding.remove_chunk(chunk);
         self.balancing.remove_chunk(chunk);
         self.coherence.resolve_abandoned_writes(chunk);
     }

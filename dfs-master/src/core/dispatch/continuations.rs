@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use dfs_proto::admin::{self, OrderReport};
 use dfs_proto::chunk::Member;
-use dfs_proto::control::{Settle, WithdrawChunk};
+use dfs_proto::control::{Built, Settle, WithdrawChunk};
 use dfs_proto::frame::decode_message;
 use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex, RequestId, ServerNum, SessionId, SizeEpoch};
 use dfs_proto::meta::Done;
@@ -17,6 +17,7 @@ use dfs_proto::units::ChunkIndex;
 use crate::core::Core;
 use crate::core::admin::fsck::InventoryCheck;
 use crate::core::cluster::liveness::Incarnation;
+use crate::core::coding::jobs::BuildId;
 use crate::core::control::registration::Registration;
 use crate::core::engine::request::{Caller, Client};
 use crate::core::fs::open::OpenFlow;
@@ -114,19 +115,65 @@ impl Then {
 /// The continuation of a call to a chunk server.
 #[derive(Clone, Debug)]
 pub(crate) enum PendingCall {
-    Apply { server: ServerNum, incarnation: Incarnation },
-    Fence { process: Process, chunks: Vec<(ChunkId, ChunkVersion)> },
-    Reconcile { process: Process, chunk: ChunkId, version: ChunkVersion, settle: Settle },
-    AddLearner { chunk: ChunkId, learner: Member },
-    Delete { server: ServerNum, chunks: Vec<ChunkId> },
-    Zero { ino: Ino, size_epoch: SizeEpoch, version: ChunkVersion },
-    Finalize { server: ServerNum, chunks: Vec<(ChunkId, WriteEpoch)> },
-    Withdraw { process: Process, chunks: Vec<WithdrawChunk> },
-    StartScrub { server: ServerNum },
-    Clone { slot: ChunkSlot, own: ChunkId, server: ServerNum },
+    Apply {
+        server: ServerNum,
+        incarnation: Incarnation,
+    },
+    Fence {
+        process: Process,
+        chunks: Vec<(ChunkId, ChunkVersion)>,
+    },
+    Reconcile {
+        process: Process,
+        chunk: ChunkId,
+        version: ChunkVersion,
+        settle: Settle,
+    },
+    AddLearner {
+        chunk: ChunkId,
+        learner: Member,
+    },
+    Delete {
+        server: ServerNum,
+        chunks: Vec<ChunkId>,
+    },
+    Zero {
+        ino: Ino,
+        size_epoch: SizeEpoch,
+        version: ChunkVersion,
+    },
+    Finalize {
+        server: ServerNum,
+        chunks: Vec<(ChunkId, WriteEpoch)>,
+    },
+    Withdraw {
+        process: Process,
+        chunks: Vec<WithdrawChunk>,
+    },
+    StartScrub {
+        server: ServerNum,
+    },
+    Clone {
+        slot: ChunkSlot,
+        own: ChunkId,
+        server: ServerNum,
+    },
+    /// The private copy of a coded chunk.
+    Rebuild {
+        slot: ChunkSlot,
+        own: ChunkId,
+        server: ServerNum,
+    },
+    Build(BuildId),
     Inventory(Box<InventoryCheck>),
-    Examine { caller: Caller },
-    Report { server: ServerNum, incarnation: Incarnation, chunks: Vec<ChunkId> },
+    Examine {
+        caller: Caller,
+    },
+    Report {
+        server: ServerNum,
+        incarnation: Incarnation,
+        chunks: Vec<ChunkId>,
+    },
 }
 
 /// Decodes the reply to a call.
@@ -204,6 +251,10 @@ impl Core {
             }
             PendingCall::Withdraw { process, chunks } => self.withdrew(process, &chunks, decode(result)),
             PendingCall::Clone { slot, own, server } => self.cloned(slot, own, server, decode(result)),
+            PendingCall::Rebuild { slot, own, server } => {
+                self.cloned(slot, own, server, decode(result).map(|Built { .. }| Done {}))
+            }
+            PendingCall::Build(build) => self.build_completed(build, decode(result)),
             PendingCall::StartScrub { server } => self.scrub_ordered(server, decode(result)),
             PendingCall::Examine { caller } => self.examined(caller, decode(result)),
             PendingCall::Report { server, incarnation, chunks } => {

@@ -12,6 +12,7 @@ use crate::core::Core;
 use crate::core::admin::Admin;
 use crate::core::balancing::Balancing;
 use crate::core::cluster::Cluster;
+use crate::core::coding::Coding;
 use crate::core::coherence::Coherence;
 use crate::core::config::CoreConfig;
 use crate::core::control::Control;
@@ -129,6 +130,7 @@ impl Core {
             scan,
             fs,
             balancing,
+            coding,
             replication,
             coherence,
             cluster,
@@ -141,6 +143,7 @@ impl Core {
         *scan = Scan::default();
         *fs = Fs::default();
         *balancing = Balancing::default();
+        *coding = Coding::default();
         replication.reset(state);
         if !planted!(SoftSurvivesStepDown) || coherence.grants().opens().next().is_none() {
             *coherence = Coherence::new(state, config, term, now.mono);

@@ -95,6 +95,7 @@ impl Core {
             control: Control::default(),
             scan: Scan::default(),
             fs: Fs::default(),
+            coding: crate::core::coding::Coding::default(),
             balancing: Balancing::default(),
             replication: Replication::new(&state),
             coherence: Coherence::new(&state, &config, hard_state.term, now.mono),

@@ -1,6 +1,6 @@
 //! Recalls the directory grants that would hide changes from a tool's request, or whose terms that request changes.
 
-use dfs_proto::admin::{FileInfo, SetGoal, ShowGoal};
+use dfs_proto::admin::{FileInfo, SetGoal, SetStorage, ShowGoal};
 use dfs_proto::ids::Ino;
 use dfs_proto::protect::{
     CopyTree, CreateSnapshot, ListSnapshots, ListTrash, RestoreTrash, SetQuota, SetSchedule, SetTrash,
@@ -19,6 +19,7 @@ fn reached_by(op: Op, body: &[u8]) -> Result<(Option<Ino>, Vec<Ino>), Status> {
     let tree = match op {
         Op::ShowUsage => decode::<ShowUsage>(body)?.ino,
         Op::SetGoal => decode::<SetGoal>(body)?.ino,
+        Op::SetStorage => decode::<SetStorage>(body)?.ino,
         Op::SetTrash => decode::<SetTrash>(body)?.dir,
         Op::ListTrash => decode::<ListTrash>(body)?.dir,
         Op::CopyTree => {

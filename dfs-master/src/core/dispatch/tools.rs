@@ -1,7 +1,7 @@
 //! Routes operator requests, and records them in the event log.
 
 use bytes::Bytes;
-use dfs_proto::admin::{FileInfo, ScrubNow};
+use dfs_proto::admin::{FileInfo, ScrubNow, SetGoal};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
 
@@ -76,7 +76,8 @@ impl Core {
                 self.reply(caller, &report);
             }
             Op::MaintainServer => return self.maintain_server(caller, decode(body)?),
-            Op::SetGoal => return self.set_goal(caller, decode(body)?),
+            Op::SetGoal => return self.set_goal(caller, decode::<SetGoal>(body)?.into()),
+            Op::SetStorage => return self.set_goal(caller, decode(body)?),
             Op::ShowGoal => {
                 let report = self.show_goal(decode(body)?)?;
                 self.reply(caller, &report);

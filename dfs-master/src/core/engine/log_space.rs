@@ -11,6 +11,7 @@ use crate::core::io::DiskSpace;
 use crate::core::state::command::Command;
 use crate::core::state::dir_grants::{DirCommand, Step};
 use crate::core::state::ops::NsCommand;
+use crate::core::state::storage::StorageCommand;
 
 /// Below this reserve the disk counts as full, and new changes by users are refused. The rest is for completing accepted
 /// writes, for sessions and for repairs.
@@ -103,6 +104,7 @@ impl Core {
             | Command::Create { .. }
             | Command::Remove { .. }
             | Command::SetGoal(_)
+            | Command::Storage(StorageCommand::Set { .. })
             | Command::Publish { .. } => (FULL_BELOW, Status::NoSpace),
             Command::Dirs(DirCommand::Batch { steps, .. }) if only_returns(steps) => {
                 (RELEASES_ABOVE, Status::Overloaded)

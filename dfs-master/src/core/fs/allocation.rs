@@ -1,6 +1,6 @@
 //! Chooses ids and servers for new chunks, and drops allocations that were never written.
 
-use dfs_proto::ids::{ChunkId, ServerNum, SessionId};
+use dfs_proto::ids::{ChunkId, Ino, ServerNum, SessionId};
 use dfs_proto::meta::GrantKind;
 use dfs_proto::status::Status;
 
@@ -20,13 +20,15 @@ impl Core {
             && self.state.ns.intent(unused.ino).is_none()
     }
 
-    /// Chooses the id and the servers of a new chunk: `goal` servers, or at least enough for writing.
+    /// Chooses the id and the servers of a new chunk, by the goal and class of the inode `like`. There are at least enough for writing.
     ///
     /// # Errors
     /// `NoServers`, `NoSpace`; `Overloaded` while no id is free; `Recovering` while deletions are freeing space.
-    pub(super) fn new_chunk(&mut self, goal: usize, before: &[ServerNum]) -> Result<NewChunk, Status> {
+    pub(super) fn new_chunk(&mut self, like: Ino, before: &[ServerNum]) -> Result<NewChunk, Status> {
+        let goal = self.state.goal_at(like);
         self.reclaim_for_new_chunk(goal)?;
-        let members = self.cluster.choose_after(&[], before, goal, min_write_for(goal))?;
+        let class = self.state.settings_at(like).class.as_deref();
+        let members = self.cluster.choose_after(&[], before, class, goal, min_write_for(goal))?;
         Ok(NewChunk { id: self.new_id()?, members })
     }
 

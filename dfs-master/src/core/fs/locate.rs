@@ -4,10 +4,12 @@
 //! only confirmed members.
 
 use dfs_proto::chunk::{Capability, Member, Rights};
+use dfs_proto::coding::{FragmentPlace, StripePlace};
+use dfs_proto::control::FRAGMENT_VERSION;
 use dfs_proto::ids::{
     ChunkId, ChunkVersion, Ino, KeyId, LogIndex, OpenNum, PrincipalId, ServerNum, SessionId,
 };
-use dfs_proto::key::{IssuedKey, Seal};
+use dfs_proto::key::Seal;
 use dfs_proto::meta::{ChunkPlace, MAP_MAX, MapRead, MapWrite, OpenChunkList, OpenChunks, ReadMap};
 use dfs_proto::security::Mode;
 use dfs_proto::status::Status;
@@ -16,8 +18,9 @@ use dfs_proto::units::{ChunkIndex, MasterMs};
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::{Caller, Client};
+use crate::core::replication::fragments::PieceState;
 use crate::core::replication::recovery::MemberState;
-use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
+use crate::core::state::chunks::{ChunkMeta, ChunkSlot, Fragment, Stripe};
 use crate::core::state::command::{Command, Unused};
 use crate::core::state::min_write_for;
 
@@ -45,10 +48,11 @@ impl Core {
                 self.read_location(client.session, ChunkSlot { ino, index }, chunk).ok_or(Status::Io)?;
             if index == first {
                 let failed = |meta: ChunkMeta| self.is_failed_everywhere(chunk, &meta);
-                if self.state.chunks.get(chunk).is_some_and(failed) {
+                if place.stripe.is_none() && self.state.chunks.get(chunk).is_some_and(failed) {
                     return Err(Status::DiskFailed);
                 }
-                if place.members.is_empty() {
+                // The client decides whether the fragments that serve suffice for its range.
+                if place.members.is_empty() && place.stripe.is_none() {
                     return Err(Status::Recovering);
                 }
             }
@@ -141,7 +145,7 @@ impl Core {
                 self.check_unfrozen(ino)?;
                 self.check_quota_for_chunk(ino, session)?;
                 let before = self.servers_before(ino, index)?;
-                let chunk = self.new_chunk(self.state.goal_at(ino), &before)?;
+                let chunk = self.new_chunk(ino, &before)?;
                 let then = Then::WriteLocation { caller: client.caller, session, ino, index, only };
                 self.propose(client.origin, Command::Allocate { ino, index, chunk }, then)?;
                 Ok(())
@@ -288,7 +292,34 @@ impl Core {
     ) -> ChunkPlace {
         let mut members = if meta.is_active() { self.serving(chunk, meta) } else { Vec::new() };
         members.retain(|member| meta.leaving != Some(member.server));
-        self.build_location(session, at, chunk, meta, members, Rights { read: true, write: false })
+        let mut place =
+            self.build_location(session, at, chunk, meta, members, Rights { read: true, write: false });
+        place.stripe =
+            meta.layout.stripe().map(|stripe| Box::new(self.stripe_location(&place, meta, stripe)));
+        place
+    }
+
+    /// Returns the fragments that serve now, each with a capability like that of its chunk's location.
+    fn stripe_location(&self, place: &ChunkPlace, meta: &ChunkMeta, stripe: &Stripe) -> StripePlace {
+        let health = self.health(place.chunk(), meta, stripe);
+        let holder = self.capability_holder(place.capability.session);
+        let fragment = |(fragment, state): (&Option<Fragment>, &PieceState)| {
+            let (chunk, member) = (fragment.as_ref()?.id, state.member()?);
+            let capability = Capability { chunk, version: FRAGMENT_VERSION, ..place.capability };
+            Some(FragmentPlace {
+                member,
+                capability: capability.sealed(self.mac_for(&capability, member, holder)?),
+            })
+        };
+        let fragments = stripe.fragments.iter().zip(&health.fragments).map(fragment).collect();
+        StripePlace { shape: stripe.shape, fragments, is_lost: health.is_lost() }
+    }
+
+    /// Returns a capability's MAC for a member. One that serves has registered, so it has a key.
+    fn mac_for(&self, capability: &Capability, member: Member, holder: Option<PrincipalId>) -> Option<Seal> {
+        let key = self.cluster.servers().get(member.server)?.key?;
+        let sealed = capability.sealed(key.seal(capability));
+        Some(Seal { key: key.id, mac: holder.map_or(sealed, |holder| key.bind(&sealed, holder)).mac })
     }
 
     /// Returns a write location. [`Core::after_write_epoch`] gives the record that must be durable before it is sent.
@@ -384,15 +415,18 @@ impl Core {
             key: KeyId(0),
             mac: [0; 16],
         };
-        // A serving member has registered, so it has a key.
-        let key = |member: &Member| self.cluster.servers().get(member.server)?.key;
         let holder = self.capability_holder(session);
-        let seal = |key: IssuedKey| {
-            let sealed = capability.sealed(key.seal(&capability));
-            Seal { key: key.id, mac: holder.map_or(sealed, |holder| key.bind(&sealed, holder)).mac }
-        };
-        let seals = members.iter().filter_map(key).map(seal).collect();
+        let seals = members.iter().filter_map(|member| self.mac_for(&capability, *member, holder)).collect();
         let new = self.is_new(chunk, meta);
-        ChunkPlace { index: at.index, members, capability, seals, new, note: None, under_quota: false }
+        ChunkPlace {
+            index: at.index,
+            members,
+            capability,
+            seals,
+            new,
+            note: None,
+            under_quota: false,
+            stripe: None,
+        }
     }
 }

@@ -132,8 +132,8 @@ impl Core {
                 flow.caller.dirs[0] = request.parent;
                 // Without servers the file is still created, and its first write requests a chunk.
                 // The file inherits its directory's goal.
-                let goal = self.state.goal_at(request.parent);
-                let first = if request.access.write { self.new_chunk(goal, &[]).ok() } else { None };
+                let first =
+                    if request.access.write { self.new_chunk(request.parent, &[]).ok() } else { None };
                 self.propose(client.origin, Command::Create { create, first }, Then::Open(Box::new(flow)))?;
                 Ok(())
             }
@@ -253,7 +253,7 @@ impl Core {
         if flow.access.write
             && empty
             && !flow.allocated
-            && let Ok(chunk) = self.new_chunk(self.state.goal_at(ino), &[])
+            && let Ok(chunk) = self.new_chunk(ino, &[])
         {
             flow.allocated = true;
             let command = Command::Allocate { ino, index: ChunkIndex(0), chunk };

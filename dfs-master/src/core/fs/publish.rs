@@ -23,9 +23,9 @@ impl Core {
         let meta::CreateStaged { parent, name, mode, .. } = request.clone();
         let stage = ops::Stage { parent, name, mode, now: self.now.wall, by: flow.by().clone() };
         self.state.ns.check(&NsCommand::Stage(stage.clone()))?;
-        let goal = self.state.goal_at(stage.replaces(&self.state.ns).unwrap_or(parent));
+        let like = stage.replaces(&self.state.ns).unwrap_or(parent);
         // Without servers the file is still created, and its first write requests a chunk.
-        let first = self.new_chunk(goal, &[]).ok();
+        let first = self.new_chunk(like, &[]).ok();
         self.propose(client.origin, Command::Stage { stage, first }, Then::Open(Box::new(flow)))?;
         Ok(())
     }

@@ -115,7 +115,9 @@ impl Core {
         {
             // Once the intent is logged, the file is blocked until the chunk is zeroed. Check first that it can be.
             self.check_disks(chunk, &meta)?;
-            if !meta.layout.is_readable_from(|server| self.cluster.servers().is_up(server, self.now.mono)) {
+            if !meta.is_coded()
+                && !meta.layout.is_readable_from(|server| self.cluster.servers().is_up(server, self.now.mono))
+            {
                 return Err(Status::Recovering);
             }
             if self.is_unrecoverable(chunk, &meta, from) {

@@ -2,7 +2,7 @@
 //!
 //! An immutable chunk gets no write capability (I19, P3). A client that wants to write or truncate it is told to retry.
 //! Meanwhile the members that [`plan`] chooses clone their replicas on their own disks. When all have finished, the clone
-//! takes the slot, and re-replication brings it to its goal.
+//! takes the slot, and re-replication brings it to its goal. For a coded source, any servers build the clone from its fragments.
 //!
 //! The clone is allocated first, at a spare index beyond any file size, so that no replica belongs to a chunk that the log
 //! does not know. If a member fails, the clone is discarded, and the next attempt goes without that member. A new leader
@@ -21,6 +21,7 @@ use dfs_proto::units::Micros;
 
 use self::plan::{Fault, Plan};
 use crate::core::Core;
+use crate::core::coding::jobs::BUILD_DEADLINE_MS;
 use crate::core::dispatch::continuations::PendingCall;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::command::{Command, CommandResult, LearnerChange, NewChunk, Unshare, Unused};
@@ -34,6 +35,8 @@ const AVOID_SLOW_MS: u64 = 60_000;
 /// A member that is not ready is asked again at this interval, and for at most this long.
 const RESEND_MS: u64 = 100;
 const NOT_READY_MAX_MS: u64 = 5_000;
+/// The pause after the fragments of a coded source did not reply. A few of them outlast a dead server's lease.
+const NO_SOURCE_PAUSE_MS: u64 = 2_000;
 /// Clones and moves for one write. Then it fails with EIO.
 const ATTEMPTS_MAX: u32 = 16;
 /// A job ends when no client has asked for this long. A waiting client asks every second.
@@ -55,6 +58,8 @@ struct Job {
     space_retries: u32,
     last_request: Micros,
     refused: Option<Micros>,
+    /// No attempt begins before this time.
+    not_before: Micros,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -113,6 +118,7 @@ impl Job {
             space_retries: 0,
             last_request: now,
             refused: None,
+            not_before: now,
         }
     }
 
@@ -254,7 +260,7 @@ impl Core {
         let (now, own, digest) = (self.now.mono, attempt.own, attempt.digest);
         let is_lost = |(server, wait): (&ServerNum, &Wait)| {
             !self.cluster.servers().is_up(*server, now)
-                || (wait.due.is_some() && !source.layout.replicas().contains(*server))
+                || (wait.due.is_some() && !source.is_coded() && !source.layout.replicas().contains(*server))
         };
         let Some(meta) = self.state.chunks.get(own).filter(|_| !attempt.waits.iter().any(is_lost)) else {
             return Progress::Failed;
@@ -291,9 +297,23 @@ impl Core {
             let mut to = self.active_config(own, &meta, Vec::new(), Seq(1));
             (to.index, to.closed) = (slot.index, true);
             let (term, version, note) = (self.term(), source.version, self.backref_of(slot.ino));
-            let request = CloneChunk { term, from, version, digest, to, note };
-            let pending_call = PendingCall::Clone { slot, own, server };
-            if !self.call(server, &request, pending_call, CLONE_DEADLINE_MS, self.state.applied) {
+            let is_sent = if source.is_coded() {
+                let pending_call = PendingCall::Rebuild { slot, own, server };
+                let request = self.copy_request(from, source, to, note);
+                request.is_ok_and(|request| {
+                    self.call(server, &request, pending_call, BUILD_DEADLINE_MS, self.state.applied)
+                })
+            } else {
+                let request = CloneChunk { term, from, version, digest, to, note };
+                self.call(
+                    server,
+                    &request,
+                    PendingCall::Clone { slot, own, server },
+                    CLONE_DEADLINE_MS,
+                    self.state.applied,
+                )
+            };
+            if !is_sent {
                 return Progress::Failed;
             }
             wait.due = None;
@@ -362,6 +382,8 @@ impl Core {
     fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status) {
         let now = self.now.mono;
         match status {
+            // The fragments of a coded source did not reply, and the next attempt waits for them.
+            Status::NoSource => job.not_before = now.plus_ms(NO_SOURCE_PAUSE_MS),
             Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
             Status::Deadline | Status::Disconnected | Status::Overloaded => {
                 self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));

@@ -11,7 +11,7 @@ use dfs_proto::words::printable;
 use crate::core::Core;
 use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
-use crate::core::state::command::{Command, PROTECTION_VERSION};
+use crate::core::state::command::{Command, PROTECTION_VERSION, STORAGE_VERSION};
 use crate::core::state::group::{GroupCommand, MASTERS_MAX, Master};
 
 /// The longest name or address of a member, in bytes.
@@ -91,6 +91,8 @@ impl Core {
             Some(format!("the group already has {MASTERS_MAX} members; remove one first"))
         } else if self.state.ns.uses_protection() && request.record_version < logged_version {
             Some("the cluster uses quotas, the trash or snapshots; upgrade the new master".to_owned())
+        } else if self.state.uses_storage() && request.record_version < STORAGE_VERSION {
+            Some("the cluster uses storage classes or erasure coding; upgrade the new master".to_owned())
         } else if request.record_version < group.record_version {
             Some(format!(
                 "the group uses log records of version {}; upgrade the new master",

@@ -73,10 +73,11 @@ fn why(planner: &Planner<'_>, chunk: &ChunkView) -> Result<Reason, Held> {
     planner.cooldown(chunk, Direction::Down).map_or(Ok(reason), Err)
 }
 
-/// Chooses the server that loses its replica: the busiest eligible one, and the fullest among equals.
+/// Chooses the server that loses its replica: one of the hot class, then the busiest eligible one, and the fullest among equals.
 fn choose_removal(planner: &Planner<'_>, chunk: &ChunkView) -> Result<ServerNum, Held> {
     let may = planner.holders(&chunk.replicas).filter(|plan| may_remove(planner, chunk, plan.view.server));
-    let busiest = may.max_by_key(|plan| (plan.busy(), plan.used_permille(), plan.view.server));
+    let busiest =
+        may.max_by_key(|plan| (plan.view.is_hot_class, plan.busy(), plan.used_permille(), plan.view.server));
     let (replicas, goal) = (chunk.replicas.len(), chunk.goal);
     busiest.map(|plan| plan.view.server).ok_or(Held::Spread { replicas, goal })
 }

@@ -125,7 +125,7 @@ fn next_copy(planner: &Planner<'_>, chunk: &ChunkView, copies: &[CopyStep]) -> R
     Ok(CopyStep { source, target, wave })
 }
 
-/// Chooses the server that gains a replica. Prefers an unused rack and host, and then the least busy server.
+/// Chooses the server that gains a replica. Prefers an unused rack and host, then the hot class, and then the least busy server.
 fn choose_target(planner: &Planner<'_>, chunk: &ChunkView, holders: &[ServerNum]) -> Result<ServerNum, Lack> {
     let taken: Vec<&ServerPlan<'_>> = planner.holders(holders).collect();
     let serving = planner.servers.values().filter(|plan| plan.view.is_serving()).count();
@@ -144,7 +144,15 @@ fn choose_target(planner: &Planner<'_>, chunk: &ChunkView, holders: &[ServerNum]
     };
     let order = |plan: &&ServerPlan<'_>| {
         let num = plan.view.server;
-        (shares(plan, &taken), plan.busy(), plan.copies_in, plan.used_permille(), plan.view.queue, num)
+        (
+            shares(plan, &taken),
+            !plan.view.is_hot_class,
+            plan.busy(),
+            plan.copies_in,
+            plan.used_permille(),
+            plan.view.queue,
+            num,
+        )
     };
     let best = idle().filter(|plan| plan.takes_copies()).min_by_key(order);
     match best {

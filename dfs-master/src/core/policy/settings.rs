@@ -47,6 +47,7 @@ impl Thresholds {
             lower_after_ms: Some(self.lower_after_ms),
             cooldown_ms: Some(self.cooldown_ms),
             surplus_permille: Some(self.surplus_permille),
+            hot_class: None,
         }
     }
 }

@@ -64,6 +64,7 @@ pub(super) fn servers(count: u16) -> Vec<ServerView> {
         p99_us: 0,
         usual_p99_us: 0,
         lately_permille: 0,
+        is_hot_class: false,
     };
     (1..=count).map(server).collect()
 }

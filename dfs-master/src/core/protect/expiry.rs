@@ -196,7 +196,7 @@ impl Core {
             budget -= 1;
             for (layout, bytes) in self.chunks_freed_with(entry.ino) {
                 budget = budget.saturating_sub(1);
-                for server in layout.holders() {
+                for (server, bytes) in layout.pieces(bytes) {
                     let Some(wanted) = demand.get_mut(&server) else { continue };
                     (*wanted, is_useful) = (wanted.saturating_sub(bytes), true);
                 }

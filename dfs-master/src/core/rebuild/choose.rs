@@ -16,7 +16,7 @@ use dfs_proto::listing::{ListedFile, ListedReplica};
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Timespec};
 
 use super::report::{RemarkKind, Remarks};
-use crate::core::state::chunks::MEMBERS_MAX;
+use crate::core::state::chunks::{MEMBERS_MAX, Stripe};
 
 /// A replica and its location.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +46,8 @@ pub(super) struct Chunk<'a> {
     pub(super) modified: Timespec,
     /// The members' back-references to the file, each with its modification time.
     pub(super) backrefs: Vec<(Timespec, &'a ListedFile)>,
+    /// The fragments of a coded chunk, which has no members.
+    pub(super) stripe: Option<Stripe>,
 }
 
 /// A chunk whose remaining replicas are all unusable.
@@ -154,6 +156,7 @@ fn chunk_of<'a>(
         extent: extent(members),
         modified: members.iter().map(|held| held.replica.modified).max().unwrap_or_default(),
         backrefs: backrefs.collect(),
+        stripe: None,
     }
 }
 

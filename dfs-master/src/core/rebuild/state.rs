@@ -1,8 +1,9 @@
 //! Builds the rebuilt master's state. It contains only the files: no sessions, tombstones or server registrations.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use dfs_proto::admin::Goal;
+use dfs_proto::admin::{Cold, Goal, Settings};
 use dfs_proto::ids::{BootId, ChunkVersion, ClusterId, Ino, OsBootId, ServerId, ServerNum};
 use dfs_proto::meta::FileKind;
 use dfs_proto::units::Timespec;
@@ -23,6 +24,9 @@ use crate::wal::entry::ConfState;
 /// The original permissions are unknown, so only root gets access. No user may gain access through a rebuild.
 const DIR_MODE: u16 = 0o700;
 const FILE_MODE: u16 = 0o600;
+/// The age at which a file with coded chunks has its further chunks encoded: the default of `--cold-after`.
+const REBUILT_COLD_AFTER_S: u64 = 7 * 24 * 3600;
+
 /// New inode numbers start this far above the highest one in any header. Directories, links and empty files may have
 /// had higher numbers, and applications may remember them.
 const INO_GAP: u64 = 1 << 20;
@@ -94,7 +98,7 @@ fn meta_of(chunk: &Chunk<'_>) -> ChunkMeta {
         config: chunk.config,
         open_num: chunk.open_num,
         state: ChunkState::Active,
-        layout: Layout::replicated(Members::of(&chunk.members)),
+        layout: Layout::new(Members::of(&chunk.members), chunk.stripe.clone().map(Arc::new)),
         learners: Vec::new(),
         leaving: None,
         open: chunk.digest.is_none(),
@@ -135,6 +139,15 @@ impl Tree<'_> {
         self.ns.inodes.set(file.ino, &inode);
         self.ns.entries_mut(parent, |entries| entries.insert(name, file.ino, FileKind::File));
         self.ns.goals.set(file.ino, file.goals.file);
+        // Headers do not record the settings. Without this one, the file's chunks would be converted back.
+        let codes = file.chunks.iter().filter_map(|chunk| Some(chunk.stripe.as_ref()?.shape.code));
+        if let Some(code) = codes.max_by_key(|code| code.parity) {
+            let cold = Some(Cold { code, after_s: REBUILT_COLD_AFTER_S, class: None });
+            self.ns.set_settings(file.ino, Some(Arc::new(Settings { class: None, cold })));
+            if file.goals.file.is_empty() && !code.protects_like(self.frame.goal.into()) {
+                self.ns.goals.set(file.ino, Goal { goal: Some(code.parity + 1), max: None });
+            }
+        }
         // A file that was moved to another directory says nothing about that directory's goal.
         let was_in =
             file.path.and_then(|path| path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]));

@@ -56,6 +56,7 @@ fn replica(counter: u64, ino: u64, index: u64, path: &str, size: u64) -> ListedR
         digest: Some(Digest(u128::from(counter))),
         modified: Timespec { sec: 10, nsec: 0 },
         file: Some(ListedFile {
+            fragment: None,
             path: Text::of(path.as_bytes().to_vec()),
             size,
             epoch: SizeEpoch(0),

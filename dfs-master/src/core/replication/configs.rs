@@ -40,6 +40,7 @@ impl Core {
             seq,
             closed: self.must_reopen(chunk, meta),
             lossy: meta.lossy,
+            coded: meta.is_coded(),
             goal: u8::try_from(self.state.goal_of(meta)).unwrap_or(u8::MAX),
         }
     }
@@ -83,7 +84,10 @@ impl Core {
             // A report on demand or a recovery may have confirmed it since the registration.
             let incarnation = self.cluster.servers().get(server).map(|live| live.incarnation);
             let is_unconfirmed = self.replication.confirmed.get(chunk, at) != incarnation;
-            if is_unconfirmed && current && stays && (unchanged || self.held_continuously(chunk, at, server))
+            if is_unconfirmed
+                && current
+                && stays
+                && (unchanged || (!meta.is_coded() && self.held_continuously(chunk, at, server)))
             {
                 let new = !self.held_continuously(chunk, at, server);
                 self.confirm(chunk, meta, at, server);
@@ -99,6 +103,10 @@ impl Core {
             let event = ServerEvent::NotMember { chunk, version, config };
             self.cluster.queue_event(server, self.state.applied, event);
             self.replication.gc.stale(server, chunk, self.state.applied, self.now.mono);
+            // A conversion is no sign of trouble, so the hourly limit does not apply.
+            if meta.is_coded() && !self.replication.gc.is_surplus(server, chunk) {
+                self.replication.gc.left(server, chunk, self.state.applied, self.now.mono);
+            }
         }
     }
 

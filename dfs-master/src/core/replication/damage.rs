@@ -56,7 +56,8 @@ impl Core {
     /// Handles a server's report that one of its replicas has failed or is missing.
     pub(crate) fn replica_lost(&mut self, chunk: ChunkId, server: ServerNum) {
         let live = self.cluster.servers().get(server).map(|live| live.incarnation);
-        if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| meta.layout.is_held_by(server))
+        if let Some(meta) =
+            self.state.chunks.get(chunk).filter(|meta| !meta.is_coded() && meta.layout.is_held_by(server))
             && let Some(incarnation) = live
         {
             self.replication.damage.note(chunk, server, (meta.version, incarnation));
@@ -73,6 +74,9 @@ impl Core {
 
     /// Returns each member's fault, or `None` if some member is or may be good.
     pub(crate) fn faults(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Vec<DamagedReplica>> {
+        if let Some(stripe) = meta.layout.stripe() {
+            return self.stripe_faults(chunk, meta, stripe);
+        }
         let fault = |server: ServerNum, why| {
             let name = self.state.servers.get(server).map(|server| server.info.name.clone());
             DamagedReplica { server, name: name.unwrap_or_default(), why }

@@ -14,6 +14,7 @@ impl Core {
         }
         // Backfills from before the drain: this leader's, and a previous leader's that the scan has found.
         let copying = self.replication.backfills.count_by_target().contains_key(&server)
+            || self.replication.backfills.builds_on(server) > 0
             || self.cluster.census().impact(server).is_none_or(|impact| impact.coming > 0);
         !copying
     }

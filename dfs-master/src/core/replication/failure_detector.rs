@@ -10,6 +10,7 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
+use super::fragments::PieceFault;
 use super::gc::Need;
 use super::remove_members;
 use crate::core::Core;
@@ -87,13 +88,18 @@ impl Core {
                 // The servers repair the block among themselves, and report the result in heartbeats.
                 Suspicion::Corrupt { block } => {
                     let chunk = report.chunk.unwrap_or_default();
+                    if matches!(self.piece_fault(chunk, report.server), Some(PieceFault::Corrupt { .. })) {
+                        // The server repeats the report for a fragment until that is replaced.
+                        continue;
+                    }
                     log::warn!(
                         chunk:%, block, server:% = report.server;
-                        "corrupt block reported; repairing it from another replica"
+                        "corrupt block reported; repairing it from other servers"
                     );
                     // A client also reports data that was damaged in transit.
                     if by == Some(report.server) {
                         self.replication.failures.note_corrupt(chunk, report.server);
+                        self.piece_failed(chunk, report.server, PieceFault::Corrupt { block });
                     }
                 }
                 Suspicion::Diverged => {
@@ -175,7 +181,7 @@ impl Core {
 
     /// Records a suspicion, and excludes the member once it has lasted `enough_ms`. Returns whether it was excluded.
     fn suspect(&mut self, chunk: ChunkId, server: ServerNum, enough_ms: u64, is_from_client: bool) -> bool {
-        let Some(meta) = self.state.chunks.get(chunk) else { return false };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.is_coded()) else { return false };
         let now = self.now.mono;
         // A member that is being removed refuses requests by design.
         if !meta.layout.replicas().contains(server) || meta.leaving == Some(server) {

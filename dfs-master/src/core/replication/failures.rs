@@ -70,6 +70,7 @@ impl Core {
         unrepaired.retain(|&(chunk, server)| {
             self.state.chunks.get(chunk).is_some_and(|meta| {
                 !meta.is_active()
+                    || self.health_of(chunk, &meta).is_some_and(|health| health.is_degraded())
                     || meta.layout.is_below(self.state.goal_of(&meta))
                     || self.has_failed(chunk, &meta, server)
             })

@@ -337,7 +337,8 @@ impl Core {
     }
 
     fn finalize_reason(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<FinalizeReason> {
-        let outdated_backrefs = !meta.open && self.replication.finalizer.outdated_backrefs.contains(&chunk);
+        let outdated_backrefs =
+            !meta.open && !meta.is_coded() && self.replication.finalizer.outdated_backrefs.contains(&chunk);
         if outdated_backrefs {
             Some(FinalizeReason::BackrefUpdate)
         } else {

@@ -197,6 +197,10 @@ impl Gc {
         self.stale.remove(&(server, chunk));
     }
 
+    pub(super) fn is_surplus(&self, server: ServerNum, chunk: ChunkId) -> bool {
+        self.stale.get(&(server, chunk)).is_some_and(|stale| stale.why == StaleReason::Surplus)
+    }
+
     /// Returns whether the server has a stale replica that a backfill can start from.
     pub(crate) fn has_stale(&self, server: ServerNum, chunk: ChunkId) -> bool {
         self.stale.contains_key(&(server, chunk))
@@ -386,7 +390,14 @@ impl Core {
             // A replica that a recovery left behind keeps its delay for as long as its chunk lives.
             let is_expedited =
                 expedited.contains(server) && (meta.is_none() || stale.why == StaleReason::Left);
-            if kept || (!surplus && !is_expedited && now.ms_since(stale.since) < self.config.gc_delay_ms) {
+            // A conversion must not cost a server the last of its space for long.
+            let is_coded = meta.as_ref().is_some_and(ChunkMeta::is_coded);
+            let delay_ms = self.config.gc_delay_ms.min(if is_coded && short.contains(server) {
+                SHORT_DELAY_MS
+            } else {
+                u64::MAX
+            });
+            if kept || (!surplus && !is_expedited && now.ms_since(stale.since) < delay_ms) {
                 continue;
             }
             // A server that is down must not use up the hourly allowance.
@@ -412,12 +423,13 @@ impl Core {
                     if is_limited && !allowance.take(self.chunk_bytes(&meta)) {
                         continue;
                     }
-                    // The stale replica belongs to a configuration before the current one.
-                    let before = dfs_proto::ids::ConfigNum(meta.config.0.saturating_sub(1));
+                    // The stale replica belongs to a configuration before the current one, or is from an abandoned build.
+                    let before =
+                        dfs_proto::ids::ConfigNum(meta.config.0.saturating_sub(u32::from(!is_coded)));
                     Some((meta.version, before))
                 }
             };
-            let order = DeleteChunk { chunk: *chunk, up_to, tombstone: index, surplus };
+            let order = DeleteChunk { chunk: *chunk, up_to, tombstone: index, surplus: surplus || is_coded };
             orders.entry(*server).or_default().push(order);
         }
         let ended = examined < STALE_PER_ROUND;
@@ -427,8 +439,13 @@ impl Core {
     }
 
     /// Returns whether a stale replica can be deleted (D5). It may hold the last copy of some data until all members
-    /// have synced and the digest is logged, and also while members are offline.
+    /// have synced and the digest is logged, and also while members are offline. For a coded chunk, every fragment must serve (E3).
     fn is_spare(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        if let Some(health) = self.health_of(chunk, meta) {
+            let is_member =
+                meta.layout.replicas().contains(server) || self.replication.backfills.is_building(chunk);
+            return !is_member && (health.is_whole() || planted!(ReplicasDeletedEarly));
+        }
         let holds = meta.layout.is_held_by(server) || meta.learners.contains(&server);
         // This server may be a learner whose record is proposed but not applied.
         let holds = holds || self.replication.backfills.is_running(chunk);

@@ -13,6 +13,7 @@ use dfs_proto::meta::FailedPlace;
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
+use super::fragments::PieceFault;
 use super::remove_members;
 use crate::core::cluster::liveness::{Incarnation, LiveServer};
 use crate::core::state::chunks::ChunkMeta;
@@ -70,7 +71,7 @@ impl Core {
         if self.cluster.servers().get(server).is_none_or(|live| live.boot != Some(boot)) {
             return;
         }
-        let Some(meta) = self.state.chunks.get(chunk) else { return };
+        let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.is_coded()) else { return };
         if meta.learners.contains(&server) {
             return self.drop_learner(chunk, server);
         }
@@ -92,6 +93,9 @@ impl Core {
             return;
         };
         let incarnation = live.incarnation;
+        if self.piece_failed(chunk, server, PieceFault::Stranded) {
+            return;
+        }
         if self.is_member(chunk, server) && self.record_refusal(chunk, server, (incarnation, Refusal::Writes))
         {
             self.cluster.request_scan();
@@ -171,7 +175,11 @@ impl Core {
     /// `Recovering` while the writer should wait, `NoSpace` if nothing can help.
     pub(crate) fn leave_full(&mut self, failed: &FailedPlace) -> Result<(), Status> {
         let FailedPlace { chunk, version, server, .. } = *failed;
-        let meta = self.state.chunks.get(chunk).filter(|meta| meta.is_active() && meta.version == version);
+        let meta = self
+            .state
+            .chunks
+            .get(chunk)
+            .filter(|meta| meta.is_active() && !meta.is_coded() && meta.version == version);
         // Otherwise the chunk has been reconfigured, or soon will be.
         let Some(meta) = meta.filter(|meta| meta.layout.replicas().primary() == Some(server)) else {
             return Ok(());
@@ -224,7 +232,7 @@ impl Core {
     /// `Recovering` while read-only members are being replaced, `DiskFailed` if there is no replacement.
     pub(crate) fn check_disks(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
         let read_only = meta.layout.replicas().iter().any(|server| self.is_read_only(chunk, server));
-        if !read_only && self.replication.damage.is_empty() && meta.is_active() {
+        if meta.is_coded() || (!read_only && self.replication.damage.is_empty() && meta.is_active()) {
             return Ok(());
         }
         match self.leave_read_only(chunk, meta) {

@@ -26,6 +26,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use self::base::{Base, choose, most_identical};
+use super::fragments::PieceFault;
 use crate::core::Core;
 use crate::core::cluster::calls::COMMAND_DEADLINE_MS;
 use crate::core::cluster::liveness::Incarnation;
@@ -224,6 +225,9 @@ impl Core {
     }
 
     fn mark_excluded(&mut self, chunk: ChunkId, server: ServerNum, is_full: bool) {
+        if self.piece_failed(chunk, server, PieceFault::Failed) {
+            return;
+        }
         let Some(meta) = self.state.chunks.get(chunk) else { return };
         if meta.learners.contains(&server) {
             self.drop_learner(chunk, server);

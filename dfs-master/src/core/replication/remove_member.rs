@@ -110,6 +110,14 @@ impl Core {
         let wanted = std::mem::take(&mut self.replication.removals.wanted);
         let mut leaving = Vec::new();
         for (chunk, server) in wanted {
+            if let Some(meta) = self.state.chunks.get(chunk).filter(ChunkMeta::is_coded) {
+                if self.health_of(chunk, &meta).is_some_and(|health| health.is_whole())
+                    && meta.layout.replicas().contains(server)
+                {
+                    self.drop_replicas(chunk, &meta, &[server]);
+                }
+                continue;
+            }
             match self.removal(chunk, server).filter(|_| !self.is_busy(chunk)) {
                 Some(removal) if leaving.len() < capacity => leaving.push(removal),
                 // Usually the other members have not received the last change yet.

@@ -41,7 +41,8 @@ impl Reports {
 impl Core {
     /// Queues requests to the members that only their inventory keeps from serving the chunk.
     pub(super) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
-        for (at, server) in meta.layout.replicas().iter().enumerate() {
+        let replicas = meta.layout.replicas().iter().enumerate().map(|(at, server)| (chunk, at, server));
+        for (chunk, at, server) in replicas.chain(meta.layout.fragments().map(|it| (it.id, 0, it.server))) {
             let live = self.cluster.servers().get(server);
             if live.is_some_and(|live| live.reports_on_demand && live.inventory == Inventory::Awaited)
                 && self.member_state(chunk, meta, at, server) == MemberState::Waiting
@@ -89,8 +90,9 @@ impl Core {
         };
         requested.extend(chunks.iter().map(|chunk| (*chunk, true)));
         for replica in &replicas {
-            if let Some(meta) = self.state.chunks.get(replica.chunk) {
-                self.inventoried(server, replica, &meta);
+            match self.state.chunks.get(replica.chunk) {
+                Some(meta) => self.inventoried(server, replica, &meta),
+                None => _ = self.fragment_inventoried(server, replica),
             }
         }
     }

@@ -24,7 +24,7 @@ use crate::core::state::command::{Command, LearnerChange};
 use crate::core::{Core, placement};
 
 /// Most concurrent backfills to and from a server that is not busy.
-const BACKFILLS_PER_SERVER: usize = 4;
+pub(crate) const BACKFILLS_PER_SERVER: usize = 4;
 /// A server above this utilisation, or slower than usual, is limited to `BACKFILLS_WHILE_BUSY`. Applications come first,
 /// but the repair still finishes.
 const BUSY_PERMILLE: u16 = 700;
@@ -89,6 +89,9 @@ pub(crate) struct Backfills {
     failed: BTreeMap<ChunkId, (ServerNum, u32)>,
     /// When the pause ends for each recent source or target; see [`DRAIN_PAUSE_FACTOR`].
     pauses: BTreeMap<ServerNum, Micros>,
+    /// The builds of coding jobs on each server, and the chunks that have such a job.
+    builds: BTreeMap<ServerNum, usize>,
+    building: BTreeSet<ChunkId>,
 }
 
 impl Backfills {
@@ -159,11 +162,41 @@ impl Backfills {
         Some(backfill)
     }
 
+    pub(super) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
+        self.building.insert(chunk);
+        servers.into_iter().for_each(|server| *self.builds.entry(server).or_default() += 1);
+    }
+
+    pub(super) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
+        self.building.remove(&chunk);
+        servers.iter().for_each(|server| _ = self.builds.entry(*server).and_modify(|count| *count -= 1));
+    }
+
+    pub(crate) fn is_building(&self, chunk: ChunkId) -> bool {
+        self.building.contains(&chunk)
+    }
+
+    pub(super) fn builds_on(&self, server: ServerNum) -> usize {
+        self.builds.get(&server).copied().unwrap_or(0)
+    }
+
+    /// Returns the rank of the most urgent chunk that waits for a backfill.
+    pub(crate) fn first_rank(&self) -> Option<usize> {
+        self.wanted.first().map(|(rank, _)| *rank)
+    }
+
+    /// Returns whether backfills are running while further chunks wait for one.
+    pub(crate) fn is_repairing(&self) -> bool {
+        !self.wanted.is_empty() && !self.running.is_empty()
+    }
+
     fn count_on(&self, server: ServerNum) -> usize {
-        self.running
-            .values()
-            .filter(|backfill| backfill.source == server || backfill.target == server)
-            .count()
+        self.builds_on(server)
+            + self
+                .running
+                .values()
+                .filter(|backfill| backfill.source == server || backfill.target == server)
+                .count()
     }
 
     /// Counts the backfills in progress to each server.
@@ -259,6 +292,13 @@ impl Core {
         if interrupted.is_some_and(|(server, _)| busy.contains(server)) {
             return Step::Later;
         }
+        // A busy server of the chunk's class is better than an idle one outside it, unless the chunk is short of replicas.
+        let class = self.state.class_of(&meta).filter(|_| is_drain_only);
+        let in_class =
+            |server: &ServerNum| self.state.servers.get(*server).is_some_and(|it| it.class() == class);
+        if class.is_some() && busy.iter().any(in_class) {
+            return Step::Later;
+        }
         holders.extend(busy);
         holders.extend(self.discarded_holders(chunk));
         match self.repair_target(chunk, &holders) {
@@ -290,11 +330,11 @@ impl Core {
     /// would hit the new one.
     pub(crate) fn can_accept_replica(&self, server: ServerNum, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         self.cluster.candidates().iter().any(|candidate| candidate.server == server)
-            && !meta.layout.is_held_by(server)
+            && !meta.layout.replicas().contains(server)
             && !self.replication.gc.is_deleting(server, chunk)
     }
 
-    fn is_at_backfill_limit(&self, server: ServerNum, most: usize) -> bool {
+    pub(crate) fn is_at_backfill_limit(&self, server: ServerNum, most: usize) -> bool {
         let load = self.cluster.servers().get(server).map_or(0, |live| live.load.utilisation_permille);
         let is_busy = load > BUSY_PERMILLE || self.is_slower_than_usual(server);
         let most = if is_busy { most.min(BACKFILLS_WHILE_BUSY) } else { most };
@@ -323,8 +363,9 @@ impl Core {
         let servers = candidates.iter().map(|candidate| candidate.server);
         let old: Vec<ServerNum> =
             servers.filter(|server| self.replication.gc.has_stale(*server, chunk)).collect();
-        placement::prefer(candidates, holders, &old)
-            .or_else(|| self.cluster.choose(holders, 1, 1).ok().and_then(|chosen| chosen.first().copied()))
+        let class = self.state.chunks.get(chunk).and_then(|meta| self.state.class_of(&meta));
+        placement::prefer(candidates, holders, &old, class)
+            .or_else(|| self.cluster.choose_after(holders, &[], class, 1, 1).ok()?.first().copied())
     }
 
     /// Asks the primaries to backfill the learners of an applied record.

@@ -1,5 +1,5 @@
 //! Searches the chunk map for the replicas of a server that died or lost a disk, and starts their recoveries. Each
-//! recovery then requests the repair.
+//! recovery then requests the repair. Coded chunks go to the coding folder instead.
 //!
 //! An index by server would cost memory for every replica. The search instead compares the members of the packed entries,
 //! which is far cheaper than the full pass, and examines only the matches. It decides nothing that the full pass would not.
@@ -104,9 +104,14 @@ impl Core {
         let (chunks, next) =
             self.state.chunks.find_member(server, from, COMPARED_SLICES * self.config.scan_slice, most);
         for chunk in chunks {
-            if let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.index.is_spare())
-                && self.attendance(chunk, &meta).needs_recovery
-            {
+            let Some(meta) = self.state.chunks.get(chunk).filter(|meta| !meta.index.is_spare()) else {
+                continue;
+            };
+            if meta.is_coded() {
+                if !self.replication.mark_for_coding(chunk) {
+                    return Some(chunk);
+                }
+            } else if self.attendance(chunk, &meta).needs_recovery {
                 self.recover_in_background(chunk, &meta);
             }
         }

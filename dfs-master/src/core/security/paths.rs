@@ -2,7 +2,7 @@
 //! both read and change.
 
 use dfs_proto::admin::{
-    ExplainChunk, FileInfo, GOAL_BATCH, Heat, Policy, Recover, RepairChunk, SetGoal, ShowGoal,
+    ExplainChunk, FileInfo, GOAL_BATCH, Heat, Policy, Recover, RepairChunk, SetGoal, SetStorage, ShowGoal,
 };
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::request::columns::Retry;
@@ -105,7 +105,8 @@ impl Tool<'_> {
                 ExplainChunk::Chunk(_) => Ok(()),
             },
             PathOp::RepairChunk => self.may_discard(decode::<RepairChunk>(body)?.chunk),
-            PathOp::SetGoal => self.may_set_goal(decode(body)?),
+            PathOp::SetGoal => self.may_set_goal(&decode::<SetGoal>(body)?.into()),
+            PathOp::SetStorage => self.may_set_goal(&decode(body)?),
         }
     }
 
@@ -126,14 +127,15 @@ impl Tool<'_> {
             .map_or(Ok(()), |meta| meta.slots().try_for_each(|at| self.may(at.ino, WRITE)))
     }
 
-    fn may_set_goal(&self, SetGoal { ino, goal, below }: SetGoal) -> Result<(), Status> {
-        let ns = &self.core.state.ns;
+    fn may_set_goal(&self, request: &SetStorage) -> Result<(), Status> {
+        let (ns, &SetStorage { ino, below, .. }) = (&self.core.state.ns, request);
         self.export.change(&[ino])?;
         let Some(cookie) = below else { return self.owns(ino) };
         self.may(ino, READ)?;
         let entries = ns.readdir(ino, cookie, GOAL_BATCH, false)?.entries;
-        let mut changed =
-            entries.iter().filter(|entry| has_goal(entry.kind) && ns.goals.get(entry.ino) != goal);
+        let mut changed = entries
+            .iter()
+            .filter(|entry| has_goal(entry.kind) && self.core.state.is_changed_by(entry.ino, request));
         changed.try_for_each(|entry| self.owns(entry.ino))
     }
 }

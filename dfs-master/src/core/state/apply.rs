@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dfs_proto::checksum::is_of_nothing;
+use dfs_proto::control::FRAGMENT_VERSION;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Ino, LogIndex, OpenNum, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::{ChunkIndex, Timespec};
@@ -112,6 +113,7 @@ impl State {
                 outcome
             }
             Command::Dirs(command) => self.apply_dirs(at, command),
+            Command::Storage(command) => self.apply_storage(at, command),
             Command::Create { create, first } => self.create(create, first.as_ref()),
             Command::Stage { stage, first } => self.stage(at, stage, first.as_ref()),
             Command::Publish { commit, publish } => self.publish(at, commit, publish),
@@ -215,7 +217,7 @@ impl State {
             Command::Unshare(unshare) => self.unshare(at, unshare),
             Command::DropHoles { chunks } => self.drop_holes(at, chunks),
             Command::Reopen { chunk, open_num } => Outcome::of(self.reopen(*chunk, *open_num)),
-            Command::AcceptDataLoss(order) => Outcome::of(self.accept_data_loss(order)),
+            Command::AcceptDataLoss(order) => Outcome::of(self.accept_data_loss(at, order)),
             Command::StateHash(mark) => {
                 self.running_hash.compare(*mark);
                 Outcome::of(CommandResult::Done)
@@ -432,28 +434,35 @@ impl State {
         // A chunk can be listed several times. Keep the order, because the state hash depends on it.
         let mut seen = BTreeSet::new();
         chunks.retain(|chunk| seen.insert(*chunk) && !self.drop_stale_references(*chunk));
+        let mut fragments = Vec::new();
         for chunk in &chunks {
             let meta = self.chunks.remove(*chunk);
             let meta = meta.unwrap_or_else(|| panic!("I18: a file pointed to {chunk}, which is not there"));
             self.unmark_hot(*chunk);
-            let servers = meta.layout.holders().chain(meta.learners.iter().copied()).collect();
-            let (index, sec, version) = (at.index, at.wall.sec, meta.fence());
-            self.tombstones.insert(*chunk, Tombstone { index, sec, version, servers, done: false });
+            let servers = meta.layout.replicas().iter().chain(meta.learners.iter().copied()).collect();
+            self.bury(at, *chunk, meta.fence(), servers);
+            for fragment in meta.layout.fragments() {
+                self.bury(at, fragment.id, FRAGMENT_VERSION, [fragment.server].into());
+                fragments.push(fragment.id);
+            }
         }
+        chunks.append(&mut fragments);
         chunks
+    }
+
+    /// Creates the tombstone of a chunk or fragment that has replicas on these servers.
+    pub(super) fn bury(&mut self, at: At, id: ChunkId, version: ChunkVersion, servers: Box<[ServerNum]>) {
+        self.tombstones
+            .insert(id, Tombstone { index: at.index, sec: at.wall.sec, version, servers, done: false });
     }
 
     /// Creates tombstones for the chunks that have neither a map entry nor a tombstone.
     fn delete_unknown(&mut self, at: At, chunks: &[(ChunkId, Vec<ServerNum>)]) -> Outcome {
         let mut dropped = Vec::new();
         for (chunk, servers) in chunks {
-            if !self.chunks.contains(*chunk) && self.tombstones.get(*chunk).is_none() {
+            if !self.is_allocated(*chunk) && self.tombstones.get(*chunk).is_none() {
                 // A tombstone deletes replicas of any version.
-                let (version, servers) = (ChunkVersion(1), servers.as_slice().into());
-                self.tombstones.insert(
-                    *chunk,
-                    Tombstone { index: at.index, sec: at.wall.sec, version, servers, done: false },
-                );
+                self.bury(at, *chunk, ChunkVersion(1), servers.as_slice().into());
                 dropped.push(*chunk);
             }
         }

@@ -21,6 +21,7 @@ use super::group::Group;
 use super::namespace::{LoadError, NamespaceReader, ProtectionEntry};
 use super::servers::{Maintenance, Server};
 use super::sessions::Session;
+use super::storage::StorageReader;
 use super::tombstones::Tombstone;
 use super::{Cluster, RunningHash, State};
 use crate::core::policy::Thresholds;
@@ -59,6 +60,8 @@ const SECURITY: u16 = 18;
 const PROTECTION: u16 = 19;
 /// Directory grants and pending sizes. Declared only once a record of format 9 was applied.
 const DIR_GRANTS: u16 = 20;
+/// Settings, stripes and reserved fragments. Declared only while there are any.
+const STORAGE: u16 = 21;
 /// The maximum number of claims in one entry.
 const CLAIMS_PER_ENTRY: usize = 4096;
 /// The version of every section that this build writes.
@@ -191,6 +194,7 @@ impl StateCheckpoint {
             .chain(security)
             .chain(protection)
             .chain(self.state.dir_grants.is_used().then_some(DIR_GRANTS))
+            .chain(self.state.uses_storage().then_some(STORAGE))
             .map(|id| Section { id, version: VERSION })
             .collect()
     }
@@ -310,7 +314,10 @@ impl State {
         protection.end()?;
         let mut dir_grants = Blocks::new(DIR_GRANTS, sink);
         self.dir_grants.entries().try_for_each(|entry| dir_grants.put(&entry))?;
-        dir_grants.end()
+        dir_grants.end()?;
+        let mut storage = Blocks::new(STORAGE, sink);
+        self.storage_entries().try_for_each(|entry| storage.put(&entry))?;
+        storage.end()
     }
 
     fn write_group<E>(&self, sink: &mut impl FnMut(u16, &[u8]) -> Result<(), E>) -> Result<(), E> {
@@ -456,6 +463,7 @@ pub struct CheckpointDecoder {
     namespace: NamespaceReader,
     /// The blocks of the protection section, which are decoded once the namespace is complete.
     protection: Vec<Vec<u8>>,
+    storage: StorageReader,
     terms: Vec<EntryId>,
     has_head: bool,
 }
@@ -470,7 +478,7 @@ impl CheckpointDecoder {
             if *version != VERSION
                 || !(ALL.contains(id)
                     || OF_GROUPS.contains(id)
-                    || matches!(*id, SECURITY | PROTECTION | DIR_GRANTS))
+                    || matches!(*id, SECURITY | PROTECTION | DIR_GRANTS | STORAGE))
             {
                 return Err(CheckpointDecodeError::Newer { id: *id, version: *version });
             }
@@ -480,7 +488,14 @@ impl CheckpointDecoder {
             return Err(CheckpointDecodeError::Missing(missing));
         }
         let (state, namespace) = (State::empty(), NamespaceReader::new());
-        Ok(CheckpointDecoder { state, namespace, protection: Vec::new(), terms: Vec::new(), has_head: false })
+        Ok(CheckpointDecoder {
+            state,
+            namespace,
+            protection: Vec::new(),
+            storage: StorageReader::default(),
+            terms: Vec::new(),
+            has_head: false,
+        })
     }
 
     /// Decodes the next block.
@@ -542,6 +557,11 @@ impl CheckpointDecoder {
                 Ok(())
             }
             DIR_GRANTS => each(section, bytes, |entry| state.dir_grants.restore(entry)),
+            STORAGE => {
+                let mut is_valid = true;
+                each(section, bytes, |entry| is_valid &= self.storage.restore(state, entry).is_some())?;
+                is_valid.then_some(()).ok_or(CheckpointDecodeError::Invalid(STORAGE))
+            }
             TERMS => each(section, bytes, |first: EntryId| self.terms.push(first)),
             id => Err(CheckpointDecodeError::Newer { id, version: VERSION }),
         }
@@ -559,7 +579,7 @@ impl CheckpointDecoder {
         let mut state = self.state;
         let subtrees = std::mem::take(&mut state.ns.subtrees);
         state.ns = self.namespace.finish_uncounted()?;
-        state.ns.subtrees = subtrees;
+        (state.ns.subtrees, state.ns.settings) = (subtrees, self.storage.settings);
         for block in self.protection {
             let mut is_valid = true;
             each(PROTECTION, &block, |entry: ProtectionEntry| {

@@ -8,6 +8,7 @@
 
 mod layout;
 mod packed;
+mod stripe;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::layout::{Layout, Members};
 use self::packed::{Packed, Rest};
+pub use self::stripe::{Fragment, Stripe};
 use super::table::CowTable;
 
 pub use crate::core::placement::MEMBERS_MAX;
@@ -120,6 +122,12 @@ impl ChunkMeta {
         !self.others.is_empty() || self.made_for.is_some()
     }
 
+    /// Returns whether the chunk is erasure-coded. It is then finalized and immutable, and is never recovered or backfilled.
+    #[must_use]
+    pub fn is_coded(&self) -> bool {
+        self.layout.stripe().is_some()
+    }
+
     /// Returns whether another slot may reference the chunk. It must be finalized, so its data is durable and has no
     /// writer.
     #[must_use]
@@ -176,6 +184,7 @@ impl ChunkMeta {
         let servers = self.layout.replicas().iter().chain([ServerNum(0)]).chain(others);
         let slots = self.others.iter().chain(&self.made_for).flat_map(|slot| [slot.ino.0, slot.index.0]);
         let words = servers.map(|server| u64::from(server.0)).chain(slots);
+        let words = words.chain(self.layout.fragments().flat_map(|it| [it.id.0, it.server.0.into()]));
         words.fold(xxh3_64(&bytes), |hash, word| {
             (hash.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         })
@@ -186,9 +195,11 @@ impl ChunkMeta {
 #[derive(Clone, Debug, Default)]
 pub struct Chunks {
     table: CowTable<Packed>,
-    /// Overflow entries for rare fields: learners, a fence, extra members, an index beyond 32 bits, other slots.
+    /// Overflow entries for rare fields: learners, a fence, extra members, an index beyond 32 bits, other slots, a stripe.
     rest: CowTable<Rest>,
-    /// The number of replicas that the map assigns to each server.
+    /// The chunk of each fragment.
+    fragments: CowTable<ChunkId>,
+    /// The number of replicas and fragments that the map assigns to each server.
     replicas: Arc<BTreeMap<ServerNum, u64>>,
     /// The chunks that are not finalized.
     open: CowTable<()>,
@@ -215,6 +226,37 @@ impl Chunks {
     #[must_use]
     pub fn get(&self, id: ChunkId) -> Option<ChunkMeta> {
         self.table.get(id.0).map(|packed| packed.unpack(self.rest.get(id.0)))
+    }
+
+    /// Returns a fragment and its chunk.
+    #[must_use]
+    pub fn fragment(&self, id: ChunkId) -> Option<(ChunkId, ChunkMeta, Fragment)> {
+        let chunk = *self.fragments.get(id.0)?;
+        let meta = self.get(chunk)?;
+        let fragment = meta.layout.fragments().find(|fragment| fragment.id == id)?;
+        Some((chunk, meta, fragment))
+    }
+
+    /// Returns the chunk of a fragment, and any other ID unchanged.
+    #[must_use]
+    pub fn chunk_of(&self, id: ChunkId) -> ChunkId {
+        self.fragments.get(id.0).copied().unwrap_or(id)
+    }
+
+    /// Returns the fragments from `from` on, in id order, each with its chunk.
+    pub fn fragments_from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, ChunkId)> + '_ {
+        self.fragments.iter_from(from.0).map(|(id, chunk)| (ChunkId(id), *chunk))
+    }
+
+    #[must_use]
+    pub fn has_stripes(&self) -> bool {
+        !self.fragments.is_empty()
+    }
+
+    /// Returns the stripes in id order. Visits only chunks that have an overflow entry.
+    pub fn stripes(&self) -> impl Iterator<Item = (ChunkId, Arc<Stripe>)> + '_ {
+        let ids = self.rest.iter_from(0).map(|(id, _)| ChunkId(id));
+        ids.filter_map(|id| Some((id, self.get(id)?.layout.stripe().cloned()?)))
     }
 
     /// Returns a hash of the map, which is maintained incrementally.
@@ -249,7 +291,7 @@ impl Chunks {
         self.open.iter_from(from.0).filter_map(|(id, ())| Some((ChunkId(id), self.get(ChunkId(id))?)))
     }
 
-    /// Finds up to `most` chunks of which `server` is a member, among the `compared` chunks from `from` on. Also returns
+    /// Finds up to `most` chunks of which `server` holds a piece, among the `compared` chunks from `from` on. Also returns
     /// the chunk at which to continue.
     #[must_use]
     pub fn find_member(
@@ -283,7 +325,7 @@ impl Chunks {
     /// When the id is taken (I1).
     pub fn insert(&mut self, id: ChunkId, meta: &ChunkMeta) {
         assert!(!self.contains(id), "I1: chunk {id} allocated twice");
-        self.count(meta.layout.replicas(), 1);
+        self.count(id, &meta.layout, 1);
         self.sum = self.sum.wrapping_add(meta.hash(id));
         self.put(id, meta);
     }
@@ -306,11 +348,12 @@ impl Chunks {
             old.open || !new.open || new.open_num > old.open_num,
             "I10: {id} is written again under a finalized write epoch"
         );
-        let same = new.layout == old.layout;
+        let same = new.layout.replicas() == old.layout.replicas();
         assert!(same || new.config.0 == old.config.0 + 1, "I3: {id} has other members under the same config");
-        if !same {
-            self.count(old.layout.replicas(), -1);
-            self.count(new.layout.replicas(), 1);
+        assert!(!(new.is_coded() && new.open), "I19: {id} is coded and open");
+        if new.layout != old.layout {
+            self.count(id, &old.layout, -1);
+            self.count(id, &new.layout, 1);
         }
         self.sum = self.sum.wrapping_sub(old.hash(id)).wrapping_add(new.hash(id));
         self.put(id, &new);
@@ -322,7 +365,7 @@ impl Chunks {
         self.table.remove(id.0);
         self.rest.remove(id.0);
         self.open.remove(id.0);
-        self.count(meta.layout.replicas(), -1);
+        self.count(id, &meta.layout, -1);
         self.sum = self.sum.wrapping_sub(meta.hash(id));
         Some(meta)
     }
@@ -351,9 +394,16 @@ impl Chunks {
         };
     }
 
-    fn count(&mut self, members: &Members, by: i64) {
+    fn count(&mut self, id: ChunkId, layout: &Layout, by: i64) {
+        for fragment in layout.fragments() {
+            let _ = if by > 0 {
+                self.fragments.insert(fragment.id.0, id)
+            } else {
+                self.fragments.remove(fragment.id.0)
+            };
+        }
         let replicas = Arc::make_mut(&mut self.replicas);
-        for server in members.iter() {
+        for server in layout.holders() {
             let count = replicas.entry(server).or_default();
             *count = count.saturating_add_signed(by);
         }

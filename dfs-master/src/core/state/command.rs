@@ -21,11 +21,14 @@ use super::ops::{self, NsCommand};
 use super::protect::ProtectCommand;
 use super::security::SecurityCommand;
 use super::servers::ServerInfo;
+use super::storage::StorageCommand;
 use crate::core::policy::Thresholds;
 
 /// The newest record version. All versions share one layout. Each adds commands or meanings that an older master would
 /// replay wrongly; `docs/design/on-disk-master.md` lists them.
-pub const VERSION: u8 = 9;
+pub const VERSION: u8 = 10;
+/// The version that introduced storage classes and erasure coding.
+pub const STORAGE_VERSION: u8 = 10;
 /// The version that introduced directory grants.
 pub const DIRECTORY_VERSION: u8 = 9;
 /// The version that introduced deletions in the trash, per-user limits and safer restores.
@@ -237,6 +240,8 @@ pub enum Command {
     },
     /// A directory grant, or changes that were queued under one.
     Dirs(DirCommand),
+    /// A change of storage classes or erasure coding.
+    Storage(StorageCommand),
 }
 
 impl Command {
@@ -245,6 +250,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
+            Command::Storage(_) => STORAGE_VERSION,
             Command::Dirs(_) | Command::Ns(NsCommand::Bind(_)) => DIRECTORY_VERSION,
             Command::Remove { .. }
             | Command::Protect(

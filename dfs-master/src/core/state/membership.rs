@@ -10,11 +10,13 @@
 use std::sync::Arc;
 
 use dfs_proto::checksum::is_of_nothing;
+use dfs_proto::control::FRAGMENT_VERSION;
 use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
 use super::State;
+use super::apply::At;
 use super::chunks::{ChunkMeta, ChunkState, Layout, MEMBERS_MAX, Members};
 use super::command::{
     AcceptDataLoss, Activation, CommandResult, FinalizedChunk, LearnerChange, MemberRemoval,
@@ -23,7 +25,7 @@ use super::command::{
 impl State {
     pub(super) fn recovering(&mut self, chunks: &[(ChunkId, ChunkVersion)]) -> CommandResult {
         for (chunk, version) in chunks {
-            let Some(meta) = self.chunks.get(*chunk) else { continue };
+            let Some(meta) = self.chunks.get(*chunk).filter(|meta| !meta.is_coded()) else { continue };
             if *version > meta.fence() || planted!(SameVersion) {
                 self.chunks.update(*chunk, |meta| {
                     meta.state = ChunkState::Recovering(*version);
@@ -97,7 +99,7 @@ impl State {
 
     /// Replaces a chunk's members on an operator's order. This is the only membership change without a preceding fence
     /// or a base replica. The former members serve nothing under the next version.
-    pub(super) fn accept_data_loss(&mut self, order: &AcceptDataLoss) -> CommandResult {
+    pub(super) fn accept_data_loss(&mut self, at: At, order: &AcceptDataLoss) -> CommandResult {
         let chunk = order.chunk;
         let Some(old) = self.chunks.get(chunk) else { return CommandResult::Failed(Status::NoChunk) };
         if (old.fence(), old.config) != (order.version, order.config) {
@@ -119,7 +121,12 @@ impl State {
                 (meta.synced, meta.written) = (false, false);
             }
         });
-        let before = old.layout.holders().chain(old.learners);
+        for fragment in old.layout.fragments() {
+            // The tombstone names no server, so the fragment stays for the operator.
+            self.bury(at, fragment.id, FRAGMENT_VERSION, Box::default());
+            Arc::make_mut(&mut self.accepted_losses).insert(fragment.id, vec![fragment.server]);
+        }
+        let before = old.layout.replicas().iter().chain(old.learners);
         let kept = Arc::make_mut(&mut self.accepted_losses).entry(chunk).or_default();
         kept.extend(before.filter(|server| !order.members.contains(server)));
         kept.sort_unstable();
@@ -132,7 +139,8 @@ impl State {
         for LearnerChange { chunk, server } in learners {
             let Some(meta) = self.chunks.get(*chunk) else { continue };
             let has_capacity = meta.layout.replicas().len() + meta.learners.len() < MEMBERS_MAX;
-            let quiet = meta.is_active() && meta.learners.len() < most && meta.leaving.is_none();
+            let quiet =
+                meta.is_active() && !meta.is_coded() && meta.learners.len() < most && meta.leaving.is_none();
             if quiet
                 && !meta.layout.replicas().contains(*server)
                 && !meta.learners.contains(server)
@@ -257,6 +265,7 @@ impl State {
     fn can_remove(&self, meta: &ChunkMeta, removal: &MemberRemoval) -> bool {
         let MemberRemoval { version, config, server, .. } = *removal;
         meta.is_active()
+            && !meta.is_coded()
             && (meta.version, meta.config) == (version, config)
             && meta.layout.replicas().contains(server)
             && meta.layout.replicas().primary() != Some(server)

@@ -16,6 +16,7 @@ mod directory;
 mod footprint;
 mod block_counts;
 mod goals;
+mod settings;
 mod history;
 mod inode;
 mod inodes;
@@ -98,6 +99,7 @@ pub struct Namespace {
     pub(crate) xattr_cache: XattrCache,
     /// The explicit goals of files and directories.
     pub(crate) goals: Goals,
+    pub(crate) settings: CowTable<Arc<dfs_proto::admin::Settings>>,
     /// Stored in the checkpoint's security section.
     pub(crate) subtrees: Subtrees,
     /// Inodes without a name that the trash does not hold.
@@ -167,6 +169,7 @@ impl Namespace {
             xattrs: CowTable::new(),
             xattr_cache: XattrCache::default(),
             goals: Goals::default(),
+            settings: CowTable::default(),
             subtrees: Subtrees::default(),
             orphans: CowTable::new(),
             intents: BTreeMap::new(),

@@ -229,7 +229,9 @@ impl State {
     /// Returns whether the chunk must not be written in place, because it is shared (I19) or a snapshot holds it (P3).
     #[must_use]
     pub fn is_immutable(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
-        meta.is_shared() || (!planted!(WriteToHeldChunk) && self.ns.is_held(meta.ino, meta.index, chunk))
+        meta.is_shared()
+            || meta.is_coded()
+            || (!planted!(WriteToHeldChunk) && self.ns.is_held(meta.ino, meta.index, chunk))
     }
 
     /// Returns whether the live file or one of its saved versions has the chunk in this slot.

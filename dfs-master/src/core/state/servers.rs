@@ -11,6 +11,8 @@ use dfs_proto::meta::{ServerAddr, Servers};
 use dfs_proto::units::Timespec;
 use serde::{Deserialize, Serialize};
 
+use crate::core::placement::Site;
+
 /// The parts of a registration that must survive a master restart.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ServerInfo {
@@ -44,11 +46,23 @@ impl Server {
         self.info.labels.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
+    /// Returns the server's storage class.
+    #[must_use]
+    pub fn class(&self) -> Option<&str> {
+        self.label(dfs_proto::admin::CLASS_LABEL)
+    }
+
+    /// Returns the server's failure domains.
+    #[must_use]
+    pub fn site(&self) -> Site<'_> {
+        let by_address = || self.info.tcp.rsplit_once(':').map(|(host, _)| host);
+        Site { rack: self.label("rack"), host: self.label("host").or_else(by_address).unwrap_or_default() }
+    }
+
     /// Returns the server's host: its `host` label, or else the host part of its address.
     #[must_use]
     pub fn host(&self) -> String {
-        let by_address = || self.info.tcp.rsplit_once(':').map(|(host, _)| host);
-        self.label("host").or_else(by_address).unwrap_or_default().to_owned()
+        self.site().host.to_owned()
     }
 }
 

@@ -155,7 +155,7 @@ impl Core {
 
     /// Notifies the clients that have the file open of a changed chunk location. This hint saves a redirect, or puts a
     /// new replica to use at once.
-    pub(super) fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
+    pub(crate) fn push_location(&mut self, chunk: ChunkId, meta: &ChunkMeta) {
         let in_snapshots =
             meta.slots().flat_map(|slot| self.state.ns.numbers_holding(slot.ino, slot.index, chunk));
         let inos = meta.slots().map(|slot| slot.ino).chain(in_snapshots);

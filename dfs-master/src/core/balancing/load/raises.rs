@@ -63,9 +63,12 @@ impl Core {
     ) -> Result<(), &'static str> {
         let now = self.now.mono;
         let meta = self.state.chunks.get(chunk).ok_or("the chunk was deleted")?;
-        let allowed = self.most_replicas(meta.ino).saturating_sub(meta.layout.replicas().len());
+        let allowed = self.most_replicas(meta.ino).saturating_sub(super::readers(&meta));
         if allowed == 0 {
             return Err("the replica limit was reached");
+        }
+        if meta.is_coded() {
+            return self.advance_coded_raise(chunk, &meta, allowed);
         }
         let source = self.backfill_source(chunk, &meta);
         let Some(raise) = self.balancing.load.raises.get_mut(&chunk) else { return Ok(()) };
@@ -96,6 +99,37 @@ impl Core {
                     format!("skipped the copy to {}, which is unavailable", self.server_name(target)),
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// Has the due targets of a coded chunk's raise build their replicas, all in one job.
+    fn advance_coded_raise(
+        &mut self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        allowed: usize,
+    ) -> Result<(), &'static str> {
+        let Some(raise) = self.balancing.load.raises.get(&chunk).filter(|_| !self.coding.is_running(chunk))
+        else {
+            return Ok(());
+        };
+        if !self.health_of(chunk, meta).is_some_and(|health| health.is_whole()) {
+            return Err("a fragment is unavailable");
+        }
+        let due =
+            raise.copies.iter().filter(|copy| copy.not_before <= self.now.mono).map(|copy| copy.step.target);
+        let (targets, unfit): (Vec<_>, Vec<_>) =
+            due.take(allowed).partition(|target| self.can_accept_replica(*target, chunk, meta));
+        for target in unfit {
+            self.end_copy(
+                chunk,
+                target,
+                format!("skipped the copy to {}, which is unavailable", self.server_name(target)),
+            );
+        }
+        if !targets.is_empty() {
+            self.raise_coded(chunk, meta, &targets);
         }
         Ok(())
     }

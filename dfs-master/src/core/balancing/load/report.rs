@@ -15,14 +15,32 @@ use crate::core::dispatch::continuations::Then;
 use crate::core::engine::request::Caller;
 use crate::core::policy::{Held, Limits, RequestSize, UnderWay, Wording};
 use crate::core::state::chunks::ChunkMeta;
-use crate::core::state::command::Command;
+use crate::core::state::command::{Command, STORAGE_VERSION};
+use crate::core::state::storage::StorageCommand;
 
 /// Most chunks in one reply.
 const CHUNKS_MAX: usize = 1_000;
 
 impl Core {
     pub(crate) fn policy(&mut self, caller: Caller, change: &Policy) -> Result<(), Status> {
-        let changed = self.state.policy.changed_by(change);
+        let class = change.hot_class.clone().map(|class| Some(class).filter(|class| !class.is_empty()));
+        let class = class.filter(|class| *class != self.state.storage.hot_class);
+        let refused = match &class {
+            Some(_) if !self.supports_version(STORAGE_VERSION) => Some(
+                "a master of the group is too old for --hot-class; upgrade and start all masters".to_owned(),
+            ),
+            Some(Some(class)) => self.refuse_class(class),
+            Some(None) | None => None,
+        };
+        let changed = refused.map_or_else(|| self.state.policy.changed_by(change), Err);
+        if let (Ok(thresholds), Some(class)) = (&changed, class) {
+            let is_last = *thresholds == self.state.policy;
+            let then = if is_last { Then::Policy(caller) } else { Then::Nothing };
+            self.propose(None, Command::Storage(StorageCommand::SetHotClass(class)), then)?;
+            if is_last {
+                return Ok(());
+            }
+        }
         match changed {
             Ok(thresholds) if thresholds != self.state.policy => {
                 self.propose(None, Command::SetPolicy(thresholds), Then::Policy(caller))?;
@@ -38,7 +56,7 @@ impl Core {
         let scale = limits.scale(RequestSize::default());
         let report = PolicyReport {
             refused,
-            set: self.state.policy.as_written(),
+            set: Policy { hot_class: self.state.storage.hot_class.clone(), ..self.state.policy.as_written() },
             max_milli: limits.max.0,
             min_milli: limits.min.0,
             budget_bytes_per_s: limits.budget_bytes_per_s,
@@ -102,7 +120,8 @@ impl Core {
             recent_milli: load.0,
             read_bytes_per_s: profile.request_size.bytes_per_s(load),
             read_requests_per_s: profile.request_size.requests_milli(load) / 1000,
-            hot: load.exceeds(limits.for_chunk(profile).max, meta.layout.replicas().len()),
+            hot: load.exceeds(limits.for_chunk(profile).max, super::readers(&meta)),
+            code: meta.layout.stripe().map(|stripe| stripe.shape.code.to_string()),
             write_milli: tracked.map_or(0, |tracked| tracked.write.0),
             goal: u8::try_from(self.state.goal_of(&meta)).unwrap_or(u8::MAX),
             to_come: u8::try_from(to_come).unwrap_or(u8::MAX),
@@ -127,7 +146,7 @@ impl Core {
         let (read, scale) =
             (tracked.map(TrackedChunk::load).unwrap_or_default(), self.wording(chunk, &limits).scale);
         let [total, per_replica, max, min] =
-            [read, read.spread_over(meta.layout.replicas().len()), limits.max, limits.min]
+            [read, read.spread_over(super::readers(&meta)), limits.max, limits.min]
                 .map(|rate| scale.format(rate));
         Ok(ChunkExplained {
             heat,
@@ -143,6 +162,8 @@ impl Core {
             max_milli: limits.max.0,
             min_milli: limits.min.0,
             now: self.current_reason(chunk, &meta, &limits),
+            layout: Some(self.explain_layout(chunk, &meta)),
+            stripe: self.stripe_report(chunk, &meta),
             wall: self.now.wall,
             past: self.balancing.load.history.of(chunk),
             max_replicas: u8::try_from(self.most_replicas(meta.ino)).unwrap_or(u8::MAX),
@@ -165,7 +186,7 @@ impl Core {
         let untracked = TrackedChunk::default();
         let tracked = self.balancing.load.chunks.get(&chunk).unwrap_or(&untracked);
         let (wording, replicas, goal) =
-            (self.wording(chunk, limits), meta.layout.replicas().len(), self.state.goal_of(meta));
+            (self.wording(chunk, limits), super::readers(meta), self.state.goal_of(meta).max(1));
         let down = meta
             .layout
             .replicas()
@@ -177,9 +198,15 @@ impl Core {
             down,
         ) {
             (Some(UnderWay::Raise { to_come }), ..) => {
-                format!("raising to {} replicas; copies are in progress", replicas + to_come)
+                format!(
+                    "raising to {} replicas; copies are in progress",
+                    meta.layout.replicas().len() + to_come
+                )
             }
             (Some(UnderWay::Lower), ..) => "a surplus replica is being removed".to_owned(),
+            (Some(UnderWay::Other), ..) if meta.is_coded() => {
+                "a fragment is unavailable, or a conversion or a move is in progress".to_owned()
+            }
             (Some(UnderWay::Other), ..) => "a repair, a recovery or a move is in progress".to_owned(),
             (None, Some(held @ Held::Written), _) => {
                 let seconds = tracked.writes.quiet_in_ms(self.now.mono).div_ceil(1000);
@@ -190,6 +217,10 @@ impl Core {
             _ if replicas < goal => wording.held(&Held::BelowGoal { replicas, goal }),
             _ if replicas > goal || tracked.load().exceeds(limits.max, replicas) => {
                 "its replicas or settings have just changed; the policy has not evaluated them yet".to_owned()
+            }
+            _ if meta.is_coded() => {
+                "its read load is below the max threshold, so it needs no replica beside its fragments"
+                    .to_owned()
             }
             _ => wording.at_goal(tracked.load(), replicas, limits.max),
         }

@@ -11,7 +11,7 @@ use super::record::BUSIEST;
 use crate::core::Core;
 use crate::core::placement::median;
 use crate::core::policy::{ChunkView, Condition, Limits, Profile, ServerView, UnderWay, View};
-use crate::core::state::chunks::ChunkMeta;
+use crate::core::state::chunks::{ChunkMeta, Fragment};
 use crate::core::state::servers::Server;
 
 /// A utilisation up to this far above that of the inbound link is attributed to that link.
@@ -50,7 +50,7 @@ impl Core {
         let mut busy = Vec::new();
         for (chunk, tracked) in &load.chunks {
             let (read, write) = (tracked.read, tracked.write);
-            let replicas = || self.state.chunks.get(*chunk).map_or(0, |meta| meta.layout.replicas().len());
+            let replicas = || self.state.chunks.get(*chunk).map_or(0, |meta| super::readers(&meta));
             // A chunk below the threshold with one replica cannot be hot, which saves the lookup.
             let now = tracked.memory.load().max(read);
             let max = limits.for_chunk(tracked.profile).max;
@@ -77,8 +77,8 @@ impl Core {
             bytes,
             read: tracked.map(|tracked| tracked.read).unwrap_or_default(),
             write: tracked.map(|tracked| tracked.write).unwrap_or_default(),
-            replicas: meta.layout.replicas().iter().collect(),
-            goal: self.state.goal_of(&meta),
+            replicas: self.stand_in(chunk, &meta).into_iter().chain(meta.layout.replicas().iter()).collect(),
+            goal: self.state.goal_of(&meta).max(1),
             max_replicas: self.state.max_at(meta.ino),
             written: self.is_written(chunk),
             closed: !meta.open,
@@ -87,6 +87,23 @@ impl Core {
             under_way: self.under_way(chunk, &meta),
             memory: tracked.map(|tracked| tracked.memory).unwrap_or_default(),
         })
+    }
+
+    /// Returns the server that stands for a chunk's stripe: the busiest one with a fragment and no replica, and with data
+    /// if possible. The policy takes it for the primary, which it never removes.
+    fn stand_in(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<ServerNum> {
+        let (stripe, health) = (meta.layout.stripe()?, self.health_of(chunk, meta)?);
+        let load = |server| self.cluster.servers().get(server).map(|live| live.load.utilisation_permille);
+        let rank = |(number, fragment): &(u8, Fragment)| {
+            let serves = health.fragments[usize::from(*number)].is_serving();
+            (
+                !meta.layout.replicas().contains(fragment.server),
+                serves,
+                *number < stripe.shape.code.data,
+                load(fragment.server),
+            )
+        };
+        stripe.numbered().max_by_key(rank).map(|(_, fragment)| fragment.server)
     }
 
     pub(super) fn profile(&self, chunk: ChunkId) -> Profile {
@@ -114,6 +131,9 @@ impl Core {
             return Some(UnderWay::Lower);
         }
         let other = !meta.is_active()
+            || (meta.is_coded() && self.coding.is_running(chunk))
+            || self.is_being_decoded(meta)
+            || self.health_of(chunk, meta).is_some_and(|health| !health.is_whole())
             || !meta.learners.is_empty()
             || self.moved_off(chunk, meta).is_some()
             || self.replication.recovery().is_running(chunk)
@@ -138,6 +158,7 @@ impl Core {
             let load = self.cluster.servers().get(server.num)?.load;
             (!load.capacity_assumed && load.capacity_bytes_per_s > 0).then_some(load.capacity_bytes_per_s)
         }));
+        let hot_class = self.state.storage.hot_class.as_deref();
         let view = |server: &Server| {
             let live = self.cluster.servers().get(server.num)?;
             let (total_bytes, free_bytes) = live.space();
@@ -147,6 +168,7 @@ impl Core {
                 server: server.num,
                 rack: server.label("rack").map(str::to_owned),
                 host: server.host(),
+                is_hot_class: hot_class.is_some() && server.class() == hot_class,
                 condition: self.condition(server),
                 utilisation_permille,
                 queue: live.load.queue,

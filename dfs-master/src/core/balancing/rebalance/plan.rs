@@ -5,6 +5,7 @@
 //! [`END_PERMILLE`]. This hysteresis keeps ordinary file churn from causing moves.
 //!
 //! Invariants:
+//! - Usage is compared only within a storage class, and a move stays in it.
 //! - A move narrows the usage gap between its two servers and never reverses it, so moves cannot form a cycle.
 //! - A move preserves the spread of a chunk's replicas across failure domains.
 
@@ -32,6 +33,7 @@ pub(super) struct ServerUsage {
     pub(super) server: ServerNum,
     pub(super) rack: Option<String>,
     pub(super) host: String,
+    pub(super) class: Option<String>,
     /// Bytes of the replicas that stay there, and of incoming ones.
     pub(super) used: u64,
     /// Its capacity in bytes.
@@ -53,25 +55,31 @@ pub(super) struct Movable {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Move {
-    pub(super) chunk: ChunkId,
-    pub(super) from: ServerNum,
-    pub(super) to: ServerNum,
-    pub(super) bytes: u64,
-    pub(super) why: MoveReason,
+pub(crate) struct Move {
+    pub(crate) chunk: ChunkId,
+    pub(crate) from: ServerNum,
+    pub(crate) to: ServerNum,
+    pub(crate) bytes: u64,
+    pub(crate) why: MoveReason,
 }
 
-/// The usage ratios of the source and the target when the move was planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct MoveReason {
-    pub(super) from_permille: u64,
-    pub(super) to_permille: u64,
+pub(crate) enum MoveReason {
+    /// The usage ratios of the source and the target when the move was planned.
+    Usage {
+        from_permille: u64,
+        to_permille: u64,
+    },
+    Class,
 }
 
 impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let MoveReason::Usage { from_permille, to_permille } = *self else {
+            return f.write_str("the source is outside the chunk's storage class");
+        };
         let points = |permille: u64| format!("{}.{}", permille / 10, permille % 10);
-        let (from, to) = (points(self.from_permille), points(self.to_permille));
+        let (from, to) = (points(from_permille), points(to_permille));
         write!(f, "the source is {from} % full and the target {to} %")
     }
 }
@@ -106,10 +114,17 @@ fn share(used: u64, total: u64) -> u64 {
     u64::try_from(u128::from(used) * 1000 / u128::from(total.max(1))).unwrap_or(u64::MAX)
 }
 
-/// Returns the usage gap between the fullest and the emptiest server, in permille.
+/// Returns the servers of each class, emptiest first. Those without a class count as one.
+pub(super) fn by_class(usages: &[ServerUsage]) -> Vec<Vec<&ServerUsage>> {
+    let mut all: Vec<&ServerUsage> = usages.iter().filter(|usage| usage.total > 0).collect();
+    all.sort_by_key(|usage| (&usage.class, usage.permille(), usage.server));
+    all.chunk_by(|left, right| left.class == right.class).map(<[_]>::to_vec).collect()
+}
+
+/// Returns the widest usage gap between two servers of one class, in permille.
 pub(super) fn spread(usages: &[ServerUsage]) -> u64 {
-    let all = || usages.iter().filter(|usage| usage.total > 0).map(ServerUsage::permille);
-    all().max().unwrap_or(0) - all().min().unwrap_or(0)
+    let gap = |class: Vec<&ServerUsage>| Some(class.last()?.permille() - class.first()?.permille());
+    by_class(usages).into_iter().filter_map(gap).max().unwrap_or(0)
 }
 
 /// Plans up to `most` moves. `active` comes from the previous plan.
@@ -124,7 +139,8 @@ pub(super) fn plan(mut usages: Vec<ServerUsage>, movable: &[Movable], active: bo
     movable.sort_by_key(|chunk| (chunk.read_milli, chunk.chunk));
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
     while moves.len() < most
-        && let Some(next) = next_move(&usages, &movable, &moved)
+        && let Some(next) =
+            by_class(&usages).iter().find_map(|class| next_move(&usages, class, &movable, &moved))
     {
         moved.insert(next.chunk);
         for usage in &mut usages {
@@ -140,10 +156,13 @@ pub(super) fn plan(mut usages: Vec<ServerUsage>, movable: &[Movable], active: bo
     Plan { active: true, moves }
 }
 
-/// Finds a move from the fullest to the emptiest server, or else between the next pair that differs enough.
-fn next_move(usages: &[ServerUsage], movable: &[&Movable], moved: &BTreeSet<ChunkId>) -> Option<Move> {
-    let mut by_share: Vec<&ServerUsage> = usages.iter().collect();
-    by_share.sort_by_key(|usage| (usage.permille(), usage.server));
+/// Finds a move from the fullest to the emptiest server of a class, or else between the next pair that differs enough.
+fn next_move(
+    usages: &[ServerUsage],
+    by_share: &[&ServerUsage],
+    movable: &[&Movable],
+    moved: &BTreeSet<ChunkId>,
+) -> Option<Move> {
     for from in by_share.iter().rev().take(SERVERS) {
         for to in by_share.iter().take(SERVERS) {
             if from.permille().saturating_sub(to.permille()) <= END_PERMILLE {
@@ -155,7 +174,7 @@ fn next_move(usages: &[ServerUsage], movable: &[&Movable], moved: &BTreeSet<Chun
             let of =
                 movable.iter().filter(|chunk| chunk.from == from.server && !moved.contains(&chunk.chunk));
             if let Some(chunk) = of.into_iter().find(|chunk| is_better(usages, chunk, from, to)) {
-                let why = MoveReason { from_permille: from.permille(), to_permille: to.permille() };
+                let why = MoveReason::Usage { from_permille: from.permille(), to_permille: to.permille() };
                 let (from, to) = (from.server, to.server);
                 return Some(Move { chunk: chunk.chunk, from, to, bytes: chunk.bytes, why });
             }

@@ -10,10 +10,10 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::Job;
-use crate::core::Core;
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::min_write_for;
+use crate::core::{Core, placement};
 
 /// If the only possible members lack space although their heartbeats show some, they are asked again this often and at
 /// this interval. They may have emptied their trash meanwhile.
@@ -59,6 +59,9 @@ impl Core {
         job: &mut Job,
         meta: &ChunkMeta,
     ) -> Result<Plan, Status> {
+        if meta.is_coded() {
+            return self.plan_rebuild(slot, job, meta);
+        }
         if meta.open {
             return self.finalize_source(job.source).map(|()| Plan::Wait);
         }
@@ -111,6 +114,55 @@ impl Core {
         } else {
             self.cluster.choose(&members, 1, 1).err().unwrap_or(Status::NoSpace)
         })
+    }
+
+    /// Chooses the servers that build the clone of a coded source.
+    fn plan_rebuild(&mut self, slot: ChunkSlot, job: &Job, meta: &ChunkMeta) -> Result<Plan, Status> {
+        let health = self.health_of(job.source, meta);
+        if health.as_ref().is_some_and(|health| health.is_lost()) {
+            return Err(Status::Io);
+        }
+        if self.now.mono < job.not_before || !health.is_some_and(|health| health.is_readable()) {
+            self.recover_on_demand(job.source, meta);
+            return Ok(Plan::Wait);
+        }
+        let goal = self.state.goal_at(slot.ino);
+        self.reclaim_for_new_chunk(goal)?;
+        let servers: Vec<ServerNum> =
+            self.cluster.candidates().iter().map(|candidate| candidate.server).collect();
+        let unfit =
+            select(&servers, |server| job.faults.contains_key(&server) || !self.fits(server, job.bytes));
+        let class = self.state.settings_at(slot.ino).class.as_deref();
+        let choose = |avoided: &[ServerNum]| {
+            let fit: Vec<_> = self
+                .cluster
+                .candidates()
+                .iter()
+                .filter(|it| !avoided.contains(&it.server))
+                .cloned()
+                .collect();
+            placement::choose_after(
+                &fit,
+                &[],
+                &[],
+                class,
+                goal,
+                min_write_for(goal),
+                &mut self.rng_for(job.source),
+            )
+            .ok()
+        };
+        let or_slow: Vec<ServerNum> = unfit.iter().chain(self.fs.unsharing.slow.keys()).copied().collect();
+        if let Some(members) = choose(&or_slow).or_else(|| choose(&unfit)) {
+            return Ok(Plan::Clone(members));
+        }
+        if job.faults.values().any(|fault| *fault == Fault::Broken) {
+            return Err(Status::Io);
+        }
+        if self.awaits_space_elsewhere(&[], job.bytes) {
+            return Ok(Plan::Wait);
+        }
+        Err(self.cluster.choose(&[], goal, min_write_for(goal)).err().unwrap_or(Status::NoSpace))
     }
 
     /// Returns the members that serve and stay, or `None` if there is none or another is about to serve.

@@ -150,6 +150,20 @@ impl Need {
 impl Core {
     /// Estimates the chunks that `command` may drop. Call it before the command is applied, while their files have sizes.
     pub(crate) fn sizes_before(&self, command: &Command) -> ChunkSizes {
+        let mut sizes = self.chunk_sizes_before(command);
+        if self.state.chunks.has_stripes() {
+            let stripes = sizes.iter().filter_map(|(chunk, bytes)| {
+                Some((self.state.chunks.get(*chunk)?.layout.stripe().cloned()?, *bytes))
+            });
+            for (stripe, bytes) in stripes.collect::<Vec<_>>() {
+                let each = bytes.div_ceil(stripe.shape.code.data.into());
+                sizes.extend(stripe.numbered().map(|(_, fragment)| (fragment.id, each)));
+            }
+        }
+        sizes
+    }
+
+    fn chunk_sizes_before(&self, command: &Command) -> ChunkSizes {
         let ns = &self.state.ns;
         let beyond = |ino, size| self.replica_sizes(ino, ChunkIndex(ns.chunk_size().chunks_for(size)));
         match command {
@@ -210,7 +224,9 @@ impl Core {
             else {
                 continue;
             };
-            meta.layout.holders().for_each(|server| *totals.entry(server).or_default() += u64::from(bytes));
+            meta.layout
+                .pieces(bytes.into())
+                .for_each(|(server, bytes)| *totals.entry(server).or_default() += bytes);
         }
         totals
     }

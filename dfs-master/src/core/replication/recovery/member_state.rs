@@ -111,12 +111,13 @@ impl Core {
             || meta.layout.replicas().iter().enumerate().any(lost)
     }
 
-    /// Returns whether a recovery can complete: some member is reachable, and all unreachable ones are fenced.
+    /// Returns whether a recovery can complete: the chunk is not coded, some member is reachable, and all unreachable ones are fenced.
     pub(super) fn can_recover(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
         let reachable =
             |server: ServerNum| self.cluster.servers().get(server).is_some_and(|live| live.is_reachable());
         let mut members = meta.layout.replicas().iter().enumerate();
-        meta.layout.is_readable_from(reachable)
+        !meta.is_coded()
+            && meta.layout.is_readable_from(reachable)
             && members.all(|(at, server)| reachable(server) || self.is_fenced(chunk, at, server))
     }
 }

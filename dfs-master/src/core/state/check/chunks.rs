@@ -8,7 +8,7 @@ use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, OpenNum, ServerNum};
 
 use super::book::Book;
 use crate::core::state::State;
-use crate::core::state::chunks::{ChunkMeta, ChunkState, MEMBERS_MAX};
+use crate::core::state::chunks::{ChunkMeta, ChunkState, Fragment, MEMBERS_MAX};
 
 /// Returns whether all chunks were checked.
 pub(super) fn step(state: &State, book: &mut Book, at: &mut u64, left: &mut usize) -> bool {
@@ -48,7 +48,7 @@ fn one(state: &State, book: &mut Book, chunk: ChunkId, meta: &ChunkMeta) {
     if state.tombstones.get(chunk).is_some() {
         book.find_chunk(FindingKind::Tombstone, chunk, "has a tombstone, and is in the map (I18)".to_owned());
     }
-    for what in versions(meta).into_iter().chain(holders(state, meta)) {
+    for what in versions(meta).into_iter().chain(holders(state, meta)).chain(fragments(state, chunk, meta)) {
         book.find_chunk(FindingKind::Chunk, chunk, what);
     }
     if !meta.layout.replicas().is_empty() && meta.layout.is_below(state.goal_of(meta)) {
@@ -93,7 +93,7 @@ fn versions(meta: &ChunkMeta) -> Vec<String> {
 /// Checks the chunk's members and learners.
 fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
     let mut problems = Vec::new();
-    if meta.layout.replicas().is_empty() {
+    if meta.layout.replicas().is_empty() && !meta.is_coded() {
         problems.push("has no replicas".to_owned());
     }
     if meta.layout.replicas().len() + meta.learners.len() > MEMBERS_MAX {
@@ -101,7 +101,7 @@ fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
     }
     let mut all = BTreeSet::new();
     let unknown = |server: &ServerNum| server.0 == 0 || state.servers.get(*server).is_none();
-    for server in meta.layout.holders() {
+    for server in meta.layout.replicas().iter() {
         if !all.insert(server) {
             problems.push(format!("lists {server} twice as a replica"));
         }
@@ -111,6 +111,7 @@ fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
             problems.push(format!("has a backfill to {server}, which is already listed"));
         }
     }
+    all.extend(meta.layout.fragments().map(|fragment| fragment.server));
     for server in all.into_iter().filter(unknown) {
         problems.push(format!("is on {server}, which never registered"));
     }
@@ -123,6 +124,28 @@ fn holders(state: &State, meta: &ChunkMeta) -> Vec<String> {
         }
         if !meta.is_active() || !meta.learners.is_empty() {
             problems.push(format!("is removing {server} while another change is in progress (I16)"));
+        }
+    }
+    problems
+}
+
+/// Checks the stripe of a coded chunk.
+fn fragments(state: &State, chunk: ChunkId, meta: &ChunkMeta) -> Vec<String> {
+    let mut problems = Vec::new();
+    if meta.is_coded() && (meta.open || !meta.learners.is_empty() || meta.leaving.is_some()) {
+        problems.push("is coded, and open or changing its members (I19)".to_owned());
+    }
+    let mut servers = BTreeSet::new();
+    for Fragment { id, server, .. } in meta.layout.fragments() {
+        if !servers.insert(server) {
+            problems.push(format!("has two fragments on {server} (E2)"));
+        }
+        let is_taken = state.chunks.contains(id) || state.storage.reserved.contains_key(&id);
+        if !state.knows_id(id) || is_taken || state.chunks.chunk_of(id) != chunk {
+            problems.push(format!("its fragment {id} has an id that is not its own (I1)"));
+        }
+        if state.tombstones.get(id).is_some() {
+            problems.push(format!("its fragment {id} has a tombstone (I18)"));
         }
     }
     problems

@@ -26,8 +26,10 @@ const RANGE: usize = 1 << 16;
 /// Returns the end of the next comparison: `to`, or earlier if the range has more than [`RANGE`] chunks. One reply from
 /// a nearly empty server can span much of the map.
 pub(crate) fn comparison_end(state: &State, from: ChunkId, to: Option<ChunkId>) -> Option<ChunkId> {
-    let chunks = state.chunks.iter_from(from).map(|(chunk, _)| chunk);
-    chunks.take_while(|chunk| to.is_none_or(|to| *chunk < to)).nth(RANGE).or(to)
+    let is_before = |id: &ChunkId| to.is_none_or(|to| *id < to);
+    let chunks = state.chunks.iter_from(from).map(|(chunk, _)| chunk).take_while(is_before).nth(RANGE);
+    let fragments = state.chunks.fragments_from(from).map(|(id, _)| id).take_while(is_before).nth(RANGE);
+    [chunks, fragments, to].into_iter().flatten().min()
 }
 
 impl Inventory<'_> {
@@ -49,7 +51,7 @@ impl Inventory<'_> {
                         find(FindingKind::Replica, *chunk, what);
                     }
                 }
-                None if state.tombstones.get(*chunk).is_some() => {}
+                None if state.tombstones.get(*chunk).is_some() || state.is_allocated(*chunk) => {}
                 // It holds no data, so no inventory lists it and there is nothing to delete.
                 None if replica.state != HeldState::Present => {}
                 None => find(
@@ -61,12 +63,23 @@ impl Inventory<'_> {
         }
         for (chunk, meta) in state.chunks.iter_from(self.from).take_while(|(chunk, _)| within(*chunk)) {
             // A chunk that was never written has no file anywhere.
-            let expected =
-                (meta.is_active() || meta.synced) && meta.written && meta.layout.is_held_by(self.server);
+            let expected = (meta.is_active() || meta.synced)
+                && meta.written
+                && meta.layout.replicas().contains(self.server);
             if expected && !here.contains_key(&chunk) {
                 let what = format!("the replica is missing from the server{}", of(&meta));
                 find(FindingKind::Replica, chunk, what);
             }
+        }
+        let ids = state.chunks.fragments_from(self.from).map(|(id, _)| id).take_while(|id| within(*id));
+        for (chunk, meta, fragment) in ids.filter_map(|id| state.chunks.fragment(id)) {
+            let problem = match here.get(&fragment.id).map(|held| (held.state, held.learner)) {
+                _ if fragment.server != self.server => continue,
+                Some((HeldState::Present, false)) => continue,
+                Some((HeldState::Failed, _)) => "had a disk error",
+                _ => "is missing from the server",
+            };
+            find(FindingKind::Replica, chunk, format!("its fragment {} {problem}{}", fragment.id, of(&meta)));
         }
         found
     }
@@ -77,7 +90,7 @@ impl Inventory<'_> {
         if v > meta.fence() || (meta.is_active() && v == meta.version && c > meta.config) {
             return Some(format!("is at {v} {c}, above the map's {} {}", meta.fence(), meta.config));
         }
-        if !meta.layout.is_held_by(self.server) {
+        if !meta.layout.replicas().contains(self.server) {
             // The replica is being backfilled, or is obsolete and awaits deletion.
             return None;
         }
@@ -85,6 +98,8 @@ impl Inventory<'_> {
             HeldState::Failed => Some(format!("the replica had a disk error{}", of(meta))),
             HeldState::Gone => Some(format!("its file is gone from the disk{}", of(meta))),
             HeldState::Present | HeldState::Empty if !meta.is_active() => None,
+            // The replacement of a fragment raises the configuration without an event for the replicas.
+            HeldState::Present if meta.is_coded() && !replica.learner => None,
             HeldState::Present | HeldState::Empty => {
                 (replica.learner || (v, c) < (meta.version, meta.config)).then(|| {
                     let filling = if replica.learner { " and incomplete" } else { "" };

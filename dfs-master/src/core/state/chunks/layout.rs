@@ -1,22 +1,47 @@
 //! Where a chunk's data is stored, and how much redundancy it has.
 
+use std::sync::Arc;
+
 use dfs_proto::ids::ServerNum;
 
-use super::MEMBERS_MAX;
+use super::{Fragment, MEMBERS_MAX, Stripe};
 
-/// The stored pieces of a chunk. Each piece is a full replica.
+/// The stored pieces of a chunk. A piece is a full replica, or a fragment of its stripe. A coded chunk has replicas
+/// only for read load, or while it is converted back.
 ///
 /// Placement, repair, draining and reports use the queries on pieces, which do not depend on the kind of redundancy. Only
 /// code that needs full replicas, such as the write protocol and load-driven replication, uses [`Layout::replicas`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     replicas: Members,
+    stripe: Option<Arc<Stripe>>,
 }
 
 impl Layout {
     #[must_use]
     pub fn replicated(replicas: Members) -> Layout {
-        Layout { replicas }
+        Layout { replicas, stripe: None }
+    }
+
+    #[must_use]
+    pub fn new(replicas: Members, stripe: Option<Arc<Stripe>>) -> Layout {
+        Layout { replicas, stripe }
+    }
+
+    #[must_use]
+    pub fn stripe(&self) -> Option<&Arc<Stripe>> {
+        self.stripe.as_ref()
+    }
+
+    pub fn fragments(&self) -> impl Iterator<Item = Fragment> + '_ {
+        self.stripe.iter().flat_map(|stripe| stripe.fragments.iter().flatten().copied())
+    }
+
+    /// Returns the server and the estimated size of each piece of a chunk that holds `bytes`.
+    pub fn pieces(&self, bytes: u64) -> impl Iterator<Item = (ServerNum, u64)> + '_ {
+        let each = self.stripe.as_ref().map_or(0, |stripe| stripe.fragment_bytes(bytes));
+        let fragments = self.fragments().map(move |fragment| (fragment.server, each));
+        self.replicas.iter().map(move |server| (server, bytes)).chain(fragments)
     }
 
     /// Returns the members of the chunk's configuration.
@@ -30,30 +55,34 @@ impl Layout {
         self.replicas.push(server);
     }
 
-    /// Returns the servers that store a piece.
+    /// Returns the server of each piece. One with both a replica and a fragment appears twice.
     pub fn holders(&self) -> impl Iterator<Item = ServerNum> + '_ {
-        self.replicas.iter()
+        self.replicas.iter().chain(self.fragments().map(|fragment| fragment.server))
     }
 
     /// Returns whether `server` stores a piece.
     #[must_use]
     pub fn is_held_by(&self, server: ServerNum) -> bool {
-        self.replicas.contains(server)
+        self.holders().any(|holder| holder == server)
     }
 
     /// Returns whether the pieces on the servers that pass `is_usable` suffice to read the chunk.
     #[must_use]
-    pub fn is_readable_from(&self, is_usable: impl FnMut(ServerNum) -> bool) -> bool {
-        self.holders().any(is_usable)
+    pub fn is_readable_from(&self, mut is_usable: impl FnMut(ServerNum) -> bool) -> bool {
+        self.replicas.iter().any(&mut is_usable)
+            || self.stripe.as_ref().is_some_and(|stripe| {
+                self.fragments().filter(|fragment| is_usable(fragment.server)).count()
+                    >= stripe.shape.code.data.into()
+            })
     }
 
-    /// Returns whether pieces are missing for `goal`.
+    /// Returns whether replicas are missing for `goal`.
     #[must_use]
     pub fn is_below(&self, goal: usize) -> bool {
         self.replicas.len() < goal
     }
 
-    /// Returns whether there are more pieces than `goal` needs.
+    /// Returns whether there are more replicas than `goal` needs.
     #[must_use]
     pub fn is_above(&self, goal: usize) -> bool {
         self.replicas.len() > goal

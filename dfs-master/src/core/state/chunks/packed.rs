@@ -1,10 +1,12 @@
 //! The in-memory layout of a chunk's entry: 52 bytes for nearly every chunk, plus an overflow entry for the few that do
 //! not fit.
 
+use std::sync::Arc;
+
 use dfs_proto::ids::{ChunkVersion, ConfigNum, Ino, OpenNum, ServerNum};
 use dfs_proto::units::ChunkIndex;
 
-use super::{ChunkMeta, ChunkSlot, ChunkState, Layout, Members};
+use super::{ChunkMeta, ChunkSlot, ChunkState, Layout, Members, Stripe};
 
 /// The number of members stored inline. Goals above 4 are rare.
 const INLINE: usize = 4;
@@ -12,6 +14,7 @@ const INLINE: usize = 4;
 const OPEN: u8 = 1;
 const SYNCED: u8 = 1 << 1;
 const WRITTEN: u8 = 1 << 2;
+const CODED: u8 = 1 << 3;
 
 /// A chunk's entry. Server number 0 is never assigned, so it marks an unused element of `members`.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +46,7 @@ pub(super) struct Rest {
     lossy: ChunkVersion,
     others: Vec<ChunkSlot>,
     made_for: Option<ChunkSlot>,
+    stripe: Option<Arc<Stripe>>,
 }
 
 /// Splits a 64-bit number into halves, low first.
@@ -86,7 +90,10 @@ impl Packed {
             index,
             members,
             digest: quarters(meta.digest),
-            flags: flag(meta.open, OPEN) | flag(meta.synced, SYNCED) | flag(meta.written, WRITTEN),
+            flags: flag(meta.open, OPEN)
+                | flag(meta.synced, SYNCED)
+                | flag(meta.written, WRITTEN)
+                | flag(meta.is_coded(), CODED),
         };
         let rest = Rest {
             fence: match meta.state {
@@ -100,15 +107,19 @@ impl Packed {
             lossy: meta.lossy,
             others: meta.others.clone(),
             made_for: meta.made_for,
+            stripe: meta.layout.stripe().cloned(),
         };
         (packed, (rest != Rest::default()).then_some(rest))
     }
 
-    /// Returns whether `server` is a member. Calls `rest` only if the members may not all fit into the entry.
+    /// Returns whether `server` holds a piece. Calls `rest` only if the holders may not all fit into the entry.
     pub(super) fn has_member<'a>(&self, server: ServerNum, rest: impl FnOnce() -> Option<&'a Rest>) -> bool {
-        let is_full = self.members[INLINE - 1].0 != 0;
-        self.members.contains(&server)
-            || (is_full && rest().is_some_and(|rest| rest.members.contains(&server)))
+        let overflows = self.members[INLINE - 1].0 != 0 || self.flags & CODED != 0;
+        let holds = |rest: &Rest| {
+            rest.members.contains(&server)
+                || rest.stripe.as_ref().is_some_and(|stripe| stripe.number_on(server).is_some())
+        };
+        self.members.contains(&server) || (overflows && rest().is_some_and(holds))
     }
 
     pub(super) fn unpack(&self, rest: Option<&Rest>) -> ChunkMeta {
@@ -127,7 +138,7 @@ impl Packed {
                 None => ChunkState::Active,
                 Some(version) => ChunkState::Recovering(version),
             },
-            layout: Layout::replicated(members),
+            layout: Layout::new(members, rest.and_then(|rest| rest.stripe.clone())),
             learners: rest.map(|rest| rest.learners.clone()).unwrap_or_default(),
             leaving: rest.and_then(|rest| rest.leaving),
             open: self.flags & OPEN != 0,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_proto::admin::Goal;
+use dfs_proto::admin::{Goal, Settings};
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{FileKind, InodeFlags};
 use dfs_proto::status::Status;
@@ -21,6 +21,8 @@ pub(crate) struct Node {
     pub(super) target: Option<Arc<[u8]>>,
     pub(super) xattrs: Option<Xattrs>,
     pub(crate) goal: Goal,
+    /// Unused in a saved version, because the inode keeps its settings.
+    pub(super) settings: Option<Arc<Settings>>,
 }
 
 impl Node {
@@ -87,6 +89,7 @@ impl Namespace {
             target: self.target_of(ino).cloned(),
             xattrs: self.xattrs_of(ino).cloned(),
             goal: self.goal_of(ino),
+            settings: self.settings_of(ino).cloned(),
         })
     }
 
@@ -115,13 +118,14 @@ impl Namespace {
         Ok(ino)
     }
 
-    /// Gives an inode the node's owner, permissions, times, extended attributes and goal.
+    /// Gives an inode the node's owner, permissions, times, extended attributes, goal and settings.
     pub(crate) fn copy_attributes(&mut self, ino: Ino, node: &Node) {
         match &node.xattrs {
             Some(all) => self.xattrs.insert(ino.0, Arc::clone(all)),
             None => self.xattrs.remove(ino.0),
         };
         self.goals.set(ino, node.goal);
+        self.set_settings(ino, node.settings.clone());
         let Inode { mode, uid, gid, atime, mtime, xattrs, .. } = node.inode;
         self.update(ino, |inode| *inode = Inode { mode, uid, gid, atime, mtime, xattrs, ..*inode });
     }

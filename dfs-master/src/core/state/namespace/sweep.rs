@@ -94,6 +94,7 @@ impl Namespace {
                 past.entries.remove(&key);
             }
         }
+        self.release_settings(ino);
     }
 
     /// Returns the keys of the saved entries that no snapshot shows.

@@ -62,9 +62,9 @@ impl Bind {
         ns.orphans.remove(ino.0);
         ns.inodes.set(ino, &inode);
         ns.goals.remove(ino);
+        ns.set_settings(ino, None);
         if has_goal(self.kind) {
-            let goal = ns.goals.get(self.parent);
-            ns.goals.set(ino, goal);
+            ns.inherit_settings(ino, self.parent);
         }
         if let Some(target) = &self.target {
             ns.symlinks.insert(ino.0, Arc::from(target.as_slice()));

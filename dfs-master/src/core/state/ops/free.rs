@@ -42,6 +42,7 @@ impl FreeInodes {
                 ns.snapshots.set_schedule(*ino, Schedule::default());
             }
             ns.inodes.remove(*ino);
+            ns.release_settings(*ino);
             inos.push(*ino);
         }
         NsOutcome::Freed { inos, dropped }

@@ -133,8 +133,7 @@ impl NewNode<'_> {
         ns.inodes.set(ino, inode);
         ns.subtrees.inherit(ino, self.parent);
         if has_goal(self.kind) {
-            let goal = ns.goals.get(self.parent);
-            ns.goals.set(ino, goal);
+            ns.inherit_settings(ino, self.parent);
         }
         ino
     }

@@ -108,8 +108,7 @@ impl Stage {
         let ino = self.node().store(ns, &inode, acls);
         ns.orphans.insert(ino.0, ());
         if let Some(old) = self.replaces(ns) {
-            let goal = ns.goals.get(old);
-            ns.goals.set(ino, goal);
+            ns.inherit_settings(ino, old);
         }
         Ok(ns.attr(ino, &inode))
     }
@@ -184,7 +183,6 @@ impl Publish {
             Some(acl) => ns.put_xattr(self.ino, inode, ACCESS, &acl),
             None => ns.take_xattr(self.ino, inode, ACCESS),
         }
-        let goal = ns.goals.get(old.ino);
-        ns.goals.set(self.ino, goal);
+        ns.inherit_settings(self.ino, old.ino);
     }
 }

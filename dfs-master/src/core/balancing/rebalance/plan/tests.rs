@@ -11,6 +11,7 @@ fn num(server: u16) -> ServerNum {
 /// Builds servers of 1000 units with the given usage, one per host and two per rack.
 fn usages(used: &[u64]) -> Vec<ServerUsage> {
     let usage = |(at, used): (usize, &u64)| ServerUsage {
+        class: None,
         server: num(u16::try_from(at).unwrap() + 1),
         rack: Some(format!("r{}", at / 2)),
         host: format!("h{at}"),

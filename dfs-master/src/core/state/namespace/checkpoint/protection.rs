@@ -202,7 +202,8 @@ impl Namespace {
         let pairs = stored.xattrs.iter().map(|(name, value)| (Arc::from(&name[..]), Arc::from(&value[..])));
         let xattrs = (!stored.xattrs.is_empty()).then(|| self.xattr_cache.share(Arc::new(pairs.collect())));
         let target = stored.target.map(|target| Arc::from(&target[..]));
-        let node = Node { inode, list, block_counts: allocated, target, xattrs, goal: stored.goal };
+        let node =
+            Node { inode, list, block_counts: allocated, target, xattrs, goal: stored.goal, settings: None };
         let versions = &mut self.loaded_past(ino)?.versions;
         versions.reserve_exact(1);
         versions.insert(0, Version { spans: stored.spans.into(), node });

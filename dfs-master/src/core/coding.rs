@@ -1,0 +1,185 @@
+//! Erasure coding: encodes cold chunks, repairs and moves fragments, and builds replicas of coded chunks.
+//!
+//! Owns the queue of chunks with such work, and the jobs in progress. May use `replication` and the folders below it, which
+//! mark the chunks to examine. [`plan`] decides what a chunk needs, and [`jobs`] carries it out.
+//!
+//! Invariants E1 to E3 hold: see `docs/design/erasure-coding.md`.
+
+mod builds;
+mod compat;
+pub(crate) mod jobs;
+mod plan;
+mod report;
+mod targets;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::status::Status;
+use dfs_proto::units::Micros;
+
+use self::jobs::Job;
+pub(crate) use self::plan::Task;
+use crate::core::Core;
+use crate::core::state::command::FinalizedChunk;
+
+/// Most chunks queued, and most with a recorded failure. A later scan finds the others.
+const QUEUED_MAX: usize = 65_536;
+/// Most chunks that a tick takes into the queue, and most that it tries to start.
+const EXAMINED_MAX: usize = 2048;
+const TRIED_MAX: usize = 128;
+/// The first and the longest pause after a chunk's job has failed.
+const RETRY_MIN_MS: u64 = 500;
+const RETRY_MAX_MS: u64 = 600_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Coding {
+    /// Ordered by [`Task::rank`].
+    queue: BTreeSet<(usize, ChunkId)>,
+    ranks: BTreeMap<ChunkId, usize>,
+    jobs: BTreeMap<ChunkId, Job>,
+    next_job: u64,
+    failures: BTreeMap<ChunkId, Failure>,
+    /// Chunks to examine again at these times.
+    retries: BTreeSet<(Micros, ChunkId)>,
+    /// Reserved fragments whose `Discard` is proposed.
+    discarding: BTreeSet<ChunkId>,
+}
+
+/// The last of a chunk's consecutive failed jobs.
+#[derive(Clone, Copy, Debug)]
+struct Failure {
+    tries: u32,
+    until: Micros,
+    status: Status,
+    /// The server whose build failed.
+    server: Option<ServerNum>,
+}
+
+/// The result of an attempt to start a job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Start {
+    Begun,
+    /// A limit or the budget delays it.
+    Later,
+    /// It needs servers or space. The scan offers it again.
+    Impossible,
+}
+
+impl Coding {
+    pub(crate) fn is_running(&self, chunk: ChunkId) -> bool {
+        self.jobs.contains_key(&chunk)
+    }
+
+    /// Drops the state of a chunk, except its job, which notices the change itself.
+    pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
+        self.dequeue(chunk);
+        self.failures.remove(&chunk);
+    }
+
+    fn dequeue(&mut self, chunk: ChunkId) {
+        if let Some(rank) = self.ranks.remove(&chunk) {
+            self.queue.remove(&(rank, chunk));
+        }
+    }
+
+    /// Queues a chunk. In a full queue it takes the place of a less urgent one.
+    fn enqueue(&mut self, chunk: ChunkId, rank: usize) {
+        self.dequeue(chunk);
+        self.ranks.insert(chunk, rank);
+        self.queue.insert((rank, chunk));
+        if let Some(&(_, last)) = self.queue.last().filter(|_| self.queue.len() > QUEUED_MAX) {
+            self.dequeue(last);
+        }
+    }
+
+    fn retry_at(&mut self, chunk: ChunkId, at: Micros) {
+        if self.retries.len() < QUEUED_MAX {
+            self.retries.insert((at, chunk));
+        }
+    }
+
+    fn note_failure(&mut self, chunk: ChunkId, server: Option<ServerNum>, status: Status, now: Micros) {
+        if self.failures.len() >= QUEUED_MAX {
+            self.failures.pop_first();
+        }
+        let tries = self.failures.get(&chunk).map_or(1, |failure| failure.tries.saturating_add(1));
+        let until = now.plus_ms((RETRY_MIN_MS << (tries - 1).min(16)).min(RETRY_MAX_MS));
+        self.failures.insert(chunk, Failure { tries, until, status, server });
+        self.retry_at(chunk, until);
+    }
+}
+
+impl Core {
+    /// Advances the jobs, and starts the repairs that are more urgent than any re-replication.
+    pub(crate) fn coding_tick(&mut self) {
+        if self.engine.hold().is_active() {
+            return;
+        }
+        self.expire_departures();
+        self.coding
+            .jobs
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|chunk| self.advance_job(chunk));
+        self.discard_unused_fragments();
+        while let Some(&(at, chunk)) = self.coding.retries.first().filter(|(at, _)| *at <= self.now.mono) {
+            self.coding.retries.remove(&(at, chunk));
+            self.replication.mark_for_coding(chunk);
+        }
+        for chunk in self.replication.take_marked(EXAMINED_MAX) {
+            let meta = self.state.chunks.get(chunk).filter(|_| !self.coding.is_running(chunk));
+            match meta.and_then(|meta| self.tasks(chunk, &meta).first().map(Task::rank)) {
+                Some(rank) => self.coding.enqueue(chunk, rank),
+                None => self.coding.dequeue(chunk),
+            }
+        }
+        if let Some(rank) = self.replication.backfills().first_rank() {
+            self.start_queued(rank);
+        }
+    }
+
+    /// Queues newly finalized chunks whose files have a cold layout, which may apply at once.
+    pub(crate) fn offer_finalized(&mut self, chunks: &[FinalizedChunk]) {
+        if self.state.ns.settings.is_empty() {
+            return;
+        }
+        for FinalizedChunk { chunk, .. } in chunks {
+            if self.state.chunks.get(*chunk).is_some_and(|meta| self.wanted_code(&meta).is_ok()) {
+                self.replication.mark_for_coding(*chunk);
+            }
+        }
+    }
+
+    /// Starts the queued jobs up to a rank, as far as the limits allow.
+    pub(crate) fn start_queued(&mut self, last_rank: usize) {
+        let queued = self.coding.queue.range(..=(last_rank, ChunkId(u64::MAX))).take(TRIED_MAX);
+        let mut is_conversion_delayed = self.engine.hold().is_active();
+        for (rank, chunk) in queued.copied().collect::<Vec<_>>() {
+            if is_conversion_delayed && rank == plan::CONVERSION_RANK {
+                return;
+            }
+            match self.start_next(chunk) {
+                // The next ones would meet the same budget.
+                Start::Later => {
+                    is_conversion_delayed |= rank == plan::CONVERSION_RANK && !self.has_conversion_capacity()
+                }
+                Start::Begun | Start::Impossible => self.coding.dequeue(chunk),
+            }
+        }
+    }
+
+    /// Starts the first of the chunk's tasks that is possible.
+    fn start_next(&mut self, chunk: ChunkId) -> Start {
+        let is_paused = self.coding.failures.get(&chunk).is_some_and(|failure| self.now.mono < failure.until);
+        let Some(meta) =
+            self.state.chunks.get(chunk).filter(|_| !is_paused && !self.coding.is_running(chunk))
+        else {
+            return Start::Impossible;
+        };
+        let mut starts = self.tasks(chunk, &meta).into_iter().map(|task| self.start_task(chunk, &meta, task));
+        starts.find(|start| *start != Start::Impossible).unwrap_or(Start::Impossible)
+    }
+}

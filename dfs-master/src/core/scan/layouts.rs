@@ -1,0 +1,141 @@
+//! The full pass's part in storage classes and erasure coding: examines coded chunks, and counts the data by layout.
+
+use dfs_proto::ids::{ChunkId, ServerNum};
+
+use super::{FullPass, Need};
+use crate::core::Core;
+use crate::core::coding::Task;
+use crate::core::placement::{self, NoTarget};
+use crate::core::replication::fragments::Health;
+use crate::core::state::chunks::{ChunkMeta, Stripe};
+
+impl Core {
+    pub(super) fn examine_coded(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        stripe: &Stripe,
+        scan: &mut FullPass,
+    ) -> Option<Need> {
+        let (health, bytes) = (self.health(chunk, meta, stripe), self.chunk_bytes(meta));
+        self.count_chunk(chunk, meta, bytes, &mut scan.counts);
+        self.count_layout(meta, bytes, health.redundancy(), scan);
+        self.note_space(chunk, meta, bytes, &mut scan.offers);
+        self.note_fragment_impacts(meta, stripe, &health, bytes, scan);
+        scan.counts.below_goal += u64::from(health.is_degraded());
+        scan.layouts.degraded += u64::from(health.is_degraded());
+        scan.counts.unavailable += u64::from(!health.is_readable());
+        if !meta.layout.replicas().is_empty() {
+            scan.above.insert(chunk);
+        }
+        self.examine_tasks(chunk, meta, scan).or_else(|| self.examine_placement(chunk, meta, bytes, scan))
+    }
+
+    /// Returns a need if the coding folder has work for the chunk.
+    pub(super) fn examine_tasks(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        scan: &mut FullPass,
+    ) -> Option<Need> {
+        let tasks = self.tasks(chunk, meta);
+        scan.layouts.converting += u64::from(tasks.iter().any(Task::is_conversion));
+        for task in &tasks {
+            if let Task::Encode(code) = task {
+                scan.layouts.awaited.insert(*code);
+            }
+        }
+        (!tasks.is_empty()).then_some(Need::Coding)
+    }
+
+    /// Returns a move of a piece into the chunk's class, or else offers the chunk to the rebalancer.
+    pub(super) fn examine_placement(
+        &self,
+        chunk: ChunkId,
+        meta: &ChunkMeta,
+        bytes: u64,
+        scan: &mut FullPass,
+    ) -> Option<Need> {
+        match self.class_move(chunk, meta, bytes) {
+            None => self.offer_to_move(chunk, meta, bytes, &mut scan.offers),
+            Some(Ok(step)) => {
+                scan.layouts.misplaced += 1;
+                return Some(Need::Move(Box::new(step)));
+            }
+            Some(Err(class)) => {
+                *scan.layouts.spilled.entry(class.to_owned()).or_default() += 1;
+                self.offer_to_move(chunk, meta, bytes, &mut scan.offers);
+            }
+        }
+        None
+    }
+
+    /// Adds a chunk that survives `redundancy` further failures to the totals of its layout.
+    pub(super) fn count_layout(
+        &self,
+        meta: &ChunkMeta,
+        bytes: u64,
+        redundancy: Option<usize>,
+        scan: &mut FullPass,
+    ) {
+        let (counts, stored) = (&mut scan.layouts, self.stored_bytes(meta, bytes));
+        let disk_bytes: u64 = meta.layout.pieces(stored).map(|(_, bytes)| bytes).sum();
+        let usage = counts.usage.entry(meta.layout.stripe().map(|stripe| stripe.shape.code)).or_default();
+        usage.chunks += 1;
+        usage.file_bytes += stored;
+        usage.disk_bytes += disk_bytes;
+        if meta.is_coded() {
+            counts.saved_bytes +=
+                (stored * self.state.replicated_goal(meta) as u64).saturating_sub(disk_bytes);
+        }
+        if let Some(failures) = redundancy.filter(|_| meta.written) {
+            counts.lowest_redundancy =
+                Some(counts.lowest_redundancy.map_or(failures, |lowest| lowest.min(failures)));
+        }
+    }
+
+    fn note_fragment_impacts(
+        &self,
+        meta: &ChunkMeta,
+        stripe: &Stripe,
+        health: &Health,
+        bytes: u64,
+        scan: &mut FullPass,
+    ) {
+        let fragments =
+            stripe.numbered().filter(|(number, _)| health.fragments[usize::from(*number)].is_serving());
+        let fragments: Vec<ServerNum> = fragments.map(|(_, fragment)| fragment.server).collect();
+        let replicas =
+            meta.layout.replicas().iter().zip(&health.replicas).filter(|(_, state)| state.is_serving());
+        let replicas: Vec<ServerNum> = replicas.map(|(server, _)| server).collect();
+        for (server, bytes) in meta.layout.pieces(bytes) {
+            // A server in maintenance does not count as redundancy.
+            let others = |of: &[ServerNum]| {
+                of.iter().filter(|other| **other != server && !self.is_in_maintenance(**other)).count()
+            };
+            let impact = scan.impact_mut(server);
+            impact.bytes += bytes;
+            impact.sole +=
+                u64::from(others(&replicas) == 0 && others(&fragments) < stripe.shape.code.data.into());
+            if !self.state.servers.is_draining(server) || stripe.number_on(server).is_none() {
+                continue;
+            }
+            let candidates = self.cluster.candidates().iter().map(|candidate| candidate.server);
+            let unfit: Vec<ServerNum> =
+                candidates.filter(|to| !self.is_on_free_host(stripe, server, *to)).collect();
+            match placement::check_target(self.cluster.candidates(), &unfit) {
+                _ if !health.is_readable() => impact.unready += 1,
+                Ok(()) => {}
+                Err(NoTarget::Servers) => impact.no_server += 1,
+                Err(NoTarget::Space) => impact.no_space += 1,
+                Err(NoTarget::Disks) => impact.no_disk += 1,
+            }
+        }
+    }
+
+    /// Returns whether `to` is on another host than the fragments that are not on `from`.
+    fn is_on_free_host(&self, stripe: &Stripe, from: ServerNum, to: ServerNum) -> bool {
+        let host = |server| self.state.servers.get(server).map(|server| server.site().host);
+        stripe.numbered().all(|(_, fragment)| fragment.server == from || host(fragment.server) != host(to))
+    }
+}
