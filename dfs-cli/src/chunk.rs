@@ -1,4 +1,4 @@
-//! `dfs chunk explain`: explains a chunk's replica count.
+//! `dfs chunk explain`: explains a chunk's layout and replica count.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -14,11 +14,12 @@ use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::path_in_words;
 
 use crate::connect::Target;
+use crate::file::fragment_list;
 use crate::output::{Tone, cost, from_root, pairs, print_json, say, shown, span};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show a chunk's load, why it has its number of replicas, and its recent changes
+    /// Show a chunk's load, why it has its layout and its number of replicas, and its recent changes
     Explain {
         /// Chunk ID (16 hex digits) or a path on a dfs mount. A suffix :INDEX selects a chunk of the file (default: 0),
         /// unless a file with that full name exists
@@ -50,17 +51,22 @@ pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
         max: cost(report.max_milli),
         min: cost(report.min_milli),
     });
+    let goal =
+        if report.stripe.is_some() { "for read load".to_owned() } else { format!("goal {}", heat.goal) };
     let lines = [
         ("chunk", heat.chunk.to_string()),
         ("file", format!("{}, chunk {}", from_root(&heat.path), heat.index.0)),
-        ("replicas", format!("{} (goal {}, at most {})", holders.len(), heat.goal, report.max_replicas)),
+        ("layout", report.layout.clone().unwrap_or_default()),
+        ("fragments", report.stripe.as_ref().map(fragment_list).unwrap_or_default()),
+        ("replicas", format!("{} ({goal}, at most {})", holders.len(), report.max_replicas)),
         ("servers", holders.join("  ")),
         ("read load", format!("{} per replica, {} in total", rates.per_replica, rates.total)),
         ("max threshold", format!("{} per replica", rates.max)),
         ("min threshold", format!("{} per replica", rates.min)),
         ("reason", report.now.clone()),
     ];
-    pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)));
+    let lines = lines.into_iter().filter(|(_, value)| !value.is_empty());
+    pairs(&lines.map(|(label, value)| (label, value, Tone::Plain)).collect::<Vec<_>>());
     println!();
     if report.past.is_empty() {
         say!("No changes since the master started.");
@@ -127,6 +133,8 @@ fn json(report: &ChunkExplained) -> serde_json::Value {
         "utilisation_unknown": report.utilisation_unknown,
         "lower_in_ms": report.lower_in_ms,
         "now": report.now,
+        "layout": report.layout,
+        "stripe": report.stripe,
         "past": report.past.iter().map(past).collect::<Vec<_>>(),
     })
 }

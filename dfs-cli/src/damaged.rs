@@ -89,9 +89,10 @@ fn ranges(chunk: &DamagedChunk, size: ChunkSize) -> Vec<(u64, u64)> {
         ReplicaFault::Corrupt { blocks } => Some(blocks),
         ReplicaFault::Away { .. } | ReplicaFault::Missing | ReplicaFault::Failed => None,
     });
-    let runs = match bad {
-        Some(blocks) => runs_of(blocks),
-        None => vec![(0, size.bytes() / BLOCK_SIZE)],
+    let runs = match (&chunk.lost_runs, bad) {
+        (Some(runs), _) => runs.clone(),
+        (None, Some(blocks)) => runs_of(blocks),
+        (None, None) => vec![(0, size.bytes() / BLOCK_SIZE)],
     };
     byte_ranges(start, &runs, chunk.size)
 }
@@ -139,8 +140,10 @@ fn print_file(path: &str, losses: &[Loss]) {
 
 /// Formats the byte ranges, the chunk and the faults of its replicas.
 pub(crate) fn describe(loss: &Loss) -> String {
-    let why: Vec<String> = loss.chunk.replicas.iter().map(fault).collect();
-    format!("{} (chunk {}): {}", format_ranges(&loss.ranges), loss.chunk.chunk, why.join("; "))
+    let piece = if loss.chunk.lost_runs.is_some() { "fragment" } else { "replica" };
+    let why: Vec<String> = loss.chunk.replicas.iter().map(|replica| fault(replica, piece)).collect();
+    let kind = if loss.chunk.lost_runs.is_some() { "coded chunk" } else { "chunk" };
+    format!("{} ({kind} {}): {}", format_ranges(&loss.ranges), loss.chunk.chunk, why.join("; "))
 }
 
 /// Formats byte ranges with inclusive ends.
@@ -153,7 +156,7 @@ pub(crate) fn format_ranges(ranges: &[(u64, u64)]) -> String {
     format!("bytes {} ({})", ranges.iter().map(one).collect::<Vec<_>>().join(", "), bytes(total))
 }
 
-fn fault(replica: &DamagedReplica) -> String {
+fn fault(replica: &DamagedReplica, piece: &str) -> String {
     let DamagedReplica { server, name, why } = replica;
     match why {
         ReplicaFault::Away { silent_ms: Some(ms) } => {
@@ -162,8 +165,11 @@ fn fault(replica: &DamagedReplica) -> String {
         ReplicaFault::Away { silent_ms: None } => {
             format!("{name} ({server}) has not connected since the master started")
         }
-        ReplicaFault::Missing => format!("{name} ({server}) is missing the replica"),
+        ReplicaFault::Missing => format!("{name} ({server}) is missing the {piece}"),
         ReplicaFault::Failed => format!("{name} ({server}) reported a disk error"),
+        ReplicaFault::Corrupt { blocks } if blocks.is_empty() => {
+            format!("{name} ({server}) has corrupt blocks")
+        }
         ReplicaFault::Corrupt { blocks } => format!("{name} ({server}) has {} corrupt blocks", blocks.len()),
     }
 }
@@ -180,6 +186,7 @@ fn to_json(ino: Ino, holder: &Holder, losses: &[Loss]) -> serde_json::Value {
             "chunk": loss.chunk.chunk,
             "index": loss.chunk.index,
             "written": loss.chunk.written,
+            "coded": loss.chunk.lost_runs.is_some(),
             "ranges": loss.ranges.iter().map(|(from, to)| serde_json::json!({
                 "from": from,
                 "to": to,

@@ -49,6 +49,10 @@ pub(crate) enum Command {
     Demo {
         #[command(flatten)]
         dir: Dir,
+        /// Start from an erasure-coded file: show it being encoded, gaining replicas under load, and losing them. Needs 3
+        /// servers
+        #[arg(long)]
+        cold: bool,
     },
     /// Kill one process (SIGKILL)
     Kill(ProcessArgs),
@@ -149,7 +153,7 @@ pub(crate) fn run(command: &Command, json: bool) -> anyhow::Result<()> {
     match command {
         Command::Up(args) => up(args),
         Command::Down { dir, wipe } => Cluster::load(&dir.dir)?.down(*wipe),
-        Command::Demo { dir } => demo::run(&Cluster::load(&dir.dir)?, &dir.dir),
+        Command::Demo { dir, cold } => demo::run(&Cluster::load(&dir.dir)?, &dir.dir, *cold),
         Command::Kill(process) => process.interrupt(Cluster::kill),
         Command::Stop(process) => process.interrupt(Cluster::stop),
         Command::Pause(process) => process.interrupt(Cluster::pause),

@@ -1,24 +1,27 @@
-//! `dfs goal`: shows and sets the replica count of a file, or of the files that are created in a directory.
+//! `dfs goal`: shows and sets the replica count, storage class and cold layout of a file, or of the files that are created
+//! in a directory.
+
+mod storage;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, ShowGoal};
-use dfs_proto::ids::Ino;
+use dfs_proto::admin::{GOAL_MAX, Goal, GoalReport, GoalSet, SetGoal, SetStorage, ShowGoal};
 use dfs_proto::status::Status;
 use dfs_proto::words::path_in_words;
 
+pub(crate) use self::storage::{Class, class, cold_json, describe};
 use crate::connect::{Connection, Target, status_of};
 use crate::output::{Tone, from_root, pairs, print_json, say, shown};
 use crate::progress::Progress;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Set the goal of a file or directory. New entries inherit their directory's goal; use --recursive to change
-    /// existing ones
+    /// Set the goal, storage class or cold layout of a file or directory. New entries inherit their directory's
+    /// settings; use --recursive to change existing ones
     Set(Set),
-    /// Show the effective goal of a file or directory, and its source
+    /// Show the effective goal of a file or directory, its source, and the storage settings
     Show {
         /// A path on a dfs mount
         path: PathBuf,
@@ -26,15 +29,19 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("some").args(["goal", "class", "cold"]).required(true).multiple(true))]
+#[command(override_usage = "dfs goal set [OPTIONS] <PATH> [N|cluster]")]
 pub(crate) struct Set {
     /// A path on a dfs mount
     path: PathBuf,
-    /// Replicas per chunk, or `cluster` to use the cluster default
+    /// Replicas per chunk, or `cluster` to use the cluster default. If omitted, the goal is kept
     #[arg(value_name = "N|cluster", value_parser = number)]
-    goal: Number,
+    goal: Option<Number>,
     /// Maximum replicas under load. If omitted, the limit is reset to the one in `dfs policy show`
-    #[arg(long, value_name = "M", value_parser = clap::value_parser!(u8).range(..=i64::from(GOAL_MAX)))]
+    #[arg(long, value_name = "M", requires = "goal", value_parser = clap::value_parser!(u8).range(..=i64::from(GOAL_MAX)))]
     max: Option<u8>,
+    #[command(flatten)]
+    storage: storage::Options,
     /// Apply to the whole tree. Directories moved during the run can be missed. After an interruption, repeat the
     /// command
     #[arg(long)]
@@ -72,12 +79,14 @@ struct Changed {
 fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
     let path = &args.path;
     let ino = target.inode_of(path)?;
-    let goal = Goal { goal: args.goal.0, max: args.max };
+    let goal = args.goal.map(|number| Goal { goal: number.0, max: args.max });
+    let request = SetStorage { ino, goal, changes: args.storage.changes()?, below: None };
     let conn = target.connection(Some(path))?;
-    let first = send(&conn, SetGoal { ino, goal, below: None }, path)?;
+    let first = send(&conn, &request, path)?;
     let mut changed = Changed { files: first.files, directories: first.dirs, note: first.note.clone() };
-    if args.recursive && std::fs::symlink_metadata(path)?.is_dir() {
-        walk(&conn, ino, goal, path, &mut changed)?;
+    let is_dir = std::fs::symlink_metadata(path)?.is_dir();
+    if args.recursive && is_dir {
+        walk(&conn, &request, path, &mut changed)?;
     }
     if target.json {
         return print_json(&changed);
@@ -87,26 +96,34 @@ fn set(target: &Target, args: &Set) -> anyhow::Result<()> {
     if let Some(note) = note {
         say!("{note}");
     }
+    if is_dir && !args.recursive && !request.changes.is_empty() && has_entries(path) {
+        say!("This applies to new files. Add --recursive to change the existing ones too.");
+    }
     Ok(())
 }
 
-/// Sets the goal of a tree. Each directory gets it before it is listed, so entries that are created meanwhile inherit
-/// it.
-fn walk(conn: &Connection, root: Ino, goal: Goal, path: &Path, changed: &mut Changed) -> anyhow::Result<()> {
+fn has_entries(dir: &Path) -> bool {
+    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// Applies a request to a tree. Each directory changes before it is listed, so entries that are created meanwhile inherit
+/// the change.
+fn walk(conn: &Connection, request: &SetStorage, path: &Path, changed: &mut Changed) -> anyhow::Result<()> {
     let progress = Progress::show("setting goals");
-    let mut dirs = vec![root];
+    let (root, mut dirs) = (request.ino, vec![request.ino]);
     while let Some(dir) = dirs.pop() {
         let mut below = Some(0);
         while let Some(cookie) = below {
-            let part = match send(conn, SetGoal { ino: dir, goal, below: Some(cookie) }, path) {
-                Ok(part) => part,
-                Err(gone) if dir != root && status_of(&gone) == Some(Status::NotFound) => break,
-                Err(error) => {
-                    let Changed { files, directories, .. } = changed;
-                    let so_far = format!("{files} files and {directories} directories were changed");
-                    return Err(error.context(format!("{so_far}; repeat the command to continue")));
-                }
-            };
+            let part =
+                match send(conn, &SetStorage { ino: dir, below: Some(cookie), ..request.clone() }, path) {
+                    Ok(part) => part,
+                    Err(gone) if dir != root && status_of(&gone) == Some(Status::NotFound) => break,
+                    Err(error) => {
+                        let Changed { files, directories, .. } = changed;
+                        let so_far = format!("{files} files and {directories} directories were changed");
+                        return Err(error.context(format!("{so_far}; repeat the command to continue")));
+                    }
+                };
             changed.files += part.files;
             changed.directories += part.dirs;
             below = part.next;
@@ -118,8 +135,15 @@ fn walk(conn: &Connection, root: Ino, goal: Goal, path: &Path, changed: &mut Cha
     Ok(())
 }
 
-fn send(conn: &Connection, request: SetGoal, path: &Path) -> anyhow::Result<GoalSet> {
-    let set = conn.call(&request).with_context(|| shown(path))?;
+fn send(conn: &Connection, request: &SetStorage, path: &Path) -> anyhow::Result<GoalSet> {
+    let set = match *request {
+        // Masters of earlier releases know only this request.
+        SetStorage { ino, goal: Some(goal), ref changes, below } if changes.is_empty() => {
+            conn.call(&SetGoal { ino, goal, below })
+        }
+        _ => conn.call(request),
+    };
+    let set = set.with_context(|| shown(path))?;
     if let Some(why) = &set.refused {
         bail!("nothing was changed: {why}");
     }
@@ -139,13 +163,15 @@ fn show(target: &Target, path: &Path) -> anyhow::Result<()> {
         Some(_) => "set on this path".to_owned(),
         None => "policy limit".to_owned(),
     };
-    pairs(&[
+    let mut lines = vec![
         ("path", from_root(&report.path), Tone::Plain),
         ("goal", format!("{goal} ({})", from(own.goal, "cluster default")), Tone::Plain),
         ("max replicas", format!("{max} ({of_max})"), Tone::Plain),
         ("cluster goal", cluster_goal.to_string(), Tone::Plain),
         ("writable", format!("{servers} servers on {hosts} hosts"), Tone::Plain),
-    ]);
+    ];
+    lines.splice(3..3, describe(&report.settings));
+    pairs(&lines);
     if report.dir {
         say!("New files and subdirectories inherit the values set on this directory.");
     }
@@ -164,5 +190,7 @@ fn json(report: &GoalReport) -> serde_json::Value {
         "policy_max": report.policy_max,
         "servers": report.servers,
         "hosts": report.hosts,
+        "class": report.settings.class,
+        "cold": cold_json(&report.settings),
     })
 }

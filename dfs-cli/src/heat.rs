@@ -86,7 +86,7 @@ pub(crate) fn print(report: &HeatReport) {
             (cost(chunk.recent_milli), Tone::Plain),
             (cost(chunk.write_milli), Tone::Plain),
             (format!("{replicas}{coming}"), Tone::Plain),
-            (chunk.goal.to_string(), Tone::Plain),
+            (chunk.code.clone().unwrap_or_else(|| chunk.goal.to_string()), Tone::Plain),
             (chunk.replicas.join(" "), Tone::Plain),
             (chunk.chunk.to_string(), Tone::Faint),
             (format!("{}:{}", from_root(&chunk.path), chunk.index.0), Tone::Plain),

@@ -30,10 +30,13 @@ pub(crate) struct Replay {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("some").args(NAMES).required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("some").args(NAMES).arg("hot_class").required(true).multiple(true))]
 pub(crate) struct Set {
     #[command(flatten)]
     set: Settings,
+    /// Prefer the chunk servers with the label class=CLASS for load-driven replicas, or `any` for no preference
+    #[arg(long, value_name = "CLASS|any", value_parser = crate::goal::class)]
+    hot_class: Option<crate::goal::Class>,
 }
 
 const NAMES: [&str; 8] = [
@@ -81,12 +84,16 @@ struct Settings {
 pub(crate) fn run(target: &Target, command: &Command) -> anyhow::Result<()> {
     let change = match command {
         Command::Show => Policy::default(),
-        Command::Set(set) => change(&set.set),
+        Command::Set(set) => change(set),
         Command::Replay(replay) => return self::replay(target, replay),
     };
     let report = target.call(&change, None)?;
     if let Some(why) = &report.refused {
         bail!("nothing was changed: {why}");
+    }
+    // An older master ignores the field.
+    if change.hot_class.is_some_and(|class| !class.is_empty()) && report.set.hot_class.is_none() {
+        bail!("the master does not support --hot-class; upgrade it");
     }
     show(target, &report)
 }
@@ -127,7 +134,7 @@ fn replay(target: &Target, replay: &Replay) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn change(set: &Settings) -> Policy {
+fn change(Set { set, hot_class }: &Set) -> Policy {
     Policy {
         max_threshold: set.max_threshold.clone(),
         min_threshold: set.min_threshold.clone(),
@@ -137,6 +144,7 @@ fn change(set: &Settings) -> Policy {
         lower_after_ms: set.lower_after,
         cooldown_ms: set.cooldown,
         surplus_permille: set.surplus,
+        hot_class: hot_class.clone().map(|class| class.0.unwrap_or_default()),
     }
 }
 
@@ -175,6 +183,7 @@ fn show(target: &Target, report: &PolicyReport) -> anyhow::Result<()> {
             "surplus",
             format!("{} % of the free space", set.surplus_permille.unwrap_or_default() as f64 / 10.0),
         ),
+        ("hot class", set.hot_class.clone().unwrap_or_else(|| "any".to_owned())),
         ("pending copies", report.raising.to_string()),
         ("pending removals", report.lowering.to_string()),
     ];

@@ -83,6 +83,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 /// Chooses the action for a chunk, and determines the bytes that it discards.
 fn plan(conn: &Connection, mut loss: Loss, stale: Option<ServerNum>) -> anyhow::Result<Step> {
     let chunk = loss.chunk.chunk;
+    if loss.chunk.lost_runs.is_some() {
+        return Ok(Step { loss, way: RepairWay::Zeros });
+    }
     let corrupt =
         loss.chunk.replicas.iter().find(|replica| matches!(replica.why, ReplicaFault::Corrupt { .. }));
     let Some(replica) = corrupt else {
@@ -107,6 +110,12 @@ fn lost(conn: &Connection, chunk: ChunkId, stale: Option<ServerNum>) -> anyhow::
 
 fn describe_effect(step: &Step) -> String {
     match step.way {
+        RepairWay::Zeros if step.loss.chunk.lost_runs.is_some() => {
+            format!(
+                "the blocks that cannot be decoded become zeros: at most {}; the rest is kept",
+                format_ranges(&step.loss.ranges)
+            )
+        }
         RepairWay::Zeros => format!("the whole chunk becomes zeros: {}", format_ranges(&step.loss.ranges)),
         RepairWay::BadBlocks => {
             format!("the corrupt blocks become zeros: {}; the rest is kept", format_ranges(&step.loss.ranges))

@@ -2,6 +2,7 @@
 
 pub(crate) mod protection;
 pub(crate) mod resources;
+pub(crate) mod storage;
 
 use anyhow::ensure;
 use dfs_proto::admin::{ClusterReport, ClusterStatus, LogCopy};
@@ -92,6 +93,7 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     lines.splice(2..2, report.master_resources.iter().map(master_line));
     lines.splice(2..2, report.group.iter().flat_map(group));
     lines.extend(data_usage(&report));
+    lines.extend(report.storage.iter().flat_map(storage::statements).map(line_of));
     if report.deletions_held > 0 {
         let text = format!("{} stale replicas; the hourly deletion limit was reached", report.deletions_held);
         lines.push(("  deferred", text, Tone::Bad));
@@ -127,7 +129,9 @@ pub(crate) fn run(target: &Target) -> anyhow::Result<()> {
     }
     if report.servers_waiting > 0 {
         // These figures would treat the waiting servers as lost.
-        lines.retain(|(label, ..)| !["  mirrors", "space", "  below goal", "  unavailable"].contains(label));
+        lines.retain(|(label, ..)| {
+            !["  mirrors", "space", "  below goal", "  unavailable", "redundancy"].contains(label)
+        });
     }
     pairs(&lines);
     Ok(())

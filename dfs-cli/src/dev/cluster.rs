@@ -332,6 +332,15 @@ impl Cluster {
             args.extend(words(&[&"--disk", &disk]));
         }
         args.extend(self.sockets(&daemon.name));
+        // Each server stands for a host, as erasure coding requires.
+        if !self
+            .spec
+            .cs_options
+            .iter()
+            .any(|option| option.trim_start_matches("--label=").starts_with("host="))
+        {
+            args.extend(words(&[&"--label", &format!("host={}", daemon.name)]));
+        }
         self.serve(daemon, args, &self.spec.cs_options)
     }
 

@@ -11,7 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use dfs_proto::admin::{ChunkExplained, ExplainChunk, Goal, Policy, SetGoal, ShowGoal};
+use dfs_proto::admin::{
+    ChunkExplained, Cold, ExplainChunk, Goal, GoalReport, Policy, SetStorage, Setting, ShowGoal,
+};
+use dfs_proto::coding::Code;
 use dfs_proto::ids::Ino;
 use dfs_proto::units::ChunkIndex;
 use dfs_proto::words::printable;
@@ -31,6 +34,8 @@ const READ_BYTES: usize = 64 << 10;
 const READS_PER_S: u32 = 180;
 /// Time limit of each of the two phases.
 const PHASE_MAX: Duration = Duration::from_secs(27);
+const ENCODING_MAX: Duration = Duration::from_secs(90);
+const HEADING: &str = "TIME       LOAD  PER REPLICA  REPLICAS";
 /// Seconds for which reading continues after the raise.
 const PLATEAU_S: u32 = 3;
 
@@ -44,20 +49,28 @@ fn demo_policy() -> Policy {
         lower_after_ms: Some(5_000),
         cooldown_ms: Some(1_000),
         surplus_permille: Some(200),
+        hot_class: None,
     }
 }
 
-pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
+pub(super) fn run(cluster: &Cluster, dir: &Path, is_cold: bool) -> anyhow::Result<()> {
     let up = format!("dfs dev up --dir {}", dir.display());
     let mount =
         cluster.mount().with_context(|| format!("the demo needs a mount; run `{up} --mount PATH`"))?;
     let not_running = || format!("the cluster is not running or not mounted; run `{up}`");
     let target = cluster.target().with_context(not_running)?;
-    let servers = target.call(&ShowGoal { ino: Ino::ROOT }, None).with_context(not_running)?.servers;
+    let GoalReport { servers, hosts, .. } =
+        target.call(&ShowGoal { ino: Ino::ROOT }, None).with_context(not_running)?;
     target.inode_of(mount).with_context(not_running)?;
     ensure!(
         servers >= 2,
         "the demo needs at least 2 chunk servers with free space and found {servers}; run `{up} --servers 3`"
+    );
+    let code =
+        is_cold.then_some(if hosts >= 6 { Code { data: 4, parity: 2 } } else { Code { data: 2, parity: 1 } });
+    ensure!(
+        !is_cold || hosts >= 3,
+        "--cold needs chunk servers on 3 hosts and found {hosts}; run `{up} --servers 3`"
     );
 
     let lock = File::open(dir)?;
@@ -66,8 +79,8 @@ pub(super) fn run(cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
     let saved = dir.join(SAVED_POLICY);
     let previous = save_policy(&target, &saved, dir)?;
     let outcome = set_policy(&target, &demo_policy()).and_then(|()| {
-        let goal = if servers > 2 { 2 } else { 1 };
-        Demo::new(&target, mount, goal, &interrupted)?.show()
+        let goal = code.map_or(if servers > 2 { 2 } else { 1 }, |code| code.parity + 1);
+        Demo::new(&target, mount, (goal, code), &interrupted)?.show()
     });
     set_policy(&target, &previous).context("cannot restore the policy; run the demo again to restore it")?;
     std::fs::remove_file(&saved)?;
@@ -85,7 +98,7 @@ fn say(line: &str) -> anyhow::Result<()> {
 /// Saves and returns the policy to restore. That is the current one, unless a killed demo left its own in force.
 fn save_policy(target: &Target, saved: &Path, dir: &Path) -> anyhow::Result<Policy> {
     let current = target.call(&Policy::default(), None)?.set;
-    if current == demo_policy() && saved.exists() {
+    if (Policy { hot_class: None, ..current.clone() }) == demo_policy() && saved.exists() {
         return serde_json::from_reader(File::open(saved)?)
             .with_context(|| format!("cannot read {}", saved.display()));
     }
@@ -108,7 +121,9 @@ struct Demo<'a> {
     /// Holds the file and deletes it when dropped.
     dir: tempfile::TempDir,
     ino: Ino,
-    goal: usize,
+    /// The replicas of the idle chunk.
+    idle_replicas: usize,
+    code: Option<Code>,
     clock: Stopwatch,
     events_shown: usize,
 }
@@ -117,7 +132,7 @@ impl<'a> Demo<'a> {
     fn new(
         target: &'a Target,
         mount: &Path,
-        goal: u8,
+        (goal, code): (u8, Option<Code>),
         interrupted: &'a AtomicBool,
     ) -> anyhow::Result<Demo<'a>> {
         // A killed demo leaves these behind.
@@ -125,12 +140,18 @@ impl<'a> Demo<'a> {
         _ = std::fs::remove_dir(mount.join(DEMO_DIR));
         let dir = tempfile::Builder::new().prefix(DEMO_DIR).rand_bytes(0).tempdir_in(mount)?;
         let ino = target.inode_of(dir.path())?;
-        target.call(&SetGoal { ino, goal: Goal { goal: Some(goal), max: None }, below: None }, None)?;
+        let changes = vec![Setting::Cold(code.map(|code| Cold { code, after_s: 0, class: None }))];
+        let request =
+            SetStorage { ino, goal: Some(Goal { goal: Some(goal), max: None }), changes, below: None };
+        if let Some(why) = target.call(&request, None)?.refused {
+            bail!("the master refused the file's settings: {why}");
+        }
         let path = dir.path().join("hot");
         let mut file = File::create(&path)?;
         std::io::copy(&mut std::io::repeat(b'x').take(FILE_BYTES as u64), &mut file)?;
         file.sync_all()?;
-        say(&format!("Wrote {} with a goal of {goal}. For this demo, the policy is:", shown(&path)))?;
+        let cold = code.map(|code| format!(" and --cold {code} --cold-after 0")).unwrap_or_default();
+        say(&format!("Wrote {} with a goal of {goal}{cold}. For this demo, the policy is:", shown(&path)))?;
         say("  dfs policy set --max-threshold 4MB/s --min-threshold 1MB/s --lower-after 5s")?;
         let ino = target.inode_of(&path)?;
         Ok(Demo {
@@ -138,19 +159,23 @@ impl<'a> Demo<'a> {
             interrupted,
             dir,
             ino,
-            goal: goal.into(),
+            idle_replicas: if code.is_some() { 0 } else { goal.into() },
+            code,
             clock: Stopwatch::start(),
             events_shown: 0,
         })
     }
 
     fn show(mut self) -> anyhow::Result<()> {
-        say("\nReading it at 12 MB/s.\n\nTIME       LOAD  PER REPLICA  REPLICAS")?;
+        if self.code.is_some() {
+            self.wait_for_encoding()?;
+        }
+        say(&format!("\nReading it at 12 MB/s.\n\n{HEADING}"))?;
         let (deadline, mut plateau_s) = (Deadline::after(PHASE_MAX), 0);
         while plateau_s < PLATEAU_S {
             self.read_for_a_second()?;
             let chunk = self.print_row()?;
-            plateau_s += u32::from(chunk.heat.replicas.len() > self.goal && chunk.heat.to_come == 0);
+            plateau_s += u32::from(chunk.heat.replicas.len() > self.idle_replicas && chunk.heat.to_come == 0);
             ensure!(!deadline.passed(), "no replica was added: {}", chunk.now);
         }
         say("\nReading has stopped.\n")?;
@@ -158,10 +183,23 @@ impl<'a> Demo<'a> {
         loop {
             std::thread::sleep(Duration::from_secs(1));
             let chunk = self.print_row()?;
-            if chunk.heat.replicas.len() <= self.goal {
+            if chunk.heat.replicas.len() <= self.idle_replicas {
                 return Ok(self.dir.close()?);
             }
             ensure!(!deadline.passed(), "the surplus replicas were not removed: {}", chunk.now);
+        }
+    }
+
+    fn wait_for_encoding(&mut self) -> anyhow::Result<()> {
+        say(&format!("\nWaiting until its chunk is finalized and encoded.\n\n{HEADING}"))?;
+        let deadline = Deadline::after(ENCODING_MAX);
+        loop {
+            let chunk = self.print_row()?;
+            if chunk.stripe.is_some() {
+                return Ok(());
+            }
+            ensure!(!deadline.passed(), "the chunk was not encoded: {}", chunk.layout.unwrap_or_default());
+            std::thread::sleep(Duration::from_secs(1));
         }
     }
 
@@ -187,13 +225,18 @@ impl<'a> Demo<'a> {
         }
         self.events_shown = chunk.past.len();
         let (load, replicas) = (chunk.heat.read_bytes_per_s, &chunk.heat.replicas);
-        let (total, each) = (throughput(load), throughput(load / replicas.len().max(1) as u64));
+        // A stripe takes one replica's share of the reads.
+        let readers = replicas.len() + usize::from(chunk.stripe.is_some());
+        let (total, each) = (throughput(load), throughput(load / readers.max(1) as u64));
+        let names = if replicas.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", printable(&replicas.join(" ")))
+        };
+        let stripe =
+            chunk.stripe.as_ref().map(|stripe| format!(" and {} fragments", stripe.code)).unwrap_or_default();
         let seconds = self.clock.elapsed().as_secs();
-        say(&format!(
-            "{seconds:>2} s {total:>10} {each:>12}  {} ({})",
-            replicas.len(),
-            printable(&replicas.join(" "))
-        ))?;
+        say(&format!("{seconds:>2} s {total:>10} {each:>12}  {}{names}{stripe}", replicas.len()))?;
         Ok(chunk)
     }
 }

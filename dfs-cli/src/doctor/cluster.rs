@@ -17,7 +17,7 @@ use crate::master::leftovers;
 use crate::output::counted;
 use crate::secure::summary::{Statement, statements};
 use crate::session::version_of;
-use crate::status::{protection, resources};
+use crate::status::{protection, resources, storage};
 
 /// Checks the cluster, and returns its status if the master provided it.
 pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterReport> {
@@ -38,6 +38,7 @@ pub(super) fn check(target: &Target, findings: &mut Findings) -> Option<ClusterR
             versions(&status, &servers, &sessions, findings);
             leftovers(target, &status, findings);
             record(status.protection.iter().flat_map(protection::statements), "protection", findings);
+            record(status.storage.iter().flat_map(storage::statements), "storage", findings);
             record(status.security.iter().flat_map(statements), "security", findings);
             if let Some(group) = &status.group {
                 masters::check(target, Some(group), findings);
