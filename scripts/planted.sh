@@ -51,6 +51,8 @@ of_snapshots=(SnapshotSkipsFinalize SnapshotSkipsPause TombstoneForHeldChunk Wri
 # Mutations of directory leases and grants. Most of their seeds build trees.
 of_trees=(RenewalOvertakesEnd DirLeaseSurvivesChange GrantedDirVisible SnapshotSkipsDirRecall ChangeOvertakesQueue SizeBeforeData
   PendingSizeUnchecked)
+# Mutations of erasure coding. Nearly all their seeds use it.
+of_coding=(ReplicasDeletedEarly FragmentsSwapped StripeNotVerified FragmentsShareHost LostFragmentIsZeros)
 # Mutations that only a group of masters can reach. All their seeds run with three masters.
 of_groups=(ReadWithoutLeaderLease VoteAfterRestart LeaseSurvivesHandOver NotLeaderForUndecided SoleVoterFromOldConf
   UnsyncedWithLearner MarkAboveCommit SoftSurvivesStepDown ContinueSkipsEvent WriteClaimNotLogged SnapshotWithLaterConf)
@@ -104,6 +106,7 @@ by_seeds() {
   [[ " ${of_secure[*]} " != *" $1 "* ]] || shape+=(--secure)
   [[ " ${of_snapshots[*]} " != *" $1 "* ]] || shape+=(--snapshots)
   [[ " ${of_trees[*]} " != *" $1 "* ]] || shape+=(--trees)
+  [[ " ${of_coding[*]} " != *" $1 "* ]] || shape+=(--coding true)
   while [ "$first" -lt $end ]; do
     DFS_PLANTED=$1 timeout 900 "$simulate" --seed "$first" --seeds $((end - first)) "${shape[@]}" >"$log" 2>&1 || true
     found=$(sed -n 's/^seed \([0-9]*\): .* violations$/\1/p' "$log")

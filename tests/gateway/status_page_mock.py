@@ -135,6 +135,14 @@ def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
         **{"total_bytes": servers * 32 * TIB, "free_bytes": servers * 14 * TIB, "group": group()},
         "data": {"stored_bytes": servers * 9 * TIB, "replica_bytes": servers * 18 * TIB, **deleting},
         "protection": {**dict.fromkeys(protection, 0), "trash_purged_early_ago_ms": None},
+        "storage": {
+            "layouts": [
+                {"layout": "replicas", "chunks": 10**6, "file_bytes": 3 * TIB, "disk_bytes": 9 * TIB},
+                {"layout": "4+2", "chunks": 10**6, "file_bytes": 6 * TIB, "disk_bytes": 9 * TIB},
+            ],
+            **{"saved_bytes": 9 * TIB, "lowest_redundancy": 2, "blocked": [], "spilled": []},
+            **dict.fromkeys(["degraded", "converting", "misplaced"], 0),
+        },
         "copies": [{"server": "cs1", "up": True, "index": 89_997, "behind": 3, "is_current": True, "trouble": None}],
         **status_changes,
     }

@@ -9,7 +9,7 @@
 //! the order of a hash map.
 //!
 //! Reading order: [`fabric`] (events, time, network), [`master`], [`masters`], [`server`], [`client`] (the nodes),
-//! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`leases`], [`work`] (the programs),
+//! `kernel`, [`faults`], [`copies`], [`operator`], `membership`, `security`, [`protection`], [`coding`], [`leases`], [`work`] (the programs),
 //! [`watch`] (checks after every event), [`verify`] (checks after healing), [`trace`], [`geometry`] (sizes and
 //! timeouts).
 
@@ -31,6 +31,7 @@ pub mod options;
 pub mod operator;
 mod membership;
 mod security;
+pub mod coding;
 pub mod protection;
 pub mod work;
 pub mod verify;
@@ -85,6 +86,7 @@ pub struct Outcome {
     /// Calls of revoked clients that had to fail.
     pub revoked_calls: u64,
     pub judged: protection::Judged,
+    pub conversions: coding::Conversions,
     pub reached: leases::Reached,
     pub simulated_us: u64,
     /// The last events, if the options enabled text.

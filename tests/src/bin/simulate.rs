@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dfs_tests::record;
+use dfs_tests::sim::coding::Conversions;
 use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options, Outcome};
@@ -46,6 +47,9 @@ struct Cli {
     /// Build directory trees under grants in three seeds of four; about a third do when it is not given
     #[arg(long)]
     trees: bool,
+    /// Whether cold chunks are erasure-coded; a fifth of the seeds do that when it is not given
+    #[arg(long, value_name = "true|false")]
+    coding: Option<bool>,
     /// Whether runs end with changes of protected files during a lasting fault; a quarter do when it is not given
     #[arg(long, value_name = "true|false")]
     degraded: Option<bool>,
@@ -78,6 +82,7 @@ struct Sums {
     failovers: u64,
     revoked_calls: u64,
     judged: Judged,
+    conversions: Conversions,
     reached: Reached,
     /// Combines the traces of all seeds. A change that keeps behaviour keeps it.
     hash: u64,
@@ -94,6 +99,7 @@ impl Sums {
         self.simulated_us += outcome.simulated_us;
         self.failovers += outcome.failovers;
         self.revoked_calls += outcome.revoked_calls;
+        self.conversions += outcome.conversions;
         self.judged += outcome.judged;
         self.reached += outcome.reached;
         self.copies += outcome.copies;
@@ -113,6 +119,9 @@ impl Sums {
             "revoked_calls": self.revoked_calls,
             "snapshots": self.judged.snapshots,
             "degraded_changes": self.judged.degraded_changes,
+            "encoded": self.conversions.encoded,
+            "decoded": self.conversions.decoded,
+            "replaced_fragments": self.conversions.replaced,
             "batches": self.reached.batches,
             "dir_recalls": self.reached.recalls,
             "lost_queues": self.reached.lost_queues,
@@ -142,6 +151,7 @@ fn main() -> ExitCode {
         secure: cli.secure,
         snapshots: cli.snapshots,
         trees: cli.trees,
+        coding: cli.coding,
         degraded: cli.degraded,
     };
     let started = tokio::time::Instant::now();
@@ -177,11 +187,13 @@ fn main() -> ExitCode {
 
 fn print_summary(sums: &Sums, took: f64) {
     let Reached { batches, recalls, lost_queues, resolved_sizes, trees, lost_suffixes } = sums.reached;
+    let Conversions { encoded, decoded, replaced, raised, power_cuts } = sums.conversions;
     println!(
         "seeds {} faults {} power-cuts {} operations {} events {} simulated-s {} raises {} reads-meanwhile {} \
          failovers {} revoked-calls {} snapshots {} clones {} restores {} degraded-changes {} \
          batches {batches} dir-recalls {recalls} lost-queues {lost_queues} resolved-sizes {resolved_sizes} \
-         trees {trees} lost-suffixes {lost_suffixes} hash {:016x} violations {} seeds/s {:.1}",
+         trees {trees} lost-suffixes {lost_suffixes} encoded {encoded} decoded {decoded} replaced-fragments {replaced} \
+         coded-raises {raised} conversion-power-cuts {power_cuts} hash {:016x} violations {} seeds/s {:.1}",
         sums.seeds,
         sums.faults.values().sum::<u64>(),
         sums.power_cuts,
@@ -244,5 +256,6 @@ fn flags(cli: &Cli) -> String {
     let snapshots = if cli.snapshots { " --snapshots" } else { "" };
     let trees = if cli.trees { " --trees" } else { "" };
     let degraded = cli.degraded.map(|wanted| format!(" --degraded {wanted}")).unwrap_or_default();
-    format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{degraded}")
+    let coding = cli.coding.map(|wanted| format!(" --coding {wanted}")).unwrap_or_default();
+    format!("{calm}{chaos}{masters}{secure}{snapshots}{trees}{coding}{degraded}")
 }

@@ -3,8 +3,8 @@
 use dfs_master::core::raft::{Envelope, RaftMessage};
 use dfs_proto::chunk::{Capability, CopyRange, ForwardMeta, ForwardSync, Sync, WriteMeta, is_durable};
 use dfs_proto::control::{
-    AddLearner, Applied, Apply, CloneChunk, Delete, Fence, Fenced, HeartbeatReply, LearnerReady, Reconcile,
-    Register, Registered, ReportTrouble, Zero,
+    AddLearner, Applied, Apply, BuildChunk, CloneChunk, Delete, Fence, Fenced, HeartbeatReply, LearnerReady,
+    Reconcile, Register, Registered, ReportTrouble, Zero,
 };
 use dfs_proto::frame::Frame;
 use dfs_proto::meta::{
@@ -101,6 +101,7 @@ fn request(frame: &Frame) -> String {
         Op::OpenChunks => of::<OpenChunks>(frame),
         Op::DropHoles => of::<DropHoles>(frame),
         Op::ShareChunk => of::<ShareChunk>(frame),
+        Op::BuildChunk => of::<BuildChunk>(frame),
         Op::CloneChunk => of::<CloneChunk>(frame),
         Op::Recall => of::<Recall>(frame),
         Op::Callback => of::<Callback>(frame),

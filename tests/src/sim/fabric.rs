@@ -159,6 +159,10 @@ pub struct Fabric {
     pub disks_of: Option<u64>,
     /// Counters for the run's [`Outcome`](super::Outcome), which outlive the servers' processes.
     pub unpackings: u64,
+    /// The labels of each server that has any.
+    pub labels: BTreeMap<Node, Vec<(String, String)>>,
+    /// The replicas whose deletion a master has ordered since the oracles last ran.
+    pub ordered_deletions: Vec<dfs_proto::ids::ChunkId>,
     pub beats_during_inventory: u64,
     /// An invariant that a node has violated, with a description. The world then ends the run.
     pub broken: Option<(&'static str, String)>,
@@ -183,6 +187,8 @@ impl Fabric {
             heat: false,
             disks_of: None,
             unpackings: 0,
+            labels: BTreeMap::new(),
+            ordered_deletions: Vec::new(),
             beats_during_inventory: 0,
             broken: None,
         }

@@ -16,6 +16,7 @@ use dfs_master::wal::{
     self, CheckpointStore, EntryId, Identity, LogConfig, LogEntry, LogWriter, Marker, NodeId, Options,
     Record, RecordNum,
 };
+use dfs_proto::control::Delete;
 use dfs_proto::frame::{Frame, Outgoing};
 use dfs_proto::header::{CallId, Flags};
 use dfs_proto::ids::{LogIndex, RequestId, Term};
@@ -321,7 +322,17 @@ impl Master {
             NodeEvent::Opened { conn, origin } => {
                 let Origin { role, name, server, boot, .. } = origin;
                 let authn = fabric.peer_authn(self.node, conn).unwrap_or_default();
-                let peer = Peer { relayed: None, version: None, role, name, server, boot, authn, user: None };
+                let peer = Peer {
+                    relayed: None,
+                    version: None,
+                    role,
+                    name,
+                    server,
+                    boot,
+                    authn,
+                    user: None,
+                    supports_coding: true,
+                };
                 fabric.welcome(self.node, conn);
                 running.inputs.push_back(Input::Connected { conn: ConnId(conn.0), peer });
             }
@@ -439,6 +450,11 @@ impl Running {
                 self.send(fabric, conn, after, Send::Reply { req, out, detail });
             }
             Effect::Call { conn, call, op, body, deadline_ms, after } => {
+                if op == Op::Delete {
+                    let delete: Delete =
+                        dfs_proto::frame::decode_message(&body).expect("a master's message decodes");
+                    fabric.ordered_deletions.extend(delete.chunks.iter().map(|chunk| chunk.chunk));
+                }
                 let out = Outgoing::new(op).with_meta(body);
                 let deadline_us = u64::from(deadline_ms) * 1000;
                 self.send(fabric, conn, after, Send::Call { call, out, deadline_us });

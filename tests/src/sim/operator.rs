@@ -257,7 +257,7 @@ fn any_policy(rng: &mut Rng) -> Policy {
 pub(super) async fn revert_orders(shared: &Arc<Shared>, drained: Option<ServerNum>) {
     let new = shared.act(|world| world.new_client(Role::Tool, None));
     let mut operator = Operator::new(SimNet::new(Arc::clone(shared), new.node));
-    let goals = shared.act(|world| world.shape.goals);
+    let (goals, coding) = shared.act(|world| (world.shape.goals, world.shape.coding));
     loop {
         // Removed servers are not listed until they are readmitted.
         let all_listed = shared.act(|world| {
@@ -265,7 +265,10 @@ pub(super) async fn revert_orders(shared: &Arc<Shared>, drained: Option<ServerNu
             registry.is_some_and(|registry| registry.iter().all(|server| !registry.is_removed(server.num)))
         });
         if all_listed && orders(&mut operator, drained, goals).await.is_ok() {
-            return;
+            let Some(settings) = coding else { return };
+            if super::coding::settle(&mut operator, settings).await == Ok(true) {
+                return;
+            }
         }
         shared.sleep_us(RETRY_US).await;
     }

@@ -1,9 +1,9 @@
 //! Corrupts disks after the cluster has healed. Bits are flipped in data, checksum tables and headers, on at most one
-//! member of each chunk. A scrub and the final reads must detect and repair all of them.
+//! member or fragment of each chunk. A scrub and the final reads must detect and repair all of them.
 
 use dfs_chunkserver::store::Scrubbed;
 use dfs_proto::admin::{ChunkReport, FileReport};
-use dfs_proto::ids::ChunkId;
+use dfs_proto::ids::{ChunkId, ServerNum};
 
 use super::fabric::Node;
 use super::world::World;
@@ -22,16 +22,24 @@ pub(super) fn flip(world: &mut World, report: &FileReport) {
     }
 }
 
+/// Returns the IDs and servers of a chunk's replicas and fragments.
+pub(super) fn pieces_of(chunk: &ChunkReport) -> Vec<(ChunkId, ServerNum)> {
+    let fragments = chunk.stripe.iter().flat_map(|stripe| stripe.fragments.iter().flatten());
+    let replicas = chunk.members.iter().map(|member| (chunk.chunk, member.server));
+    replicas.chain(fragments.map(|fragment| (fragment.id, fragment.holder.server))).collect()
+}
+
 fn flip_one(world: &mut World, chunk: &ChunkReport) {
-    let which = usize::try_from(world.fabric.rng.below(chunk.members.len().max(1) as u64)).unwrap_or(0);
-    let Some(member) = chunk.members.get(which) else { return };
-    let Some(Node::Server(num)) = world.fabric.server_of(member.server) else { return };
+    let pieces = pieces_of(chunk);
+    let which = usize::try_from(world.fabric.rng.below(pieces.len().max(1) as u64)).unwrap_or(0);
+    let Some(&(id, server)) = pieces.get(which) else { return };
+    let Some(Node::Server(num)) = world.fabric.server_of(server) else { return };
     let server = &world.servers[usize::from(num)];
-    let extent = server.store().and_then(|store| store.extent(chunk.chunk).ok()).unwrap_or(0);
+    let extent = server.store().and_then(|store| store.extent(id).ok()).unwrap_or(0);
     if extent == 0 {
         return;
     }
-    let Some(stored) = server.store().and_then(|store| store.stored(chunk.chunk).ok()) else { return };
+    let Some(stored) = server.store().and_then(|store| store.stored(id).ok()) else { return };
     let rng = &mut world.fabric.rng;
     let data_len = (stored.data.end - stored.data.start).min(extent.into());
     let (path, at) = match rng.below(4) {
@@ -47,9 +55,7 @@ fn flip_one(world: &mut World, chunk: &ChunkReport) {
     };
     let bit = u32::try_from(rng.below(8)).unwrap_or(0);
     let flipped = world.servers[usize::from(num)].disk().flip_bit(&path, at, bit);
-    world.note([70, chunk.chunk.0, at], || {
-        format!("server {num}: bit {bit} at {at} of {path} flips: {flipped}")
-    });
+    world.note([70, id.0, at], || format!("server {num}: bit {bit} at {at} of {path} flips: {flipped}"));
 }
 
 /// Checks that a replica's headers, checksums and data are intact on disk.

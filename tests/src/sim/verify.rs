@@ -8,9 +8,10 @@ use bytes::Bytes;
 use dfs_client::Client;
 use dfs_client::net::{LinkId, Net, NetError};
 use dfs_disk::sim::Rng;
+use dfs_master::core::state::chunks::ChunkMeta;
 use dfs_proto::admin::{
     ChunkReport, ClusterReport, ClusterStatus, FileInfo, FileReport, Finding, FindingKind, Fsck, FsckServer,
-    ScrubNow, ScrubStatus, ServerList, ServerScrub,
+    ScrubNow, ScrubStatus, ServerList, ServerScrub, StripeReport,
 };
 use dfs_proto::checksum::digest_of;
 use dfs_proto::conn::Role;
@@ -122,17 +123,46 @@ pub(super) async fn converge(shared: &Arc<Shared>) {
 fn all_intact(world: &World) -> Result<(), String> {
     let state = world.masters.state().ok_or("no master has the newest state")?;
     for (chunk, meta) in state.chunks.iter_from(ChunkId(0)) {
-        if !meta.is_active() || meta.layout.replicas().len() < usize::from(world.shape.goal) {
+        if !meta.is_active()
+            || (!meta.is_coded() && meta.layout.replicas().len() < usize::from(world.shape.goal))
+        {
             return Err(format!("chunk {chunk} is {meta:?}"));
         }
-        for member in meta.layout.replicas().iter().filter_map(|member| world.fabric.server_of(member)) {
-            if let Node::Server(num) = member {
-                super::rot::check_intact(world, num.into(), chunk)
-                    .map_err(|why| format!("chunk {chunk}: {why}"))?;
-            }
+        pieces_intact(world, chunk, &meta)?;
+    }
+    Ok(())
+}
+
+fn pieces_intact(world: &World, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), String> {
+    let replicas = meta.layout.replicas().iter().map(|server| (chunk, server));
+    for (id, server) in replicas.chain(meta.layout.fragments().map(|fragment| (fragment.id, fragment.server)))
+    {
+        if let Some(Node::Server(num)) = world.fabric.server_of(server) {
+            super::rot::check_intact(world, num.into(), id).map_err(|why| format!("chunk {chunk}: {why}"))?;
         }
     }
     Ok(())
+}
+
+/// Returns whether a chunk has the layout in which the run ends: its goal of replicas, or a whole stripe alone.
+fn has_final_layout(world: &World, chunk: &ChunkReport) -> bool {
+    let is_whole = |stripe: &StripeReport| {
+        world.shape.coding.is_some_and(|it| it.code == stripe.code)
+            && stripe.redundancy == Some(stripe.code.parity)
+    };
+    let meta = world.masters.state().and_then(|state| state.chunks.get(chunk.chunk));
+    // Snapshots and the trash may share the chunk, with the settings that their files had.
+    let is_shared = chunk.places > 1;
+    match &chunk.stripe {
+        Some(stripe) => chunk.members.is_empty() && (is_shared || (world.stays_cold() && is_whole(stripe))),
+        None if world.stays_cold()
+            && !is_shared
+            && meta.is_some_and(|meta| meta.written && meta.digest != digest_of(&[]).0) =>
+        {
+            false
+        }
+        None => !chunk.recovering && chunk.members.len() == usize::from(world.shape.goal),
+    }
 }
 
 /// Waits for convergence, then flips bits in the files' chunks.
@@ -300,7 +330,11 @@ fn check_status(world: &mut World, report: ClusterReport) -> bool {
         && report.chunks_below_goal == 0
         && report.chunks_recovering == 0
         && report.chunks_unavailable == 0
-        && report.chunks_open == 0;
+        && report.chunks_open == 0
+        && report
+            .storage
+            .as_ref()
+            .is_some_and(|storage| storage.converting == 0 || !storage.blocked.is_empty());
     world.pending_work = String::new();
     world.last_report = Some(report);
     done
@@ -350,13 +384,13 @@ async fn replicas_converged(shared: &Arc<Shared>, net: &SimNet, link: LinkId) ->
         }
         Err(_) => return false,
     }
-    let (files, goal) = shared.act(|world| (world.files.clone(), usize::from(world.shape.goal)));
+    let files = shared.act(|world| world.files.clone());
     for (file, ino) in files {
         let Ok(report) = net.request(link, &FileInfo { ino, from: dfs_proto::units::ChunkIndex(0) }).await
         else {
             return false;
         };
-        let odd = report.chunks.iter().find(|chunk| chunk.recovering || chunk.members.len() != goal);
+        let odd = shared.act(|world| report.chunks.iter().find(|chunk| !has_final_layout(world, chunk)));
         if let Some(chunk) = odd {
             shared.act(|world| world.pending_work = format!("{file:?}: {chunk:?}"));
             return false;
@@ -449,6 +483,13 @@ fn check_finalized(world: &mut World) {
         None => return,
     };
     for (chunk, meta) in finalized {
+        if let Some(Err(why)) = meta
+            .layout
+            .stripe()
+            .map(|stripe| world.check_stripe(&meta, stripe).and_then(|()| pieces_intact(world, chunk, &meta)))
+        {
+            world.violate("closed", format!("chunk {chunk} is coded as {meta:?}: {why}"));
+        }
         for server in meta.layout.replicas().iter() {
             let Some(Node::Server(num)) = world.fabric.server_of(server) else { continue };
             let Some(store) = world.servers[usize::from(num)].store() else { continue };
@@ -483,7 +524,7 @@ fn check_replicas(world: &mut World, file: FileNum, report: &FileReport) {
     let goal = usize::from(world.shape.goal);
     for chunk in &report.chunks {
         let members = chunk.members.len();
-        if chunk.recovering || members != goal {
+        if !has_final_layout(world, chunk) {
             world.violate("whole", format!("{file:?}: {chunk:?} has {members} members, goal {goal}"));
         }
         if let Err(why) = equal(world, chunk, true) {

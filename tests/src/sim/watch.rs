@@ -1,4 +1,4 @@
-//! Checks invariants across the whole cluster after every event: I7, I8, I17, and those that the nodes' own oracles
+//! Checks invariants across the whole cluster after every event: I7, I8, I17, E1 to E3, and those that the nodes' own oracles
 //! report.
 
 use dfs_proto::ids::{ChunkId, ChunkVersion, ServerNum};
@@ -15,7 +15,10 @@ impl World {
                 self.track_backfills();
                 self.record_sole_members();
                 self.watch_grants();
-                let broken = self.watch_group(node).or_else(|| self.unfenced_server());
+                let broken = self
+                    .watch_group(node)
+                    .or_else(|| self.unfenced_server())
+                    .or_else(|| self.watch_layouts());
                 broken.or_else(|| self.lease_wrongly_expired(node)).or_else(|| self.check_state())
             }
             Node::Server(num) => {
@@ -35,8 +38,10 @@ impl World {
     /// record of completed writes.
     fn record_sole_members(&mut self) {
         let Some(state) = self.masters.state().filter(|state| state.applied != self.watched) else { return };
-        for (_, meta) in
-            state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.layout.replicas().len() == 1)
+        for (_, meta) in state
+            .chunks
+            .iter_from(ChunkId(0))
+            .filter(|(_, meta)| meta.layout.replicas().len() == 1 && !meta.is_coded())
         {
             let only =
                 self.servers.iter().find(|server| server.server_num() == meta.layout.replicas().primary());
@@ -54,7 +59,10 @@ impl World {
             return None;
         }
         self.watched = state.applied;
-        for (chunk, meta) in state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.is_active()) {
+        // A coded chunk is immutable, so its former members may serve it.
+        for (chunk, meta) in
+            state.chunks.iter_from(ChunkId(0)).filter(|(_, meta)| meta.is_active() && !meta.is_coded())
+        {
             for server in &self.servers {
                 let serves = server.serves(&self.fabric, chunk);
                 let member = server.server_num().is_some_and(|num| meta.layout.replicas().contains(num));
@@ -89,6 +97,7 @@ impl World {
         let state = self.masters.state()?;
         let wrong = |chunk: &ChunkId| match state.chunks.get(*chunk) {
             Some(meta) => meta.layout.replicas().contains(server),
+            None if state.is_allocated(*chunk) => true,
             // A clock that jumps ahead can expire the tombstone while its deletion is in flight.
             None => state.tombstones.get(*chunk).is_none() && !self.shape.wrong_clocks,
         };

@@ -120,10 +120,13 @@ impl Program {
         self.shared.act(|world| world.quiet)
     }
 
-    /// Returns whether this is a read-only phase. Chunks that are being written get no extra replicas, so in runs with
-    /// heat all programs regularly stop writing for some seconds.
+    /// Returns whether this is a read-only phase. Chunks that are being written get no extra replicas, and are not
+    /// encoded, so in runs with heat or coding all programs regularly stop writing for some seconds.
     pub(super) fn only_reads(&self) -> bool {
-        self.shared.act(|world| world.shape.heat && world.fabric.now_us() % READ_CYCLE_US < READ_ONLY_US)
+        self.shared.act(|world| {
+            (world.shape.heat || world.shape.coding.is_some())
+                && world.fabric.now_us() % READ_CYCLE_US < READ_ONLY_US
+        })
     }
 
     /// Sleeps for a random time between operations.
@@ -219,6 +222,9 @@ pub(super) async fn script(shared: Arc<Shared>) {
     let duties = operator::Duties { drains, heat, maintains, goals, evicts, secure };
     if drains || heat || maintains || goals || evicts || secure {
         slots.spawn(operator::run(Arc::clone(&shared), duties));
+    }
+    if let Some(settings) = shape.coding {
+        slots.spawn(super::coding::run(Arc::clone(&shared), settings));
     }
     if shape.protection.snapshots || shape.protection.quotas != Quotas::None {
         slots.spawn(protection::operator::run(Arc::clone(&shared)));

@@ -12,6 +12,7 @@ use dfs_proto::security::PrincipalRole;
 use tokio::sync::oneshot;
 
 use super::client::ClientNode;
+use super::coding::{self, Coding};
 use super::copies::Backfills;
 use super::describe;
 use super::fabric::{Event, Fabric, Node, NodeEvent};
@@ -80,6 +81,7 @@ pub struct Shape {
     /// Each start of a master finds its wall clock wrong by years.
     pub wrong_clocks: bool,
     pub protection: Settings,
+    pub coding: Option<coding::Settings>,
 }
 
 /// A newly created client.
@@ -126,6 +128,7 @@ pub struct World {
     pub(super) appends: AppendLog,
     pub(super) revocations: Revocations,
     pub(super) protection: Protection,
+    pub(super) coding: Coding,
     pub(super) leases: Leases,
     pub(super) sites: Vec<Site>,
     pub violations: Vec<Violation>,
@@ -170,6 +173,10 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
     let secure = options.secure || seed % 17 % 4 == 1;
     let geometry = Geometry::draw(seed);
     let protection = Settings::draw(seed, geometry, options);
+    let coding = coding::Settings::draw(seed, geometry, goal, options);
+    // Chunks need some seconds without a writer to turn cold.
+    let (servers, chaos_ms) =
+        coding.map_or((servers, chaos_ms), |it| (servers.max(it.servers()), chaos_ms.max(10_000)));
     Shape {
         geometry,
         masters,
@@ -197,6 +204,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         secure,
         wrong_clocks: secure && seed % 19 < 6,
         protection,
+        coding,
     }
 }
 
@@ -219,6 +227,7 @@ fn core_config(fabric: &mut Fabric, shape: Shape) -> CoreConfig {
         gc_delay_ms: 1_000 + fabric.rng.below(3_000),
         metadata_sync: shape.metadata_sync,
         checkpoint_records: 20 + fabric.rng.below(300),
+        cold_min_bytes: 1,
         trash_keep_s: shape.protection.trash_keep_s,
         ..CoreConfig::new(ClusterId(0x0df5))
     }
@@ -240,6 +249,7 @@ impl World {
         let mut servers = Vec::new();
         for num in 0..shape.servers {
             let disk = SimDisk::new(fabric.rng.bits(), DISK_BYTES);
+            fabric.labels.extend(shape.coding.map(|it| (Node::Server(num), it.labels(num, shape.servers))));
             let setup = Setup { num, cluster, geometry: shape.geometry };
             match Server::init(setup, disk, &mut fabric) {
                 Ok(server) => servers.push(server),
@@ -273,6 +283,7 @@ impl World {
             appends: AppendLog::default(),
             revocations: Revocations::default(),
             protection: Protection::default(),
+            coding: Coding::default(),
             leases: Leases::default(),
             sites: Vec::new(),
             violations,
@@ -467,6 +478,7 @@ impl World {
             return;
         }
         self.note([21, num as u64, 0], || format!("server {num} starts"));
+        self.coding.down_since.remove(&self.servers[num].node());
         // A restart clears the disk's injected errors.
         self.servers[num].disk().heal();
         if let Err(error) = self.servers[num].start(&mut self.fabric) {
@@ -508,6 +520,7 @@ impl World {
             Node::Server(num) => {
                 self.servers[usize::from(num)].stop(&mut self.fabric, power);
                 self.history.server_ended(num);
+                self.coding.down_since.entry(node).or_insert(self.fabric.now_us());
                 if power {
                     self.history.server_lost_power(num);
                     let here: Vec<Node> = self
@@ -681,6 +694,7 @@ impl World {
             failovers: self.masters.failovers,
             revoked_calls: self.revocations.late_calls,
             judged: self.protection.judged,
+            conversions: self.coding.conversions,
             reached: self.leases.reached,
             simulated_us: self.fabric.now_us(),
             tail: self.fabric.trace.tail(usize::MAX),

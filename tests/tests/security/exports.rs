@@ -75,6 +75,7 @@ fn client_reaches_no_inode_outside_its_export() {
     for peer in [&client, &tool(&cluster, &credential, Some(ROOT)), &tool(&cluster, &credential, None)] {
         assert_all(peer, &[outside.reports(), outside.public_reports()].concat(), Status::NotFound);
         assert_all(peer, &outside.goal_changes().each_ref().map(message), Status::NotFound);
+        assert_all(peer, &[message(&outside.storage_change())], Status::NotFound);
         let without_inode =
             [message(&Heat { ino: None, most: 10 }), message(&ExplainChunk::Chunk(outside.chunk))];
         assert_all(peer, &without_inode, Status::WrongRole);
@@ -115,6 +116,7 @@ fn read_only_client_changes_nothing() {
         assert_all(&client, &[one.writes(), one.transfers(two)].concat(), Status::ReadOnly);
         assert_all(&tool, &[one.reports(), one.public_reports()].concat(), Status::Ok);
         assert_all(&tool, &one.goal_changes().each_ref().map(message), Status::ReadOnly);
+        assert_all(&tool, &[message(&one.storage_change())], Status::ReadOnly);
         let map = client.call(&MapRead { ino: one.file, first: ChunkIndex(0), count: 1 }).unwrap();
         assert!(!map.places[0].capability.rights.write);
     }

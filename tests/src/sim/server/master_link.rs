@@ -143,7 +143,7 @@ impl Running {
             version: env!("CARGO_PKG_VERSION").into(),
             tcp: super::super::address_of(self.node),
             unix: None,
-            labels: Vec::new(),
+            labels: fabric.labels.get(&self.node).cloned().unwrap_or_default(),
             disks: vec![self.disk_report(fabric)],
             max_term,
             max_meta_index,

@@ -61,6 +61,7 @@ impl Oracle {
             Input::AddLearner { body, .. } => body.term,
             Input::Zero { body, .. } => body.term,
             Input::Withdraw { body, .. } => body.term,
+            Input::BuildChunk { body, .. } => body.term,
             Input::Delete { body, .. } => body.term,
             _ => return,
         };

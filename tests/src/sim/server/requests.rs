@@ -157,6 +157,7 @@ impl Running {
             Op::Fence => Input::Fence { call, body: frame.decode().map_err(bad)? },
             Op::Close => Input::Close { call, body: frame.decode().map_err(bad)? },
             Op::CloneChunk => Input::CloneChunk { call, body: frame.decode().map_err(bad)? },
+            Op::BuildChunk => Input::BuildChunk { call, body: frame.decode().map_err(bad)? },
             Op::Reconcile => Input::Reconcile { call, body: frame.decode().map_err(bad)? },
             Op::AddLearner => Input::AddLearner { call, body: frame.decode().map_err(bad)? },
             Op::Zero => Input::Zero { call, body: frame.decode().map_err(bad)? },
@@ -202,6 +203,7 @@ impl Running {
             Reply::Reconciled(body) => Outgoing::reply(&header, &body),
             Reply::Deleted(results) => Outgoing::reply(&header, &Deleted { results }),
             Reply::Reported(body) => Outgoing::reply(&header, &body),
+            Reply::Built(body) => Outgoing::reply(&header, &body),
             Reply::Held(body) => Outgoing::reply(&header, &body),
             Reply::Examined(body) => Outgoing::reply(&header, &body),
         };

@@ -45,10 +45,10 @@ macro_rules! codecs {
 pub(crate) const CODECS: &[Codec] = codecs! {
     admin: ChunkChanges ClusterStatus Damaged DeleteUnknown DrainServer Events EvictSession ExamineChunk
         ExplainChunk FileInfo Fsck FsckServer Heat InFlight ListUnknown MaintainServer Ops Policy Recover
-        RemoveServer RepairChunk ScrubNow ScrubStatus ServerList SessionList SetGoal ShowGoal;
+        RemoveServer RepairChunk ScrubNow ScrubStatus ServerList SessionList SetGoal SetStorage ShowGoal;
     chunk: AskMend Committed CopyRange ForwardSync Sync;
     conn: Hello;
-    control: AddLearner Apply CloneChunk Close Delete Examine Fence GracefulStop Heartbeat Inventory LearnerReady
+    control: AddLearner Apply BuildChunk CloneChunk Close Delete Examine Fence GracefulStop Heartbeat Inventory LearnerReady
         ListCopies ListHeaders ListLog Look ProbePeers ReadCopy ReadLog Reconcile Register ReportReplicas
         ReportTrouble StartScrub Withdraw Zero;
     group: FindLeader GroupChanged HandOver JoinMaster ListMasters PromoteMasters RemoveMaster;

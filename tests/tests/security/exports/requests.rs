@@ -1,6 +1,6 @@
 //! One request for each field in which a client can name an inode.
 
-use dfs_proto::admin::{ExplainChunk, FileInfo, Goal, Heat, SetGoal, ShowGoal};
+use dfs_proto::admin::{ExplainChunk, FileInfo, Goal, Heat, SetGoal, SetStorage, Setting, ShowGoal};
 use dfs_proto::conn::Role;
 use dfs_proto::ids::{ChunkId, Handle, Ino, SizeEpoch};
 use dfs_proto::locks::{LockKind, Range};
@@ -138,6 +138,10 @@ impl Tree {
             message(&ListQuotas::Of(Subject::Directory(self.dir))),
             message(&ListTrash { dir: self.dir, rest: Vec::new(), from: 0 }),
         ]
+    }
+
+    pub(super) fn storage_change(self) -> SetStorage {
+        SetStorage { ino: self.file, goal: None, changes: vec![Setting::Cold(None)], below: None }
     }
 
     pub(super) fn goal_changes(self) -> [SetGoal; 2] {

@@ -112,6 +112,8 @@ fn squashed_client_has_none_of_roots_rights() {
             assert_denied(&tool, &private.reports());
             let refused = tool.call(&public.goal_changes()[0]).map(|set| set.refused);
             assert!(!matches!(refused, Ok(None)), "{name} changed the goal of root's file");
+            let refused = tool.call(&public.storage_change()).map(|set| set.refused);
+            assert!(!matches!(refused, Ok(None)), "{name} changed the layout of root's file");
         }
         assert_denied(&tool(&cluster, &credential, None), &private.reports());
         assert_denied(&client, &anonymous_reads(private));

@@ -70,7 +70,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         | TellSize | ShareChunk | StatfsAt | Reserve | ReturnAllowances | Paused | CreateStaged | Publish | PathOf
         | ReaddirXattr | RenewDirs | LeaseDir | GrantDir | ApplyChanges => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         // A listing of the trash shows the names of users' files.
-        SetGoal | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
+        SetGoal | SetStorage | SetQuota | SetTrash | ListTrash | RestoreTrash | PurgeTrash | CreateSnapshot | DeleteSnapshot
         | SetSchedule | CopyTree | SnapshotLimit => (AT_MASTER, &[CLIENT, ADMIN, PLAIN]),
         FileInfo | ShowGoal | ExplainChunk | ShowUsage | ListQuotas
         | ListSnapshots => (AT_MASTER, &[CLIENT, ADMIN, MONITOR, PLAIN]),
@@ -97,7 +97,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         // A master sends these on connections that it has accepted. No port serves them, not even to a master.
         TrustChanged => (&[], &[MASTER]),
         GroupChanged | Recall | LocationsChanged | LockGiven | Callback | AskSize | Apply | Fence | Reconcile
-        | AddLearner | Delete | Zero | Close | StartScrub | Look | Examine | Withdraw | CloneChunk
+        | AddLearner | Delete | Zero | Close | StartScrub | Look | Examine | Withdraw | CloneChunk | BuildChunk
         | ReportReplicas | Pause | Unpause | RecallDirs => (&[], &[MASTER, PLAIN]),
     }
 }

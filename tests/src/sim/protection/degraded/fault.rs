@@ -6,13 +6,14 @@ use std::fmt;
 use anyhow::Context;
 use dfs_chunkserver::store::Stored;
 use dfs_disk::sim::{Call, SimDisk};
-use dfs_proto::admin::FileInfo;
-use dfs_proto::ids::ChunkId;
+use dfs_proto::admin::{ChunkReport, FileInfo};
+use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::units::ChunkIndex;
 
-use super::Phase;
+use super::{Phase, RETRY_US, Tool};
 use crate::sim::Shared;
 use crate::sim::fabric::Node;
+use crate::sim::rot::pieces_of;
 use crate::sim::work::ROOT;
 
 /// A restarted server has registered and sent its inventory after this time.
@@ -57,6 +58,17 @@ impl fmt::Display for BadServer {
     }
 }
 
+/// Returns a sample's chunks. In a run that ends with cold files, waits until they are coded.
+async fn settled_chunks(shared: &Shared, tool: &mut Tool, ino: Ino) -> anyhow::Result<Vec<ChunkReport>> {
+    loop {
+        let chunks = tool.request(&FileInfo { ino, from: ChunkIndex(0) }).await?.chunks;
+        if !shared.act(|world| world.stays_cold()) || chunks.iter().all(|chunk| chunk.stripe.is_some()) {
+            return Ok(chunks);
+        }
+        shared.sleep_us(RETRY_US).await;
+    }
+}
+
 impl BadServer {
     /// Draws the fault, and a server that has a replica of a sample.
     pub(super) async fn choose(phase: &mut Phase) -> anyhow::Result<BadServer> {
@@ -65,9 +77,11 @@ impl BadServer {
         for (_, dir) in &phase.live {
             for sample in &dir.samples {
                 let ino = phase.client.lookup(dir.ino, sample.name.as_bytes(), ROOT).await?.ino;
-                for chunk in phase.tool.request(&FileInfo { ino, from: ChunkIndex(0) }).await?.chunks {
-                    chunks.insert(chunk.chunk, sample.needed_byte(chunk.index.0, chunk_bytes.into()));
-                    members.extend(chunk.members.iter().map(|member| member.server));
+                for chunk in settled_chunks(&phase.shared, &mut phase.tool, ino).await? {
+                    for (id, server) in pieces_of(&chunk) {
+                        chunks.insert(id, sample.needed_byte(chunk.index.0, chunk_bytes.into()));
+                        members.push(server);
+                    }
                 }
             }
         }
@@ -99,7 +113,8 @@ impl BadServer {
                 Kind::Full => server.disk().leave_free(0),
                 Kind::CorruptData | Kind::CorruptHeaders | Kind::UnreadableData | Kind::UnreadableHeaders => {
                     let locate = |(chunk, needed): (&ChunkId, &u64)| {
-                        Some((server.store()?.stored(*chunk).ok()?, *needed))
+                        // A fragment beyond the chunk's data is empty.
+                        Some((server.store()?.stored(*chunk).ok().filter(|it| !it.data.is_empty())?, *needed))
                     };
                     let replicas: Vec<_> = self.chunks.iter().filter_map(locate).collect();
                     replicas.iter().for_each(|(stored, needed)| self.damage(server.disk(), stored, *needed));
