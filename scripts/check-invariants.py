@@ -16,7 +16,7 @@ PAGE = "docs/design/invariants.md"
 GUARANTEES = "tests/GUARANTEES.md"
 # Shorter names in that table are modules.
 GUARANTEE_TEST = re.compile(r"`([a-z0-9]+(?:_[a-z0-9]+){2,})`")
-CODE = re.compile(r"\b[ILRFBDGN][0-9]{1,2}\b|(?<=[(*])S[0-9]\b")
+CODE = re.compile(r"\b[ILRFBDGN][0-9]{1,2}\b|(?<=[(*])[SE][0-9]\b")
 RULE = re.compile(r"^- \*\*(\w+)\.\*\*(.*(?:\n  .*)*)", re.MULTILINE)
 # Other attributes and comments may stand between the test attribute and the function.
 TEST = re.compile(r"#\[(?:tokio::)?test\b.*\n(?:\s*(?:#\[|//).*\n)*\s*(?:async )?fn (\w+)")

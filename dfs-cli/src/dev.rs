@@ -114,6 +114,9 @@ pub(crate) struct UpArgs {
     /// Number of disks per chunk server (default: 1). Can be increased later
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     disks: Option<u16>,
+    /// Storage classes of the chunk servers, assigned in turn, such as ssd,hdd,hdd
+    #[arg(long, value_name = "CLASS,...", value_delimiter = ',')]
+    classes: Vec<String>,
     /// Cluster goal in replicas per chunk (default: 2). Fixed at creation
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     replicas: Option<u8>,
@@ -269,6 +272,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
         disks: args.disks.unwrap_or_else(one),
         replicas: args.replicas.unwrap_or(REPLICAS),
         chunk_size: args.chunk_size,
+        classes: Vec::new(),
         mount: None,
         base_port: None,
         mount_options: None,
@@ -303,6 +307,7 @@ fn spec(args: &UpArgs, before: Option<Spec>) -> anyhow::Result<Spec> {
     }
     let or_old = |new: Vec<String>, old| if new.is_empty() { old } else { new };
     Ok(Spec {
+        classes: or_old(args.classes.clone(), old.classes),
         masters: args.masters.unwrap_or(old.masters),
         servers: args.servers.unwrap_or(old.servers),
         disks: args.disks.unwrap_or(old.disks),

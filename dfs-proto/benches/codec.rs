@@ -1,4 +1,4 @@
-//! Measures the encoding and decoding of frames, without a socket.
+//! Measures the encoding and decoding of frames and stripes, without a socket.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may stop by panicking")]
 
@@ -7,6 +7,7 @@ use std::hint::black_box;
 use bytes::{BufMut, Bytes};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use dfs_proto::checksum::{block_crcs, crc32c};
+use dfs_proto::coding::{self, Code};
 use dfs_proto::conn::{Book, Hello, PeerAddr, PeerInfo, PeerSaid, Role};
 use dfs_proto::frame::wire::WireFrame;
 use dfs_proto::frame::{Decoder, Frame, Outgoing};
@@ -84,5 +85,22 @@ fn flights(c: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, frames, messages, checksums, flights);
+/// The throughput counts the data fragments, for one step of a build.
+fn stripes(c: &mut Criterion) {
+    let code = Code { data: 4, parity: 2 };
+    let data: Vec<Vec<u8>> = (1..=4_u8)
+        .map(|seed| (0..=255_u8).map(|at| at.wrapping_mul(seed)).cycle().take(1 << 20).collect())
+        .collect();
+    let data: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
+    let parity = [4, 5].map(|number| coding::encode(code, &data, number).unwrap());
+    let pieces = [(2, data[2]), (3, data[3]), (4, &parity[0][..]), (5, &parity[1][..])];
+    let mut group = c.benchmark_group("stripe");
+    group.throughput(Throughput::Bytes(4 << 20));
+    group.bench_function("encode/4+2", |b| b.iter(|| coding::encode(code, black_box(&data), 5).unwrap()));
+    group
+        .bench_function("decode/4+2", |b| b.iter(|| coding::decode(code, black_box(&pieces), &[0]).unwrap()));
+    group.finish();
+}
+
+criterion_group!(benches, frames, messages, checksums, flights, stripes);
 criterion_main!(benches);

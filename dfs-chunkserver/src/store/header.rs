@@ -461,6 +461,23 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(0x00ff);
 
     #[test]
+    fn golden_fragment_header_slot() {
+        let shape = dfs_proto::coding::Shape { code: "4+2".parse().unwrap(), blocks: 0x0102 };
+        let identity =
+            FragmentOf { chunk: ChunkId(0x11), open_num: OpenNum(0x12), digest: 0x13, shape, number: 5 };
+        let fragment = Header { note: sample().note.map(|note| note.for_fragment(identity)), ..sample() };
+        let bytes = encode(&fragment, CLUSTER, 3);
+        let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
+        assert_eq!(
+            hex,
+            include_str!("../../tests/fixtures/header-v2.hex").split_whitespace().collect::<String>()
+        );
+        assert!(
+            matches!(decode(&bytes, CLUSTER, fragment.chunk), SlotContent::Valid { header, .. } if header == fragment)
+        );
+    }
+
+    #[test]
     fn golden_header_slot() {
         let golden = include_str!("../../tests/fixtures/header-v1.hex");
         let bytes = encode(&sample(), CLUSTER, 3);

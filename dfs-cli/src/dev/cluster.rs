@@ -47,6 +47,9 @@ pub(crate) struct Spec {
     pub(crate) servers: u16,
     #[serde(default = "one")]
     pub(crate) disks: u16,
+    /// The storage classes of the servers, in turn.
+    #[serde(default)]
+    pub(crate) classes: Vec<String>,
     pub(crate) replicas: u8,
     #[serde(default, serialize_with = "store_path", deserialize_with = "load_path")]
     pub(crate) mount: Option<PathBuf>,
@@ -340,6 +343,9 @@ impl Cluster {
             .any(|option| option.trim_start_matches("--label=").starts_with("host="))
         {
             args.extend(words(&[&"--label", &format!("host={}", daemon.name)]));
+        }
+        if let Some(class) = self.spec.classes.iter().cycle().nth(usize::from(n - 1)) {
+            args.extend(words(&[&"--label", &format!("{}={class}", dfs_proto::admin::CLASS_LABEL)]));
         }
         self.serve(daemon, args, &self.spec.cs_options)
     }

@@ -64,7 +64,7 @@ pub struct CoreConfig {
     pub repair_delay_ms: u64,
     /// How long a chunk must be idle before it is finalized.
     pub close_after_ms: u64,
-    /// The least data in a chunk that is erasure-coded, unless the chunk size is smaller.
+    /// The least data in a chunk that is erasure-coded, unless half a chunk is less.
     pub cold_min_bytes: u64,
     /// Chunks that the pass over all chunks examines in one tick.
     pub scan_slice: usize,

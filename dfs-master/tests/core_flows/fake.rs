@@ -7,11 +7,11 @@ use dfs_master::core::ConnId;
 use dfs_proto::checksum::digest_of;
 use dfs_proto::chunk::Member;
 use dfs_proto::control::{
-    AddLearner, Applied, Apply, ChunkHeat, CloneChunk, Close, CloseAnswer, CloseChunk, Closed, CopyReport,
-    Delete, Deleted, DiskReport, Examine, Examined, Fence, FenceAnswer, Fenced, HeldReplica, HeldState,
-    Holdings, Look, Reconcile, Reconciled, Register, ReplicaClass, ReplicaInfo, ReplicaState, ReportReplicas,
-    ReportedReplicas, ScrubReport, ServerEvent, ServerLoad, Settle, StartScrub, Withdraw, WithdrawChunk,
-    Withdrawn, Zero,
+    AddLearner, Applied, Apply, BuildChunk, Built, ChunkHeat, CloneChunk, Close, CloseAnswer, CloseChunk,
+    Closed, CopyReport, Delete, Deleted, DiskReport, Examine, Examined, Fence, FenceAnswer, Fenced,
+    HeldReplica, HeldState, Holdings, Look, Reconcile, Reconciled, Register, ReplicaClass, ReplicaInfo,
+    ReplicaState, ReportReplicas, ReportedReplicas, ScrubReport, ServerEvent, ServerLoad, Settle, StartScrub,
+    Withdraw, WithdrawChunk, Withdrawn, Zero,
 };
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ConfigNum, DiskId, Generation, Ino, LogIndex, OpenNum, OsBootId, Seq,
@@ -81,6 +81,8 @@ pub(crate) struct FakeServer {
     pub(crate) clone_hangs: bool,
     /// The error of every request to clone a chunk.
     pub(crate) clone_error: Option<Status>,
+    /// Every stripe that it checks is corrupt.
+    pub(crate) checks_fail: bool,
     /// The error of every ZERO.
     pub(crate) zero_error: Option<Status>,
     /// The error of every CLOSE.
@@ -147,6 +149,7 @@ impl FakeServer {
             ignores_withdraw: false,
             clone_hangs: false,
             clone_error: None,
+            checks_fail: false,
             zero_error: None,
             close_error: None,
             backfills_fail: false,
@@ -234,6 +237,19 @@ impl FakeServer {
         self.replicas.iter().map(info).collect()
     }
 
+    fn build(&mut self, request: BuildChunk) -> Result<Built, Status> {
+        let digest = request.digest.unwrap_or(7);
+        match request.to {
+            Some(to) => {
+                self.write(to.config.chunk, to.config.version, to.config.config, 1, digest);
+                self.replicas.entry(to.config.chunk).and_modify(|replica| replica.closed = true);
+            }
+            None if self.checks_fail => return Err(Status::Corrupt),
+            None => {}
+        }
+        Ok(Built { digest })
+    }
+
     /// Applies a client's write, which creates the replica.
     pub(crate) fn write(
         &mut self,
@@ -307,6 +323,7 @@ impl FakeServer {
             Op::Zero if let Some(status) = self.zero_error => return Err(status),
             Op::Close => self.close_error.map_or_else(|| Ok(self.close(&decode(body))), Err)?,
             Op::CloneChunk => self.clone_chunk(decode(body))?,
+            Op::BuildChunk => encode(&self.build(decode(body))?),
             Op::Zero => {
                 let zero: Zero = decode(body);
                 let replica =

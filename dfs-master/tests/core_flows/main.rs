@@ -56,6 +56,7 @@ mod balancing {
 }
 
 mod replication {
+    mod coding;
     mod finalize;
     mod garbage;
     mod removal;

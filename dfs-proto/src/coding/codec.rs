@@ -145,7 +145,7 @@ mod tests {
             let code: Code = code.parse().unwrap();
             crc32c(&stripe(code, 8192)[code.data.into()..].concat()).0
         });
-        assert_eq!(sums, [0; 6]);
+        assert_eq!(sums, [0xd065_88e8, 0x5d95_2f83, 0x6d0b_46ec, 0x42bf_e7ec, 0x8ff2_59e8, 0xc352_55b9]);
     }
 
     #[test]

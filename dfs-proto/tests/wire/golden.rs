@@ -68,6 +68,7 @@ fn frame_with_every_field_matches_fixture() {
 #[test]
 fn hello() {
     let message = Hello {
+        features: 0,
         server: Some(ServerNum(3)),
         boot: Some(BootId(0x1234)),
         ..Hello::new(Role::ChunkServer, "cs-1", Some(CLUSTER))
@@ -79,7 +80,7 @@ fn hello() {
 
 #[test]
 fn hello_without_cluster_matches_fixture() {
-    let message = Hello::new(Role::Tool, "dfs", None);
+    let message = Hello { features: 0, ..Hello::new(Role::Tool, "dfs", None) };
     let wire = WireFrame::new(Outgoing::request(&message).unwrap(), CallId(0), 0).unwrap();
     let frame = check("hello_joining", &wire, include_str!("../fixtures/hello_joining.hex"));
     assert_eq!(frame.decode::<Hello>().unwrap(), message);
@@ -88,9 +89,10 @@ fn hello_without_cluster_matches_fixture() {
 #[test]
 fn welcome_reply() {
     let request = decode(&unhex(include_str!("../fixtures/hello.hex")));
-    let wire = WireFrame::new(Outgoing::reply(&request.header, &welcome()), CallId(0), 0).unwrap();
+    let welcome = Welcome { features: 0, ..welcome() };
+    let wire = WireFrame::new(Outgoing::reply(&request.header, &welcome), CallId(0), 0).unwrap();
     let frame = check("welcome", &wire, include_str!("../fixtures/welcome.hex"));
-    assert_eq!(frame.decode::<Welcome>().unwrap(), welcome());
+    assert_eq!(frame.decode::<Welcome>().unwrap(), welcome);
 }
 
 #[test]

@@ -25,7 +25,7 @@ use super::{Options, Shared, World};
 /// With larger chunks, encoding is too slow.
 const CHUNK_BYTES_MAX: u32 = 2 << 20;
 /// One step of a conversion in this many gets a fault, within about the time that the conversion takes.
-const FAULT_ONE_IN: u64 = 24;
+const FAULT_ONE_IN: u64 = 8;
 const FAULT_WITHIN_US: u64 = 20_000;
 const RETRY_US: u64 = 300_000;
 const CLASSES: [&str; 2] = ["hdd", "ssd"];

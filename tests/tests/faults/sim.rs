@@ -1,5 +1,6 @@
 //! The simulator: seeds that must pass on every commit, and the determinism of a run.
 
+use dfs_tests::sim::coding::Conversions;
 use dfs_tests::sim::leases::Reached;
 use dfs_tests::sim::protection::Judged;
 use dfs_tests::sim::{self, Options};
@@ -20,6 +21,7 @@ fn same_seed_gives_the_same_run() {
 fn seeds_violate_no_guarantee() {
     let (mut calls_after_reopen, mut parallel_copies, mut failovers, mut revoked_calls) = (0, 0, 0, 0);
     let (mut judged, mut reached) = (Judged::default(), Reached::default());
+    let mut conversions = Conversions::default();
     let (mut unpackings, mut beats_during_inventory) = (0, 0);
     for seed in 1..=SEEDS {
         let outcome = sim::run(seed, &Options::default());
@@ -27,6 +29,7 @@ fn seeds_violate_no_guarantee() {
         assert!(outcome.violations.is_empty(), "{replay}\n{:#?}", outcome.violations);
         calls_after_reopen += outcome.calls_after_reopen;
         judged += outcome.judged;
+        conversions += outcome.conversions;
         reached += outcome.reached;
         unpackings += outcome.unpackings;
         beats_during_inventory += outcome.beats_during_inventory;
@@ -50,6 +53,11 @@ fn seeds_violate_no_guarantee() {
     assert!(
         ![batches, recalls, resolved_sizes, trees, lost_suffixes].contains(&0),
         "a state of directory grants was not reached: {reached:?}"
+    );
+    let Conversions { encoded, decoded, replaced, raised, power_cuts } = conversions;
+    assert!(
+        ![encoded, decoded, replaced, raised, power_cuts].contains(&0),
+        "a conversion was not reached: {conversions:?}"
     );
     assert!(unpackings > 0, "no seed changed a packed replica");
     assert!(beats_during_inventory > 0, "no seed had a heartbeat during an inventory");

@@ -1,6 +1,7 @@
 //! Operator tasks, replication policy and monitoring.
 
 mod admin;
+mod coding;
 mod doctor;
 mod drain;
 mod goals;

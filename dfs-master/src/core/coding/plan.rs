@@ -1,6 +1,6 @@
 //! Decides which layout a chunk should have, and what a coded chunk needs next. It changes nothing.
 
-use dfs_proto::coding::Code;
+use dfs_proto::coding::{Code, table_digest};
 use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::units::BLOCK_SIZE;
 
@@ -101,7 +101,7 @@ impl Core {
     }
 
     pub(super) fn cold_min_bytes(&self) -> u64 {
-        self.config.cold_min_bytes.clamp(1, self.state.ns.chunk_size().bytes().into())
+        self.config.cold_min_bytes.clamp(1, u64::from(self.state.ns.chunk_size().bytes()) / 2)
     }
 
     pub(super) fn check_cold(&self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), NotCold> {
@@ -113,6 +113,10 @@ impl Core {
         }
         if meta.open || !meta.written || self.may_get_writes(chunk, meta) {
             return Err(NotCold::Written);
+        }
+        // Its replicas may have no files.
+        if meta.digest == table_digest(&[]) {
+            return Err(NotCold::Small);
         }
         let left_s = |ino| {
             let after_s = self.state.settings_at(ino).cold.as_ref()?.after_s;

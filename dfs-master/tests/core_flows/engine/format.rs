@@ -16,9 +16,11 @@ use dfs_master::core::state::ops;
 use dfs_master::core::state::protect::{NewSnapshot, ProtectCommand};
 use dfs_master::core::state::security::{Limits, SecurityCommand, Token};
 use dfs_master::core::state::servers::ServerInfo;
+use dfs_master::core::state::storage::{Basis, StorageCommand};
 use dfs_master::core::state::{Mark, State};
 use dfs_master::wal::ConfState;
-use dfs_proto::admin::{ClusterEvent, Goal, Severity};
+use dfs_proto::admin::{ClusterEvent, Cold, Goal, Setting, Severity};
+use dfs_proto::coding::{Code, Shape};
 use dfs_proto::ids::{
     BootId, ChunkId, ChunkVersion, ClusterId, ConfigNum, Generation, Ino, LogIndex, NodeId, OpenNum,
     OsBootId, PrincipalId, RequestId, ServerId, ServerNum, SessionId, SizeEpoch,
@@ -542,6 +544,55 @@ fn version_9_records_and_checkpoints_match_their_fixtures() {
     assert!(state.dir_grants.expects(Ino(3), ChunkId(77)));
     assert_eq!(include_str!("../../fixtures/record.v9"), hex_lines(9, directory_samples()));
     assert_eq!(include_str!("../../fixtures/checkpoint.v9"), checkpoint_lines(&state));
+}
+
+fn storage_samples() -> Vec<Command> {
+    let (code, class) = (Code { data: 2, parity: 1 }, Some("ssd".to_owned()));
+    let changes =
+        vec![Setting::Class(class.clone()), Setting::Cold(Some(Cold { code, after_s: 9, class: None }))];
+    let basis = |config| Basis {
+        chunk: ChunkId(77),
+        version: ChunkVersion(1),
+        config: ConfigNum(config),
+        open_num: OpenNum(1),
+        digest: 1 << 100,
+    };
+    let commands = [
+        StorageCommand::Set {
+            inos: vec![Ino(2), Ino(3)],
+            goal: Some(Goal { goal: Some(2), max: None }),
+            changes,
+        },
+        StorageCommand::SetHotClass(class),
+        StorageCommand::Reserve { fragments: (80..86).map(|id| (ChunkId(id), ServerNum(1))).collect() },
+        StorageCommand::Discard { fragments: vec![ChunkId(84)] },
+        StorageCommand::Encode {
+            basis: basis(1),
+            shape: Shape { code, blocks: 3 },
+            fragments: (80..83).map(|id| (ChunkId(id), id.into())).collect(),
+        },
+        StorageCommand::Replace { basis: basis(2), number: 1, fragment: ChunkId(83), digest: 81 },
+        StorageCommand::SetReplicas { basis: basis(3), members: vec![ServerNum(1)] },
+        StorageCommand::Decode { basis: basis(4) },
+    ];
+    commands.map(Command::Storage).into()
+}
+
+#[test]
+fn version_10_records_and_checkpoints_match_their_fixtures() {
+    let (mut state, mut samples) = (directory_state(), storage_samples());
+    let chunks = vec![FinalizedChunk { version: ChunkVersion(1), open_num: OpenNum(1), ..closed()[0] }];
+    apply_all(&mut state, [Command::FinalizeChunks { chunks }]);
+    let decode = samples.pop();
+    apply_all(&mut state, samples);
+    assert_eq!(
+        state.chunks.get(ChunkId(77)).unwrap().layout.fragments().map(|it| it.id.0).collect::<Vec<_>>(),
+        [80, 83, 82]
+    );
+    assert_eq!(include_str!("../../fixtures/record.v10"), hex_lines(10, storage_samples()));
+    assert_eq!(include_str!("../../fixtures/checkpoint.v10"), checkpoint_lines(&state));
+    apply_all(&mut state, decode);
+    assert!(!state.chunks.has_stripes());
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.

@@ -1,0 +1,105 @@
+//! The conditions under which chunks are encoded. The simulator and the tests with real processes cover the data.
+
+use dfs_master::core::{ConnId, Input, Peer};
+use dfs_proto::admin::{ClusterStatus, Cold, ExplainChunk, SetStorage, Setting};
+use dfs_proto::conn::Role;
+use dfs_proto::ids::{ChunkId, Ino};
+use dfs_proto::meta::OpenSession;
+use dfs_proto::status::Status;
+
+use crate::cluster::Cluster;
+
+const OLD_MOUNT: ConnId = ConnId(1 << 40);
+
+fn cluster() -> Cluster {
+    Cluster::with(4, 2, |config| config.cold_min_bytes = 1)
+}
+
+/// Sets 2+1 on the root, and returns the reply's note.
+fn set_cold(cluster: &mut Cluster, after_s: u64) -> Option<String> {
+    let changes = vec![Setting::Cold(Some(Cold { code: "2+1".parse().unwrap(), after_s, class: None }))];
+    let tool = cluster.connect(Role::Tool);
+    let set = cluster.call(tool, &SetStorage { ino: Ino::ROOT, goal: None, changes, below: None }).unwrap();
+    assert_eq!(set.refused, None);
+    set.note
+}
+
+fn connect_old_mount(cluster: &mut Cluster) -> Result<(), Status> {
+    let peer = Peer { supports_coding: false, ..Peer::new(Role::Client, "old:/mnt") };
+    cluster.input(Input::Connected { conn: OLD_MOUNT, peer });
+    cluster.call(OLD_MOUNT, &OpenSession { name: "old:/mnt".into(), ..OpenSession::default() }).map(drop)
+}
+
+fn explain(cluster: &mut Cluster, chunk: ChunkId) -> String {
+    let tool = cluster.connect(Role::Tool);
+    cluster.call(tool, &ExplainChunk::Chunk(chunk)).unwrap().layout.unwrap()
+}
+
+#[test]
+fn older_client_prevents_encoding_and_is_refused_afterwards() {
+    let mut cluster = cluster();
+    connect_old_mount(&mut cluster).unwrap();
+    assert!(set_cold(&mut cluster, 0).unwrap().contains("upgrade mount old:/mnt"));
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster.run(10_000);
+    assert!(!cluster.core.state().has_fragments());
+    let tool = cluster.connect(Role::Tool);
+    let blocked = cluster.call(tool, &ClusterStatus {}).unwrap().storage.unwrap().blocked;
+    assert!(
+        blocked[0].contains("old:/mnt") && explain(&mut cluster, chunk).contains("old:/mnt"),
+        "{blocked:?}"
+    );
+
+    cluster.input(Input::Disconnected { conn: OLD_MOUNT });
+    cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
+    assert!(connect_old_mount(&mut cluster).is_err());
+}
+
+#[test]
+fn chunk_turns_cold_after_its_delay_and_stays_coded_across_restarts() {
+    let mut cluster = cluster();
+    set_cold(&mut cluster, 300);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster.run(200_000);
+    assert!(explain(&mut cluster, chunk).starts_with("replicated: it becomes 2+1 after another"));
+    cluster.until(110_000, |cluster| cluster.meta(chunk).is_coded());
+    let layout = cluster.meta(chunk).layout;
+    cluster.restart_from_checkpoint();
+    cluster.rejoin_all();
+    cluster
+        .until(120_000, |cluster| cluster.servers.iter().all(|server| !server.replicas.contains_key(&chunk)));
+    assert_eq!(cluster.meta(chunk).layout, layout);
+}
+
+#[test]
+fn former_replicas_stay_while_a_fragment_is_offline() {
+    let mut cluster = Cluster::with(3, 2, |config| (config.cold_min_bytes, config.gc_delay_ms) = (1, 30_000));
+    set_cold(&mut cluster, 0);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
+    let replicas = |cluster: &Cluster| {
+        cluster.servers.iter().filter(|server| server.replicas.contains_key(&chunk)).count()
+    };
+    let other = cluster.servers.iter().find(|server| !server.replicas.contains_key(&chunk)).unwrap().num;
+    cluster.kill(other);
+    cluster.run(300_000);
+    assert_eq!(replicas(&cluster), 2);
+    cluster.revive(other, true);
+    cluster.until(300_000, |cluster| replicas(cluster) == 0);
+}
+
+#[test]
+fn replicas_stay_if_the_stripe_fails_its_check() {
+    let mut cluster = cluster();
+    cluster.servers.iter_mut().for_each(|server| server.checks_fail = true);
+    set_cold(&mut cluster, 0);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster.run(60_000);
+    assert!(explain(&mut cluster, chunk).contains("the last attempt failed"));
+    assert_eq!(cluster.members(chunk).len(), 2);
+
+    cluster.servers.iter_mut().for_each(|server| server.checks_fail = false);
+    cluster.until(600_000, |cluster| cluster.meta(chunk).is_coded());
+    let files = |cluster: &Cluster| cluster.servers.iter().map(|server| server.replicas.len()).sum::<usize>();
+    cluster.until(600_000, |cluster| files(cluster) == 3);
+}

@@ -1,0 +1,93 @@
+//! Lost and corrupt fragments.
+
+use dfs_tests::cluster::Cluster;
+use dfs_tests::rot::{self, DATA_AT};
+use serde_json::Value;
+
+use super::{
+    assert_same, chunks, fragment_servers, list, replace_disk, run, start, wait_until, wait_until_coded,
+    wait_until_consistent,
+};
+
+/// Starts five servers with a file of `mib` chunks of 1 MiB in 3+2, whose data fragments differ in length.
+fn cluster_with_file(mib: u8) -> Cluster {
+    let cluster = start("--servers 5 --replicas 3 --chunk-size 1MiB", "--lease-ms 3s");
+    run(
+        &cluster,
+        &format!(
+            "dfs goal set mnt --cold 3+2 --cold-after 0; head -c {mib}M /dev/urandom >model; cp model mnt/f"
+        ),
+    );
+    wait_until_coded(&cluster, &["f"]);
+    cluster
+}
+
+fn fragment_file(cluster: &Cluster, chunk: &Value, number: usize) -> std::path::PathBuf {
+    let id = list(&chunk["stripe"]["fragments"])[number]["id"].as_str().unwrap();
+    rot::chunk_file(cluster, &fragment_servers(chunk)[number], u64::from_str_radix(id, 16).unwrap())
+}
+
+#[test]
+fn reads_survive_every_loss_of_m_servers_and_never_return_zeros_after_more() {
+    let cluster = cluster_with_file(4);
+    let holders = fragment_servers(&chunks(&cluster, "f")[0]);
+    for (at, first) in holders.iter().enumerate() {
+        cluster.dev("kill", &[first]);
+        assert_same(&cluster, "f", "model");
+        for second in &holders[at + 1..] {
+            cluster.dev("kill", &[second]);
+            assert_same(&cluster, "f", "model");
+            cluster.dev("start", &[second]);
+        }
+        cluster.dev("start", &[first]);
+    }
+    wait_until_coded(&cluster, &["f"]);
+
+    let soft = cluster.mount_again_with("soft,timeo=2s");
+    holders[..3].iter().for_each(|server| _ = cluster.dev("kill", &[server]));
+    let read = run(&cluster, &format!("! head -c 4096 {}/f 2>&1", soft.0.display()));
+    assert!(read.starts_with("head: error reading"), "{read}");
+    wait_until("a report of the damage", || cluster.try_dfs(&["damaged"]).status.success().then(String::new));
+    // A hard mount waits.
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| assert_same(&cluster, "f", "model"));
+        cluster.dev("start", &[&holders[1]]);
+        reader.join().unwrap();
+    });
+}
+
+#[test]
+fn corrupt_fragments_are_replaced_and_a_lost_stripe_keeps_its_remaining_data() {
+    let cluster = cluster_with_file(2);
+    let before = chunks(&cluster, "f");
+    // Three fragments of the first chunk, but at most two at any offset. Reads never touch the second chunk's parity.
+    for (index, number, at) in [(0, 0, 5), (0, 3, 5), (0, 1, 200_000), (1, 4, 9_000)] {
+        rot::flip(&fragment_file(&cluster, &before[index], number), DATA_AT + at, 1).unwrap();
+    }
+    assert_same(&cluster, "f", "model");
+    rot::scrub(&cluster);
+    let id = |chunks: &[Value], (index, number): (usize, usize)| {
+        chunks[index]["stripe"]["fragments"][number]["id"].clone()
+    };
+    wait_until("new fragments", || {
+        let now = chunks(&cluster, "f");
+        [(0, 0), (0, 3), (0, 1), (1, 4)]
+            .into_iter()
+            .find(|at| id(&now, *at) == id(&before, *at))
+            .map(|at| format!("{at:?}"))
+    });
+    wait_until_consistent(&cluster);
+
+    run(&cluster, "truncate -s 1M model mnt/f");
+    let holders = fragment_servers(&chunks(&cluster, "f")[0]);
+    let lost = [&holders[1], &holders[3], &holders[4]];
+    lost.iter().for_each(|server| _ = cluster.dev("kill", &[server]));
+    lost.iter().for_each(|server| replace_disk(&cluster, server));
+    // The second data fragment has the blocks from 86 to 171.
+    wait_until("the damaged range", || {
+        let report = String::from_utf8(cluster.try_dfs(&["damaged"]).stdout).unwrap();
+        (!report.contains("bytes 352256-704511")).then_some(report)
+    });
+    run(&cluster, "dfs discard-damaged --yes mnt/f; fallocate -z -o 352256 -l 352256 model");
+    assert_same(&cluster, "f", "model");
+}
