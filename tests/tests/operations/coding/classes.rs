@@ -46,7 +46,7 @@ fn data_follows_its_classes_and_spills_with_an_alert() {
     });
     let leader = cluster.dev("admin", &[&cluster.leader()]);
     let metrics = admin::get(leader.trim(), "/metrics").unwrap().body;
-    assert!(metrics.contains("dfs_master_spilled_chunks 3\n"), "{metrics}");
+    assert!(metrics.contains("dfs_master_spilled_chunks 3.0\n"), "{metrics}");
 
     run(&cluster, "dfs goal set mnt/d/old --cold 2+1 --cold-after 0 --cold-class hdd");
     wait_for_chunks(&cluster, &["d/old"], "fragments on hdd", |chunk| {
