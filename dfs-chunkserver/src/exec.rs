@@ -357,6 +357,7 @@ fn examine<D: Disk>(store: &Store<D>, chunk: ChunkId) -> DiskDone {
             digest: digest.0,
             is_unchanged: digest == header.digest,
             may_be_outdated: store.may_be_outdated(chunk),
+            fragment: header.note.and_then(|note| note.fragment).filter(|_| !header.learner),
         })
     };
     examine().unwrap_or_else(|error| DiskDone::Failed(fault_of(&error)))

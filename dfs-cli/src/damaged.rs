@@ -48,7 +48,8 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     for loss in losses {
         files.entry(loss.chunk.ino).or_default().push(loss);
     }
-    let any = !files.is_empty();
+    let (any, has_coded) =
+        (!files.is_empty(), files.values().flatten().any(|loss| loss.chunk.lost_runs.is_some()));
     let mut json = Vec::new();
     let holders = holders(&conn, files.keys().copied());
     for (ino, losses) in files {
@@ -60,7 +61,7 @@ fn list(target: &Target, args: &Args) -> anyhow::Result<bool> {
     }
     match (target.json, any) {
         (true, _) => print_json(&json)?,
-        (false, true) => print_advice(holders.values()),
+        (false, true) => print_advice(holders.values(), has_coded),
         (false, false) => say!("no damage: every chunk has a good replica"),
     }
     Ok(any)
@@ -116,11 +117,16 @@ fn title(ino: Ino, holder: &Holder) -> String {
     }
 }
 
-fn print_advice<'a>(holders: impl Iterator<Item = &'a Holder> + Clone) {
+fn print_advice<'a>(holders: impl Iterator<Item = &'a Holder> + Clone, has_coded: bool) {
     say!(
         "Start any servers that are down; their replicas become available again automatically. If the data is \
          permanently lost, `dfs discard-damaged PATH` replaces it with zeros."
     );
+    if has_coded {
+        say!(
+            "A chunk that was encoded recently may still have a former replica: try `--from-stale SERVER` with each server, without --yes."
+        );
+    }
     if holders.clone().any(|holder| matches!(holder, Holder::Snapshot(_))) {
         say!(
             "Only snapshots use the chunks listed under .snapshots. `dfs snapshot remove` also removes that damage."

@@ -72,9 +72,13 @@ fn info(target: &Target, path: &Path) -> anyhow::Result<()> {
 
 fn state_of(chunk: &ChunkReport, goal: u8) -> (String, Tone) {
     let up = chunk.members.iter().filter(|m| m.up && !m.damaged).count();
-    if let Some(StripeReport { code, redundancy, .. }) = &chunk.stripe {
+    if let Some(StripeReport { code, redundancy, fragments }) = &chunk.stripe {
         return match *redundancy {
-            Some(failures) if failures >= code.parity => (format!("ok, coded {code}"), Tone::Good),
+            Some(failures)
+                if failures >= code.parity && fragments.iter().flatten().all(|it| it.holder.up) =>
+            {
+                (format!("ok, coded {code}"), Tone::Good)
+            }
             None if up == 0 => (format!("unavailable, coded {code}"), Tone::Bad),
             _ => (format!("degraded, coded {code}"), Tone::Bad),
         };

@@ -29,7 +29,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("some").args(["goal", "class", "cold"]).required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("some").args(["goal", "class", "cold", "cold_after", "cold_class"]).required(true).multiple(true))]
 #[command(override_usage = "dfs goal set [OPTIONS] <PATH> [N|cluster]")]
 pub(crate) struct Set {
     /// A path on a dfs mount
@@ -37,7 +37,7 @@ pub(crate) struct Set {
     /// Replicas per chunk, or `cluster` to use the cluster default. If omitted, the goal is kept
     #[arg(value_name = "N|cluster", value_parser = number)]
     goal: Option<Number>,
-    /// Maximum replicas under load. If omitted, the limit is reset to the one in `dfs policy show`
+    /// Maximum replicas under load. If a goal is given without it, the limit is reset to the one in `dfs policy show`
     #[arg(long, value_name = "M", requires = "goal", value_parser = clap::value_parser!(u8).range(..=i64::from(GOAL_MAX)))]
     max: Option<u8>,
     #[command(flatten)]

@@ -87,7 +87,16 @@ pub(crate) fn print(report: &HeatReport) {
             (cost(chunk.write_milli), Tone::Plain),
             (format!("{replicas}{coming}"), Tone::Plain),
             (chunk.code.clone().unwrap_or_else(|| chunk.goal.to_string()), Tone::Plain),
-            (chunk.replicas.join(" "), Tone::Plain),
+            (
+                chunk
+                    .replicas
+                    .iter()
+                    .map(String::as_str)
+                    .chain(chunk.code.as_ref().map(|_| "(fragments)"))
+                    .collect::<Vec<_>>()
+                    .join(" "),
+                Tone::Plain,
+            ),
             (chunk.chunk.to_string(), Tone::Faint),
             (format!("{}:{}", from_root(&chunk.path), chunk.index.0), Tone::Plain),
         ]);

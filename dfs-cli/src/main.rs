@@ -141,7 +141,7 @@ enum Command {
     #[command(subcommand)]
     Session(session::Command),
 
-    /// Show and set the goal (replication factor), storage class and erasure coding of files and directories
+    /// Show and set the replicas, storage class and erasure coding of files
     #[command(subcommand)]
     Goal(goal::Command),
     /// Show and tune load-adaptive replication

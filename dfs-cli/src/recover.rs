@@ -1,5 +1,6 @@
 //! `dfs recover`: explains and ends a hold, and cleans up afterwards.
 
+mod fragments;
 mod unknown;
 
 use std::path::PathBuf;
@@ -38,6 +39,9 @@ pub(crate) struct Args {
     /// List unknown replicas: those that belong to no file, usually after a restore
     #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers", "delete_unknown", "yes", "force"])]
     list_unknown: bool,
+    /// Recover damaged chunks from unknown fragments: those of erasure coding that is newer than the restored metadata
+    #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers", "list_unknown", "delete_unknown"])]
+    adopt_fragments: bool,
     /// Permanently delete the unknown replicas, after confirmation
     #[arg(long, conflicts_with_all = ["accept_metadata_loss", "from_servers"])]
     delete_unknown: bool,
@@ -56,6 +60,9 @@ pub(crate) struct Args {
 pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     if args.list_unknown {
         return unknown::list(target);
+    }
+    if args.adopt_fragments {
+        return fragments::adopt(target);
     }
     if args.delete_unknown {
         return unknown::delete(target, args.yes, args.force);
@@ -78,6 +85,7 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
     }
     println!("The hold has ended. Generation {} starts at record {}.", after.generation, after.last_index);
     println!("Unknown replicas are kept; see `dfs recover --list-unknown`.");
+    println!("If the cluster uses erasure coding, run `dfs recover --adopt-fragments` next.");
     Ok(())
 }
 

@@ -83,12 +83,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 /// Chooses the action for a chunk, and determines the bytes that it discards.
 fn plan(conn: &Connection, mut loss: Loss, stale: Option<ServerNum>) -> anyhow::Result<Step> {
     let chunk = loss.chunk.chunk;
-    if loss.chunk.lost_runs.is_some() {
-        return Ok(Step { loss, way: RepairWay::Zeros });
-    }
     let corrupt =
         loss.chunk.replicas.iter().find(|replica| matches!(replica.why, ReplicaFault::Corrupt { .. }));
-    let Some(replica) = corrupt else {
+    let Some(replica) = corrupt.filter(|_| loss.chunk.lost_runs.is_none()) else {
         return Ok(Step { loss, way: lost(conn, chunk, stale)? });
     };
     // The reported blocks may be only some of the corrupt ones.

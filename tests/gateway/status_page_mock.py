@@ -141,7 +141,7 @@ def view(servers=3, clients=2, down=(), alerts=(), **status_changes):
                 {"layout": "4+2", "chunks": 10**6, "file_bytes": 6 * TIB, "disk_bytes": 9 * TIB},
             ],
             **{"saved_bytes": 9 * TIB, "lowest_redundancy": 2, "blocked": [], "spilled": []},
-            **dict.fromkeys(["degraded", "converting", "misplaced"], 0),
+            **dict.fromkeys(["former_replica_bytes", "degraded", "converting", "misplaced"], 0),
         },
         "copies": [{"server": "cs1", "up": True, "index": 89_997, "behind": 3, "is_current": True, "trouble": None}],
         **status_changes,

@@ -512,6 +512,8 @@ pub enum DiskDone {
         is_unchanged: bool,
         /// A newer state of the replica may be in an unreadable pack.
         may_be_outdated: bool,
+        /// The identity in a fragment's header.
+        fragment: Option<Box<dfs_proto::coding::FragmentOf>>,
     },
 }
 

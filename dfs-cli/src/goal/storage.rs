@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use dfs_proto::admin::{Cold, Setting, Settings};
+use dfs_proto::admin::{CLASS_MAX, Cold, Setting, Settings};
 use dfs_proto::coding::{BadCode, Code};
 use dfs_proto::values::{self, BadValue};
 use dfs_proto::words::duration_in_words;
@@ -39,7 +39,8 @@ pub(crate) struct Class(pub(crate) Option<String>);
 struct Layout(Option<Code>);
 
 pub(crate) fn class(text: &str) -> anyhow::Result<Class> {
-    ensure!(!text.is_empty(), "name a class, such as ssd, or use any");
+    ensure!(!text.is_empty() && !text.contains(['=', ',']), "name one class, such as ssd, or use any");
+    ensure!(text.len() <= CLASS_MAX, "a class has at most {CLASS_MAX} bytes");
     Ok(Class((!text.eq_ignore_ascii_case("any")).then(|| text.to_owned())))
 }
 
@@ -128,7 +129,7 @@ mod tests {
             ("--cold off --cold-after 1d", "takes neither"),
             ("--cold 4", "K+M, such as 4+2"),
             ("--cold 14+3", "must not exceed 16"),
-            ("--class=", "name a class"),
+            ("--class=", "name one class"),
         ] {
             assert!(changes(options).unwrap_err().contains(expected), "{options}: {:?}", changes(options));
         }

@@ -17,7 +17,7 @@ use crate::status::require_upgraded_master;
 /// Servers register again after a hold ends. The list is incomplete until they have.
 const REGISTER_WITHIN: Duration = Duration::from_secs(10);
 
-fn fetch(conn: &Connection) -> anyhow::Result<Vec<UnknownChunk>> {
+pub(super) fn fetch(conn: &Connection) -> anyhow::Result<Vec<UnknownChunk>> {
     Deadline::after(REGISTER_WITHIN).poll(|| {
         let status = conn.call(&ClusterStatus {})?;
         if status.hold.is_some() {

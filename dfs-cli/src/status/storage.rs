@@ -24,7 +24,12 @@ pub(crate) fn statements(report: &StorageReport) -> Vec<Statement> {
                 )
             },
         ));
-        all.push(plain("saved", format!("{} by erasure coding", bytes(report.saved_bytes))));
+        let former = (report.former_replica_bytes > 0)
+            .then(|| format!(", once {} of former replicas are deleted", bytes(report.former_replica_bytes)));
+        all.push(plain(
+            "saved",
+            format!("{} by erasure coding{}", bytes(report.saved_bytes), former.unwrap_or_default()),
+        ));
     }
     all.extend(report.lowest_redundancy.map(|failures| {
         let mut text = match failures {

@@ -18,7 +18,7 @@ use dfs_proto::ids::{ChunkId, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
-use self::jobs::Job;
+use self::jobs::{Job, Kind};
 pub(crate) use self::plan::Task;
 use crate::core::Core;
 use crate::core::state::command::FinalizedChunk;
@@ -49,6 +49,7 @@ pub(crate) struct Coding {
 /// The last of a chunk's consecutive failed jobs.
 #[derive(Clone, Copy, Debug)]
 struct Failure {
+    kind: Kind,
     tries: u32,
     until: Micros,
     status: Status,
@@ -99,13 +100,23 @@ impl Coding {
         }
     }
 
-    fn note_failure(&mut self, chunk: ChunkId, server: Option<ServerNum>, status: Status, now: Micros) {
+    fn note_failure(
+        &mut self,
+        chunk: ChunkId,
+        (kind, server): (Kind, Option<ServerNum>),
+        status: Status,
+        now: Micros,
+    ) {
         if self.failures.len() >= QUEUED_MAX {
             self.failures.pop_first();
         }
-        let tries = self.failures.get(&chunk).map_or(1, |failure| failure.tries.saturating_add(1));
+        let tries = self
+            .failures
+            .get(&chunk)
+            .filter(|failure| failure.kind == kind)
+            .map_or(1, |failure| failure.tries.saturating_add(1));
         let until = now.plus_ms((RETRY_MIN_MS << (tries - 1).min(16)).min(RETRY_MAX_MS));
-        self.failures.insert(chunk, Failure { tries, until, status, server });
+        self.failures.insert(chunk, Failure { kind, tries, until, status, server });
         self.retry_at(chunk, until);
     }
 }
@@ -173,13 +184,24 @@ impl Core {
 
     /// Starts the first of the chunk's tasks that is possible.
     fn start_next(&mut self, chunk: ChunkId) -> Start {
-        let is_paused = self.coding.failures.get(&chunk).is_some_and(|failure| self.now.mono < failure.until);
-        let Some(meta) =
-            self.state.chunks.get(chunk).filter(|_| !is_paused && !self.coding.is_running(chunk))
-        else {
+        let Some(meta) = self.state.chunks.get(chunk).filter(|_| !self.coding.is_running(chunk)) else {
             return Start::Impossible;
         };
-        let mut starts = self.tasks(chunk, &meta).into_iter().map(|task| self.start_task(chunk, &meta, task));
+        let pause = self
+            .coding
+            .failures
+            .get(&chunk)
+            .filter(|failure| self.now.mono < failure.until)
+            .map(|failure| failure.kind);
+        // Only a failed repair delays the next repair.
+        let is_due = |task: &Task| {
+            pause.is_none_or(|kind| kind != Kind::Repair && matches!(task, Task::Repair { .. }))
+        };
+        let mut starts = self
+            .tasks(chunk, &meta)
+            .into_iter()
+            .filter(is_due)
+            .map(|task| self.start_task(chunk, &meta, task));
         starts.find(|start| *start != Start::Impossible).unwrap_or(Start::Impossible)
     }
 }

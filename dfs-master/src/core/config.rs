@@ -126,8 +126,8 @@ impl CoreConfig {
             directory_grants: true,
             repair_delay_ms: 25_000,
             close_after_ms: 30_000,
-            // About two milliseconds.
             cold_min_bytes: 4 << 20,
+            // About two milliseconds.
             scan_slice: 4096,
             // Half of the minute within which a cluster must be usable again after a power cut.
             lossy_wait_ms: 30_000,

@@ -3,6 +3,7 @@
 //! Owns the table of unknown replicas and the observations behind server events. Passes everything else to
 //! `balancing`, `replication` and `cluster`, and may use any folder below it.
 
+mod adoption;
 pub(crate) mod registration;
 mod unknown;
 mod server_events;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::ids::ServerNum;
 
-pub use self::fragments::{FragmentRule, choose_fragments};
+pub use self::fragments::{FragmentRule, choose_fragments, survives_a_rack};
 
 /// A server that can take replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,7 +60,7 @@ pub enum NoTarget {
 }
 
 impl Candidate {
-    fn has_space(&self) -> bool {
+    pub(crate) fn has_space(&self) -> bool {
         self.free_bytes > self.total_bytes / FULL_PARTS
     }
 

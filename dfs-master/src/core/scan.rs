@@ -188,7 +188,7 @@ impl Core {
             Need::DropLearner(server) => self.drop_learner(chunk, server),
             Need::Leave(server) => self.remove_member(chunk, meta, server),
             Need::AdoptRemoval => self.adopt_removal(chunk, meta),
-            Need::Coding => _ = self.replication.mark_for_coding(chunk),
+            Need::Coding => self.replication.offer_for_coding(chunk),
             Need::Move(step) => self.plan_class_move(*step),
         }
     }

@@ -411,6 +411,7 @@ impl FakeServer {
         let replica = self.replicas.get(&chunk);
         let bad = replica.map_or(0, |replica| replica.bad_blocks);
         Examined {
+            fragment: None,
             replica: replica.map(|replica| held(chunk, replica)),
             class: replica.map_or(ReplicaClass::Rebooted, |replica| replica.class),
             applied: replica.map_or(Seq(0), |replica| replica.applied),

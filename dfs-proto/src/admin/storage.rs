@@ -5,14 +5,16 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Goal, GoalSet, ReplicaReport, SetGoal};
-use crate::coding::Code;
-use crate::ids::{ChunkId, Ino};
-use crate::meta::request;
+use crate::coding::{Code, Shape};
+use crate::ids::{ChunkId, Ino, OpenNum, ServerNum};
+use crate::meta::{Done, request};
 use crate::request::{Op, Request};
 use crate::words::duration_in_words;
 
 /// The server label that names its storage class.
 pub const CLASS_LABEL: &str = "class";
+/// The longest name of a class that a file can have, in bytes.
+pub const CLASS_MAX: usize = 255;
 
 /// The layout of a file's cold chunks.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -35,7 +37,7 @@ pub enum Setting {
 impl Setting {
     /// Drops the changes that a later one overrides.
     #[must_use]
-    pub fn last_of_each(changes: Vec<Setting>) -> Vec<Setting> {
+    fn last_of_each(changes: Vec<Setting>) -> Vec<Setting> {
         let mut kept: Vec<Setting> = Vec::new();
         for change in changes {
             kept.retain(|earlier| std::mem::discriminant(earlier) != std::mem::discriminant(&change));
@@ -103,15 +105,46 @@ pub struct SetStorage {
     pub ino: Ino,
     /// `None` keeps each inode's goal.
     pub goal: Option<Goal>,
+    #[serde(deserialize_with = "bounded_changes")]
     pub changes: Vec<Setting>,
     pub below: Option<u64>,
 }
 request!(SetStorage => GoalSet);
 
+/// Limits the changes, because the master applies all of them to each entry of a directory.
+fn bounded_changes<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<Setting>, D::Error> {
+    let changes = Setting::last_of_each(Vec::deserialize(from)?);
+    let settings = Settings::default().changed_by(&changes);
+    let mut classes = settings.class.as_deref().into_iter().chain(settings.cold_class());
+    if classes.any(|class| class.len() > CLASS_MAX) {
+        return Err(serde::de::Error::custom("the name of a class is too long"));
+    }
+    Ok(changes)
+}
+
 impl From<SetGoal> for SetStorage {
     fn from(SetGoal { ino, goal, below }: SetGoal) -> SetStorage {
         SetStorage { ino, goal: Some(goal), changes: Vec::new(), below }
     }
+}
+
+/// Makes unknown fragments the stripe of a damaged chunk. The fields are those of the fragments' headers.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AdoptStripe {
+    pub chunk: ChunkId,
+    pub open_num: OpenNum,
+    pub digest: u128,
+    pub shape: Shape,
+    pub fragments: Vec<AdoptedFragment>,
+}
+request!(AdoptStripe => Done);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AdoptedFragment {
+    pub number: u8,
+    pub id: ChunkId,
+    pub server: ServerNum,
+    pub digest: u128,
 }
 
 /// The cluster's data by layout, as of the last chunk scan.
@@ -121,6 +154,8 @@ pub struct StorageReport {
     pub layouts: Vec<LayoutUsage>,
     /// The disk space that coded chunks would take in addition as replicas.
     pub saved_bytes: u64,
+    /// The replicas that coded chunks had before, and that await deletion.
+    pub former_replica_bytes: u64,
     /// The fewest further failures that any available chunk survives; `None` without data.
     pub lowest_redundancy: Option<u8>,
     /// Stripes with a fragment that is offline, missing or corrupt.
@@ -178,4 +213,25 @@ pub struct FragmentReport {
     /// The ID under which its server stores it.
     pub id: ChunkId,
     pub holder: ReplicaReport,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn received_changes_are_bounded() {
+        let received = |changes| {
+            let request = SetStorage { ino: Ino::ROOT, goal: None, changes, below: None };
+            crate::frame::decode_message::<SetStorage>(&rmp_serde::to_vec_named(&request).unwrap())
+                .map(|it| it.changes)
+                .ok()
+        };
+        let class = |len| Setting::Class(Some("c".repeat(len)));
+        assert_eq!(
+            received([vec![class(999); 999], vec![class(CLASS_MAX)]].concat()),
+            Some(vec![class(CLASS_MAX)])
+        );
+        assert_eq!(received(vec![class(CLASS_MAX + 1)]), None);
+    }
 }

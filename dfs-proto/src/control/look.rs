@@ -69,6 +69,9 @@ pub struct Examined {
     pub good_blocks: u32,
     /// Runs of blocks that do not match their checksums, each as its first block and its length.
     pub bad: Vec<(u32, u32)>,
+    /// The identity and the digest of a complete and intact fragment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fragment: Option<(crate::coding::FragmentOf, u128)>,
 }
 
 /// Converts ascending block numbers to runs, each as its first block and its length.

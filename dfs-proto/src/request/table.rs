@@ -201,6 +201,7 @@ ops! {
     CopyTree = 243:         Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     SnapshotLimit = 244:    Tool   Safe     Handler Serve    No     Handler No      CLIENT | ADMIN | OPEN;
     SetStorage = 245:       Tool   Safe     Command Serve    No     Path    No      CLIENT | ADMIN | OPEN;
+    AdoptStripe = 246:      Tool   Once     Command Serve    No     No      No      ADMIN | OPEN;
 
     // Tools to chunk servers.
     //                      route  retry    audit   hold     freeze export  subject callers

@@ -5,6 +5,7 @@
 mod classes;
 mod files;
 mod losses;
+mod restore;
 mod seven_servers;
 
 use std::process::Output;
@@ -18,7 +19,8 @@ const WAIT_LIMIT: Duration = Duration::from_secs(90);
 
 /// Starts a cluster whose chunks turn cold within seconds. `master` has further options of the masters.
 fn start(args: &str, master: &str) -> Cluster {
-    let all = format!("{args} -- master --close-after 1s --gc-delay 1s {master}");
+    let gc_delay = if master.contains("--gc-delay") { "" } else { "--gc-delay 1s" };
+    let all = format!("{args} -- master --close-after 1s {gc_delay} {master}");
     Cluster::production(&all.split_whitespace().collect::<Vec<_>>())
 }
 

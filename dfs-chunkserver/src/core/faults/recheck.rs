@@ -229,10 +229,15 @@ impl Core {
     fn offer(&mut self, chunk: ChunkId, out: &mut Vec<Effect>) {
         let Some(replica) = self.replicas.get_mut(&chunk) else { return };
         log::warn!(chunk:%; "the failed replica is readable again; requesting a recovery");
-        replica.state = MemberState::Fenced;
-        // It has dropped its writes in flight, so it must not continue under the same version.
-        let next = ChunkVersion(replica.version.0.saturating_add(1));
-        self.replicas.raise_fence(chunk, next);
+        if replica.is_coded {
+            // It is immutable, and is never recovered. The master confirms it again.
+            replica.state = MemberState::Unconfirmed;
+        } else {
+            replica.state = MemberState::Fenced;
+            // It has dropped its writes in flight, so it must not continue under the same version.
+            let next = ChunkVersion(replica.version.0.saturating_add(1));
+            self.replicas.raise_fence(chunk, next);
+        }
         self.faults.lost.remove(&chunk);
         self.request_recovery(chunk, out);
     }

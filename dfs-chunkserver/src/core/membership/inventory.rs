@@ -165,7 +165,8 @@ impl Core {
     ) {
         let mut report = examined(self.replicas.get(&chunk).as_deref());
         match done {
-            DiskDone::Examined { synced, good, bad, .. } => {
+            DiskDone::Examined { synced, good, bad, digest, is_unchanged, fragment, .. } => {
+                report.fragment = fragment.filter(|_| is_unchanged && bad.is_empty()).map(|of| (*of, digest));
                 (report.synced, report.good_blocks, report.bad) = (synced, good, runs_of(&bad));
             }
             DiskDone::Failed(DiskFault::Missing) => {
@@ -209,5 +210,6 @@ fn examined(replica: Option<&Replica>) -> Examined {
         synced: Seq(0),
         good_blocks: 0,
         bad: Vec::new(),
+        fragment: None,
     }
 }

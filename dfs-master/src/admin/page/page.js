@@ -150,12 +150,12 @@ function showChunks(status, policy, onHold) {
 }
 
 function showStorage(report, onHold) {
-  const { lowest_redundancy: lowest, degraded } = report;
+  const { lowest_redundancy: lowest, former_replica_bytes: former, degraded } = report;
   const spilled = report.spilled.reduce((sum, spill) => sum + spill.chunks, 0);
   update(byId("storage-tiles"), [
     ...report.layouts.map(({ layout, file_bytes: data, disk_bytes: disk }) =>
       tile(layout === "replicas" ? "Replicated" : `Coded ${layout}`, bytes(data), { note: `${bytes(disk)} on disk` })),
-    tile("Saved by coding", bytes(report.saved_bytes)),
+    tile("Saved by coding", bytes(report.saved_bytes), former > 0 ? { note: `${bytes(former)} await deletion` } : {}),
     onHold || lowest === null ? tile("Lowest redundancy", "unknown") : tile("Lowest redundancy", count(lowest),
       degraded > 0 ? { tone: "warn", note: `${count(degraded)} coded chunks degraded` } : { note: "failures survived" }),
     tile("Converting", count(report.converting), report.blocked.length > 0 ? { tone: "warn", note: "waiting" } : {}),

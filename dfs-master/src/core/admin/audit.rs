@@ -1,8 +1,8 @@
 //! Events for administrative commands. Requests that only read are not recorded.
 
 use dfs_proto::admin::{
-    DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover, RemoveServer,
-    RepairChunk, RepairWay, ScrubNow, SetGoal, SetStorage, Setting, Severity,
+    AdoptStripe, DeleteUnknown, DrainServer, EvictSession, MaintainServer, OrderReport, Policy, Recover,
+    RemoveServer, RepairChunk, RepairWay, ScrubNow, SetGoal, SetStorage, Severity,
 };
 use dfs_proto::group::{HandOver, JoinMaster, RemoveMaster};
 use dfs_proto::request::CommandOp;
@@ -66,6 +66,9 @@ impl Core {
             CommandOp::Recover => {
                 format!("recover --accept-metadata-loss {}", decode::<Recover>(body).ok()?.accept?)
             }
+            CommandOp::AdoptStripe => {
+                format!("recover --adopt-fragments (chunk {})", decode::<AdoptStripe>(body).ok()?.chunk)
+            }
             CommandOp::DeleteUnknown => {
                 let request: DeleteUnknown = decode(body).ok()?;
                 format!(
@@ -117,7 +120,7 @@ impl Core {
         let count =
             goal.map(|goal| goal.goal.map_or_else(|| "cluster".to_owned(), |count| count.to_string()));
         let max = goal.and_then(|goal| goal.max).map(|max| format!("--max {max}"));
-        let changes = Setting::last_of_each(changes).into_iter().map(|change| change.to_string());
+        let changes = changes.into_iter().map(|change| change.to_string());
         let words: Vec<String> = count
             .into_iter()
             .chain(max)

@@ -3,7 +3,7 @@
 use dfs_proto::admin::{
     Damaged, DamagedChunk, DamagedPart, DamagedReplica, ExamineChunk, RepairChunk, RepairWay, ReplicaFault,
 };
-use dfs_proto::control::{Examine, Examined, ServerEvent};
+use dfs_proto::control::{Examine, Examined, ServerEvent, runs_of};
 use dfs_proto::ids::{ChunkId, Ino, LogIndex, ServerNum, SessionId};
 use dfs_proto::meta::Done;
 use dfs_proto::status::Status;
@@ -78,7 +78,9 @@ impl Core {
     fn lost_runs(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<Vec<(u32, u32)>> {
         let (shape, health) = (meta.layout.stripe()?.shape, self.health_of(chunk, meta)?);
         let lost = (0..shape.code.data).zip(health.fragments).filter(|(_, state)| !state.is_serving());
-        Some(lost.map(|(number, _)| shape.blocks_of(number)).collect())
+        let blocks =
+            lost.map(|(number, _)| shape.blocks_of(number)).flat_map(|(first, count)| first..first + count);
+        Some(runs_of(&blocks.collect::<Vec<_>>()))
     }
 
     /// Asks a server to read and verify the blocks of a replica.

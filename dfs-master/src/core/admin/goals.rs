@@ -1,6 +1,6 @@
 //! Sets and shows the goals and storage settings of files and directories.
 
-use dfs_proto::admin::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetStorage, Setting, ShowGoal};
+use dfs_proto::admin::{GOAL_BATCH, GOAL_MAX, Goal, GoalReport, GoalSet, SetStorage, ShowGoal};
 use dfs_proto::ids::Ino;
 use dfs_proto::status::Status;
 use serde_bytes::ByteBuf;
@@ -64,10 +64,7 @@ impl Core {
         let command = match (goal, request.changes) {
             // Masters of earlier releases can apply this one.
             (Some(goal), changes) if changes.is_empty() => Command::SetGoal(ops::SetGoal { inos, goal }),
-            // Only the last change of each setting counts.
-            (goal, changes) => {
-                Command::Storage(StorageCommand::Set { inos, goal, changes: Setting::last_of_each(changes) })
-            }
+            (goal, changes) => Command::Storage(StorageCommand::Set { inos, goal, changes }),
         };
         self.propose(None, command, Then::Goal(caller, Box::new(set)))?;
         Ok(())

@@ -67,6 +67,9 @@ impl Core {
             if placement::takers(self.cluster.candidates()).1 == width {
                 notes.push(format!("{code} uses all {width} hosts, so a lost host's fragments cannot be repaired until it is replaced"));
             }
+            if !placement::survives_a_rack(self.cluster.candidates(), code) {
+                notes.push(format!("{code} puts more than {} fragments into one rack, so cold data is unavailable while that rack is down", code.parity));
+            }
             notes.extend(self.describe_older_peers());
         }
         notes

@@ -1,7 +1,7 @@
 //! The results of the chunk scan: cluster-wide counts and the data that depends on each server. Any folder
 //! may request a new pass here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dfs_proto::admin::{LayoutUsage, ServerStake};
 use dfs_proto::coding::Code;
@@ -45,8 +45,8 @@ pub(crate) struct LayoutCounts {
     pub(crate) lowest_redundancy: Option<usize>,
     pub(crate) degraded: u64,
     pub(crate) converting: u64,
-    /// The codes that chunks wait to be encoded with.
-    pub(crate) awaited: BTreeSet<Code>,
+    /// The codes that chunks wait to be encoded with, and whether each lacks hosts, space or an upgrade.
+    pub(crate) awaited: BTreeMap<Code, bool>,
     pub(crate) misplaced: u64,
     pub(crate) spilled: BTreeMap<String, u64>,
 }

@@ -82,6 +82,8 @@ pub(super) struct Job {
     pub(super) shape: Shape,
     pub(super) builds: Vec<Build>,
     since: Micros,
+    /// The failures that its stripe survived when it began.
+    redundancy: Option<usize>,
     pub(super) awaits_budget: bool,
     /// Its record is proposed.
     is_committing: bool,
@@ -137,10 +139,20 @@ impl Core {
             let Ok(id) = id else { return Start::Later };
             builds.push(Build { piece, id, server, sent: None, result: None });
         }
+        let redundancy = self.stripe_redundancy(chunk, meta);
         self.coding.next_job += 1;
         let (number, basis, since) = (self.coding.next_job, Basis::of(chunk, meta), self.now.mono);
-        let job =
-            Job { number, kind, basis, shape, builds, since, awaits_budget: false, is_committing: false };
+        let job = Job {
+            number,
+            kind,
+            basis,
+            shape,
+            builds,
+            since,
+            redundancy,
+            awaits_budget: false,
+            is_committing: false,
+        };
         let fragments: Vec<_> = job.fragments().map(|build| (build.id, build.server)).collect();
         if !fragments.is_empty() && !self.propose_own(Command::Storage(StorageCommand::Reserve { fragments }))
         {
@@ -179,6 +191,10 @@ impl Core {
                 build.result = Some(Err(Status::Disconnected));
             }
         }
+        // A repair must not wait for the budget of a conversion.
+        if job.awaits_budget && self.stripe_redundancy(chunk, &meta) < job.redundancy {
+            return Err((Status::WrongChunkVersion, None));
+        }
         if now.ms_since(job.since) > JOB_MAX_MS {
             return Err((Status::Deadline, None));
         }
@@ -199,6 +215,10 @@ impl Core {
             Some(wave) => self.send_wave(job, &meta, wave),
             None => self.commit_job(job, &meta),
         }
+    }
+
+    fn stripe_redundancy(&self, chunk: ChunkId, meta: &ChunkMeta) -> Option<usize> {
+        self.health_of(chunk, meta)?.redundancy()
     }
 
     fn send_wave(&mut self, job: &mut Job, meta: &ChunkMeta, wave: u8) -> Result<(), Failed> {
@@ -267,6 +287,10 @@ impl Core {
             }
             (_, Piece::Fragment(number)) => {
                 let (fragment, digest) = fragments[0];
+                let old = meta.layout.stripe().and_then(|stripe| stripe.fragments[usize::from(number)]);
+                if old.is_some_and(|old| old.digest != digest) {
+                    return Err((Status::Io, Some(job.builds[0].server)));
+                }
                 Command::Storage(StorageCommand::Replace { basis, number, fragment, digest })
             }
             // A server may have returned meanwhile.
@@ -353,7 +377,6 @@ impl Core {
         }
         self.layout_changed(index, chunk, before, built);
         self.note_conversion(chunk, before, command);
-        self.cluster.request_scan();
     }
 
     /// Ends the job whose salvaged replica an applied record has accepted or refused.
@@ -389,7 +412,7 @@ impl Core {
             Some((status, server)) => {
                 log::warn!(chunk:%, job:? = job.kind, server:?; "an erasure coding job failed: {status}; retrying");
                 self.replication.set_undecodable(chunk, status == Status::Corrupt);
-                self.coding.note_failure(chunk, server, status, now);
+                self.coding.note_failure(chunk, (job.kind, server), status, now);
             }
         }
         self.replication.mark_for_coding(chunk);

@@ -72,11 +72,11 @@ impl Core {
     /// Returns the code that the chunk's files ask for.
     pub(super) fn wanted_code(&self, meta: &ChunkMeta) -> Result<Code, Replicated> {
         let (cold, is_unanimous) = self.state.cold_of(meta).ok_or(Replicated::NoSetting)?;
-        if !is_unanimous {
-            return Err(Replicated::Shared);
-        }
+        // A copy of a coded file must not expand the original.
+        let code =
+            if is_unanimous { cold.code } else { meta.layout.stripe().ok_or(Replicated::Shared)?.shape.code };
         let goal = self.state.replicated_goal(meta);
-        if cold.code.protects_like(goal) { Ok(cold.code) } else { Err(Replicated::Goal(cold.code, goal)) }
+        if code.protects_like(goal) { Ok(code) } else { Err(Replicated::Goal(code, goal)) }
     }
 
     /// Returns whether a coded chunk is to become replicated.

@@ -72,7 +72,7 @@ impl Core {
         })
     }
 
-    fn encoding_obstacle(&self, code: Code) -> Option<String> {
+    pub(crate) fn encoding_obstacle(&self, code: Code) -> Option<String> {
         let roomy: Vec<_> =
             self.cluster.candidates().iter().filter(|it| it.has_spare_space()).cloned().collect();
         let (hosts, width) = (placement::takers(&roomy).1, usize::from(code.width()));
@@ -90,6 +90,9 @@ impl Core {
     pub(crate) fn explain_layout(&self, chunk: ChunkId, meta: &ChunkMeta) -> String {
         let code = meta.layout.stripe().map(|stripe| stripe.shape.code);
         let why = match (self.wanted_code(meta), code) {
+            (Ok(_), Some(_)) if self.state.cold_of(meta).is_some_and(|(_, is_unanimous)| !is_unanimous) => {
+                "one of the files that share it has a cold layout".to_owned()
+            }
             (Ok(wanted), Some(code)) if wanted == code => format!("its file is cold and asks for {code}"),
             (Ok(wanted), _) => match self.check_cold(chunk, meta).err().filter(|_| code.is_none()) {
                 Some(not_cold) => self.describe_not_cold(not_cold, wanted),
@@ -121,8 +124,10 @@ impl Core {
         });
         let layout = code.map_or_else(|| "replicated".to_owned(), |code| format!("coded {code}"));
         let class = class.map(|class| format!(", class {class}")).unwrap_or_default();
+        let is_unreadable = self.health_of(chunk, meta).is_some_and(|health| !health.is_readable());
+        let unreadable = is_unreadable.then(|| "too few fragments are available to read it".to_owned());
         let clauses: Vec<String> =
-            [Some(why), job.map(str::to_owned), failure].into_iter().flatten().collect();
+            [unreadable, Some(why), job.map(str::to_owned), failure].into_iter().flatten().collect();
         format!("{layout}{class}: {}", clauses.join("; "))
     }
 
@@ -154,11 +159,12 @@ impl Core {
             ..usage.clone()
         };
         let mut blocked: Vec<String> =
-            counts.awaited.iter().filter_map(|code| self.encoding_obstacle(*code)).collect();
+            counts.awaited.keys().filter_map(|code| self.encoding_obstacle(*code)).collect();
         blocked.dedup();
         StorageReport {
             layouts: counts.usage.iter().map(usage).collect(),
             saved_bytes: counts.saved_bytes,
+            former_replica_bytes: self.replication.gc().former_bytes(),
             lowest_redundancy: counts.lowest_redundancy.and_then(|failures| failures.try_into().ok()),
             degraded: counts.degraded,
             converting: counts.converting,

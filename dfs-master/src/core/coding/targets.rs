@@ -239,10 +239,8 @@ impl Core {
     pub(crate) fn salvage(&mut self, chunk: ChunkId, meta: &ChunkMeta) -> Result<(), Status> {
         let unfit: Vec<ServerNum> =
             meta.layout.replicas().iter().chain(self.replication.gc().stale_holders(chunk)).collect();
-        let targets = self
-            .cluster
-            .choose(&unfit, 1, 1)
-            .or_else(|_| self.cluster.choose(meta.layout.replicas().as_slice(), 1, 1))?;
+        // A former replica may be complete, and must not be overwritten.
+        let targets = self.cluster.choose(&unfit, 1, 1)?;
         match self.begin_replicas(chunk, meta, Kind::Salvage, &targets) {
             Start::Begun => Ok(()),
             Start::Later | Start::Impossible => Err(Status::Busy),

@@ -53,6 +53,17 @@ impl Unknown {
         }
     }
 
+    pub(super) fn has(&self, chunk: ChunkId, server: ServerNum) -> bool {
+        self.chunks.get(&chunk).is_some_and(|entry| entry.servers.contains(&server))
+    }
+
+    /// Drops a chunk, and returns its servers.
+    pub(super) fn remove(&mut self, chunk: ChunkId) -> Vec<ServerNum> {
+        let servers = self.chunks.remove(&chunk).map(|entry| entry.servers).unwrap_or_default();
+        servers.iter().for_each(|server| _ = self.counts.entry(*server).and_modify(|count| *count -= 1));
+        servers
+    }
+
     pub(crate) fn replicas(&self) -> u64 {
         self.counts.values().sum()
     }
@@ -116,7 +127,7 @@ impl Core {
         (unavailable > 0).then(|| {
             format!(
                 "no replica of {} is available, and the unknown replicas may hold newer data of those files; \
-                 see `dfs damaged`, or use --force",
+                 try `dfs recover --adopt-fragments`, see `dfs damaged`, or use --force",
                 chunks(unavailable)
             )
         })
@@ -125,9 +136,7 @@ impl Core {
     /// Hands the replicas of chunks that have just received tombstones to garbage collection.
     pub(crate) fn unknown_deleted(&mut self, index: LogIndex, dropped: &[ChunkId]) {
         for chunk in dropped {
-            let Some(entry) = self.control.unknown.chunks.remove(chunk) else { continue };
-            for server in entry.servers {
-                self.control.unknown.counts.entry(server).and_modify(|count| *count -= 1);
+            for server in self.control.unknown.remove(*chunk) {
                 self.replication.add_unsized_deletion(server, *chunk);
                 // A server can have reported its replica after the record was proposed.
                 if self

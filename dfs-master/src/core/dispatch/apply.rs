@@ -226,6 +226,11 @@ impl Core {
                 self.stop_awaiting_returns();
             }
             Command::LogEvents { .. } => self.engine.events_logged(),
+            Command::Storage(StorageCommand::Adopt { chunk, stripe, .. })
+                if outcome.result == CommandResult::Done =>
+            {
+                self.stripe_adopted(*chunk, stripe)
+            }
             Command::DeleteUnknown { .. } => self.unknown_deleted(index, &outcome.dropped),
             Command::FinalizeChunks { chunks } => {
                 self.finalize_applied(chunks);

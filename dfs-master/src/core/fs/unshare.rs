@@ -382,8 +382,11 @@ impl Core {
     fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status) {
         let now = self.now.mono;
         match status {
-            // The fragments of a coded source did not reply, and the next attempt waits for them.
-            Status::NoSource => job.not_before = now.plus_ms(NO_SOURCE_PAUSE_MS),
+            // The fragments of a coded source did not reply, and the next attempt waits for them, without a limit.
+            Status::NoSource => {
+                (job.not_before, job.attempts) =
+                    (now.plus_ms(NO_SOURCE_PAUSE_MS), job.attempts.saturating_sub(1))
+            }
             Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
             Status::Deadline | Status::Disconnected | Status::Overloaded => {
                 self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));

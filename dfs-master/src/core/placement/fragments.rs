@@ -3,6 +3,8 @@
 //! No two fragments share a host (E2). A rack gets more than m only if there is no other choice, because its loss would make
 //! the chunk unavailable. The class comes after both.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use dfs_proto::coding::Code;
 use dfs_proto::ids::ServerNum;
 use dfs_proto::planted;
@@ -21,6 +23,19 @@ impl FragmentRule<'_> {
     pub fn crowds_rack(&self, site: Site<'_>, taken: &[Site<'_>]) -> bool {
         in_rack(site, taken) >= self.code.parity.into()
     }
+}
+
+/// Returns false if the cluster has several racks, and a stripe needs more than m fragments in one of them.
+#[must_use]
+pub fn survives_a_rack(cluster: &[Candidate], code: Code) -> bool {
+    let mut hosts: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
+    cluster
+        .iter()
+        .map(Candidate::site)
+        .for_each(|site| _ = hosts.entry(site.rack).or_default().insert(site.host));
+    let most = |rack: &Option<&str>| if rack.is_some() { code.parity.into() } else { usize::MAX };
+    hosts.len() < 2
+        || hosts.iter().map(|(rack, hosts)| hosts.len().min(most(rack))).sum::<usize>() >= code.width().into()
 }
 
 fn in_rack(site: Site<'_>, taken: &[Site<'_>]) -> usize {
@@ -84,6 +99,16 @@ mod tests {
         let mut numbers: Vec<u16> = servers.iter().map(|server| server.0).collect();
         numbers.sort_unstable();
         Some(numbers)
+    }
+
+    #[test]
+    fn two_racks_cannot_hold_three_fragments_safely() {
+        let servers = [("a", "h1", ""), ("a", "h2", ""), ("b", "h3", ""), ("b", "h4", "")];
+        let survives = |servers, code: &str| survives_a_rack(&cluster(servers), code.parse().unwrap());
+        assert_eq!(
+            [survives(&servers[..], "2+2"), survives(&servers, "2+1"), survives(&servers[..2], "2+1")],
+            [true, false, true]
+        );
     }
 
     #[test]

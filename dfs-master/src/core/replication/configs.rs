@@ -106,6 +106,8 @@ impl Core {
             // A conversion is no sign of trouble, so the hourly limit does not apply.
             if meta.is_coded() && !self.replication.gc.is_surplus(server, chunk) {
                 self.replication.gc.left(server, chunk, self.state.applied, self.now.mono);
+                let bytes = self.stored_bytes(meta, self.chunk_bytes(meta));
+                self.replication.gc.count_former(server, chunk, bytes);
             }
         }
     }

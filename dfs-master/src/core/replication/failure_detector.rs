@@ -134,6 +134,7 @@ impl Core {
                         // A server says this of its own replica when that is readable again.
                         if by == Some(report.server) {
                             self.replication.recovery.retry_fence(chunk, report.server);
+                            self.piece_offered(chunk, report.server);
                         }
                         self.missing(chunk, report.server);
                     }

@@ -131,6 +131,13 @@ impl Replication {
         has_capacity
     }
 
+    /// Marks a chunk that the full pass has found, but leaves capacity for those of a lost server.
+    pub(crate) fn offer_for_coding(&mut self, chunk: ChunkId) {
+        if self.pieces.marked.len() < TRACKED_MAX / 2 {
+            self.pieces.marked.insert(chunk);
+        }
+    }
+
     pub(crate) fn take_marked(&mut self, most: usize) -> Vec<ChunkId> {
         std::iter::from_fn(|| self.pieces.marked.pop_first()).take(most).collect()
     }
@@ -191,6 +198,10 @@ impl Core {
         let live = self.cluster.servers().get(server).filter(|_| is_expected && !replica.learner);
         if let Some((boot, incarnation)) = live.and_then(|live| Some((live.boot?, live.incarnation))) {
             self.replication.confirmed.set(id, 0, incarnation);
+            // A server does not list a fragment while that has failed.
+            if self.piece_fault(id, server) == Some(PieceFault::Failed) {
+                self.replication.clear_piece_fault(id, server);
+            }
             // Only an epoch above the file's is changed, after the log was rolled back.
             let size_epoch =
                 self.state.ns.getattr(replica.ino).map_or(SizeEpoch(u32::MAX), |attr| attr.size_epoch);
@@ -221,6 +232,13 @@ impl Core {
             self.cluster.request_scan();
         }
         true
+    }
+
+    /// Handles a server's report that a failed piece is readable again. A replica is dropped instead, and built anew if needed.
+    pub(super) fn piece_offered(&mut self, id: ChunkId, server: ServerNum) {
+        if self.state.chunks.fragment(id).is_some_and(|(.., fragment)| fragment.server == server) {
+            self.replication.request_report(server, id);
+        }
     }
 
     /// Returns the fault that the server's current process has reported.

@@ -63,6 +63,8 @@ struct Stale {
     index: LogIndex,
     since: Micros,
     why: StaleReason,
+    /// Its size, if it is a former replica of a coded chunk.
+    former_bytes: u32,
 }
 
 /// Why a replica is stale.
@@ -98,6 +100,8 @@ pub(crate) struct Gc {
     /// The servers that have deleted their replica, per tombstone.
     deleted: BTreeMap<ChunkId, BTreeSet<ServerNum>>,
     stale: BTreeMap<(ServerNum, ChunkId), Stale>,
+    /// The sum over `stale`.
+    former_bytes: u64,
     stale_cursor: (ServerNum, ChunkId),
     rate_limit: DeletionLimit,
     reclaim: Reclaim,
@@ -156,6 +160,7 @@ impl Gc {
                 index,
                 since: now,
                 why: StaleReason::LeftBehind,
+                former_bytes: 0,
             });
         }
     }
@@ -194,7 +199,25 @@ impl Gc {
 
     /// Records that a stale replica is a member again.
     pub(super) fn not_stale(&mut self, server: ServerNum, chunk: ChunkId) {
-        self.stale.remove(&(server, chunk));
+        self.remove_stale(server, chunk);
+    }
+
+    fn remove_stale(&mut self, server: ServerNum, chunk: ChunkId) -> Option<Stale> {
+        self.stale
+            .remove(&(server, chunk))
+            .inspect(|stale| self.former_bytes -= u64::from(stale.former_bytes))
+    }
+
+    /// Records the size of a stale replica of a coded chunk.
+    pub(super) fn count_former(&mut self, server: ServerNum, chunk: ChunkId, bytes: u64) {
+        if let Some(stale) = self.stale.get_mut(&(server, chunk)).filter(|stale| stale.former_bytes == 0) {
+            stale.former_bytes = bytes.try_into().unwrap_or(u32::MAX);
+            self.former_bytes += u64::from(stale.former_bytes);
+        }
+    }
+
+    pub(crate) fn former_bytes(&self) -> u64 {
+        self.former_bytes
     }
 
     pub(super) fn is_surplus(&self, server: ServerNum, chunk: ChunkId) -> bool {
@@ -488,7 +511,7 @@ impl Core {
                 continue;
             }
             removed.push(*chunk);
-            let stale = self.replication.gc.stale.remove(&(server, *chunk));
+            let stale = self.replication.gc.remove_stale(server, *chunk);
             if let Some(meta) = self.state.chunks.get(*chunk)
                 && stale.is_some_and(|stale| stale.why == StaleReason::LeftBehind)
             {

@@ -67,6 +67,8 @@ impl Core {
             self.replication.departures.0.insert(chunk, self.now.mono);
             self.replication.clear_piece_fault(chunk, server);
             self.replication.gc.left(server, chunk, index, self.now.mono);
+            let bytes = self.stored_bytes(&meta, self.chunk_bytes(&meta));
+            self.replication.gc.count_former(server, chunk, bytes);
             if before.is_coded() {
                 self.replication.gc.surplus(server, chunk);
                 self.replica_event(chunk, ReplicaEvent::Removed { meta: &meta, server });

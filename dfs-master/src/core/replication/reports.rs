@@ -38,6 +38,14 @@ impl Reports {
     }
 }
 
+impl super::Replication {
+    /// Queues a request for a piece of a coded chunk that its server may have although no inventory has confirmed it.
+    pub(crate) fn request_report(&mut self, server: ServerNum, id: ChunkId) {
+        self.reports.requested.entry(server).or_default();
+        self.reports.unsent.entry(server).or_default().push(id);
+    }
+}
+
 impl Core {
     /// Queues requests to the members that only their inventory keeps from serving the chunk.
     pub(super) fn request_reports(&mut self, chunk: ChunkId, meta: &ChunkMeta) {

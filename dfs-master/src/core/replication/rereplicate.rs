@@ -275,6 +275,8 @@ impl Core {
             && self.all_serve(chunk, &meta, None);
         let most = if is_drain_only { BACKFILLS_FOR_DRAIN } else { BACKFILLS_PER_SERVER };
         let has_enough = |server| {
+            // Conversions must not keep a drain from starting. They pause once it runs.
+            let most = if is_drain_only { most + self.replication.backfills.builds_on(server) } else { most };
             self.is_at_backfill_limit(server, most) || is_drain_only && self.pauses_for_applications(server)
         };
         if !serving || has_enough(source) {
@@ -296,7 +298,13 @@ impl Core {
         let class = self.state.class_of(&meta).filter(|_| is_drain_only);
         let in_class =
             |server: &ServerNum| self.state.servers.get(*server).is_some_and(|it| it.class() == class);
-        if class.is_some() && busy.iter().any(in_class) {
+        let is_free = |it: &placement::Candidate| {
+            it.has_space()
+                && in_class(&it.server)
+                && !busy.contains(&it.server)
+                && !holders.contains(&it.server)
+        };
+        if class.is_some() && busy.iter().any(in_class) && !self.cluster.candidates().iter().any(is_free) {
             return Step::Later;
         }
         holders.extend(busy);

@@ -40,12 +40,14 @@ impl Core {
     ) -> Option<Need> {
         let tasks = self.tasks(chunk, meta);
         scan.layouts.converting += u64::from(tasks.iter().any(Task::is_conversion));
-        for task in &tasks {
-            if let Task::Encode(code) = task {
-                scan.layouts.awaited.insert(*code);
+        // A chunk that cannot be encoded must still move, which may be what makes room for its fragments.
+        let mut can_start = |task: &Task| match task {
+            Task::Encode(code) => {
+                !*scan.layouts.awaited.entry(*code).or_insert_with(|| self.encoding_obstacle(*code).is_some())
             }
-        }
-        (!tasks.is_empty()).then_some(Need::Coding)
+            _ => true,
+        };
+        (tasks.iter().filter(|task| can_start(task)).count() > 0).then_some(Need::Coding)
     }
 
     /// Returns a move of a piece into the chunk's class, or else offers the chunk to the rebalancer.

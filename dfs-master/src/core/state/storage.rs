@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::checkpoint::StorageReader;
 use super::apply::{At, Outcome};
-use super::chunks::{ChunkMeta, Fragment, Layout, MEMBERS_MAX, Members, Stripe};
+use super::chunks::{ChunkMeta, ChunkState, Fragment, Layout, MEMBERS_MAX, Members, Stripe};
 use super::command::CommandResult;
 use super::namespace::has_goal;
 use super::{State, ops};
@@ -94,6 +94,15 @@ pub enum StorageCommand {
     Decode {
         basis: Basis,
     },
+    /// Makes fragments that this log has not known, and any of its own, the only pieces of a damaged chunk. `version` is its fence.
+    Adopt {
+        chunk: ChunkId,
+        version: ChunkVersion,
+        config: ConfigNum,
+        open_num: OpenNum,
+        digest: u128,
+        stripe: Stripe,
+    },
 }
 
 impl StorageCommand {
@@ -108,6 +117,7 @@ impl StorageCommand {
             StorageCommand::Set { .. }
             | StorageCommand::SetHotClass(_)
             | StorageCommand::Reserve { .. }
+            | StorageCommand::Adopt { .. }
             | StorageCommand::Discard { .. } => None,
         }
     }
@@ -144,6 +154,9 @@ impl State {
                     .then(|| self.change_layout(basis.chunk, Members::of(members), Some(stripe)))
                     .ok_or(Status::Invalid)
             }),
+            StorageCommand::Adopt { chunk, version, config, open_num, digest, stripe } => {
+                self.adopt(*chunk, (*version, *config), (*open_num, *digest), stripe)
+            }
             StorageCommand::Decode { basis } => self.coded_at(basis).map(|(members, _)| {
                 assert!(!members.is_empty(), "E1: {} is left without a replica", basis.chunk);
                 self.change_layout(basis.chunk, members, None)
@@ -235,9 +248,41 @@ impl State {
     ) -> Result<Dropped, Status> {
         let ((members, mut stripe), new) = (self.coded_at(basis)?, self.reserved_fragment(built)?);
         let old = Arc::make_mut(&mut stripe).fragments.get_mut(usize::from(number)).ok_or(Status::Invalid)?;
-        assert!(old.is_none_or(|old| old.digest == new.digest), "E1: {} differs from {old:?}", new.id);
+        if old.is_some_and(|old| old.digest != new.digest) {
+            return Err(Status::Corrupt);
+        }
         *old = Some(new);
         Ok(self.change_layout(basis.chunk, members, Some(stripe)))
+    }
+
+    fn adopt(
+        &mut self,
+        chunk: ChunkId,
+        of: (ChunkVersion, ConfigNum),
+        (open_num, digest): (OpenNum, u128),
+        stripe: &Stripe,
+    ) -> Result<Dropped, Status> {
+        let meta = self
+            .chunks
+            .get(chunk)
+            .filter(|meta| (meta.fence(), meta.config) == of)
+            .ok_or(Status::WrongChunkVersion)?;
+        let is_free = |fragment: Fragment| {
+            !self.is_allocated(fragment.id) && self.tombstones.get(fragment.id).is_none()
+        };
+        let is_usable =
+            |(_, fragment)| is_free(fragment) || meta.layout.fragments().any(|own| own == fragment);
+        if !stripe.is_sound() || !stripe.numbered().all(is_usable) {
+            return Err(Status::Invalid);
+        }
+        self.unmark_hot(chunk);
+        self.chunks.update(chunk, |meta| {
+            (meta.version, meta.state, meta.leaving) = (meta.fence(), ChunkState::Active, None);
+            meta.learners.clear();
+            (meta.open, meta.open_num, meta.digest) = (false, meta.open_num.max(open_num), digest);
+            (meta.synced, meta.written) = (true, true);
+        });
+        Ok(self.change_layout(chunk, Members::default(), Some(Arc::new(stripe.clone()))))
     }
 
     /// Gives the chunk its next configuration. Returns the fragments that it has lost.

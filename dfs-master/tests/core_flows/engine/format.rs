@@ -5,6 +5,7 @@ use std::path::Path;
 
 use dfs_master::core::policy::Thresholds;
 use dfs_master::core::state::checkpoint::{CheckpointDecoder, StateCheckpoint};
+use dfs_master::core::state::chunks::{Fragment, Stripe};
 use dfs_master::core::state::command::{
     AcceptDataLoss, Activation, BlockCount, Command, CommitFile, FinalizedChunk, LearnerChange,
     MemberRemoval, NewChunk, Origin, Record, Unshare, Unused, VERSION,
@@ -574,6 +575,19 @@ fn storage_samples() -> Vec<Command> {
         StorageCommand::Replace { basis: basis(2), number: 1, fragment: ChunkId(83), digest: 81 },
         StorageCommand::SetReplicas { basis: basis(3), members: vec![ServerNum(1)] },
         StorageCommand::Decode { basis: basis(4) },
+        StorageCommand::Adopt {
+            chunk: ChunkId(77),
+            version: ChunkVersion(1),
+            config: ConfigNum(5),
+            open_num: OpenNum(2),
+            digest: 6,
+            stripe: Stripe {
+                shape: Shape { code, blocks: 3 },
+                fragments: [Some(90), None, Some(92)]
+                    .map(|id| Some(Fragment { id: ChunkId(id?), server: ServerNum(1), digest: 7 }))
+                    .into(),
+            },
+        },
     ];
     commands.map(Command::Storage).into()
 }
@@ -583,7 +597,7 @@ fn version_10_records_and_checkpoints_match_their_fixtures() {
     let (mut state, mut samples) = (directory_state(), storage_samples());
     let chunks = vec![FinalizedChunk { version: ChunkVersion(1), open_num: OpenNum(1), ..closed()[0] }];
     apply_all(&mut state, [Command::FinalizeChunks { chunks }]);
-    let decode = samples.pop();
+    let mut later = samples.split_off(7).into_iter();
     apply_all(&mut state, samples);
     assert_eq!(
         state.chunks.get(ChunkId(77)).unwrap().layout.fragments().map(|it| it.id.0).collect::<Vec<_>>(),
@@ -591,8 +605,10 @@ fn version_10_records_and_checkpoints_match_their_fixtures() {
     );
     assert_eq!(include_str!("../../fixtures/record.v10"), hex_lines(10, storage_samples()));
     assert_eq!(include_str!("../../fixtures/checkpoint.v10"), checkpoint_lines(&state));
-    apply_all(&mut state, decode);
+    apply_all(&mut state, later.next());
     assert!(!state.chunks.has_stripes());
+    apply_all(&mut state, later);
+    assert_eq!(state.chunks.chunk_of(ChunkId(92)), ChunkId(77));
 }
 
 /// Returns the blocks of a checkpoint, after checking that they load.

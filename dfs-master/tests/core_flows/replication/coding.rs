@@ -3,8 +3,9 @@
 use dfs_master::core::{ConnId, Input, Peer};
 use dfs_proto::admin::{ClusterStatus, Cold, ExplainChunk, SetStorage, Setting};
 use dfs_proto::conn::Role;
+use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, Ino};
-use dfs_proto::meta::OpenSession;
+use dfs_proto::meta::{OpenSession, SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
 use crate::cluster::Cluster;
@@ -102,4 +103,36 @@ fn replicas_stay_if_the_stripe_fails_its_check() {
     cluster.until(600_000, |cluster| cluster.meta(chunk).is_coded());
     let files = |cluster: &Cluster| cluster.servers.iter().map(|server| server.replicas.len()).sum::<usize>();
     cluster.until(600_000, |cluster| files(cluster) == 3);
+}
+
+#[test]
+fn failed_fragments_serve_again_once_they_are_readable() {
+    let mut cluster = Cluster::with(3, 2, |config| config.cold_min_bytes = 1);
+    set_cold(&mut cluster, 0);
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
+    let redundancy = |cluster: &mut Cluster| {
+        let tool = cluster.connect(Role::Tool);
+        cluster.call(tool, &ExplainChunk::Chunk(chunk)).unwrap().stripe.unwrap().redundancy
+    };
+    let fragments: Vec<_> = cluster.meta(chunk).layout.fragments().collect();
+    for it in &fragments {
+        let trouble = ReportTrouble { reports: Vec::new(), failed: vec![it.id] };
+        cluster.start(cluster.server(it.server).conn, &trouble);
+    }
+    cluster.run(1_000);
+    assert_eq!(redundancy(&mut cluster), None);
+    for it in &fragments {
+        let report = SuspectReport {
+            server: it.server,
+            boot: cluster.server(it.server).boot,
+            chunk: Some(it.id),
+            what: Suspicion::Missing,
+        };
+        cluster.start(
+            cluster.server(it.server).conn,
+            &ReportTrouble { reports: vec![report], failed: Vec::new() },
+        );
+    }
+    cluster.until(10_000, |cluster| redundancy(cluster) == Some(1));
 }

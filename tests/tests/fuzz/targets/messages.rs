@@ -43,7 +43,7 @@ macro_rules! codecs {
 }
 
 pub(crate) const CODECS: &[Codec] = codecs! {
-    admin: ChunkChanges ClusterStatus Damaged DeleteUnknown DrainServer Events EvictSession ExamineChunk
+    admin: AdoptStripe ChunkChanges ClusterStatus Damaged DeleteUnknown DrainServer Events EvictSession ExamineChunk
         ExplainChunk FileInfo Fsck FsckServer Heat InFlight ListUnknown MaintainServer Ops Policy Recover
         RemoveServer RepairChunk ScrubNow ScrubStatus ServerList SessionList SetGoal SetStorage ShowGoal;
     chunk: AskMend Committed CopyRange ForwardSync Sync;

@@ -56,6 +56,8 @@ fn applications_use_coded_files_beside_a_dead_server() {
         "dfs snapshot create mnt/cold s; dfs clone mnt/cold/sub mnt/cold/clone; rm mnt/cold/sub/deleted",
     );
 
+    run(&cluster, "cp mnt/cold/sub/punched mnt/copy-without-a-cold-layout");
+
     let dead = fragment_servers(&chunks(&cluster, samples[0])[1]).remove(0);
     cluster.dev("kill", &[&dead]);
     let leader = cluster.dev("kill", &["leader"]);
@@ -82,6 +84,9 @@ fn applications_use_coded_files_beside_a_dead_server() {
         );
     };
     compare();
+
+    let explained = run(&cluster, "dfs chunk explain mnt/copy-without-a-cold-layout:2");
+    assert!(explained.contains("coded 3+2"), "{explained}");
 
     [dead.as_str(), leader.trim()].into_iter().for_each(|member| _ = cluster.dev("start", &[member]));
     run(&cluster, "dfs snapshot remove mnt/cold s; dfs goal set mnt/cold --cold off --recursive");

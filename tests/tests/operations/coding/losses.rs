@@ -91,3 +91,24 @@ fn corrupt_fragments_are_replaced_and_a_lost_stripe_keeps_its_remaining_data() {
     run(&cluster, "dfs discard-damaged --yes mnt/f; fallocate -z -o 352256 -l 352256 model");
     assert_same(&cluster, "f", "model");
 }
+
+#[test]
+fn former_replica_restores_a_stripe_that_is_lost_soon_after_its_encoding() {
+    let cluster = start("--servers 3 --chunk-size 1MiB", "--lease-ms 3s --gc-delay 1h");
+    run(&cluster, "head -c 1M /dev/urandom >model; cp model mnt/f");
+    let survivor = cluster.holders(&cluster.path("f")).remove(0);
+    run(&cluster, "dfs goal set mnt/f --cold 2+1 --cold-after 0");
+    wait_until_coded(&cluster, &["f"]);
+    cluster.wait_for("the former replicas", |status| status["storage"]["former_replica_bytes"] == 2 << 20);
+    let lost: Vec<&str> = ["cs1", "cs2", "cs3"].into_iter().filter(|server| *server != survivor).collect();
+    lost.iter().for_each(|server| _ = cluster.dev("kill", &[server]));
+    wait_until("a report of the damage", || cluster.try_dfs(&["damaged"]).status.success().then(String::new));
+    // The only server that is left would have to overwrite the former replica.
+    run(
+        &cluster,
+        &format!(
+            "dfs discard-damaged --yes mnt/f && exit 1; dfs discard-damaged --yes --from-stale {survivor} mnt/f"
+        ),
+    );
+    assert_same(&cluster, "f", "model");
+}

@@ -92,7 +92,7 @@ pub(super) fn row(op: Op) -> (&'static [Daemon], &'static [Caller]) {
         Heat => (AT_MASTER, &[MASTER, CLIENT, ADMIN, MONITOR, PLAIN]),
         Damaged | ScrubStatus | Ops | ListUnknown | Recover => (AT_MASTER, &[ADMIN, MONITOR, PLAIN]),
         Fsck | FsckServer | RepairChunk | ScrubNow | ExamineChunk | DrainServer | MaintainServer | EvictSession
-        | RemoveServer | DeleteUnknown | RemoveMaster | HandOver | PromoteMasters => (AT_MASTER, &[ADMIN, PLAIN]),
+        | RemoveServer | AdoptStripe | DeleteUnknown | RemoveMaster | HandOver | PromoteMasters => (AT_MASTER, &[ADMIN, PLAIN]),
 
         // A master sends these on connections that it has accepted. No port serves them, not even to a master.
         TrustChanged => (&[], &[MASTER]),

@@ -176,6 +176,13 @@ impl Core {
                 self.replica_sizes(share.ino, share.index).take(1).collect()
             }
             Command::Unshare(unshare) => self.replica_sizes(unshare.ino, unshare.index).take(1).collect(),
+            // The chunk stays, but its size gives that of the fragments that it may lose.
+            Command::Storage(command) => {
+                let size = |chunk| {
+                    Some((chunk, self.state.chunks.get(chunk)?.layout.stripe()?.shape.blocks * BLOCK_SIZE))
+                };
+                command.basis().and_then(|basis| size(basis.chunk)).into_iter().collect()
+            }
             Command::Protect(ProtectCommand::Sweep) => ns
                 .chunks_to_sweep()
                 .map(|(chunk, blocks)| (chunk, (blocks + OVERHEAD_BLOCKS) * BLOCK_SIZE))

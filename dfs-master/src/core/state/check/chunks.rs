@@ -141,7 +141,9 @@ fn fragments(state: &State, chunk: ChunkId, meta: &ChunkMeta) -> Vec<String> {
             problems.push(format!("has two fragments on {server} (E2)"));
         }
         let is_taken = state.chunks.contains(id) || state.storage.reserved.contains_key(&id);
-        if !state.knows_id(id) || is_taken || state.chunks.chunk_of(id) != chunk {
+        // An adopted fragment is from a range that only the lost log of an earlier generation had reserved.
+        let is_older = state.cluster.is_some_and(|cluster| id.generation() < cluster.generation);
+        if !(state.knows_id(id) || is_older) || is_taken || state.chunks.chunk_of(id) != chunk {
             problems.push(format!("its fragment {id} has an id that is not its own (I1)"));
         }
         if state.tombstones.get(id).is_some() {

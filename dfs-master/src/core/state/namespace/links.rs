@@ -128,7 +128,7 @@ impl Namespace {
 
     /// Builds the lists from the directories. Also corrects parents that an earlier release left obsolete.
     pub(super) fn index_links(&mut self) {
-        let mut obsolete = Vec::new();
+        let mut obsolete = std::collections::BTreeMap::new();
         for (dir, entries) in self.directories.iter() {
             for entry in entries.from(0).filter(|entry| entry.kind != FileKind::Dir) {
                 let Some(inode) = self.inodes.get(entry.ino) else { continue };
@@ -138,6 +138,16 @@ impl Namespace {
                     Arc::make_mut(list).push(Ino(dir));
                 } else {
                     self.links.insert(entry.ino.0, Arc::new(vec![Ino(dir)]));
+                }
+            }
+        }
+        // In a damaged namespace, an inode with one link can have a further name in its parent, which then stays.
+        let parents: std::collections::BTreeSet<Ino> =
+            obsolete.keys().filter_map(|ino| Some(self.inodes.get(*ino)?.parent)).collect();
+        for parent in parents {
+            for entry in self.directories.get(parent.0).into_iter().flat_map(|entries| entries.from(0)) {
+                if self.inodes.get(entry.ino).is_some_and(|inode| inode.parent == parent) {
+                    obsolete.remove(&entry.ino);
                 }
             }
         }

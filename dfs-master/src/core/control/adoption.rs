@@ -1,0 +1,89 @@
+//! Gives a damaged chunk the unknown fragments that an operator's tool has found.
+//!
+//! A log that is restored from a backup lacks the stripes that were built since, and the replicas that it names may be deleted.
+
+use dfs_proto::admin::{AdoptStripe, AdoptedFragment, ReplicaFault};
+use dfs_proto::ids::ChunkId;
+use dfs_proto::status::Status;
+
+use crate::core::Core;
+use crate::core::dispatch::continuations::Then;
+use crate::core::engine::request::Caller;
+use crate::core::state::chunks::{ChunkMeta, Fragment, Stripe};
+use crate::core::state::command::{Command, STORAGE_VERSION};
+use crate::core::state::storage::StorageCommand;
+
+impl Core {
+    /// # Errors
+    /// `Busy` unless the chunk is damaged, and `NoSource` if there are fewer than k fragments.
+    pub(crate) fn adopt_stripe(&mut self, caller: Caller, request: &AdoptStripe) -> Result<(), Status> {
+        let &AdoptStripe { chunk, open_num, digest, shape, .. } = request;
+        let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
+        if self.engine.hold().is_active() {
+            return Err(Status::Hold);
+        }
+        if !self.supports_version(STORAGE_VERSION) {
+            return Err(Status::NotSupported);
+        }
+        if !shape.is_sound() || shape.blocks > self.state.ns.chunk_size().blocks() {
+            return Err(Status::Invalid);
+        }
+        // A replica with corrupt blocks still serves, and may be written.
+        let faults = self.faults(chunk, &meta).ok_or(Status::Busy)?;
+        if !meta.is_coded() && faults.iter().any(|fault| matches!(fault.why, ReplicaFault::Corrupt { .. })) {
+            return Err(Status::Busy);
+        }
+        let stripe = self.merged_stripe(chunk, &meta, request);
+        if stripe.numbered().count() < shape.code.data.into() {
+            return Err(Status::NoSource);
+        }
+        let adopt = StorageCommand::Adopt {
+            chunk,
+            version: meta.fence(),
+            config: meta.config,
+            open_num,
+            digest,
+            stripe,
+        };
+        self.propose(None, Command::Storage(adopt), Then::ReplyDurable(caller)).map(drop)
+    }
+
+    /// Returns the chunk's own fragments of the same encoding that are not lost, completed with the unknown ones.
+    fn merged_stripe(&self, chunk: ChunkId, meta: &ChunkMeta, request: &AdoptStripe) -> Stripe {
+        let mut stripe =
+            Stripe { shape: request.shape, fragments: vec![None; request.shape.code.width().into()] };
+        let own =
+            meta.layout.stripe().filter(|own| (own.shape, meta.digest) == (request.shape, request.digest));
+        let own = own.into_iter().flat_map(|own| {
+            let health = self.health(chunk, meta, own);
+            own.numbered()
+                .filter(move |(number, _)| health.fragments[usize::from(*number)].member().is_some())
+        });
+        let unknown = request
+            .fragments
+            .iter()
+            .filter(|it| self.control.unknown.has(it.id, it.server) && self.is_retired_id(it.id));
+        let unknown = unknown
+            .map(|&AdoptedFragment { number, id, server, digest }| (number, Fragment { id, server, digest }));
+        for (number, fragment) in own.chain(unknown) {
+            let is_new = stripe
+                .numbered()
+                .all(|(_, other)| other.id != fragment.id && other.server != fragment.server);
+            if let Some(slot @ None) = stripe.fragments.get_mut(usize::from(number)).filter(|_| is_new) {
+                *slot = Some(fragment);
+            }
+        }
+        stripe
+    }
+
+    /// Handles an applied `Adopt` record.
+    pub(crate) fn stripe_adopted(&mut self, chunk: ChunkId, stripe: &Stripe) {
+        log::warn!(chunk:%; "adopted unknown fragments at an operator's request");
+        self.remove_chunk(chunk);
+        for (_, Fragment { id, server, .. }) in stripe.numbered() {
+            self.control.unknown.remove(id);
+            self.replication.request_report(server, id);
+        }
+        self.cluster.request_scan();
+    }
+}
