@@ -111,7 +111,7 @@ impl<N: Net> ChunkOps<N> {
     }
 
     /// Asks the master for a chunk's location. Returns `None`, and drops the chunk's unsynced state, if nothing is left to
-    /// sync: the chunk was truncated away, or was finalized for a snapshot or a clone.
+    /// sync: the chunk was truncated away, or was finalized for a snapshot, a clone or erasure coding.
     async fn sync_place(
         &self,
         inode: &Inode,
@@ -137,7 +137,7 @@ impl<N: Net> ChunkOps<N> {
                 self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             match self.read_place(inode, index, until).await?.0 {
-                Mapped::Place(place) if place.chunk() == chunk => return Ok(Some(place)),
+                Mapped::Place(place) if place.chunk() == chunk && place.stripe.is_none() => return Ok(Some(place)),
                 // A loss before the chunk was replaced must still be reported.
                 _ if !writes && unsynced.last > 0 => {
                     located = self.place_to_sync(inode, (index, chunk), since, None, until).await;

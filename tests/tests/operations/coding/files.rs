@@ -56,6 +56,8 @@ fn applications_use_coded_files_beside_a_dead_server() {
         "dfs snapshot create mnt/cold s; dfs clone mnt/cold/sub mnt/cold/clone; rm mnt/cold/sub/deleted",
     );
 
+    // This client has written the file and never synced it.
+    run(&cluster, "sync mnt/cold/sub/appended");
     run(&cluster, "cp mnt/cold/sub/punched mnt/copy-without-a-cold-layout");
 
     let dead = fragment_servers(&chunks(&cluster, samples[0])[1]).remove(0);
