@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store or groups of masters.
+# Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store, groups of masters or the mount.
 # Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1700).
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -11,6 +11,8 @@ say "simulator"
 "$bin/simulate" --seed 301 --seeds "${SEEDS:-1700}"
 say "protected files during lasting faults"
 "$bin/simulate" --seed 2001 --seeds 200 --degraded true
+say "erasure coding amid faults"
+"$bin/simulate" --seed 2201 --seeds 400 --coding true
 mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
 "$bin/matrix" "${rows[@]}"
 scripts/planted.sh --few
@@ -22,6 +24,8 @@ MOUNT_OPTIONS=writebehind scripts/posix.sh
 "$bin/differential" --writebehind --files --seed 2 --steps 2000
 "$bin/differential" --writebehind --data --defaults --steps 800
 scripts/test-compat.sh mounts
+say "the oldest kernel"
+scripts/test-kernel.sh
 say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"

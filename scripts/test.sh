@@ -5,7 +5,7 @@
 #        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
 #                                 power cuts and network faults; the POSIX suites, databases, the gateway and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the quickstart in
-#                                 a fresh clone, rustdoc, the longest fault tests, load, and the oldest kernel
+#                                 a fresh clone, rustdoc, the longest fault tests, and load
 # scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -146,8 +146,6 @@ system_tests() {
   hear_of_all
   # Runs alone: other load would move the bottlenecks that it sets up.
   stage load-adaptive-replication scripts/test-load.sh
-  # Runs alone: emulation needs both processors.
-  stage oldest-kernel scripts/test-kernel.sh
 }
 
 cargo metadata --locked --format-version 1 >"$said/packages.json"
