@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Measures 4+2 erasure coding against three replicas, in the production configuration on seven servers.
 # Needs root and /dev/fuse. The method is in docs/bench/erasure-coding.md.
-# Usage: scripts/bench-coding.sh    MIB (1024) sets the size of each file, and ROUNDS (5) the repetitions of each read.
+# Usage: scripts/bench-coding.sh    MIB (1024) sets the size of each file, and ROUNDS (9) the repetitions of each read.
 # DFS_BIN names the directory of the programs to measure; without it a release build is made.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 set -o pipefail
 export LC_ALL=C
-mib=${MIB:-1024} rounds=${ROUNDS:-5}
+mib=${MIB:-1024} rounds=${ROUNDS:-9}
 need_fuse
 need_packages fuse3 jq
 build_release
@@ -86,11 +86,12 @@ healthy=$replicated
 
 say "reads of the replicated file during a conversion"
 create converted
+mean_rate() { jq -s 'length / (map(1 / .) | add) | round'; }
+idle=$(for _ in $(seq "$rounds"); do read_rate replicated; done | mean_rate)
 dfs goal set "$mnt/converted" --cold 4+2 --cold-after 0 >/dev/null
 began=$(now_ms)
-until chunks_are converted "$whole"; do read_rate replicated; done >"$work/rates"
-during=$(jq -s 'length / (map(1 / .) | add) | round' "$work/rates")
-echo "foreground: $during MiB/s, $(ratio "$during" "$healthy") of the idle rate; conversion $((mib * 1500 / ($(now_ms) - began))) MiB/s"
+during=$(until chunks_are converted "$whole"; do read_rate replicated; done | mean_rate)
+echo "foreground: $during MiB/s, $(ratio "$during" "$idle") of $idle MiB/s before; conversion $((mib * 1500 / ($(now_ms) - began))) MiB/s"
 
 say "streaming reads with two servers down"
 dev kill cs1 >/dev/null

@@ -137,7 +137,9 @@ impl<N: Net> ChunkOps<N> {
                 self.rpc.call_in(&request, Scope::Session(inode.incarnation), until).await?;
             }
             match self.read_place(inode, index, until).await?.0 {
-                Mapped::Place(place) if place.chunk() == chunk && place.stripe.is_none() => return Ok(Some(place)),
+                Mapped::Place(place) if place.chunk() == chunk && place.stripe.is_none() => {
+                    return Ok(Some(place));
+                }
                 // A loss before the chunk was replaced must still be reported.
                 _ if !writes && unsynced.last > 0 => {
                     located = self.place_to_sync(inode, (index, chunk), since, None, until).await;

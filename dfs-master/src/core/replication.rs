@@ -192,6 +192,10 @@ impl Replication {
         self.backfills.begin_builds(chunk, servers);
     }
 
+    pub(crate) fn pause_conversions(&mut self, servers: &[ServerNum], until: Micros) {
+        self.backfills.pause_conversions(servers, until);
+    }
+
     pub(crate) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
         self.backfills.end_builds(chunk, servers);
     }

@@ -4,73 +4,81 @@
 
 use std::sync::Mutex;
 
+use reed_solomon_simd::engine::{DefaultEngine, Engine, tables, utils};
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 
 use super::Code;
 use crate::checksum::{HOLE, crc32c, digest_of, entry_of};
 use crate::units::BLOCK_SIZE;
 
-/// Most idle encoders, and most idle decoders. Each keeps a work area of up to 32 MiB, whose allocation would take longer
-/// than the coding.
+/// Most idle encoders. Each keeps a work area of up to 32 MiB, whose allocation would take longer than the coding.
 const IDLE_MAX: usize = 2;
+/// The code's unit: the low bytes of 32 field elements, followed by their high bytes.
+const UNIT: usize = 64;
+/// The units that are decoded at a time, which stay in the processor's first cache.
+const BATCH: usize = 128;
 
-static ENCODERS: Idle<ReedSolomonEncoder> = Idle(Mutex::new(Vec::new()));
-static DECODERS: Idle<ReedSolomonDecoder> = Idle(Mutex::new(Vec::new()));
-
-struct Idle<T>(Mutex<Vec<T>>);
-
-impl<T> Idle<T> {
-    fn take(&self) -> Option<T> {
-        self.0.lock().ok()?.pop()
-    }
-
-    fn put(&self, coder: T) {
-        if let Ok(mut idle) = self.0.lock()
-            && idle.len() < IDLE_MAX
-        {
-            idle.push(coder);
-        }
-    }
-}
+static ENCODERS: Mutex<Vec<ReedSolomonEncoder>> = Mutex::new(Vec::new());
 
 /// Returns the range of parity fragment `number` that belongs to these ranges of all data fragments. Returns `None`
 /// unless they are k ranges of one length.
 #[must_use]
 pub fn encode(code: Code, data: &[&[u8]], number: u8) -> Option<Vec<u8>> {
     let (k, m, len) = (code.data.into(), code.parity.into(), data.first()?.len());
-    let mut encoder = match ENCODERS.take() {
+    let mut encoder = match ENCODERS.lock().ok().and_then(|mut idle| idle.pop()) {
         Some(mut encoder) => encoder.reset(k, m, len).map(|()| encoder),
         None => ReedSolomonEncoder::new(k, m, len),
     }
     .ok()?;
     data.iter().try_for_each(|piece| encoder.add_original_shard(piece)).ok()?;
     let parity = encoder.encode().ok()?.recovery(number.checked_sub(code.data)?.into())?.to_vec();
-    ENCODERS.put(encoder);
+    if let Some(mut idle) = ENCODERS.lock().ok().filter(|idle| idle.len() < IDLE_MAX) {
+        idle.push(encoder);
+    }
     Some(parity)
 }
 
 /// Returns the ranges of the `missing` data fragments. Returns `None` unless `pieces` has at least k other fragments'
-/// ranges of one length. The caller must verify the result.
+/// ranges of one length, in whole blocks. The caller must verify the result.
 #[must_use]
 pub fn decode(code: Code, pieces: &[(u8, &[u8])], missing: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (k, m, len) = (code.data.into(), code.parity.into(), pieces.first()?.1.len());
-    let mut decoder = match DECODERS.take() {
-        Some(mut decoder) => decoder.reset(k, m, len).map(|()| decoder),
-        None => ReedSolomonDecoder::new(k, m, len),
+    let pieces = pieces.get(..code.data.into())?;
+    let len = pieces.first()?.1.len();
+    if !len.is_multiple_of(UNIT) || pieces.iter().any(|(_, piece)| piece.len() != len) {
+        return None;
     }
-    .ok()?;
-    for (number, piece) in pieces {
+    // The code is linear, so a missing range is a weighted sum of the pieces. That is several times faster than the library's
+    // transform, which is made for wide stripes. Decoding an identity matrix gives the weights.
+    let mut decoder = ReedSolomonDecoder::new(code.data.into(), code.parity.into(), UNIT).ok()?;
+    for (at, (number, _)) in pieces.iter().enumerate() {
+        let mut row = [0; UNIT];
+        *row[..UNIT / 2].get_mut(at)? = 1;
         match number.checked_sub(code.data) {
-            None => decoder.add_original_shard((*number).into(), piece).ok()?,
-            Some(parity) => decoder.add_recovery_shard(parity.into(), piece).ok()?,
+            None => decoder.add_original_shard((*number).into(), row).ok()?,
+            Some(parity) => decoder.add_recovery_shard(parity.into(), row).ok()?,
         }
     }
-    let decoded = decoder.decode().ok()?;
-    let restored =
-        missing.iter().map(|number| Some(decoded.restored_original((*number).into())?.to_vec())).collect();
-    drop(decoded);
-    DECODERS.put(decoder);
-    restored
+    let weights = decoder.decode().ok()?;
+    missing
+        .iter()
+        .map(|number| Some(weighted_sum(pieces, weights.restored_original((*number).into())?)))
+        .collect()
+}
+
+/// Multiplies each piece by its element of the unit `weights`, and adds them up.
+fn weighted_sum(pieces: &[(u8, &[u8])], weights: &[u8]) -> Vec<u8> {
+    let (engine, mut product) = (DefaultEngine::new(), [[0; UNIT]; BATCH]);
+    let mut sum = vec![0; pieces[0].1.len()];
+    for (batch, sum) in sum.as_chunks_mut::<UNIT>().0.chunks_mut(BATCH).enumerate() {
+        for (at, (_, piece)) in pieces.iter().enumerate() {
+            let weight @ 1.. = u16::from_le_bytes([weights[at], weights[UNIT / 2 + at]]) else { continue };
+            let product = &mut product[..sum.len()];
+            product.copy_from_slice(&piece.as_chunks::<UNIT>().0[batch * BATCH..][..sum.len()]);
+            engine.mul(product, tables::get_exp_log().log[usize::from(weight)]);
+            utils::xor(sum, product);
+        }
+    }
+    sum
 }
 
 /// Returns whether `data` has one block for each table entry, and each matches. A hole matches only zeros.

@@ -24,6 +24,9 @@ use crate::core::state::storage::{Basis, StorageCommand};
 pub(crate) const BUILD_DEADLINE_MS: u32 = 120_000;
 /// A job that the budget has delayed for this long is abandoned, which frees its servers' slots.
 const JOB_MAX_MS: u64 = 3_600_000;
+/// On servers that applications use, a conversion is followed by a pause of this many times its duration, up to the limit.
+const PAUSE_FACTOR: u64 = 6;
+const PAUSE_MAX_MS: u64 = 30_000;
 /// Most fragments discarded by one record.
 const DISCARDED_MAX: usize = 4096;
 
@@ -391,6 +394,10 @@ impl Core {
     fn end_job(&mut self, job: &Job, failed: Option<Failed>) {
         let (chunk, now) = (job.basis.chunk, self.now.mono);
         self.replication.end_builds(chunk, &job.servers());
+        if matches!(job.kind, Kind::Encode | Kind::Decode) {
+            let pause_ms = (PAUSE_FACTOR * now.ms_since(job.since)).min(PAUSE_MAX_MS);
+            self.replication.pause_conversions(&job.servers(), now.plus_ms(pause_ms));
+        }
         let meta = self.state.chunks.get(chunk);
         for build in job.builds.iter().filter(|build| build.piece == Piece::Replica) {
             if meta.as_ref().is_none_or(|meta| !meta.layout.replicas().contains(build.server)) {

@@ -56,6 +56,7 @@ impl Core {
     fn has_slot(&self, candidate: &Candidate, kind: Kind) -> bool {
         let most = match kind {
             Kind::Repair => BACKFILLS_PER_SERVER,
+            Kind::Encode | Kind::Decode if self.defers_conversions(candidate.server) => return false,
             _ if candidate.utilisation_permille > BUSY_PERMILLE => 1,
             _ => BACKGROUND_PER_SERVER,
         };

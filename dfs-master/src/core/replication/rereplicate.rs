@@ -92,6 +92,8 @@ pub(crate) struct Backfills {
     /// The builds of coding jobs on each server, and the chunks that have such a job.
     builds: BTreeMap<ServerNum, usize>,
     building: BTreeSet<ChunkId>,
+    /// When the pause after its last conversion ends for each server.
+    build_pauses: BTreeMap<ServerNum, Micros>,
 }
 
 impl Backfills {
@@ -165,6 +167,11 @@ impl Backfills {
     pub(super) fn begin_builds(&mut self, chunk: ChunkId, servers: Vec<ServerNum>) {
         self.building.insert(chunk);
         servers.into_iter().for_each(|server| *self.builds.entry(server).or_default() += 1);
+    }
+
+    /// Starts a pause of conversions on these servers, which applies while applications use them.
+    pub(super) fn pause_conversions(&mut self, servers: &[ServerNum], until: Micros) {
+        self.build_pauses.extend(servers.iter().map(|server| (*server, until)));
     }
 
     pub(super) fn end_builds(&mut self, chunk: ChunkId, servers: &[ServerNum]) {
@@ -349,10 +356,21 @@ impl Core {
         self.replication.backfills.count_on(server) >= most
     }
 
-    fn pauses_for_applications(&self, server: ServerNum) -> bool {
+    fn is_used_by_applications(&self, server: ServerNum) -> bool {
         // Service times cover the application requests of the last second.
-        let is_used = self.cluster.servers().get(server).is_some_and(|live| live.load.service_p50_us > 0);
-        is_used && self.replication.backfills.pauses.get(&server).is_some_and(|until| self.now.mono < *until)
+        self.cluster.servers().get(server).is_some_and(|live| live.load.service_p50_us > 0)
+    }
+
+    /// Returns whether a conversion must wait: a server that applications use takes one at a time, with pauses.
+    pub(crate) fn defers_conversions(&self, server: ServerNum) -> bool {
+        let backfills = &self.replication.backfills;
+        let is_paused = backfills.build_pauses.get(&server).is_some_and(|until| self.now.mono < *until);
+        self.is_used_by_applications(server) && (is_paused || backfills.builds_on(server) > 0)
+    }
+
+    fn pauses_for_applications(&self, server: ServerNum) -> bool {
+        self.is_used_by_applications(server)
+            && self.replication.backfills.pauses.get(&server).is_some_and(|until| self.now.mono < *until)
     }
 
     /// Chooses a backfill's target. A server that keeps failing, for example because the disk of its stale replica
