@@ -203,6 +203,9 @@ pub struct ServerLoad {
     /// Read cost per second, in thousandths, that saturates the server. 0 if reads have never made it busy.
     #[serde(default)]
     pub read_capacity_milli: u64,
+    /// The requests that the service times cover: those of applications.
+    #[serde(default)]
+    pub client_requests_per_s: u64,
 }
 
 /// A chunk's cost per second, decayed with a half-life of 10 s. A request costs one unit, plus one per 64 KiB.

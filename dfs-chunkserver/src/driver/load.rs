@@ -282,6 +282,7 @@ impl LoadMeter {
             requests_per_s: per_s(requests),
             service_p50_us: percentile(&counts, 50),
             service_p99_us: percentile(&counts, 99),
+            client_requests_per_s: per_s(counts.iter().sum()),
             capacity_bytes_per_s: capacity.unwrap_or(UNTIL_LEARNED),
             capacity_learned: samples.link.is_learned(),
             capacity_assumed: capacity.is_none(),

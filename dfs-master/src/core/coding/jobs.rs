@@ -24,7 +24,7 @@ use crate::core::state::storage::{Basis, StorageCommand};
 pub(crate) const BUILD_DEADLINE_MS: u32 = 120_000;
 /// A job that the budget has delayed for this long is abandoned, which frees its servers' slots.
 const JOB_MAX_MS: u64 = 3_600_000;
-/// On servers that applications use, a conversion is followed by a pause of this many times its duration, up to the limit.
+/// On servers that applications keep busy, a conversion is followed by a pause of this many times its duration, up to the limit.
 const PAUSE_FACTOR: u64 = 6;
 const PAUSE_MAX_MS: u64 = 30_000;
 /// Most fragments discarded by one record.

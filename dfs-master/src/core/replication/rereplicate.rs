@@ -35,6 +35,8 @@ const BACKFILLS_FOR_DRAIN: usize = 1;
 /// On a server that applications use, such a backfill is followed by a pause of this many times its duration. It takes
 /// half of a saturated link for a third of the time, which costs applications a sixth of their throughput.
 const DRAIN_PAUSE_FACTOR: u64 = 2;
+/// Conversions yield on a server with this many application requests. A trickle must not stretch them over months.
+const DEFERRING_REQUESTS_PER_S: u64 = 25;
 /// A backfill is abandoned after this long, which is a full chunk at less than 120 kB/s.
 const BACKFILL_MAX_MS: u64 = 600_000;
 /// Interval at which the request to the primary is repeated. A primary that has lost it, for example by registering
@@ -356,21 +358,18 @@ impl Core {
         self.replication.backfills.count_on(server) >= most
     }
 
-    fn is_used_by_applications(&self, server: ServerNum) -> bool {
-        // Service times cover the application requests of the last second.
-        self.cluster.servers().get(server).is_some_and(|live| live.load.service_p50_us > 0)
-    }
-
-    /// Returns whether a conversion must wait: a server that applications use takes one at a time, with pauses.
+    /// Returns whether a conversion must wait: a server that applications keep busy takes one at a time, with pauses.
     pub(crate) fn defers_conversions(&self, server: ServerNum) -> bool {
         let backfills = &self.replication.backfills;
         let is_paused = backfills.build_pauses.get(&server).is_some_and(|until| self.now.mono < *until);
-        self.is_used_by_applications(server) && (is_paused || backfills.builds_on(server) > 0)
+        let requests = self.cluster.servers().get(server).map_or(0, |live| live.load.client_requests_per_s);
+        requests >= DEFERRING_REQUESTS_PER_S && (is_paused || backfills.builds_on(server) > 0)
     }
 
     fn pauses_for_applications(&self, server: ServerNum) -> bool {
-        self.is_used_by_applications(server)
-            && self.replication.backfills.pauses.get(&server).is_some_and(|until| self.now.mono < *until)
+        // Service times cover the application requests of the last second.
+        let is_used = self.cluster.servers().get(server).is_some_and(|live| live.load.service_p50_us > 0);
+        is_used && self.replication.backfills.pauses.get(&server).is_some_and(|until| self.now.mono < *until)
     }
 
     /// Chooses a backfill's target. A server that keeps failing, for example because the disk of its stale replica

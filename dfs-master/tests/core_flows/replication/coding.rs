@@ -136,3 +136,30 @@ fn failed_fragments_serve_again_once_they_are_readable() {
     }
     cluster.until(10_000, |cluster| redundancy(cluster) == Some(1));
 }
+
+#[test]
+fn conversions_yield_to_busy_applications_but_not_to_a_trickle() {
+    let took_ms = |client_requests_per_s| {
+        let mut cluster = Cluster::with(3, 2, |config| config.cold_min_bytes = 1);
+        let chunks = cluster.finalized_files("f", 12);
+        cluster
+            .servers
+            .iter_mut()
+            .for_each(|server| server.load.client_requests_per_s = client_requests_per_s);
+        let (tool, code) = (cluster.connect(Role::Tool), "2+1".parse().unwrap());
+        let changes = vec![Setting::Cold(Some(Cold { code, after_s: 0, class: None }))];
+        cluster.run(2_000);
+        cluster.call(tool, &SetStorage { ino: Ino::ROOT, goal: None, changes, below: Some(0) }).unwrap();
+        let coded =
+            |cluster: &Cluster| chunks.iter().filter(|chunk| cluster.meta(**chunk).is_coded()).count();
+        cluster.until(60_000, |cluster| coded(cluster) > 0);
+        let mut ms = 0;
+        while coded(&cluster) < chunks.len() && ms < 60_000 {
+            cluster.run(100);
+            ms += 100;
+        }
+        ms
+    };
+    let [idle, trickle, busy] = [0, 5, 500].map(took_ms);
+    assert!(idle == trickle && trickle < busy && busy < 60_000, "{idle} {trickle} {busy}");
+}
