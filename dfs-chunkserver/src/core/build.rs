@@ -1,6 +1,6 @@
 //! Builds a fragment or a replica from data on other servers, for erasure coding. [`plan`] decides what to fetch.
 //!
-//! Owns the builds in progress. May use `faults` and the layers below it. A failed build leaves a replica that is marked as
+//! Owns the builds in progress. May use `membership` and the layers below it. A failed build leaves a replica that is marked as
 //! a learner and serves nothing, and the master deletes it.
 
 mod plan;

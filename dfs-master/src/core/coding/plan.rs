@@ -2,7 +2,6 @@
 
 use dfs_proto::coding::{Code, table_digest};
 use dfs_proto::ids::{ChunkId, ServerNum};
-use dfs_proto::units::BLOCK_SIZE;
 
 use crate::core::Core;
 use crate::core::replication::fragments::{Health, PieceFault, PieceState};
@@ -82,12 +81,6 @@ impl Core {
     /// Returns whether a coded chunk is to become replicated.
     pub(crate) fn is_being_decoded(&self, meta: &ChunkMeta) -> bool {
         meta.is_coded() && self.wanted_code(meta).is_err()
-    }
-
-    /// Returns the file data in the chunk, without known holes.
-    pub(crate) fn stored_bytes(&self, meta: &ChunkMeta, bytes: u64) -> u64 {
-        let blocks = self.state.ns.block_counts.get(meta.ino, meta.index);
-        blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(BLOCK_SIZE)))
     }
 
     /// Returns whether a client may write the chunk, or retry a write to it. A built replica lacks the table of operation

@@ -6,6 +6,12 @@ use crate::core::Core;
 use crate::core::state::chunks::ChunkMeta;
 
 impl Core {
+    /// Returns the file data in the chunk, without known holes.
+    pub(crate) fn stored_bytes(&self, meta: &ChunkMeta, bytes: u64) -> u64 {
+        let blocks = self.state.ns.block_counts.get(meta.ino, meta.index);
+        blocks.map_or(bytes, |blocks| bytes.min(u64::from(blocks) * u64::from(dfs_proto::units::BLOCK_SIZE)))
+    }
+
     /// Returns whether a client has the chunk's file open for writing, and can write without a request to the master.
     pub(crate) fn has_writer(&self, meta: &ChunkMeta) -> bool {
         meta.open && !meta.is_shared() && self.coherence.grants().is_written(meta.ino)

@@ -131,6 +131,7 @@ fn of_server(server: &mut ServerView, what: &[&str]) {
         [percent, "%", "free"] => server.free_bytes = server.total_bytes / 100 * number(percent),
         ["on", "host", host] => host.clone_into(&mut server.host),
         ["in", "rack", rack] => server.rack = Some(rack.to_owned()),
+        ["in", "the", "hot", "class"] => server.is_hot_class = true,
         ["draining"] => server.condition = Condition::Draining,
         ["read-only"] => server.condition = Condition::ReadOnly,
         ["down"] => server.condition = Condition::Down,
