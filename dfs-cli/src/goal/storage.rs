@@ -10,8 +10,6 @@ use dfs_proto::words::duration_in_words;
 
 use crate::output::Tone;
 
-const COLD_AFTER_DEFAULT: Duration = Duration::from_hours(7 * 24);
-
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {
     /// Prefer the chunk servers with the label class=CLASS, or `any` for no preference. If omitted, the class is kept
@@ -62,7 +60,7 @@ impl Options {
         );
         let cold = |code| Cold {
             code,
-            after_s: self.cold_after.unwrap_or(COLD_AFTER_DEFAULT).as_secs(),
+            after_s: self.cold_after.map_or(Cold::DEFAULT_AFTER_S, |after| after.as_secs()),
             class: self.cold_class.clone().and_then(|class| class.0),
         };
         let class = self.class.clone().map(|class| Setting::Class(class.0));

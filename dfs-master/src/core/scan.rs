@@ -217,9 +217,9 @@ impl Core {
         scan.unconfirmed.extend(unconfirmed.iter());
         let bytes = self.chunk_bytes(meta);
         self.note_impacts(meta, bytes, serving.as_slice(), scan);
-        self.count_chunk(chunk, meta, bytes, &mut scan.counts);
+        let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
-        self.count_layout(meta, bytes, (meta.layout.replicas().len() - gone).checked_sub(1), scan);
+        self.count_layout(meta, stored, (meta.layout.replicas().len() - gone).checked_sub(1), scan);
         let serving = serving.len();
         scan.counts.below_goal += u64::from(meta.layout.replicas().len() - gone < goal);
         scan.counts.unavailable += u64::from(serving == 0 || self.is_failed_everywhere(chunk, meta));
@@ -293,8 +293,8 @@ impl Core {
         })
     }
 
-    /// Adds the chunk to the cluster's totals.
-    fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) {
+    /// Adds the chunk to the cluster's totals, and returns its file data without known holes.
+    fn count_chunk(&self, chunk: ChunkId, meta: &ChunkMeta, bytes: u64, counts: &mut Counts) -> u64 {
         let ns = &self.state.ns;
         let on_disks = |bytes| meta.layout.pieces(bytes).map(|(_, bytes)| bytes).sum::<u64>();
         counts.open += u64::from(meta.open && self.may_hold_bytes(chunk, meta));
@@ -314,6 +314,7 @@ impl Core {
         if !ns.versions(meta.ino).is_empty() && !meta.slots().any(|slot| is_live(&slot)) {
             counts.snapshot_bytes += stored;
         }
+        stored
     }
 
     /// Records how much depends on each of the chunk's members.

@@ -26,6 +26,11 @@ pub struct Cold {
     pub class: Option<String>,
 }
 
+impl Cold {
+    /// The default of `after_s`.
+    pub const DEFAULT_AFTER_S: u64 = 7 * 24 * 3600;
+}
+
 /// One inherited setting of a file or directory, where `None` clears it. The master's log and checkpoints store this
 /// type, so a further setting is one more variant, at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

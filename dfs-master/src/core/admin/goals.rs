@@ -21,6 +21,15 @@ struct Part {
 }
 
 impl Core {
+    /// Joins the notes on the consequences of an accepted request.
+    fn note_on(&self, request: &SetStorage) -> Option<String> {
+        let on_hosts = request.goal.and_then(|goal| self.note_on_hosts(goal));
+        on_hosts
+            .into_iter()
+            .chain(self.notes_on_settings(request))
+            .reduce(|all, next| format!("{all}. {next}"))
+    }
+
     pub(crate) fn set_goal(&mut self, caller: Caller, request: SetStorage) -> Result<(), Status> {
         let SetStorage { ino, goal, below, .. } = request;
         let kind = self.state.ns.getattr(ino).map_err(|_gone| Status::NotFound)?.kind;
@@ -43,13 +52,9 @@ impl Core {
         let ns = &self.state.ns;
         let other = inos.into_iter().filter(|ino| self.state.is_changed_by(*ino, &request));
         let (dirs, files): (Vec<Ino>, Vec<Ino>) = other.partition(|ino| ns.dir(*ino).is_ok());
-        let notes = goal
-            .and_then(|goal| self.note_on_hosts(goal))
-            .into_iter()
-            .chain(self.notes_on_settings(&request));
         let set = GoalSet {
             refused: None,
-            note: notes.reduce(|all, next| format!("{all}. {next}")).filter(|_| below.is_none()),
+            note: if below.is_none() { self.note_on(&request) } else { None },
             files: files.len() as u64,
             dirs: dirs.len() as u64,
             inner,

@@ -23,6 +23,19 @@ impl Cluster {
         self.choose_after(holders, &[], None, want, least)
     }
 
+    /// Like [`Self::choose_after`] without predecessors, among the servers that pass `is_fit`.
+    pub(crate) fn choose_among(
+        &self,
+        is_fit: impl Fn(&Candidate) -> bool,
+        holders: &[ServerNum],
+        class: Option<&str>,
+        (want, least): (usize, usize),
+        mut rng: placement::Rng,
+    ) -> Option<Vec<ServerNum>> {
+        let fit: Vec<Candidate> = self.candidates.iter().filter(|it| is_fit(it)).cloned().collect();
+        placement::choose_after(&fit, holders, &[], class, want, least, &mut rng).ok()
+    }
+
     /// Chooses servers for a chunk whose predecessors in the file are on `before`, nearest first. It prefers those of `class`.
     pub(crate) fn choose_after(
         &mut self,

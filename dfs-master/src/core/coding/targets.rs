@@ -192,12 +192,10 @@ impl Core {
         let class = self.state.class_of(meta);
         let failed = self.coding.failures.get(&chunk).and_then(|failure| failure.server);
         let choose = |avoided: Option<ServerNum>| {
-            let is_fit = |it: &&Candidate| {
+            let is_fit = |it: &Candidate| {
                 holders.contains(&it.server) || (it.has_spare_space() && Some(it.server) != avoided)
             };
-            let fit: Vec<Candidate> = cluster.iter().filter(is_fit).cloned().collect();
-            placement::choose_after(&fit, holders, &[], class, missing, missing, &mut self.rng_for(chunk))
-                .ok()
+            self.cluster.choose_among(is_fit, holders, class, (missing, missing), self.rng_for(chunk))
         };
         let Some(targets) = choose(failed).or_else(|| choose(None)) else { return Start::Impossible };
         let is_ready = |it: &Candidate| {

@@ -24,9 +24,6 @@ use crate::wal::entry::ConfState;
 /// The original permissions are unknown, so only root gets access. No user may gain access through a rebuild.
 const DIR_MODE: u16 = 0o700;
 const FILE_MODE: u16 = 0o600;
-/// The age at which a file with coded chunks has its further chunks encoded: the default of `--cold-after`.
-const REBUILT_COLD_AFTER_S: u64 = 7 * 24 * 3600;
-
 /// New inode numbers start this far above the highest one in any header. Directories, links and empty files may have
 /// had higher numbers, and applications may remember them.
 const INO_GAP: u64 = 1 << 20;
@@ -142,7 +139,7 @@ impl Tree<'_> {
         // Headers do not record the settings. Without this one, the file's chunks would be converted back.
         let codes = file.chunks.iter().filter_map(|chunk| Some(chunk.stripe.as_ref()?.shape.code));
         if let Some(code) = codes.max_by_key(|code| code.parity) {
-            let cold = Some(Cold { code, after_s: REBUILT_COLD_AFTER_S, class: None });
+            let cold = Some(Cold { code, after_s: Cold::DEFAULT_AFTER_S, class: None });
             self.ns.set_settings(file.ino, Some(Arc::new(Settings { class: None, cold })));
             if file.goals.file.is_empty() && !code.protects_like(self.frame.goal.into()) {
                 self.ns.goals.set(file.ino, Goal { goal: Some(code.parity + 1), max: None });

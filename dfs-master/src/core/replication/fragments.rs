@@ -234,7 +234,7 @@ impl Core {
         true
     }
 
-    /// Handles a server's report that a failed piece is readable again. A replica is dropped instead, and built anew if needed.
+    /// Handles a server's report that a failed piece is readable again. A replica is dropped instead, and rebuilt if needed.
     pub(super) fn piece_offered(&mut self, id: ChunkId, server: ServerNum) {
         if self.state.chunks.fragment(id).is_some_and(|(.., fragment)| fragment.server == server) {
             self.replication.request_report(server, id);

@@ -415,12 +415,10 @@ impl Core {
                 expedited.contains(server) && (meta.is_none() || stale.why == StaleReason::Left);
             // A conversion must not cost a server the last of its space for long.
             let is_coded = meta.as_ref().is_some_and(ChunkMeta::is_coded);
-            let delay_ms = self.config.gc_delay_ms.min(if is_coded && short.contains(server) {
-                SHORT_DELAY_MS
-            } else {
-                u64::MAX
-            });
-            if kept || (!surplus && !is_expedited && now.ms_since(stale.since) < delay_ms) {
+            let age_ms = now.ms_since(stale.since);
+            let is_due = age_ms >= self.config.gc_delay_ms
+                || (is_coded && short.contains(server) && age_ms >= SHORT_DELAY_MS);
+            if kept || (!surplus && !is_expedited && !is_due) {
                 continue;
             }
             // A server that is down must not use up the hourly allowance.

@@ -18,8 +18,8 @@ impl Core {
         scan: &mut FullPass,
     ) -> Option<Need> {
         let (health, bytes) = (self.health(chunk, meta, stripe), self.chunk_bytes(meta));
-        self.count_chunk(chunk, meta, bytes, &mut scan.counts);
-        self.count_layout(meta, bytes, health.redundancy(), scan);
+        let stored = self.count_chunk(chunk, meta, bytes, &mut scan.counts);
+        self.count_layout(meta, stored, health.redundancy(), scan);
         self.note_space(chunk, meta, bytes, &mut scan.offers);
         self.note_fragment_impacts(meta, stripe, &health, bytes, scan);
         scan.counts.below_goal += u64::from(health.is_degraded());
@@ -76,11 +76,11 @@ impl Core {
     pub(super) fn count_layout(
         &self,
         meta: &ChunkMeta,
-        bytes: u64,
+        stored: u64,
         redundancy: Option<usize>,
         scan: &mut FullPass,
     ) {
-        let (counts, stored) = (&mut scan.layouts, self.stored_bytes(meta, bytes));
+        let counts = &mut scan.layouts;
         let disk_bytes: u64 = meta.layout.pieces(stored).map(|(_, bytes)| bytes).sum();
         let usage = counts.usage.entry(meta.layout.stripe().map(|stripe| stripe.shape.code)).or_default();
         usage.chunks += 1;

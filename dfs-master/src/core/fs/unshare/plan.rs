@@ -134,23 +134,14 @@ impl Core {
             select(&servers, |server| job.faults.contains_key(&server) || !self.fits(server, job.bytes));
         let class = self.state.settings_at(slot.ino).class.as_deref();
         let choose = |avoided: &[ServerNum]| {
-            let fit: Vec<_> = self
-                .cluster
-                .candidates()
-                .iter()
-                .filter(|it| !avoided.contains(&it.server))
-                .cloned()
-                .collect();
-            placement::choose_after(
-                &fit,
-                &[],
+            let is_fit = |it: &placement::Candidate| !avoided.contains(&it.server);
+            self.cluster.choose_among(
+                is_fit,
                 &[],
                 class,
-                goal,
-                min_write_for(goal),
-                &mut self.rng_for(job.source),
+                (goal, min_write_for(goal)),
+                self.rng_for(job.source),
             )
-            .ok()
         };
         let or_slow: Vec<ServerNum> = unfit.iter().chain(self.fs.unsharing.slow.keys()).copied().collect();
         if let Some(members) = choose(&or_slow).or_else(|| choose(&unfit)) {

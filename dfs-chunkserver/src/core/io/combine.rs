@@ -1,0 +1,62 @@
+//! One step of a build, as the core hands it to a disk.
+
+use bytes::Bytes;
+use dfs_proto::checksum::HOLE;
+use dfs_proto::coding::Code;
+use dfs_proto::ids::ChunkId;
+
+/// The payload of [`super::DiskOp::Combine`]. All pieces have the same number of blocks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Combine {
+    /// The replica to write; `None` only verifies.
+    pub to: Option<ChunkId>,
+    /// The source's code, unless it consists of replicas.
+    pub code: Option<Code>,
+    pub pieces: Vec<Piece>,
+    pub wanted: Vec<WantedPiece>,
+    pub output: Output,
+}
+
+/// Blocks that were fetched from one source.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Piece {
+    /// The fragment's number, or 0 for a replica.
+    pub number: u8,
+    pub entries: Vec<u32>,
+    /// The blocks that are not holes.
+    pub data: Bytes,
+}
+
+impl Piece {
+    /// Returns the data with zeros for the holes.
+    #[must_use]
+    pub fn with_holes(&self) -> Bytes {
+        const BLOCK: usize = dfs_proto::units::BLOCK_SIZE as usize;
+        if !self.entries.contains(&HOLE) {
+            return self.data.clone();
+        }
+        let mut all = vec![0; self.entries.len() * BLOCK];
+        let filled = all.chunks_exact_mut(BLOCK).zip(&self.entries).filter(|(_, entry)| **entry != HOLE);
+        filled.zip(self.data.chunks_exact(BLOCK)).for_each(|((to, _), block)| to.copy_from_slice(block));
+        all.into()
+    }
+}
+
+/// A piece of a data fragment that a step needs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WantedPiece {
+    pub number: u8,
+    /// Its first block in the chunk.
+    pub first: u32,
+    /// Its entries in the stripe's table, if it must be decoded.
+    pub decoded: Option<Vec<u32>>,
+}
+
+/// What a step writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Output {
+    /// The wanted blocks among the chunk's blocks `first..end`, which start at block 0.
+    Blocks { first: u32, end: u32 },
+    /// The parity of the wanted pieces, at this block.
+    Parity { number: u8, at: u32 },
+}
