@@ -297,7 +297,7 @@ pub(super) fn checked(dir: &Path, copy: ListedCopy) -> anyhow::Result<(LogIndex,
         Found { copy, dir: dir.to_owned(), server: None, state: State::Unusable { why: String::new() } };
     let log = recovered(&found)?;
     let index = log.last().entry.index;
-    Ok((index, verify(log, index)?))
+    Ok((index, verify(log, index)?.0))
 }
 
 /// Selects the newest copy whose state is consistent. Newer ones are marked as unusable.
@@ -307,20 +307,26 @@ fn best(copies: &mut [Found]) -> Option<(usize, Logged)> {
         let (_, at) = ranked.max()?;
         let index = copies[at].last()?.index;
         match recovered(&copies[at]).and_then(|log| verify(log, index)) {
-            Ok(logged) => return Some((at, logged)),
+            Ok((logged, loaded)) => {
+                if let State::Usable { checkpoint, .. } = &mut copies[at].state {
+                    *checkpoint = loaded;
+                }
+                return Some((at, logged));
+            }
             Err(error) => copies[at].state = State::Unusable { why: in_words(error.as_ref()) },
         }
     }
 }
 
-/// Replays a log that must end at `index`, and checks its state as `dfs fsck --master-dir` does.
-fn verify<D: dfs_disk::Disk>(log: wal::Recovered<D>, index: LogIndex) -> anyhow::Result<Logged> {
+/// Replays a log that must end at `index`, and checks its state as `dfs fsck --master-dir` does. Also returns the
+/// checkpoint that it loaded, which is an older one if the newest has a corrupt block.
+fn verify<D: dfs_disk::Disk>(log: wal::Recovered<D>, index: LogIndex) -> anyhow::Result<(Logged, LogIndex)> {
     let read = read_from(log, &Startup::silent())?;
     let last = read.log.last().entry.index;
     let state = offline::replay(read.state)?;
     let logged = Logged::of(read.log.identity().cluster, &state);
     match defects(&mut check_state(state)) {
-        0 if last == index => Ok(logged),
+        0 if last == index => Ok((logged, read.log.base().index)),
         0 => bail!("the log ends at record {last}, expected {index}"),
         count => bail!("the metadata has {count} inconsistencies"),
     }

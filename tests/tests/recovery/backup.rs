@@ -10,6 +10,8 @@ use std::path::Path;
 use dfs_tests::cluster::{Cluster, refusal, sh};
 use serde_json::Value;
 
+use crate::corrupt_files;
+
 fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) {
     fs::File::create(path).unwrap().write_all(bytes.as_ref()).unwrap();
 }
@@ -34,17 +36,6 @@ fn populate(cluster: &Cluster, round: u32) {
 fn tree(cluster: &Cluster) -> String {
     let names = "find . -printf '%p %m %n %s %l\\n' | sort";
     sh(&cluster.mount(), &format!("{names}; find . -type f -print0 | sort -z | xargs -0 cksum"))
-}
-
-fn flip_in_the_middle(path: &Path) {
-    let mut bytes = fs::read(path).unwrap();
-    let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-    bytes[used / 2] ^= 0x10;
-    write(path, bytes);
-}
-
-fn files(dir: &Path) -> Vec<std::path::PathBuf> {
-    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 #[test]
@@ -120,6 +111,24 @@ fn backup_of_a_busy_master_is_consistent() {
 }
 
 #[test]
+fn backup_with_corrupt_checkpoints_is_restored_from_its_log() {
+    let cluster = up();
+    populate(&cluster, 0);
+    cluster.wait_for("a checkpoint", |status| status["snapshot_index"].as_u64().unwrap() > 0);
+    let dir = cluster.local("backup");
+    let (from, to) = (dir.display().to_string(), cluster.local("new").display().to_string());
+    let index = cluster.json(&["backup", &from])["index"].clone();
+    let intact = cluster.json(&["restore", &from]);
+    assert_ne!(intact["copies"][0]["usable"]["snapshot"].as_u64().unwrap(), 0, "{intact}");
+
+    corrupt_files(&dir, &["snapshot"]);
+    let restored = cluster.json(&["restore", &from, "--to", &to]);
+    let used = &restored["copies"][0]["usable"];
+    assert_eq!((&used["index"], &used["snapshot"]), (&index, &0.into()), "{restored}");
+    let _ = cluster.dfs(&["fsck", "--master-dir", &to]);
+}
+
+#[test]
 fn corrupt_or_incomplete_backup_is_refused() {
     let cluster = up();
     populate(&cluster, 0);
@@ -130,9 +139,7 @@ fn corrupt_or_incomplete_backup_is_refused() {
     assert!(refusal(&cluster.try_dfs(&["restore", &to])).contains("is not a complete backup"));
     fs::rename(dir.join("away"), dir.join("backup.json")).unwrap();
     let _ = cluster.dfs(&["restore", &to]);
-    for path in [files(&dir.join("log")), files(&dir.join("snapshot"))].concat() {
-        flip_in_the_middle(&path);
-    }
+    corrupt_files(&dir, &["log", "snapshot"]);
     let master = cluster.local("new").display().to_string();
     let refused = cluster.try_dfs(&["restore", &to, "--to", &master]);
     let output = String::from_utf8_lossy(&refused.stdout);

@@ -14,6 +14,8 @@ use std::process::{Command, Output};
 use dfs_tests::cluster::{Cluster, binaries, refusal, sh};
 use serde_json::Value;
 
+use crate::corrupt_files;
+
 const SERVERS: [&str; 3] = ["cs1", "cs2", "cs3"];
 
 /// Everything that an application can observe about a path.
@@ -164,7 +166,8 @@ fn lost_master_is_recovered_exactly_from_log_mirrors() {
     assert!(!cluster.master_dir().exists(), "an inspection writes nothing");
     // With the best mirror corrupt, another one serves as well.
     let best = PathBuf::from(inspection["best"].as_str().unwrap());
-    damage(&best);
+    // The checkpoints too, because a recovery may need only the last few log records.
+    corrupt_files(&best, &["log", "snapshot"]);
     let to = cluster.master_dir().display().to_string();
     let recovered = recover(&cluster, &SERVERS, &["--to", &to]);
     let screen = String::from_utf8(recovered.stdout.clone()).unwrap();
@@ -184,20 +187,6 @@ fn lost_master_is_recovered_exactly_from_log_mirrors() {
     start(&cluster, &["master", "cs1", "cs2", "cs3", "mount"]);
     cluster.wait_for("three servers", |status| status["servers_up"] == 3 && status["hold"].is_null());
     assert_eq!(tree(&cluster), after);
-}
-
-/// Flips bytes in the middle of the used part of each segment and each checkpoint of a mirror. The checkpoints are
-/// included because a recovery may need only the last few log records. It flips more bytes than a record's padding has,
-/// because corrupt padding is harmless.
-fn damage(copy: &Path) {
-    let files = ["log", "snapshot"].map(|dir| fs::read_dir(copy.join(dir)).unwrap());
-    for file in files.into_iter().flatten() {
-        let path = file.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        bytes[used / 2..][..8].iter_mut().for_each(|byte| *byte ^= 0x10);
-        fs::File::create(&path).unwrap().write_all(&bytes).unwrap();
-    }
 }
 
 #[test]
