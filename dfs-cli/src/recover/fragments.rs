@@ -1,90 +1,119 @@
 //! `dfs recover --adopt-fragments`: gives damaged chunks the fragments that were built after the restored metadata.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::Context;
-use dfs_proto::admin::{AdoptStripe, AdoptedFragment, ExamineChunk, UnknownChunk};
+use dfs_proto::admin::{AdoptStripe, AdoptedFragment, ClusterStatus, ExamineChunk, UnknownChunk};
 use dfs_proto::coding::FragmentOf;
 use dfs_proto::ids::ChunkId;
 use dfs_proto::status::Status;
 use serde_json::json;
 
 use super::unknown::fetch;
+use crate::clock::Deadline;
 use crate::connect::{Connection, Target, status_of};
 use crate::damaged::losses;
 use crate::output::{counted, print_json, say};
 use crate::progress::Progress;
 use crate::status::require_upgraded_master;
 
+/// The master finds damage in the background. The command ends when it has adopted nothing for this long, or when every
+/// unavailable chunk is listed as damaged.
+const QUIET: Duration = Duration::from_secs(10);
+const ROUND: Duration = Duration::from_millis(500);
+
+/// The unknown fragments of each chunk, grouped by encoding.
+type Stripes = BTreeMap<ChunkId, Vec<AdoptStripe>>;
+
 pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
     require_upgraded_master(target, "dfs recover --adopt-fragments")?;
     let conn = target.connection(None)?;
     let unknown = fetch(&conn)?;
-    let mut damaged: BTreeMap<ChunkId, Vec<AdoptStripe>> =
-        losses(&conn, None)?.iter().map(|loss| (loss.chunk.chunk, Vec::new())).collect();
-    if !damaged.is_empty() {
-        find_stripes(&conn, &unknown, &mut damaged)?;
-    }
-    let mut adopted = 0;
-    for stripes in damaged.values() {
-        // Fragments of an earlier write epoch must not stand in for newer data.
-        let newest = stripes.iter().map(|stripe| stripe.open_num).max();
-        for stripe in stripes.iter().filter(|stripe| Some(stripe.open_num) == newest) {
-            match conn.call(stripe) {
-                Ok(_) => adopted += 1,
-                // There are too few fragments, or the chunk is no longer damaged.
-                Err(error)
-                    if matches!(
-                        status_of(&error),
-                        Some(Status::NoSource | Status::Busy | Status::NoChunk)
-                    ) =>
-                {
-                    continue;
-                }
-                Err(error) => {
-                    return Err(error)
-                        .context(format!("cannot adopt the fragments of chunk {}", stripe.chunk));
-                }
-            }
+    let mut damaged = damaged_chunks(&conn)?;
+    let mut stripes = if damaged.is_empty() { Stripes::new() } else { find_stripes(&conn, &unknown)? };
+    let (mut adopted, mut quiet) = (0, Deadline::after(QUIET));
+    loop {
+        let before = adopted;
+        for stripes in damaged.iter().filter_map(|chunk| stripes.remove(chunk)) {
+            adopted += u64::from(adopt_newest(&conn, &stripes)?);
+        }
+        if adopted > before {
+            quiet = Deadline::after(QUIET);
+        } else if stripes.is_empty()
+            || quiet.passed()
+            || conn.call(&ClusterStatus {})?.chunks_unavailable <= damaged.len() as u64
+        {
             break;
         }
+        std::thread::sleep(ROUND);
+        damaged = damaged_chunks(&conn)?;
     }
-    let left = damaged.len() as u64 - adopted;
+    let left = damaged.len();
     if target.json {
         return print_json(&json!({ "adopted": adopted, "damaged": left }));
     }
     say!("Recovered {} from unknown fragments.", counted(adopted, "chunk", "chunks"));
     if left > 0 {
-        say!("Still damaged: {left}; see `dfs damaged`.");
+        say!(
+            "Still damaged: {left}; see `dfs damaged`. Start or remove the servers that are down, and repeat this command."
+        );
     }
     Ok(())
 }
 
-/// Has the servers verify the unknown replicas, and groups the intact fragments of the damaged chunks into stripes.
-fn find_stripes(
-    conn: &Connection,
-    unknown: &[UnknownChunk],
-    damaged: &mut BTreeMap<ChunkId, Vec<AdoptStripe>>,
-) -> anyhow::Result<()> {
+fn damaged_chunks(conn: &Connection) -> anyhow::Result<BTreeSet<ChunkId>> {
+    Ok(losses(conn, None)?.iter().map(|loss| loss.chunk.chunk).collect())
+}
+
+/// Offers the master one chunk's stripes, and returns whether it has adopted one.
+fn adopt_newest(conn: &Connection, stripes: &[AdoptStripe]) -> anyhow::Result<bool> {
+    // Fragments of an earlier write epoch must not stand in for newer data.
+    let newest = stripes.iter().map(|stripe| stripe.open_num).max();
+    for stripe in stripes.iter().filter(|stripe| Some(stripe.open_num) == newest) {
+        let Err(error) = conn.call(stripe) else { return Ok(true) };
+        // There are too few fragments, the chunk may have newer data, or it is no longer damaged.
+        if !matches!(status_of(&error), Some(Status::NoSource | Status::Busy | Status::NoChunk)) {
+            return Err(error).context(format!("cannot adopt the fragments of chunk {}", stripe.chunk));
+        }
+    }
+    Ok(false)
+}
+
+/// Has the servers verify the unknown replicas, and groups the intact fragments into stripes.
+fn find_stripes(conn: &Connection, unknown: &[UnknownChunk]) -> anyhow::Result<Stripes> {
     let progress = Progress::show("verifying the unknown replicas");
+    let (mut found, mut unresponsive) = (Stripes::new(), BTreeSet::new());
     for (done, entry) in unknown.iter().enumerate() {
         // A fragment is on one server.
         let (id, &[server]) = (entry.chunk, &entry.servers[..]) else { continue };
+        if unresponsive.contains(&server) {
+            continue;
+        }
         progress.say(format!("verifying the unknown replicas: {done} of {}", unknown.len()));
         let examined = match conn.call(&ExamineChunk { chunk: id, server }) {
-            Err(error) if status_of(&error) == Some(Status::Disconnected) => continue,
-            examined => examined.with_context(|| format!("cannot verify replica {id} on {server}"))?,
+            Ok(examined) => examined,
+            // The stripe's other fragments may suffice, unless it is the master that has failed.
+            Err(error) => {
+                conn.call(&ClusterStatus {}).context("cannot verify the unknown replicas")?;
+                eprintln!("dfs: warning: cannot verify replica {id} on {server}: {error:#}");
+                if matches!(status_of(&error), Some(Status::Deadline | Status::Disconnected)) {
+                    eprintln!("dfs: warning: skipping the other unknown replicas on {server}");
+                    unresponsive.insert(server);
+                }
+                continue;
+            }
         };
         let Some((FragmentOf { chunk, open_num, digest, shape, number }, own_digest)) = examined.fragment
         else {
             continue;
         };
-        let Some(stripes) = damaged.get_mut(&chunk) else { continue };
+        let stripes = found.entry(chunk).or_default();
         let fragment = AdoptedFragment { number, id, server, digest: own_digest };
         match stripes.iter_mut().find(|it| (it.open_num, it.digest, it.shape) == (open_num, digest, shape)) {
             Some(stripe) => stripe.fragments.push(fragment),
             None => stripes.push(AdoptStripe { chunk, open_num, digest, shape, fragments: vec![fragment] }),
         }
     }
-    Ok(())
+    Ok(found)
 }

@@ -66,6 +66,7 @@ mod replication {
     mod reclaim;
     mod recovery;
     mod repair;
+    mod restored;
     pub(crate) mod space;
     mod suspects;
 }
@@ -86,7 +87,7 @@ mod security {
 
 mod engine {
     mod format;
-    mod hold;
+    pub(crate) mod hold;
     pub(crate) mod restart;
     mod state_hash;
 }

@@ -2,7 +2,7 @@
 //!
 //! A log that is restored from a backup lacks the stripes that were built since, and the replicas that it names may be deleted.
 
-use dfs_proto::admin::{AdoptStripe, AdoptedFragment, ReplicaFault};
+use dfs_proto::admin::{AdoptStripe, AdoptedFragment, DamagedReplica, ReplicaFault};
 use dfs_proto::ids::ChunkId;
 use dfs_proto::status::Status;
 
@@ -15,7 +15,7 @@ use crate::core::state::storage::StorageCommand;
 
 impl Core {
     /// # Errors
-    /// `Busy` unless the chunk is damaged, and `NoSource` if there are fewer than k fragments.
+    /// `Busy` unless the chunk is damaged and has no newer data, and `NoSource` if there are fewer than k fragments.
     pub(crate) fn adopt_stripe(&mut self, caller: Caller, request: &AdoptStripe) -> Result<(), Status> {
         let &AdoptStripe { chunk, open_num, digest, shape, .. } = request;
         let meta = self.state.chunks.get(chunk).ok_or(Status::NoChunk)?;
@@ -33,6 +33,9 @@ impl Core {
         if !meta.is_coded() && faults.iter().any(|fault| matches!(fault.why, ReplicaFault::Corrupt { .. })) {
             return Err(Status::Busy);
         }
+        if self.may_have_newer_data(&meta, &faults, request) {
+            return Err(Status::Busy);
+        }
         let stripe = self.merged_stripe(chunk, &meta, request);
         if stripe.numbered().count() < shape.code.data.into() {
             return Err(Status::NoSource);
@@ -46,6 +49,25 @@ impl Core {
             stripe,
         };
         self.propose(None, Command::Storage(adopt), Then::ReplyDurable(caller)).map(drop)
+    }
+
+    /// Returns whether the chunk may have been written since the fragments were built, for example after the restore.
+    fn may_have_newer_data(
+        &self,
+        meta: &ChunkMeta,
+        faults: &[DamagedReplica],
+        request: &AdoptStripe,
+    ) -> bool {
+        if !meta.open && meta.digest == request.digest {
+            return false;
+        }
+        // A recovery begins a write epoch too, but nothing is written before it ends.
+        let last_written = meta.open_num.0 - u32::from(!meta.is_active());
+        // Epochs from before and after a restore can be equal, so no piece may remain that the adoption would delete.
+        let may_return = |fault: &DamagedReplica| {
+            fault.why != ReplicaFault::Missing && !self.state.servers.is_removed(fault.server)
+        };
+        last_written > request.open_num.0 || faults.iter().any(may_return)
     }
 
     /// Returns the chunk's own fragments of the same encoding that are not lost, completed with the unknown ones.

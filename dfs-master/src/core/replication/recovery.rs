@@ -38,6 +38,9 @@ pub(crate) use self::member_state::MemberState;
 
 /// Most recoveries that a scan keeps in progress. Others wait for the next pass. Recoveries on demand are not limited.
 const BACKGROUND_JOBS_MAX: usize = 2048;
+/// Most parked recoveries, which do not count against that limit, and most of them that a tick examines.
+const PARKED_MAX: usize = 65_536;
+const PARKED_PER_TICK: usize = 2048;
 
 /// The server process that a request went to. A late reply that arrives after a restart says nothing about the replicas
 /// of the new process.
@@ -110,6 +113,9 @@ impl Phase {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recovery {
     jobs: BTreeMap<ChunkId, Phase>,
+    /// Jobs that have found no replica. They may wait for days, and must not keep other chunks from recovering.
+    parked: BTreeSet<ChunkId>,
+    parked_cursor: ChunkId,
     starting: BTreeSet<ChunkId>,
     decided: BTreeMap<ChunkId, Activation>,
     /// Live members to exclude. The flag is set if the only reason is a lack of space.
@@ -127,11 +133,28 @@ impl Recovery {
     /// Returns how many more recoveries a scan may start.
     #[must_use]
     pub(crate) fn background_capacity(&self) -> usize {
-        BACKGROUND_JOBS_MAX.saturating_sub(self.jobs.len())
+        BACKGROUND_JOBS_MAX.saturating_sub(self.jobs.len() - self.parked.len())
+    }
+
+    fn set_parked(&mut self, chunk: ChunkId, is_parked: bool) {
+        if !is_parked {
+            self.parked.remove(&chunk);
+        } else if self.parked.len() < PARKED_MAX {
+            self.parked.insert(chunk);
+        }
+    }
+
+    /// Returns the parked jobs whose turn it is.
+    fn next_parked(&mut self) -> Vec<ChunkId> {
+        let mut rest = self.parked.range(self.parked_cursor..).copied();
+        let next = rest.by_ref().take(PARKED_PER_TICK).collect();
+        self.parked_cursor = rest.next().unwrap_or_default();
+        next
     }
 
     pub(crate) fn remove_chunk(&mut self, chunk: ChunkId) {
         self.jobs.remove(&chunk);
+        self.parked.remove(&chunk);
         self.starting.remove(&chunk);
         self.decided.remove(&chunk);
         self.excluded.remove(&chunk);
@@ -388,10 +411,11 @@ impl Core {
     /// Repeats unanswered fences, and advances the recoveries that have enough replies.
     pub(crate) fn recovery_tick(&mut self) {
         self.report_failures();
-        let mut waiting = Vec::new();
+        let mut waiting = self.replication.recovery.next_parked();
         let mut orphaned = Vec::new();
         for (chunk, phase) in &self.replication.recovery.jobs {
             match phase {
+                Phase::Fencing(_) if self.replication.recovery.parked.contains(chunk) => {}
                 Phase::Fencing(_) => waiting.push(*chunk),
                 Phase::Reconciling { base, .. } if self.process(base.server) != Some(*base) => {
                     orphaned.push(*chunk)

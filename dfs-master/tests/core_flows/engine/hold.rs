@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use crate::cluster::{Cluster, resume_of};
 
 /// Registers a server that has seen later records.
-fn put_on_hold(cluster: &mut Cluster) {
+pub(crate) fn put_on_hold(cluster: &mut Cluster) {
     let mut register = cluster.servers[0].register();
     register.max_meta_index = LogIndex(1_000_000);
     let conn = cluster.connect(Role::ChunkServer);

@@ -5,10 +5,12 @@ use super::{assert_same, run, start, wait_for_chunks, wait_until, wait_until_cod
 #[test]
 fn fragments_newer_than_the_backup_are_adopted() {
     let cluster = start("--servers 4 --chunk-size 1MiB", "--lease-ms 3s --session-lease-ms 5s");
-    run(&cluster, "head -c 2M /dev/urandom >model; for f in early late; do cp model mnt/$f; done");
+    run(&cluster, "head -c 2M /dev/urandom >model; cp model mnt/early");
     run(&cluster, "dfs goal set mnt/early --cold 2+1 --cold-after 0");
     wait_until_coded(&cluster, &["early"]);
-    run(&cluster, "dfs backup backup; dfs goal set mnt --cold 3+1 --cold-after 0 --recursive");
+    // The backup has the size of `late`, and usually precedes its finalization.
+    run(&cluster, "cp model mnt/late; mkdir mnt/after; sync mnt/after; dfs backup backup");
+    run(&cluster, "dfs goal set mnt --cold 3+1 --cold-after 0 --recursive");
     wait_for_chunks(&cluster, &["early", "late"], "3+1", |chunk| chunk["stripe"]["code"]["data"] == 3);
     wait_until("the deletion of the old pieces", || {
         Some(run(&cluster, "find cluster/cs*/disk/chunks -name '*.chunk'"))

@@ -7,7 +7,7 @@ use dfs_proto::chunk::Member;
 use dfs_proto::control::{
     FenceAnswer, Reconcile, Reconciled, ReplicaClass, ReplicaState, ServerEvent, Settle,
 };
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, LogIndex, Seq, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, LogIndex, OpenNum, Seq, ServerNum};
 use dfs_proto::planted;
 use dfs_proto::status::Status;
 
@@ -60,6 +60,8 @@ struct Tally<'a> {
 /// The next step of a recovery.
 enum Verdict {
     Wait,
+    /// No member has a usable file. The wait lasts until a server returns or an operator decides.
+    Park,
     /// Fence again with a higher version.
     Restart,
     Reconcile {
@@ -88,8 +90,10 @@ impl Core {
             return self.replication.recovery.remove_chunk(chunk);
         };
         let Some(Phase::Fencing(fencing)) = self.replication.recovery.jobs.get(&chunk) else { return };
-        match self.verdict(chunk, &meta, fencing) {
-            Verdict::Wait => {}
+        let verdict = self.verdict(chunk, &meta, fencing);
+        self.replication.recovery.set_parked(chunk, matches!(verdict, Verdict::Park));
+        match verdict {
+            Verdict::Wait | Verdict::Park => {}
             Verdict::Restart => self.replication.recovery.restart(chunk),
             Verdict::Reconcile { base, settle } => self.reconcile(chunk, base, settle),
             Verdict::Dismiss(server) => self.dismiss(chunk, &meta, server),
@@ -297,15 +301,15 @@ impl Core {
             members.clone_from(&tally.missing);
         }
         if members.is_empty() {
-            return if fenced_higher { Verdict::Restart } else { Verdict::Wait };
+            return if fenced_higher { Verdict::Restart } else { Verdict::Park };
         }
         // Only a chunk that was never synced may restart empty. Its writes may have been lost with every member's page
         // cache, but wait for an offline member that may still have them.
         let is_written = meta.written || self.state.dir_grants.expects(meta.ino, chunk);
         let may_be_elsewhere = (is_written && tally.absent > 0) || (tally.may_return && !tally.untouched);
-        if meta.synced || may_be_elsewhere {
+        if meta.synced || may_be_elsewhere || self.may_have_moved(chunk, meta) {
             log::debug!("chunk {chunk}: no reachable server has its replica; waiting for the other servers");
-            return Verdict::Wait;
+            return Verdict::Park;
         }
         self.put_drained_last(chunk, meta, &mut members);
         Verdict::Activate(Plan {
@@ -317,6 +321,14 @@ impl Core {
             seq: Seq(0),
             lossy: true,
         })
+    }
+
+    /// Returns whether records that a restored log lacks may have finalized the chunk, and then moved or encoded it. A chunk
+    /// that this log knows to be empty is past its first write epoch, or has a recorded loss.
+    fn may_have_moved(&self, chunk: ChunkId, meta: &ChunkMeta) -> bool {
+        chunk.generation() < self.generation()
+            && (meta.open_num, meta.lossy) == (OpenNum(1), ChunkVersion(0))
+            && self.may_hold_bytes(chunk, meta)
     }
 
     fn reconcile(&mut self, chunk: ChunkId, process: Process, settle: Settle) {
