@@ -9,6 +9,7 @@ use dfs_proto::admin::{
 };
 use dfs_proto::control::{HeldReplica, HeldState};
 use dfs_proto::ids::{ChunkId, ServerNum};
+use dfs_proto::units::ChunkSize;
 use dfs_proto::words::printable;
 
 use crate::clock::Deadline;
@@ -49,7 +50,9 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
         return Ok(());
     }
     let stale = args.from_stale.as_deref().map(|name| server_of(&conn, name)).transpose()?;
-    let steps = found.into_iter().map(|loss| plan(&conn, loss, stale)).collect::<anyhow::Result<Vec<_>>>()?;
+    let size = conn.call(&ClusterStatus {})?.chunk_size;
+    let steps =
+        found.into_iter().map(|loss| plan(&conn, loss, size, stale)).collect::<anyhow::Result<Vec<_>>>()?;
     println!("{shown}:");
     steps
         .iter()
@@ -81,17 +84,25 @@ pub(crate) fn run(target: &Target, args: &Args) -> anyhow::Result<()> {
 }
 
 /// Chooses the action for a chunk, and determines the bytes that it discards.
-fn plan(conn: &Connection, mut loss: Loss, stale: Option<ServerNum>) -> anyhow::Result<Step> {
-    let chunk = loss.chunk.chunk;
+fn plan(
+    conn: &Connection,
+    mut loss: Loss,
+    size: ChunkSize,
+    stale: Option<ServerNum>,
+) -> anyhow::Result<Step> {
+    let (chunk, start) = (loss.chunk.chunk, loss.chunk.index.0.saturating_mul(u64::from(size.bytes())));
     let corrupt =
         loss.chunk.replicas.iter().find(|replica| matches!(replica.why, ReplicaFault::Corrupt { .. }));
     let Some(replica) = corrupt.filter(|_| loss.chunk.lost_runs.is_none()) else {
-        return Ok(Step { loss, way: lost(conn, chunk, stale)? });
+        let way = lost(conn, chunk, stale)?;
+        if way != RepairWay::Zeros {
+            // A stale replica may be older than a coded chunk's intact fragments, and replaces them too.
+            loss.ranges = byte_ranges(start, &[(0, size.blocks())], loss.chunk.size);
+        }
+        return Ok(Step { loss, way });
     };
     // The reported blocks may be only some of the corrupt ones.
     let held = conn.call(&ExamineChunk { chunk, server: replica.server })?;
-    let size = conn.call(&ClusterStatus {})?.chunk_size;
-    let start = loss.chunk.index.0.saturating_mul(u64::from(size.bytes()));
     loss.ranges = byte_ranges(start, &held.bad, loss.chunk.size);
     Ok(Step { loss, way: RepairWay::BadBlocks })
 }

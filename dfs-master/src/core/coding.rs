@@ -193,9 +193,11 @@ impl Core {
             .get(&chunk)
             .filter(|failure| self.now.mono < failure.until)
             .map(|failure| failure.kind);
-        // Only a failed repair delays the next repair.
-        let is_due = |task: &Task| {
-            pause.is_none_or(|kind| kind != Kind::Repair && matches!(task, Task::Repair { .. }))
+        // Only a failed repair delays the next repair, which comes after the dropping of lost replicas.
+        let is_due = |task: &Task| match task {
+            Task::DropReplicas(_) => true,
+            Task::Repair { .. } => pause != Some(Kind::Repair),
+            _ => pause.is_none(),
         };
         let mut starts = self
             .tasks(chunk, &meta)

@@ -81,6 +81,8 @@ pub(crate) struct FakeServer {
     pub(crate) clone_hangs: bool,
     /// The error of every request to clone a chunk.
     pub(crate) clone_error: Option<Status>,
+    /// The error of every build.
+    pub(crate) build_error: Option<Status>,
     /// Every stripe that it checks is corrupt.
     pub(crate) checks_fail: bool,
     /// The error of every ZERO.
@@ -149,6 +151,7 @@ impl FakeServer {
             ignores_withdraw: false,
             clone_hangs: false,
             clone_error: None,
+            build_error: None,
             checks_fail: false,
             zero_error: None,
             close_error: None,
@@ -238,6 +241,9 @@ impl FakeServer {
     }
 
     fn build(&mut self, request: BuildChunk) -> Result<Built, Status> {
+        if let Some(status) = self.build_error {
+            return Err(status);
+        }
         let digest = request.digest.unwrap_or(7);
         match request.to {
             Some(to) => {

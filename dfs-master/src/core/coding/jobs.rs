@@ -399,7 +399,10 @@ impl Core {
             self.replication.pause_conversions(&job.servers(), now.plus_ms(pause_ms));
         }
         let meta = self.state.chunks.get(chunk);
-        for build in job.builds.iter().filter(|build| build.piece == Piece::Replica) {
+        // A salvage avoids the holders of stale replicas, so each failed one would use up a server.
+        for build in
+            job.builds.iter().filter(|build| build.piece == Piece::Replica && job.kind != Kind::Salvage)
+        {
             if meta.as_ref().is_none_or(|meta| !meta.layout.replicas().contains(build.server)) {
                 self.replication.mark_stale(build.server, chunk, self.state.applied, now);
                 self.replication.mark_surplus(build.server, chunk);

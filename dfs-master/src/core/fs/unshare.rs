@@ -382,10 +382,12 @@ impl Core {
     fn note_fault(&mut self, job: &mut Job, server: ServerNum, status: Status) {
         let now = self.now.mono;
         match status {
-            // The fragments of a coded source did not reply, and the next attempt waits for them, without a limit.
+            // The fragments of a coded source did not reply. The write waits for them as for unavailable replicas, and the next
+            // attempt avoids this server, which may be the one that is cut off.
             Status::NoSource => {
                 (job.not_before, job.attempts) =
-                    (now.plus_ms(NO_SOURCE_PAUSE_MS), job.attempts.saturating_sub(1))
+                    (now.plus_ms(NO_SOURCE_PAUSE_MS), job.attempts.saturating_sub(1));
+                self.fs.unsharing.slow.insert(server, now.plus_ms(AVOID_SLOW_MS));
             }
             Status::NoSpace => _ = job.faults.insert(server, Fault::Full(now)),
             Status::Deadline | Status::Disconnected | Status::Overloaded => {

@@ -1,14 +1,15 @@
 //! The conditions under which chunks are encoded. The simulator and the tests with real processes cover the data.
 
 use dfs_master::core::{ConnId, Input, Peer};
-use dfs_proto::admin::{ClusterStatus, Cold, ExplainChunk, SetStorage, Setting};
+use dfs_proto::admin::{ClusterStatus, Cold, ExplainChunk, RepairChunk, RepairWay, SetStorage, Setting};
+use dfs_proto::coding::Code;
 use dfs_proto::conn::Role;
 use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, Ino};
 use dfs_proto::meta::{OpenSession, SuspectReport, Suspicion};
 use dfs_proto::status::Status;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, RW};
 
 const OLD_MOUNT: ConnId = ConnId(1 << 40);
 
@@ -135,6 +136,45 @@ fn failed_fragments_serve_again_once_they_are_readable() {
         );
     }
     cluster.until(10_000, |cluster| redundancy(cluster) == Some(1));
+}
+
+/// Returns a server for each fragment of one coded chunk, whose former replicas are deleted.
+fn coded_chunk(code: &str, goal: u8) -> (Cluster, ChunkId) {
+    let code: Code = code.parse().unwrap();
+    let mut cluster = Cluster::with(code.width().into(), goal, |config| config.cold_min_bytes = 1);
+    let changes = vec![Setting::Cold(Some(Cold { code, after_s: 0, class: None }))];
+    let tool = cluster.connect(Role::Tool);
+    cluster.call(tool, &SetStorage { ino: Ino::ROOT, goal: None, changes, below: None }).unwrap();
+    let chunk = cluster.finalized_files("f", 1)[0];
+    cluster
+        .until(240_000, |cluster| cluster.servers.iter().all(|server| !server.replicas.contains_key(&chunk)));
+    (cluster, chunk)
+}
+
+#[test]
+fn write_to_a_coded_chunk_avoids_servers_that_cannot_reach_its_fragments() {
+    // Every placement of three replicas on these four servers includes one of the two.
+    let (mut cluster, chunk) = coded_chunk("2+2", 3);
+    cluster.servers[..2].iter_mut().for_each(|server| server.build_error = Some(Status::NoSource));
+    let (client, ino) = (cluster.client(), cluster.meta(chunk).ino);
+    cluster.open(client, ino, 1, RW).unwrap();
+    cluster.until(20_000, |cluster| cluster.map_write(client, ino, 0).is_ok());
+}
+
+#[test]
+fn failed_salvage_can_be_repeated_on_the_only_server() {
+    let (mut cluster, chunk) = coded_chunk("2+1", 2);
+    [1, 2].into_iter().for_each(|at| cluster.kill(cluster.servers[at].num));
+    cluster.run(20_000);
+    let (tool, meta) = (cluster.connect(Role::Tool), cluster.meta(chunk));
+    let discard = RepairChunk { chunk, version: meta.fence(), config: meta.config, way: RepairWay::Zeros };
+    for error in [Some(Status::Io), None] {
+        assert!(cluster.meta(chunk).is_coded());
+        cluster.servers[0].build_error = error;
+        cluster.call(tool, &discard).unwrap();
+        cluster.run(5_000);
+    }
+    assert!(!cluster.meta(chunk).is_coded());
 }
 
 #[test]

@@ -104,11 +104,13 @@ fn former_replica_restores_a_stripe_that_is_lost_soon_after_its_encoding() {
     lost.iter().for_each(|server| _ = cluster.dev("kill", &[server]));
     wait_until("a report of the damage", || cluster.try_dfs(&["damaged"]).status.success().then(String::new));
     // The only server that is left would have to overwrite the former replica.
-    run(
+    let output = run(
         &cluster,
         &format!(
             "dfs discard-damaged --yes mnt/f && exit 1; dfs discard-damaged --yes --from-stale {survivor} mnt/f"
         ),
     );
+    let effect = output.lines().find(|line| line.contains("reverts to the stale replica"));
+    assert!(effect.is_some_and(|line| line.contains("bytes 0-1048575")), "{output}");
     assert_same(&cluster, "f", "model");
 }
