@@ -15,6 +15,8 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
+use crate::real::volume::{FsKind, Volume};
+
 pub use self::group::{MountProcess, is_healthy, names};
 
 /// The maximum lifetime of a test's cluster. A client waits for its servers indefinitely, so a server bug shows as a
@@ -24,6 +26,8 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// A running cluster.
 #[derive(Debug)]
 pub struct Cluster {
+    /// Declared first, so that it is unmounted before the directory is removed.
+    _volume: Option<Volume>,
     dir: TempDir,
     bin: PathBuf,
     /// Dropping this ends the thread that enforces [`LIMIT`].
@@ -58,11 +62,23 @@ impl Cluster {
     /// Starts a cluster with a mount; `args` go to `dfs dev up`.
     #[must_use]
     pub fn up(args: &[&str]) -> Cluster {
+        Cluster::start(args, None)
+    }
+
+    /// Starts a cluster. With `volume_bytes`, its servers share a new filesystem of that size.
+    fn start(args: &[&str], volume_bytes: Option<u64>) -> Cluster {
         // Use a real disk: tmpfs lacks features that the chunk store needs.
         let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let dir = TempDir::with_prefix_in("dfs-test.", base).expect("temporary directory");
+        let volume = volume_bytes.map(|bytes| {
+            let (image, at) = (dir.path().join("cluster.img"), dir.path().join("cluster"));
+            let volume =
+                Volume::create(FsKind::Ext4, &image, bytes, &at).expect("a filesystem for the cluster");
+            std::fs::remove_dir(at.join("lost+found")).expect("an empty filesystem");
+            volume
+        });
         let (alive, watched) = channel();
-        let cluster = Cluster { dir, bin: binaries(), _alive: alive };
+        let cluster = Cluster { _volume: volume, dir, bin: binaries(), _alive: alive };
         let (dir, bin) = (cluster.dir.path().to_path_buf(), cluster.bin.clone());
         thread::spawn(move || {
             if watched.recv_timeout(LIMIT) == Err(RecvTimeoutError::Timeout) {

@@ -20,6 +20,12 @@ impl Cluster {
         Cluster::secure(&[&["--masters", "3", "--tcp"], args].concat())
     }
 
+    /// Starts such a cluster on an empty filesystem, for tests of features that depend on the share of free space.
+    #[must_use]
+    pub fn production_on_empty_disk(args: &[&str]) -> Cluster {
+        Cluster::start(&[&["--secure", "--masters", "3", "--tcp"], args].concat(), Some(16 << 30))
+    }
+
     /// Returns the admin credential of a cluster that was created secure.
     #[must_use]
     pub fn admin_credential(&self) -> PathBuf {

@@ -21,7 +21,7 @@ const WAIT_LIMIT: Duration = Duration::from_secs(90);
 fn start(args: &str, master: &str) -> Cluster {
     let gc_delay = if master.contains("--gc-delay") { "" } else { "--gc-delay 1s" };
     let all = format!("{args} -- master --close-after 1s {gc_delay} {master}");
-    Cluster::production(&all.split_whitespace().collect::<Vec<_>>())
+    Cluster::production_on_empty_disk(&all.split_whitespace().collect::<Vec<_>>())
 }
 
 /// Runs a script beside the mount point `mnt`, with `dfs` in its path.
