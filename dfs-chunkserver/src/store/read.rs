@@ -124,7 +124,7 @@ impl<D: Disk> Store<D> {
     ///
     /// The allocator places large buffers 16 bytes after a page boundary. At that distance from the page cache's
     /// alignment, the kernel's copy is almost five times slower on AMD Zen 3.
-    fn aligned_buffer(&self, len: usize) -> (Buffer, std::ops::Range<usize>) {
+    pub(super) fn aligned_buffer(&self, len: usize) -> (Buffer, std::ops::Range<usize>) {
         let padding = if ALIGNED_LENS.contains(&len) { CACHE_LINE } else { 0 };
         let mut buffer = self.pool.take(len + padding);
         let start = buffer.as_mut().as_ptr().align_offset(CACHE_LINE).min(padding);

@@ -62,24 +62,30 @@ impl<D: Disk> Store<D> {
         let chunk = self.find(id)?;
         let state = self.with_body(&chunk, ReadMode::MayBlock)?;
         let mut entries = vec![HOLE; index(blocks)];
-        let mut data = Vec::new();
+        let mut data = Bytes::new();
         if let Some(body) = &state.body {
             let end = end.min(body.table.extent()).max(first);
-            let mut buffer = self.pool.take(index(end - first) * BLOCK);
-            let whole = read_unverified(body, first, buffer.as_mut(), ReadMode::MayBlock).unwrap_or(false);
-            let here = (first..end).zip(buffer.as_mut().chunks_exact_mut(BLOCK));
-            for ((block, bytes), entry) in here.zip(&mut entries) {
-                let own = body.table.get(block);
+            let (mut buffer, used) = self.aligned_buffer(index(end - first) * BLOCK);
+            let all = &mut buffer.as_mut()[used.clone()];
+            let whole = read_unverified(body, first, all, ReadMode::MayBlock).unwrap_or(false);
+            let mut kept = 0;
+            for ((block, at), entry) in (first..end).zip((0..).step_by(BLOCK)).zip(&mut entries) {
+                let (own, bytes) = (body.table.get(block), &mut all[at..at + BLOCK]);
                 let read = whole || read_unverified(body, block, bytes, ReadMode::MayBlock).unwrap_or(false);
                 *entry = if read && matches(own, bytes).is_ok() { own } else { UNKNOWN };
                 if has_bytes(*entry) {
-                    data.extend_from_slice(bytes);
+                    // Blocks move only after a hole or a corrupt block, so an intact range is sent without a copy.
+                    if kept != at {
+                        all.copy_within(at..at + BLOCK, kept);
+                    }
+                    kept += BLOCK;
                 }
             }
+            data = buffer.freeze().slice(used.start..used.start + kept);
         }
         drop(state);
         self.limit_open_files();
-        Ok(RepairData { entries, data: data.into() })
+        Ok(RepairData { entries, data })
     }
 
     /// Replaces the corrupt blocks from `first` on with another member's, and syncs. A block whose local checksum is
