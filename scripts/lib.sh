@@ -88,7 +88,8 @@ test_cargo() { (cd "$root" && CARGO_TARGET_DIR=$root/target RUSTC_WORKSPACE_WRAP
 # in target/debug. Sets $bin.
 build_for_tests() {
   say "building dfs for the tests"
-  test_cargo build --quiet --locked --workspace --bins
+  # With any test selected, dependencies get the features of the tests' build. One differing feature would rebuild most crates.
+  test_cargo build --quiet --locked --workspace --bins --test tcp
   bin=$root/target/for-tests
   mkdir -p "$bin"
   find "$root/target/debug" -maxdepth 1 -type f -executable -exec ln -f -t "$bin" {} +

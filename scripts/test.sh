@@ -11,16 +11,13 @@
 cd "$root"
 [[ $* =~ ^(|system|quick|quick\ [[:alnum:]_:-]+)$ ]] || die "usage: scripts/test.sh [quick [CRATE | NAME] | system]"
 [ "$(id -u)" = 0 ] || die "run as root: the tests mount file systems"
-need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup
 need_fuse
-need_promtool
-scripts/delay.sh --prepare
+need_packages gcc libc6-dev
 begin=$(now_ms)
+# Huge pages in rustc's allocator save a tenth of its time.
+export MALLOC_CONF=thp:always,metadata_thp:always
 took() { say "$1: $((($(now_ms) - begin) / 1000)) s since the start"; }
 PATH=$PATH:$tools
-command -v cargo-nextest >/dev/null || need_built_tool cargo-nextest
-test_cargo build --quiet --locked --workspace --bins --tests
-build_for_tests; took "build done"
 # A stage that fails does not keep the later ones from running.
 failures=()
 # Most tests wait, for leases and for what times out. What needs the processor runs beside them, gives way to them, and is heard of
@@ -108,18 +105,20 @@ quick_tests() {
   hear_of_all
 }
 
-main_tests() {
+main_checks() {
   stage quick-checks scripts/check.sh quick
   stage units scripts/check-units.sh
   stage links scripts/test-manual.sh check
-  stage examples-in-docs examples
-  beside dependencies idly scripts/check-dependencies.sh
-  beside gateway-clients scripts/test-gateway.sh prepare
+  stage dependencies scripts/check-dependencies.sh
+  stage gateway-clients scripts/test-gateway.sh prepare
+}
+
+main_tests() {
+  beside examples-in-docs examples
   beside simulated-clusters idly simulate
   beside posix-and-databases mounted
   beside lints idly scripts/check.sh lints
   stage tests rust_tests default
-  hear_of gateway-clients
   beside reference scripts/reference.sh --check
   beside quickstart quickstart
   beside compatibility scripts/test-compat.sh
@@ -148,6 +147,16 @@ system_tests() {
   stage load-adaptive-replication scripts/test-load.sh
 }
 
+# Installations mostly wait for the network, so they and the checks that need no build run beside it.
+beside build test_cargo build --quiet --locked --workspace --bins --tests
+need_packages fuse3 chromium fonts-dejavu-core acl attr curl git jq procps util-linux e2fsprogs xfsprogs iproute2 nftables fio dbench stress-ng python3 libcap2-bin sqlite3 restic borgbackup
+need_promtool
+scripts/delay.sh --prepare
+command -v cargo-nextest >/dev/null || need_built_tool cargo-nextest
+[ $# != 0 ] || main_checks
+hear_of build
+[ "${failures[*]: -1}" != build ] || die "failed: ${failures[*]}"
+build_for_tests
 cargo metadata --locked --format-version 1 >"$said/packages.json"
 test_cargo nextest list --cargo-profile dev --workspace --bins --tests --locked --cargo-quiet --list-type binaries-only \
   --message-format json >"$said/programs.json"
