@@ -2,7 +2,8 @@
 //!
 //! The code works on 64 bytes at a time, so any range of whole blocks can be coded on its own.
 
-use std::sync::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use reed_solomon_simd::engine::{DefaultEngine, Engine, tables, utils};
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
@@ -17,8 +18,16 @@ const IDLE_MAX: usize = 2;
 const UNIT: usize = 64;
 /// The units that are decoded at a time, which stay in the processor's first cache.
 const BATCH: usize = 128;
+/// Most sets of sources whose weights are cached. Computing them takes longer than decoding a megabyte.
+const WEIGHTS_MAX: usize = 256;
+
+/// For each data fragment that is not a source, a unit with one element per source.
+type Weights = BTreeMap<u8, Vec<u8>>;
+/// A code, and the numbers of the k fragments to decode from.
+type Sources = (Code, Vec<u8>);
 
 static ENCODERS: Mutex<Vec<ReedSolomonEncoder>> = Mutex::new(Vec::new());
+static WEIGHTS: Mutex<BTreeMap<Sources, Arc<Weights>>> = Mutex::new(BTreeMap::new());
 
 /// Returns the range of parity fragment `number` that belongs to these ranges of all data fragments. Returns `None`
 /// unless they are k ranges of one length.
@@ -48,9 +57,29 @@ pub fn decode(code: Code, pieces: &[(u8, &[u8])], missing: &[u8]) -> Option<Vec<
         return None;
     }
     // The code is linear, so a missing range is a weighted sum of the pieces. That is several times faster than the library's
-    // transform, which is made for wide stripes. Decoding an identity matrix gives the weights.
+    // transform, which is made for wide stripes.
+    let weights = cached_weights(code, pieces.iter().map(|(number, _)| *number).collect())?;
+    missing.iter().map(|number| Some(weighted_sum(pieces, weights.get(number)?))).collect()
+}
+
+fn cached_weights(code: Code, sources: Vec<u8>) -> Option<Arc<Weights>> {
+    let (key, cache) = ((code, sources), || WEIGHTS.lock().unwrap_or_else(PoisonError::into_inner));
+    if let Some(weights) = cache().get(&key) {
+        return Some(Arc::clone(weights));
+    }
+    let weights = Arc::new(weights(code, &key.1)?);
+    let mut cache = cache();
+    if cache.len() >= WEIGHTS_MAX {
+        cache.clear();
+    }
+    cache.insert(key, Arc::clone(&weights));
+    Some(weights)
+}
+
+/// Computes the weights of the fragments `sources` by decoding an identity matrix.
+fn weights(code: Code, sources: &[u8]) -> Option<Weights> {
     let mut decoder = ReedSolomonDecoder::new(code.data.into(), code.parity.into(), UNIT).ok()?;
-    for (at, (number, _)) in pieces.iter().enumerate() {
+    for (at, number) in sources.iter().enumerate() {
         let mut row = [0; UNIT];
         *row[..UNIT / 2].get_mut(at)? = 1;
         match number.checked_sub(code.data) {
@@ -58,11 +87,9 @@ pub fn decode(code: Code, pieces: &[(u8, &[u8])], missing: &[u8]) -> Option<Vec<
             Some(parity) => decoder.add_recovery_shard(parity.into(), row).ok()?,
         }
     }
-    let weights = decoder.decode().ok()?;
-    missing
-        .iter()
-        .map(|number| Some(weighted_sum(pieces, weights.restored_original((*number).into())?)))
-        .collect()
+    let decoded = decoder.decode().ok()?;
+    let restored = |number: u8| Some((number, decoded.restored_original(number.into())?.to_vec()));
+    Some((0..code.data).filter_map(restored).collect())
 }
 
 /// Multiplies each piece by its element of the unit `weights`, and adds them up.
