@@ -34,6 +34,7 @@ fn plant_stripe(cluster: &mut Cluster, chunk: ChunkId) -> AdoptStripe {
         let id = ChunkId::new(Generation(1), (1 << 40) + u64::from(number));
         let server = &mut cluster.servers[usize::from(number)];
         server.write(id, ChunkVersion(1), ConfigNum(1), 1, 5);
+        server.replicas.get_mut(&id).unwrap().closed = true;
         AdoptedFragment { number, id, server: server.num, digest: 5 }
     };
     let shape = Shape { code: "2+1".parse().unwrap(), blocks: 1 };
