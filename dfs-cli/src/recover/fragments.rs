@@ -32,13 +32,15 @@ pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
     let unknown = fetch(&conn)?;
     let mut damaged = damaged_chunks(&conn)?;
     let mut stripes = if damaged.is_empty() { Stripes::new() } else { find_stripes(&conn, &unknown)? };
-    let (mut adopted, mut quiet) = (0, Deadline::after(QUIET));
+    let (mut adopted, mut quiet) = (BTreeSet::new(), Deadline::after(QUIET));
     loop {
-        let before = adopted;
-        for stripes in damaged.iter().filter_map(|chunk| stripes.remove(chunk)) {
-            adopted += u64::from(adopt_newest(&conn, &stripes)?);
+        let before = adopted.len();
+        for (chunk, stripes) in damaged.iter().filter_map(|chunk| stripes.remove_entry(chunk)) {
+            if adopt_newest(&conn, &stripes)? {
+                adopted.insert(chunk);
+            }
         }
-        if adopted > before {
+        if adopted.len() > before {
             quiet = Deadline::after(QUIET);
         } else if stripes.is_empty()
             || quiet.passed()
@@ -49,7 +51,8 @@ pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
         std::thread::sleep(ROUND);
         damaged = damaged_chunks(&conn)?;
     }
-    let left = damaged.len();
+    // An adopted chunk is listed as damaged until its servers have reported the fragments.
+    let (left, adopted) = (damaged.difference(&adopted).count(), adopted.len() as u64);
     if target.json {
         return print_json(&json!({ "adopted": adopted, "damaged": left }));
     }
