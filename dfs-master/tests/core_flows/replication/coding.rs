@@ -17,9 +17,9 @@ fn cluster() -> Cluster {
     Cluster::with(4, 2, |config| config.cold_min_bytes = 1)
 }
 
-/// Sets 2+1 on the root, and returns the reply's note.
-fn set_cold(cluster: &mut Cluster, after_s: u64) -> Option<String> {
-    let changes = vec![Setting::Cold(Some(Cold { code: "2+1".parse().unwrap(), after_s, class: None }))];
+/// Sets a cold layout on the root, and returns the reply's note.
+fn set_cold(cluster: &mut Cluster, code: &str, after_s: u64) -> Option<String> {
+    let changes = vec![Setting::Cold(Some(Cold { code: code.parse().unwrap(), after_s, class: None }))];
     let tool = cluster.connect(Role::Tool);
     let set = cluster.call(tool, &SetStorage { ino: Ino::ROOT, goal: None, changes, below: None }).unwrap();
     assert_eq!(set.refused, None);
@@ -41,7 +41,7 @@ fn explain(cluster: &mut Cluster, chunk: ChunkId) -> String {
 fn older_client_prevents_encoding_and_is_refused_afterwards() {
     let mut cluster = cluster();
     connect_old_mount(&mut cluster).unwrap();
-    assert!(set_cold(&mut cluster, 0).unwrap().contains("upgrade mount old:/mnt"));
+    assert!(set_cold(&mut cluster, "2+1", 0).unwrap().contains("upgrade mount old:/mnt"));
     let chunk = cluster.finalized_files("f", 1)[0];
     cluster.run(10_000);
     assert!(!cluster.core.state().has_fragments());
@@ -60,7 +60,7 @@ fn older_client_prevents_encoding_and_is_refused_afterwards() {
 #[test]
 fn chunk_turns_cold_after_its_delay_and_stays_coded_across_restarts() {
     let mut cluster = cluster();
-    set_cold(&mut cluster, 300);
+    set_cold(&mut cluster, "2+1", 300);
     let chunk = cluster.finalized_files("f", 1)[0];
     cluster.run(200_000);
     assert!(explain(&mut cluster, chunk).starts_with("replicated: it becomes 2+1 after another"));
@@ -76,7 +76,7 @@ fn chunk_turns_cold_after_its_delay_and_stays_coded_across_restarts() {
 #[test]
 fn former_replicas_stay_while_a_fragment_is_offline() {
     let mut cluster = Cluster::with(3, 2, |config| (config.cold_min_bytes, config.gc_delay_ms) = (1, 30_000));
-    set_cold(&mut cluster, 0);
+    set_cold(&mut cluster, "2+1", 0);
     let chunk = cluster.finalized_files("f", 1)[0];
     cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
     let replicas = |cluster: &Cluster| {
@@ -94,7 +94,7 @@ fn former_replicas_stay_while_a_fragment_is_offline() {
 fn replicas_stay_if_the_stripe_fails_its_check() {
     let mut cluster = cluster();
     cluster.servers.iter_mut().for_each(|server| server.checks_fail = true);
-    set_cold(&mut cluster, 0);
+    set_cold(&mut cluster, "2+1", 0);
     let chunk = cluster.finalized_files("f", 1)[0];
     cluster.run(60_000);
     assert!(explain(&mut cluster, chunk).contains("the last attempt failed"));
@@ -109,7 +109,7 @@ fn replicas_stay_if_the_stripe_fails_its_check() {
 #[test]
 fn failed_fragments_serve_again_once_they_are_readable() {
     let mut cluster = Cluster::with(3, 2, |config| config.cold_min_bytes = 1);
-    set_cold(&mut cluster, 0);
+    set_cold(&mut cluster, "2+1", 0);
     let chunk = cluster.finalized_files("f", 1)[0];
     cluster.until(120_000, |cluster| cluster.meta(chunk).is_coded());
     let redundancy = |cluster: &mut Cluster| {
@@ -140,11 +140,9 @@ fn failed_fragments_serve_again_once_they_are_readable() {
 
 /// Returns a server for each fragment of one coded chunk, whose former replicas are deleted.
 fn coded_chunk(code: &str, goal: u8) -> (Cluster, ChunkId) {
-    let code: Code = code.parse().unwrap();
-    let mut cluster = Cluster::with(code.width().into(), goal, |config| config.cold_min_bytes = 1);
-    let changes = vec![Setting::Cold(Some(Cold { code, after_s: 0, class: None }))];
-    let tool = cluster.connect(Role::Tool);
-    cluster.call(tool, &SetStorage { ino: Ino::ROOT, goal: None, changes, below: None }).unwrap();
+    let servers = code.parse::<Code>().unwrap().width().into();
+    let mut cluster = Cluster::with(servers, goal, |config| config.cold_min_bytes = 1);
+    set_cold(&mut cluster, code, 0);
     let chunk = cluster.finalized_files("f", 1)[0];
     cluster
         .until(240_000, |cluster| cluster.servers.iter().all(|server| !server.replicas.contains_key(&chunk)));

@@ -3,17 +3,12 @@
 use dfs_proto::admin::{AdoptStripe, AdoptedFragment, Damaged, Recover, RepairChunk, RepairWay};
 use dfs_proto::coding::Shape;
 use dfs_proto::conn::Role;
-use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Generation, OpenNum, ServerNum};
+use dfs_proto::ids::{ChunkId, ChunkVersion, ConfigNum, Generation, OpenNum};
 use dfs_proto::meta::Commit;
 use dfs_proto::status::Status;
 
 use crate::cluster::{Cluster, RW, commit};
 use crate::engine::hold::put_on_hold;
-
-fn restart(cluster: &mut Cluster, server: ServerNum) {
-    cluster.kill(server);
-    cluster.revive(server, false);
-}
 
 /// Starts the next generation, in which no server has a replica of the chunks in `deleted`.
 fn accept_lost_records(cluster: &mut Cluster, deleted: &[ChunkId]) {
@@ -23,7 +18,8 @@ fn accept_lost_records(cluster: &mut Cluster, deleted: &[ChunkId]) {
     cluster.call(tool, &Recover { accept: Some(last) }).unwrap();
     for server in cluster.servers.iter().map(|server| server.num).collect::<Vec<_>>() {
         deleted.iter().for_each(|chunk| _ = cluster.server_mut(server).replicas.remove(chunk));
-        restart(cluster, server);
+        cluster.kill(server);
+        cluster.revive(server, false);
     }
     cluster.run(60_000);
 }

@@ -42,10 +42,7 @@ fn drain_a_server(cluster: &Cluster) -> String {
     let drained = fragment_servers(&chunks(cluster, "cold/f")[1]).remove(4);
     _ = cluster.dfs(&["server", "drain", &drained]);
     wait_for_chunks(cluster, &["cold/f"], "the drain", |chunk| {
-        // On a loaded machine, another server can miss its lease.
-        let fragments = super::list(&chunk["stripe"]["fragments"]);
-        let is_any_down = fragments.iter().any(|it| it["holder"]["up"] == false);
-        assert!(is_any_down || chunk["stripe"]["redundancy"] == 2, "a drain lowered the redundancy: {chunk}");
+        assert_eq!(chunk["stripe"]["redundancy"], 2, "a drain must not lower the redundancy");
         !fragment_servers(chunk).contains(&drained)
     });
     drained
