@@ -11,7 +11,6 @@ use dfs_proto::meta::{FailedPlace, SuspectReport, Suspicion};
 use dfs_proto::units::Micros;
 
 use super::fragments::PieceFault;
-use super::gc::Need;
 use super::remove_members;
 use crate::core::Core;
 
@@ -195,10 +194,7 @@ impl Core {
             return false;
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
-        if self.is_full(server)
-            && self.awaits_space(Need::Write, |other| other == server)
-            && !self.should_exclude_full(&meta, server)
-        {
+        if self.is_full(server) && self.awaits_full_member(&meta, server) {
             self.replication.suspicions.remove_chunk(chunk);
             return false;
         }

@@ -34,6 +34,7 @@ use crate::core::state::ops::FreeInodes;
 use crate::core::state::tombstones::Tombstones;
 
 pub(crate) use self::reclaim::{ChunkSizes, Need};
+pub(crate) use self::trash::Purge;
 
 /// Most orphans examined per tick.
 const ORPHANS_PER_TICK: usize = 4096;

@@ -14,7 +14,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::ReplicaEvent;
-use super::gc::Need;
+use super::gc::{Need, Purge};
 use super::recovery::MemberState;
 use crate::core::cluster::calls::CALL_DEADLINE_MS;
 use crate::core::cluster::liveness::Incarnation;
@@ -227,7 +227,9 @@ impl Core {
         let holders: Vec<ServerNum> = meta.layout.holders().collect();
         match self.cluster.choose(&holders, 1, 1) {
             Ok(_) => Status::Recovering,
-            Err(Status::NoSpace) if self.awaits_space(Need::Write, |server| !holders.contains(&server)) => {
+            Err(Status::NoSpace)
+                if self.awaits_space(Need::Write, Purge::IfNeeded, |server| !holders.contains(&server)) =>
+            {
                 Status::Recovering
             }
             Err(status) => status,

@@ -2,8 +2,9 @@
 
 use dfs_master::core::ReqId;
 use dfs_proto::conn::Role;
+use dfs_proto::control::ReportTrouble;
 use dfs_proto::ids::{ChunkId, Ino, ServerNum};
-use dfs_proto::meta::{Attr, ChunkPlace, MapWrite};
+use dfs_proto::meta::{Attr, ChunkPlace, MapWrite, SuspectReport, Suspicion};
 use dfs_proto::protect::{CreateSnapshot, DeleteSnapshot, Pause, Paused, TRASH_KEEP_DEFAULT_S};
 use dfs_proto::request::Op;
 use dfs_proto::status::Status;
@@ -134,6 +135,65 @@ fn write_moves_to_another_server_if_no_holder_can_clone() {
                 .for_each(|member| inject(&mut site.cluster, member.server, source.chunk(), fault));
             let own = locate(&mut site, attr.ino, 20_000).expect(&case);
             assert_restored(&mut site, [source.chunk(), own.chunk()], goal, &case);
+        }
+    }
+}
+
+/// Fills the trash until every server has a replica in it.
+fn fill_trash(site: &mut Site) {
+    for _ in 0..32 {
+        site.file("deleted");
+        site.unlink("deleted");
+    }
+    assert!(site.cluster.servers.iter().all(|server| !server.replicas.is_empty()));
+}
+
+#[test]
+fn full_member_costs_trash_only_if_other_servers_cannot_hold_the_goal() {
+    // A server has spare space above 6 %.
+    let cases = [(4, 3, 7, false), (4, 3, 6, true), (3, 3, 50, true), (3, 2, 50, false), (2, 1, 50, false)];
+    for (servers, goal, free_percent, purges) in cases {
+        for at in 0..usize::from(goal.min(2)) {
+            let case = format!("member {at} of {goal}, {servers} servers with {free_percent} %");
+            let mut site = site(servers, goal);
+            fill_trash(&mut site);
+            let (cluster, client) = (&mut site.cluster, site.client);
+            let (_, location) = cluster.written_file(client, "f");
+            let all: Vec<ServerNum> = cluster.servers.iter().map(|server| server.num).collect();
+            let (server, boot, chunk) =
+                (location.members[at].server, location.members[at].boot, location.chunk());
+            set_free_percent(cluster, &all, free_percent);
+            set_free_percent(cluster, &[server], 0);
+            for _ in 0..10 {
+                if at == 0 {
+                    let reply = report_no_space(cluster, client, &location);
+                    assert!(purges || reply != Err(Status::NoSpace), "{case}");
+                } else {
+                    let report = SuspectReport { server, boot, chunk: Some(chunk), what: Suspicion::Silent };
+                    let primary = cluster.server(location.members[0].server).conn;
+                    cluster
+                        .call(primary, &ReportTrouble { reports: vec![report], failed: Vec::new() })
+                        .unwrap();
+                }
+                run(cluster, 500);
+            }
+            assert!(purges || !cluster.members(chunk).contains(server), "{case}");
+            assert_eq!(site.report().trash_purged_early > 0, purges, "{case}");
+        }
+    }
+}
+
+#[test]
+fn copy_on_write_costs_trash_only_if_it_cannot_move() {
+    for fault in [Fault::Full, Fault::DiskFull] {
+        for can_move in [true, false] {
+            let (mut site, case) = (site(2, 1), format!("{fault:?}, can move: {can_move}"));
+            fill_trash(&mut site);
+            let (attr, source) = held_file(&mut site);
+            inject(&mut site.cluster, source.members[0].server, source.chunk(), fault);
+            site.cluster.servers.iter_mut().for_each(|server| server.backfills_fail = !can_move);
+            assert_eq!(locate(&mut site, attr.ino, 20_000).is_ok(), can_move, "{case}");
+            assert_eq!(site.report().trash_purged_early == 0, can_move, "{case}");
         }
     }
 }

@@ -32,6 +32,8 @@ const WRITER: Who = Who::Mount(0);
 const READER: Who = Who::Mount(1);
 /// The liveness bound of one call: a failover, the exclusion of a server, and a copy of a chunk.
 const CALL_LIMIT: Duration = seconds(20);
+/// Lets the background workload reach a full disk while the samples are in the trash. The master must not purge them.
+const PURGE_WINDOW: Duration = seconds(4);
 /// Far above the samples' data, and far below one chunk.
 const QUOTA_BYTES: u64 = 8 << 20;
 /// The first stream number that the background workload does not use.
@@ -145,6 +147,9 @@ fn cross(rig: &mut Rig, bad: Bad, leader: Leader) -> anyhow::Result<Bounds> {
     with_timeout("a tree is deleted", step_limit(rig), move || Ok(std::fs::remove_dir_all(trash)?))?;
     let doomed = (leader == Leader::Dies).then(|| rig.nodes.leader(VERIFIER)).transpose()?;
     begin_fault(rig, bad, &needed)?;
+    if bad == Bad::Disk(Fault::Full) {
+        std::thread::sleep(PURGE_WINDOW);
+    }
     run_on(rig, &["trash", "restore"], &path_of(Feature::Trash), &[])?;
     let writers = scene.start_changes(rig, 1)?;
     doomed.into_iter().try_for_each(|who| rig.nodes.kill(who))?;

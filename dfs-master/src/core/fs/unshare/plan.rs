@@ -1,7 +1,7 @@
 //! Chooses the next step of a copy-on-write. In order of preference:
 //!
 //! 1. Clone on the members that serve, have space and are not slow. Re-replication replaces the others.
-//! 2. Wait for deletions that free space on a member.
+//! 2. Wait for deletions that free space on a member. The trash is purged only if other servers cannot hold the goal.
 //! 3. Move a replica of the source to a server that has space for it and for its clone.
 //! 4. Refuse the write, before any copy is made.
 
@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::units::Micros;
 
 use super::Job;
+use crate::core::replication::gc::Purge;
 use crate::core::replication::recovery::MemberState;
 use crate::core::state::chunks::{ChunkMeta, ChunkSlot};
 use crate::core::state::min_write_for;
@@ -47,7 +48,9 @@ impl Core {
     pub(in crate::core::fs) fn finalize_source(&mut self, source: ChunkId) -> Result<(), Status> {
         self.finalize_awaited([source]);
         match self.finalization_obstacle(source) {
-            Some((server, Status::NoSpace)) if self.awaits_space_for_clone(server, 0) => Ok(()),
+            Some((server, Status::NoSpace)) if self.awaits_space_for_clone(server, 0, Purge::IfNeeded) => {
+                Ok(())
+            }
             Some((_, status)) if !status.passes() => Err(status),
             Some(_) | None => Ok(()),
         }
@@ -81,8 +84,11 @@ impl Core {
         let goal = self.state.goal_at(slot.ino).max(1);
         if roomy.is_empty() || self.possible_replicas(&roomy, job.bytes) < goal {
             let is_avoidable = self.possible_replicas(&roomy, job.bytes) >= min_write_for(goal);
+            let purge = self.purge_for_goal(goal, |server| {
+                !meta.layout.is_held_by(server) && self.fits_move(job, server)
+            });
             let freeing = full.iter().filter(|server| {
-                self.awaits_space_for_clone(**server, job.bytes)
+                self.awaits_space_for_clone(**server, job.bytes, purge)
                     && (!is_avoidable || self.may_wait_avoidably(**server))
             });
             if freeing.count() > 0 {
@@ -197,6 +203,11 @@ impl Core {
         members.len() + others.filter(|server| !members.contains(server) && self.fits(*server, bytes)).count()
     }
 
+    /// Returns whether a server can take a replica of the source, and its clone.
+    fn fits_move(&self, job: &Job, server: ServerNum) -> bool {
+        !job.faults.contains_key(&server) && self.fits(server, 2 * job.bytes)
+    }
+
     /// Returns `None` if no server can take a replica.
     fn plan_move(&mut self, job: &mut Job, meta: &ChunkMeta, holders: &[ServerNum]) -> Option<Plan> {
         // A backfill needs a primary that can read its replica.
@@ -211,8 +222,7 @@ impl Core {
             return Some(Plan::Wait);
         }
         let candidates = self.cluster.candidates().iter().map(|candidate| candidate.server);
-        let is_unfit =
-            |server: &ServerNum| job.faults.contains_key(server) || !self.fits(*server, 2 * job.bytes);
+        let is_unfit = |server: &ServerNum| !self.fits_move(job, *server);
         let unfit: Vec<ServerNum> =
             candidates.filter(is_unfit).chain(meta.layout.replicas().iter()).collect();
         let to = *self.cluster.choose(&unfit, 1, 1).ok()?.first()?;

@@ -2,7 +2,7 @@
 
 use dfs_proto::ids::{ChunkId, LogIndex, ServerNum};
 
-use super::{Gc, Need, TOMBSTONES_PER_ROUND};
+use super::{Gc, Need, Purge, TOMBSTONES_PER_ROUND};
 use crate::core::Core;
 use crate::core::state::chunks::ChunkSlot;
 
@@ -37,17 +37,18 @@ impl Core {
     }
 
     /// Expedites deletions on a member that has no space for a clone. Returns whether the writer should wait.
-    pub(crate) fn awaits_space_for_clone(&mut self, server: ServerNum, bytes: u64) -> bool {
+    pub(crate) fn awaits_space_for_clone(&mut self, server: ServerNum, bytes: u64, purge: Purge) -> bool {
         if self.fits(server, bytes) {
             // One of its disks is full, or the reported free space is outdated.
-            self.try_to_free(server, bytes.max(1), &self.orphan_bytes()) && self.may_wait_uncertain(server)
+            self.try_to_free(server, bytes.max(1), purge, &self.orphan_bytes())
+                && self.may_wait_uncertain(server)
         } else {
-            self.awaits_space(Need::Bytes(bytes), |other| other == server)
+            self.awaits_space(Need::Bytes(bytes), purge, |other| other == server)
         }
     }
 
     /// Expedites deletions on the other servers that lack `bytes`. Returns whether the writer should wait.
     pub(crate) fn awaits_space_elsewhere(&mut self, holders: &[ServerNum], bytes: u64) -> bool {
-        self.awaits_space(Need::Bytes(bytes), |server| !holders.contains(&server))
+        self.awaits_space(Need::Bytes(bytes), Purge::IfNeeded, |server| !holders.contains(&server))
     }
 }

@@ -10,6 +10,7 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::status::Status;
 use dfs_proto::units::{BLOCK_SIZE, ChunkIndex, Micros, RESERVE_PARTS};
 
+use super::Purge;
 use super::backlog::{Backlog, Size};
 use crate::core::Core;
 use crate::core::cluster::census::Counts;
@@ -296,11 +297,13 @@ impl Core {
         self.replication.gc.reclaim.server(server).expedited_until = self.now.mono.plus_ms(EXPEDITE_MS);
     }
 
-    /// Expedites the server's deletions, and purges trash if they are too few. Returns whether they may free `deficit` bytes and are making progress.
+    /// Expedites the server's deletions, and may purge trash if they are too few. Returns whether they may free `deficit`
+    /// bytes and are making progress.
     pub(super) fn try_to_free(
         &mut self,
         server: ServerNum,
         deficit: u64,
+        purge: Purge,
         orphans: &BTreeMap<ServerNum, u64>,
     ) -> bool {
         self.expedite(server);
@@ -312,7 +315,10 @@ impl Core {
         let at_most = 2 * (size.bytes + orphans.get(&server).unwrap_or(&0)) + size.unknown * chunk_size;
         let is_enough = at_most >= deficit;
         // The space that a deleted snapshot frees is known only after its sweep.
-        if !is_enough && !self.state.ns.needs_sweep() && !self.demand_trash(server, deficit + chunk_size) {
+        let may_free = is_enough
+            || self.state.ns.needs_sweep()
+            || (purge == Purge::IfNeeded && self.demand_trash(server, deficit + chunk_size));
+        if !may_free {
             self.replication.gc.reclaim.server(server).waiting = None;
             return false;
         }
@@ -327,12 +333,25 @@ impl Core {
             < UNCERTAIN_WAIT_MS
     }
 
-    /// Returns whether a chunk can continue without its full member, and has waited long enough for it.
-    pub(in crate::core::replication) fn should_exclude_full(
+    /// Expedites deletions on a full secondary. Returns whether the chunk should wait for it instead of excluding it.
+    pub(in crate::core::replication) fn awaits_full_member(
         &mut self,
         meta: &ChunkMeta,
         server: ServerNum,
     ) -> bool {
+        self.awaits_space(Need::Write, self.purge_for_member(meta, server), |other| other == server)
+            && !self.should_exclude_full(meta, server)
+    }
+
+    fn purge_for_member(&self, meta: &ChunkMeta, full: ServerNum) -> Purge {
+        if !self.can_continue_without(meta, full) {
+            return Purge::IfNeeded;
+        }
+        self.purge_for_goal(self.state.goal_of(meta), |server| server != full)
+    }
+
+    /// Returns whether a chunk can continue without its full member, and has waited long enough for it.
+    fn should_exclude_full(&mut self, meta: &ChunkMeta, server: ServerNum) -> bool {
         self.can_continue_without(meta, server) && !self.may_wait_avoidably(server)
     }
 
@@ -358,6 +377,7 @@ impl Core {
     pub(in crate::core::replication) fn awaits_space(
         &mut self,
         need: Need,
+        purge: Purge,
         selected: impl Fn(ServerNum) -> bool,
     ) -> bool {
         let servers = self.cluster.servers();
@@ -371,14 +391,15 @@ impl Core {
         }
         let (orphans, mut waits) = (self.orphan_bytes(), false);
         for (server, deficit) in lacking {
-            waits |= self.try_to_free(server, deficit, &orphans);
+            waits |= self.try_to_free(server, deficit, purge, &orphans);
         }
         waits
     }
 
     /// Expedites deletions on servers that could take over from a full primary. Returns whether the writer should wait.
     pub(in crate::core::replication) fn awaits_space_for_takeover(&mut self, primary: ServerNum) -> bool {
-        self.awaits_space(Need::Takeover, |other| other != primary) && self.may_wait_uncertain(primary)
+        self.awaits_space(Need::Takeover, Purge::IfNeeded, |other| other != primary)
+            && self.may_wait_uncertain(primary)
     }
 
     /// Bounds a wait that a steady stream of unrelated deletions would otherwise prolong forever.
@@ -397,7 +418,8 @@ impl Core {
         let low: Vec<ServerNum> = low.map(|candidate| candidate.server).collect();
         low.iter().for_each(|server| self.expedite(*server));
         let takers = if low.is_empty() { goal } else { placement::takers(self.cluster.candidates()).0 };
-        if takers >= goal || !self.awaits_space(Need::Write, |server| low.contains(&server)) {
+        if takers >= goal || !self.awaits_space(Need::Write, Purge::IfNeeded, |server| low.contains(&server))
+        {
             return Ok(());
         }
         let full: Vec<ServerNum> = low.into_iter().filter(|server| self.is_full(*server)).collect();
@@ -410,7 +432,7 @@ impl Core {
     pub(super) fn reclaim_for_repair(&mut self) {
         let is_short = placement::takers(self.cluster.candidates()).0 < self.state.goal();
         if is_short && self.cluster.census().counts().below_goal > 0 && !self.state.ns.trash().is_empty() {
-            self.awaits_space(Need::Write, |_| true);
+            self.awaits_space(Need::Write, Purge::IfNeeded, |_| true);
         }
     }
 
@@ -424,7 +446,8 @@ impl Core {
         server: ServerNum,
     ) -> Result<bool, Status> {
         let (now, deficit) = (self.now.mono, self.disk_deficit(server));
-        let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), &self.orphan_bytes());
+        let purge = self.purge_for_member(meta, server);
+        let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), purge, &self.orphan_bytes());
         // A server that reports space also gets backfills. They fail, and their deletions would renew the waits below forever.
         let refused_ms = extend(&mut self.replication.gc.reclaim.server(server).refusals, now, EXPEDITE_MS);
         if refused_ms >= REFUSALS_MAX_MS && self.can_continue_without(meta, server) {

@@ -6,13 +6,22 @@ use dfs_proto::ids::{ChunkId, Ino, ServerNum};
 use dfs_proto::units::{ChunkIndex, Micros};
 
 use super::{ChunkSizes, Gc};
-use crate::core::Core;
 use crate::core::state::chunks::{ChunkMeta, Layout};
 use crate::core::state::command::Command;
+use crate::core::{Core, placement};
 
 /// A search that found nothing for a server is repeated after this long, or when the trash has grown or may have
 /// become the last user of a chunk.
 const EXHAUSTED_MS: u64 = 30_000;
+
+/// Whether a demand for space may purge the trash, which cannot be undone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Purge {
+    /// The writer can continue on other servers, with all its replicas.
+    Never,
+    /// If the pending deletions are too few.
+    IfNeeded,
+}
 
 /// The space that writers need from the trash.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +40,17 @@ impl Gc {
 }
 
 impl Core {
+    /// Spares the trash if `goal` usable servers have spare space. One full disk would otherwise cost every deleted file
+    /// with a replica on it, in a cluster that may be nearly empty.
+    pub(crate) fn purge_for_goal(&self, goal: usize, is_usable: impl Fn(ServerNum) -> bool) -> Purge {
+        let spare = placement::with_spare_space(self.cluster.candidates());
+        if spare.into_iter().filter(|server| is_usable(*server)).count() >= goal {
+            Purge::Never
+        } else {
+            Purge::IfNeeded
+        }
+    }
+
     /// Asks for `bytes` on a server. Returns whether the trash may have any there.
     pub(super) fn demand_trash(&mut self, server: ServerNum, bytes: u64) -> bool {
         let (ns, demand) = (&self.state.ns, &mut self.replication.gc.trash);
