@@ -28,6 +28,9 @@ struct Cli {
     /// Number of masters: 1, 3 or 5. With `--spread each`, a group's leader, all hosts and any host are cut in turn
     #[arg(long, default_value_t = 3, value_parser = master_count)]
     masters: u16,
+    /// Cut while chunks are erasure-coded and converted back, instead of under load. Needs `--spread each`
+    #[arg(long, conflicts_with = "report")]
+    conversions: bool,
     /// Seed of the workload and the cuts; it does not control the machine's timing
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -52,6 +55,7 @@ fn main() -> ExitCode {
         fs: cli.fs,
         spread: cli.spread,
         masters: cli.masters,
+        conversions: cli.conversions,
         cuts: cli.cuts,
         seed: cli.seed,
         dir: cli.dir,

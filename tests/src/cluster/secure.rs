@@ -7,6 +7,8 @@ use std::process::Output;
 
 use super::{Cluster, text};
 
+const PRODUCTION: &[&str] = &["--secure", "--masters", "3", "--tcp"];
+
 impl Cluster {
     /// Starts a secure cluster with a mount; `args` go to `dfs dev up`. [`Cluster::dfs`] acts as its admin.
     #[must_use]
@@ -17,13 +19,13 @@ impl Cluster {
     /// Starts a cluster in the production configuration: three masters, and TLS on every connection.
     #[must_use]
     pub fn production(args: &[&str]) -> Cluster {
-        Cluster::secure(&[&["--masters", "3", "--tcp"], args].concat())
+        Cluster::start(&[PRODUCTION, args].concat(), None)
     }
 
     /// Starts such a cluster on an empty filesystem, for tests of features that depend on the share of free space.
     #[must_use]
     pub fn production_on_empty_disk(args: &[&str]) -> Cluster {
-        Cluster::start(&[&["--secure", "--masters", "3", "--tcp"], args].concat(), Some(16 << 30))
+        Cluster::start(&[PRODUCTION, args].concat(), Some(16 << 30))
     }
 
     /// Returns the admin credential of a cluster that was created secure.

@@ -302,7 +302,7 @@ impl Nodes {
         std::fs::create_dir_all(&disk)?;
         let master = self.master_addr();
         let mut args = words(&["--master", &master, "--name", &who.to_string()]);
-        args.extend(words(&["--disk", &disk.display().to_string()]));
+        args.extend(words(&["--disk", &disk.display().to_string(), "--label", &format!("host={who}")]));
         args.extend(self.credential_options(who, "chunkserver")?);
         args.extend(self.shape.server_options.clone());
         self.serve(who, "dfs-chunkserver", args)

@@ -8,6 +8,7 @@
 
 mod rig;
 mod check;
+mod conversions;
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -46,6 +47,8 @@ pub struct Options {
     pub spread: Spread,
     /// 1, 3 or 5. A group must lose no acknowledged change of a name, whether synced or not.
     pub masters: u16,
+    /// Cut during conversions of erasure coding, instead of under the workload. Needs [`Spread::Each`].
+    pub conversions: bool,
     pub cuts: u64,
     pub seed: u64,
     /// The parent of the images' temporary directory, which is kept only after a violation.
@@ -66,6 +69,8 @@ pub struct Report {
     pub of_leader: u64,
     /// Cuts during the recovery from an earlier cut.
     pub in_recovery: u64,
+    /// Cuts after which a conversion still had replicas or fragments to build.
+    pub in_conversion: u64,
     /// Cuts that also killed the clients.
     pub with_mounts: u64,
     pub operations: u64,
@@ -85,11 +90,12 @@ impl std::fmt::Display for Report {
         let (usable, readable) = (self.usable_max.as_secs_f64(), self.readable_max.as_secs_f64());
         write!(
             f,
-            "cuts {} of-all {} of-leader {} in-recovery {} with-mounts {} operations {} fsyncs {} judged-MB {} usable-max-s {usable:.1} readable-max-s {readable:.1} violations {}",
+            "cuts {} of-all {} of-leader {} in-recovery {} in-conversion {} with-mounts {} operations {} fsyncs {} judged-MB {} usable-max-s {usable:.1} readable-max-s {readable:.1} violations {}",
             self.cuts,
             self.of_all,
             self.of_leader,
             self.in_recovery,
+            self.in_conversion,
             self.with_mounts,
             self.operations,
             self.synced,
@@ -104,11 +110,13 @@ impl std::fmt::Display for Report {
 /// # Errors
 /// When the setup fails, for lack of root, loop devices or a tool. Violations by the cluster go into the report.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
+    anyhow::ensure!(!options.conversions || options.spread == Spread::Each, "conversions need --spread each");
     // Each daemon gets a mount namespace for its boot ID.
     super::mounts::enter_private_namespace(&options.dir)?;
     let mut rig = rig::Rig::new(options)?;
     while rig.report.cuts < options.cuts && rig.report.violations.is_empty() {
-        if let Err(error) = rig.round() {
+        let result = if options.conversions { rig.conversion_round() } else { rig.round() };
+        if let Err(error) = result {
             rig.report.violations.push(format!("{error:#}\n{}", rig.logs()));
         }
     }

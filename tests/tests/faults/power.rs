@@ -10,7 +10,17 @@ use dfs_tests::real::volume::FsKind;
 
 fn three_cuts(fs: FsKind, spread: Spread, masters: u16) -> Report {
     let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-    let options = Options { fs, spread, masters, cuts: 3, seed: 1, dir, bin: binaries(), verbose: false };
+    let options = Options {
+        fs,
+        spread,
+        masters,
+        conversions: false,
+        cuts: 3,
+        seed: 1,
+        dir,
+        bin: binaries(),
+        verbose: false,
+    };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:#?}", report.violations);
     assert!(report.cuts >= 3 && report.synced > 0 && report.judged_bytes > 0, "{report}");

@@ -58,6 +58,8 @@ pub(super) struct Rig {
     rounds: u64,
     /// Files written once and never again.
     pub(super) archive: Vec<(FileNum, Stamp)>,
+    /// The stamp of the files that are converted, once they exist.
+    pub(super) cold: Option<Stamp>,
     dir: TempDir,
 }
 
@@ -68,7 +70,9 @@ fn host_of(spread: Spread, who: Who) -> String {
     }
 }
 
-fn shape_of(spread: Spread, masters: u16) -> Shape {
+fn shape_of(options: &Options) -> Shape {
+    let Options { spread, masters, conversions, .. } = *options;
+    let master_options = if conversions { "--close-after 1s --gc-delay 1s" } else { "" };
     let (servers, replicas) = match spread {
         Spread::One => (3, 2),
         Spread::Each => (4, 3),
@@ -80,7 +84,7 @@ fn shape_of(spread: Spread, masters: u16) -> Shape {
         chunk_size: ChunkSize::DEFAULT.bytes(),
         // A cluster on one machine; all others use TCP with TLS.
         unix: spread == Spread::One && masters == 1,
-        master_options: Vec::new(),
+        master_options: master_options.split_whitespace().map(str::to_owned).collect(),
         server_options: Vec::new(),
     }
 }
@@ -89,7 +93,7 @@ impl Rig {
     pub(super) fn new(options: &Options) -> anyhow::Result<Rig> {
         let dir = TempDir::with_prefix_in("dfs-cut.", &options.dir).context("no directory for the images")?;
         let (spread, root) = (options.spread, dir.path().to_owned());
-        let shape = shape_of(spread, options.masters);
+        let shape = shape_of(options);
         std::fs::create_dir(root.join("boot"))?;
         let under = SharedDir::new(&root.join("vol"))?;
         let place = |who| {
@@ -115,6 +119,7 @@ impl Rig {
             rng: Rng::new(options.seed),
             rounds: 0,
             archive: Vec::new(),
+            cold: None,
             dir,
         };
         rig.make_volumes(&root)?;
@@ -201,7 +206,7 @@ impl Rig {
     }
 
     /// Chooses the hosts of this round's cut. A group takes turns: its leader, everything, any host.
-    fn choose_hosts(&mut self) -> anyhow::Result<Vec<String>> {
+    pub(super) fn choose_hosts(&mut self) -> anyhow::Result<Vec<String>> {
         let (hosts, spread): (Vec<String>, _) = (self.volumes.keys().cloned().collect(), self.options.spread);
         self.rounds += 1;
         let turn = self.nodes.is_group().then_some(self.rounds % 3);
@@ -219,6 +224,10 @@ impl Rig {
         self.nodes.is_group() && self.nodes.masters().iter().any(is_taken)
     }
 
+    pub(super) fn takes_the_leader(&self, hosts: &[String]) -> anyhow::Result<bool> {
+        Ok(self.takes_one_master(hosts) && hosts == [self.nodes.leader(VERIFIER)?.to_string()])
+    }
+
     /// Runs one round: starts the workload, cuts the power one or more times, lets the workload continue, and verifies
     /// the data.
     pub(super) fn round(&mut self) -> anyhow::Result<()> {
@@ -232,7 +241,7 @@ impl Rig {
             self.report.with_mounts += 1;
             (0..MOUNTS).try_for_each(|client| self.nodes.kill(Who::Mount(client)))?;
         }
-        self.report.of_leader += u64::from(one_master && cut == [self.nodes.leader(VERIFIER)?.to_string()]);
+        self.report.of_leader += u64::from(self.takes_the_leader(&cut)?);
         self.cut(&cut)?;
         if one_master {
             self.probe(clock::now()).context("the remaining masters do not serve")?;
@@ -275,7 +284,7 @@ impl Rig {
     }
 
     /// Cuts the power of hosts, and mounts their filesystems again.
-    fn cut(&mut self, hosts: &[String]) -> anyhow::Result<()> {
+    pub(super) fn cut(&mut self, hosts: &[String]) -> anyhow::Result<()> {
         self.report.cuts += 1;
         self.report.of_all += u64::from(hosts.len() == self.volumes.len());
         let spread = self.options.spread;
@@ -331,7 +340,7 @@ impl Rig {
     }
 
     /// Starts all stopped processes except the verifier. Returns the time at which it began.
-    fn start_all(&mut self) -> anyhow::Result<Duration> {
+    pub(super) fn start_all(&mut self) -> anyhow::Result<Duration> {
         let began = clock::now();
         for who in self.nodes.all().into_iter().filter(|who| *who != VERIFIER) {
             if !self.nodes.is_running(who) {
