@@ -122,11 +122,13 @@ fn first_segment<D: Disk>(
         disk.remove(&path)?;
     }
     let header = segment::Header { cluster: identity.cluster, first, before, durable: RecordNum::default() };
-    let mut bytes = header.encode().to_vec();
+    let mut head = header.encode().to_vec();
     let seed = segment::seed(identity.cluster, first);
     let empty = Record::HardState(HardState { term: before.term, vote: None, commit: before.index });
-    record::encode(seed, first, RecordNum::default(), &empty, &mut bytes);
-    bytes.resize(usize::try_from(config.segment_bytes).unwrap_or(usize::MAX), 0);
+    record::encode(seed, first, RecordNum::default(), &empty, &mut head);
+    // A zeroed allocation takes no memory until it is written.
+    let mut bytes = vec![0; usize::try_from(config.segment_bytes).unwrap_or(usize::MAX)];
+    bytes[..head.len()].copy_from_slice(&head);
     let file = disk.open(&path, Open::New)?;
     file.write_at(&[IoSlice::new(&bytes)], 0)?;
     file.sync_data()?;

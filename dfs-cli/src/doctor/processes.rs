@@ -1,6 +1,8 @@
 //! Checks the daemons' ports and file descriptor limits.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
@@ -94,8 +96,13 @@ pub(crate) fn listening_users(port: u16) -> BTreeSet<u32> {
     socket_tables().flat_map(users).collect()
 }
 
+/// Returns the listening sockets of each table. The kernel lists them before the connections, of which a master has thousands.
 fn socket_tables() -> impl Iterator<Item = String> {
-    ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(|path| std::fs::read_to_string(path).ok())
+    ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(|path| {
+        let lines = BufReader::new(File::open(path).ok()?).lines().skip(1).map_while(Result::ok);
+        let listening = lines.take_while(|line| line.split_whitespace().nth(3) == Some("0A"));
+        Some(listening.collect::<Vec<_>>().join("\n"))
+    })
 }
 
 /// Returns the process that has the socket open.
