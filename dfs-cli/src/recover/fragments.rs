@@ -53,6 +53,11 @@ pub(super) fn adopt(target: &Target) -> anyhow::Result<()> {
     }
     // An adopted chunk is listed as damaged until its servers have reported the fragments.
     let (left, adopted) = (damaged.difference(&adopted).count(), adopted.len() as u64);
+    if adopted == 0 && conn.call(&ClusterStatus {})?.chunks_unavailable > left as u64 {
+        eprintln!(
+            "dfs: warning: some unavailable chunks have not been examined yet; repeat this command later"
+        );
+    }
     if target.json {
         return print_json(&json!({ "adopted": adopted, "damaged": left }));
     }

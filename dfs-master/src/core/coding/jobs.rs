@@ -400,9 +400,9 @@ impl Core {
         }
         let meta = self.state.chunks.get(chunk);
         // A salvage avoids the holders of stale replicas, so each failed one would use up a server.
-        for build in
-            job.builds.iter().filter(|build| build.piece == Piece::Replica && job.kind != Kind::Salvage)
-        {
+        let may_salvage_again =
+            job.kind == Kind::Salvage && meta.as_ref().is_some_and(|meta| self.faults(chunk, meta).is_some());
+        for build in job.builds.iter().filter(|build| build.piece == Piece::Replica && !may_salvage_again) {
             if meta.as_ref().is_none_or(|meta| !meta.layout.replicas().contains(build.server)) {
                 self.replication.mark_stale(build.server, chunk, self.state.applied, now);
                 self.replication.mark_surplus(build.server, chunk);
