@@ -56,18 +56,21 @@ impl Cluster {
 }
 
 impl Core {
-    /// Turns `NoSpace` into `Recovering` while a new leader does not know the space of all servers that may be running.
+    /// Turns `NoSpace` into `Recovering` while [`Self::is_space_unknown`].
     pub(crate) fn defer_no_space(&self, status: Status) -> Status {
+        if status == Status::NoSpace && self.is_space_unknown() { Status::Recovering } else { status }
+    }
+
+    /// Returns whether a new leader still lacks the free space of a server that may be running.
+    pub(crate) fn is_space_unknown(&self) -> bool {
         let (now, Cluster { servers, candidates, .. }) = (self.now.mono, &self.cluster);
         let is_expected = |server: &crate::core::state::servers::Server| {
             !server.draining
                 && !self.is_in_maintenance(server.num)
                 && servers.get(server.num).is_some_and(|live| live.liveness(now) != Liveness::Gone)
         };
-        let is_early = status == Status::NoSpace
-            && now.ms_since(servers.elected()) < INVENTORY_WAIT_MS
-            && self.state.servers.iter().filter(|server| is_expected(server)).count() > candidates.len();
-        if is_early { Status::Recovering } else { status }
+        now.ms_since(servers.elected()) < INVENTORY_WAIT_MS
+            && self.state.servers.iter().filter(|server| is_expected(server)).count() > candidates.len()
     }
 
     /// Recomputes the servers that accept new replicas.

@@ -194,7 +194,7 @@ impl Core {
             return false;
         }
         // A primary reports a full secondary as unresponsive. Excluding it would cost a replica for no reason.
-        if self.is_full(server) && self.awaits_full_member(&meta, server) {
+        if self.is_full(server) && self.awaits_full_member(chunk, &meta, server) {
             self.replication.suspicions.remove_chunk(chunk);
             return false;
         }

@@ -23,7 +23,7 @@ use crate::core::{Core, placement};
 const REFUSALS_MAX: usize = 65_536;
 
 /// A full member is excluded only if this many remain, so that the next disk failure loses no data.
-const REPLICAS_KEPT: usize = 2;
+pub(super) const REPLICAS_KEPT: usize = 2;
 
 /// A writer that waits for space retries far more often than this. Once none does, the replica may stay, because its
 /// disk may have space again.
@@ -184,10 +184,18 @@ impl Core {
         let Some(meta) = meta.filter(|meta| meta.layout.replicas().primary() == Some(server)) else {
             return Ok(());
         };
-        if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(&meta, server)? {
+        if !self.all_serve(chunk, &meta, Some(server)) || self.reclaim_for_write(chunk, &meta, server)? {
             return Ok(());
         }
         match self.replace_full_primary(chunk, &meta, server) {
+            // The move may never finish, and the disk has space again.
+            Status::Recovering
+                if self.lacks_space(chunk, server)
+                    && self.replication.backfills.keeps_failing(chunk)
+                    && self.disk_deficit(server).is_none() =>
+            {
+                Ok(())
+            }
             Status::NoSpace if self.awaits_space_for_takeover(server) => Err(Status::Recovering),
             status => Err(status),
         }

@@ -87,7 +87,8 @@ pub(crate) struct Backfills {
     wanted: BTreeSet<(usize, ChunkId)>,
     ranks: BTreeMap<ChunkId, usize>,
     running: BTreeMap<(ChunkId, ServerNum), Backfill>,
-    /// For chunks below their goal: the target of the last failed backfill, and its consecutive failures.
+    /// For chunks below their goal or leaving a full disk: the target of the last failed backfill, and its
+    /// consecutive failures.
     failed: BTreeMap<ChunkId, (ServerNum, u32)>,
     /// When the pause ends for each recent source or target; see [`DRAIN_PAUSE_FACTOR`].
     pauses: BTreeMap<ServerNum, Micros>,
@@ -151,7 +152,12 @@ impl Backfills {
         }
     }
 
-    /// Counts an abandoned backfill of a chunk that is still below its goal.
+    /// Returns whether the chunk's last [`TRIES_IN_A_ROW`] backfills to one target have failed.
+    pub(super) fn keeps_failing(&self, chunk: ChunkId) -> bool {
+        self.failed.get(&chunk).is_some_and(|(_, times)| *times >= TRIES_IN_A_ROW)
+    }
+
+    /// Counts an abandoned backfill of a chunk that still needs one.
     fn count_failure(&mut self, chunk: ChunkId, target: ServerNum) {
         let (server, times) = self.failed.get(&chunk).copied().unwrap_or((target, 0));
         self.failed.insert(chunk, (target, if server == target { times + 1 } else { 1 }));
@@ -485,9 +491,11 @@ impl Core {
         let (version, config, index) = (meta.version, meta.config, self.state.applied);
         self.cluster.queue_event(backfill.target, index, ServerEvent::NotMember { chunk, version, config });
         self.replication.gc.stale(backfill.target, chunk, index, self.now.mono);
-        if !meta.layout.is_below(self.state.goal_of(&meta)) {
+        let is_below_goal = meta.layout.is_below(self.state.goal_of(&meta));
+        if !is_below_goal {
             self.replication.gc.surplus(backfill.target, chunk);
-        } else if backfill.ending {
+        }
+        if backfill.ending && (is_below_goal || self.lacks_space(chunk, backfill.source)) {
             self.replication.backfills.count_failure(chunk, backfill.target);
         }
         self.replica_event(chunk, ReplicaEvent::BackfillFailed { server: backfill.target });

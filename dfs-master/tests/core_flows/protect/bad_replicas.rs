@@ -184,6 +184,50 @@ fn full_member_costs_trash_only_if_other_servers_cannot_hold_the_goal() {
 }
 
 #[test]
+fn new_leader_keeps_the_trash_until_it_knows_every_server() {
+    for returns in [true, false] {
+        let mut site = site(4, 3);
+        fill_trash(&mut site);
+        set_free_percent(&mut site.cluster, &[ServerNum(1)], 0);
+        site.cluster.servers[3].cut_off = true;
+        site.restart();
+        run(&mut site.cluster, 1_100);
+        let ino = site.cluster.create(site.client, "f", 1).unwrap().opened.attr.ino;
+        assert_eq!(locate(&mut site, ino, 2_000), Err(Status::Recovering));
+        if returns {
+            site.cluster.servers[3].cut_off = false;
+            site.cluster.join(3).unwrap();
+        }
+        assert_eq!(locate(&mut site, ino, 40_000).unwrap().members.len(), 2 + usize::from(returns));
+        assert_eq!(site.report().trash_purged_early == 0, returns);
+    }
+}
+
+#[test]
+fn writer_gets_the_space_of_the_trash_if_its_replica_cannot_move() {
+    for goal in [1, 2] {
+        let mut site = site(3, goal);
+        fill_trash(&mut site);
+        let (cluster, client) = (&mut site.cluster, site.client);
+        let (_, location) = cluster.written_file(client, "f");
+        let full = location.members[0].server;
+        cluster.servers.iter_mut().for_each(|server| server.backfills_fail = true);
+        set_free_percent(cluster, &[full], 0);
+        for _ in 0..40 {
+            assert_ne!(report_no_space(cluster, client, &location), Err(Status::NoSpace));
+            run(cluster, 500);
+        }
+        set_free_percent(cluster, &[full], 50);
+        let retries_there = (0..100).any(|_| {
+            run(cluster, 100);
+            report_no_space(cluster, client, &location).is_ok()
+        });
+        assert!(retries_there, "goal {goal}");
+        assert!(site.report().trash_purged_early > 0, "goal {goal}");
+    }
+}
+
+#[test]
 fn copy_on_write_costs_trash_only_if_it_cannot_move() {
     for fault in [Fault::Full, Fault::DiskFull] {
         for can_move in [true, false] {

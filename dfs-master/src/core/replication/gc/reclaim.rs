@@ -15,6 +15,7 @@ use super::backlog::{Backlog, Size};
 use crate::core::Core;
 use crate::core::cluster::census::Counts;
 use crate::core::placement::{self, FULL_PARTS, SPARE_PARTS};
+use crate::core::replication::read_only::REPLICAS_KEPT;
 use crate::core::state::chunks::ChunkMeta;
 use crate::core::state::command::Command;
 use crate::core::state::min_write_for;
@@ -285,7 +286,7 @@ impl Core {
     }
 
     /// Returns the smallest deficit among the server's working disks that lack space, or `None` if none does.
-    fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
+    pub(in crate::core::replication) fn disk_deficit(&self, server: ServerNum) -> Option<u64> {
         let disks = self.cluster.servers().get(server)?.disks.iter().filter(|disk| disk.failed.is_none());
         disks
             .map(|disk| Need::Write.deficit((disk.total_bytes, disk.free_bytes)))
@@ -336,15 +337,19 @@ impl Core {
     /// Expedites deletions on a full secondary. Returns whether the chunk should wait for it instead of excluding it.
     pub(in crate::core::replication) fn awaits_full_member(
         &mut self,
+        chunk: ChunkId,
         meta: &ChunkMeta,
         server: ServerNum,
     ) -> bool {
-        self.awaits_space(Need::Write, self.purge_for_member(meta, server), |other| other == server)
+        self.awaits_space(Need::Write, self.purge_for_member(chunk, meta, server), |other| other == server)
             && !self.should_exclude_full(meta, server)
     }
 
-    fn purge_for_member(&self, meta: &ChunkMeta, full: ServerNum) -> Purge {
-        if !self.can_continue_without(meta, full) {
+    fn purge_for_member(&self, chunk: ChunkId, meta: &ChunkMeta, full: ServerNum) -> Purge {
+        // One of the last replicas leaves only after a backfill, and none replaces a server that is expected back.
+        let may_be_stuck = meta.layout.replicas().len() <= REPLICAS_KEPT
+            && (self.replication.backfills.keeps_failing(chunk) || !self.no_server_in_maintenance());
+        if may_be_stuck || !self.can_continue_without(meta, full) {
             return Purge::IfNeeded;
         }
         self.purge_for_goal(self.state.goal_of(meta), |server| server != full)
@@ -442,11 +447,12 @@ impl Core {
     /// `Recovering` while the writer should wait.
     pub(in crate::core::replication) fn reclaim_for_write(
         &mut self,
+        chunk: ChunkId,
         meta: &ChunkMeta,
         server: ServerNum,
     ) -> Result<bool, Status> {
         let (now, deficit) = (self.now.mono, self.disk_deficit(server));
-        let purge = self.purge_for_member(meta, server);
+        let purge = self.purge_for_member(chunk, meta, server);
         let is_freeing = self.try_to_free(server, deficit.unwrap_or(1), purge, &self.orphan_bytes());
         // A server that reports space also gets backfills. They fail, and their deletions would renew the waits below forever.
         let refused_ms = extend(&mut self.replication.gc.reclaim.server(server).refusals, now, EXPEDITE_MS);

@@ -53,13 +53,15 @@ impl Core {
 
     /// Asks for `bytes` on a server. Returns whether the trash may have any there.
     pub(super) fn demand_trash(&mut self, server: ServerNum, bytes: u64) -> bool {
+        // A server that has yet to register may make the purge needless.
+        let is_early = self.is_space_unknown();
         let (ns, demand) = (&self.state.ns, &mut self.replication.gc.trash);
         let is_current = |(until, next_id): &(Micros, u64)| {
             self.now.mono < *until && *next_id == ns.trash().clock().next_id
         };
         let may_have =
             ns.trash_usage().trash_bytes > 0 && !demand.exhausted.get(&server).is_some_and(is_current);
-        if may_have {
+        if may_have && !is_early {
             demand.bytes.insert(server, bytes);
         }
         may_have
