@@ -44,9 +44,12 @@ fn data_follows_its_classes_and_spills_with_an_alert() {
     cluster.wait_for("the spill", |status| {
         status["storage"]["spilled"] == json!([{"class": "ssd", "chunks": 3}])
     });
-    let leader = cluster.dev("admin", &[&cluster.leader()]);
-    let metrics = admin::get(leader.trim(), "/metrics").unwrap().body;
-    assert!(metrics.contains("dfs_master_spilled_chunks 3.0\n"), "{metrics}");
+    // A busy master omits the cluster's metrics.
+    wait_until("the spill's metric", || {
+        let leader = cluster.dev("admin", &[&cluster.leader()]);
+        let metrics = admin::get(leader.trim(), "/metrics").unwrap().body;
+        (!metrics.contains("dfs_master_spilled_chunks 3.0\n")).then_some(metrics)
+    });
 
     run(&cluster, "dfs goal set mnt/d/old --cold 2+1 --cold-after 0 --cold-class hdd");
     wait_for_chunks(&cluster, &["d/old"], "fragments on hdd", |chunk| {

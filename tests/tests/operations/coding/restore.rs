@@ -27,7 +27,9 @@ fn fragments_newer_than_the_backup_are_adopted() {
     cluster.wait_for("the hold", |status| status["servers_waiting"] == 4);
     let index = cluster.json(&["recover"])["last_index"].to_string();
     _ = cluster.dfs(&["recover", "--accept-metadata-loss", &index]);
-    cluster.wait_for("the damage", |status| status["servers_up"] == 4 && status["chunks_unavailable"] == 4);
+    cluster.wait_for("the damage", |status| {
+        status["replicas_unknown"] == 16 && status["chunks_unavailable"] == 4
+    });
     assert!(!cluster.try_dfs(&["recover", "--delete-unknown", "--yes"]).status.success());
 
     assert_eq!(

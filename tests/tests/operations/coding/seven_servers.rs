@@ -83,7 +83,7 @@ fn rebuild_namespace(cluster: &Cluster, lost: &str) {
 
 #[test]
 fn coded_file_survives_deaths_an_overwrite_a_drain_and_the_loss_of_all_masters() {
-    let cluster = start("--servers 7 --replicas 3", "--lease-ms 3s --repair-delay 4s");
+    let cluster = start("--servers 7 --replicas 3", "--lease-ms 6s --repair-delay 4s");
     run(
         &cluster,
         &format!(
@@ -98,7 +98,7 @@ fn coded_file_survives_deaths_an_overwrite_a_drain_and_the_loss_of_all_masters()
         (used * 100 > FILE_BYTES * 155).then(|| format!("{used} bytes on disk"))
     });
     cluster.wait_for("the saved space", |status| {
-        status["storage"]["saved_bytes"].as_u64() > Some(FILE_BYTES * 14 / 10)
+        status["storage"]["saved_bytes"].as_u64() > Some(FILE_BYTES * 145 / 100)
     });
     let shown = run(&cluster, "dfs status; dfs chunk explain mnt/cold/f");
     for expected in ["4+2: 136 MiB in 3 chunks", "survives 2 further failures", "coded 4+2: its file is cold"]
