@@ -14,12 +14,15 @@ autofs=$([ ! -c /dev/autofs ] || echo /dev/autofs)
 inside=systemd,systemd-sysv,dbus,fuse3,iproute2,procps,iputils-ping,rpm
 
 # make_tree: the Debian tree, once. Its directory is kept under target/.
-make_tree() {
+make_tree() (
   need_packages debootstrap
+  mkdir -p "${tree%/*}"
+  # Two tests may need it at once.
+  exec 9>"$tree.lock"
+  flock 9
   [ "$(cat "$tree.done" 2>/dev/null)" != "$inside" ] || return 0
   say "a Debian tree, by debootstrap"
   rm -rf "$tree"
-  mkdir -p "${tree%/*}"
   debootstrap --variant=minbase --include="$inside" bookworm "$tree" "${DEBIAN_MIRROR:-http://deb.debian.org/debian}" >"$tree.log" || die "see $tree.log"
   rm -f "$tree/etc/machine-id"
   # What would wait for hardware or a network manager that is not there.
@@ -27,7 +30,7 @@ make_tree() {
   # Nothing of this is read once it is installed.
   rm -rf "$tree"/var/cache/apt/archives/*.deb "$tree"/var/lib/apt/lists/*
   echo "$inside" >"$tree.done"
-}
+)
 
 # can_boot: says what this machine lacks that machines inside it need.
 can_boot() {

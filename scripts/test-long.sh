@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that do not fit into CI's hour. Run it before a release, and after changing replication, the store, groups of masters or the mount.
-# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1700).
+# Needs the same machine as scripts/test.sh. SEEDS sets the number of simulated clusters (default 1850).
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -8,11 +8,13 @@ cd "$root"
 build_for_tests
 say "simulator"
 # After the seeds of scripts/test.sh.
-"$bin/simulate" --seed 301 --seeds "${SEEDS:-1700}"
+"$bin/simulate" --seed 151 --seeds "${SEEDS:-1850}"
 say "protected files during lasting faults"
 "$bin/simulate" --seed 2001 --seeds 200 --degraded true
 say "erasure coding amid faults"
 "$bin/simulate" --seed 2201 --seeds 400 --coding true
+say "power cuts during conversions"
+for fs in ext4 xfs; do scripts/delay.sh 1 "$bin/powercut" --conversions --spread each --fs $fs --cuts 12; done
 mapfile -t rows < <("$bin/matrix" --list | awk '/^(protected|failover)-/ { print "--row=" $1 }')
 "$bin/matrix" "${rows[@]}"
 scripts/planted.sh --few
@@ -33,5 +35,8 @@ MASTERS=3 scripts/databases.sh 6
 say "a group of masters under systemd"
 scripts/test-systemd.sh prepare
 scripts/test-systemd.sh group
+say "automounts"
+scripts/test-automount.sh
 scripts/test-install.sh
+scripts/check.sh docs
 say "all passed"

@@ -25,7 +25,7 @@ DATA_LANGUAGES = {"text", "toml", "ini", "yaml", "json", "fstab", "python"}
 # Commands that build or install, by prefix, and the test that must contain the whole command.
 DELEGATED = {
     "scripts/test.sh": ".ci/run",
-    "scripts/quickstart.sh": "scripts/test-install.sh",
+    "scripts/quickstart.sh": "scripts/test.sh",
     "cargo install ": "scripts/test-install.sh",
     "scripts/package.sh": "scripts/test-systemd.sh",
     "dpkg -i dfs-gateway_": "scripts/systemd/gateway.sh",
@@ -131,9 +131,9 @@ def check_coverage(page: Path, blocks: list[Block]) -> list[str]:
             # No further arguments may follow, except a directory or a package revision.
             if not re.search(re.escape(example.command) + r'(?m:"? *($|[>|;&)"\d]))', script_code(test)):
                 errors.append(f"{example.where}: {test} does not run `{example.command}`")
-            callers = "".join(map(script_code, [".ci/run", "scripts/test.sh", "scripts/test-systemd.sh"]))
+            callers = "".join(map(script_code, [".ci/run", "scripts/test.sh", "scripts/test-long.sh", "scripts/test-systemd.sh"]))
             if test != ".ci/run" and test.removeprefix("scripts") not in callers:
-                errors.append(f"{example.where}: CI does not run {test}")
+                errors.append(f"{example.where}: no test suite runs {test}")
         elif page not in CLUSTER_PAGES and example.hosts != ["laptop"]:
             errors.append(f"{example.where}: the page uses the cluster; add it to CLUSTER_PAGES")
     return errors

@@ -18,7 +18,9 @@ need_packages acl curl jq openssl e2fsprogs util-linux
 need_fuse
 build_daemons -p dfs-gateway
 make_tree
-mkdir -p "$root/target/packages"
+# The examples use no packages, and a concurrent scripts/package.sh replaces their directory.
+packages=$root/target/systemd/no-packages
+mkdir -p "$packages"
 
 # add_disk HOST DEVICE: gives the host a block device with an empty ext4.
 add_disk() {

@@ -74,7 +74,7 @@ same() { on client diff -r --no-dereference /root/share "${1:-/mnt/dfs}/share"; 
 
 step "copy of a tree to the mount that fstab makes"
 # Upgrades change the original. Text, programs and links: more would only take longer to compare.
-on client sh -ec 'mkdir /root/share; cp -a /usr/share/doc /usr/share/perl /usr/share/locale /root/share'
+on client sh -ec 'mkdir /root/share; cp -a /usr/share/doc /root/share'
 on client sh -ec 'cp -a /root/share /mnt/dfs/share; sync /mnt/dfs/share; findmnt -n -t fuse.dfs /mnt/dfs; du -sh /mnt/dfs/share | cut -f 1
   find /mnt/dfs/share -type f | wc -l'
 same

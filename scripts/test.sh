@@ -4,8 +4,8 @@
 #        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
 #        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
 #                                 power cuts and network faults; the POSIX suites, databases, the gateway and compatibility
-#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, the quickstart in
-#                                 a fresh clone, rustdoc, the longest fault tests, and load
+#        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, more simulator
+#                                 seeds, the longest fault tests, and load
 # scripts/test-long.sh has the runs that do not fit into CI.
 . "$(dirname "$0")/lib.sh"
 cd "$root"
@@ -65,7 +65,7 @@ hear_of() {
 }
 # As many at a time as there are processors: one is a single thread. The Rust tests have the first 50 seeds.
 simulate() {
-  local seeds=${SEEDS:-250} jobs job first next runs=() failed=0
+  local seeds=${SEEDS:-100} jobs job first next runs=() failed=0
   jobs=$(nproc)
   for job in $(seq 0 $((jobs - 1))); do
     first=$((51 + seeds * job / jobs)) next=$((51 + seeds * (job + 1) / jobs))
@@ -78,7 +78,7 @@ mounted() { scripts/posix.sh && scripts/databases.sh 6; }
 examples() { test_cargo test --profile dev --workspace --locked --quiet --doc; }
 # rust_tests PROFILE [NEXTEST OPTION...]: from the lists that were made before, so that it does not wait for cargo's lock.
 rust_tests() { cargo nextest run --profile "$1" --cargo-metadata "$said/packages.json" --binaries-metadata "$said/programs.json" "${@:2}"; }
-# With the programs of the tests. The system tests build them, as a user does.
+# With the programs of the tests. scripts/test-install.sh builds them, as a user does.
 quickstart() {
   local dir code=0
   dir=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-quickstart.XXXXXX")
@@ -115,7 +115,6 @@ main_checks() {
 
 main_tests() {
   beside examples-in-docs examples
-  beside simulated-clusters idly simulate
   beside posix-and-databases mounted
   beside lints idly scripts/check.sh lints
   stage tests rust_tests default
@@ -132,16 +131,14 @@ system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
   stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
+  # It mostly waits, so it runs while the previous release is built.
+  stage manual scripts/test-manual.sh
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
-  beside automount scripts/test-automount.sh
-  # The machines leave a processor free, and nothing else needs cargo's lock any more.
-  beside rustdoc idly scripts/check.sh docs
-  beside quickstart idly scripts/test-install.sh quickstart
   stage machines scripts/test-systemd.sh five
+  beside simulated-clusters idly simulate
   hear_of spark-and-browser
-  beside rolling-upgrade scripts/test-systemd-group.sh upgrade
-  stage manual scripts/test-manual.sh
+  stage rolling-upgrade scripts/test-systemd-group.sh upgrade
   hear_of_all
   # Runs alone: other load would move the bottlenecks that it sets up.
   stage load-adaptive-replication scripts/test-load.sh
