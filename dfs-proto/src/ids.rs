@@ -137,6 +137,20 @@ impl ChunkId {
 
 impl Handle {
     const REOPEN: u64 = 1 << 63;
+    const EXECUTE: u64 = 1 << 62;
+
+    /// Marks the handle as that of a running program, which excludes other sessions' writers. A master that does not know the mark
+    /// sees an ordinary number.
+    #[must_use]
+    pub fn for_execute(self) -> Handle {
+        Handle(self.0 | Self::EXECUTE)
+    }
+
+    /// Returns whether the handle has the mark of [`Handle::for_execute`].
+    #[must_use]
+    pub fn executes(self) -> bool {
+        self.0 & Self::EXECUTE != 0
+    }
 
     /// Marks the handle as restoring an open of an expired session. A master that does not know the mark sees an ordinary number.
     #[must_use]

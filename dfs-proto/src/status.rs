@@ -76,7 +76,7 @@ statuses! {
     Io = 16, "input/output error";
     /// ESTALE: the inode no longer exists.
     Stale = 17, "stale file handle";
-    /// EBUSY
+    /// EBUSY. For an open or a truncation it means ETXTBSY.
     Busy = 18, "resource busy";
     /// EROFS
     ReadOnly = 19, "read-only file system";

@@ -228,6 +228,13 @@ impl Grants {
         self.inodes.get(&ino).is_some_and(|inode| inode.opened_by_others(session, true))
     }
 
+    /// Returns whether another session runs the file as a program.
+    #[must_use]
+    pub(crate) fn is_executed_by_other(&self, ino: Ino, session: SessionId) -> bool {
+        let opens = self.inodes.get(&ino).map_or(&[][..], |inode| &inode.opens);
+        opens.iter().any(|open| open.session != session && open.handle.executes())
+    }
+
     /// Returns whether the session has the inode open or holds a grant on it.
     pub(super) fn uses(&self, ino: Ino, session: SessionId) -> bool {
         self.by_session.contains_key(&(session, ino))

@@ -239,6 +239,9 @@ impl Core {
             return Err(Status::Recovering);
         }
         self.clear_grants(ino, flow.session, writes)?;
+        if !flow.handle.is_reopen() {
+            self.check_not_running(ino, flow.session, writes, flow.handle.executes())?;
+        }
         // The truncation removes the chunks that an abandoned write could reach.
         let cache = flow.truncate || self.may_cache(ino, flow.session, flow.access.write)?;
         if flow.truncate {
@@ -269,6 +272,29 @@ impl Core {
             return Ok(());
         }
         self.finish_open(&flow, ino, attr, cache)
+    }
+
+    /// Keeps a running program and other sessions' writers apart. Within a session, the kernel does that.
+    ///
+    /// Call it after the recall of conflicting grants, with which their holders report their closed handles.
+    ///
+    /// # Errors
+    /// `Busy`, which means ETXTBSY.
+    pub(super) fn check_not_running(
+        &mut self,
+        ino: Ino,
+        session: SessionId,
+        writes: bool,
+        executes: bool,
+    ) -> Result<(), Status> {
+        let grants = self.coherence.grants();
+        if (writes && grants.is_executed_by_other(ino, session))
+            || (executes && grants.is_open_by_other_writer(ino, session))
+        {
+            self.coherence.end_grant_wait(ino, session, writes);
+            return Err(Status::Busy);
+        }
+        Ok(())
     }
 
     /// Returns whether a grant may be issued.
