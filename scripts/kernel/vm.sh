@@ -15,7 +15,7 @@ flock "$lock"
 need_packages qemu-system-x86 busybox-static cpio kmod e2fsprogs
 
 series=6.1
-modules=(virtio_pci virtio_blk 9pnet_virtio 9p overlay fuse loop ext4 xfs)
+modules=(virtio_pci virtio_blk 9pnet_virtio 9p overlay fuse loop ext4 xfs nfsd nfsv3 nfsv4)
 kernel=$root/target/kernel-$series-$(cksum <<<"${modules[*]}" | cut -d ' ' -f 1)
 limit=${VM_LIMIT:-1500}
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/dfs-vm.XXXXXX")
