@@ -30,6 +30,9 @@ DELEGATED = {
     "scripts/package.sh": "scripts/test-systemd.sh",
     "dpkg -i dfs-gateway_": "scripts/systemd/gateway.sh",
     "dpkg -i ": "scripts/systemd/setup.sh",
+    **dict.fromkeys(["helm ", "kubectl ", "podman ", "scripts/build-image.sh", "mkdir /mnt/dfs/app"], "scripts/test-kubernetes.sh"),
+    **dict.fromkeys(["mkdir -m 700 /mnt/dfs/kubernetes", "dfs token create --role client --path /kubernetes"], "scripts/test-kubernetes.sh"),
+    "umount --lazy --quiet /var/lib/dfs-csi/": "scripts/test-kubernetes.sh",
 }
 CRATES = {"dfs-client": "dfs-fuse", "dfs-tools": "dfs-cli"}
 PROMPT = re.compile(r"([\w\[\]-]*)# (.+)")
