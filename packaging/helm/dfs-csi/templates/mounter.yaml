@@ -1,0 +1,67 @@
+{{- if not .Values.hostMount.path }}
+{{- $credential := include "dfs.credential" . }}
+{{- $nodeDir := include "dfs.nodeDir" . }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ .Release.Name }}-mounter
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "dfs.labels" (list . "mounter") | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "dfs.labels" (list . "mounter") | nindent 6 }}
+  # The mount survives only while the mounter or the node plugin runs, so an upgrade must not replace both at once.
+  updateStrategy:
+    type: OnDelete
+  template:
+    metadata:
+      labels: {{- include "dfs.labels" (list . "mounter") | nindent 8 }}
+    spec:
+      {{- include "dfs.pod" . | nindent 6 }}
+      # The client inspects the processes that call it.
+      hostPID: true
+      automountServiceAccountToken: false
+      priorityClassName: system-node-critical
+      tolerations: {{ toJson .Values.node.tolerations }}
+      initContainers:
+        - name: join
+          {{- include "dfs.image" . | nindent 10 }}
+          command:
+            - sh
+            - -c
+            - test -e "$1" || exec dfs join --token-file /token/token --credential "$1" --master "$2"
+            - join
+            - {{ $credential | quote }}
+            - {{ include "dfs.masters" . | quote }}
+          {{- include "dfs.unprivileged" . | nindent 10 }}
+          volumeMounts:
+            - {name: token, mountPath: /token, readOnly: true}
+            - {name: credential, mountPath: {{ dir $credential | quote }}}
+      containers:
+        - name: mounter
+          {{- include "dfs.image" . | nindent 10 }}
+          command:
+            - dfs-fuse
+            - --foreground
+            - --supervise
+            - --replace-dead
+            - --fd-store={{ $nodeDir }}/fd-store.sock
+            - --master={{ include "dfs.masters" . }}
+            - --credential={{ $credential }}
+            - -o
+            - {{ prepend .Values.mounter.options "submounts" | join "," | quote }}
+            - {{ include "dfs.mount" . }}
+          securityContext:
+            privileged: true
+          resources: {{ toJson .Values.mounter.resources }}
+          volumeMounts:
+            - {name: node, mountPath: {{ $nodeDir | quote }}, mountPropagation: Bidirectional}
+            - {name: credential, mountPath: {{ dir $credential | quote }}}
+      volumes:
+        - name: node
+          hostPath: {path: {{ $nodeDir | quote }}, type: DirectoryOrCreate}
+        - name: credential
+          hostPath: {path: {{ dir $credential | quote }}, type: DirectoryOrCreate}
+        - name: token
+          secret: {secretName: {{ .Values.mounter.tokenSecret | quote }}, optional: true, defaultMode: 0400}
+{{- end }}
