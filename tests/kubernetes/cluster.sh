@@ -1,19 +1,7 @@
-# A Kubernetes cluster of one node. Source it under confine.sh, with $work set and the programs on the PATH.
+# A Kubernetes cluster of one node. Source it under confine.sh, after common.sh.
 # shellcheck shell=bash disable=SC2154
 node_address=192.0.2.1
 export KUBECONFIG=$work/kubeconfig
-
-# background NAME COMMAND...: starts a daemon that logs to $work/log/NAME.log.
-background() { "${@:2}" >"$work/log/$1.log" 2>&1 </dev/null & }
-
-# eventually WHAT COMMAND...: repeats the command until it succeeds, for at most 5 minutes.
-eventually() {
-  local end=$((SECONDS + 300))
-  until "${@:2}" >"$work/log/last-attempt" 2>&1; do
-    [ $SECONDS -lt $end ] || { cat "$work/log/last-attempt" >&2; die "timed out waiting for $1"; }
-    sleep 1
-  done
-}
 
 start_control_plane() {
   local pki=$work/pki token
@@ -58,7 +46,12 @@ END
   eventually containerd ctr version
 }
 
-import_image() { ctr --namespace k8s.io images import "$1" >/dev/null; }
+# import_image NAME: copies an image from buildah's storage to containerd's.
+import_image() {
+  buildah push --quiet "$1" "docker-archive:/tmp/image.tar:$1"
+  ctr --namespace k8s.io images import /tmp/image.tar >/dev/null
+  rm /tmp/image.tar
+}
 
 start_kubelet() {
   cat >"$work/kubelet.yaml" <<END
@@ -84,22 +77,21 @@ END
   eventually "the default service account" kubectl get serviceaccount default
 }
 
-# Gives the node an address: Kubernetes refuses loopback addresses.
-start_network() {
-  mkdir -p "$work/log"
+start_kubernetes() {
+  # Kubernetes refuses a loopback address for a node.
   ip link add node0 type bridge
   ip address add $node_address/24 dev node0
   ip link set node0 up
+  start_containerd
+  import_image localhost/busybox:test
+  start_control_plane
+  start_kubelet
 }
 
-# build_busybox ARCHIVE: builds the image of the test's pods, which is also the sandbox image.
-build_busybox() {
-  local container tree=$work/busybox buildah=(buildah --storage-driver vfs --root "$work/buildah" --runroot /run/buildah)
-  install -D /bin/busybox "$tree/bin/busybox"
-  busybox --list | grep -vx busybox | while read -r applet; do ln -sf busybox "$tree/bin/$applet"; done
-  install -d -m 1777 "$tree/tmp"
-  container=$("${buildah[@]}" from scratch)
-  "${buildah[@]}" copy --quiet "$container" "$tree" /
-  "${buildah[@]}" config --env PATH=/bin --entrypoint '["sleep", "86400"]' "$container"
-  "${buildah[@]}" commit --quiet --rm "$container" "docker-archive:$1:localhost/busybox:test" >/dev/null
-}
+describe_cluster() {
+  local pod
+  tail -n 15 "$work"/log/{kubelet,sidecars}.log || true
+  kubectl get pods,pvc,pv --all-namespaces
+  kubectl get events --all-namespaces --field-selector type=Warning
+  for pod in $(kubectl -n kube-system get pods -o name); do kubectl -n kube-system logs --all-containers --prefix --tail 20 "$pod" || true; done
+} >&2

@@ -7,7 +7,7 @@
 # - its own mount, cgroup, network, PID, IPC and UTS namespaces, and no route to the outside;
 # - a user namespace that maps IDs below 65536 to themselves: only there does the kubelet accept a read-only /proc/sys;
 # - a cgroup subtree below the caller's, which it sees as the root;
-# - read-only /proc/sys, /sys and root filesystem. It can write to DIR, which also backs /var/lib, /var/log and /tmp.
+# - read-only /proc/sys, /sys and root filesystem. It can write to DIR, which also backs /var/cache, /var/lib, /var/log, /mnt and /tmp.
 #
 # All of its processes and mounts end with it.
 set -eu
@@ -68,7 +68,7 @@ protect() {
   export HIERARCHIES
   umount --recursive /sys/fs/cgroup
   mount --bind "$dir" "$dir"
-  for path in /var/lib /var/log /tmp; do
+  for path in /var/cache /var/lib /var/log /mnt /tmp; do
     mkdir -p "$dir/root$path"
     mount --bind "$dir/root$path" "$path"
   done
@@ -94,6 +94,7 @@ inside() {
     mount -t "$type" -o "$options" "$type" "$target"
   done <<<"$HIERARCHIES"
   mount -t tmpfs -o mode=755 tmpfs /run
+  mount -t tmpfs tmpfs /dev/shm
   # unshare made every mount private, so these peer groups do not include the machine's mounts.
   mount --make-rshared /
   hostname node1
