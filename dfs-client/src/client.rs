@@ -19,7 +19,7 @@ use crate::deadline::Until;
 use crate::error::{Error, Result};
 use crate::metrics::Counts;
 use crate::mutex::lock;
-use crate::net::{NOTICES_MAX, Net, NetError};
+use crate::net::{NOTICES_MAX, Net, NetError, Notice, Notices};
 use crate::rpc::Backoff;
 use crate::shared::Shared;
 
@@ -83,11 +83,20 @@ impl<N: Net> Client<N> {
             }
             tokio::time::sleep(wait).await;
         }
+        Ok(Client::run(shared, notices, incoming))
+    }
+
+    /// Starts the client's background tasks.
+    pub(crate) fn run(
+        shared: Arc<Shared<N>>,
+        notices: Notices,
+        incoming: mpsc::Receiver<Notice>,
+    ) -> Client<N> {
         shared.env.spawn(Arc::clone(&shared).keep_session(notices));
         shared.env.spawn(Arc::clone(&shared).serve_notices(incoming));
         shared.env.spawn(Arc::clone(&shared).run_timers());
         shared.env.spawn(Arc::clone(&shared.files).send_releases());
-        Ok(Client { shared })
+        Client { shared }
     }
 
     /// Makes the client keep the directories that it reads cached for as long as they are unchanged, and queue its changes as far as

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::{Ino, OsBootId};
+use dfs_proto::ids::{Ino, OsBootId, SessionId};
 use dfs_proto::meta::SetTime;
 use tokio::sync::oneshot;
 
@@ -138,6 +138,13 @@ pub trait Upcalls: Send + Sync + 'static {
     fn kernel_checks_permissions(&self) -> bool {
         false
     }
+
+    /// Reports a new session before any request uses it. See [`Handover::after_crash`](crate::Handover::after_crash).
+    fn session_opened(&self, _session: SessionId) {}
+
+    /// Reports whether a crash would now lose queued changes that have returned, or the report of such a loss. It is called
+    /// before a change returns, under a lock, and may repeat a value.
+    fn queue_at_risk(&self, _at_risk: bool) {}
 }
 
 /// The result of [`Upcalls::process`].

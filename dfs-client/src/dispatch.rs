@@ -3,6 +3,7 @@
 //! Owns no state. May use every folder below it.
 
 mod connection;
+mod dead_session;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,7 @@
 
 mod deferred_close;
 mod grant_returns;
+mod handover;
 mod idle;
 mod leased;
 mod loose;

@@ -7,7 +7,7 @@
 //! [`Client`] is everything in a mount except the kernel interface. [`fs`], the FUSE daemon and the simulator are built
 //! on it.
 //! [`config`] has its settings and callbacks, [`error`] its errors, and [`net`] its
-//! interface to the network and the clock.
+//! interface to the network and the clock. [`handover`] passes a session to another process.
 //!
 //! Each internal folder owns its state and may use only the folders below it. `layers.toml` has the checked order.
 //!
@@ -41,6 +41,7 @@ pub mod client;
 pub mod config;
 pub mod error;
 pub mod fs;
+pub mod handover;
 pub mod net;
 
 mod ops;
@@ -72,8 +73,9 @@ pub use cache::LISTING_LEFT;
 pub use client::{CacheState, Client, DirHandle, DirPage, FRESH, FileHandle, SetAttrs};
 pub use config::{Ack, Caller, Changed, Config, Hedging, NoUpcalls, Patience, Process, Queueing, Upcalls};
 pub use error::{Error, Result};
+pub use handover::{AtRisk, CrashedFile, Handover};
 pub use io::Seek;
 pub use lease::{Found, Told, ToldAttr};
 pub use lock::LockAsk;
 pub use metrics::Counts;
-pub use ops::{CAPABILITY, ChunkLocation, Place, Publication};
+pub use ops::{CAPABILITY, ChunkLocation, Place, Publication, Successor};

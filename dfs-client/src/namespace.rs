@@ -89,6 +89,17 @@ impl<N: Net> Namespace<N> {
         self.dirs.fail_queued();
     }
 
+    /// Returns the directories whose last change may not be durable, and those with an unreported loss.
+    pub(crate) fn save_changes(&self) -> (Vec<(Ino, LogIndex)>, Vec<Ino>) {
+        let durable = self.session.log_seen().1;
+        lock(&self.dir_changes).save(durable)
+    }
+
+    /// Adopts a predecessor's [`Namespace::save_changes`].
+    pub(crate) fn restore_changes(&self, changed: Vec<(Ino, LogIndex)>, lost: Vec<Ino>) {
+        lock(&self.dir_changes).restore(changed, lost);
+    }
+
     /// Records that the log record at `index` changed the directory.
     pub(crate) fn dir_was_changed(&self, dir: Ino, index: LogIndex) {
         let durable = self.session.log_seen().1;

@@ -7,6 +7,7 @@ mod attrs;
 mod copy;
 mod data;
 mod dir;
+mod handover;
 mod inspect;
 mod locations;
 mod lock;
@@ -19,6 +20,7 @@ mod validity;
 mod xattrs;
 
 pub use self::copy::Place;
+pub use self::handover::Successor;
 pub use self::locations::ChunkLocation;
 pub use self::publish::Publication;
 pub use self::xattrs::CAPABILITY;

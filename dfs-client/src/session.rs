@@ -3,6 +3,7 @@
 //! Each session that the client opens is a new *incarnation*. Sends no requests and uses no other folder;
 //! `dispatch::connection` drives it.
 
+mod handover;
 mod link_state;
 mod master_clock;
 mod request_ids;
@@ -45,6 +46,8 @@ pub(crate) struct Session {
 #[derive(Debug)]
 struct State {
     id: SessionId,
+    /// The session of a crashed predecessor, until it is ended.
+    crashed: Option<SessionId>,
     clock: MasterClock,
     lease_until: Micros,
     /// The end of the cache lease, if the master grants one.
@@ -111,6 +114,7 @@ impl Session {
         };
         let state = State {
             id: NO_SESSION,
+            crashed: None,
             clock: MasterClock::default(),
             lease_until: Micros(0),
             cache_until: Micros(0),
@@ -125,7 +129,8 @@ impl Session {
             op_floor: 0,
             suspected: false,
         };
-        let view = Watched::new(View { link: None, incarnation: 0, closed: false, denied: false });
+        let view =
+            Watched::new(View { link: None, incarnation: 0, closed: false, denied: false, frozen: false });
         Session { state: Mutex::new(state), view, wake: Notify::new(), id_retired: Notify::new() }
     }
 

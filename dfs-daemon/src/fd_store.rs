@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex, TryLockError};
 use std::time::Duration;
 
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags,
 };
 
 /// The most descriptors in a message.
@@ -109,7 +110,14 @@ fn check_peer(stream: &UnixStream) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it belongs to user {}", peer.as_raw())))
 }
 
-fn send(stream: &UnixStream, kind: u8, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+/// Sends a message of one byte with descriptors.
+///
+/// # Errors
+/// If the peer has closed the socket.
+///
+/// # Panics
+/// With more than eight descriptors.
+pub fn send(stream: &UnixStream, kind: u8, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     assert!(fds.is_empty() || ancillary.push(SendAncillaryMessage::ScmRights(fds)), "too many descriptors");
@@ -124,8 +132,14 @@ fn send(stream: &UnixStream, kind: u8, fds: &[BorrowedFd<'_>]) -> io::Result<()>
 pub fn receive(stream: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let (mut ancillary, mut kind) = (RecvAncillaryBuffer::new(&mut space), [0]);
-    let receive =
-        || rustix::net::recvmsg(stream, &mut [IoSliceMut::new(&mut kind)], &mut ancillary, RecvFlags::CMSG_CLOEXEC);
+    let receive = || {
+        rustix::net::recvmsg(
+            stream,
+            &mut [IoSliceMut::new(&mut kind)],
+            &mut ancillary,
+            RecvFlags::CMSG_CLOEXEC,
+        )
+    };
     if rustix::io::retry_on_intr(receive)?.bytes == 0 {
         return Ok(None);
     }
@@ -147,7 +161,8 @@ mod tests {
 
     /// The store notices a closed connection on its own thread.
     fn connect_when_free(path: &Path) -> (Depositor, Vec<OwnedFd>) {
-        let attempt = |_| Depositor::connect(path).inspect_err(|_| std::thread::park_timeout(GREETING_LIMIT / 500));
+        let attempt =
+            |_| Depositor::connect(path).inspect_err(|_| std::thread::park_timeout(GREETING_LIMIT / 500));
         (0..1000).map(attempt).find_map(Result::ok).unwrap()
     }
 

@@ -71,6 +71,10 @@ impl Grants {
         self.requested.entry(dir).and_modify(|is_returned| *is_returned = true);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.requested.is_empty()
+    }
+
     pub(super) fn drop_all(&mut self) {
         self.held.clear();
         self.requested.values_mut().for_each(|is_returned| *is_returned = true);

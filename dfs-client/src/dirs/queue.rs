@@ -74,6 +74,8 @@ pub(super) struct Queue {
     fails_sync: bool,
     /// The losses of changes that had returned.
     visible_losses: u64,
+    /// The last change that has returned to an application.
+    last_visible: Ticket,
 }
 
 impl Queue {
@@ -108,8 +110,16 @@ impl Queue {
     fn push(&mut self, entry: Entry) -> Ticket {
         let ticket = Ticket(self.last().0 + 1);
         self.last_changes.extend(entry.dirs.iter().chain(&entry.inos).map(|ino| (*ino, ticket)));
+        if entry.is_visible {
+            self.last_visible = ticket;
+        }
         self.entries.push_back(entry);
         ticket
+    }
+
+    /// See [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk).
+    fn is_at_risk(&self) -> bool {
+        self.fails_sync || !self.is_resolved(self.last_visible)
     }
 
     /// Removes the first `count` entries.
@@ -155,7 +165,26 @@ impl<N: Net> Dirs<N> {
         if state.queue.entries.is_empty() {
             self.wake.notify_one();
         }
-        state.queue.push(entry)
+        let ticket = state.queue.push(entry);
+        self.env.upcalls.queue_at_risk(state.queue.is_at_risk());
+        ticket
+    }
+
+    /// Returns whether no change is queued, and no grant is held or requested.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.lock().is_none_or(|state| state.queue.entries.is_empty() && state.grants.is_empty())
+    }
+
+    /// Returns whether a loss is yet to be reported to a change, and to a directory's fsync.
+    pub(crate) fn unreported_loss(&self) -> (bool, bool) {
+        let queue = &lock(&self.state).queue;
+        (queue.fails_change, queue.fails_sync)
+    }
+
+    /// Adopts a predecessor's [`Dirs::unreported_loss`].
+    pub(crate) fn restore_loss(&self, unreported: (bool, bool)) {
+        let queue = &mut lock(&self.state).queue;
+        (queue.fails_change, queue.fails_sync) = unreported;
     }
 
     /// Sends the changes up to `ticket` without further delay.
@@ -213,8 +242,10 @@ impl<N: Net> Dirs<N> {
     /// Works like [`Dirs::drain`], and fails once after any change was lost.
     pub(crate) async fn sync(&self, until: Until) -> Result<()> {
         self.drain(until).await?;
-        let has_lost = self.lock().is_some_and(|mut state| std::mem::take(&mut state.queue.fails_sync));
-        if has_lost { Err(Error::Io) } else { Ok(()) }
+        let Some(mut state) = self.lock().filter(|state| state.queue.fails_sync) else { return Ok(()) };
+        state.queue.fails_sync = false;
+        self.env.upcalls.queue_at_risk(state.queue.is_at_risk());
+        Err(Error::Io)
     }
 
     /// Waits until the queue takes another change.
@@ -299,6 +330,7 @@ impl<N: Net> Dirs<N> {
             entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
         }
         if applied > 0 && applied == batch.entries.len() {
+            self.env.upcalls.queue_at_risk(state.queue.is_at_risk());
             return Vec::new();
         }
         let lost = state.lose_queue();

@@ -48,9 +48,13 @@ impl<N: Net> Shared<N> {
     /// Keeps the session until the client is shut down.
     pub(crate) async fn keep_session(self: Arc<Self>, notices: Notices) {
         loop {
-            let View { link, closed, .. } = self.session.view();
+            let View { link, closed, frozen, .. } = self.session.view();
             if closed {
                 return;
+            }
+            if frozen {
+                self.session.woken().await;
+                continue;
             }
             let Some(link) = link else {
                 self.new_link(&notices).await;
@@ -187,6 +191,7 @@ impl<N: Net> Shared<N> {
         // The previous session may have been lost with the master's log tail.
         self.lose_changes_after(if opened.tail_kept { seen_index } else { durable });
         self.session.opened(&opened, sent);
+        self.env.upcalls.session_opened(opened.session);
         lock(&self.leases).hold_for(self.session.facts().metadata_lease_ms());
         self.rpc.replace_servers(opened.servers);
         self.session.publish_new(link);
@@ -195,6 +200,16 @@ impl<N: Net> Shared<N> {
 
     async fn resume_session(self: &Arc<Self>, link: LinkId) -> Result<(), NetError> {
         self.cache.invalidate_all_and_wait().await;
+        if let Some(crashed) = self.session.crashed() {
+            // Its grants and locks would block this client's own applications.
+            match Box::pin(self.end_dead_session(crashed)).await {
+                Err(NetError::Status(status, _)) if !status.passes() && status != Status::NotLeader => {
+                    log::warn!("cannot end the crashed client's session: {status}; it will expire");
+                }
+                ended => ended?,
+            }
+            self.session.crashed_has_ended();
+        }
         let Some(session) = self.session.resumable() else { return self.open_session(link).await };
         if self.session.view().denied {
             // Releases, unlocks and grant returns have failed meanwhile, and nothing repeats them.

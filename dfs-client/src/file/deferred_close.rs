@@ -29,7 +29,12 @@ impl<N: Net> Files<N> {
     pub(super) fn defer_close(self: &Arc<Self>, open: &OpenFile) -> bool {
         let inode = &open.inode;
         let mut state = inode.lock();
-        if open.access.write || state.handles.has_deferred() || self.unchanged(&state).is_none() {
+        // A program's handle keeps writers out, so it must not pass to a mere reader.
+        if open.access.write
+            || open.id.executes()
+            || state.handles.has_deferred()
+            || self.unchanged(&state).is_none()
+        {
             return false;
         }
         state.handles.defer_close(open.id);

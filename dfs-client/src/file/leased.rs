@@ -153,6 +153,13 @@ impl<N: Net> Files<N> {
         !leased.0.is_empty()
     }
 
+    /// Returns whether a handle depends on a lease, or is being registered.
+    pub(super) fn has_unregistered(&self) -> bool {
+        !self
+            .leased_where(|entry| matches!(entry.file.binding().phase, Phase::Leased | Phase::Reopening))
+            .is_empty()
+    }
+
     /// Registers all handles, because the master can no longer call back.
     pub(crate) fn register_all(self: &Arc<Self>) {
         self.leased_where(|_| true).iter().for_each(|file| self.register(file));

@@ -39,8 +39,12 @@ pub(crate) enum Truncate {
 pub(crate) enum OpenMode {
     Plain,
     Truncate(Truncate),
+    /// Runs the file as a program.
+    Execute,
     /// Restores an open of an earlier session.
-    Reopen,
+    Reopen {
+        executes: bool,
+    },
 }
 
 /// The outcome of [`Files::install`].
@@ -92,7 +96,12 @@ impl<N: Net> Files<N> {
         let truncate = if let OpenMode::Truncate(how) = mode { Some(how) } else { None };
         loop {
             let handle = self.session.handle();
-            let handle = if mode == OpenMode::Reopen { handle.for_reopen() } else { handle };
+            let handle = match mode {
+                OpenMode::Plain | OpenMode::Truncate(_) => handle,
+                OpenMode::Execute => handle.for_execute(),
+                OpenMode::Reopen { executes: false } => handle.for_reopen(),
+                OpenMode::Reopen { executes: true } => handle.for_reopen().for_execute(),
+            };
             let incarnation = self.session.incarnation();
             let make = |creds| Open { ino, handle, access, truncate: truncate.is_some(), creds };
             let reply = match self.rpc.call_as(caller, Scope::Any, until, make).await {

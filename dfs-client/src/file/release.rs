@@ -158,7 +158,7 @@ impl<N: Net> Files<N> {
         }
     }
 
-    async fn release_now(&self) {
+    pub(crate) async fn release_now(&self) {
         let incarnation = self.session.incarnation();
         let list = std::mem::take(&mut *lock(&self.releases.list));
         if list.is_empty() {

@@ -36,7 +36,7 @@ const REOPENS_MAX: usize = 32;
 pub(super) struct Suspended(BTreeMap<(Ino, Handle), FileHandle>);
 
 impl Suspended {
-    fn insert(&mut self, file: &FileHandle) {
+    pub(super) fn insert(&mut self, file: &FileHandle) {
         self.0.insert((file.ino(), file.0.first_id), file.clone());
     }
 
@@ -44,7 +44,7 @@ impl Suspended {
         self.0.remove(&(file.ino(), file.0.first_id));
     }
 
-    fn all(&self) -> Vec<FileHandle> {
+    pub(super) fn all(&self) -> Vec<FileHandle> {
         self.0.values().cloned().collect()
     }
 
@@ -193,7 +193,7 @@ impl<N: Net> Files<N> {
         }
         while file.binding().phase == Phase::Reopening {
             let _turn = OpenTurn::begin(&self);
-            match self.open_again(ino, &old).await {
+            match self.open_again(&file).await {
                 Ok((attr, new)) if attr.btime != file.0.btime => {
                     self.release(new);
                     self.reopen_failed(&file, Error::Stale);
@@ -221,13 +221,21 @@ impl<N: Net> Files<N> {
 
     /// Opens the file with as many rights as the export gives. Permissions were checked at the original open, and later
     /// changes should not affect an open file.
-    async fn open_again(self: &Arc<Self>, ino: Ino, old: &OpenFile) -> Result<(ToldAttr, FileHandle)> {
+    async fn open_again(self: &Arc<Self>, file: &FileHandle) -> Result<(ToldAttr, FileHandle)> {
+        let ino = file.ino();
         let caller = if self.env.squashes() {
             self.env.privileged(&self.rpc.call_in(&Getattr { ino }, Scope::Any, Until::NEVER).await?.body)
         } else {
             Caller::default()
         };
-        self.open_file(ino, old.access, OpenMode::Reopen, caller, Until::NEVER).await
+        self.open_file(
+            ino,
+            file.access(),
+            OpenMode::Reopen { executes: file.executes() },
+            caller,
+            Until::NEVER,
+        )
+        .await
     }
 
     /// Waits until chunk servers reject the old session's unanswered writes, which could otherwise overwrite later ones. After an

@@ -103,6 +103,11 @@ impl<N: Net> Files<N> {
         }
     }
 
+    /// Returns whether a request for a staged inode is in flight.
+    pub(super) fn is_staging(&self) -> bool {
+        lock(&self.staging.pools).values().any(|pool| pool.in_flight > 0)
+    }
+
     fn is_usable(&self, staged: &Staged) -> bool {
         let has_grant = |file: &FileHandle| {
             let open = file.open();

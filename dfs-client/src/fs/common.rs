@@ -13,5 +13,5 @@ pub use errno::{errno, link_errno};
 pub use flags::{FlagCache, check_write, current_attr};
 pub use permission::{READ, SEARCH, WRITE, permits, permits_with};
 pub use privileges::{GROUP_EXECUTE, SETGID, SETUID, prepare_write, without_privileges};
-pub use setup::{client_setup, explain, lookup_failure};
+pub use setup::{client_setup, explain, lookup_failure, successor_setup};
 pub use time::{to_system_time, to_timespec};

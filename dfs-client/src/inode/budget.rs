@@ -80,6 +80,11 @@ impl Budget {
         self.pool.get_or_insert_default();
     }
 
+    /// Adopts a predecessor's knowledge of the file's quotas. Its holes are unknown.
+    pub(super) fn restore(&mut self, (is_limited, owner_quotas): (bool, bool)) {
+        (self.pool, self.owner_quotas, self.is_sparse) = (is_limited.then(Arc::default), owner_quotas, true);
+    }
+
     /// Drops the rest of the allowance.
     pub(crate) fn revoke(&self) {
         self.pool.iter().for_each(|pool| pool.revoke());

@@ -20,6 +20,8 @@ pub(crate) struct ErrSeq {
     last: Option<Error>,
     /// A handle has reported the last error, or was released after its close had reported it.
     is_reported: bool,
+    /// The first error predates the inode.
+    is_inherited: bool,
 }
 
 /// How many of the file's errors a handle has reported.
@@ -76,7 +78,7 @@ impl ErrSeq {
     }
 
     /// Returns the error that the handle has not reported yet.
-    fn due(&self, seen: Seen) -> Result<(), Error> {
+    pub(super) fn due(&self, seen: Seen) -> Result<(), Error> {
         self.last.filter(|_| seen.reported < self.count).or(seen.inherited).map_or(Ok(()), Err)
     }
 
@@ -102,6 +104,17 @@ impl ErrSeq {
             seen.reported = self.count;
         }
         due
+    }
+
+    /// Records that the handle of an earlier session has reported the loss with which this inode began.
+    pub(crate) fn note_reported_elsewhere(&mut self) {
+        self.is_reported |= self.count == 1 && self.is_inherited;
+    }
+
+    /// Records the loss that an evicted inode or a predecessor has left unreported.
+    pub(crate) fn inherit_loss(&mut self) {
+        self.is_inherited = self.count == 0;
+        self.set(Error::Io);
     }
 
     /// Records the release of a handle. An error that its final close returned now counts as reported.

@@ -9,6 +9,7 @@ use dfs_proto::meta::{Access, Attr};
 use dfs_proto::units::Timespec;
 
 use crate::error::{Error, Result};
+use crate::handover::{AtRisk, SavedHandle, SavedPhase};
 use crate::inode::Inode;
 use crate::inode::errseq::Seen;
 use crate::inode::lock_quota::{LockCharge, LockQuota};
@@ -131,7 +132,7 @@ impl FileHandle {
         access: Access,
         pages: Pages,
     ) -> FileHandle {
-        FileHandle::build(inode, state, attr, (id, access), pages, None)
+        FileHandle::build(inode, state, attr, (id, id, access), pages, None)
     }
 
     /// Creates a handle under a directory's lease, for an inode outside the table.
@@ -139,17 +140,53 @@ impl FileHandle {
         inode: &Arc<Inode>,
         state: &mut State,
         attr: ToldAttr,
-        open: (Handle, Access),
+        (id, access): (Handle, Access),
         in_kernel: Arc<AtomicBool>,
     ) -> FileHandle {
-        FileHandle::build(inode, state, &attr, open, Pages::Kept, Some(Box::new(Leased { attr, in_kernel })))
+        let leased = Some(Box::new(Leased { attr, in_kernel }));
+        FileHandle::build(inode, state, &attr, (id, id, access), Pages::Kept, leased)
+    }
+
+    /// Creates a predecessor's handle. `open` has its first number, its current one and its access mode.
+    pub(crate) fn restored(
+        inode: &Arc<Inode>,
+        state: &mut State,
+        attr: &Attr,
+        open: (Handle, Handle, Access),
+        pages: Pages,
+    ) -> FileHandle {
+        FileHandle::build(inode, state, attr, open, pages, None)
+    }
+
+    /// Saves the handle for a successor.
+    pub(crate) fn save(&self) -> SavedHandle {
+        let (open, phase) = (self.open(), self.binding().phase);
+        let state = open.inode.lock();
+        let error = state.errors.due(*lock(&open.seen)).err().map(Error::status);
+        SavedHandle {
+            ino: self.0.ino,
+            btime: self.0.btime,
+            access: self.0.access,
+            first_id: self.0.first_id,
+            cached: self.cached(),
+            phase: match phase {
+                Phase::Open => SavedPhase::Open(open.id),
+                Phase::Leased | Phase::Suspended(_) | Phase::Reopening => SavedPhase::Suspended,
+                Phase::Failed | Phase::Released => SavedPhase::Failed,
+            },
+            error,
+            lockers: (
+                state.locks.owners_through(open.id).collect(),
+                self.0.lock_quota.get().map(|quota| quota.uid),
+            ),
+        }
     }
 
     fn build(
         inode: &Arc<Inode>,
         state: &mut State,
         attr: &Attr,
-        (id, access): (Handle, Access),
+        (first_id, id, access): (Handle, Handle, Access),
         pages: Pages,
         leased: Option<Box<Leased>>,
     ) -> FileHandle {
@@ -167,7 +204,7 @@ impl FileHandle {
         let descriptor = Arc::new(Descriptor {
             ino: inode.ino,
             btime: attr.btime,
-            first_id: id,
+            first_id,
             access,
             pages,
             leased,
@@ -218,6 +255,30 @@ impl FileHandle {
     #[must_use]
     pub fn ino(&self) -> Ino {
         self.0.ino
+    }
+
+    /// Returns the file's birth time, which identifies it together with its inode number.
+    #[must_use]
+    pub fn btime(&self) -> Timespec {
+        self.0.btime
+    }
+
+    /// Returns whether the file was opened with [`Client::open_program`](crate::Client::open_program).
+    #[must_use]
+    pub fn executes(&self) -> bool {
+        self.0.first_id.executes()
+    }
+
+    /// Returns what a crash would cost this handle now. One that has failed counts as having lost both.
+    #[must_use]
+    pub fn at_risk(&self) -> AtRisk {
+        let open = self.open();
+        let state = open.inode.lock();
+        if self.binding().phase == Phase::Failed {
+            return AtRisk { writes: true, locks: true };
+        }
+        let locks = !state.is_dead() && state.locks.holds_through(open.id);
+        AtRisk { writes: open.has_unflushed_writes(&state), locks }
     }
 
     /// Returns the handle's number, which is unique in the session. It changes when the file is reopened.

@@ -19,25 +19,34 @@ pub(crate) struct LockQuotas(Mutex<BTreeMap<u32, Weak<AtomicUsize>>>);
 impl LockQuotas {
     pub(crate) fn of(&self, uid: u32) -> LockQuota {
         let mut users = lock(&self.0);
-        LockQuota(users.get(&uid).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let used = users.get(&uid).and_then(Weak::upgrade).unwrap_or_else(|| {
             users.retain(|_, used| used.strong_count() > 0);
             let used = Arc::default();
             users.insert(uid, Arc::downgrade(&used));
             used
-        }))
+        });
+        LockQuota { uid, used }
     }
 }
 
 /// The number of locks that are charged to one user.
 #[derive(Clone, Debug)]
-pub(crate) struct LockQuota(Arc<AtomicUsize>);
+pub(crate) struct LockQuota {
+    pub(crate) uid: u32,
+    used: Arc<AtomicUsize>,
+}
 
 impl LockQuota {
     /// Charges a request that can add a lock, or fails with [`Error::NoLocks`] at the limit.
     pub(crate) fn reserve(&self) -> Result<LockCharge> {
-        let used = self.0.fetch_add(1, Ordering::Relaxed);
+        let used = self.used.fetch_add(1, Ordering::Relaxed);
         let charge = LockCharge { quota: self.clone(), count: 1 };
         if used < USER_LOCKS_MAX { Ok(charge) } else { Err(Error::NoLocks) }
+    }
+
+    /// Returns an empty charge, for locks that a predecessor has granted.
+    pub(crate) fn restore(&self) -> LockCharge {
+        LockCharge { quota: self.clone(), count: 0 }
     }
 }
 
@@ -50,8 +59,8 @@ pub(crate) struct LockCharge {
 
 impl LockCharge {
     pub(crate) fn resize(&mut self, count: usize) {
-        self.quota.0.fetch_add(count, Ordering::Relaxed);
-        self.quota.0.fetch_sub(std::mem::replace(&mut self.count, count), Ordering::Relaxed);
+        self.quota.used.fetch_add(count, Ordering::Relaxed);
+        self.quota.used.fetch_sub(std::mem::replace(&mut self.count, count), Ordering::Relaxed);
     }
 }
 
@@ -84,7 +93,7 @@ mod tests {
     #[test]
     fn charge_follows_the_locked_ranges() {
         let quota = LockQuotas::default().of(1);
-        let used = || quota.0.load(Ordering::Relaxed);
+        let used = || quota.used.load(Ordering::Relaxed);
         let byte = |at| Range { start: at, end: at };
         let mut state = LockState::default();
         let lock_all = |state: &mut LockState, owner| {

@@ -88,6 +88,16 @@ impl LockState {
         })
     }
 
+    /// Adopts a predecessor's locks, which the resume claims. [`LockState::attach`] must follow for their handles.
+    pub(super) fn restore(&mut self, claims: &[LockClaim]) {
+        claims.iter().for_each(|claim| self.held.lock(claim.owner, claim.pid, claim.range, claim.kind));
+    }
+
+    /// Records that the owner has locked through the handle.
+    pub(crate) fn attach(&mut self, handle: Handle, owner: u64) {
+        self.by_handle.insert((handle, owner));
+    }
+
     pub(crate) fn held(&self) -> &RecordLocks<u64> {
         &self.held
     }

@@ -8,6 +8,8 @@ use std::cmp::Ordering;
 use dfs_proto::ids::SizeEpoch;
 use dfs_proto::meta::{Attr, ReadMap};
 
+use crate::handover::SavedSize;
+
 #[derive(Debug, Default)]
 pub(crate) struct SizeState {
     /// The size including buffered writes.
@@ -60,6 +62,15 @@ impl SizeState {
     /// Returns whether the next commit extends the file.
     pub(crate) fn needs_commit(&self) -> bool {
         self.uncommitted_end().is_some()
+    }
+
+    /// Saves the sizes of a flushed file.
+    pub(super) fn save(&self) -> SavedSize {
+        SavedSize(self.visible, self.committed, self.epoch, self.rewound)
+    }
+
+    pub(super) fn restore(&mut self, SavedSize(visible, committed, epoch, rewound): SavedSize) {
+        (self.visible, self.committed, self.epoch, self.rewound) = (visible, committed, epoch, rewound);
     }
 
     pub(super) fn extend_to(&mut self, end: u64) {

@@ -11,6 +11,7 @@ use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
 
 use crate::error::Error;
+use crate::handover::SavedInode;
 use crate::inode::attrs::{AttrState, Pending};
 use crate::inode::budget::Budget;
 use crate::inode::crowd::Crowd;
@@ -428,6 +429,29 @@ impl State {
         if self.writeback.has_flushed(self.writeback.writes()) {
             self.attrs.clear_touched();
         }
+    }
+
+    /// Saves a flushed inode for a successor, apart from its handles and its unsynced state.
+    pub(crate) fn save(&self, ino: Ino) -> SavedInode {
+        SavedInode {
+            ino,
+            grant: self.grant.current(),
+            size: self.size.save(),
+            quotas: (self.budget.is_limited(), self.budget.has_owner_quotas()),
+            abandoned: self.ops.has_abandoned(),
+            locks: self.locks.claims(ino).collect(),
+        }
+    }
+
+    /// Adopts a predecessor's [`State::save`].
+    pub(crate) fn restore(&mut self, saved: &SavedInode) {
+        self.grant.take(saved.grant);
+        self.size.restore(saved.size);
+        self.budget.restore(saved.quotas);
+        if saved.abandoned {
+            self.ops.note_abandoned();
+        }
+        self.locks.restore(&saved.locks);
     }
 
     /// Kills the inode because its session has ended. Returns the bytes freed.

@@ -71,7 +71,14 @@ impl WriteOps {
 
     /// Drops all counters. Returns an upper bound of the ids that were used.
     pub(crate) fn clear(&mut self) -> u64 {
-        std::mem::take(&mut self.by_slot).values().map(OpIds::used).fold(self.floor, u64::max)
+        let used = self.used();
+        self.by_slot.clear();
+        used
+    }
+
+    /// Returns an upper bound of the ids that were used.
+    pub(crate) fn used(&self) -> u64 {
+        self.by_slot.values().map(OpIds::used).fold(self.floor, u64::max)
     }
 
     /// Drops the counters of idle slots, which a truncation or a hole may have emptied.

@@ -73,7 +73,7 @@ impl<N: Net> Io<N> {
     }
 
     /// Flushes files in parallel. Their handles report any failure.
-    async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
+    pub(crate) async fn flush_all(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
         let mut tasks = JoinSet::new();
         for inode in inodes.into_iter().filter(|inode| !inode.lock().is_flushed()) {
             let io = Arc::clone(self);

@@ -11,13 +11,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dfs_proto::ids::{Ino, LogIndex};
+use dfs_proto::ids::{ChunkId, ChunkVersion, Ino, LogIndex};
 use dfs_proto::trace;
+use dfs_proto::units::ChunkIndex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::deadline::Until;
 use crate::error::Error;
+use crate::handover::SavedUnsynced;
 use crate::inode::{Inode, State, Unsynced};
 use crate::io::Io;
 use crate::mutex::lock;
@@ -39,15 +41,18 @@ pub(super) struct UnsyncedFile {
     chunks: Chunks,
     /// A write or change was lost, and the loss is unreported.
     lost: bool,
+    /// The log index of the last change.
+    last_change: LogIndex,
 }
 
 impl UnsyncedFile {
     /// Hands the unsynced chunks and the unreported loss to the inode that has replaced the evicted one.
     pub(super) fn pass_to(self, state: &mut State) {
         if self.lost {
-            state.errors.set(Error::Io);
+            state.errors.inherit_loss();
         }
         state.sync.adopt(&self.chunks);
+        state.sync.note_change(self.last_change);
     }
 }
 
@@ -95,14 +100,17 @@ pub(super) struct UnsyncedFiles {
 impl UnsyncedFiles {
     /// Takes over the state of an evicted inode. `durable` is the last record known to be on the master's disk.
     pub(super) fn keep(&mut self, ino: Ino, state: &mut State, durable: LogIndex) {
-        let new = state.sync.take_unsynced();
+        self.add_chunks(ino, state.sync.take_unsynced());
+        // Remaining handles see that the inode is dead, and report the error themselves.
+        let lost = state.handles.is_empty() && state.errors.is_unreported();
+        self.add(ino, &Change { last: state.sync.last_change(), lost }, durable);
+    }
+
+    fn add_chunks(&mut self, ino: Ino, new: impl ExactSizeIterator<Item = Unsynced>) {
         if new.len() > 0 {
             let old = self.chunks.remove(&ino).unwrap_or_default();
             self.chunks.insert(ino, old.into_iter().chain(new).collect());
         }
-        // Remaining handles see that the inode is dead, and report the error themselves.
-        let lost = state.handles.is_empty() && state.errors.is_unreported();
-        self.add(ino, &Change { last: state.sync.last_change(), lost }, durable);
     }
 
     /// Records that this client changed an inode that is not in the table.
@@ -140,8 +148,8 @@ impl UnsyncedFiles {
     pub(super) fn take(&mut self, ino: Ino) -> UnsyncedFile {
         self.in_flight.remove(&ino);
         let chunks = self.chunks.remove(&ino).unwrap_or_default();
-        let lost = self.changes.remove(&ino).is_some_and(|change| change.lost);
-        UnsyncedFile { chunks, lost }
+        let Change { last, lost } = self.changes.remove(&ino).unwrap_or_default();
+        UnsyncedFile { chunks, lost, last_change: last }
     }
 
     /// Returns whether the caller must start the background sync task.
@@ -183,7 +191,47 @@ impl UnsyncedFiles {
     }
 }
 
+fn saved_chunks(chunks: &[Unsynced]) -> Vec<(ChunkId, ChunkIndex, ChunkVersion)> {
+    chunks.iter().map(|unsynced| (unsynced.chunk, unsynced.index, unsynced.since)).collect()
+}
+
 impl<N: Net> Io<N> {
+    /// Returns the unsynced state of all inodes, evicted or not, for a successor.
+    pub(crate) fn save_unsynced(&self) -> Vec<SavedUnsynced> {
+        let of_inode = |inode: Arc<Inode>| {
+            let state = inode.lock();
+            let chunks = saved_chunks(&state.sync.unsynced());
+            SavedUnsynced(inode.ino, chunks, state.sync.last_change(), state.errors.is_unreported())
+        };
+        let mut saved: Vec<_> = self.inodes.all().into_iter().map(of_inode).collect();
+        let durable = self.session.log_seen().1;
+        let UnsyncedFiles { chunks, changes, .. } = &*lock(&self.unsynced);
+        saved.extend(
+            chunks.iter().map(|(ino, all)| SavedUnsynced(*ino, saved_chunks(all), LogIndex(0), false)),
+        );
+        saved.extend(
+            changes.iter().map(|(ino, change)| SavedUnsynced(*ino, Vec::new(), change.last, change.lost)),
+        );
+        saved.retain(|SavedUnsynced(_, chunks, last, lost)| !chunks.is_empty() || *last > durable || *lost);
+        saved
+    }
+
+    /// Adopts a predecessor's [`Io::save_unsynced`], as if all its inodes had been evicted.
+    pub(crate) fn restore_all_unsynced(&self, saved: Vec<SavedUnsynced>) {
+        let durable = self.session.log_seen().1;
+        let mut table = lock(&self.unsynced);
+        for SavedUnsynced(ino, chunks, last, lost) in saved {
+            let unsynced = |(chunk, index, since)| Unsynced { chunk, index, since, last: 1 };
+            table.add_chunks(ino, chunks.into_iter().map(unsynced));
+            table.add(ino, &Change { last, lost }, durable);
+        }
+    }
+
+    /// Drops the record of a loss that a handle has reported.
+    pub(crate) fn forget_loss(&self, ino: Ino) {
+        lock(&self.unsynced).changes.entry(ino).and_modify(|change| change.lost = false);
+    }
+
     /// Starts syncing the oldest entries if there are too many.
     pub(crate) fn trim_unsynced(self: &Arc<Self>) {
         if lock(&self.unsynced).begin_syncing(self.env.config.owed_files) {
@@ -219,7 +267,7 @@ impl<N: Net> Io<N> {
             let left = state.sync.take_unsynced();
             // A deleted file will not be synced again.
             let chunks = if synced == Err(Error::Stale) { Chunks::default() } else { left.collect() };
-            UnsyncedFile { chunks, lost: state.errors.is_unreported() }
+            UnsyncedFile { chunks, lost: state.errors.is_unreported(), ..UnsyncedFile::default() }
         };
         if !left.chunks.is_empty() {
             // An immediate refusal must not cause an immediate retry.
@@ -231,8 +279,7 @@ impl<N: Net> Io<N> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::ids::{ChunkId, ChunkVersion};
-    use dfs_proto::units::{ChunkIndex, ChunkSize};
+    use dfs_proto::units::ChunkSize;
 
     use super::*;
 
@@ -281,8 +328,12 @@ mod tests {
         assert_eq!(due.iter().map(|due| due.ino.0).collect::<Vec<_>>(), [0, 1, 2]);
         table.end_sync(Ino(0), due[0].number, UnsyncedFile::default());
         // An entry that cannot be synced now stays, and waits for its next turn.
-        table.end_sync(Ino(1), due[1].number, UnsyncedFile { chunks: due[1].chunks.clone(), lost: false });
-        table.end_sync(Ino(2), due[2].number, UnsyncedFile { chunks: Chunks::default(), lost: true });
+        table.end_sync(
+            Ino(1),
+            due[1].number,
+            UnsyncedFile { chunks: due[1].chunks.clone(), ..UnsyncedFile::default() },
+        );
+        table.end_sync(Ino(2), due[2].number, UnsyncedFile { lost: true, ..UnsyncedFile::default() });
         let next = table.due(7).unwrap();
         assert_eq!(next.ino, Ino(3));
         table.end_sync(Ino(3), next.number, UnsyncedFile::default());

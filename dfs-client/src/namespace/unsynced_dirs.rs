@@ -32,6 +32,16 @@ impl DirChanges {
         self.lost.extend(last.into_iter().filter(|(_, last)| *last > durable).map(|(dir, _)| dir));
     }
 
+    pub(super) fn save(&self, durable: LogIndex) -> (Vec<(Ino, LogIndex)>, Vec<Ino>) {
+        let changed = self.last.iter().map(|(dir, last)| (*dir, *last)).filter(|(_, last)| *last > durable);
+        (changed.collect(), self.lost.iter().copied().collect())
+    }
+
+    pub(super) fn restore(&mut self, changed: Vec<(Ino, LogIndex)>, lost: Vec<Ino>) {
+        self.last.extend(changed);
+        self.lost.extend(lost);
+    }
+
     pub(super) fn lose(&mut self, dir: Ino) {
         self.lost.insert(dir);
     }

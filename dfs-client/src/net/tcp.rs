@@ -17,7 +17,7 @@ use dfs_proto::conn::{
     LeaderDial, MasterList, Masters, PeerAddr, Pool, Resolver, Responder, Role, port,
 };
 use dfs_proto::frame::{Frame, Outgoing};
-use dfs_proto::ids::{ClusterId, OsBootId, ServerNum};
+use dfs_proto::ids::{ClusterId, OsBootId, PrincipalId, ServerNum};
 use dfs_proto::meta::ServerAddr;
 use dfs_proto::request::Op;
 use dfs_proto::security::{Export, PrincipalRole};
@@ -46,6 +46,14 @@ pub struct TcpConfig {
     pub unix: bool,
     /// The timeout for establishing a connection.
     pub dial_timeout: Duration,
+}
+
+/// What a successor must share with its predecessor: the session's owner, the cluster and the export.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Identity {
+    pub(crate) name: String,
+    cluster: Option<ClusterId>,
+    holder: Option<(PrincipalId, Export)>,
 }
 
 /// The real network. Clones share connections.
@@ -87,6 +95,12 @@ impl TcpNet {
     #[must_use]
     pub fn with_keyring(config: TcpConfig, keyring: Keyring) -> TcpNet {
         TcpNet::build(config, keyring, None)
+    }
+
+    /// Binds the network to a predecessor's cluster and export, as its first connection would.
+    pub(crate) fn succeed(&self, identity: &Identity) {
+        self.inner.holder.set(identity.holder);
+        identity.cluster.iter().for_each(|cluster| _ = self.inner.found.set(*cluster));
     }
 
     fn build(config: TcpConfig, keyring: Keyring, bad_credential: Option<String>) -> TcpNet {
@@ -135,6 +149,13 @@ impl Client<TcpNet> {
     #[must_use]
     pub fn keyring(&self) -> Keyring {
         self.shared.env.net.inner.keyring.clone()
+    }
+
+    /// Returns the identity for [`successor_setup`](crate::fs::common::successor_setup).
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        let inner = &self.shared.env.net.inner;
+        Identity { name: inner.config.name.clone(), cluster: self.cluster_id(), holder: inner.holder.get() }
     }
 
     /// Returns the client's cluster, once a master has replied.

@@ -197,6 +197,20 @@ impl<N: Net> Client<N> {
         Ok(file)
     }
 
+    /// Opens a file to run it as a program. Until the handle is released, other clients' opens for writing and truncations
+    /// fail with [`Error::Busy`].
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if another client has the file open for writing.
+    pub async fn open_program(&self, ino: Ino, caller: Caller) -> Result<FileHandle> {
+        let shared = &self.shared;
+        let (until, caller) = (shared.env.default_deadline(), shared.env.mapped(caller));
+        shared.io.commit_deferred(ino, until).await?;
+        let _turn = OpenTurn::begin(&shared.files);
+        let access = Access { read: true, write: false };
+        Ok(shared.files.open_file(ino, access, OpenMode::Execute, caller, until).await?.1)
+    }
+
     /// Releases a handle after its last use. Does not wait: remaining writes are flushed in the background.
     pub fn release(&self, handle: FileHandle) {
         self.shared.files.release(handle);

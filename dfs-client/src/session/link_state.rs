@@ -16,6 +16,8 @@ pub(crate) struct View {
     pub(crate) closed: bool,
     /// The master refuses the credential.
     pub(crate) denied: bool,
+    /// No link may be dialled, because of a handover.
+    pub(crate) frozen: bool,
 }
 
 /// A [`View`] that can be waited for.

@@ -12,6 +12,11 @@ pub(crate) struct RequestIds {
 }
 
 impl RequestIds {
+    /// Continues after a predecessor's last id.
+    pub(crate) fn after(last: u64) -> RequestIds {
+        RequestIds { last, unanswered: BTreeSet::new() }
+    }
+
     pub(crate) fn take(&mut self) -> RequestId {
         self.last += 1;
         self.unanswered.insert(self.last);

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::Config;
 use crate::client::ConnectError;
 use crate::net::NetError;
-use crate::net::tcp::{TcpConfig, TcpNet};
+use crate::net::tcp::{Identity, TcpConfig, TcpNet};
 
 /// Deadline of one connection attempt, so that a dead first master leaves time for the others.
 const DIAL_LIMIT: Duration = Duration::from_secs(3);
@@ -29,8 +29,23 @@ pub fn client_setup(
     unix: bool,
     keyring: Keyring,
 ) -> io::Result<(Config, TcpNet)> {
-    let host = host_name();
-    let name = printable(&format!("{host}:{label}")).into_owned();
+    setup(masters, printable(&format!("{}:{label}", host_name())).into_owned(), unix, keyring)
+}
+
+/// Works like [`client_setup`] for [`Client::inherit`](crate::Client::inherit).
+///
+/// # Errors
+/// If the kernel's boot id cannot be read.
+pub fn successor_setup(
+    masters: Vec<String>,
+    identity: &Identity,
+    unix: bool,
+    keyring: Keyring,
+) -> io::Result<(Config, TcpNet)> {
+    setup(masters, identity.name.clone(), unix, keyring).inspect(|(_, net)| net.succeed(identity))
+}
+
+fn setup(masters: Vec<String>, name: String, unix: bool, keyring: Keyring) -> io::Result<(Config, TcpNet)> {
     let os_boot = os_boot_id()?;
     let net =
         TcpConfig { masters, name: name.clone(), os_boot, cluster: None, unix, dial_timeout: DIAL_LIMIT };

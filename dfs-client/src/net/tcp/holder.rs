@@ -42,6 +42,14 @@ impl Holder {
         held.zip(keyring.identity()).is_some_and(|((principal, _), own)| principal != own.principal)
     }
 
+    pub(super) fn get(&self) -> Option<(PrincipalId, Export)> {
+        *lock(&self.0)
+    }
+
+    pub(super) fn set(&self, held: Option<(PrincipalId, Export)>) {
+        *lock(&self.0) = held;
+    }
+
     pub(super) fn is_set(&self) -> bool {
         lock(&self.0).is_some()
     }

@@ -1,0 +1,153 @@
+//! [`Handover`]: the state that a client leaves to its successor in another process.
+//!
+//! The successor may be a later release. A new field therefore needs a serde default, and no field may be renamed.
+
+use dfs_proto::ids::{ChunkId, ChunkVersion, Handle, Ino, LogIndex, SessionId, SizeEpoch, Term};
+use dfs_proto::meta::{Access, Grant, LockClaim};
+use dfs_proto::status::Status;
+use dfs_proto::units::{ChunkIndex, ChunkSize, Timespec};
+use serde::{Deserialize, Serialize};
+
+/// The state of a client that has stopped. [`Client::hand_over`](crate::Client::hand_over) and [`Handover::after_crash`] create
+/// it, and [`Client::inherit`](crate::Client::inherit) continues from it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Handover {
+    pub(crate) session: SavedSession,
+    pub(crate) inodes: Vec<SavedInode>,
+    pub(crate) handles: Vec<SavedHandle>,
+    pub(crate) unsynced: Vec<SavedUnsynced>,
+    pub(crate) dirs: SavedDirs,
+}
+
+/// An open file as a crashed client last recorded it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CrashedFile {
+    pub ino: Ino,
+    pub btime: Timespec,
+    pub access: Access,
+    pub executes: bool,
+    pub cached: bool,
+    pub at_risk: AtRisk,
+}
+
+/// The state of an open file that would be lost with its client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AtRisk {
+    /// Writes that have returned are still buffered or uncommitted.
+    pub writes: bool,
+    pub locks: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum SavedSession {
+    /// The successor resumes it.
+    Live(LiveSession),
+    /// The successor ends it, and opens another.
+    Crashed(SessionId),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LiveSession {
+    pub(crate) id: SessionId,
+    pub(crate) term: Term,
+    pub(crate) seen: LogIndex,
+    pub(crate) durable: LogIndex,
+    pub(crate) last_request: u64,
+    pub(crate) last_handle: u64,
+    pub(crate) op_floor: u64,
+    pub(crate) chunk_size: ChunkSize,
+    pub(crate) lease_ms: u64,
+    pub(crate) server_lease_ms: u64,
+    pub(crate) metadata_lease_ms: u64,
+}
+
+/// A flushed inode that is open in the live session.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedInode {
+    pub(crate) ino: Ino,
+    pub(crate) grant: Grant,
+    pub(crate) size: SavedSize,
+    /// Whether the file is under a byte quota, and whether a user or group has one.
+    pub(crate) quotas: (bool, bool),
+    /// Abandoned writes may still take effect.
+    pub(crate) abandoned: bool,
+    pub(crate) locks: Vec<LockClaim>,
+}
+
+/// The visible size, the committed size, the epoch, and whether the master's next epoch may be lower.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedSize(pub(crate) u64, pub(crate) u64, pub(crate) SizeEpoch, pub(crate) bool);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedHandle {
+    pub(crate) ino: Ino,
+    pub(crate) btime: Timespec,
+    pub(crate) access: Access,
+    pub(crate) first_id: Handle,
+    pub(crate) cached: bool,
+    pub(crate) phase: SavedPhase,
+    /// An error that the handle has yet to report.
+    pub(crate) error: Option<Status>,
+    /// The owners that have locked through it, and the user who is charged for that.
+    pub(crate) lockers: (Vec<u64>, Option<u32>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum SavedPhase {
+    Open(Handle),
+    Suspended,
+    Failed,
+}
+
+/// An inode, its unsynced chunks, the log index of its last change, and whether a loss is unreported. There can be a hundred
+/// thousand, so the fields have no names.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedUnsynced(
+    pub(crate) Ino,
+    pub(crate) Vec<(ChunkId, ChunkIndex, ChunkVersion)>,
+    pub(crate) LogIndex,
+    pub(crate) bool,
+);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SavedDirs {
+    /// The last change of each directory, if it may not be durable.
+    pub(crate) changed: Vec<(Ino, LogIndex)>,
+    pub(crate) lost: Vec<Ino>,
+    /// Whether a loss of queued changes is yet to be reported to a change, and to a directory's fsync.
+    pub(crate) queue_lost: (bool, bool),
+}
+
+impl Handover {
+    /// Describes a client that has crashed.
+    ///
+    /// - An open file with anything at risk fails permanently. The others are reopened.
+    /// - `closed` are files that were closed before their writes were flushed.
+    /// - Every file that lost writes reports that once on its other handles, or on its next one.
+    /// - `queued` says that [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk) last reported true.
+    #[must_use]
+    pub fn after_crash(session: SessionId, open: &[CrashedFile], closed: &[Ino], queued: bool) -> Handover {
+        let mut lost: Vec<Ino> =
+            open.iter().filter(|file| file.at_risk.writes).map(|file| file.ino).collect();
+        lost.extend(closed);
+        lost.sort_unstable();
+        lost.dedup();
+        let handle = |(number, file): (u64, &CrashedFile)| SavedHandle {
+            ino: file.ino,
+            btime: file.btime,
+            access: file.access,
+            first_id: if file.executes { Handle(number).for_execute() } else { Handle(number) },
+            cached: file.cached,
+            phase: if file.at_risk == AtRisk::default() { SavedPhase::Suspended } else { SavedPhase::Failed },
+            error: lost.binary_search(&file.ino).ok().map(|_| Status::Io),
+            lockers: (Vec::new(), None),
+        };
+        Handover {
+            session: SavedSession::Crashed(session),
+            inodes: Vec::new(),
+            handles: (1..).zip(open).map(handle).collect(),
+            unsynced: lost.iter().map(|ino| SavedUnsynced(*ino, Vec::new(), LogIndex(0), true)).collect(),
+            dirs: SavedDirs { queue_lost: (queued, queued), ..SavedDirs::default() },
+        }
+    }
+}
