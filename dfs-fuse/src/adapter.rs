@@ -13,6 +13,7 @@ mod appends;
 mod atime;
 mod attr;
 mod busy_poll;
+mod control;
 mod copy;
 mod dirs;
 mod dispatch;
@@ -20,6 +21,8 @@ mod entries;
 mod export;
 mod files;
 mod flags;
+mod gate;
+mod handshake;
 mod init;
 mod readdir_cache;
 mod listing;
@@ -27,19 +30,22 @@ mod locks;
 mod numbers;
 mod ownership;
 mod privileges;
+mod programs;
 mod recall;
 mod relay;
+mod restart;
 mod retries;
+mod risks;
 mod space;
 mod squash;
 mod sync_mount;
 mod tasks;
 mod xattrs;
 
+use std::collections::HashMap;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dfs_client::Client;
 use dfs_client::fs::common::{FlagCache, link_errno};
@@ -52,21 +58,27 @@ use tokio::runtime::Handle;
 
 use crate::callbacks::Callbacks;
 use crate::config::Config;
-use crate::device::Device;
+use crate::device::{Device, RESENT};
 use crate::handles::Handles;
 use crate::inodes::Inodes;
 use crate::mount::LiveFlags;
 use crate::page_cache::PageCache;
+use crate::saved::Saved;
 use crate::stats::{Kind, Stats};
 
+pub(crate) use appends::READER_NAME;
+pub(crate) use control::{RESTART_XATTR, STATUS_XATTR, Status};
+pub(crate) use gate::Closed;
+pub(crate) use handshake::Handshake;
 pub(crate) use recall::Recalls;
+pub(crate) use restart::{Handover, Inherited};
 pub(crate) use xattrs::{OPTIONS_XATTR, PROBE};
 
 use busy_poll::BusyPoll;
 use listing::OpenDir;
 use numbers::Numbers;
 use readdir_cache::ReaddirCache;
-use tasks::{Interrupts, Tasks, guarded};
+use tasks::{Tasks, guarded};
 
 /// The generation of a new inode. Live inode numbers are never reused, so only [`Inodes::removed`] raises it.
 const GENERATION: Generation = Generation(0);
@@ -76,12 +88,18 @@ const GENERATION: Generation = Generation(0);
 pub(crate) struct Shared {
     pub(crate) client: Client<TcpNet>,
     pub(crate) inodes: Arc<Inodes>,
-    callbacks: Callbacks,
-    pages: PageCache,
+    pub(crate) saved: Saved,
+    pub(crate) callbacks: Callbacks,
+    pub(crate) pages: PageCache,
     numbers: Numbers,
     tasks: Tasks,
     files: Handles<files::Opened>,
     dirs: Handles<Arc<OpenDir>>,
+    /// The inherited handles, by the request that opened them.
+    opened_by: Mutex<HashMap<u64, restart::OpenedBy>>,
+    risks: risks::Risks,
+    pub(crate) gate: gate::Gate,
+    pub(crate) control: control::Control,
     readdir_cache: ReaddirCache,
     appends: Arc<appends::Appends>,
     flags: FlagCache,
@@ -106,6 +124,7 @@ pub(crate) struct Session {
     fuser: fuser::Session<Adapter>,
     /// A duplicate of fuser's descriptor.
     device: Device,
+    pub(crate) handshake: Handshake,
 }
 
 impl Shared {
@@ -122,12 +141,17 @@ impl Shared {
         Arc::new(Shared {
             client,
             inodes: Arc::clone(&recalls.inodes),
+            saved: recalls.saved.clone(),
             callbacks: recalls.callbacks.clone(),
             pages: recalls.pages.clone(),
-            numbers: Numbers::new(root),
+            numbers: Numbers::new(root, Some(recalls.saved.clone())),
             tasks: Tasks::new(runtime, options.retry_mode, Arc::clone(&stats), Arc::clone(&recalls.inodes)),
             files: Handles::new(),
             dirs: Handles::new(),
+            opened_by: Mutex::default(),
+            risks: risks::Risks::default(),
+            gate: gate::Gate::default(),
+            control: control::Control::default(),
             readdir_cache: ReaddirCache::default(),
             appends: Arc::default(),
             flags: FlagCache::default(),
@@ -148,20 +172,19 @@ impl Shared {
 }
 
 impl Session {
-    /// Performs the FUSE handshake on the device of a new mount.
-    pub(crate) fn start(device: OwnedFd, shared: Arc<Shared>) -> io::Result<Session> {
-        let clone_fd = init::can_clone(&device);
-        let duplicate = Device::of(&device)?;
-        let mut config = fuser::Config::default();
-        config.n_threads = Some(init::THREADS);
-        config.clone_fd = clone_fd;
-        // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
-        // that another user's process inherited.
-        let acl = fuser::SessionACL::All;
+    /// Starts a session on the device. Without an `earlier` handshake, it performs that of a new mount.
+    pub(crate) fn start(
+        device: &Device,
+        shared: &Arc<Shared>,
+        earlier: Option<Handshake>,
+    ) -> io::Result<Session> {
         let poll = BusyPoll::if_supported().filter(|_| shared.busy_poll);
-        let adapter = Adapter { shared, acls: false, poll, device: Device::of(&device)? };
-        let fuser = fuser::Session::from_fd(adapter, device, acl, config)?;
-        Ok(Session { fuser, device: duplicate })
+        let adapter = Adapter { shared: Arc::clone(shared), acls: false, poll, device: Device::of(device)? };
+        let (fuser, handshake) = handshake::start(adapter, device, earlier)?;
+        if !handshake.can_resend && shared.saved.survives_crash() {
+            shared.tasks.interrupts.record_in(shared.saved.clone());
+        }
+        Ok(Session { fuser, device: Device::of(device)?, handshake })
     }
 
     /// Returns a handle for invalidating the kernel's caches.
@@ -188,15 +211,29 @@ pub(crate) struct Adapter {
 impl Adapter {
     /// Runs a request's handler, and then may busy-poll for the next request.
     fn guarded(&self, req: &Request, kind: Kind, on: INodeNo, handler: impl FnOnce()) {
-        Interrupts::dispatching(req.request_id());
+        self.guarded_as(req, kind, restart::may_repeat(kind), on, handler);
+    }
+
+    /// Works like [`Adapter::guarded`]. Unless it `may_repeat`, a request that a crashed client has read fails with EIO, which
+    /// fuser sends for the dropped reply.
+    fn guarded_as(&self, req: &Request, kind: Kind, may_repeat: bool, on: INodeNo, handler: impl FnOnce()) {
+        let request = req.request_id().0;
+        self.shared.tasks.interrupts.dispatching(request);
         let handler = || {
-            self.counted(kind, on, handler);
+            let is_resent = request & RESENT != 0;
+            if is_resent {
+                self.shared.release_unsent(request);
+            }
+            if !is_resent || may_repeat {
+                self.counted(kind, on, handler);
+            }
             self.shared.appends.advance_reader();
         };
         match &self.poll {
             Some(poll) => poll.serve(handler, || self.device.has_request()),
             None => handler(),
         }
+        self.shared.gate.pass();
         self.shared.appends.advance_reader();
     }
 
@@ -216,6 +253,10 @@ impl Shared {
     /// Returns the numbers of open files and open directories.
     pub(crate) fn open_handles(&self) -> (usize, usize) {
         (self.files.len(), self.dirs.len())
+    }
+
+    fn opened_by(&self) -> MutexGuard<'_, HashMap<u64, restart::OpenedBy>> {
+        self.opened_by.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Converts attributes for a reply, with the kernel's inode number.

@@ -14,6 +14,7 @@
 //! for the lock.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::inodes::Inodes;
+use crate::saved::Cached;
 
 /// The TTL of names if the kernel cannot invalidate all of them at once.
 const SHORT_NAME_TTL: Duration = Duration::from_secs(1);
@@ -39,6 +41,9 @@ const SUBMOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const APPLY_CHECK_INTERVAL: Duration = Duration::from_micros(50);
 /// The most checks, 100 ms in total. After that, the kernel must have evicted the inode, and its FORGET is in flight.
 const APPLY_CHECKS_MAX: u32 = 2000;
+
+/// The time that a thread gets to apply the reply of a client that has crashed since.
+const LAST_REPLY_WAIT: Duration = Duration::from_millis(50);
 
 /// A name in a directory.
 type DirName = (Ino, Vec<u8>);
@@ -70,6 +75,8 @@ pub(crate) struct Callbacks {
     names: mpsc::Sender<Job<DirName>>,
     inodes: Arc<Inodes>,
     mounted: Arc<OnceLock<Mounted>>,
+    /// The kernel may cache nothing, because a handover is near.
+    is_suspended: Arc<AtomicBool>,
 }
 
 /// The receiving ends, before [`Jobs::serve`].
@@ -143,7 +150,7 @@ pub(crate) fn channel(inodes: &Arc<Inodes>) -> (Callbacks, Jobs) {
         inodes: Arc::clone(inodes),
         mounted: Arc::clone(&mounted),
     };
-    (Callbacks { attributes, names, inodes: Arc::clone(inodes), mounted }, jobs)
+    (Callbacks { attributes, names, inodes: Arc::clone(inodes), mounted, is_suspended: Arc::default() }, jobs)
 }
 
 /// Submits a job to a thread. Resolves when the job is done, or when the thread has ended with the mount.
@@ -158,11 +165,44 @@ impl Callbacks {
     /// Returns how long the kernel may cache a name whose lease lasts for `left`.
     pub(crate) fn name_ttl(&self, left: Duration) -> Duration {
         let names = self.mounted.get().map(Mounted::names);
-        let Some(mut names) = names.filter(|names| names.can_invalidate_all) else {
-            return left.min(SHORT_NAME_TTL);
+        let ttl = match names.filter(|names| names.can_invalidate_all) {
+            _ if self.is_suspended.load(Ordering::SeqCst) => Duration::ZERO,
+            None => left.min(SHORT_NAME_TTL),
+            Some(mut names) => {
+                names.until = names.until.max(Instant::now() + left);
+                left
+            }
         };
-        names.until = names.until.max(Instant::now() + left);
-        left
+        self.inodes.saved.iter().for_each(|saved| saved.note_cached_name(ttl));
+        ttl
+    }
+
+    /// Returns how long the kernel may cache attributes that are valid for `left`.
+    pub(crate) fn attr_ttl(&self, ino: Ino, left: Duration) -> Duration {
+        let ttl = if self.is_suspended.load(Ordering::SeqCst) { Duration::ZERO } else { left };
+        self.inodes.saved.iter().for_each(|saved| saved.note_cached_attrs(ino, ttl));
+        ttl
+    }
+
+    /// Empties the kernel's caches of names and attributes, and keeps them empty until [`Callbacks::resume_caching`].
+    pub(crate) async fn suspend_caching(&self) {
+        self.is_suspended.store(true, Ordering::SeqCst);
+        self.drop_all().await;
+    }
+
+    pub(crate) fn resume_caching(&self) {
+        self.is_suspended.store(false, Ordering::SeqCst);
+    }
+
+    /// Invalidates what a crashed client has let the kernel cache, or waits until it has expired.
+    pub(crate) async fn drop_inherited(&self, Cached { inos, others_left, names_left }: Cached) {
+        let began = Instant::now();
+        // The kernel may not have applied that client's last replies yet.
+        tokio::time::sleep(LAST_REPLY_WAIT).await;
+        submit(&self.attributes, inos.into_iter().map(Target::Attributes).collect()).await;
+        let has_names = !self.mounted.get().is_some_and(Mounted::invalidate_all_entries);
+        tokio::time::sleep_until(began + if has_names { others_left.max(names_left) } else { others_left })
+            .await;
     }
 
     /// Records a readdir request. The kernel holds the directory's lock until it has applied the entries.
@@ -246,27 +286,31 @@ impl Callbacks {
         }
         let this = self.clone();
         runtime.spawn(async move {
-            let targets = this.inodes.recently_reported().into_iter().map(Target::Attributes).collect();
-            submit(&this.attributes, targets).await;
-            this.drop_all_names().await;
+            this.drop_all().await;
             done.ack();
         });
+    }
+
+    async fn drop_all(&self) {
+        let targets = self.inodes.recently_reported().into_iter().map(Target::Attributes).collect();
+        submit(&self.attributes, targets).await;
+        self.drop_all_names().await;
     }
 }
 
 impl Jobs {
-    /// Starts the threads, which end with the last [`Callbacks`]. `submounts` tells whether other filesystems are
-    /// mounted inside.
+    /// Starts the threads, which end with the last [`Callbacks`]. `supports_epoch` says that the kernel can invalidate all
+    /// names at once, and `submounts` tells whether other filesystems are mounted inside.
     pub(crate) fn serve(
         self,
         kernel: impl KernelNames,
+        supports_epoch: bool,
         submounts: impl Fn() -> bool + Send + Sync + 'static,
     ) -> io::Result<()> {
         let kernel: Arc<dyn KernelNames> = Arc::new(kernel);
         let Jobs { attributes, names, inodes, mounted } = self;
         let by_attributes = Arc::clone(&kernel);
         let name_state = Mutex::new(Names { can_invalidate_all: false, until: Instant::now(), listed: None });
-        let supports_epoch = kernel.invalidate_all_entries().is_ok();
         let new = Mounted { kernel, supports_epoch, submounts: Box::new(submounts), names: name_state };
         new.check_invalidate_all();
         // Only this function sets it, and it runs once.
@@ -332,8 +376,6 @@ fn log_failure(ino: Ino, result: io::Result<()>) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
-
     use super::*;
 
     /// A kernel whose directories are locked while `locked` is set.
@@ -395,7 +437,7 @@ mod tests {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         change(&callbacks).await;
         let kernel = Fake::default();
-        jobs.serve(kernel.clone(), || false).unwrap();
+        jobs.serve(kernel.clone(), true, || false).unwrap();
         assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), Duration::from_secs(5));
         kernel.take();
         change(&callbacks).await;
@@ -409,7 +451,7 @@ mod tests {
     async fn locked_directory_does_not_block_the_callback() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
-        jobs.serve(kernel.clone(), || false).unwrap();
+        jobs.serve(kernel.clone(), true, || false).unwrap();
         kernel.take();
         kernel.locked.store(true, Ordering::Relaxed);
         change(&callbacks).await;
@@ -421,7 +463,7 @@ mod tests {
     async fn lock_wait_is_longer_during_a_listing() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let kernel = Fake::default();
-        jobs.serve(kernel.clone(), || false).unwrap();
+        jobs.serve(kernel.clone(), true, || false).unwrap();
         kernel.locked.store(true, Ordering::Relaxed);
         let wait = async |dir| {
             let began = Instant::now();
@@ -442,7 +484,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_kernel_caches_names_for_one_second() {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
-        jobs.serve(Fake { old: true, ..Fake::default() }, || false).unwrap();
+        jobs.serve(Fake { old: true, ..Fake::default() }, false, || false).unwrap();
         assert_eq!(callbacks.name_ttl(Duration::from_secs(5)), SHORT_NAME_TTL);
         let began = Instant::now();
         let (ack, done) = Ack::new();
@@ -457,8 +499,8 @@ mod tests {
         let (callbacks, jobs) = channel(&Arc::new(Inodes::new()));
         let (kernel, inside) = (Fake::default(), Arc::new(AtomicBool::new(false)));
         let seen = Arc::clone(&inside);
-        jobs.serve(kernel.clone(), move || seen.load(Ordering::Relaxed)).unwrap();
-        assert_eq!((callbacks.name_ttl(LONG), kernel.take().len()), (LONG, 1));
+        jobs.serve(kernel.clone(), true, move || seen.load(Ordering::Relaxed)).unwrap();
+        assert_eq!((callbacks.name_ttl(LONG), kernel.take().len()), (LONG, 0));
         inside.store(true, Ordering::Relaxed);
         for wait in [LONG, SHORT_NAME_TTL] {
             let began = Instant::now();

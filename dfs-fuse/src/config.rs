@@ -7,6 +7,7 @@
 mod flags;
 mod mount_command;
 mod options;
+mod saved;
 mod spec;
 
 use std::ffi::OsString;
@@ -20,10 +21,12 @@ use dfs_daemon::settings::{FileArgs, Read, Settings, SettingsError};
 
 use crate::mount::{self, Device, MountError};
 use crate::remount::Remount;
+use crate::restart::Restart;
 use mount_command::MountCommand;
 
 pub(crate) use flags::{Atime, Flags};
 pub(crate) use options::{Options, OptionsError, RetryMode, Unknown, escape, split};
+pub(crate) use saved::SavedConfig;
 pub(crate) use spec::{Spec, SpecError};
 
 /// The name under which mount(8) runs this program for `mount -t dfs`.
@@ -53,6 +56,10 @@ pub(crate) struct Config {
     pub(crate) admin: AdminArgs,
     /// The log filter.
     pub(crate) log_level: String,
+    /// There is a configuration file, so SIGHUP reloads it instead of ending the process.
+    pub(crate) reloads: bool,
+    /// The socket of the process that keeps the mount while the supervisor is replaced.
+    pub(crate) fd_store: Option<PathBuf>,
     /// How long to repeat the first attempt to connect.
     pub(crate) wait: Duration,
     /// Replace a mount whose daemon is gone, instead of refusing it.
@@ -72,6 +79,7 @@ pub(crate) enum Action {
     /// The origin is `None` if there is no configuration file to reload.
     Mount(Box<Config>, Option<Origin>),
     Remount(Remount),
+    Restart(Restart),
     /// Print this text and exit.
     Print(String),
     /// mount(8) `-f`: everything but the mount itself.
@@ -91,14 +99,17 @@ pub(crate) enum ConfigError {
     Mount(#[from] MountError),
     #[error("{0:#}")]
     Admin(anyhow::Error),
-    #[error("-o supervise cannot be combined with --foreground; remove one of them")]
-    SuperviseForeground,
+    #[error("--fd-store needs --foreground and --supervise; add them")]
+    StoreAlone,
 }
 
 /// Mount a dfs filesystem.
 ///
 /// Returns when the filesystem is ready; the client keeps running in the background. Unmount with `umount MNT`, or
 /// with `fusermount3 -u MNT` as an unprivileged user.
+///
+/// `dfs-fuse --restart MNT` switches a mount to the installed dfs-fuse without unmounting it, and `dfs-fuse --restart-all`
+/// does that for all mounts. Applications see only a pause. If a restart fails, the running client continues.
 #[derive(Debug, Parser)]
 #[command(name = "dfs-fuse", version, max_term_width = 100, after_long_help = options::HELP)]
 pub(crate) struct DaemonArgs {
@@ -129,6 +140,13 @@ pub(crate) struct DaemonArgs {
     /// Replace a stale mount that a crashed client left at MNT
     #[arg(long)]
     replace_dead: bool,
+    /// Keep the mount if the client crashes, and start another client for it. The same as `-o supervise`
+    #[arg(long)]
+    supervise: bool,
+    /// Deposit the mount with the `dfs-csi node` that listens on this socket, and take over the mount that it holds. SIGTERM
+    /// then leaves the mount to the next dfs-fuse, and SIGINT unmounts. Creates MNT if it is missing
+    #[arg(long, value_name = "SOCKET")]
+    fd_store: Option<PathBuf>,
     #[command(flatten)]
     file: FileArgs,
 }
@@ -170,7 +188,27 @@ struct HelperArgs {
 /// Parses the process's arguments. Relative paths are resolved here, because a daemon leaves its working directory.
 pub(crate) fn from_command_line(args: impl IntoIterator<Item = OsString>) -> Result<Action, ConfigError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    if args.first().is_some_and(is_helper) { helper(args) } else { daemon(args) }
+    if args.first().is_some_and(is_helper) {
+        return helper(args);
+    }
+    let is_restart = |arg: &OsString| {
+        arg.to_string_lossy()
+            .split('=')
+            .next()
+            .is_some_and(|name| matches!(name, "--restart" | "--restart-all"))
+    };
+    if args.iter().skip(1).take_while(|arg| *arg != "--").any(is_restart) {
+        return Ok(Action::Restart(Restart::try_parse_from(args).map_err(SettingsError::from)?));
+    }
+    daemon(args)
+}
+
+/// Reads the configuration file again after a restart, for its log level and later reloads.
+pub(crate) fn reread(config: &mut Config, args: Vec<OsString>) -> Option<Origin> {
+    let Read { args, settings, .. } =
+        config.reloads.then(|| Settings::<DaemonArgs>::read(args, None).ok())??;
+    config.log_level = args.file.log_level;
+    Some(settings)
 }
 
 /// Returns whether the program name is that of a mount(8) helper.
@@ -186,17 +224,20 @@ pub(crate) fn commands() -> Vec<clap::Command> {
 fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
     let Read { args, settings, printed } = Settings::<DaemonArgs>::read(args, None)?;
     let spec = Spec::parse(&args.master)?;
-    let options = Options::parse(&args.options, &spec, Unknown::Refuse)?;
+    // The flag comes first, so that `nosupervise` in a configuration file overrides the unit's.
+    let lists: Vec<OsString> =
+        args.supervise.then(|| "supervise".into()).into_iter().chain(args.options).collect();
+    let options = Options::parse(&lists, &spec, Unknown::Refuse)?;
     let spec = with_subdir(spec, &options)?;
-    if options.supervise && args.foreground {
-        return Err(ConfigError::SuperviseForeground);
+    if args.fd_store.is_some() && !(options.supervise && args.foreground) {
+        return Err(ConfigError::StoreAlone);
     }
     if let Some(text) = printed {
         args.admin.check().map_err(|error| ConfigError::Admin(error.into()))?;
         return Ok(Action::Print(text));
     }
     if options.remount {
-        return Ok(Action::Remount(Remount::new(args.mount_point, &args.options, Unknown::Refuse)?));
+        return Ok(Action::Remount(Remount::new(args.mount_point, &lists, Unknown::Refuse)?));
     }
     let origin = settings.path().is_some().then_some(settings);
     let is_service = args.foreground && std::env::var_os("NOTIFY_SOCKET").is_some();
@@ -206,7 +247,7 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
         mount_point: args.mount_point,
         credential: args.credential.or_else(|| options.credential.clone()).map(credential_path),
         options,
-        option_lists: args.options,
+        option_lists: lists,
         foreground: args.foreground,
         pid_file: args.pid_file.map(absolute),
         log_file: args.log_file.map(absolute),
@@ -215,6 +256,8 @@ fn daemon(args: Vec<OsString>) -> Result<Action, ConfigError> {
             admin_port_file: args.admin.admin_port_file.map(absolute),
         },
         log_level: args.file.log_level,
+        reloads: origin.is_some(),
+        fd_store: args.fd_store.map(absolute),
         replace_dead: args.replace_dead,
         dead_device: None,
         dead_session: None,
@@ -266,6 +309,8 @@ fn helper(args: Vec<OsString>) -> Result<Action, ConfigError> {
         log_file: None,
         admin: AdminArgs::default(),
         log_level: "info".to_owned(),
+        reloads: false,
+        fd_store: None,
         replace_dead: false,
         dead_device: None,
         dead_session: None,
@@ -305,7 +350,9 @@ mod tests {
     fn config(line: &str) -> Config {
         match parse(line).unwrap() {
             Action::Mount(config, _) => *config,
-            Action::Print(_) | Action::Remount(_) | Action::Nothing => panic!("nothing to mount"),
+            Action::Print(_) | Action::Remount(_) | Action::Restart(_) | Action::Nothing => {
+                panic!("nothing to mount")
+            }
         }
     }
 
@@ -379,8 +426,29 @@ mod tests {
     }
 
     #[test]
-    fn supervise_conflicts_with_foreground() {
-        let wrong = parse("dfs-fuse --master m1:9000 /mnt/a -o supervise -f");
-        assert!(matches!(wrong, Err(ConfigError::SuperviseForeground)));
+    fn descriptor_store_needs_a_supervisor_in_the_foreground() {
+        let line = |more| format!("dfs-fuse --master m1 /mnt/a --fd-store /s {more}");
+        assert!(config(&line("-f --supervise")).options.supervise);
+        for wrong in ["-f", "--supervise", "-f --supervise -o nosupervise"] {
+            assert!(matches!(parse(&line(wrong)), Err(ConfigError::StoreAlone)), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn restart_takes_one_mount_or_all() {
+        for line in ["--restart /mnt/a", "--restart=/mnt/a", "--restart-all"] {
+            assert!(matches!(parse(&format!("dfs-fuse {line}")), Ok(Action::Restart(_))), "{line}");
+        }
+        for line in ["--restart", "--restart /mnt/a --restart-all", "--master m1 --restart /mnt/a"] {
+            assert!(matches!(parse(&format!("dfs-fuse {line}")), Err(ConfigError::Settings(_))), "{line}");
+        }
+    }
+
+    #[test]
+    fn saved_settings_restore_the_configuration() {
+        let config =
+            config("dfs-fuse --master m1:/a /mnt/a -o soft,subdir=b,ro --supervise --admin h:1 --pid-file p");
+        let text = serde_json::to_string(&SavedConfig::of(&config)).unwrap();
+        assert_eq!(serde_json::from_str::<SavedConfig>(&text).unwrap().restore().unwrap(), config);
     }
 }

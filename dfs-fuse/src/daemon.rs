@@ -10,6 +10,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::pipe::PipeFlags;
+use rustix::process::{Pid, WaitOptions, waitpid};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Flags;
@@ -39,8 +40,8 @@ pub(crate) enum Side {
 /// The parent's handle to a forked daemon.
 #[derive(Debug)]
 pub(crate) struct Child {
-    pid: libc::pid_t,
-    pipe: File,
+    pub(crate) pid: libc::pid_t,
+    pub(crate) pipe: File,
 }
 
 /// A daemon's startup report.
@@ -58,7 +59,6 @@ pub(crate) enum Outcome {
 /// The mount as the daemon created it. The mount table would show its current state instead, which may differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Mounted {
-    pub(crate) session: u64,
     pub(crate) device: Device,
     /// It covers an automount.
     pub(crate) automounted: bool,
@@ -80,6 +80,8 @@ pub(crate) enum ExitReason {
 pub(crate) struct Report {
     /// `None` in the foreground, where no parent waits.
     pipe: Option<File>,
+    /// A supervisor in the foreground waits, so the daemon keeps its standard streams.
+    stays_attached: bool,
 }
 
 /// Forks into a waiting parent and the daemon.
@@ -90,7 +92,7 @@ pub(crate) fn fork() -> io::Result<Side> {
         -1 => Err(io::Error::last_os_error()),
         0 => {
             drop(reader);
-            Ok(Side::Child(Report { pipe: Some(writer.into()) }))
+            Ok(Side::Child(Report { pipe: Some(writer.into()), stays_attached: false }))
         }
         pid => {
             drop(writer);
@@ -107,35 +109,48 @@ impl Child {
 
     /// Waits for the report.
     pub(crate) fn outcome(&self) -> Outcome {
+        self.report().unwrap_or_else(|| Outcome::ended_early(self.wait_for_exit()))
+    }
+
+    /// Waits for the report. Returns `None` if the daemon has ended without one.
+    pub(crate) fn report(&self) -> Option<Outcome> {
         let mut report = Vec::new();
         // A read error leaves the report empty, which is handled below.
         let _ = (&self.pipe).take(REPORT_MAX).read_to_end(&mut report);
-        match report.split_first() {
-            Some((&LIVE, mounted)) => serde_json::from_slice(mounted).map_or_else(
+        Some(match report.split_first()? {
+            (&LIVE, mounted) => serde_json::from_slice(mounted).map_or_else(
                 |error| Outcome::Failed(format!("invalid startup report from the client: {error}")),
                 Outcome::Live,
             ),
-            Some((&LEFT, _)) => Outcome::LeftToAutomount,
-            Some((&UNREACHABLE, line)) => Outcome::Unreachable(String::from_utf8_lossy(line).into_owned()),
-            Some(_) => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
-            None => {
-                Outcome::Failed(format!("the client {} before the mount was ready", self.wait_for_exit()))
-            }
-        }
+            (&LEFT, _) => Outcome::LeftToAutomount,
+            (&UNREACHABLE, line) => Outcome::Unreachable(String::from_utf8_lossy(line).into_owned()),
+            _ => Outcome::Failed(String::from_utf8_lossy(&report).trim_end().to_owned()),
+        })
     }
 
     /// Waits for the daemon to exit.
-    pub(crate) fn wait_for_exit(&self) -> ExitReason {
-        use rustix::process::{Pid, WaitOptions, waitpid};
-        let wait = || waitpid(Pid::from_raw(self.pid), WaitOptions::empty());
-        match rustix::io::retry_on_intr(wait).ok().flatten().map(|(_, status)| status) {
-            Some(status) => match (status.exit_status(), status.terminating_signal()) {
-                (_, Some(signal)) => ExitReason::Signal(signal),
-                (Some(code), None) => ExitReason::Exit(code),
-                (None, None) => ExitReason::Unknown,
-            },
-            None => ExitReason::Unknown,
-        }
+    fn wait_for_exit(&self) -> ExitReason {
+        exit_of(self.pid, WaitOptions::empty()).unwrap_or(ExitReason::Unknown)
+    }
+}
+
+/// Reaps a child. Returns `None` if it still runs, which needs `NOHANG`.
+pub(crate) fn exit_of(pid: libc::pid_t, options: WaitOptions) -> Option<ExitReason> {
+    let Ok(status) = rustix::io::retry_on_intr(|| waitpid(Pid::from_raw(pid), options)) else {
+        return Some(ExitReason::Unknown);
+    };
+    let (_, status) = status?;
+    Some(match (status.exit_status(), status.terminating_signal()) {
+        (_, Some(signal)) => ExitReason::Signal(signal),
+        (Some(code), None) => ExitReason::Exit(code),
+        (None, None) => ExitReason::Unknown,
+    })
+}
+
+impl Outcome {
+    /// Returns the outcome of a daemon that has ended without a report.
+    pub(crate) fn ended_early(reason: ExitReason) -> Outcome {
+        Outcome::Failed(format!("the client {reason} before the mount was ready"))
     }
 }
 
@@ -152,14 +167,21 @@ impl fmt::Display for ExitReason {
 impl Report {
     /// Returns the report of a process that stays in the foreground.
     pub(crate) fn foreground() -> Report {
-        Report { pipe: None }
+        Report { pipe: None, stays_attached: true }
+    }
+
+    /// Keeps the daemon's standard streams and session after its report.
+    pub(crate) fn staying_attached(self) -> Report {
+        Report { stays_attached: true, ..self }
     }
 
     /// Detaches from the terminal, and then reports the live mount to the waiting command. Until then, the daemon is in
     /// the command's process group, so that Ctrl-C ends both.
     pub(crate) fn live(self, mounted: Mounted) -> io::Result<()> {
         let Some(mut pipe) = self.pipe else { return Ok(()) };
-        leave_terminal()?;
+        if !self.stays_attached {
+            leave_terminal()?;
+        }
         let mut report = vec![LIVE];
         serde_json::to_writer(&mut report, &mounted)?;
         pipe.write_all(&report)

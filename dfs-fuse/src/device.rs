@@ -1,18 +1,32 @@
 //! Direct access to the mount's FUSE device: polls for requests and sends notifications in the format of
-//! `linux/fuse.h`. fuser supports only three of the four notifications, and hides whether the kernel had the
+//! `linux/fuse.h`. fuser supports only three of the five notifications, and hides whether the kernel had the
 //! invalidated object.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::{RwLock, RwLockWriteGuard};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY, _STORE and _INC_EPOCH.
+/// FUSE_NOTIFY_INVAL_INODE, _INVAL_ENTRY, _STORE, _RESEND and _INC_EPOCH.
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
 const STORE: i32 = 4;
+const RESEND: i32 = 7;
 const INC_EPOCH: i32 = 8;
+
+/// The bit of a request's ID that says that an earlier client may have served it.
+pub(crate) const RESENT: u64 = 1 << 63;
+
+/// Shared by every notification in progress. One can wait for a request that nobody serves, and it cannot be killed then, so
+/// an exec or an exit would never finish.
+static NOTIFYING: RwLock<()> = RwLock::new(());
+
+/// Keeps notifications from starting while the guard lives. Returns `None` if one is in progress.
+pub(crate) fn stop_notifications() -> Option<RwLockWriteGuard<'static, ()>> {
+    NOTIFYING.try_write().ok()
+}
 
 /// The length of `struct fuse_out_header`: length, code, and a request ID, which is 0 for notifications.
 const HEADER: usize = 16;
@@ -43,6 +57,7 @@ impl Device {
         let header = header(code, body.iter().map(|part| part.len()).sum());
         let parts: Vec<IoSlice<'_>> =
             std::iter::once(&header[..]).chain(body.iter().copied()).map(IoSlice::new).collect();
+        let _notifying = NOTIFYING.read();
         // The kernel accepts a message entirely or not at all.
         (&self.0).write_vectored(&parts).map(drop)
     }
@@ -81,6 +96,7 @@ impl Device {
             libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() },
             libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
         ];
+        let _notifying = NOTIFYING.read();
         // SAFETY: the kernel only reads the two parts, checks each address as it does, and keeps none.
         if unsafe { libc::writev(self.0.as_raw_fd(), parts.as_ptr(), 2) } >= 0 {
             return Ok(());
@@ -103,6 +119,24 @@ impl Device {
     /// Invalidates all names. Kernels before 6.16 return EINVAL.
     pub(crate) fn invalidate_all_entries(&self) -> io::Result<()> {
         self.notify(INC_EPOCH, &[])
+    }
+
+    /// Queues all requests again that were read and not answered, marked with [`RESENT`]. Needs Linux 6.9.
+    pub(crate) fn resend(&self) -> io::Result<()> {
+        self.notify(RESEND, &[])
+    }
+
+    /// Replies to a request with an error. Returns false if it was not read, or has its reply.
+    pub(crate) fn fail_request(&self, request: u64, errno: i32) -> io::Result<bool> {
+        let mut reply = header(-errno, 0);
+        reply[8..].copy_from_slice(&request.to_ne_bytes());
+        was_cached((&self.0).write(&reply).map(drop))
+    }
+
+    /// Returns whether the filesystem was unmounted or its connection aborted.
+    pub(crate) fn is_disconnected(&self) -> bool {
+        let mut device = [PollFd::new(&self.0, PollFlags::empty())];
+        poll(&mut device, Some(&Timespec::default())).is_ok() && device[0].revents().contains(PollFlags::ERR)
     }
 }
 

@@ -1,30 +1,35 @@
 //! Maps the file handles in the kernel's requests to open files and directories.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
 
-/// A handle table. Its lock is held only for map operations.
+/// A handle table. No lock of the adapter is taken under its lock.
 #[derive(Debug)]
 pub(crate) struct Handles<T> {
     open: RwLock<HashMap<u64, T>>,
-    next: AtomicU64,
 }
 
 impl<T: Clone> Handles<T> {
     pub(crate) fn new() -> Handles<T> {
-        Handles { open: RwLock::new(HashMap::new()), next: AtomicU64::new(1) }
+        Handles { open: RwLock::new(HashMap::new()) }
     }
 
-    /// Stores `value` under a number that was never used before.
-    pub(crate) fn add(&self, value: T) -> u64 {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+    /// Stores `value` under a number from [`crate::saved::Saved::new_handle`].
+    pub(crate) fn insert(&self, number: u64, value: T) {
         self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, value);
-        number
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<T> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
+    }
+
+    /// Returns the entries that `selects` accepts.
+    pub(crate) fn select(&self, selects: impl Fn(&T) -> bool) -> Vec<(u64, T)> {
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        open.iter()
+            .filter(|(_, value)| selects(value))
+            .map(|(number, value)| (*number, value.clone()))
+            .collect()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -33,21 +38,5 @@ impl<T: Clone> Handles<T> {
 
     pub(crate) fn remove(&self, number: u64) -> Option<T> {
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&number)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn handle_numbers_are_not_reused() {
-        let handles = Handles::new();
-        let first = handles.add('a');
-        assert_eq!(handles.get(first), Some('a'));
-        assert_eq!(handles.remove(first), Some('a'));
-        let second = handles.add('b');
-        assert_ne!(first, second);
-        assert_eq!((handles.get(first), handles.get(second)), (None, Some('b')));
     }
 }

@@ -4,6 +4,7 @@
 //! This table describes the kernel's cache, not the state of the filesystem. Every reply with attributes is recorded
 //! here before it is sent, so the kernel never knows more than the table.
 
+mod inherit;
 mod lag;
 
 use std::collections::HashMap;
@@ -19,6 +20,7 @@ use dfs_proto::units::Timespec;
 use tokio::sync::mpsc;
 
 use crate::clock;
+use crate::saved::{Record, Saved};
 
 pub(crate) use lag::{ForcedReply, Lag, Mark};
 
@@ -28,10 +30,12 @@ const KERNEL_TTL_MAX: Duration = Duration::from_secs(60);
 /// The minimum time for which a change by this client is remembered.
 pub(crate) const CHANGE_RETENTION: Duration = Duration::from_secs(2);
 
-/// The inode table. Its one lock is held only for map operations, and never together with another.
+/// The inode table. Its one lock is held only for map operations. No lock but that of the saved records is taken under it.
 #[derive(Debug)]
 pub(crate) struct Inodes {
     state: Mutex<State>,
+    /// `None` in tests.
+    pub(crate) saved: Option<Saved>,
 }
 
 #[derive(Debug)]
@@ -117,13 +121,15 @@ struct KernelInode {
     owner: Owner,
     /// Created with O_TMPFILE and not linked yet.
     unnamed: bool,
+    /// Lets a successor restore `generation` and `unnamed`, unless they have their defaults.
+    record: Option<Box<Record>>,
     /// The kinds of [`SharedWrite`] seen since the file was opened, as bits.
     shared_writes: u8,
     opens: u32,
     /// The open descriptors that use the page cache.
     cached_opens: u32,
-    /// The attributes last reported to the kernel, and when.
-    reported: Option<(AttrVersion, Instant)>,
+    /// The attributes last reported to the kernel, and when. A write invalidates the version, but not the mode or the owner.
+    reported: Option<(Option<AttrVersion>, Instant)>,
     /// Differing attributes were reported in quick succession. Of concurrent replies the kernel keeps the one that it
     /// applies first, and this process cannot tell which that is.
     ambiguous: bool,
@@ -147,9 +153,10 @@ struct AttrVersion {
 impl KernelInode {
     fn record_reply(&mut self, attr: &Attr) {
         let (now, new) = (clock::now(), AttrVersion::from(attr));
-        self.ambiguous |=
-            self.reported.is_some_and(|(old, at)| old != new && now.duration_since(at) < CHANGE_RETENTION);
-        self.reported = Some((new, now));
+        self.ambiguous |= self.reported.is_some_and(|(old, at)| {
+            old.is_some_and(|old| old != new) && now.duration_since(at) < CHANGE_RETENTION
+        });
+        self.reported = Some((Some(new), now));
         self.lag.record_reply(attr.size);
         let owner = Owner::Is(attr.uid);
         self.owner = if [Owner::Unreported, owner].contains(&self.owner) { owner } else { Owner::Ambiguous };
@@ -182,14 +189,19 @@ impl PendingReads {
 }
 
 impl Inodes {
+    #[cfg(test)]
     pub(crate) fn new() -> Inodes {
+        Inodes::saving_in(None)
+    }
+
+    pub(crate) fn saving_in(saved: Option<Saved>) -> Inodes {
         let state = State {
             known: HashMap::default(),
             changed: HashMap::new(),
             changed_before: HashMap::new(),
             rotated: clock::now(),
         };
-        Inodes { state: Mutex::new(state) }
+        Inodes { state: Mutex::new(state), saved }
     }
 
     /// Records an entry reply, with which the kernel takes a reference and caches `attr`. Returns the inode's generation.
@@ -212,6 +224,7 @@ impl Inodes {
             && known.last_attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir)
         {
             known.generation = known.generation.wrapping_add(1);
+            self.save(ino, known);
         }
     }
 
@@ -251,6 +264,7 @@ impl Inodes {
     pub(crate) fn set_unnamed(&self, ino: Ino, unnamed: bool) {
         if let Some(known) = self.lock().known.get_mut(&ino) {
             known.unnamed = unnamed;
+            self.save(ino, known);
         }
     }
 
@@ -276,10 +290,14 @@ impl Inodes {
 
     /// Records attributes before they are sent in a reply.
     pub(crate) fn attributes(&self, attr: &Attr) {
-        // The root has no entry, because it is never looked up or opened as a file.
         if let Some(known) = self.lock().known.get_mut(&attr.ino) {
             known.record_reply(attr);
         }
+    }
+
+    /// Works like [`Inodes::attributes`] for a getattr, which proves that the kernel has the inode.
+    pub(crate) fn attributes_requested(&self, attr: &Attr) {
+        self.lock().held(attr.ino).record_reply(attr);
     }
 
     /// Records that the kernel's attributes are about to be invalidated, including replies that it has not applied yet.
@@ -305,7 +323,7 @@ impl Inodes {
         self.lock().known.get(&ino).is_some_and(|known| known.opens > 0)
     }
 
-    /// Returns the inodes whose attributes the kernel may have cached, except the root.
+    /// Returns the inodes whose attributes the kernel may have cached.
     pub(crate) fn recently_reported(&self) -> Vec<Ino> {
         let (state, now) = (self.lock(), clock::now());
         let is_recent = |known: &KernelInode| {
@@ -358,7 +376,7 @@ impl Inodes {
     pub(crate) fn kernel_attrs_match(&self, ino: Ino, fresh: Option<&Attr>) -> bool {
         let state = self.lock();
         let Some(known) = state.known.get(&ino) else { return true };
-        let Some((reported, _)) = known.reported else { return !known.ambiguous };
+        let Some((Some(reported), _)) = known.reported else { return !known.ambiguous };
         !known.ambiguous && fresh.is_some_and(|attr| AttrVersion::from(attr) == reported)
     }
 
@@ -390,7 +408,7 @@ impl Inodes {
         let mut state = self.lock();
         state.note(ino, Change::Uncommitted);
         if let Some(known) = state.known.get_mut(&ino) {
-            known.reported = None;
+            known.reported.iter_mut().for_each(|(version, _)| *version = None);
             known.lag.touch(end);
         }
     }
@@ -432,6 +450,14 @@ impl Inodes {
 }
 
 impl State {
+    /// Returns the entry of an inode that the kernel has, although this process may not have looked it up: the root, or a
+    /// predecessor's inode. The kernel returns all its references at once, so one stands for them.
+    fn held(&mut self, ino: Ino) -> &mut KernelInode {
+        self.known
+            .entry(ino)
+            .or_insert_with(|| Box::new(KernelInode { lookups: 1, ..KernelInode::default() }))
+    }
+
     fn drop_if_unused(&mut self, ino: Ino) {
         if self.known.get(&ino).is_some_and(|known| known.lookups == 0 && known.opens == 0) {
             self.known.remove(&ino);

@@ -2,10 +2,11 @@
 //!
 //! Reading order:
 //! - [`config`] parses the command line.
-//! - [`daemon`] forks into the background, [`background`] retries there, and [`supervise`] restarts a crashed daemon.
+//! - [`daemon`] forks into the background, [`background`] retries there, and [`supervise`] replaces a crashed daemon.
 //! - [`serve`] runs the life cycle of a mount, and [`mount`] creates it in the kernel.
 //! - [`adapter`] handles each request.
 //! - [`inodes`], [`page_cache`], [`notify`], [`callbacks`] and [`device`] keep the kernel's caches coherent.
+//! - [`saved`] keeps what the next client needs, [`restart`] requests one, and [`exec`] starts it.
 //! - [`stats`] and [`admin`] provide monitoring.
 
 mod adapter;
@@ -16,6 +17,7 @@ mod clock;
 mod config;
 mod daemon;
 mod device;
+mod exec;
 mod handles;
 mod inodes;
 mod mount;
@@ -23,6 +25,8 @@ mod notify;
 mod page_cache;
 mod procfs;
 mod remount;
+mod restart;
+mod saved;
 mod serve;
 mod stats;
 mod supervise;
@@ -35,11 +39,18 @@ use config::{Action, Config, ConfigError, Origin};
 use daemon::{Outcome, Report, Side};
 use dfs_daemon::pages;
 use dfs_proto::words::{in_words, printable};
+use exec::Role;
+use serve::{Held, Launch};
+use supervise::{Channel, Message};
 
 /// mount(8)'s exit code for a failed mount.
 const MOUNT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
+    exec::program();
+    if let Some(inherited) = exec::inherited() {
+        return inherited.and_then(continue_as).unwrap_or_else(|error| fail(&in_words(error.as_ref())));
+    }
     match pages::generate_if_requested(config::commands) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
@@ -55,15 +66,43 @@ fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&in_words(error.as_ref())),
         },
+        Ok(Action::Restart(restart)) => restart.run(),
         Ok(Action::Nothing) => ExitCode::SUCCESS,
         Err(ConfigError::Settings(wrong)) => wrong.report(program()),
         Err(error) => fail(&error),
     }
 }
 
+/// Takes the role in which a running client or supervisor has started this binary.
+fn continue_as((role, mut config): (Role, Config)) -> anyhow::Result<ExitCode> {
+    let origin = config::reread(&mut config, exec::original_args());
+    Ok(match role {
+        Role::Check => serve::check(&config).map(|()| ExitCode::SUCCESS)?,
+        Role::Client { device, saved, channel } => {
+            let channel = channel.map(exec::adopt).transpose()?.map(Channel::from);
+            let held = Held::new(exec::adopt(device)?, exec::adopt(saved)?, channel.is_some())?;
+            channel.iter().for_each(|channel| channel.send(Message::Restarted));
+            serve::run(&config, origin, Report::foreground(), Launch { channel, held: Some(held) })
+        }
+        Role::Supervisor { device, saved, channel, client, mounted } => {
+            let held = Held::new(exec::adopt(device)?, exec::adopt(saved)?, true)?;
+            supervise::resume(config, origin, held, (client, exec::adopt(channel)?.into(), mounted))
+        }
+    })
+}
+
+/// Serves the mount in this process, or supervises the process that does.
+fn run(config: Config, origin: Option<Origin>, report: Report) -> ExitCode {
+    if config.options.supervise {
+        supervise::run(config, origin, report)
+    } else {
+        serve::run(&config, origin, report, Launch::default())
+    }
+}
+
 fn start(config: Config, origin: Option<Origin>) -> ExitCode {
     if config.foreground {
-        return serve::run(&config, origin, Report::foreground());
+        return run(config, origin, Report::foreground());
     }
     let continues = config.options.background && !config.wait.is_zero();
     let first = Config { wait: if continues { Duration::ZERO } else { config.wait }, ..config.clone() };
@@ -79,8 +118,7 @@ fn start(config: Config, origin: Option<Origin>) -> ExitCode {
 fn spawn(config: Config, origin: Option<Origin>) -> Result<Outcome, ExitCode> {
     match daemon::fork() {
         Ok(Side::Parent(child)) => Ok(child.outcome()),
-        Ok(Side::Child(report)) if config.options.supervise => Err(supervise::run(config, origin, report)),
-        Ok(Side::Child(report)) => Err(serve::run(&config, origin, report)),
+        Ok(Side::Child(report)) => Err(run(config, origin, report)),
         Err(error) => Err(fail(&format!("cannot start the background process: {error}"))),
     }
 }

@@ -12,12 +12,14 @@ mod live_flags;
 mod point;
 mod table;
 
-use std::ffi::CString;
+use std::ffi::{CString, OsString};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
 
 pub(crate) use live_flags::LiveFlags;
 pub(crate) use point::MountPoint;
@@ -90,10 +92,11 @@ pub(crate) fn enter_namespace(name: &Path) -> Result<(), MountError> {
     Ok(())
 }
 
-/// A mount that was made by this process.
-#[derive(Debug)]
+/// A mount that was made by this process or a predecessor.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Mount {
-    point: MountPoint,
+    /// A path is serialized only if it is UTF-8.
+    path: OsString,
     device: Device,
     /// Whether fusermount3 created the mount, and must therefore unmount it.
     through_helper: bool,
@@ -126,11 +129,11 @@ impl Mount {
         let device = table::top_at(point.path()).ok().flatten();
         let device = device.ok_or_else(|| MountError::Vanished(point.path().to_owned()))?;
         let initial_flags = device.flags(point.path());
-        Ok((Mount { point, device, through_helper, initial_flags }, fd))
+        Ok((Mount { path: point.path().into(), device, through_helper, initial_flags }, fd))
     }
 
     pub(crate) fn path(&self) -> &Path {
-        self.point.path()
+        Path::new(&self.path)
     }
 
     /// Returns the mount's device number.
@@ -153,24 +156,24 @@ impl Mount {
 
     /// Unmounts, if the mount is still there and nothing was mounted over it.
     pub(crate) fn unmount(&self, mode: UnmountMode) -> io::Result<()> {
-        if table::top_at(self.point.path())? != Some(self.device) {
-            log::debug!("{} is already unmounted", self.point.path().display());
+        if table::top_at(self.path())? != Some(self.device) {
+            log::debug!("{} is already unmounted", self.path().display());
             return Ok(());
         }
         if self.through_helper {
-            return helper::unmount(self.point.path(), mode);
+            return helper::unmount(self.path(), mode);
         }
-        unmount(self.point.path(), mode)
+        unmount(self.path(), mode)
     }
 
     /// Returns whether this mount is still the visible one at its path.
     pub(crate) fn is_visible(&self) -> bool {
-        Device::at(self.point.path()) == Some(self.device)
+        Device::at(self.path()) == Some(self.device)
     }
 
     /// Returns whether the mount is still in the tree although its connection was aborted.
     pub(crate) fn is_dead(&self) -> bool {
-        self.is_visible() && point::dead_at(self.point.path()) == Some(self.device)
+        self.is_visible() && point::dead_at(self.path()) == Some(self.device)
     }
 
     /// Makes the kernel fail all pending and future requests. This is the last resort, after which no thread of an

@@ -94,6 +94,23 @@ pub(crate) fn awaits_input(thread: &Path) -> Option<bool> {
     Some(reads && has_state(&read("status")?, 'S'))
 }
 
+/// Returns whether a child process was killed, although it cannot be reaped yet. A thread that invalidates the kernel's caches
+/// can wait for a request of the mount, and then exits only once another process serves that.
+pub(crate) fn is_dying(pid: u32, reader_prefix: &str) -> bool {
+    let is_dying = |text: String| {
+        has_state(&text, 'Z') || field(&text, "CoreDumping:").is_some_and(|is| is.trim() == "1")
+    };
+    // A reader that is still in its call may yet take a request from the queue.
+    let is_reading = |task: PathBuf| {
+        let text = std::fs::read_to_string(task.join("status")).unwrap_or_default();
+        let is_reader = field(&text, "Name:").is_some_and(|name| name.trim().starts_with(reader_prefix));
+        is_reader && (has_state(&text, 'R') || has_state(&text, 'S'))
+    };
+    status(pid).is_some_and(is_dying)
+        && std::fs::read_dir(format!("/proc/{pid}/task"))
+            .is_ok_and(|tasks| !tasks.flatten().any(|task| is_reading(task.path())))
+}
+
 fn has_state(status: &str, state: char) -> bool {
     field(status, "State:").is_some_and(|text| text.trim_start().starts_with(state))
 }

@@ -1,30 +1,41 @@
-//! Restarts a crashed daemon. The supervisor process only waits for its daemon, and starts another one unless it exited
-//! deliberately.
+//! Replaces a crashed client. The supervisor holds the mount's device and saved state, so the kernel keeps the mount with its
+//! bind mounts and working directories, and calls wait for the successor.
 //!
-//! The kernel keeps the mount of a dead daemon. Every call in it fails with ENOTCONN, and no other daemon can take it
-//! over. The successor first opens a session with the cluster, and then detaches the stale mount and mounts.
-//! Applications can thus see the empty directory underneath only between these two calls, however long the cluster is
-//! offline.
+//! It mounts again instead if the connection was aborted, or if one successor after another crashes. Calls then fail with
+//! ENOTCONN. The new client first opens a session, and then detaches the stale mount and mounts. Applications can thus see the
+//! empty directory underneath only between these two calls, however long the cluster is offline.
 //!
-//! Over an automount, the successor only detaches the stale mount, and the next access makes the automounter mount
+//! Over an automount, that client only detaches the stale mount, and the next access makes the automounter mount
 //! again. Two mounts at one path would cover each other, and systemd would then hang at shutdown.
 //!
-//! The supervisor has one thread, so that it can fork, and no signal handlers. Killing it leaves a working but
-//! unsupervised mount.
+//! The supervisor has one thread, so that it can fork, and never accesses a mount that it holds. In the foreground it forwards
+//! signals. Killing it leaves a working but unsupervised mount.
 
-use std::path::Path;
+mod channel;
+mod store;
+mod watch;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use dfs_daemon::logging::to_syslog;
-use dfs_proto::words::printable;
+use dfs_proto::words::{in_words, printable};
 use log::Level;
+use rustix::process::Signal;
 
-use crate::clock;
 use crate::config::{Config, Origin};
-use crate::daemon::{self, Child, ExitReason, Mounted, Outcome, Report, Side};
+use crate::daemon::{self, ExitReason, Mounted, Outcome, Report, Side};
 use crate::mount::{Device, is_automounted};
-use crate::serve::{self, ABORTED, LOST};
+use crate::serve::{self, ABORTED, Held, LOST, Launch};
+use crate::{clock, exec};
+pub(crate) use channel::{Channel, Message};
+use store::Store;
+use watch::Client;
+pub(crate) use watch::{PINGS, watchdog_period};
 
 const NAME: &std::ffi::CStr = c"dfs-fuse";
 
@@ -40,118 +51,270 @@ const PAUSE_AUTOMOUNT: Duration = Duration::from_millis(2500);
 /// A daemon that ran this long is not in a crash loop.
 const LIVED_LONG: Duration = Duration::from_secs(10);
 
-/// Mounts, and mounts again after each crash of the daemon, until the mount is removed.
-pub(crate) fn run(mut config: Config, origin: Option<Origin>, report: Report) -> ExitCode {
-    // `dfs doctor` cannot tell this process from the daemon, and would warn of its limit.
-    dfs_daemon::descriptors::init();
-    // The daemon reports a missing mount point.
-    if let Ok(path) = config.mount_point.canonicalize() {
-        config.mount_point = path;
+/// A takeover follows the backoff only after a client that ran for less than this.
+const LIVED_BRIEFLY: Duration = Duration::from_millis(200);
+
+/// After this many crashes in a loop, the cause may be in the mount's state or in a request that is resent each time. SIGKILL
+/// says nothing about either, so it does not count.
+const CRASHES_MAX: u32 = 5;
+
+#[derive(Debug)]
+struct Supervisor {
+    config: Config,
+    origin: Option<Origin>,
+    /// Set until the first client has reported.
+    report: Option<Report>,
+    /// The mount, unless the next client must make one.
+    held: Option<Held>,
+    /// The last mount that a client has reported.
+    mounted: Option<Mounted>,
+    store: Option<Store>,
+    /// Delivers the signals to forward.
+    signals: Option<OwnedFd>,
+    /// A termination signal was forwarded.
+    is_stopping: bool,
+    pinged: Instant,
+    /// Killed clients with a thread that is still in the kernel.
+    unreaped: Vec<i32>,
+    crashes: u32,
+    pause: Duration,
+}
+
+/// Mounts or takes over a stored mount, and replaces each client that crashes, until the mount is removed.
+pub(crate) fn run(config: Config, origin: Option<Origin>, report: Report) -> ExitCode {
+    let mut supervisor = Supervisor::new(config, origin);
+    if let Err(error) = supervisor.find_mount() {
+        report.failed(&in_words(error.as_ref()));
+        return ExitCode::FAILURE;
     }
-    let mut report = Some(report);
-    // The stale mount that the last live daemon left at the mount point.
-    let mut left = None;
-    let mut pause = Duration::ZERO;
-    loop {
-        let child = match daemon::fork() {
-            Ok(Side::Child(own)) => {
-                // The command waits until every writer has closed its pipe.
-                drop(report);
-                return serve::run(&config, origin, own);
-            }
-            Ok(Side::Parent(child)) => child,
-            Err(error) => {
-                log_line(Level::Error, &format!("cannot start the client: {error}"));
-                return ExitCode::FAILURE;
-            }
+    supervisor.report = Some(report);
+    supervisor.supervise(None)
+}
+
+/// Continues to supervise a client after this process has switched to the installed binary.
+pub(crate) fn resume(
+    config: Config,
+    origin: Option<Origin>,
+    held: Held,
+    (pid, channel, mounted): (i32, Channel, Mounted),
+) -> ExitCode {
+    let supervisor = Supervisor { held: Some(held), ..Supervisor::new(config, origin) };
+    supervisor.supervise(Some(Client { pid, channel, starting: None, outcome: Some(Outcome::Live(mounted)) }))
+}
+
+impl Supervisor {
+    fn new(config: Config, origin: Option<Origin>) -> Supervisor {
+        // `dfs doctor` cannot tell this process from the daemon, and would warn of its limit.
+        dfs_daemon::descriptors::init();
+        Supervisor {
+            store: config.fd_store.clone().map(Store::new),
+            config,
+            origin,
+            report: None,
+            held: None,
+            mounted: None,
+            signals: None,
+            is_stopping: false,
+            pinged: clock::now(),
+            unreaped: Vec::new(),
+            crashes: 0,
+            pause: Duration::ZERO,
+        }
+    }
+
+    /// Resolves the mount point, and takes the mount that the store holds for it.
+    fn find_mount(&mut self) -> anyhow::Result<()> {
+        let at = &mut self.config.mount_point;
+        let Some(store) = &mut self.store else {
+            // The client reports a missing mount point.
+            *at = at.canonicalize().or_else(|_| std::path::absolute(&at)).unwrap_or_default();
+            return Ok(());
         };
-        let outcome = child.outcome();
-        if let Some(report) = report.take() {
-            if let Err(error) = report.forward(&outcome) {
-                log_line(Level::Error, &format!("cannot detach from the terminal: {error}"));
-            }
-            if matches!(outcome, Outcome::Failed(_) | Outcome::Unreachable(_)) {
-                return ExitCode::FAILURE;
-            }
+        // Any access to a stored mount would wait for the client that this process is about to start.
+        *at = resolve_parent(at).with_context(|| format!("cannot find the parent of {}", at.display()))?;
+        self.held = store.take_over(at, |line| crate::print_error(&line))?;
+        if Device::at(at).is_none() {
+            std::fs::create_dir_all(&at).with_context(|| format!("cannot create {}", at.display()))?;
         }
-        let began = clock::now();
-        match outcome {
-            Outcome::Live(mounted) => match wait(&config, &child, mounted) {
-                Ended::Deliberately(code) => return code,
-                Ended::Crashed { left: device } => {
-                    left = device;
-                    config.dead_session = Some(mounted.session);
-                    // A mount that was remounted read-only must not come back writable.
-                    let flags = device.and_then(|device| device.flags(&config.mount_point));
-                    let remounted = flags.filter(|_| flags != mounted.flags);
-                    config.options.flags = remounted.unwrap_or(config.options.flags);
+        Ok(())
+    }
+
+    fn supervise(mut self, mut running: Option<Client>) -> ExitCode {
+        if self.config.foreground {
+            let caught = watch::catch_signals();
+            self.signals = caught
+                .inspect_err(|error| crate::print_error(&format!("cannot forward signals: {error}")))
+                .ok();
+        }
+        if self.signals.is_none() {
+            exec::unblock_signals();
+        }
+        loop {
+            let mut client = match running.take().map_or_else(fork, |client| Ok(Forked::Parent(client))) {
+                Ok(Forked::Parent(client)) => client,
+                Ok(Forked::Child(report, channel)) => return self.become_client(report, channel),
+                Err(error) => {
+                    self.log(Level::Error, &format!("cannot start the client: {error}"));
+                    return ExitCode::FAILURE;
                 }
-            },
+            };
+            let began = clock::now();
+            let reason = self.watch(&mut client);
+            let lived = clock::now().saturating_duration_since(began);
+            let outcome = client.outcome.unwrap_or_else(|| Outcome::ended_early(reason));
+            self.forward(&outcome);
+            if let Some(code) = self.after(outcome, reason, lived) {
+                return code;
+            }
+        }
+    }
+
+    fn become_client(self, report: Report, channel: Channel) -> ExitCode {
+        let Supervisor { config, origin, held, report: first, store, signals, .. } = self;
+        // The command waits until every writer has closed its pipe, and the store until its depositor has left.
+        drop((first, store, signals));
+        if config.fd_store.is_some() {
+            // The next supervisor takes over as soon as this one has gone, and two clients must never serve one mount.
+            _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+        }
+        let report = if config.foreground {
+            // Otherwise Ctrl-C would arrive twice, which skips the orderly unmount.
+            _ = rustix::process::setsid();
+            report.staying_attached()
+        } else {
+            report
+        };
+        serve::run(&config, origin, report, Launch { channel: Some(channel), held })
+    }
+
+    /// Passes the first client's report on to the command that waits for it.
+    fn forward(&mut self, outcome: &Outcome) {
+        let Some(report) = self.report.take() else { return };
+        // A first attempt is not repeated here. A stored mount stays in its store.
+        self.is_stopping |= matches!(outcome, Outcome::Failed(_) | Outcome::Unreachable(_));
+        if let Err(error) = report.forward(outcome) {
+            self.log(Level::Error, &format!("cannot detach from the terminal: {error}"));
+        }
+    }
+
+    /// Replaces the mount that this process and the store hold. Once nobody holds it, the kernel fails its calls.
+    fn hold(&mut self, held: Option<Held>) {
+        self.config.dead_session =
+            self.held.as_ref().map(|held| held.saved.session().0).or(self.config.dead_session);
+        self.held = held;
+        self.store.iter_mut().for_each(|store| store.deposit(self.held.as_ref()));
+    }
+
+    /// Prepares for the next client after one has ended. Returns the exit code if none is to follow.
+    fn after(&mut self, outcome: Outcome, reason: ExitReason, lived: Duration) -> Option<ExitCode> {
+        let exit_code = match reason {
+            ExitReason::Exit(code) => u8::try_from(code).ok(),
+            ExitReason::Signal(_) | ExitReason::Unknown => None,
+        };
+        let at = self.config.mount_point.display().to_string();
+        let what = match outcome {
+            _ if self.is_stopping => return Some(exit_code.map_or(ExitCode::FAILURE, ExitCode::from)),
+            Outcome::Live(mounted) => {
+                self.mounted = Some(mounted);
+                format!("the client for {at} {reason}")
+            }
             Outcome::LeftToAutomount => {
-                child.wait_for_exit();
-                log_line(Level::Info, "detached the stale mount; the next access triggers the automounter");
-                return ExitCode::SUCCESS;
+                self.log(Level::Info, "detached the stale mount; the next access triggers the automounter");
+                return Some(ExitCode::SUCCESS);
             }
-            Outcome::Failed(line) | Outcome::Unreachable(line) => {
-                child.wait_for_exit();
-                log_line(Level::Warn, &format!("{line}; retrying"));
+            Outcome::Failed(line) | Outcome::Unreachable(line) if self.held.is_none() => {
+                self.log(Level::Warn, &format!("{line}; retrying"));
+                return self.mount_again(lived);
             }
+            Outcome::Failed(line) | Outcome::Unreachable(line) => line,
+        };
+        // A client that ends on purpose has told this process to drop the mount.
+        let had_mount = self.held.is_some();
+        if had_mount && self.may_take_over(reason, lived) {
+            self.log(Level::Error, &format!("{what}; another client takes over"));
+            self.pause = if lived < LIVED_BRIEFLY { self.pause } else { Duration::ZERO };
+            self.back_off();
+            return None;
         }
-        if !is_unchanged(&config.mount_point, left) {
-            log_line(Level::Info, "the mount was removed or replaced; the supervisor is exiting");
-            return ExitCode::SUCCESS;
+        self.hold(None);
+        self.config.dead_device = match (exit_code, self.mounted) {
+            (Some(LOST), Some(Mounted { automounted: true, .. })) => return Some(ExitCode::SUCCESS),
+            // The client has detached the mount itself.
+            (Some(LOST), _) => None,
+            (Some(code), _) if code != ABORTED && !had_mount => return Some(code.into()),
+            (_, mounted) => mounted.map(|mounted| mounted.device),
+        };
+        self.log(Level::Error, &format!("{what}; mounting again"));
+        // A mount that was remounted read-only must not come back writable.
+        let flags = self.config.dead_device.and_then(|device| device.flags(&self.config.mount_point));
+        let remounted = flags.filter(|_| flags != self.mounted.and_then(|mounted| mounted.flags));
+        self.config.options.flags = remounted.unwrap_or(self.config.options.flags);
+        self.mount_again(lived)
+    }
+
+    /// Counts a crash, and returns whether the mount that is held can get another client.
+    fn may_take_over(&mut self, reason: ExitReason, lived: Duration) -> bool {
+        let counts = !matches!(reason, ExitReason::Signal(libc::SIGKILL) | ExitReason::Unknown);
+        self.crashes = if lived > LIVED_LONG { 0 } else { self.crashes } + u32::from(counts);
+        self.crashes < CRASHES_MAX && self.held.as_ref().is_some_and(|held| !held.device.is_disconnected())
+    }
+
+    /// Waits until the next attempt to mount is due. Returns the exit code if the mount is no longer wanted.
+    fn mount_again(&mut self, lived: Duration) -> Option<ExitCode> {
+        if !is_unchanged(&self.config.mount_point, self.config.dead_device) {
+            self.log(Level::Info, "the mount was removed or replaced; the supervisor is exiting");
+            return Some(ExitCode::SUCCESS);
         }
-        let lived = clock::now().saturating_duration_since(began);
-        pause = match is_automounted(&config.mount_point) {
+        self.pause = match is_automounted(&self.config.mount_point) {
             _ if lived > LIVED_LONG => Duration::ZERO,
             true => PAUSE_AUTOMOUNT,
-            false => pause,
+            false => self.pause,
         };
-        std::thread::sleep(pause);
-        pause = (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        // This loop checks the mount point between two attempts.
-        config.wait = Duration::ZERO;
-        config.replace_dead = true;
-        config.dead_device = left;
+        self.back_off();
+        // The supervisor checks the mount point between two attempts.
+        (self.config.wait, self.config.replace_dead, self.crashes) = (Duration::ZERO, true, 0);
+        None
     }
+
+    fn back_off(&mut self) {
+        std::thread::sleep(self.pause);
+        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+
+    fn log(&self, level: Level, line: &str) {
+        if self.config.foreground {
+            crate::print_error(&line)
+        } else {
+            to_syslog(NAME, level, &printable(line))
+        }
+    }
+}
+
+enum Forked {
+    Parent(Client),
+    Child(Report, Channel),
+}
+
+fn fork() -> io::Result<Forked> {
+    let (ours, theirs) = Channel::pair()?;
+    Ok(match daemon::fork()? {
+        Side::Parent(child) => {
+            Forked::Parent(Client { pid: child.pid, channel: ours, starting: Some(child), outcome: None })
+        }
+        Side::Child(report) => Forked::Child(report, theirs),
+    })
+}
+
+/// Resolves a path without accessing the directory that it names.
+fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    std::fs::create_dir_all(parent)?;
+    Ok(parent.canonicalize()?.join(name))
 }
 
 /// Returns whether `path` has seen no mount or unmount since the crash. A new mount may reuse the stale one's device
 /// number, but it responds.
 fn is_unchanged(path: &Path, left: Option<Device>) -> bool {
     Device::at(path) == left && (left.is_none() || std::fs::read_dir(path).is_err())
-}
-
-/// How a daemon exited after it had mounted.
-enum Ended {
-    /// It got a termination signal, or the filesystem was unmounted.
-    Deliberately(ExitCode),
-    Crashed {
-        left: Option<Device>,
-    },
-}
-
-fn wait(config: &Config, child: &Child, mounted: Mounted) -> Ended {
-    let reason = child.wait_for_exit();
-    let left = match reason {
-        ExitReason::Exit(code) if code == i32::from(LOST) && mounted.automounted => {
-            return Ended::Deliberately(ExitCode::SUCCESS);
-        }
-        // The daemon has detached the mount itself.
-        ExitReason::Exit(code) if code == i32::from(LOST) => None,
-        ExitReason::Exit(code) if code == i32::from(ABORTED) => Some(mounted.device),
-        ExitReason::Exit(code) => {
-            return Ended::Deliberately(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from));
-        }
-        ExitReason::Signal(_) | ExitReason::Unknown => Some(mounted.device),
-    };
-    log_line(
-        Level::Error,
-        &format!("the client for {} {reason}; mounting again", config.mount_point.display()),
-    );
-    Ended::Crashed { left }
-}
-
-fn log_line(level: Level, line: &str) {
-    to_syslog(NAME, level, &printable(line));
 }

@@ -20,7 +20,7 @@ use super::init::THREADS;
 use crate::procfs;
 
 /// fuser names its reader threads with this prefix and their index.
-const READER_NAME: &str = "fuser-";
+pub(crate) const READER_NAME: &str = "fuser-";
 /// The pause between checks of a running reader.
 const RECHECK: Duration = Duration::from_millis(1);
 /// Checks before the first pause. A reader that has a processor needs only microseconds.
@@ -30,6 +30,11 @@ const BLIND_WAIT: Duration = Duration::from_millis(20);
 
 thread_local! {
     static READER: Option<usize> = std::thread::current().name().and_then(|name| name.strip_prefix(READER_NAME)?.parse().ok());
+}
+
+/// Returns the index of the calling reader thread.
+pub(super) fn reader_index() -> Option<usize> {
+    READER.with(|index| *index)
 }
 
 /// The appends in progress on a mount.
@@ -67,7 +72,7 @@ impl Appends {
     /// Queues a request. Must be called from its handler.
     pub(super) fn enqueue(self: &Arc<Self>, ino: Ino, offset: u64) -> Ticket {
         self.queue().insert((ino, offset));
-        Ticket { appends: Arc::clone(self), key: (ino, offset), reader: READER.with(|index| *index) }
+        Ticket { appends: Arc::clone(self), key: (ino, offset), reader: reader_index() }
     }
 
     fn queue(&self) -> MutexGuard<'_, BTreeSet<(Ino, u64)>> {

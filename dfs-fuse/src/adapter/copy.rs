@@ -44,6 +44,7 @@ pub(crate) fn copy(
         let (from, to) = ((&*source, from.offset), (&*target, to.offset));
         let copied = fs.client.copy(from, to, len.min(COPY_MAX), &mut released).await;
         fs.inodes.written(ino, copied.map_or(0, |copied| to.1.saturating_add(copied)));
+        fs.note_write(&target);
         let copied = copied?;
         fs.sync_inode(ino, Some(&target)).await?;
         Ok(usize::try_from(copied).unwrap_or(usize::MAX))

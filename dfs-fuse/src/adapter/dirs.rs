@@ -11,58 +11,70 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::{Attr, FileKind};
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen};
 
-use super::listing::{Fill, Line, Listing, OpenDir, Sink};
+use super::listing::{Fill, Line, OpenDir, Sink};
 use super::readdir_cache::CacheUse;
+use super::tasks::Interrupts;
 use super::{GENERATION, Shared, empty};
 use crate::clock;
+use crate::device::RESENT;
 use crate::inodes::{CHANGE_RETENTION, NameHash};
+use crate::saved::{Entry, flag};
 
 /// The size of `struct fuse_direntplus` with the longest name.
 const ENTRY_BYTES_MAX: usize = 152 + 256;
 
 pub(crate) fn opendir(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, reply: ReplyOpen) {
     shared.client.note_dir_opened(ino, caller.pid);
+    let request = Interrupts::current() & !RESENT;
     if !shared.is_mapped(caller) {
-        return open_permitted(shared, ino, flags, reply);
+        return open_permitted(shared, ino, (request, flags), reply);
     }
     let (checker, fs) = (Arc::clone(shared), Arc::clone(shared));
     let check = async move { checker.check_mapped(caller, ino, READ).await };
     shared.tasks.run(caller.pid, check, move |result| match result {
-        Ok(()) => open_permitted(&fs, ino, flags, reply),
+        Ok(()) => open_permitted(&fs, ino, (request, flags), reply),
         Err(code) => reply.error(code),
     });
 }
 
-fn open_permitted(shared: &Shared, ino: Ino, flags: i32, reply: ReplyOpen) {
+fn open_permitted(shared: &Shared, ino: Ino, (request, flags): (u64, i32), reply: ReplyOpen) {
     let notes_access = !shared.mount_flags.get().nodiratime && shared.notes_access(ino, flags);
     let cache = if notes_access && shared.is_strictatime() {
         CacheUse::Bypass
     } else {
         shared.readdir_cache.take(ino, |dir, stamp| shared.name_ttl(dir, stamp))
     };
-    let dir = OpenDir {
-        dir: shared.client.opendir(ino),
-        listing: Mutex::new(Listing::default()),
-        notes_access,
-        caches: cache != CacheUse::Bypass,
+    let (handle, caches) = (shared.saved.new_handle(), cache != CacheUse::Bypass);
+    let facts = flag::those(&[(flag::NOTES_ACCESS, notes_access), (flag::CACHED, caches)]);
+    let Some(record) = shared.saved.add(Entry::Dir { handle, request, ino }, facts) else {
+        if caches {
+            shared.readdir_cache.release(ino);
+        }
+        return reply.error(Errno::ENFILE);
     };
+    shared.dirs.insert(handle, Arc::new(OpenDir::new(shared.client.opendir(ino), record)));
     let flags = match cache {
         CacheUse::Reuse => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
         CacheUse::Refill => FopenFlags::FOPEN_CACHE_DIR,
         CacheUse::Bypass => FopenFlags::FOPEN_KEEP_CACHE,
     };
-    reply.opened(FileHandle(shared.dirs.add(Arc::new(dir))), flags);
+    reply.opened(FileHandle(handle), flags);
 }
 
 pub(crate) fn releasedir(shared: &Shared, fh: FileHandle, reply: ReplyEmpty) {
     shared.relays.release(fh);
-    if let Some(dir) = shared.dirs.remove(fh.0) {
-        shared.callbacks.listing_ends(dir.dir.ino());
+    shared.release_dir(fh.0);
+    reply.ok();
+}
+
+impl Shared {
+    pub(super) fn release_dir(&self, handle: u64) {
+        let Some(dir) = self.dirs.remove(handle) else { return };
+        self.callbacks.listing_ends(dir.dir.ino());
         if dir.caches {
-            shared.readdir_cache.release(dir.dir.ino());
+            self.readdir_cache.release(dir.dir.ino());
         }
     }
-    reply.ok();
 }
 
 struct Filling<'a> {

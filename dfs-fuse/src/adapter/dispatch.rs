@@ -279,7 +279,10 @@ impl Filesystem for Adapter {
         let append = flags.0 & libc::O_APPEND != 0 && !mapped;
         let drops_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let how = files::Write { offset, append, drops_privileges, mapped, flags: flags.0 };
-        self.guarded(req, Kind::Write, ino, || files::write(&self.shared, caller(req), fh, how, data, reply));
+        // Repeated writeback stores the page's content again, which changes nothing.
+        self.guarded_as(req, Kind::Write, mapped, ino, || {
+            files::write(&self.shared, caller(req), fh, how, data, reply)
+        });
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {

@@ -18,6 +18,7 @@ use fuser::{
 };
 
 use super::attr::permissions;
+use super::programs::unless_running;
 use super::retries::Cause;
 use super::tasks::code;
 use super::{GENERATION, Shared, empty, link_code};
@@ -61,11 +62,12 @@ impl Shared {
             // The owner depends on the caller; see `Shared::kernel_attr_for`.
             return Duration::ZERO;
         }
-        match self.client.cache_state(ino) {
+        let left = match self.client.cache_state(ino) {
             CacheState::Granted(left) => left.min(self.client.trust(ino, stamp)),
             CacheState::Unopened => self.client.trust(ino, stamp),
             CacheState::Shared => Duration::ZERO,
-        }
+        };
+        self.callbacks.attr_ttl(ino, left)
     }
 
     /// Returns how long the kernel may cache the names in a directory.
@@ -112,7 +114,7 @@ impl Shared {
     }
 
     fn reply_attr(&self, attr: &ToldAttr, viewer: u32, reply: AttrReply) {
-        self.inodes.attributes(attr);
+        self.inodes.attributes_requested(attr);
         reply.attr(&self.attr_ttl(attr.ino, attr.told), &self.kernel_attr_for(attr, viewer));
     }
 
@@ -311,13 +313,14 @@ pub(crate) fn setattr(
     let file = fh.and_then(|fh| shared.files.get(fh.0));
     let (changer, fs) = (Arc::clone(shared), Arc::clone(shared));
     let operation = async move {
-        let result = changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid).await;
+        let result =
+            unless_running(|| changer.change_attrs(ino, file.as_deref(), set, caller, kill_suid_gid)).await;
         if truncates {
             changer.inodes.lag(ino, Lag::truncated);
         }
         changer.inodes.changed(ino);
         let attr = result?;
-        changer.sync_inode(ino, file.as_deref()).await?;
+        changer.sync_inode(ino, file.as_ref()).await?;
         Ok(attr)
     };
     shared.tasks.run(caller.pid, operation, move |result| match result {

@@ -17,9 +17,12 @@ use fuser::{
 };
 
 use super::privileges::DataChange;
-use super::tasks::code;
+use super::programs::unless_running;
+use super::tasks::{Interrupts, code};
 use super::{GENERATION, Shared, empty};
+use crate::device::RESENT;
 use crate::inodes::{NameHash, SharedWrite};
+use crate::saved::{Entry, Record, flag};
 
 /// The kernel-internal flag of an open for execve(2), which FUSE passes on.
 const FMODE_EXEC: i32 = 0x20;
@@ -34,9 +37,22 @@ pub(crate) struct Opened {
     append_only: bool,
     /// True until the first read. `None` if reads do not update the atime.
     unread: Option<Arc<AtomicBool>>,
+    pub(super) record: Arc<Record>,
 }
 
 impl Opened {
+    /// Creates the state that the record's flags describe.
+    pub(super) fn new(file: OpenFile, record: Record) -> Opened {
+        let flags = record.flags();
+        Opened {
+            file,
+            direct: flags.any(flag::DIRECT),
+            append_only: flags.any(flag::APPEND_ONLY),
+            unread: flags.any(flag::NOTES_ACCESS).then(|| Arc::new(AtomicBool::new(true))),
+            record: Arc::new(record),
+        }
+    }
+
     /// Records a read. Returns whether [`Shared::access`] must follow: for the first read, or for each if `strict`.
     pub(super) fn is_access(&self, strict: bool) -> bool {
         self.unread.as_ref().is_some_and(|unread| unread.swap(false, Ordering::Relaxed) || strict)
@@ -56,19 +72,23 @@ pub(crate) fn open(shared: &Arc<Shared>, caller: Caller, ino: Ino, flags: i32, r
     let (fs, undo) = (Arc::clone(shared), Arc::clone(shared));
     let opener = Arc::clone(shared);
     // Executing needs no read permission. The kernel has checked execute permission, which an open request cannot express.
-    let caller = if flags & FMODE_EXEC == 0 { caller } else { shared.as_root(caller) };
+    let (executes, request) = (flags & FMODE_EXEC != 0, Interrupts::current());
+    let caller = if executes { shared.as_root(caller) } else { caller };
     let operation = async move {
-        // O_TRUNC comes as a request of its own, see [`super::init`].
-        let file = opener.client.open(ino, access(flags), false, caller).await?;
+        let file = if executes {
+            Box::pin(unless_running(|| opener.client.open_program(ino, caller))).await?
+        } else {
+            // O_TRUNC comes as a request of its own, see [`super::init`].
+            unless_running(|| opener.client.open(ino, access(flags), false, caller)).await?
+        };
         let append_only = opener.check_open(&file, flags).await?;
         opener.invalidate_stale(&file).await;
         Ok((file, append_only))
     };
-    let respond = move |result: Result<(OpenFile, bool), Errno>| match result {
-        Ok((file, append_only)) => {
-            let (handle, flags) = fs.note_open(file, flags, append_only);
-            reply.opened(handle, flags);
-        }
+    let respond = move |result: Result<(OpenFile, bool), Errno>| match result
+        .and_then(|(file, append_only)| fs.note_open(file, (request, flags), append_only))
+    {
+        Ok((handle, flags)) => reply.opened(handle, flags),
         Err(code) => reply.error(code),
     };
     shared.tasks.run_or_undo(caller.pid, operation, respond, move |(file, _)| undo.client.release(file));
@@ -104,12 +124,17 @@ impl Shared {
     }
 
     /// Records an open before its reply is sent, and returns the handle and flags for the reply.
-    fn note_open(&self, file: OpenFile, flags: i32, append_only: bool) -> (FileHandle, FopenFlags) {
-        let unread = self.notes_access(file.ino(), flags).then(|| Arc::new(AtomicBool::new(true)));
+    fn note_open(
+        &self,
+        file: OpenFile,
+        (request, flags): (u64, i32),
+        append_only: bool,
+    ) -> Result<(FileHandle, FopenFlags), Errno> {
+        let notes_access = self.notes_access(file.ino(), flags);
         let mut flags = open_flags(&file, flags);
         // Closing any descriptor ends its process's fcntl locks, and only FLUSH reports that.
         flags.set(FopenFlags::FOPEN_NOFLUSH, !file.access().write && !self.locks);
-        if unread.is_some() && self.atime_may_be_due(file.ino()) {
+        if notes_access && self.atime_may_be_due(file.ino()) {
             flags.remove(FopenFlags::FOPEN_KEEP_CACHE);
             if self.is_strictatime() {
                 // The kernel does not report reads from its page cache.
@@ -117,9 +142,37 @@ impl Shared {
             }
         }
         let direct = flags.contains(FopenFlags::FOPEN_DIRECT_IO);
+        let facts = flag::those(&[
+            (flag::READ, file.access().read),
+            (flag::WRITE, file.access().write),
+            (flag::EXECUTES, file.executes()),
+            (flag::CACHED, file.cached()),
+            (flag::DIRECT, direct),
+            (flag::APPEND_ONLY, append_only),
+            (flag::NOTES_ACCESS, notes_access),
+        ]);
+        let (handle, request) = (self.saved.new_handle(), request & !RESENT);
+        let entry = Entry::File { handle, request, ino: file.ino(), btime: file.btime() };
+        let Some(record) = self.saved.add(entry, facts) else {
+            self.client.release(file);
+            return Err(Errno::ENFILE);
+        };
         file.reaches_kernel();
         self.inodes.opened(file.ino(), !direct);
-        (FileHandle(self.files.add(Opened { file, direct, append_only, unread })), flags)
+        self.files.insert(handle, Opened::new(file, record));
+        Ok((FileHandle(handle), flags))
+    }
+
+    pub(super) fn release_file(&self, handle: u64) {
+        let Some(opened) = self.files.remove(handle) else { return };
+        self.note_release(&opened);
+        let Opened { file, direct, .. } = opened;
+        // Writes through a mapping are committed in the background.
+        if !file.is_settled() {
+            self.inodes.uncommitted(file.ino());
+        }
+        self.inodes.released(file.ino(), !direct);
+        self.client.release(file);
     }
 }
 
@@ -159,12 +212,12 @@ pub(crate) fn create(
     reply: ReplyCreate,
 ) {
     let (fs, undo, opener) = (Arc::clone(shared), Arc::clone(shared), Arc::clone(shared));
-    let late_entry = shared.late_entry(parent, name);
+    let (late_entry, request) = (shared.late_entry(parent, name), Interrupts::current());
     let (hash, name) = (NameHash::of(parent, name.as_bytes()), name.as_bytes().to_vec());
     let operation = async move {
         let (exclusive, truncate) = (flags & libc::O_EXCL != 0, flags & libc::O_TRUNC != 0);
-        let (attr, file) =
-            opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller).await?;
+        let create = || opener.client.create(parent, &name, mode, access(flags), exclusive, truncate, caller);
+        let (attr, file) = unless_running(create).await?;
         // Another client may have created the file first.
         let append_only = attr.xattrs && !exclusive && Box::pin(opener.check_open(&file, flags)).await?;
         opener.sync_entries(&[(parent, &name)]).await.inspect_err(|_| opener.client.release(file.clone()))?;
@@ -173,8 +226,11 @@ pub(crate) fn create(
     let respond = move |result: Result<(ToldAttr, OpenFile, bool), Errno>| match result {
         Ok((attr, file, append_only)) => {
             fs.inodes.changed(attr.ino);
+            let (handle, flags) = match fs.note_open(file, (request, flags | libc::O_CREAT), append_only) {
+                Ok(opened) => opened,
+                Err(code) => return reply.error(code),
+            };
             fs.inodes.entry(&attr, hash);
-            let (handle, flags) = fs.note_open(file, flags | libc::O_CREAT, append_only);
             let (attr_ttl, name_ttl) = (fs.attr_ttl(attr.ino, attr.told), fs.entry_ttl(parent, attr.told));
             reply.created_with_ttls(
                 &attr_ttl,
@@ -202,12 +258,16 @@ pub(crate) fn create_unnamed(
     reply: ReplyCreate,
 ) {
     let (fs, undo, client) = (Arc::clone(shared), shared.client.clone(), shared.client.clone());
+    let request = Interrupts::current();
     let operation = async move { client.create_unnamed(parent, mode, access(flags), caller).await };
     let respond = move |result: Result<(ToldAttr, OpenFile), Errno>| match result {
         Ok((attr, file)) => {
+            let (handle, flags) = match fs.note_open(file, (request, flags | libc::O_CREAT), false) {
+                Ok(opened) => opened,
+                Err(code) => return reply.error(code),
+            };
             fs.inodes.entry(&attr, NameHash::default());
             fs.inodes.set_unnamed(attr.ino, true);
-            let (handle, flags) = fs.note_open(file, flags | libc::O_CREAT, false);
             // The kernel subtracts one link itself.
             let kernel_attr = fs.kernel_attr_for(&Attr { nlink: 1, ..attr.attr }, caller.uid);
             reply.created(&Duration::ZERO, &kernel_attr, GENERATION, handle, flags);
@@ -302,6 +362,7 @@ pub(crate) fn write(
         && let Some(result) = shared.client.try_write(&file, offset, data, append)
     {
         shared.inodes.written(ino, end);
+        shared.note_write(&file);
         return reply_write(result.map_err(code), reply);
     }
     // The reader thread reuses its buffer as soon as this function returns.
@@ -320,6 +381,9 @@ pub(crate) fn write(
         let result = fs.client.write(&file, offset, data, append).await;
         drop((holds_pages, ticket));
         fs.inodes.written(ino, end);
+        fs.note_write(&file);
+        // Without a grant, nothing stays buffered.
+        file.review();
         if append && file.direct && file.known_size() > end {
             // The data landed after another client's append, but the kernel assumes that it is at the requested offset.
             Box::pin(fs.pages.refresh(ino, file.known_size())).await;
@@ -329,11 +393,7 @@ pub(crate) fn write(
         let written = result?;
         if syncs {
             let datasync = flags & libc::O_SYNC != libc::O_SYNC;
-            let sync = async move {
-                let synced = fs.client.fsync(&file, datasync).await;
-                fs.note_sync(&file);
-                synced
-            };
+            let sync = async move { fs.fsync(&file, datasync).await };
             // A separate task completes the sync even if the caller is released early.
             tokio::spawn(sync).await.map_err(|_| Error::Io)??;
         }
@@ -352,7 +412,8 @@ pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {
 
 impl Shared {
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
-    pub(super) fn note_sync(&self, file: &OpenFile) {
+    pub(super) fn note_sync(&self, file: &Opened) {
+        file.review();
         self.inodes.committed(file.ino());
         // Check after recording the commit: a concurrent writer then records its write last.
         if !file.is_settled() {
@@ -367,6 +428,11 @@ pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockO
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     // Before any wait: the owner may lock again, or the kernel may reuse its number.
     let locked = shared.client.end_locks(&file, owner.0);
+    if locked {
+        file.review();
+        // The owner may have locked through another handle.
+        shared.review_soon();
+    }
     let writes = file.access().write;
     if !locked && !shared.client.holds_locks(&file) {
         if !writes {
@@ -394,23 +460,11 @@ pub(crate) fn flush(shared: &Arc<Shared>, pid: u32, fh: FileHandle, owner: LockO
 pub(crate) fn fsync(shared: &Arc<Shared>, pid: u32, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
     let Some(file) = shared.files.get(fh.0) else { return reply.error(Errno::EBADF) };
     let fs = Arc::clone(shared);
-    let operation = async move {
-        let result = fs.client.fsync(&file, datasync).await;
-        fs.note_sync(&file);
-        result
-    };
-    shared.tasks.run(pid, operation, empty(reply));
+    shared.tasks.run(pid, async move { fs.fsync(&file, datasync).await }, empty(reply));
 }
 
 pub(crate) fn release(shared: &Arc<Shared>, fh: FileHandle, reply: ReplyEmpty) {
-    if let Some(Opened { file, direct, .. }) = shared.files.remove(fh.0) {
-        // Writes through a mapping are committed in the background.
-        if !file.is_settled() {
-            shared.inodes.uncommitted(file.ino());
-        }
-        shared.inodes.released(file.ino(), !direct);
-        shared.client.release(file);
-    }
+    shared.release_file(fh.0);
     reply.ok();
 }
 

@@ -1,8 +1,5 @@
 //! The FUSE handshake: the capabilities requested from the kernel, and the number of reader threads.
 
-use std::fs::File;
-use std::os::fd::{AsRawFd, OwnedFd};
-
 use fuser::{InitFlags, KernelConfig};
 
 /// The number of threads that read requests. They reply only from caches and hand off the rest, so two keep up with the
@@ -65,15 +62,4 @@ pub(crate) fn negotiate(
         log::warn!("cannot set max_background: the minimum is {least}");
     }
     default_permissions && config.add_capabilities(ACLS).is_ok()
-}
-
-/// Returns whether this process can clone the device, which gives each thread its own queue. An unprivileged user often
-/// cannot. fuser would detect that only after mounting, and would end the mount.
-pub(crate) fn can_clone(device: &OwnedFd) -> bool {
-    /// FUSE_DEV_IOC_CLONE: `_IOR(229, 0, u32)`.
-    const CLONE: libc::Ioctl = 0x8004_e500;
-    let Ok(other) = File::options().read(true).write(true).open("/dev/fuse") else { return false };
-    let source = device.as_raw_fd();
-    // SAFETY: the ioctl reads one 32-bit descriptor number, which `source` is, and keeps no pointer.
-    unsafe { libc::ioctl(other.as_raw_fd(), CLONE, &raw const source) == 0 }
 }

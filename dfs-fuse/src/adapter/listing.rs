@@ -14,6 +14,8 @@ use dfs_client::{DirHandle, DirPage, FRESH, Told, ToldAttr};
 use dfs_proto::ids::Ino;
 use dfs_proto::meta::DirEntry;
 
+use crate::saved::{Record, flag};
+
 /// An open directory.
 #[derive(Debug)]
 pub(crate) struct OpenDir {
@@ -24,6 +26,16 @@ pub(crate) struct OpenDir {
     pub(crate) notes_access: bool,
     /// This descriptor has claimed the kernel's readdir cache ([`super::readdir_cache`]).
     pub(crate) caches: bool,
+    _record: Record,
+}
+
+impl OpenDir {
+    /// Creates the state that the record's flags describe.
+    pub(crate) fn new(dir: DirHandle, record: Record) -> OpenDir {
+        let (notes_access, caches) =
+            (record.flags().any(flag::NOTES_ACCESS), record.flags().any(flag::CACHED));
+        OpenDir { dir, listing: Mutex::default(), notes_access, caches, _record: record }
+    }
 }
 
 /// The listing state of one descriptor.

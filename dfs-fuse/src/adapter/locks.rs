@@ -10,6 +10,7 @@ use dfs_proto::meta::LockHeld;
 use fuser::{Errno, FileHandle, ReplyEmpty, ReplyLock};
 
 use super::{Shared, empty};
+use crate::saved::flag::LOCKED;
 
 /// A lock as the kernel describes it. `typ` is the lock type of fcntl(2).
 #[derive(Clone, Copy, Debug)]
@@ -55,12 +56,16 @@ pub(crate) fn set(
     client.charge_locks_to(&file, caller.uid);
     if lock.typ == libc::F_UNLCK {
         let Some(range) = lock.range() else { return reply.error(Errno::EINVAL) };
-        shared.tasks.run(thread, async move { client.unlock(&file, lock.owner, range).await }, empty(reply));
-        return;
+        let unlock =
+            async move { client.unlock(&file, lock.owner, range).await.inspect(|()| _ = file.review()) };
+        // The owner may have locked through another handle.
+        shared.review_soon();
+        return shared.tasks.run(thread, unlock, empty(reply));
     }
     let Some(request) = lock.request() else { return reply.error(Errno::EINVAL) };
     let signal = waits.then(|| shared.tasks.interrupts.any_signal());
-    let operation = async move { client.lock(&file, request, signal).await };
+    let operation =
+        async move { client.lock(&file, request, signal).await.inspect(|()| _ = file.record.mark(LOCKED)) };
     acquire(shared, thread, waits, operation, reply);
 }
 
@@ -77,11 +82,15 @@ pub(crate) fn flock(
     let (client, thread) = (shared.client.clone(), caller.pid);
     client.charge_locks_to(&file, caller.uid);
     if typ == libc::F_UNLCK {
-        return shared.tasks.run(thread, async move { client.funlock(&file).await }, empty(reply));
+        let unlock = async move { client.funlock(&file).await.inspect(|()| _ = file.review()) };
+        return shared.tasks.run(thread, unlock, empty(reply));
     }
     let Some(kind) = kind_of(typ) else { return reply.error(Errno::EINVAL) };
     let signal = waits.then(|| shared.tasks.interrupts.any_signal());
-    acquire(shared, thread, waits, async move { client.flock(&file, thread, kind, signal).await }, reply);
+    let operation = async move {
+        client.flock(&file, thread, kind, signal).await.inspect(|()| _ = file.record.mark(LOCKED))
+    };
+    acquire(shared, thread, waits, operation, reply);
 }
 
 /// Runs a lock request, and cancels it if its caller is released early.
@@ -93,7 +102,7 @@ fn acquire(
     reply: ReplyEmpty,
 ) {
     if waits {
-        shared.tasks.run_without_timeout(thread, operation, empty(reply));
+        shared.tasks.run_lock_wait(thread, operation, empty(reply));
     } else {
         shared.tasks.run_or_cancel(thread, operation, empty(reply));
     }

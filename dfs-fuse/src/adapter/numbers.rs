@@ -14,8 +14,9 @@ use fuser::{Generation, INodeNo};
 use self::snapshots::SnapshotNumbers;
 use super::Shared;
 use crate::inodes::NameHash;
+use crate::saved::{Entry, Record, Saved};
 
-/// The numbers of one mount. Only inodes in snapshots take the lock, and never together with another.
+/// The numbers of one mount. Only inodes in snapshots take the lock, and no lock but that of the saved records under it.
 #[derive(Clone, Debug)]
 pub(crate) struct Numbers {
     /// The directory that is mounted.
@@ -24,8 +25,13 @@ pub(crate) struct Numbers {
 }
 
 impl Numbers {
-    pub(crate) fn new(root: Ino) -> Numbers {
-        Numbers { root, snapshots: Arc::new(Mutex::new(SnapshotNumbers::new(root))) }
+    pub(crate) fn new(root: Ino, saved: Option<Saved>) -> Numbers {
+        Numbers { root, snapshots: Arc::new(Mutex::new(SnapshotNumbers::new(root).saving_in(saved))) }
+    }
+
+    /// Restores a predecessor's number.
+    pub(super) fn inherit(&self, entry: Entry, record: Record) {
+        self.lock().inherit(entry, record);
     }
 
     fn lock(&self) -> MutexGuard<'_, SnapshotNumbers> {
@@ -91,7 +97,7 @@ mod tests {
 
     #[test]
     fn mounted_subdirectory_has_inode_number_one() {
-        let numbers = Numbers::new(Ino(40));
+        let numbers = Numbers::new(Ino(40), None);
         assert_eq!(numbers.inode(INodeNo(1)), Ino(40));
         assert_eq!(numbers.number(Ino(40)), INodeNo(1));
         assert_eq!(numbers.inode(INodeNo(41)), Ino(41));

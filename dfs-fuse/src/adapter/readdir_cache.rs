@@ -80,6 +80,11 @@ impl ReaddirCache {
         CacheUse::Refill
     }
 
+    /// Restores the claim of a predecessor's descriptor. What that has put into the cache is never reused.
+    pub(super) fn inherit_claim(&self, dir: Ino) {
+        self.lock().claimed.insert(dir, false);
+    }
+
     /// Ends the claim of a descriptor that was released.
     pub(super) fn release(&self, dir: Ino) {
         self.lock().claimed.remove(&dir);

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use dfs_client::{Ack, Changed, Process, Upcalls};
-use dfs_proto::ids::Ino;
+use dfs_proto::ids::{Ino, SessionId};
 use tokio::runtime::Handle;
 
 use super::numbers::Numbers;
@@ -14,6 +14,7 @@ use crate::inodes::Inodes;
 use crate::notify::KernelCache;
 use crate::page_cache::PageCache;
 use crate::procfs;
+use crate::saved::Saved;
 
 /// Receives the library's upcalls. It is created before the mount.
 #[derive(Clone, Debug)]
@@ -21,6 +22,7 @@ pub(crate) struct Recalls {
     pub(crate) inodes: Arc<Inodes>,
     pub(crate) pages: PageCache,
     pub(crate) callbacks: Callbacks,
+    pub(crate) saved: Saved,
     pub(crate) runtime: Handle,
 }
 
@@ -59,6 +61,14 @@ impl Upcalls for Recalls {
     fn kernel_checks_permissions(&self) -> bool {
         // Only a mount of an export that maps users lacks `default_permissions`, and the client then ignores this.
         true
+    }
+
+    fn session_opened(&self, session: SessionId) {
+        self.saved.set_session(session);
+    }
+
+    fn queue_at_risk(&self, at_risk: bool) {
+        self.saved.set_queue_at_risk(at_risk);
     }
 }
 

@@ -59,6 +59,10 @@ impl Relays {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn any(&self) -> bool {
+        !self.lock().is_empty()
+    }
+
     pub(super) fn release(&self, handle: FileHandle) {
         self.lock().remove(&handle.0);
     }

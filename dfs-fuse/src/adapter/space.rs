@@ -60,6 +60,7 @@ pub(crate) fn fallocate(
             client.extend(&file, offset.saturating_add(len)).await?;
         }
         fs.inodes.written(ino, if effects.grows { offset.saturating_add(len) } else { 0 });
+        fs.note_write(&file);
         fs.sync_inode(ino, Some(&file)).await
     };
     shared.tasks.run(caller.pid, operation, empty(reply));

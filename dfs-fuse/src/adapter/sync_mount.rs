@@ -3,10 +3,11 @@
 //! The kernel handles write(2) by adding O_DSYNC. It leaves every other change to the filesystem. The futures are boxed
 //! so that they do not enlarge the operations of an ordinary mount.
 
-use dfs_client::{Error, FileHandle};
+use dfs_client::Error;
 use dfs_proto::ids::Ino;
 
 use super::Shared;
+use super::files::Opened;
 
 impl Shared {
     pub(super) fn is_sync(&self) -> bool {
@@ -32,14 +33,10 @@ impl Shared {
     }
 
     /// Makes a change to an inode durable, on a `sync` mount. With `file`, that includes its data.
-    pub(super) async fn sync_inode(&self, ino: Ino, file: Option<&FileHandle>) -> Result<(), Error> {
+    pub(super) async fn sync_inode(&self, ino: Ino, file: Option<&Opened>) -> Result<(), Error> {
         match file {
             _ if !self.is_sync() => Ok(()),
-            Some(file) => {
-                let synced = Box::pin(self.client.fsync(file, false)).await;
-                self.note_sync(file);
-                synced
-            }
+            Some(file) => Box::pin(self.fsync(file, false)).await,
             None => Box::pin(self.client.sync_attrs(ino)).await,
         }
     }

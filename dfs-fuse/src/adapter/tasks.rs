@@ -53,6 +53,8 @@ pub(crate) struct Tasks {
     stats: Arc<Stats>,
     pub(super) retries: Arc<Retries>,
     pub(super) interrupts: Arc<Interrupts>,
+    /// Each operation that waits holds a clone of one of these. Lock waits are apart, because a successor can repeat them.
+    in_progress: Arc<[Arc<()>; 2]>,
 }
 
 /// The thread that made a request.
@@ -62,11 +64,12 @@ struct Waiter {
     /// The request fills the page cache and may be read-ahead. The kernel never interrupts read-ahead, which outlives
     /// its reader and occupies one of the mount's `max_background` slots.
     fills_pages: bool,
+    awaits_lock: bool,
 }
 
 impl From<u32> for Waiter {
     fn from(pid: u32) -> Waiter {
-        Waiter { pid, fills_pages: false }
+        Waiter { pid, fills_pages: false, awaits_lock: false }
     }
 }
 
@@ -95,7 +98,17 @@ impl Tasks {
             stats,
             retries: Retries::new(inodes),
             interrupts: Arc::default(),
+            in_progress: Arc::default(),
         }
+    }
+
+    /// Returns the number of operations that have not ended, apart from [`Tasks::lock_waits`].
+    pub(crate) fn in_progress(&self) -> usize {
+        Arc::strong_count(&self.in_progress[0]) - 1
+    }
+
+    pub(crate) fn lock_waits(&self) -> usize {
+        Arc::strong_count(&self.in_progress[1]) - 1
     }
 
     /// Runs `operation` for the thread `pid` and passes its result to `respond`.
@@ -139,6 +152,17 @@ impl Tasks {
         self.run_for(RetryMode::Hard, pid.into(), operation, respond, None::<fn(T)>);
     }
 
+    /// [`Tasks::run_without_timeout`] for a lock request that may wait.
+    pub(crate) fn run_lock_wait(
+        &self,
+        pid: u32,
+        operation: impl Future<Output = Result<(), Error>> + Send + 'static,
+        respond: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) {
+        let waiter = Waiter { awaits_lock: true, ..pid.into() };
+        self.run_for(RetryMode::Hard, waiter, operation, respond, None::<fn(())>);
+    }
+
     /// [`Tasks::run`] for a read. One that fills the page cache also ends when its reader has exited.
     pub(crate) fn run_read<T: Send + 'static>(
         &self,
@@ -147,7 +171,7 @@ impl Tasks {
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
         respond: impl FnOnce(Result<T, Errno>) + Send + 'static,
     ) {
-        self.run_for(self.retry_mode, Waiter { pid, fills_pages }, operation, respond, Some(drop));
+        self.run_for(self.retry_mode, Waiter { fills_pages, ..pid.into() }, operation, respond, Some(drop));
     }
 
     /// Runs work that continues after the reply was sent. Like an operation, it starts on this thread.
@@ -180,7 +204,9 @@ impl Tasks {
         let registration = self.interrupts.register();
         let retries = Arc::clone(&self.retries);
         let replied = move || deferred.into_iter().for_each(|deferred| stats.finish_deferred(deferred));
+        let in_progress = Arc::clone(&self.in_progress[usize::from(waiter.awaits_lock)]);
         let rest = async move {
+            let _in_progress = in_progress;
             let mut operation = operation;
             let waited = tokio::select! {
                 // Poll the result first: it causes most wake-ups, and then no timer is created.
@@ -212,7 +238,7 @@ impl Tasks {
 impl Waiter {
     /// Returns whether a signal, or the thread's exit, ends a request that has waited this long.
     fn is_released(self, kind: Option<Kind>, registration: &Registration, waited: Duration) -> bool {
-        let Waiter { pid, fills_pages } = self;
+        let Waiter { pid, fills_pages, .. } = self;
         // A request gets one interrupt at most, so a later SIGKILL must be polled for.
         if procfs::killed(pid) || fills_pages && procfs::has_exited(pid) {
             return true;

@@ -13,7 +13,7 @@ use dfs_proto::protect::USAGE_XATTR;
 use dfs_proto::relay::WRITABLE_XATTR;
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
-use super::{Shared, empty};
+use super::{RESTART_XATTR, STATUS_XATTR, Shared, empty};
 use crate::procfs::{self, Capability};
 
 /// The attribute that the mount's health check reads. For this namespace, the kernel sends no other request first.
@@ -58,6 +58,14 @@ pub(crate) fn get(
     if name == OPTIONS_XATTR.as_bytes() && ino == shared.numbers.root {
         shared.mount_flags.refresh();
         return respond(Ok(shared.published_options.clone()), size, reply);
+    }
+    if name == STATUS_XATTR.as_bytes() {
+        return respond(shared.status(), size, reply);
+    }
+    if name == RESTART_XATTR.as_bytes() {
+        // A query of the size starts nothing.
+        let requested = if size == 0 { Ok(()) } else { shared.request_restart(caller) };
+        return respond(requested.and_then(|()| shared.status()), size, reply);
     }
     if name == MASTER {
         return respond(Ok(shared.client.masters().join(",").into_bytes()), size, reply);

@@ -60,7 +60,7 @@ pub(crate) struct Options {
     pub(crate) default_permissions: bool,
     /// Mount over a directory that has entries.
     pub(crate) non_empty: bool,
-    /// Mount again if the daemon crashes.
+    /// Keep the mount if the client crashes, and start another client.
     pub(crate) supervise: bool,
     /// If the first attempt finds no cluster, return success and continue in the background.
     pub(crate) background: bool,

@@ -82,6 +82,11 @@ pub(crate) struct Mark {
 }
 
 impl Lag {
+    /// Returns the state of a predecessor's file, of which the kernel may have any pages and any size.
+    pub(super) fn unknown() -> Lag {
+        Lag { pages: Pages::Unknown, size_max: u64::MAX, ..Lag::default() }
+    }
+
     /// Returns the current counters. Call it when the request arrives, before fetching the attributes.
     pub(crate) fn mark(&self) -> Mark {
         self.mark

@@ -2,13 +2,12 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use dfs_daemon::fd_store;
 
 use super::{MountError, MountPoint, UnmountMode};
 use crate::config::{Atime, Options, escape};
@@ -35,7 +34,7 @@ pub(crate) fn mount(point: &MountPoint, options: &Options, allow_other: bool) ->
         .spawn()
         .map_err(missing)?;
     drop(theirs);
-    let received = receive(&ours);
+    let received = fd_store::receive(&ours).ok().flatten().and_then(|(_, mut fds)| fds.pop());
     let output = child.wait_with_output().map_err(failed)?;
     match received {
         Some(device) if output.status.success() => {
@@ -98,24 +97,6 @@ fn option_list(options: &Options, allow_other: bool) -> OsString {
         list.push(format!(",{word}"));
     }
     list
-}
-
-/// Receives the device, unless fusermount3 closes its end first.
-fn receive(socket: &UnixStream) -> Option<OwnedFd> {
-    let mut byte = [0];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let mut buffers = [io::IoSliceMut::new(&mut byte)];
-    let received = rustix::io::retry_on_intr(|| {
-        rustix::net::recvmsg(socket.as_fd(), &mut buffers, &mut ancillary, RecvFlags::CMSG_CLOEXEC)
-    });
-    if received.is_err() {
-        return None;
-    }
-    ancillary.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
-        _ => None,
-    })
 }
 
 #[cfg(test)]

@@ -27,6 +27,11 @@ impl Device {
         top_at(path).ok().flatten()
     }
 
+    /// Returns whether no other filesystem covers this entry of the table.
+    pub(crate) fn is_visible(table: &[u8], entry: &Entry) -> bool {
+        find(table, Path::new(&entry.at)).is_some_and(|top| top.device == entry.device)
+    }
+
     /// Returns the flags of this device's mount at `path`, or of its first mount if that one was moved or detached.
     pub(crate) fn flags(self, path: &Path) -> Option<Flags> {
         let table = std::fs::read(PATH).ok()?;

@@ -59,9 +59,21 @@ async fn attempt(
     keyring: &Keyring,
 ) -> anyhow::Result<Client<TcpNet>> {
     let (masters, unix) = (config.spec.masters.clone(), !config.options.tcp_only);
-    let (mut settings, net) =
-        client_setup(masters, &point.path().display().to_string(), unix, keyring.clone())
-            .context("cannot read the kernel's boot id")?;
+    let (settings, net) = client_setup(masters, &point.path().display().to_string(), unix, keyring.clone())
+        .context("cannot read the kernel's boot id")?;
+    let error = match Client::connect(with_options(settings, config), net, Arc::new(recalls.clone())).await {
+        Ok(client) => return Ok(client),
+        Err(error) => error,
+    };
+    let line = match tokio::time::timeout(ATTEMPT, lookup_failure(&config.spec.masters)).await {
+        Ok(Some(why)) if !is_refusal(&error) => format!("cannot reach the master: {why}"),
+        Ok(_) | Err(_) => explain(&config.spec.masters, "mount", &error),
+    };
+    Err(if is_refusal(&error) { anyhow!(line) } else { Unreachable(line).into() })
+}
+
+/// Applies the mount options to the library's settings.
+pub(super) fn with_options(mut settings: dfs_client::Config, config: &Config) -> dfs_client::Config {
     settings.connect_timeout = ATTEMPT;
     settings.recover = config.options.recover;
     settings.patience = match config.options.retry_mode {
@@ -71,15 +83,7 @@ async fn attempt(
     if let Some(bytes) = config.options.cache_bytes {
         settings.memory_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
-    let error = match Client::connect(settings, net, Arc::new(recalls.clone())).await {
-        Ok(client) => return Ok(client),
-        Err(error) => error,
-    };
-    let line = match tokio::time::timeout(ATTEMPT, lookup_failure(&config.spec.masters)).await {
-        Ok(Some(why)) if !is_refusal(&error) => format!("cannot reach the master: {why}"),
-        Ok(_) | Err(_) => explain(&config.spec.masters, "mount", &error),
-    };
-    Err(if is_refusal(&error) { anyhow!(line) } else { Unreachable(line).into() })
+    settings
 }
 
 /// Returns whether only an administrator can end the failure.

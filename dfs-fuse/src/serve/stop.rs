@@ -9,11 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dfs_daemon::notify as manager;
+use dfs_proto::words::in_words;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-use super::Live;
+use super::{Live, handover};
+use crate::config::Config;
 use crate::mount::{Mount, UnmountMode};
+use crate::supervise::Message;
 
 const GENTLE_LIMIT: Duration = Duration::from_secs(3);
 const LAZY_LIMIT: Duration = Duration::from_secs(1);
@@ -27,6 +30,8 @@ pub(crate) struct Signals {
     interrupt: Signal,
     /// `None` if SIGHUP reloads the configuration instead.
     hangup: Option<Signal>,
+    /// A supervisor's request to hand over and exit.
+    leave: Option<Signal>,
 }
 
 /// How the mount ended.
@@ -43,35 +48,81 @@ pub(crate) enum End {
 
 impl Signals {
     /// Installs the handlers. From then on, these signals no longer kill the process.
-    pub(crate) fn new(ends_by_hangup: bool) -> io::Result<Signals> {
+    pub(crate) fn new(config: &Config) -> io::Result<Signals> {
+        let hangup = signal(SignalKind::hangup())?;
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            hangup: ends_by_hangup.then(|| signal(SignalKind::hangup())).transpose()?,
+            hangup: (!config.reloads).then_some(hangup),
+            leave: config.fd_store.as_ref().map(|_| signal(SignalKind::user_defined1())).transpose()?,
         })
     }
 
     /// Waits for any of the signals.
     pub(crate) async fn any(&mut self) {
-        let hung_up = async {
-            match &mut self.hangup {
-                Some(hangup) => hangup.recv().await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
-            _ = hung_up => {}
+            () = received(&mut self.hangup) => {}
         }
     }
 }
 
+async fn received(signal: &mut Option<Signal>) {
+    match signal {
+        Some(signal) => _ = signal.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Serves restarts until the reader threads end, and returns their result. Returns `None` after a termination signal.
+async fn serve(
+    live: &mut Live,
+    signals: &mut Signals,
+) -> Option<Result<io::Result<()>, oneshot::error::RecvError>> {
+    let mut leave = signals.leave.take();
+    loop {
+        let leaves = tokio::select! {
+            ended = &mut live.ended => return Some(ended),
+            () = signals.any() => return None,
+            () = received(&mut leave) => true,
+            () = live.shared.control.requested() => false,
+        };
+        if leaves {
+            let error =
+                handover::hand_over(live, || leave_mount("handed over; the next client continues")).await;
+            leave_mount(&format!("cannot hand over: {error:#}; the next client continues as after a crash"));
+        }
+        let error = tokio::select! {
+            error = handover::restart(live) => in_words(error.as_ref()),
+            () = signals.any() => {
+                live.shared.callbacks.resume_caching();
+                return None;
+            }
+        };
+        log::warn!("cannot restart: {error}");
+        live.shared.control.end(Some(format!("{error}; the running client continues")));
+    }
+}
+
+/// Exits without an unmount, and without destructors, which would fail the requests that the successor is to answer.
+fn leave_mount(why: &str) -> ! {
+    log::info!("{why}");
+    // SAFETY: the call ends the process.
+    unsafe { libc::_exit(0) }
+}
+
 /// Serves until the mount is gone or a signal comes, then cleans up.
 pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -> End {
-    let (served, queued) = tokio::select! {
-        ended = &mut live.ended => (diagnose_exit(&live.mount, live.supervised, ended).await, live.writes_behind),
-        () = signals.any() => {
+    let ended = serve(&mut live, signals).await;
+    // From now on, the mount must end with this process.
+    live.channel.iter().for_each(|channel| channel.send(Message::Ending));
+    let (served, queued) = match ended {
+        Some(ended) => (
+            diagnose_exit(&live.mount, live.channel.is_some(), ended).await,
+            live.config.options.write_behind,
+        ),
+        None => {
             log::info!("received a termination signal; unmounting");
             manager::stopping();
             // A second signal skips the orderly unmount.
@@ -99,7 +150,7 @@ pub(crate) async fn serve_until_stopped(mut live: Live, signals: &mut Signals) -
     if !live.ended.is_terminated() && live.ended.is_empty() {
         live.mount.abort();
     }
-    if let Some(path) = &live.pid_file {
+    if let Some(path) = &live.config.pid_file {
         // Another process may have removed the file already.
         let _ = std::fs::remove_file(path);
     }

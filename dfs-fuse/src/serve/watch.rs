@@ -1,4 +1,4 @@
-//! Pings the service manager's watchdog while the mount responds.
+//! Pings the watchdog of the service manager or the supervisor while the mount responds.
 //!
 //! Each check reads an attribute of the mount's root that this process serves without the cluster. The request passes
 //! through `/dev/fuse`, so the check detects hung reader threads. It also detects a hung runtime, which awaits the
@@ -10,21 +10,30 @@ use dfs_daemon::notify::Watchdog;
 
 use crate::adapter::PROBE;
 use crate::mount::Mount;
+use crate::supervise::{Channel, Message, PINGS, watchdog_period};
 
 /// Pings while the mount responds, until the runtime shuts down.
-pub(super) async fn ping_watchdog(mount: Arc<Mount>) {
+pub(super) async fn ping_watchdog(mount: Arc<Mount>, supervisor: Option<Channel>) {
     let mut watchdog = Watchdog::from_env();
+    // A supervisor replaces a hung client by itself, because systemd would end the mount too.
+    let supervisor = supervisor.zip(watchdog_period());
     loop {
-        watchdog.due().await;
+        match &supervisor {
+            Some((_, period)) => tokio::time::sleep(*period / PINGS).await,
+            None => watchdog.due().await,
+        }
         let on = Arc::clone(&mount);
         // The probe may block in the kernel, so it needs its own thread.
         if tokio::task::spawn_blocking(move || responds(&on)).await.is_ok_and(|ok| ok) {
-            watchdog.alive();
+            match &supervisor {
+                Some((channel, _)) => channel.send(Message::Alive),
+                None => watchdog.alive(),
+            }
         }
     }
 }
 
-fn responds(mount: &Mount) -> bool {
+pub(super) fn responds(mount: &Mount) -> bool {
     // A covered mount cannot be probed. The end of this mount is detected elsewhere.
     if !mount.is_visible() {
         return true;

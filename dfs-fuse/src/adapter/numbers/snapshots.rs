@@ -21,6 +21,8 @@ use dfs_proto::ids::Ino;
 use dfs_proto::meta::Attr;
 use dfs_proto::units::Timespec;
 
+use crate::saved::{Entry, Record, Saved};
+
 /// The bits of the live number that a block leaves unchanged.
 const BLOCK_BITS: u32 = 24;
 /// Lower blocks are the live numbers.
@@ -87,6 +89,22 @@ struct Node {
     lookups: u64,
     /// Those to the inodes that had the number before. A forget does not say which inode it means.
     earlier_lookups: u64,
+    /// Lets a successor resolve the number.
+    record: Option<Record>,
+}
+
+impl Node {
+    fn new(ino: Ino, version: (u64, Timespec, Timespec), generation: u64) -> Node {
+        Node {
+            ino,
+            version,
+            generation,
+            open_before: Vec::new(),
+            lookups: 0,
+            earlier_lookups: 0,
+            record: None,
+        }
+    }
 }
 
 /// The number and generation for an entry reply.
@@ -110,6 +128,7 @@ pub(super) struct SnapshotNumbers {
     ranges: HashMap<u64, Range>,
     blocks_max: usize,
     nodes: HashMap<u64, Node>,
+    saved: Option<Saved>,
 }
 
 impl SnapshotNumbers {
@@ -123,7 +142,24 @@ impl SnapshotNumbers {
             ranges: HashMap::new(),
             blocks_max: BLOCKS_KEPT,
             nodes: HashMap::new(),
+            saved: None,
         }
+    }
+
+    pub(super) fn saving_in(self, saved: Option<Saved>) -> SnapshotNumbers {
+        SnapshotNumbers { saved, ..self }
+    }
+
+    /// Restores a predecessor's number. The kernel returns all its references at once, so one stands for them.
+    pub(super) fn inherit(&mut self, entry: Entry, record: Record) {
+        let Entry::Snapshot { number, ino, generation, series } = entry else { return };
+        if let Some((root, name)) = series {
+            self.series.insert(tag(ino), Series::Named(root, name));
+            let newest = self.newest.entry(Series::Named(root, name)).or_default();
+            *newest = tag(ino).max(*newest);
+        }
+        let node = Node::new(ino, Default::default(), generation);
+        self.nodes.insert(number, Node { lookups: 1, record: Some(record), ..node });
     }
 
     /// Records an entry of a `.snapshots` directory. A late reply that names a replaced snapshot changes nothing.
@@ -190,20 +226,19 @@ impl SnapshotNumbers {
             self.diverted.insert(ino);
             number = self.number(ino);
         }
-        let new = Node {
-            ino,
-            version,
-            generation: tag(ino),
-            open_before: Vec::new(),
-            lookups: 0,
-            earlier_lookups: 0,
-        };
-        let node = self.nodes.entry(number).or_insert(new);
+        let node = self.nodes.entry(number).or_insert_with(|| Node::new(ino, version, tag(ino)));
         let replaced = (node.ino != ino).then_some((node.ino, node.lookups));
         if replaced.is_some() {
             let generation = if open.is_empty() { tag(ino) } else { node.generation };
             let earlier_lookups = node.earlier_lookups + node.lookups;
-            *node = Node { ino, version, generation, open_before: open, lookups: 0, earlier_lookups };
+            *node = Node { open_before: open, earlier_lookups, ..Node::new(ino, version, generation) };
+        }
+        if let (None, Some(saved)) = (&node.record, &self.saved) {
+            let series = match self.series.get(&tag(ino)) {
+                Some(Series::Named(root, name)) => Some((*root, *name)),
+                Some(Series::Mounted | Series::Single(_)) | None => None,
+            };
+            node.record = saved.add(Entry::Snapshot { number, ino, generation: node.generation, series }, 0);
         }
         node.lookups += 1;
         Binding { number, generation: node.generation, replaced }

@@ -5,13 +5,15 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use fuser::RequestId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::adapter::appends::reader_index;
+use crate::saved::{Entry, Record, Saved};
 use crate::stats::Kind;
 
 /// A wait this long is an outage: it outlasts the failover from a dead chunk server.
@@ -42,6 +44,8 @@ pub(crate) struct Interrupts {
     changed: Notify,
     /// Threads whose call a signal has ended, and when.
     signalled: Mutex<BTreeMap<u32, Instant>>,
+    /// Set if a successor must find the unanswered requests by itself.
+    saved: OnceLock<Saved>,
 }
 
 /// Keeps a request in [`Interrupts`] until it is dropped.
@@ -49,12 +53,26 @@ pub(crate) struct Interrupts {
 pub(super) struct Registration {
     interrupts: Arc<Interrupts>,
     request: u64,
+    _record: Option<Record>,
 }
 
 impl Interrupts {
     /// Records the request that this thread is about to dispatch.
-    pub(crate) fn dispatching(request: RequestId) {
-        CURRENT.set(request.0);
+    pub(crate) fn dispatching(&self, request: u64) {
+        CURRENT.set(request);
+        if let Some(saved) = self.saved.get() {
+            saved.note_request(reader_index().unwrap_or(0), request);
+        }
+    }
+
+    /// Returns the request that this thread is dispatching.
+    pub(crate) fn current() -> u64 {
+        CURRENT.get()
+    }
+
+    /// Records the requests from now on, for a kernel that cannot resend them after a crash.
+    pub(crate) fn record_in(&self, saved: Saved) {
+        _ = self.saved.set(saved);
     }
 
     /// Marks a request as interrupted. If its handler has not registered it yet, fuser calls again afterwards.
@@ -82,7 +100,8 @@ impl Interrupts {
     pub(super) fn register(self: &Arc<Self>) -> Registration {
         let request = CURRENT.get();
         self.waiting().insert(request, false);
-        Registration { interrupts: Arc::clone(self), request }
+        let _record = self.saved.get().and_then(|saved| saved.add(Entry::Request { id: request }, 0));
+        Registration { interrupts: Arc::clone(self), request, _record }
     }
 
     fn is_interrupted(&self, request: u64) -> bool {

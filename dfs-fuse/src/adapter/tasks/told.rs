@@ -39,6 +39,11 @@ impl Call {
             Some(request) if error == Error::Stale => self.gone(request, retries),
             Some(_) | None => error,
         };
+        let is_program =
+            |request: RequestInfo| matches!(request.kind, Kind::Open | Kind::Create | Kind::Setattr);
+        if error == Error::Busy && self.request.is_some_and(is_program) {
+            return Errno::ETXTBSY;
+        }
         let code = super::code(error);
         let fault = [Errno::EIO, Errno::ETIMEDOUT, Errno::ESTALE, Errno::ENOSPC].contains(&code);
         if let Some(RequestInfo { kind, ino, .. }) = self.request

@@ -1,0 +1,56 @@
+//! Parks the reader threads between two requests, so that further requests stay in the kernel's queue.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use super::init::THREADS;
+
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    /// Changed under the lock.
+    is_closed: AtomicBool,
+    parked: Mutex<usize>,
+    opened: Condvar,
+}
+
+/// Keeps the gate closed until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Closed<'a>(&'a Gate);
+
+impl Gate {
+    fn lock(&self) -> MutexGuard<'_, usize> {
+        self.parked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Parks the calling reader while the gate is closed.
+    pub(super) fn pass(&self) {
+        let is_closed = || self.is_closed.load(Ordering::Acquire);
+        if is_closed() {
+            let mut parked = self.lock();
+            *parked += 1;
+            *self.opened.wait_while(parked, |_| is_closed()).unwrap_or_else(PoisonError::into_inner) -= 1;
+        }
+    }
+
+    /// Closes the gate. An idle reader parks only after its next request.
+    pub(crate) fn close(&self) -> Closed<'_> {
+        let _parked = self.lock();
+        self.is_closed.store(true, Ordering::Release);
+        Closed(self)
+    }
+}
+
+impl Closed<'_> {
+    /// Returns the number of readers that can still take a request.
+    pub(crate) fn running_readers(&self) -> usize {
+        THREADS - *self.0.lock()
+    }
+}
+
+impl Drop for Closed<'_> {
+    fn drop(&mut self) {
+        let _parked = self.0.lock();
+        self.0.is_closed.store(false, Ordering::Release);
+        self.0.opened.notify_all();
+    }
+}

@@ -1,0 +1,113 @@
+//! Gives fuser its INIT request through a socket. The kernel sends INIT once per mount, and fuser expects it in every process.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, AsRawFd};
+
+use fuser::InitFlags;
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use serde::{Deserialize, Serialize};
+
+use super::{Adapter, init};
+use crate::device::Device;
+
+/// Larger than INIT and its reply, and than the kernel's minimum for a read.
+const MESSAGE_MAX: usize = 16 << 10;
+
+/// The offsets of the minor version, the flags and the second flags in the request, and in the reply.
+const MINOR: (usize, usize) = (44, 20);
+const FLAGS: (usize, usize) = (52, 28);
+const FLAGS2: (usize, usize) = (56, 48);
+
+/// The result of the kernel's handshake.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Handshake {
+    /// The kernel's request, reduced to what was agreed. A successor can thus not assume a feature that is off.
+    request: Vec<u8>,
+    /// The kernel can queue unanswered requests again. This needs Linux 6.9.
+    pub(crate) can_resend: bool,
+}
+
+fn field(message: &[u8], at: usize) -> u32 {
+    message.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_ne_bytes(*bytes))
+}
+
+impl Handshake {
+    fn agreed(mut request: Vec<u8>, reply: &[u8]) -> Handshake {
+        let offered = u64::from(field(&request, FLAGS2.0)) << 32;
+        let mut reduce = |(at, in_reply), with: fn(u32, u32) -> u32| {
+            let value = with(field(&request, at), field(reply, in_reply));
+            request
+                .get_mut(at..at + 4)
+                .into_iter()
+                .for_each(|bytes| bytes.copy_from_slice(&value.to_ne_bytes()));
+        };
+        reduce(MINOR, u32::min);
+        reduce(FLAGS, |offered, taken| offered & taken);
+        reduce(FLAGS2, |offered, taken| offered & taken);
+        Handshake { request, can_resend: offered & InitFlags::FUSE_HAS_RESEND.bits() != 0 }
+    }
+}
+
+/// Creates fuser's session on the device. Without an `earlier` handshake, it answers the kernel's INIT.
+pub(super) fn start(
+    adapter: Adapter,
+    device: &Device,
+    earlier: Option<Handshake>,
+) -> io::Result<(fuser::Session<Adapter>, Handshake)> {
+    let mut kernel = File::from(device.as_fd().try_clone_to_owned()?);
+    let request =
+        earlier.as_ref().map_or_else(|| receive(&mut kernel), |earlier| Ok(earlier.request.clone()))?;
+    let (ours, theirs) =
+        rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    let mut ours = File::from(ours);
+    ours.write_all(&request)?;
+
+    // The threads share one descriptor. Closing a clone would fail the requests that a successor is to answer.
+    let mut config = fuser::Config::default();
+    config.n_threads = Some(init::THREADS);
+    // The kernel checks access to the mount. fuser would check again, and wrongly refuse the close of a descriptor
+    // that another user's process inherited.
+    let session = fuser::Session::from_fd(adapter, theirs, fuser::SessionACL::All, config)?;
+    let reply = receive(&mut ours)?;
+    // SAFETY: both descriptors are open, and fuser keeps the ownership of its number.
+    if unsafe { libc::dup3(kernel.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) } == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    match earlier {
+        Some(earlier) => Ok((session, earlier)),
+        None => kernel.write_all(&reply).map(|()| (session, Handshake::agreed(request, &reply))),
+    }
+}
+
+fn receive(from: &mut File) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; MESSAGE_MAX];
+    loop {
+        match from.read(&mut message) {
+            Ok(len) => return Ok(message[..len].to_vec()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(len: usize, fields: &[(usize, u32)]) -> Vec<u8> {
+        let mut message = vec![0; len];
+        fields.iter().for_each(|(at, value)| message[*at..at + 4].copy_from_slice(&value.to_ne_bytes()));
+        message
+    }
+
+    #[test]
+    fn saved_request_offers_only_what_was_agreed() {
+        let request = message(104, &[(MINOR.0, 45), (FLAGS.0, 0b111), (FLAGS2.0, 0x81)]);
+        let reply = message(80, &[(MINOR.1, 40), (FLAGS.1, 0b101), (FLAGS2.1, 1)]);
+        let agreed = Handshake::agreed(request, &reply);
+        assert_eq!(agreed.request, message(104, &[(MINOR.0, 40), (FLAGS.0, 0b101), (FLAGS2.0, 1)]));
+        assert!(agreed.can_resend);
+        assert!(!Handshake::agreed(message(56, &[]), &reply).can_resend);
+    }
+}

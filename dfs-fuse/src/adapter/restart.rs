@@ -1,0 +1,218 @@
+//! Saves the adapter's open files for a successor, and restores everything that the kernel refers to.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use dfs_client::{AtRisk, CrashedFile, FileHandle as OpenFile};
+use dfs_proto::ids::Ino;
+use dfs_proto::meta::{Access, Attr};
+use serde::{Deserialize, Serialize};
+
+use super::Shared;
+use super::files::Opened;
+use super::listing::OpenDir;
+use crate::device::{Device, RESENT};
+use crate::saved::{Entry, Record, Saved, flag};
+use crate::stats::Kind;
+
+/// The distance between the IDs of two requests.
+const ID_STEP: usize = 2;
+/// How far above the last recorded request ID an unrecorded one can be. Only forgets and killed callers leave gaps.
+const IDS_ABOVE: u64 = 1 << 15;
+/// How far one reader can have advanced while the other held a request that it had not recorded yet.
+const IDS_BELOW: u64 = 1 << 19;
+
+/// The last state of a client that stopped in order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    client: dfs_client::Handover,
+    /// The kernel's handle of each open file in `client`.
+    handles: Vec<u64>,
+    /// The attributes of inodes that applications may hold although the cluster has dropped them.
+    held: Vec<Attr>,
+    /// The masters that the client knew.
+    pub(crate) masters: Vec<String>,
+}
+
+/// What a successor finds, apart from the library's state.
+#[derive(Debug)]
+pub(crate) struct Inherited {
+    records: Vec<(Entry, Record)>,
+    handles: Vec<u64>,
+    held: Vec<Attr>,
+    pub(crate) has_crashed: bool,
+}
+
+impl Inherited {
+    /// Takes over the records. Without a handover, it derives the library's state from them.
+    pub(crate) fn read(saved: &Saved, handover: Option<Handover>) -> (Inherited, dfs_client::Handover) {
+        let records = saved.inherit_records();
+        if let Some(Handover { client, handles, held, .. }) = handover {
+            return (Inherited { records, handles, held, has_crashed: false }, client);
+        }
+        let (mut handles, mut open, mut closed) = (Vec::new(), Vec::new(), Vec::new());
+        for (entry, record) in &records {
+            let (&Entry::File { handle, ino, btime, .. }, flags) = (entry, record.flags()) else { continue };
+            if flags.any(flag::CLOSED) {
+                closed.extend(flags.any(flag::BUFFERED).then_some(ino));
+                continue;
+            }
+            if flags.any(flag::UNSYNCED) {
+                record.mark(flag::IN_DOUBT);
+            }
+            handles.push(handle);
+            open.push(CrashedFile {
+                ino,
+                btime,
+                access: Access { read: flags.any(flag::READ), write: flags.any(flag::WRITE) },
+                executes: flags.any(flag::EXECUTES),
+                cached: flags.any(flag::CACHED),
+                at_risk: AtRisk { writes: flags.any(flag::BUFFERED), locks: flags.any(flag::LOCKED) },
+            });
+        }
+        let failed = open.iter().filter(|file| file.at_risk != AtRisk::default()).count();
+        log::warn!(open = open.len(), failed; "taking over after a crash; descriptors that lost buffered writes or locks fail");
+        let client =
+            dfs_client::Handover::after_crash(saved.session(), &open, &closed, saved.is_queue_at_risk());
+        (Inherited { records, handles, held: Vec::new(), has_crashed: true }, client)
+    }
+}
+
+/// The predecessor's requests that may have no reply.
+#[derive(Debug, Default)]
+pub(crate) struct Unanswered {
+    /// Those that had begun to wait.
+    waiting: Vec<u64>,
+    /// Records to free once this process serves the mount.
+    needless: Vec<Record>,
+}
+
+/// A handle that a predecessor has opened.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OpenedBy {
+    File(u64),
+    Dir(u64),
+}
+
+impl Shared {
+    /// Returns whether a `dfs` command uses the mount's connection, which a handover would break.
+    pub(crate) fn is_relaying(&self) -> bool {
+        self.relays.any()
+    }
+
+    /// Describes a lock wait that keeps this kernel from a handover.
+    pub(crate) fn blocked_lock(&self, can_resend: bool) -> Option<&'static str> {
+        let is_blocked = !can_resend && self.tasks.lock_waits() > 0;
+        is_blocked
+            .then_some("a process is waiting for a lock, and Linux before 6.9 cannot hand over such a call")
+    }
+
+    /// Describes a request in progress that a handover must wait for.
+    pub(crate) fn busy_request(&self) -> Option<String> {
+        if self.tasks.in_progress() == 0 {
+            return None;
+        }
+        let waiting = self.stats.flights().into_iter().filter(|flight| flight.op != Kind::Setlk.label());
+        Some(match waiting.max_by_key(|flight| flight.age_us) {
+            Some(flight) => format!("a {} call of {} is still in progress", flight.op, flight.peer),
+            None => "a call is still in progress".to_owned(),
+        })
+    }
+
+    /// Disconnects the client and returns its state. See [`dfs_client::Client::hand_over`].
+    pub(crate) fn hand_over(&self) -> Result<Handover, &'static str> {
+        let (handles, files): (Vec<u64>, Vec<OpenFile>) =
+            self.files.select(|_| true).into_iter().map(|(handle, file)| (handle, (*file).clone())).unzip();
+        let open_dirs = self.dirs.select(|_| true).into_iter().map(|(_, dir)| dir.dir.ino()).collect();
+        let (held, masters) = (self.inodes.held_attrs(&open_dirs), self.client.masters());
+        Ok(Handover { client: self.client.hand_over(&files)?, handles, held, masters })
+    }
+
+    /// Restores the predecessor's handles and inodes. `files` are those of [`dfs_client::Client::inherit`].
+    pub(crate) fn restore(&self, inherited: Inherited, files: Vec<OpenFile>) -> Unanswered {
+        let mut files: HashMap<u64, OpenFile> = inherited.handles.into_iter().zip(files).collect();
+        let (mut unanswered, mut opened_by) = (Unanswered::default(), HashMap::new());
+        for (entry, record) in inherited.records {
+            match entry {
+                Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
+                    Some(file) => {
+                        self.inodes.inherit_open(ino, !record.flags().any(flag::DIRECT));
+                        self.files.insert(handle, Opened::new(file, record));
+                        opened_by.insert(request, OpenedBy::File(handle));
+                    }
+                    None => unanswered.needless.push(record),
+                },
+                Entry::Dir { handle, request, ino } => {
+                    let dir = OpenDir::new(self.client.opendir(ino), record);
+                    if dir.caches {
+                        self.readdir_cache.inherit_claim(ino);
+                    }
+                    self.dirs.insert(handle, Arc::new(dir));
+                    opened_by.insert(request, OpenedBy::Dir(handle));
+                }
+                Entry::Inode { ino, generation } => self.inodes.inherit(ino, generation, record),
+                Entry::Snapshot { .. } => self.numbers.inherit(entry, record),
+                Entry::Request { id } => {
+                    unanswered.waiting.push(id);
+                    unanswered.needless.push(record);
+                }
+            }
+        }
+        *self.opened_by() = opened_by;
+        inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
+        self.review_soon();
+        unanswered
+    }
+
+    /// Returns the inodes of all open files.
+    pub(crate) fn open_inodes(&self) -> Vec<Ino> {
+        let mut inos: Vec<Ino> = self.files.select(|_| true).iter().map(|(_, file)| file.ino()).collect();
+        inos.sort_unstable();
+        inos.dedup();
+        inos
+    }
+
+    /// Releases the handle that a predecessor opened for this request, because the kernel never received it.
+    pub(super) fn release_unsent(&self, request: u64) {
+        let handle = self.opened_by().remove(&(request & !RESENT));
+        match handle {
+            Some(OpenedBy::File(handle)) => self.release_file(handle),
+            Some(OpenedBy::Dir(handle)) => self.release_dir(handle),
+            None => {}
+        }
+    }
+
+    /// Fails the requests that a crashed client has left, on a kernel that cannot resend them. Must precede the first read.
+    ///
+    /// The kernel does not list them, but it refuses a reply to any other request. Those that had begun to wait have a record.
+    /// The others are near the last ID that each reader recorded.
+    pub(crate) fn fail_unanswered(&self, device: &Device, unanswered: &Unanswered) -> io::Result<()> {
+        let [a, b] = self.saved.last_requests();
+        let recent = a.min(b).max(a.max(b).saturating_sub(IDS_BELOW))..=a.max(b).saturating_add(IDS_ABOVE);
+        for request in unanswered.waiting.iter().copied().chain(recent.step_by(ID_STEP)).filter(|id| *id != 0)
+        {
+            if device.fail_request(request, libc::ECONNABORTED)? {
+                self.release_unsent(request);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a request that a crashed client may have served can be served again.
+///
+/// Locks ended with that client's session.
+pub(super) fn may_repeat(kind: Kind) -> bool {
+    match kind {
+        Kind::Lookup | Kind::Forget | Kind::Getattr | Kind::Readlink | Kind::Statfs | Kind::Access => true,
+        Kind::Open | Kind::Read | Kind::Lseek | Kind::Flush | Kind::Fsync | Kind::Release => true,
+        Kind::Opendir | Kind::Readdir | Kind::Fsyncdir | Kind::Releasedir => true,
+        Kind::Getlk | Kind::Setlk | Kind::Getxattr | Kind::Listxattr => true,
+        Kind::Setattr | Kind::Setxattr | Kind::Removexattr | Kind::Fallocate | Kind::Copy | Kind::Ioctl => {
+            false
+        }
+        Kind::Mknod | Kind::Mkdir | Kind::Symlink | Kind::Create | Kind::Link => false,
+        Kind::Write | Kind::Unlink | Kind::Rmdir | Kind::Rename => false,
+    }
+}

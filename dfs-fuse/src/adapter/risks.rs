@@ -1,0 +1,94 @@
+//! Keeps the flags of each handle's record up to date, so that a successor knows what a crash has lost.
+//!
+//! A flag is set before the reply that makes it true. It is cleared by the call that makes it false, or else by a sweep. A flag
+//! that is set too long fails a descriptor needlessly, and is never unsafe.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use dfs_client::Error;
+
+use super::Shared;
+use super::files::Opened;
+use crate::saved::flag::{BUFFERED, CLOSED, IN_DOUBT, LOCKED, UNSYNCED, those};
+
+/// The interval at which the flags follow the background writeback.
+const SWEEP: Duration = Duration::from_millis(100);
+
+/// The state of the sweep.
+#[derive(Debug, Default)]
+pub(super) struct Risks {
+    is_due: AtomicBool,
+    /// Files that were released with buffered writes.
+    closed: Mutex<Vec<Opened>>,
+}
+
+impl Opened {
+    /// Clears the flags that are no longer true. Returns whether writes may still be buffered.
+    pub(super) fn review(&self) -> bool {
+        let seen = self.record.flags();
+        if !seen.any(BUFFERED | LOCKED) {
+            return false;
+        }
+        let at_risk = self.at_risk();
+        let over = those(&[(BUFFERED, !at_risk.writes), (LOCKED, !at_risk.locks)]);
+        self.record.clear_unless_marked(over, seen);
+        self.record.flags().any(BUFFERED)
+    }
+}
+
+impl Shared {
+    /// Records a change of a file's data, before its reply.
+    pub(super) fn note_write(&self, file: &Opened) {
+        if !file.record.mark(BUFFERED | UNSYNCED).any(BUFFERED) {
+            self.review_soon();
+        }
+    }
+
+    /// Makes the next sweep review all handles.
+    pub(super) fn review_soon(&self) {
+        self.risks.is_due.store(true, Ordering::Release);
+    }
+
+    /// Syncs a file.
+    pub(super) async fn fsync(&self, file: &Opened, datasync: bool) -> Result<(), Error> {
+        let seen = file.record.flags();
+        let synced = self.client.fsync(file, datasync).await;
+        self.note_sync(file);
+        if synced.is_ok() {
+            file.record.clear_unless_marked(UNSYNCED, seen);
+        }
+        if file.record.take(IN_DOUBT) {
+            log::warn!(ino:% = file.ino(); "fsync fails once: a client that crashed had unsynced writes to this file");
+            return Err(Error::Io);
+        }
+        synced
+    }
+
+    /// Keeps the record of a released handle until its writes have left this process.
+    pub(super) fn note_release(&self, file: &Opened) {
+        file.record.mark(CLOSED);
+        if file.review() && !file.is_stale() {
+            self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner).push(file.clone());
+            self.review_soon();
+        }
+    }
+
+    /// Runs the sweep until the runtime shuts down.
+    pub(crate) async fn sweep_risks(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SWEEP).await;
+            if !self.risks.is_due.swap(false, Ordering::AcqRel) {
+                continue;
+            }
+            let flagged = self.files.select(|file| file.record.flags().any(BUFFERED | LOCKED));
+            let buffered = flagged.iter().filter(|(_, file)| file.review() && !file.is_stale()).count();
+            let mut closed = self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner);
+            closed.retain(Opened::review);
+            if buffered + closed.len() > 0 {
+                self.review_soon();
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Connects to the cluster and makes a new mount.
+//!
+//! The order matters. Local checks come first, then the connection to the cluster, and only then the mount, so that an
+//! application never sees a mount whose first request fails.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use dfs_admin::Bound;
+use dfs_client::net::tcp::TcpNet;
+use dfs_client::{Client, Error};
+use dfs_proto::conn::Keyring;
+use dfs_proto::ids::{Ino, SessionId};
+use dfs_proto::meta::FileKind;
+use tokio::runtime::Runtime;
+
+use super::connect::connect;
+use super::stop::Signals;
+use super::{Base, Live, Setup};
+use crate::adapter::Session;
+use crate::admin;
+use crate::config::Config;
+use crate::device::Device;
+use crate::mount::{self, Mount, MountPoint, UnmountMode};
+
+/// The timeout for closing the session after a failed mount.
+const CLOSE_SESSION_LIMIT: Duration = Duration::from_secs(2);
+
+/// The results of the local checks.
+pub(super) struct Checked {
+    point: MountPoint,
+    admin_port: Option<Bound>,
+}
+
+pub(super) fn check(config: &Config) -> anyhow::Result<Checked> {
+    if config.options.timeo_ignored {
+        crate::print_error(&"warning: timeo has no effect without soft; a hard mount retries indefinitely");
+    }
+    let admin_port = config.admin.bind(None)?;
+    let (at, non_empty) = (&config.mount_point, config.options.non_empty);
+    let point = if config.replace_dead {
+        MountPoint::check_or_replace(at, non_empty, config.dead_device)?
+    } else {
+        MountPoint::check(at, non_empty)?
+    };
+    Ok(Checked { point, admin_port })
+}
+
+/// Returns `None` if it has only detached a stale mount, because the automount under it will trigger a new one.
+pub(super) fn start(
+    config: &Config,
+    base: Base,
+    keyring: &Keyring,
+    Checked { point, admin_port }: Checked,
+    (runtime, signals): (&Runtime, &mut Signals),
+) -> anyhow::Result<Option<Live>> {
+    let covered = mount::Device::at(point.path());
+    let connected = runtime.block_on(async {
+        tokio::select! {
+            connected = connect(config, &point, &base.recalls, keyring) => connected,
+            () = signals.any() => Err(anyhow!("interrupted")),
+        }
+    });
+    let client = connected?;
+    if !config.replace_dead && mount::Device::at(point.path()) != covered {
+        close_session(runtime, &client);
+        bail!("another filesystem was mounted on {} meanwhile", point.path().display());
+    }
+    if let Some(session) = config.dead_session {
+        // Closing the crashed client's session frees its grants and locks, also for this mount's applications.
+        let ended = runtime.block_on(client.end_session_of_dead(SessionId(session)));
+        if let Err(error) = ended {
+            log::warn!("cannot close the crashed client's session: {error}; it will expire");
+        }
+    }
+    // A second mount would cover the one that the automounter creates for a concurrent access.
+    if config.dead_device.is_some() && mount::is_automounted(point.path()) {
+        close_session(runtime, &client);
+        mount::clear_dead(&point)?;
+        return Ok(None);
+    }
+    let config = Config { options: config.options.limited_to(client.export()), ..config.clone() };
+    let live = runtime.block_on(root(&client, &config)).and_then(|root| {
+        let shared = base.shared(client.clone(), root, &config);
+        if let Some(port) = admin_port {
+            admin::serve(port, runtime.handle().clone(), &shared, keyring)?;
+        }
+        let (mount, device) = Mount::new(point, &config.options, config.options.allows_others())?;
+        let serve = || {
+            let device = Device::of(device)?;
+            let session =
+                Session::start(&device, &shared, None).context("the handshake with the kernel failed")?;
+            let setup = Setup {
+                mount: mount.clone(),
+                root,
+                identity: client.identity(),
+                masters: client.masters(),
+                handshake: session.handshake.clone(),
+                supports_epoch: device.invalidate_all_entries().is_ok(),
+                locks: config.options.locks,
+            };
+            shared.saved.write_setup(&setup).context("cannot save the mount's state")?;
+            if let Some(channel) = &base.channel {
+                channel.deposit(&device, &shared.saved);
+            }
+            base.serve(config, (setup.mount, device), &shared, session, setup.supports_epoch)
+        };
+        // Do not leave an unserved mount behind.
+        serve().inspect(|_| mount.tune()).inspect_err(|_| drop(mount.unmount(UnmountMode::Lazy)))
+    });
+    live.map(Some).inspect_err(|_| close_session(runtime, &client))
+}
+
+/// Closes the session. Otherwise other clients would wait until its lease expires.
+fn close_session(runtime: &Runtime, client: &Client<TcpNet>) {
+    if let Err(error) = runtime.block_on(client.shutdown(CLOSE_SESSION_LIMIT)) {
+        log::info!("cannot close the session: {error}");
+    }
+}
+
+/// Walks from the export's root to the directory to mount, with as many rights as the export gives.
+async fn root(client: &Client<TcpNet>, config: &Config) -> anyhow::Result<Ino> {
+    let mut at = client.export().root;
+    if at != Ino::ROOT
+        && matches!(client.getattr(at).await.map(|dir| dir.attr.nlink), Ok(0) | Err(Error::Stale))
+    {
+        bail!(
+            "the credential's exported directory was removed; get a token for another one, and run `dfs join --force`"
+        );
+    }
+    let path = String::from_utf8_lossy(&config.spec.sub);
+    for name in config.spec.sub_names() {
+        let lookup = async {
+            client.lookup(at, name, client.privileged_caller(&client.getattr(at).await?.attr)).await
+        };
+        let attr = match lookup.await {
+            Ok(attr) => attr,
+            Err(Error::NotFound | Error::NotDir) => {
+                let tree = if client.export().root == Ino::ROOT { "cluster" } else { "credential's export" };
+                bail!("directory {path} does not exist in the {tree}; mount the root and create it first")
+            }
+            Err(error) => return Err(anyhow!(error).context(format!("cannot look up {path} in the cluster"))),
+        };
+        if attr.kind != FileKind::Dir {
+            bail!("cannot mount {path} of the cluster: not a directory");
+        }
+        at = attr.ino;
+    }
+    Ok(at)
+}

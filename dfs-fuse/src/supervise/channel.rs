@@ -1,0 +1,75 @@
+//! The socket through which a client informs its supervisor.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use dfs_daemon::fd_store;
+
+use crate::device::Device;
+use crate::saved::Saved;
+
+/// A client's message. The supervisor may be an earlier release, and ignores those that it does not know.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Message {
+    /// It carries the device and the saved state of a new mount.
+    Mounted = 1,
+    /// The mount responds.
+    Alive = 2,
+    /// The client now runs the installed binary.
+    Restarted = 3,
+    /// The client is ending the mount.
+    Ending = 4,
+}
+
+/// One end of the socket.
+#[derive(Clone, Debug)]
+pub(crate) struct Channel(Arc<UnixStream>);
+
+impl From<OwnedFd> for Channel {
+    fn from(fd: OwnedFd) -> Channel {
+        Channel(Arc::new(fd.into()))
+    }
+}
+
+impl AsFd for Channel {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl Channel {
+    pub(super) fn pair() -> io::Result<(Channel, Channel)> {
+        let (a, b) = UnixStream::pair()?;
+        // A supervisor that is stopped must not block its client.
+        a.set_nonblocking(true).and(b.set_nonblocking(true))?;
+        Ok((Channel(Arc::new(a)), Channel(Arc::new(b))))
+    }
+
+    /// Sends a message. If the supervisor was killed, the mount continues without it.
+    pub(crate) fn send(&self, message: Message) {
+        _ = fd_store::send(&self.0, message as u8, &[]);
+    }
+
+    pub(crate) fn deposit(&self, device: &Device, saved: &Saved) {
+        _ = fd_store::send(&self.0, Message::Mounted as u8, &[device.as_fd(), saved.as_fd()]);
+    }
+
+    /// Returns the next message with its descriptors, or `None` if there is none now.
+    ///
+    /// # Errors
+    /// If the client has closed its end.
+    pub(super) fn receive(&self) -> io::Result<Option<(Message, Vec<OwnedFd>)>> {
+        let known = [Message::Mounted, Message::Alive, Message::Restarted, Message::Ending];
+        loop {
+            let (kind, fds) = match fd_store::receive(&self.0) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+                received => received?.ok_or(io::ErrorKind::UnexpectedEof)?,
+            };
+            if let Some(message) = known.into_iter().find(|message| *message as u8 == kind) {
+                return Ok(Some((message, fds)));
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Watches one client until it ends: its messages, the signals for it, the watchdog and the descriptor store.
+
+use std::io;
+use std::os::fd::{AsFd, FromRawFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+use log::Level;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process};
+use sd_notify::NotifyState;
+
+use super::{Channel, Message, Supervisor, store};
+use crate::adapter::READER_NAME;
+use crate::daemon::{self, Child, ExitReason, Mounted, Outcome};
+use crate::exec::{self, Role};
+use crate::serve::Held;
+use crate::{clock, procfs};
+
+/// The interval of the checks that no descriptor announces.
+const TICK: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
+/// The pause between checks for the exit of a client that has closed its descriptors.
+const EXIT_RECHECK: Duration = Duration::from_millis(1);
+/// The number of pings per watchdog period.
+pub(crate) const PINGS: u32 = 3;
+/// The time that a descriptor store gets to come back after SIGTERM, before the mount is unmounted instead.
+const STORE_WAIT: Duration = Duration::from_secs(5);
+
+/// Returns the period of the service manager's watchdog. The client inherits it, although the manager named its supervisor.
+pub(crate) fn watchdog_period() -> Option<Duration> {
+    std::env::var("WATCHDOG_USEC").ok()?.parse().ok().filter(|micros| *micros > 0).map(Duration::from_micros)
+}
+
+/// A client process.
+#[derive(Debug)]
+pub(super) struct Client {
+    pub(super) pid: i32,
+    pub(super) channel: Channel,
+    /// Set until its report has arrived.
+    pub(super) starting: Option<Child>,
+    pub(super) outcome: Option<Outcome>,
+}
+
+/// Blocks the control signals, and returns a descriptor that delivers them.
+pub(super) fn catch_signals() -> io::Result<OwnedFd> {
+    exec::block_signals();
+    // SAFETY: the set is valid, and the kernel copies it.
+    match unsafe { libc::signalfd(-1, &exec::control_signals(), libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) } {
+        -1 => Err(io::Error::last_os_error()),
+        // SAFETY: the descriptor is new.
+        fd => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
+    }
+}
+
+impl Client {
+    fn signal(&self, signal: Signal) {
+        // It may have exited just now.
+        Pid::from_raw(self.pid).into_iter().for_each(|pid| _ = kill_process(pid, signal));
+    }
+
+    fn mounted(&self) -> Option<Mounted> {
+        if let Some(Outcome::Live(mounted)) = self.outcome { Some(mounted) } else { None }
+    }
+}
+
+impl Supervisor {
+    /// Returns when the client has ended.
+    pub(super) fn watch(&mut self, client: &mut Client) -> ExitReason {
+        let (mut heard, mut is_closed) = (clock::now(), false);
+        loop {
+            let has_report = self.wait(client, is_closed);
+            if let Some(child) = client.starting.take_if(|_| has_report) {
+                (client.outcome, heard) = (child.report(), clock::now());
+                client.outcome.iter().for_each(|outcome| self.forward(outcome));
+            }
+            // Checked before the messages, so that none is left when the client has ended.
+            let ended =
+                client.starting.is_none().then(|| daemon::exit_of(client.pid, WaitOptions::NOHANG)).flatten();
+            let is_dying = ended.is_none() && procfs::is_dying(client.pid.cast_unsigned(), READER_NAME);
+            is_closed = self.read_messages(client, &mut heard).is_err();
+            match ended {
+                Some(reason) => return reason,
+                // Its descriptors are still open, so a thread is stuck in the kernel.
+                None if is_dying && !is_closed && self.held.is_some() && self.was_dying(client) => {
+                    return ExitReason::Unknown;
+                }
+                None => {}
+            }
+            self.forward_signals(client);
+            self.keep_watchdog(client, &mut heard);
+            self.store.iter_mut().for_each(|store| _ = store.maintain(self.held.as_ref()));
+            self.unreaped
+                .retain(|pid| *pid == client.pid || daemon::exit_of(*pid, WaitOptions::NOHANG).is_none());
+        }
+    }
+
+    /// Returns whether an earlier check has found the client dying too. One that merely exits is gone by the next.
+    fn was_dying(&mut self, client: &Client) -> bool {
+        let was = self.unreaped.contains(&client.pid);
+        self.unreaped.extend((!was).then_some(client.pid));
+        was
+    }
+
+    /// Waits for an event or the next tick. Returns whether the client's report has arrived.
+    fn wait(&self, client: &Client, is_closed: bool) -> bool {
+        if is_closed {
+            std::thread::sleep(EXIT_RECHECK);
+            return true;
+        }
+        let pipe = client.starting.as_ref().map(|child| child.pipe.as_fd());
+        let others = [Some(client.channel.as_fd()), self.signals.as_ref().map(AsFd::as_fd)];
+        let mut fds: Vec<_> = pipe
+            .into_iter()
+            .chain(others.into_iter().flatten())
+            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
+            .collect();
+        poll(&mut fds, Some(&TICK)).is_ok() && pipe.is_some() && !fds[0].revents().is_empty()
+    }
+
+    fn read_messages(&mut self, client: &Client, heard: &mut Instant) -> io::Result<()> {
+        while let Some((message, fds)) = client.channel.receive()? {
+            *heard = clock::now();
+            match (message, <[OwnedFd; 2]>::try_from(fds)) {
+                (Message::Mounted, Ok([device, saved])) => match Held::new(device, saved, true) {
+                    Ok(held) => self.hold(Some(held)),
+                    Err(error) => self.log(Level::Error, &format!("cannot keep the mount: {error}")),
+                },
+                (Message::Ending, _) => self.hold(None),
+                (Message::Restarted, _) => self.follow(client),
+                (Message::Mounted | Message::Alive, _) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces this process with the installed binary too, because a crashed client's successor is a fork of it.
+    fn follow(&self, client: &Client) {
+        let (Some(held), Some(mounted), false) = (&self.held, client.mounted(), self.is_stopping) else {
+            return;
+        };
+        let fds = [held.device.as_fd(), held.saved.as_fd(), client.channel.as_fd()];
+        let [device, saved, channel] = exec::numbers(fds);
+        let role = Role::Supervisor { device, saved, channel, client: client.pid, mounted };
+        let error = exec::replace(role, &self.config, &fds);
+        self.log(
+            Level::Error,
+            &format!("the supervisor cannot execute {}: {error}", exec::program().display()),
+        );
+    }
+
+    fn forward_signals(&mut self, client: &Client) {
+        let mut info = [0; size_of::<libc::signalfd_siginfo>()];
+        while self.signals.as_ref().is_some_and(|signals| rustix::io::read(signals, &mut info).is_ok()) {
+            // The structure begins with the signal's number.
+            let signal = match i32::from_ne_bytes([info[0], info[1], info[2], info[3]]) {
+                libc::SIGHUP if self.config.reloads => Signal::HUP,
+                libc::SIGUSR1 => continue,
+                libc::SIGTERM if self.is_stored() => Signal::USR1,
+                _ => Signal::TERM,
+            };
+            self.is_stopping |= signal != Signal::HUP;
+            client.signal(signal);
+        }
+    }
+
+    /// Returns whether a store holds the mount, so that it can outlive this process.
+    fn is_stored(&mut self) -> bool {
+        let (Some(store), Some(held)) = (&mut self.store, &self.held) else { return false };
+        let deadline = clock::now() + STORE_WAIT;
+        while !store.maintain(Some(held)) {
+            if clock::now() >= deadline {
+                return false;
+            }
+            std::thread::sleep(store::RETRY);
+        }
+        true
+    }
+
+    /// Pings the service manager, and kills a client whose mount has stopped responding.
+    fn keep_watchdog(&mut self, client: &Client, heard: &mut Instant) {
+        let Some(period) = watchdog_period().filter(|_| self.config.foreground) else { return };
+        let now = clock::now();
+        if now.duration_since(self.pinged) >= period / PINGS {
+            self.pinged = now;
+            // This process must stay without threads, so it cannot use `dfs_daemon::notify`.
+            _ = sd_notify::notify(&[NotifyState::Watchdog]);
+        }
+        if client.mounted().is_some() && self.held.is_some() && now.duration_since(*heard) >= period {
+            self.log(
+                Level::Error,
+                &format!("the mount has not responded for {} s; killing its client", period.as_secs()),
+            );
+            client.signal(Signal::KILL);
+            *heard = now;
+        }
+    }
+}
