@@ -15,6 +15,7 @@ mod dir;
 mod error;
 mod file;
 mod filesystem;
+mod flags;
 mod hide;
 mod inspect;
 mod links;
