@@ -1,0 +1,108 @@
+//! Opens a volume's directory in the node's dfs mount, and makes a detached bind mount of it.
+//!
+//! Every check applies to a descriptor, so a pod that swaps a directory for a symlink cannot redirect the mount.
+
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, Mode, ResolveFlags, StatxFlags};
+use rustix::io::Errno;
+use rustix::mount::OpenTreeFlags;
+use tonic::{Result, Status};
+
+use super::health::{self, unhealthy};
+use super::table::{self, HANDLE, Mount, failed};
+use crate::capability::{Access, flags_of};
+
+/// A directory of a dfs mount that has just responded.
+pub(super) struct Source {
+    dir: OwnedFd,
+    mount: Mount,
+    /// Its path from the root of its filesystem, as in the mount table.
+    root: PathBuf,
+}
+
+impl Source {
+    /// Opens `path` below `mount`. This blocks while the mount hangs.
+    pub(super) fn open(mount: &Path, path: &Path) -> Result<Source> {
+        let not_mounted = || {
+            Status::unavailable(format!("{} is not a dfs mount; check this node's mounter", mount.display()))
+        };
+        let mount = match rustix::fs::open(mount, HANDLE, Mode::empty()) {
+            Err(Errno::NOENT | Errno::NOTDIR) => return Err(not_mounted()),
+            opened => {
+                Some(Mount::of(opened.map_err(unhealthy)?)?).filter(Mount::is_dfs).ok_or_else(not_mounted)?
+            }
+        };
+        let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let opened =
+            rustix::fs::openat2(&mount.fd, Path::new(".").join(path), HANDLE, Mode::empty(), confined);
+        let invalid = |why: &str| Status::invalid_argument(format!("the path {} {why}", path.display()));
+        let dir = opened.map_err(|errno| match errno {
+            Errno::NOENT | Errno::NOTDIR => {
+                Status::not_found(format!("the export has no directory {}", path.display()))
+            }
+            Errno::LOOP => invalid("contains a symlink"),
+            Errno::XDEV => invalid("leads to another mount"),
+            Errno::NAMETOOLONG => invalid("is too long"),
+            Errno::NOSYS => failed("open the volume", errno),
+            _ => unhealthy(errno),
+        })?;
+        health::usage(&dir)?;
+        Ok(Source { dir, root: Path::new(&mount.entry.root).join(path), mount })
+    }
+
+    /// Returns whether `other` is a mount of this directory, with the flags that [`Source::bind`] would give it.
+    pub(super) fn is_bound_as(&self, other: &Mount, access: Access) -> Result<bool> {
+        let inode = |dir: &OwnedFd| {
+            let found =
+                rustix::fs::statx(dir, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+            found.map(|found| found.stx_ino)
+        };
+        Ok(other.entry.device == self.mount.entry.device
+            && flags_of(&other.entry.options) == flags_of(&self.mount.entry.options) | access.flags
+            && inode(&other.fd) == Ok(inode(&self.dir).map_err(unhealthy)?))
+    }
+
+    /// Returns a path at which this directory is published.
+    pub(super) fn find_target(&self) -> Result<Option<PathBuf>> {
+        let own = &self.mount.entry;
+        let mut binds =
+            table::entries()?.into_iter().filter(|it| it.device == own.device && it.root != own.root);
+        Ok(binds.find(|entry| Path::new(&entry.root) == self.root).map(|entry| entry.at.into()))
+    }
+
+    /// Returns a detached bind mount. It has its flags before it is attached, because a later change would not
+    /// propagate from the plugin's mount namespace to the kubelet's.
+    pub(super) fn bind(&self, access: Access) -> Result<OwnedFd> {
+        let clone =
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        let tree =
+            rustix::mount::open_tree(&self.dir, "", clone).map_err(|it| failed("create a bind mount", it))?;
+        let sets_atime = access.flags & libc::MOUNT_ATTR_NOATIME != 0;
+        let attributes = libc::mount_attr {
+            attr_set: access.flags,
+            attr_clr: if sets_atime { libc::MOUNT_ATTR__ATIME } else { 0 },
+            // A peer of the node's mount would pass a pod's own mounts on to it.
+            propagation: libc::MS_PRIVATE,
+            userns_fd: 0,
+        };
+        // SAFETY: The descriptor is open, the path is a C string, and the size is that of `attributes`.
+        let result = unsafe {
+            let (fd, size) = (tree.as_raw_fd(), size_of_val(&attributes));
+            libc::syscall(
+                libc::SYS_mount_setattr,
+                fd,
+                c"".as_ptr(),
+                libc::AT_EMPTY_PATH,
+                &raw const attributes,
+                size,
+            )
+        };
+        if result != 0 {
+            let errno = Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO);
+            return Err(failed("set the mount options", errno));
+        }
+        Ok(tree)
+    }
+}
