@@ -33,6 +33,8 @@ DELEGATED = {
     **dict.fromkeys(["helm ", "kubectl ", "podman ", "scripts/build-image.sh", "mkdir /mnt/dfs/app"], "scripts/test-kubernetes.sh"),
     **dict.fromkeys(["mkdir -m 700 /mnt/dfs/kubernetes", "dfs token create --role client --path /kubernetes"], "scripts/test-kubernetes.sh"),
     "umount --lazy --quiet /var/lib/dfs-csi/": "scripts/test-kubernetes.sh",
+    **dict.fromkeys(["chmod 755 /usr/local/sbin/link-snapshots", "smbpasswd ", "smbcontrol ", "smbclient "], "scripts/test-samba.sh"),
+    **dict.fromkeys(["sysctl -p /etc/sysctl.d/90-nfs.conf", "exportfs ", "mount -t nfs "], "scripts/test-nfs.sh"),
 }
 CRATES = {"dfs-client": "dfs-fuse", "dfs-tools": "dfs-cli"}
 PROMPT = re.compile(r"([\w\[\]-]*)# (.+)")
