@@ -31,7 +31,8 @@ spec:
             - --mount=/host{{ $mount }}
             - --endpoint=unix:///csi/csi.sock
             - --kubelet-endpoint={{ $pluginDir }}/csi.sock
-            - --registration-socket=/registration/{{ .Values.driverName }}-reg.sock
+            # The kubelet sends this path, percent-encoded, as the HTTP/2 authority. The driver accepts percent signs only before an @.
+            - --registration-socket=/registration/{{ .Values.driverName }}@reg.sock
             {{- if not .Values.hostMount.path }}
             - --fd-store=/host{{ include "dfs.nodeDir" . }}/fd-store.sock
             {{- end }}
