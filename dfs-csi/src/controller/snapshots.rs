@@ -150,12 +150,13 @@ pub(super) async fn take(cluster: &Cluster, dir: &Path, name: Option<Name>) -> R
 }
 
 pub(super) async fn delete(cluster: &Cluster, id: &str) -> Result<()> {
-    let Some(snapshot) = find(cluster, id).await? else { return Ok(()) };
-    if cluster.restoring.contains(id) {
-        return Err(Status::failed_precondition("a volume is being restored from it; try again").into());
+    if let Some(snapshot) = find(cluster, id).await? {
+        if cluster.restoring.contains(id) {
+            return Err(Status::failed_precondition("a volume is being restored from it; try again").into());
+        }
+        step("delete the snapshot");
+        cluster.leader.call(&DeleteSnapshot { id: snapshot.report.id }).await?;
     }
-    step("delete the snapshot");
-    cluster.leader.call(&DeleteSnapshot { id: snapshot.report.id }).await?;
     step("wake the reaper");
     cluster.garbage.notify_one();
     Ok(())

@@ -95,9 +95,8 @@ async fn remove(dir: Filesystem, name: OsString, is_dir: bool) -> fs::Result<()>
         || async { if is_dir { dir.remove_dir(&name).await } else { dir.remove_file(&name).await } };
     match if_exists(attempt().await) {
         Err(error) if error.errno() == libc::EPERM => {
-            // A symlink cannot have flags. The second attempt reports any failure that matters.
-            _ = dir.clear_flags("/").await;
-            _ = dir.clear_flags(&name).await;
+            if_exists(dir.clear_flags("/").await)?;
+            if_exists(dir.clear_flags(&name).await)?;
             if_exists(attempt().await).map(drop)
         }
         result => result.map(drop),
