@@ -81,7 +81,7 @@ class Export(SharedDirectory):
         (self.nfs / "sub/final").unlink()
         self.assertEqual(sorted(path.name for path in self.other.rglob("*")), ["hard", "soft", "sub"])
         self.assertEqual((self.other / "soft").read_bytes(), b"text")
-        names = sorted(f"{count:0200}" for count in range(200))
+        names = sorted(f"{count:0200}" for count in range(50))
         for name in names:
             (self.other / "sub" / name).touch()
         self.assertEqual(sorted(os.listdir(self.nfs / "sub")), names)

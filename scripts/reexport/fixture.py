@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 import pwd
+import shutil
 import signal
 import subprocess
 import time
@@ -14,6 +15,7 @@ from pathlib import Path
 
 MIB = 1 << 20
 TIMEOUT_S = 120
+PROGRAM = "/usr/local/bin/dfs-fuse"
 EXPORTED_MOUNT = Path("/mnt/dfs")
 # The shared directory, as another dfs client sees it.
 OTHER = Path(os.environ["OTHER_MOUNT"]) / "projects"
@@ -69,10 +71,12 @@ def client_pid() -> int:
 
 
 def restart_client() -> None:
+    """Replaces the program's file, as an upgrade does, and switches the exported mount to it."""
     with acting_as("root"):
-        before = client_pid()
-        run("dfs-fuse", "--restart", EXPORTED_MOUNT)
-        wait_until("another process serves the mount", lambda: client_pid() not in (0, before))
+        Path(shutil.copy(PROGRAM, f"{PROGRAM}.new")).replace(PROGRAM)
+        assert os.readlink(f"/proc/{client_pid()}/exe") == f"{PROGRAM} (deleted)"
+        run(PROGRAM, "--restart", EXPORTED_MOUNT)
+        assert os.readlink(f"/proc/{client_pid()}/exe") == PROGRAM
 
 
 def crash_client() -> None:

@@ -40,7 +40,8 @@ start_file_server() {
     usermod --groups project $user
   done
   mkdir -p /mnt/dfs /usr/local/bin
-  ln -sf "$bin/dfs" "$bin/dfs-fuse" /usr/local/bin/
+  ln -sf "$bin/dfs" /usr/local/bin/
+  install "$bin/dfs-fuse" /usr/local/bin/
   export PATH=/usr/local/bin:/usr/sbin:/usr/bin
 
   say "starting a cluster"
