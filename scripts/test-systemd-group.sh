@@ -4,7 +4,7 @@
 # Usage: scripts/test-systemd-group.sh [upgrade | growth]     Default: both, each on new machines.
 #   upgrade: a rolling upgrade of a secure group of the previous release, with the state of scripts/compat/features.sh.
 #   growth:  an open cluster grows to three masters and becomes secure. Then its leader is killed, and a master leaves and returns.
-# Needs root, /dev/fuse and the packages from `scripts/test-systemd.sh prepare`.
+# Needs root, /dev/fuse and the packages from `scripts/test-systemd.sh prepare` and scripts/package-previous.sh.
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 # shellcheck source=scripts/machines.sh
@@ -15,7 +15,7 @@ if [ $# = 0 ]; then
   exec "$0" growth
 fi
 [ "$(id -u)" = 0 ] || die "run as root: the test boots containers"
-[ -d "$packages/previous" ] || die "no packages: run scripts/test-systemd.sh prepare first"
+[ -d "$packages/previous" ] || die "no packages: run scripts/test-systemd.sh prepare and scripts/package-previous.sh first"
 need_packages curl jq util-linux
 need_fuse
 masters=(m1 m2 m3)

@@ -6,7 +6,8 @@
 # Mounts that systemd makes when somebody goes in have a machine of their own (test-automount.sh): it takes a kernel that has them.
 # As root, with /dev/fuse.
 # Usage: scripts/test-systemd.sh [prepare | five | group]
-#   prepare: only the packages and the Debian tree. With those, five: only the five machines; group: only test-systemd-group.sh.
+#   prepare: only the packages and the Debian tree. With those, five: only the five machines, which then upgrade from this
+#   version to its next package revision; group: only test-systemd-group.sh, after a build of the previous release.
 # DFS_BIN packs these programs instead of making a release build. For five and group, DFS_PACKAGES replaces target/packages.
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/machines.sh"
@@ -26,15 +27,17 @@ prepare() {
   make_tree
   scripts/package.sh 1
   scripts/package.sh 2 upgrade
-  scripts/package-previous.sh
   scripts/check-packages.sh
 }
+# The packages that are installed first, and those that replace them.
+from=/packages/previous to=/packages
 case ${1:-} in
   prepare) prepare; exit ;;
-  five) [ -d "$packages/previous" ] || die "no packages: run it with prepare first" ;;
-  group) exec scripts/test-systemd-group.sh ;;
+  five) from=/packages to=/packages/upgrade; [ -d "$packages/upgrade" ] || die "no packages: run it with prepare first" ;;
+  group) scripts/package-previous.sh; exec scripts/test-systemd-group.sh ;;
   "")
     prepare
+    scripts/package-previous.sh
     step "a machine whose mount is made when somebody goes in"; scripts/test-automount.sh
     step "a group of masters"; scripts/test-systemd-group.sh ;;
   *) die "usage: scripts/test-systemd.sh [prepare | five | group]" ;;
@@ -44,13 +47,13 @@ start_machines master "${servers[@]}" client
 
 step "install"
 master=$net.1:9400
-on master sh -ec 'dpkg -i /packages/previous/dfs-master_*.deb /packages/previous/dfs-tools_*.deb >/dev/null
+on master sh -ec 'dpkg -i $0/dfs-master_*.deb $0/dfs-tools_*.deb >/dev/null
   runuser -u dfs-master -- dfs-master init --data /var/lib/dfs-master --replicas 2
-  systemctl enable --now --quiet dfs-master'
+  systemctl enable --now --quiet dfs-master' $from
 number=1
 for server in "${servers[@]}"; do
   number=$((number + 1))
-  on "$server" sh -ec "dpkg -i /packages/previous/dfs-chunkserver_*.deb >/dev/null
+  on "$server" sh -ec "dpkg -i $from/dfs-chunkserver_*.deb >/dev/null
     chown dfs-chunkserver: /srv/dfs/disk1
     cat >/etc/dfs/chunkserver-a.toml <<T
 master = '$master'
@@ -60,7 +63,7 @@ disk = ['/srv/dfs/disk1']
 T
     systemctl enable --now --quiet dfs-chunkserver@a"
 done
-on client sh -ec "dpkg -i /packages/previous/dfs-client_*.deb /packages/previous/dfs-tools_*.deb >/dev/null
+on client sh -ec "dpkg -i $from/dfs-client_*.deb $from/dfs-tools_*.deb >/dev/null
   mkdir /mnt/dfs
   echo '$master /mnt/dfs dfs _netdev,nofail${autofs:+,x-systemd.automount} 0 0' >>/etc/fstab
   systemctl daemon-reload
@@ -168,6 +171,10 @@ put() {
     on "$1" sh -ec "rpm -U --force-debian --nodeps $(printf " $2/%s-[0-9]*.rpm" "${files[@]}")"
   fi
 }
+# runs_installed NAME: both processes of a supervised mount run a binary that has not been replaced.
+runs_installed() {
+  [ "$(on client sh -ec 'for p in $(pgrep -x "$0"); do readlink /proc/$p/exe; done' "$1" | tr '\n' ' ')" = "/usr/bin/dfs-fuse /usr/bin/dfs-fuse " ]
+}
 # upgrade DIR: of the master, of each server, of the client. Between these both versions work together: files are written, and
 # the tree is read.
 upgrade() {
@@ -183,8 +190,11 @@ upgrade() {
     await - 60 "three servers" up
     between "$server"
   done
+  old=$(mount_daemon)
   put client "$1" dfs-client dfs-tools
-  # A mount goes on with the version that made it.
+  # A mount of the previous release keeps its version. A later one switches, in the same processes.
+  [ "$(mount_daemon)" = "$old" ] || die "the upgrade replaced the mount"
+  [ "$kind$from" = deb/packages/previous ] || await - 20 "the new binary in the client and its supervisor" runs_installed mount.dfs
   same
   on client sh -ec "umount /mnt/dfs; systemctl restart $mount"
   same
@@ -217,12 +227,12 @@ purge() {
   on master test -e /var/lib/dfs-master/security/ca.key || die "the purge took the CA"
 }
 
-step "upgrade from the version before this one"
+step "upgrade from $from"
 kind=deb
 before=$(versions)
-upgrade /packages
+upgrade $to
 echo "from $before to $(versions)"
-[[ "$before" != "$(versions)" && $(versions) != *' '*' ' ]] || die "not all went from one version to another"
+[[ ($from = /packages || "$before" != "$(versions)") && $(versions) != *' '*' ' ]] || die "not all went from one version to another"
 
 mode_is() { [ "$(on master dfs --json status | jq -r .security.mode)" = "$1" ]; }
 # refuses_plaintext: a tool without a credential is told to join.
@@ -292,6 +302,17 @@ on client sh -ec "umount /mnt/dfs
 generation=$(on master dfs --json credential list | jq '.credentials[] | select(.role == "client" and .name == "client").generation')
 await - 20 "renewal by dfs-fuse@b" renewed client 1 $((generation + 1)) client
 on client cmp /etc/os-release /mnt/dfs/os-release
+step "an open file on dfs-fuse@b survives a package upgrade and kill -9 of the client"
+old=$(pid client dfs-fuse@b)
+on client sh -ec "exec 3</mnt/dfs/os-release
+  dpkg -i /packages/upgrade/dfs-client_*.deb | grep -F '/mnt/dfs: restarted'
+  kill -9 \$(pgrep -P $old)
+  cmp /etc/os-release - <&3"
+await - 20 "the new binary in the client and its supervisor" runs_installed dfs-fuse
+[ "$(pid client dfs-fuse@b)" = "$old" ] || die "systemd restarted the unit"
+on client systemctl stop dfs-fuse@b
+[ -z "$(mounts /mnt/dfs)" ] || die "the mount is there after the stop"
+on client systemctl start dfs-fuse@b
 step "the gateway: installation, upgrade and purge"
 test_gateway client
 step "all passed"
