@@ -50,7 +50,8 @@ pub(crate) struct NodeArgs {
     /// This node's dfs mount of the export. It may be mounted later
     #[arg(long, value_name = "DIR")]
     pub(crate) mount: PathBuf,
-    /// Socket to create in the kubelet's plugins_registry directory
+    /// Socket to create in the kubelet's plugins_registry directory. Its name must contain an `@`, as in
+    /// dfs.csi@reg.sock, or the kubelet's calls are rejected
     #[arg(long, value_name = "PATH", requires = "kubelet_endpoint")]
     pub(crate) registration_socket: Option<PathBuf>,
     /// Path at which the kubelet sees the socket of --endpoint

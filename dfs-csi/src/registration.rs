@@ -1,5 +1,7 @@
 //! Registers the node plugin with the kubelet, which otherwise takes a sidecar.
 
+use std::path::Path;
+
 use tonic::{Request, Response};
 
 use crate::proto::Reply;
@@ -11,6 +13,19 @@ pub(crate) struct Registration {
     pub(crate) name: String,
     /// The CSI socket's path in the kubelet's mount namespace.
     pub(crate) endpoint: String,
+}
+
+/// Warns about a socket that the kubelet cannot call.
+///
+/// The kubelet sends the percent-encoded path as the HTTP/2 authority. The `http` crate accepts a percent sign only in
+/// the user information, which ends at an `@`.
+pub(crate) fn check_socket_name(socket: &Path) {
+    if !socket.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'@')) {
+        log::warn!(
+            "the kubelet's calls on {} will fail with PROTOCOL_ERROR; put an `@` into its name, as in dfs.csi@reg.sock",
+            socket.display()
+        );
+    }
 }
 
 #[tonic::async_trait]

@@ -20,7 +20,7 @@ use crate::proto::csi::controller_server::ControllerServer;
 use crate::proto::csi::identity_server::IdentityServer;
 use crate::proto::csi::node_server::NodeServer;
 use crate::proto::registration::registration_server::RegistrationServer;
-use crate::registration::Registration;
+use crate::registration::{self, Registration};
 
 pub(crate) async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
     let mut server = Server::new()?;
@@ -49,6 +49,7 @@ pub(crate) async fn run_node(args: NodeArgs) -> anyhow::Result<()> {
     server.listen(&args.common.endpoint, routes).await?;
     // Last, because the kubelet calls the endpoint as soon as this socket appears.
     if let Some((socket, endpoint)) = args.registration_socket.zip(args.kubelet_endpoint) {
+        registration::check_socket_name(&socket);
         let registration = Registration { name: args.common.name, endpoint };
         server.listen(&socket, Routes::new(RegistrationServer::new(registration))).await?;
     }

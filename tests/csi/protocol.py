@@ -36,9 +36,9 @@ class Refused(Exception):
 
 
 class Client:
-    def __init__(self, socket):
+    def __init__(self, socket, authority="localhost"):
         # tonic rejects the default authority, which is the socket's path.
-        options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
+        options = [("grpc.default_authority", authority), ("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
         self.channel = grpc.insecure_channel(f"unix://{socket}", options)
 
     def once(self, name, /, timeout=30, **fields):

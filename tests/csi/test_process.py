@@ -42,14 +42,15 @@ def test_other_methods_are_unimplemented(controller, node):
 
 
 def test_node_registers_and_stores_descriptors_without_a_mount(export):
-    registration, store = export.dir / "registration.sock", export.dir / "store.sock"
+    registration, store = export.dir / "other.csi@reg.sock", export.dir / "store.sock"
     options = ["--registration-socket", registration, "--kubelet-endpoint", "/kubelet/csi.sock", "--fd-store", store]
     node = Node(export, export.dir / "absent", "--name", "other.csi", *options)
     # The second process replaces the sockets that the first has left.
     for how in signal.SIGKILL, signal.SIGTERM:
         node.start()
         until("the registration socket accepts", lambda: accepts(registration))
-        kubelet = Client(registration)
+        # The authority of kubelet 1.34.
+        kubelet = Client(registration, authority=str(registration).replace("/", "%2F"))
         info = kubelet.call("GetInfo")
         assert (info.type, info.name, info.endpoint) == ("CSIPlugin", "other.csi", "/kubelet/csi.sock")
         assert list(info.supported_versions) == ["1.0.0"]
@@ -61,6 +62,12 @@ def test_node_registers_and_stores_descriptors_without_a_mount(export):
             assert depositor.recv(1) == b"D"
         status = node.stop(how)
     assert status == 0 and not registration.exists() and not node.socket.exists()
+
+
+def test_registration_socket_that_the_kubelet_cannot_call_is_reported(export):
+    options = ["--registration-socket", export.dir / "reg.sock", "--kubelet-endpoint", "/kubelet/csi.sock"]
+    with Node(export, export.dir / "absent", *options) as node:
+        until("it warns", lambda: "put an `@` into its name" in node.log.read_text())
 
 
 def test_bad_command_lines_are_explained(export, controller):
