@@ -24,4 +24,6 @@ DFS_BIN=$(realpath "$DFS_BIN")
 export DFS_BIN
 cd "$root/tests/csi"
 # The namespaces take all mounts and processes with them, however the tests end. The shell reaps the daemons.
-exec unshare --mount --propagation private --pid --mount-proc --kill-child bash -c '"$@"; exit' - "$venv/bin/pytest" --quiet "$@"
+# pytest's own timeout cannot interrupt a close that waits for a mount.
+exec timeout --foreground --verbose --signal KILL 20m \
+  unshare --mount --propagation private --pid --mount-proc --kill-child bash -c '"$@"; exit' - "$venv/bin/pytest" --quiet "$@"

@@ -158,13 +158,13 @@ class Process:
 
 
 class Mounter(Process):
-    """A dfs client without a supervisor, so that killing it leaves a dead mount."""
+    """A dfs client. By default it has no supervisor, so killing it leaves a dead mount."""
 
-    def __init__(self, export):
+    def __init__(self, export, *options):
         self.path = export.dir / unique("mount")
         self.path.mkdir()
         self.pid_file = self.path.with_suffix(".pid")
-        options = ["--foreground", "--replace-dead", "--pid-file", self.pid_file, "-o", "submounts"]
+        options = ["--foreground", "--replace-dead", "--pid-file", self.pid_file, "-o", "submounts", *options]
         super().__init__(export.cluster, BIN / "dfs-fuse", *export.connection, *options, self.path)
 
     def start(self):
@@ -220,13 +220,18 @@ class Controller(Plugin):
 
 
 class Node(Plugin):
-    """A node plugin in a mount namespace of its own, as in a container."""
+    """A node plugin in a mount namespace of its own, as in a container. With `own_pids`, only `kill` stops it."""
 
-    def __init__(self, export, mount, *options):
+    def __init__(self, export, mount, *options, own_pids=False):
         self.pods = export.dir / unique("pods")
         self.pods.mkdir()
         container = ["unshare", "--mount", "--propagation", "unchanged"]
+        container += ["--pid", "--mount-proc", "--kill-child"] if own_pids else []
         super().__init__(export, *container, BIN / "dfs-csi", "node", "--node-id", "node-1", "--mount", mount, *options)
+
+    def kill(self):
+        self.stop(signal.SIGKILL)
+        until("the plugin has exited", lambda: not self.is_ready())
 
     def target(self):
         return self.pods / unique("target")

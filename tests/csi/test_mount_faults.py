@@ -1,11 +1,12 @@
-"""A node whose dfs mount hangs or dies. Each test has an export of its own, so that no other waits for its leases."""
+"""A node whose dfs mount hangs, dies or is replaced. Each test has an export of its own, so that no other waits for its leases."""
 
 import os
 import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import Export, Mounter, Node, mounts_at, refused
+from harness import Export, Mounter, Node, mounts_at, refused, until
 
 
 @pytest.fixture
@@ -54,3 +55,41 @@ def test_hung_mount(machine):
     mounter.process.send_signal(signal.SIGCONT)
     target = node.publish("a")
     assert os.listdir(node.pods) == [target.name], "the call that timed out has mounted its target"
+
+
+def test_open_file_survives_the_replacement_of_the_plugin_and_the_mounter(cluster):
+    export = Export(cluster)
+    export.data("a").mkdir(parents=True)
+    store = export.dir / "store.sock"
+    mounter = Mounter(export, "--supervise", "--fd-store", store)
+    node = Node(export, mounter.path, "--fd-store", store, own_pids=True)
+
+    def deposits():
+        return node.log.read_text().count("store holds 2 descriptors")
+
+    node.start()
+    with mounter:
+        target = node.publish("a")
+        # Another process holds the file: a child of this one would block in closing it while there is no mounter.
+        pod = subprocess.Popen(["sh", "-c", "exec cat >file"], cwd=target, stdin=subprocess.PIPE, bufsize=0)
+
+        def append(data, total):
+            pod.stdin.write(data)
+            until("the pod has written", lambda: (target / "file").exists() and (target / "file").read_bytes() == total)
+
+        append(b"1", b"1")
+        until("the mounter deposits the mount", deposits)
+        node.kill()
+        before = deposits()
+        node.start()
+        until("the mounter deposits it again", lambda: deposits() > before)
+        append(b"2", b"12")
+        assert mounter.stop() == 0
+        assert node.call("Probe").ready.value
+        mounter.start()
+        append(b"3", b"123")
+        pod.stdin.close()
+        assert pod.wait(60) == 0
+        assert (node.publish("a") / "file").read_bytes() == (export.data("a") / "file").read_bytes() == b"123"
+        assert len(mounts_at(target)) == 1 and not node.stats("a", target).volume_condition.abnormal
+    node.kill()
