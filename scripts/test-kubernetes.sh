@@ -76,7 +76,7 @@ test_upgrade() {
   await_driver
   await_progress
   expect "pods from before the upgrade" "$(driver_pods | grep -cxF "$before")" 0
-  expect "credentials of the node" "$(dfs credential list | grep -c ' client .*node1\|node1 .* client ')" 1
+  expect "credentials of the node" "$(node_credentials | wc -l)" 1
   # The old session would have expired by now, and its locks with it.
   sleep 35
   for pod in first second; do
@@ -90,6 +90,7 @@ test_upgrade() {
     expect "phase of $pod" "$(field pod/$pod .status.phase)" Succeeded
     (cd "$volume" && md5sum --check --quiet --strict $pod.log)
   done
+  expect "goal from the class" "$(dfs --json goal show "$volume/first/1" | jq .goal)" 3
   expect "owner of the second pod's files" "$(stat -c %u:%g "$volume/second/1")" 1000:1000
   kubectl delete pod first second
 }
@@ -145,12 +146,33 @@ test_static_volume() {
   kubectl delete pod reader
 }
 
-test_crashes() {
+test_faults() {
   say "the mounter crashes"
   start_pod survivor shared '{"runAsUser": 1000}'
   kill_containers mounter
   timeout 300 kubectl exec survivor -- sh -ec 'md5sum -c second.log >/dev/null; echo crashed >note'
   expect "the file written after the crash" "$(cat "$volume/note")" crashed
+
+  say "the mounter's replacement comes after the session's lease"
+  await_driver
+  kubectl -n kube-system patch daemonset dfs-csi-mounter -p '{"spec": {"template": {"spec": {"nodeSelector": {"absent": "label"}}}}}'
+  kubectl -n kube-system wait pod -l app.kubernetes.io/component=mounter --for delete --timeout 5m
+  timeout 300 kubectl exec survivor -- sh -ec 'echo late >blocked' &
+  sleep 40
+  [ ! -e "$volume/blocked" ] || die "a pod wrote a file without a mounter"
+  kubectl -n kube-system patch daemonset dfs-csi-mounter -p '{"spec": {"template": {"spec": {"nodeSelector": {"absent": null}}}}}'
+  wait $!
+  expect "the file whose creation was blocked" "$(cat "$volume/blocked")" late
+
+  say "the node's credential is revoked"
+  dfs credential revoke "$(node_credentials)"
+  eventually "the revocation" is_denied survivor
+  rm /var/lib/dfs-csi/dfs.csi/security/client.credential
+  kubectl -n kube-system delete pod -l app.kubernetes.io/component=mounter
+  eventually "access with a new credential" kubectl exec survivor -- touch rejoined
+  # The controller must also notice the new credential.
+  sed s/shared/rejoined/ claim.yaml | kubectl create -f -
+  kubectl wait pvc/rejoined --for 'jsonpath={.status.phase}=Bound' --timeout 5m
 
   say "the mounter and the node plugin crash together"
   await_driver
@@ -170,9 +192,22 @@ uninstall_driver() {
 
 test_uninstall() {
   say "uninstalling"
+  # This order leaves a dead mount.
+  eventually "the removal of the pods' mounts" lacks_mounts /var/lib/kubelet
+  kubectl -n kube-system delete daemonset dfs-csi-mounter --cascade=foreground
   uninstall_driver
-  umount --lazy --quiet /var/lib/dfs-csi/dfs.csi/node/mount; rm -r --one-file-system /var/lib/dfs-csi/dfs.csi
+  umount --lazy --quiet /var/lib/dfs-csi/dfs.csi/node/mount || true; rm -r --one-file-system /var/lib/dfs-csi/dfs.csi
   lacks_mounts /var/lib || die "a dfs mount was left behind"
+}
+
+test_used_token() {
+  say "a used token"
+  dfs token create --role client --output used.token
+  dfs join --token-file used.token --credential used.credential
+  kubectl -n kube-system create secret generic used --from-file=token=used.token
+  helm install dfs-csi packaging/helm/dfs-csi -n kube-system -f dfs-values.yaml --set mounter.tokenSecret=used
+  eventually "the reason in the mounter's status" join_failed_with "token was already used"
+  uninstall_driver
 }
 
 test_host_mount() {
@@ -214,8 +249,9 @@ test_kubernetes() {
   test_capacity
   test_copies
   test_static_volume
-  test_crashes
+  test_faults
   test_uninstall
+  test_used_token
   test_host_mount
 }
 

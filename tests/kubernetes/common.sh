@@ -36,6 +36,9 @@ build_busybox() {
   local container tree=$work/busybox
   install -D /bin/busybox "$tree/bin/busybox"
   busybox --list | grep -vx busybox | while read -r applet; do ln -s busybox "$tree/bin/$applet"; done
+  # Debian's busybox lacks flock.
+  install /usr/bin/flock "$tree/bin/"
+  ldd /usr/bin/flock | grep -o '/\S*' | xargs cp --parents -t "$tree"
   container=$(buildah from scratch)
   buildah copy --quiet "$container" "$tree" /
   buildah config --env PATH=/bin --cmd 'sleep 86400' "$container"

@@ -74,13 +74,14 @@ protect() {
   done
   chmod 1777 /tmp
   mount -o remount,bind,ro /
-  exec unshare --user --mount --cgroup --net --pid --ipc --uts --fork --kill-child "$0" --await-ids "$@"
+  exec unshare --user --mount --cgroup --net --pid --ipc --uts --fork "$0" --await-ids "$@"
 }
 
 # A program has root's capabilities only if root was mapped when it was executed.
 await_ids() {
   until [ "$(id -u)" = 0 ]; do sleep 0.05; done
-  exec "$0" --inside "$@"
+  # Gaining them clears the parent's death signal, so `unshare --kill-child` would have no effect.
+  exec setpriv --pdeathsig KILL "$0" --inside "$@"
 }
 
 inside() {

@@ -8,7 +8,7 @@ create_pod() {
   jq -n --arg name "$1" --arg claim "$2" --argjson security "$3" --args '{
     apiVersion: "v1", kind: "Pod", metadata: {name: $name},
     spec: {
-      restartPolicy: "Never", terminationGracePeriodSeconds: 1, securityContext: $security,
+      restartPolicy: "Never", dnsPolicy: "Default", terminationGracePeriodSeconds: 1, securityContext: $security,
       volumes: [{name: "volume", persistentVolumeClaim: {claimName: $claim}}],
       containers: [{
         name: "main", image: "localhost/busybox:test", command: $ARGS.positional, workingDir: "/volume",
@@ -18,8 +18,14 @@ create_pod() {
   }' -- "${@:4}" | kubectl create -f -
 }
 
-await_pod() { kubectl wait "pod/$1" --for condition=Ready --timeout 5m; }
-start_pod() { create_pod "$@" && await_pod "$1"; }
+has_started() { [ "$(field "pod/$1" .status.phase)" != Pending ]; }
+
+await_pod() {
+  eventually "the start of $1" has_started "$1"
+  ! has_ended "$1" || die "$1 has ended: $(kubectl logs "$1")"
+}
+
+start_pod() { create_pod "$@"; await_pod "$1"; }
 has_ended() { [[ $(field "pod/$1" .status.phase) =~ Succeeded|Failed ]]; }
 has_event() { kubectl get events --field-selector "involvedObject.name=$1" | grep "$2"; }
 
@@ -32,12 +38,16 @@ reports_capacity() {
     jq -e --arg claim "$1" --argjson bytes "$2" 'any(.pods[].volume[]?; .pvcRef.name == $claim and .capacityBytes == $bytes and .usedBytes > 0)'
 }
 
-lacks_volumes() { ! find /mnt/dfs/kubernetes/{volumes,snapshots,deleted} -mindepth 1 -maxdepth 1 2>&1 | grep .; }
+lacks_volumes() { ! find /mnt/dfs/kubernetes/{volumes,staging,deleted} -mindepth 1 -maxdepth 1 2>&1 | grep .; }
 
 # lacks_mounts DIR: reads the mount table only, because access to a mount can block.
 lacks_mounts() { ! grep " $1/.* - fuse.dfs " /proc/self/mountinfo; }
 
 driver_pods() { kubectl -n kube-system get pods -o name; }
+
+node_credentials() { dfs credential list | awk '$2 == "client" && $3 == "node1" { print $1 }'; }
+is_denied() { (expect_failure denied kubectl exec "$1" -- touch probe); }
+join_failed_with() { kubectl -n kube-system get pods -o json | jq '.items[].status.initContainerStatuses' | grep "$1"; }
 
 driver_is_ready() {
   kubectl -n kube-system get daemonsets,deployments -o json |

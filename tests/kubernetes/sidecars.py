@@ -43,6 +43,10 @@ def size(resources: Object) -> int:
     return int(text[:-2]) * UNITS[text[-2:]] if text[-2:] in UNITS else int(text)
 
 
+def quantity(size_bytes: int) -> Object:
+    return {"storage": f"{size_bytes // 1024}Ki"}
+
+
 class Sidecars:
     """One pass over the default namespace's objects."""
 
@@ -82,7 +86,7 @@ class Sidecars:
             "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": driver}},
             "spec": {
                 "accessModes": spec["accessModes"],
-                "capacity": {"storage": str(volume.capacity_bytes)},
+                "capacity": quantity(volume.capacity_bytes),
                 "claimRef": {key: claim["metadata"][key] for key in ("name", "namespace", "uid")},
                 "csi": {"driver": driver, "volumeHandle": volume.volume_id, "volumeAttributes": attributes},
                 "persistentVolumeReclaimPolicy": storage_class["reclaimPolicy"],
@@ -95,7 +99,7 @@ class Sidecars:
         wanted = {"required_bytes": size(claim["spec"]["resources"]["requests"])}
         reply = self.call("ControllerExpandVolume", volume_id=volume["spec"]["csi"]["volumeHandle"], capacity_range=wanted)
         assert not reply.node_expansion_required
-        capacity = {"capacity": {"storage": str(reply.capacity_bytes)}}
+        capacity = {"capacity": quantity(reply.capacity_bytes)}
         patch(volume, {"spec": capacity})
         patch(claim, {"status": capacity}, "--subresource=status")
 
