@@ -8,7 +8,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex, TryLockError};
@@ -73,7 +73,11 @@ pub fn serve(path: &Path) -> io::Result<()> {
     let listener = UnixListener::bind(path)?;
     let held = Arc::new(Mutex::new(Vec::new()));
     let accept = move || {
-        for stream in listener.incoming().flatten().filter(|stream| check_peer(stream).is_ok()) {
+        for stream in listener.incoming().flatten() {
+            if let Err(error) = check_peer(&stream) {
+                log::warn!("the descriptor store refuses a process: {error}");
+                continue;
+            }
             let held = Arc::clone(&held);
             let attend = move || {
                 if let Err(error) = attend(&stream, &held) {
@@ -103,11 +107,22 @@ fn attend(stream: &UnixStream, held: &Mutex<Vec<OwnedFd>>) -> io::Result<()> {
 }
 
 fn check_peer(stream: &UnixStream) -> io::Result<()> {
-    let peer = rustix::net::sockopt::socket_peercred(stream)?.uid;
-    if peer.is_root() || peer == rustix::process::geteuid() {
-        return Ok(());
+    match peer_uid(stream)? {
+        uid if uid == 0 || uid == rustix::process::geteuid().as_raw() => Ok(()),
+        uid => Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it belongs to user {uid}"))),
     }
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it belongs to user {}", peer.as_raw())))
+}
+
+/// A peer outside this PID namespace has the pid 0, which rustix's type for the result cannot hold.
+fn peer_uid(stream: &UnixStream) -> io::Result<libc::uid_t> {
+    let mut peer = libc::ucred { pid: 0, uid: libc::uid_t::MAX, gid: 0 };
+    let mut len = libc::socklen_t::try_from(size_of_val(&peer)).map_err(io::Error::other)?;
+    let (fd, value) = (stream.as_raw_fd(), (&raw mut peer).cast());
+    // SAFETY: `value` points to `len` writable bytes.
+    match unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERCRED, value, &raw mut len) } {
+        0 => Ok(peer.uid),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Sends a message of one byte with descriptors.
