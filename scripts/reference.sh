@@ -32,7 +32,7 @@ page_cli() {
 }
 
 page_configuration() {
-  title "Daemon and mount options" "In a TOML file, each option has its long name without the dashes in front."
+  title "Daemon and mount options" "In a TOML file, each option has its long name without the dashes in front. dfs-csi reads no such file."
   cat <<'TEXT'
 
 ## Values
@@ -50,6 +50,7 @@ TEXT
   help_of dfs-chunkserver
   help_of dfs-fuse
   help_of dfs-gateway
+  help_of dfs-csi
 }
 
 # metrics_of HEADING MEMBER

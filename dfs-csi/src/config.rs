@@ -8,6 +8,8 @@ const NAME_MAX: usize = 63;
 const NODE_ID_MAX: usize = 256;
 
 /// Container Storage Interface driver for the dfs distributed filesystem
+///
+/// The Helm chart runs it; see Kubernetes in the manual. `RUST_LOG` sets the log level.
 #[derive(Debug, clap::Parser)]
 #[command(name = "dfs-csi", version)]
 pub(crate) enum Command {

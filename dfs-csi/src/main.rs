@@ -18,7 +18,6 @@ mod registry;
 mod server;
 
 use std::io::Write;
-use std::process::ExitCode;
 
 use clap::Parser;
 use dfs_daemon::logging;
@@ -27,10 +26,17 @@ use rustix::fs::Mode;
 
 use crate::config::Command;
 
-fn main() -> ExitCode {
-    let Err(error) = run(Command::parse()) else { return ExitCode::SUCCESS };
-    drop(writeln!(std::io::stderr(), "dfs-csi: {}", printable(&format!("{error:#}"))));
-    ExitCode::FAILURE
+fn main() {
+    let result = run(Command::parse());
+    if let Err(error) = &result {
+        drop(writeln!(std::io::stderr(), "dfs-csi: {}", printable(&format!("{error:#}"))));
+    }
+    // A thread that is blocked in a hung mount outlives the exit, and would keep the sockets and the stored descriptors open.
+    // SAFETY: the process ends right after its descriptors are closed, without running any destructor.
+    unsafe {
+        libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0);
+        libc::_exit(result.is_err().into())
+    }
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
