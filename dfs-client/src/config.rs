@@ -7,6 +7,8 @@ use dfs_proto::ids::{Ino, OsBootId, SessionId};
 use dfs_proto::meta::SetTime;
 use tokio::sync::oneshot;
 
+use crate::handover::QueueAtRisk;
+
 /// The retry mode: how long operations are retried while the cluster is unresponsive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Patience {
@@ -144,7 +146,7 @@ pub trait Upcalls: Send + Sync + 'static {
 
     /// Reports whether a crash would now lose queued changes that have returned, or the report of such a loss. It is called
     /// before a change returns, under a lock, and may repeat a value.
-    fn queue_at_risk(&self, _at_risk: bool) {}
+    fn queue_at_risk(&self, _at_risk: QueueAtRisk) {}
 }
 
 /// The result of [`Upcalls::process`].

@@ -38,6 +38,13 @@ pub struct AtRisk {
     pub locks: bool,
 }
 
+/// The calls that would have to report a loss of queued changes if the client crashed now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct QueueAtRisk {
+    pub next_change: bool,
+    pub next_directory_fsync: bool,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum SavedSession {
     /// The successor resumes it.
@@ -124,9 +131,14 @@ impl Handover {
     /// - An open file with anything at risk fails permanently. The others are reopened.
     /// - `closed` are files that were closed before their writes were flushed.
     /// - Every file that lost writes reports that once on its other handles, or on its next one.
-    /// - `queued` says that [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk) last reported true.
+    /// - `queue` is the last report of [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk).
     #[must_use]
-    pub fn after_crash(session: SessionId, open: &[CrashedFile], closed: &[Ino], queued: bool) -> Handover {
+    pub fn after_crash(
+        session: SessionId,
+        open: &[CrashedFile],
+        closed: &[Ino],
+        queue: QueueAtRisk,
+    ) -> Handover {
         let mut lost: Vec<Ino> =
             open.iter().filter(|file| file.at_risk.writes).map(|file| file.ino).collect();
         lost.extend(closed);
@@ -147,7 +159,10 @@ impl Handover {
             inodes: Vec::new(),
             handles: (1..).zip(open).map(handle).collect(),
             unsynced: lost.iter().map(|ino| SavedUnsynced(*ino, Vec::new(), LogIndex(0), true)).collect(),
-            dirs: SavedDirs { queue_lost: (queued, queued), ..SavedDirs::default() },
+            dirs: SavedDirs {
+                queue_lost: (queue.next_change, queue.next_directory_fsync),
+                ..SavedDirs::default()
+            },
         }
     }
 }

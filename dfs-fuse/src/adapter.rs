@@ -219,6 +219,7 @@ impl Adapter {
     fn guarded_as(&self, req: &Request, kind: Kind, may_repeat: bool, on: INodeNo, handler: impl FnOnce()) {
         let request = req.request_id().0;
         self.shared.tasks.interrupts.dispatching(request);
+        self.shared.control.note_caller(req.pid());
         let handler = || {
             let is_resent = request & RESENT != 0;
             if is_resent {

@@ -112,6 +112,9 @@ pub(crate) enum ConfigError {
 /// does that for all mounts. Applications see only a pause. If a restart fails, the running client continues.
 #[derive(Debug, Parser)]
 #[command(name = "dfs-fuse", version, max_term_width = 100, after_long_help = options::HELP)]
+#[command(override_usage = "dfs-fuse [OPTIONS] --master <HOST[:PORT]> <MNT>
+       dfs-fuse --restart <MNT>
+       dfs-fuse --restart-all")]
 pub(crate) struct DaemonArgs {
     /// Master address, or a comma-separated list (default port 9400). Append `:/DIR` to mount a subdirectory
     #[arg(long, value_name = "HOST[:PORT]", env = "DFS_MASTER")]

@@ -22,6 +22,7 @@ use crate::daemon::Mounted;
 
 const FLAG: &str = "--inherit";
 const VARIABLE: &str = "DFS_FUSE_INHERIT";
+const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
 /// The path by which this program was started. Its symlinks stay unresolved, because an upgrade may change them.
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
@@ -58,7 +59,7 @@ pub(crate) enum Role {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Inheritance {
+pub(crate) struct Inheritance {
     role: Role,
     config: SavedConfig,
 }
@@ -95,6 +96,11 @@ pub(crate) fn command(role: Role, config: &Config) -> io::Result<Command> {
     let text = serde_json::to_string(&Inheritance { role, config: SavedConfig::of(config) })?;
     let (mut command, mut args) = (Command::new(program()), original_args().into_iter());
     command.arg0(args.next().unwrap_or_default()).arg(FLAG).args(args).env(VARIABLE, text);
+    // The first client started before the mount existed, so it found nothing there either.
+    if let Some(paths) = std::env::var_os(LIBRARY_PATH) {
+        let elsewhere = std::env::split_paths(&paths).filter(|path| !path.starts_with(&config.mount_point));
+        command.env(LIBRARY_PATH, std::env::join_paths(elsewhere).map_err(io::Error::other)?);
+    }
     Ok(command)
 }
 

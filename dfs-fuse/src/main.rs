@@ -41,7 +41,7 @@ use dfs_daemon::pages;
 use dfs_proto::words::{in_words, printable};
 use exec::Role;
 use serve::{Held, Launch};
-use supervise::{Channel, Message};
+use supervise::Channel;
 
 /// mount(8)'s exit code for a failed mount.
 const MOUNT_FAILED: u8 = 32;
@@ -81,8 +81,8 @@ fn continue_as((role, mut config): (Role, Config)) -> anyhow::Result<ExitCode> {
         Role::Client { device, saved, channel } => {
             let channel = channel.map(exec::adopt).transpose()?.map(Channel::from);
             let held = Held::new(exec::adopt(device)?, exec::adopt(saved)?, channel.is_some())?;
-            channel.iter().for_each(|channel| channel.send(Message::Restarted));
-            serve::run(&config, origin, Report::foreground(), Launch { channel, held: Some(held) })
+            let launch = Launch { channel, held: Some(held), is_restart: true };
+            serve::run(&config, origin, Report::foreground(), launch)
         }
         Role::Supervisor { device, saved, channel, client, mounted } => {
             let held = Held::new(exec::adopt(device)?, exec::adopt(saved)?, true)?;

@@ -1,6 +1,7 @@
 //! `dfs-fuse --restart` and `--restart-all`: ask running clients to switch to the installed binary, and wait for the result.
 
 use std::collections::BTreeMap;
+use std::io::{self, PipeReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -23,6 +24,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
 const STATUS_MAX: usize = 16 << 10;
+const FS_TYPE: &str = "fuse.dfs";
 
 /// Switch mounts to the installed dfs-fuse without unmounting. Applications see only a pause.
 #[derive(Debug, Parser)]
@@ -51,29 +53,34 @@ fn restart_in_time(path: &Path) -> anyhow::Result<()> {
     let ((done, result), owned) = (mpsc::channel(), path.to_owned());
     std::thread::Builder::new().spawn(move || done.send(restart(&owned)))?;
     let late = |_| anyhow!("no result within {} s; see the client's log", LIMIT.as_secs());
-    let version = result.recv_timeout(LIMIT).map_err(late)??;
-    println!("{}", printable(&format!("{}: restarted with dfs-fuse {version}", path.display())));
+    let Status { version, is_supervised, .. } = result.recv_timeout(LIMIT).map_err(late)??;
+    let note = if is_supervised { "" } else { ", without a supervisor" };
+    println!("{}", printable(&format!("{}: restarted with dfs-fuse {version}{note}", path.display())));
     Ok(())
 }
 
-/// Returns the version of the new client.
-fn restart(path: &Path) -> anyhow::Result<String> {
+/// Returns the status of the new client.
+fn restart(path: &Path) -> anyhow::Result<Status> {
     let attempt = loop {
         match read(path, RESTART_XATTR) {
             // That restart may have checked an earlier binary.
             Err(Errno::BUSY) => std::thread::sleep(POLL),
-            started => break started.map_err(explain)?.attempt,
+            started => break started.map_err(|error| explain(path, error))?.attempt,
         }
     };
     loop {
         std::thread::sleep(POLL);
+        let explain = |error| match error {
+            Errno::NODATA | Errno::OPNOTSUPP => anyhow!("it was unmounted during the restart"),
+            error => explain(path, error),
+        };
         match read(path, STATUS_XATTR).map_err(explain)? {
             status if status.attempt < attempt => {
                 bail!("its client crashed, and the filesystem was mounted again")
             }
             Status { is_restarting: true, .. } => {}
             Status { error: Some(why), .. } => bail!("{why}"),
-            Status { version, .. } => return Ok(version),
+            status => return Ok(status),
         }
     }
 }
@@ -84,16 +91,69 @@ fn read(path: &Path, name: &str) -> Result<Status, Errno> {
     serde_json::from_slice(&value[..len]).map_err(|_| Errno::NODATA)
 }
 
-fn explain(error: Errno) -> anyhow::Error {
+fn explain(path: &Path, error: Errno) -> anyhow::Error {
     match error {
-        Errno::NODATA | Errno::OPNOTSUPP => {
-            anyhow!("not a dfs mount, or mounted by dfs 0.3.0 or older; unmount and mount again")
+        Errno::NODATA | Errno::OPNOTSUPP if is_on_dfs(path) => {
+            anyhow!("it was mounted by dfs 0.3.0 or older; unmount and mount again")
         }
+        Errno::NODATA | Errno::OPNOTSUPP => anyhow!("not a dfs mount; `findmnt -t fuse.dfs` lists them"),
         Errno::PERM | Errno::ACCESS => {
-            anyhow!("permission denied; run the command as the user who mounted it")
+            anyhow!("permission denied; run the command as root, or as the user who mounted it")
         }
         Errno::NOTCONN | Errno::CONNABORTED => anyhow!("its client has exited; unmount and mount again"),
-        error => std::io::Error::from(error).into(),
+        error => io::Error::from(error).into(),
+    }
+}
+
+fn is_on_dfs(path: &Path) -> bool {
+    let (Ok(table), Ok(path)) = (std::fs::read(mountinfo::PATH), path.canonicalize()) else { return false };
+    let above = mountinfo::parse(&table).filter(|entry| path.starts_with(&entry.at));
+    above
+        .max_by_key(|entry| Path::new(&entry.at).as_os_str().len())
+        .is_some_and(|entry| entry.fs_type == FS_TYPE)
+}
+
+/// The command that restarts one mount.
+#[derive(Debug)]
+struct Job {
+    path: PathBuf,
+    child: Child,
+    output: PipeReader,
+}
+
+impl Job {
+    /// Starts the command as `user`, who can then control it. It therefore gets no terminal and no descriptor of this process.
+    fn start(path: PathBuf, user: Option<(u32, u32)>) -> io::Result<Job> {
+        let (output, writer) = io::pipe()?;
+        rustix::io::ioctl_fionbio(&output, true)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("--restart").arg(&path).current_dir("/");
+        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
+        if let Some((uid, gid)) = user {
+            command.uid(uid).gid(gid).env_clear();
+            let isolate = || {
+                rustix::process::setsid()?;
+                // SAFETY: the call only marks descriptors to be closed by the exec.
+                match unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) }
+                {
+                    0 => Ok(()),
+                    _ => Err(io::Error::last_os_error()),
+                }
+            };
+            // SAFETY: the closure only makes two system calls.
+            unsafe { command.pre_exec(isolate) };
+        }
+        Ok(Job { path, child: command.spawn()?, output })
+    }
+
+    /// Prints the output of a command that has ended, and returns whether it succeeded.
+    fn finish(&mut self) -> Option<bool> {
+        let succeeded = self.child.try_wait().transpose()?.is_ok_and(|status| status.success());
+        let mut text = vec![0; STATUS_MAX];
+        let len = self.output.read(&mut text).unwrap_or(0);
+        let line = printable(String::from_utf8_lossy(&text[..len]).trim_end()).into_owned();
+        _ = if succeeded { writeln!(io::stdout(), "{line}") } else { writeln!(io::stderr(), "{line}") };
+        Some(succeeded)
     }
 }
 
@@ -101,38 +161,36 @@ fn explain(error: Errno) -> anyhow::Error {
 fn restart_all() -> anyhow::Result<()> {
     let table = std::fs::read(mountinfo::PATH).with_context(|| format!("cannot read {}", mountinfo::PATH))?;
     let own = rustix::process::geteuid();
-    let mut running: Vec<(PathBuf, Child)> = Vec::new();
-    let mut failures = 0;
+    let (mut running, mut failures) = (Vec::new(), 0);
     for entry in one_per_client(&table) {
         let Some((uid, gid)) = number(&entry, "user_id=").zip(number(&entry, "group_id=")) else { continue };
-        let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--restart").arg(&entry.at).stdin(Stdio::null());
-        match uid {
-            _ if uid == own.as_raw() => {}
-            _ if own.is_root() => _ = command.uid(uid).gid(gid).env_clear(),
-            _ => continue,
+        let user = (uid != own.as_raw()).then_some((uid, gid));
+        if user.is_some() && !own.is_root() {
+            print_error(&format!("skipping {}, which belongs to user {uid}", entry.at.display()));
+            continue;
         }
-        match command.spawn() {
-            Ok(child) => running.push((entry.at.into(), child)),
+        match Job::start(entry.at.clone().into(), user) {
+            Ok(job) => running.push(job),
             Err(error) => {
                 failures += 1;
                 print_error(&format!("cannot restart {} as user {uid}: {error}", entry.at.display()));
             }
         }
     }
+    if running.is_empty() && failures == 0 {
+        println!("no dfs mount to restart");
+    }
     let deadline = clock::now() + LIMIT + GRACE;
     while !running.is_empty() && clock::now() < deadline {
         std::thread::sleep(POLL);
-        running.retain_mut(|(_, child)| match child.try_wait() {
-            Ok(None) => true,
-            ended => {
-                failures +=
-                    usize::from(!ended.is_ok_and(|status| status.is_some_and(|status| status.success())));
-                false
-            }
+        running.retain_mut(|job| {
+            job.finish().inspect(|succeeded| failures += usize::from(!succeeded)).is_none()
         });
     }
-    running.iter().for_each(|(path, _)| print_error(&format!("{} does not respond", path.display())));
+    for job in &mut running {
+        print_error(&format!("{} does not respond", job.path.display()));
+        _ = job.child.kill();
+    }
     match failures + running.len() {
         0 => Ok(()),
         1 => bail!("1 mount was not restarted"),
@@ -142,8 +200,7 @@ fn restart_all() -> anyhow::Result<()> {
 
 /// Returns one visible mount of each dfs client, if possible not a bind mount of a subdirectory.
 fn one_per_client(table: &[u8]) -> impl Iterator<Item = Entry> {
-    let mut mounts: Vec<Entry> =
-        mountinfo::parse(table).filter(|entry| entry.fs_type == "fuse.dfs").collect();
+    let mut mounts: Vec<Entry> = mountinfo::parse(table).filter(|entry| entry.fs_type == FS_TYPE).collect();
     mounts.retain(|entry| Device::is_visible(table, entry));
     // The last entry of each device wins.
     mounts.sort_by_key(|entry| (entry.root == "/", std::cmp::Reverse(entry.id)));

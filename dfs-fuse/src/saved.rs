@@ -16,9 +16,11 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dfs_client::QueueAtRisk;
 use dfs_proto::ids::SessionId;
 use rustix::fs::MemfdFlags;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,6 +36,8 @@ const CACHED_AT: usize = 1 << 20;
 const RECORDS_AT: usize = 4 << 20;
 /// The end of the mapped parts, and the start of the handover.
 const MAPPED: usize = RECORDS_AT + records::CAPACITY * records::BYTES;
+/// The lowest `RLIMIT_FSIZE` that leaves space for a handover.
+const SIZE_LIMIT_MIN: u64 = 512 << 20;
 
 /// The index of each word of the header. Words that different threads write often are in different cache lines.
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +93,12 @@ impl Saved {
     /// Creates the state of a new mount.
     pub(crate) fn create(survives_crash: bool) -> io::Result<Saved> {
         let file = File::from(rustix::fs::memfd_create(c"dfs-mount-state", MemfdFlags::CLOEXEC)?);
+        // The limit on file sizes also applies to this sparse file.
+        let limit = getrlimit(Resource::Fsize);
+        setrlimit(Resource::Fsize, Rlimit { current: limit.maximum, ..limit })?;
+        if limit.maximum.is_some_and(|most| most < SIZE_LIMIT_MIN) {
+            return Err(io::Error::other("the file size limit is below 512 MiB; raise it with `ulimit -f`"));
+        }
         file.set_len(MAPPED as u64)?;
         let saved = Saved::map(file, survives_crash)?;
         saved.set(Word::Version, VERSION);
@@ -197,12 +207,16 @@ impl Saved {
     }
 
     /// See [`dfs_client::Upcalls::queue_at_risk`].
-    pub(crate) fn is_queue_at_risk(&self) -> bool {
-        self.get(Word::QueueAtRisk) != 0
+    pub(crate) fn queue_at_risk(&self) -> QueueAtRisk {
+        let bits = self.get(Word::QueueAtRisk);
+        QueueAtRisk { next_change: bits & 1 != 0, next_directory_fsync: bits & 2 != 0 }
     }
 
-    pub(crate) fn set_queue_at_risk(&self, at_risk: bool) {
-        self.set(Word::QueueAtRisk, at_risk.into());
+    pub(crate) fn set_queue_at_risk(&self, at_risk: QueueAtRisk) {
+        self.set(
+            Word::QueueAtRisk,
+            u64::from(at_risk.next_change) | u64::from(at_risk.next_directory_fsync) << 1,
+        );
     }
 
     /// Returns a handle number that no client of this mount has used.

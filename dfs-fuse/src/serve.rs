@@ -32,7 +32,7 @@ use crate::inodes::Inodes;
 use crate::mount::{self, Mount};
 use crate::page_cache::PageCache;
 use crate::saved::Saved;
-use crate::supervise::Channel;
+use crate::supervise::{Channel, Message};
 use crate::{callbacks, exec, notify};
 use connect::Unreachable;
 use stop::{End, Signals};
@@ -70,6 +70,8 @@ pub(crate) struct Launch {
     pub(crate) channel: Option<Channel>,
     /// The mount to take over.
     pub(crate) held: Option<Held>,
+    /// The predecessor has executed this binary.
+    pub(crate) is_restart: bool,
 }
 
 /// The parts of a client that precede its session.
@@ -82,7 +84,7 @@ struct Base {
 
 /// Mounts or takes over, reports, and serves until the mount is gone.
 pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launch: Launch) -> ExitCode {
-    let takes_over = launch.held.is_some();
+    let (takes_over, is_restart) = (launch.held.is_some(), launch.is_restart);
     let (runtime, mut signals, live) = match start(config, origin, launch) {
         Ok((runtime, signals, Some(live))) => (runtime, signals, live),
         Ok((_, _, None)) => {
@@ -115,6 +117,10 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launc
     let verb = if takes_over { "took over" } else { "mounted" };
     log::info!(version = env!("CARGO_PKG_VERSION"); "{verb} {place}");
     manager::ready(&printable(&format!("mounted {place}")));
+    if is_restart {
+        // Until now, a failure would have let the supervisor fork the previous binary.
+        live.channel.iter().for_each(|channel| channel.send(Message::Restarted));
+    }
     runtime.spawn(watch::ping_watchdog(Arc::clone(&live.mount), live.channel.clone()));
     let end = runtime.block_on(stop::serve_until_stopped(live, &mut signals));
     // Tasks may hang on an unresponsive cluster, and their results are no longer needed.
@@ -136,7 +142,7 @@ fn workers() -> usize {
 fn start(
     config: &Config,
     origin: Option<Origin>,
-    Launch { channel, held }: Launch,
+    Launch { channel, held, is_restart }: Launch,
 ) -> anyhow::Result<(Runtime, Signals, Option<Live>)> {
     let Some(Held { device, saved }) = held else {
         mount::check_device()?;
@@ -154,7 +160,7 @@ fn start(
     let keyring = open_keyring(config.credential.as_deref())?;
     let (runtime, signals) = start_runtime(config, origin)?;
     let base = Base::new(runtime.handle(), saved, channel);
-    let live = runtime.block_on(async { takeover::start(config, base, &keyring, device) })?;
+    let live = runtime.block_on(async { takeover::start(config, base, &keyring, device, is_restart) })?;
     Ok((runtime, signals, Some(live)))
 }
 
@@ -207,6 +213,9 @@ impl Base {
     fn shared(&self, client: Client<TcpNet>, root: Ino, config: &Config) -> Arc<Shared> {
         client.lease_directories(config.options.queueing());
         let shared = Shared::new(client, &self.recalls, root, self.recalls.runtime.clone(), config);
+        if let Some(channel) = self.channel.clone() {
+            shared.control.watch_supervisor(move || channel.is_open());
+        }
         let stats = Arc::clone(&shared.stats);
         dfs_proto::conn::tell_more(move || stats.flights());
         shared

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use dfs_daemon::logging::to_syslog;
 use dfs_proto::words::{in_words, printable};
-use log::Level;
+use log::{Level, LevelFilter, Log, Record};
 use rustix::process::Signal;
 
 use crate::config::{Config, Origin};
@@ -58,6 +58,9 @@ const LIVED_BRIEFLY: Duration = Duration::from_millis(200);
 /// says nothing about either, so it does not count.
 const CRASHES_MAX: u32 = 5;
 
+/// The attempts of a successor that cannot start, for example without memory or its credential. They take half a minute.
+const FAILURES_MAX: u32 = 20;
+
 #[derive(Debug)]
 struct Supervisor {
     config: Config,
@@ -73,10 +76,14 @@ struct Supervisor {
     signals: Option<OwnedFd>,
     /// A termination signal was forwarded.
     is_stopping: bool,
-    pinged: Instant,
+    /// That signal, and when it was last sent.
+    stop_signal: Option<(Signal, Instant)>,
+    /// Unset at first: a restart replaces this process without giving it a new watchdog period.
+    pinged: Option<Instant>,
     /// Killed clients with a thread that is still in the kernel.
     unreaped: Vec<i32>,
     crashes: u32,
+    failures: u32,
     pause: Duration,
 }
 
@@ -115,9 +122,11 @@ impl Supervisor {
             mounted: None,
             signals: None,
             is_stopping: false,
-            pinged: clock::now(),
+            stop_signal: None,
+            pinged: None,
             unreaped: Vec::new(),
             crashes: 0,
+            failures: 0,
             pause: Duration::ZERO,
         }
     }
@@ -184,7 +193,7 @@ impl Supervisor {
         } else {
             report
         };
-        serve::run(&config, origin, report, Launch { channel: Some(channel), held })
+        serve::run(&config, origin, report, Launch { channel: Some(channel), held, is_restart: false })
     }
 
     /// Passes the first client's report on to the command that waits for it.
@@ -212,6 +221,7 @@ impl Supervisor {
             ExitReason::Signal(_) | ExitReason::Unknown => None,
         };
         let at = self.config.mount_point.display().to_string();
+        let has_served = matches!(outcome, Outcome::Live(_));
         let what = match outcome {
             _ if self.is_stopping => return Some(exit_code.map_or(ExitCode::FAILURE, ExitCode::from)),
             Outcome::Live(mounted) => {
@@ -230,9 +240,9 @@ impl Supervisor {
         };
         // A client that ends on purpose has told this process to drop the mount.
         let had_mount = self.held.is_some();
-        if had_mount && self.may_take_over(reason, lived) {
+        if had_mount && self.may_take_over(reason, has_served, lived) {
             self.log(Level::Error, &format!("{what}; another client takes over"));
-            self.pause = if lived < LIVED_BRIEFLY { self.pause } else { Duration::ZERO };
+            self.pause = if lived < LIVED_BRIEFLY || !has_served { self.pause } else { Duration::ZERO };
             self.back_off();
             return None;
         }
@@ -253,10 +263,17 @@ impl Supervisor {
     }
 
     /// Counts a crash, and returns whether the mount that is held can get another client.
-    fn may_take_over(&mut self, reason: ExitReason, lived: Duration) -> bool {
-        let counts = !matches!(reason, ExitReason::Signal(libc::SIGKILL) | ExitReason::Unknown);
-        self.crashes = if lived > LIVED_LONG { 0 } else { self.crashes } + u32::from(counts);
-        self.crashes < CRASHES_MAX && self.held.as_ref().is_some_and(|held| !held.device.is_disconnected())
+    fn may_take_over(&mut self, reason: ExitReason, has_served: bool, lived: Duration) -> bool {
+        if lived > LIVED_LONG {
+            (self.crashes, self.failures) = (0, 0);
+        }
+        match reason {
+            ExitReason::Signal(libc::SIGKILL) | ExitReason::Unknown => {}
+            ExitReason::Exit(_) if !has_served => self.failures += 1,
+            ExitReason::Signal(_) | ExitReason::Exit(_) => self.crashes += 1,
+        }
+        let is_usable = self.held.as_ref().is_some_and(|held| !held.device.is_disconnected());
+        is_usable && self.crashes < CRASHES_MAX && self.failures < FAILURES_MAX
     }
 
     /// Waits until the next attempt to mount is due. Returns the exit code if the mount is no longer wanted.
@@ -272,7 +289,8 @@ impl Supervisor {
         };
         self.back_off();
         // The supervisor checks the mount point between two attempts.
-        (self.config.wait, self.config.replace_dead, self.crashes) = (Duration::ZERO, true, 0);
+        (self.config.wait, self.config.replace_dead) = (Duration::ZERO, true);
+        (self.crashes, self.failures) = (0, 0);
         None
     }
 
@@ -282,12 +300,25 @@ impl Supervisor {
     }
 
     fn log(&self, level: Level, line: &str) {
-        if self.config.foreground {
-            crate::print_error(&line)
-        } else {
-            to_syslog(NAME, level, &printable(line))
+        // The file could be below the mount that this process holds.
+        let file = self.config.log_file.as_ref().filter(|file| !file.starts_with(&self.config.mount_point));
+        match file.map(|file| log_to_file(file, level, line)) {
+            Some(Ok(())) => {}
+            _ if self.config.foreground => crate::print_error(&line),
+            _ => to_syslog(NAME, level, &printable(line)),
         }
     }
+}
+
+/// Appends a line to the client's log. The process's logger must stay unset, because each client is a fork that sets its own.
+fn log_to_file(path: &Path, level: Level, line: &str) -> io::Result<()> {
+    let file = std::fs::File::options().create(true).append(true).open(path)?;
+    let mut logger = env_logger::Builder::new();
+    logger.filter_level(LevelFilter::Info).format_timestamp_millis();
+    let logger = logger.target(env_logger::Target::Pipe(Box::new(file))).build();
+    let mut record = Record::builder();
+    logger.log(&record.level(level).target(module_path!()).args(format_args!("{}", printable(line))).build());
+    Ok(())
 }
 
 enum Forked {

@@ -90,7 +90,7 @@ impl<N: Net> Dirs<N> {
         let Some(mut state) = self.lock().filter(|_| self.queueing() != Queueing::Off) else {
             return Ok(false);
         };
-        state.queue.report_to_change()?;
+        self.report_to_change(&mut state)?;
         let (now, (count, last)) = (self.env.now(), state.grants.burst);
         state.grants.burst = (if now.ms_since(last) < IDLE_MS { count.saturating_add(1) } else { 1 }, now);
         Ok(self.session.facts().directory_leases)

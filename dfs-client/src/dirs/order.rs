@@ -113,7 +113,7 @@ impl<N: Net> Dirs<N> {
             _ = Box::pin(until.bound(self.outcome(after))).await?;
         }
         if reach == Reach::Changes {
-            lock(&self.state).queue.report_to_change()?;
+            self.report_to_change(&mut lock(&self.state))?;
         }
         Ok(fence)
     }

@@ -13,6 +13,7 @@ use dfs_proto::units::Micros;
 use super::{Dirs, State};
 use crate::deadline::Until;
 use crate::error::{Error, Result};
+use crate::handover::QueueAtRisk;
 use crate::mutex::lock;
 use crate::net::Net;
 
@@ -102,11 +103,6 @@ impl Queue {
         self.fails_change
     }
 
-    /// Fails once after changes were lost.
-    pub(super) fn report_to_change(&mut self) -> Result<()> {
-        if std::mem::take(&mut self.fails_change) { Err(Error::Io) } else { Ok(()) }
-    }
-
     fn push(&mut self, entry: Entry) -> Ticket {
         let ticket = Ticket(self.last().0 + 1);
         self.last_changes.extend(entry.dirs.iter().chain(&entry.inos).map(|ino| (*ino, ticket)));
@@ -118,8 +114,12 @@ impl Queue {
     }
 
     /// See [`Upcalls::queue_at_risk`](crate::Upcalls::queue_at_risk).
-    fn is_at_risk(&self) -> bool {
-        self.fails_sync || !self.is_resolved(self.last_visible)
+    fn at_risk(&self) -> QueueAtRisk {
+        let is_pending = !self.is_resolved(self.last_visible);
+        QueueAtRisk {
+            next_change: self.fails_change || is_pending,
+            next_directory_fsync: self.fails_sync || is_pending,
+        }
     }
 
     /// Removes the first `count` entries.
@@ -166,13 +166,22 @@ impl<N: Net> Dirs<N> {
             self.wake.notify_one();
         }
         let ticket = state.queue.push(entry);
-        self.env.upcalls.queue_at_risk(state.queue.is_at_risk());
+        self.env.upcalls.queue_at_risk(state.queue.at_risk());
         ticket
     }
 
     /// Returns whether no change is queued, and no grant is held or requested.
     pub(crate) fn is_idle(&self) -> bool {
         self.lock().is_none_or(|state| state.queue.entries.is_empty() && state.grants.is_empty())
+    }
+
+    /// Fails once after changes were lost.
+    pub(super) fn report_to_change(&self, state: &mut State) -> Result<()> {
+        if !std::mem::take(&mut state.queue.fails_change) {
+            return Ok(());
+        }
+        self.env.upcalls.queue_at_risk(state.queue.at_risk());
+        Err(Error::Io)
     }
 
     /// Returns whether a loss is yet to be reported to a change, and to a directory's fsync.
@@ -244,7 +253,7 @@ impl<N: Net> Dirs<N> {
         self.drain(until).await?;
         let Some(mut state) = self.lock().filter(|state| state.queue.fails_sync) else { return Ok(()) };
         state.queue.fails_sync = false;
-        self.env.upcalls.queue_at_risk(state.queue.is_at_risk());
+        self.env.upcalls.queue_at_risk(state.queue.at_risk());
         Err(Error::Io)
     }
 
@@ -330,7 +339,7 @@ impl<N: Net> Dirs<N> {
             entry.dirs.iter().chain(&entry.inos).for_each(|ino| state.tables.mark(*ino));
         }
         if applied > 0 && applied == batch.entries.len() {
-            self.env.upcalls.queue_at_risk(state.queue.is_at_risk());
+            self.env.upcalls.queue_at_risk(state.queue.at_risk());
             return Vec::new();
         }
         let lost = state.lose_queue();

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use dfs_proto::ids::{GrantId, Ino, LogIndex, SizeEpoch};
+use dfs_proto::locks::Range;
 use dfs_proto::meta::{Attr, ChunkPlace, Commit, GrantKind, ReadMap, SetTime};
 use dfs_proto::planted;
 use dfs_proto::units::{ChunkIndex, ChunkSize, Micros};
@@ -439,7 +440,8 @@ impl State {
             size: self.size.save(),
             quotas: (self.budget.is_limited(), self.budget.has_owner_quotas()),
             abandoned: self.ops.has_abandoned(),
-            locks: self.locks.claims(ino).collect(),
+            // No append is in progress, but the task that unlocks after the last one may not have run.
+            locks: self.locks.claims(ino).filter(|claim| claim.range != Range::APPEND).collect(),
         }
     }
 

@@ -1,6 +1,8 @@
 //! The client's end of `dfs-fuse --restart`: two extended attributes that it serves without the cluster.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use dfs_client::Caller;
 use fuser::Errno;
@@ -19,6 +21,8 @@ pub(crate) const STATUS_XATTR: &str = "security.dfs-client";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) version: String,
+    pub(crate) pid: u32,
+    pub(crate) is_supervised: bool,
     /// The number of the last restart.
     pub(crate) attempt: u64,
     pub(crate) is_restarting: bool,
@@ -27,11 +31,20 @@ pub(crate) struct Status {
 }
 
 /// The progress of the last restart.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Control {
     /// Whether it is in progress, and why it failed.
     state: Mutex<(bool, Option<String>)>,
     requested: Notify,
+    has_supervisor: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    records_callers: AtomicBool,
+    callers: Mutex<HashSet<u32>>,
+}
+
+impl std::fmt::Debug for Control {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Control").field("state", &self.state).finish_non_exhaustive()
+    }
 }
 
 impl Control {
@@ -51,6 +64,24 @@ impl Control {
 
     pub(crate) fn end(&self, error: Option<String>) {
         *self.lock() = (false, error);
+    }
+
+    pub(crate) fn watch_supervisor(&self, is_alive: impl Fn() -> bool + Send + Sync + 'static) {
+        _ = self.has_supervisor.set(Box::new(is_alive));
+    }
+
+    /// Returns the result of `work`, and the threads that sent requests meanwhile.
+    pub(crate) async fn callers_during<T>(&self, work: impl Future<Output = T>) -> (T, HashSet<u32>) {
+        self.records_callers.store(true, Ordering::SeqCst);
+        let result = work.await;
+        self.records_callers.store(false, Ordering::SeqCst);
+        (result, std::mem::take(&mut self.callers.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    pub(super) fn note_caller(&self, thread: u32) {
+        if self.records_callers.load(Ordering::SeqCst) {
+            self.callers.lock().unwrap_or_else(PoisonError::into_inner).insert(thread);
+        }
     }
 }
 
@@ -79,7 +110,10 @@ impl Shared {
     pub(super) fn status(&self) -> Result<Vec<u8>, Errno> {
         let state = self.control.lock();
         let (version, attempt) = (env!("CARGO_PKG_VERSION").to_owned(), self.saved.restart_attempts());
-        let status = Status { version, attempt, is_restarting: state.0, error: state.1.clone() };
+        let (pid, is_supervised) =
+            (std::process::id(), self.control.has_supervisor.get().is_some_and(|has| has()));
+        let status =
+            Status { version, pid, is_supervised, attempt, is_restarting: state.0, error: state.1.clone() };
         serde_json::to_vec(&status).map_err(|_| Errno::EIO)
     }
 }

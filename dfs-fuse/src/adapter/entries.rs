@@ -304,6 +304,7 @@ pub(crate) fn setattr(
         && let Some((attr, send_data)) = shared.client.try_setattr(ino, &set, caller)
     {
         shared.inodes.changed(ino);
+        shared.note_unsent_attrs(ino);
         shared.reply_setattr(attr, truncates, caller, reply);
         if let Some(send_data) = send_data {
             shared.tasks.run_after_reply(send_data);

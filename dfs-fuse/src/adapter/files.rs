@@ -399,7 +399,13 @@ pub(crate) fn write(
         }
         Ok(written)
     };
-    shared.tasks.run_or_cancel(caller.pid, operation, move |result| reply_write(result, reply));
+    // Resent writeback can name a thread of the killed client as its caller.
+    let pid = if mapped && Interrupts::current() & RESENT != 0 { 0 } else { caller.pid };
+    shared.tasks.run_or_cancel(pid, operation, move |result| match result {
+        // The kernel passes the error on to the next fsync, which applications repeat after EINTR.
+        Err(code) if mapped && code == Errno::EINTR => reply.error(Errno::EIO),
+        result => reply_write(result, reply),
+    });
 }
 
 pub(super) fn reply_write(result: Result<usize, Errno>, reply: ReplyWrite) {

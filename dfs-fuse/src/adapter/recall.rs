@@ -67,7 +67,7 @@ impl Upcalls for Recalls {
         self.saved.set_session(session);
     }
 
-    fn queue_at_risk(&self, at_risk: bool) {
+    fn queue_at_risk(&self, at_risk: dfs_client::QueueAtRisk) {
         self.saved.set_queue_at_risk(at_risk);
     }
 }

@@ -1,6 +1,6 @@
 //! Saves the adapter's open files for a successor, and restores everything that the kernel refers to.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 
@@ -22,6 +22,8 @@ const ID_STEP: usize = 2;
 const IDS_ABOVE: u64 = 1 << 15;
 /// How far one reader can have advanced while the other held a request that it had not recorded yet.
 const IDS_BELOW: u64 = 1 << 19;
+/// The most files that the log names after a crash.
+const LOSSES_LOGGED: usize = 1000;
 
 /// The last state of a client that stopped in order.
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,6 +43,8 @@ pub(crate) struct Inherited {
     records: Vec<(Entry, Record)>,
     handles: Vec<u64>,
     held: Vec<Attr>,
+    /// The files whose writes a crash has lost.
+    lost: BTreeSet<Ino>,
     pub(crate) has_crashed: bool,
 }
 
@@ -49,16 +53,27 @@ impl Inherited {
     pub(crate) fn read(saved: &Saved, handover: Option<Handover>) -> (Inherited, dfs_client::Handover) {
         let records = saved.inherit_records();
         if let Some(Handover { client, handles, held, .. }) = handover {
-            return (Inherited { records, handles, held, has_crashed: false }, client);
+            return (Inherited { records, handles, held, lost: BTreeSet::new(), has_crashed: false }, client);
         }
-        let (mut handles, mut open, mut closed) = (Vec::new(), Vec::new(), Vec::new());
+        let files_with = |flags| -> BTreeSet<Ino> {
+            let flagged = |(entry, record): &(Entry, Record)| match entry {
+                Entry::File { ino, .. } if record.flags().any(flags) => Some(*ino),
+                _ => None,
+            };
+            records.iter().filter_map(flagged).collect()
+        };
+        let lost = files_with(flag::BUFFERED | flag::LOST);
+        let in_doubt = files_with(flag::BUFFERED | flag::LOST | flag::UNSYNCED);
+        for ino in lost.iter().take(LOSSES_LOGGED) {
+            log::warn!(ino:%; "a crash may have lost writes to this file");
+        }
+        let (mut handles, mut open) = (Vec::new(), Vec::new());
         for (entry, record) in &records {
             let (&Entry::File { handle, ino, btime, .. }, flags) = (entry, record.flags()) else { continue };
             if flags.any(flag::CLOSED) {
-                closed.extend(flags.any(flag::BUFFERED).then_some(ino));
                 continue;
             }
-            if flags.any(flag::UNSYNCED) {
+            if in_doubt.contains(&ino) {
                 record.mark(flag::IN_DOUBT);
             }
             handles.push(handle);
@@ -72,10 +87,14 @@ impl Inherited {
             });
         }
         let failed = open.iter().filter(|file| file.at_risk != AtRisk::default()).count();
+        let queue = saved.queue_at_risk();
+        if queue.next_change {
+            log::warn!("a crash may have lost queued changes");
+        }
         log::warn!(open = open.len(), failed; "taking over after a crash; descriptors that lost buffered writes or locks fail");
-        let client =
-            dfs_client::Handover::after_crash(saved.session(), &open, &closed, saved.is_queue_at_risk());
-        (Inherited { records, handles, held: Vec::new(), has_crashed: true }, client)
+        let closed: Vec<Ino> = lost.iter().copied().collect();
+        let client = dfs_client::Handover::after_crash(saved.session(), &open, &closed, queue);
+        (Inherited { records, handles, held: Vec::new(), lost, has_crashed: true }, client)
     }
 }
 
@@ -135,6 +154,9 @@ impl Shared {
         let (mut unanswered, mut opened_by) = (Unanswered::default(), HashMap::new());
         for (entry, record) in inherited.records {
             match entry {
+                Entry::File { ino, .. } if record.flags().any(flag::LOST) => {
+                    self.keep_loss(ino, Some(record))
+                }
                 Entry::File { handle, request, ino, .. } => match files.remove(&handle) {
                     Some(file) => {
                         self.inodes.inherit_open(ino, !record.flags().any(flag::DIRECT));
@@ -159,6 +181,7 @@ impl Shared {
                 }
             }
         }
+        inherited.lost.into_iter().for_each(|ino| self.keep_loss(ino, None));
         *self.opened_by() = opened_by;
         inherited.held.iter().for_each(|attr| self.inodes.inherit_attr(attr));
         self.review_soon();

@@ -3,15 +3,19 @@
 //! A flag is set before the reply that makes it true. It is cleared by the call that makes it false, or else by a sweep. A flag
 //! that is set too long fails a descriptor needlessly, and is never unsafe.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dfs_client::Error;
+use dfs_proto::ids::Ino;
+use dfs_proto::units::Timespec;
 
 use super::Shared;
 use super::files::Opened;
-use crate::saved::flag::{BUFFERED, CLOSED, IN_DOUBT, LOCKED, UNSYNCED, those};
+use crate::saved::flag::{BUFFERED, CLOSED, IN_DOUBT, LOCKED, LOST, UNSYNCED, those};
+use crate::saved::{Entry, Record};
 
 /// The interval at which the flags follow the background writeback.
 const SWEEP: Duration = Duration::from_millis(100);
@@ -22,6 +26,14 @@ pub(super) struct Risks {
     is_due: AtomicBool,
     /// Files that were released with buffered writes.
     closed: Mutex<Vec<Opened>>,
+    /// The [`LOST`] records, by which an unreported loss survives another crash.
+    lost: Mutex<HashMap<Ino, Record>>,
+}
+
+impl Risks {
+    fn lost(&self) -> MutexGuard<'_, HashMap<Ino, Record>> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Opened {
@@ -46,9 +58,29 @@ impl Shared {
         }
     }
 
+    /// Records a change of attributes that the client has queued or deferred, before its reply. Its request names no handle.
+    pub(super) fn note_unsent_attrs(&self, ino: Ino) {
+        if self.saved.survives_crash() && self.inodes.is_open(ino) {
+            self.files
+                .select(|file| file.ino() == ino)
+                .iter()
+                .for_each(|(_, file)| _ = file.record.mark(UNSYNCED));
+        }
+    }
+
     /// Makes the next sweep review all handles.
     pub(super) fn review_soon(&self) {
         self.risks.is_due.store(true, Ordering::Release);
+    }
+
+    /// Keeps an inherited [`LOST`] record, or adds one, until a call has reported the file's loss.
+    pub(super) fn keep_loss(&self, ino: Ino, inherited: Option<Record>) {
+        let mut lost = self.risks.lost();
+        if !lost.contains_key(&ino) {
+            let entry = Entry::File { handle: 0, request: 0, ino, btime: Timespec::default() };
+            let record = inherited.or_else(|| self.saved.add(entry, CLOSED | LOST));
+            lost.extend(record.map(|record| (ino, record)));
+        }
     }
 
     /// Syncs a file.
@@ -56,6 +88,7 @@ impl Shared {
         let seen = file.record.flags();
         let synced = self.client.fsync(file, datasync).await;
         self.note_sync(file);
+        self.risks.lost().remove(&file.ino());
         if synced.is_ok() {
             file.record.clear_unless_marked(UNSYNCED, seen);
         }
@@ -69,7 +102,10 @@ impl Shared {
     /// Keeps the record of a released handle until its writes have left this process.
     pub(super) fn note_release(&self, file: &Opened) {
         file.record.mark(CLOSED);
-        if file.review() && !file.is_stale() {
+        if file.is_stale() {
+            // Its close has reported the loss.
+            self.risks.lost().remove(&file.ino());
+        } else if file.review() {
             self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner).push(file.clone());
             self.review_soon();
         }

@@ -171,6 +171,7 @@ pub(crate) fn set(
         return reply.error(Errno::EALREADY);
     }
     if !shared.is_sync() && shared.client.try_setxattr(ino, name.as_bytes(), value, caller) {
+        shared.note_unsent_attrs(ino);
         shared.inodes.changed(ino);
         return reply.ok();
     }

@@ -41,6 +41,8 @@ pub(crate) mod flag {
     pub(crate) const IN_DOUBT: u64 = 1 << 19;
     /// The inode was created with O_TMPFILE and has no name.
     pub(crate) const UNNAMED: u64 = 1 << 20;
+    /// The record has no handle. A crash has lost writes to its file, and no call has reported that.
+    pub(crate) const LOST: u64 = 1 << 21;
 
     /// Returns the flags whose condition is true.
     pub(crate) fn those(flags: &[(u64, bool)]) -> u64 {

@@ -14,7 +14,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::takeover::CHECK_PASSED;
@@ -25,7 +25,7 @@ use crate::exec::{self, Role};
 
 /// The time for the installed binary to start and to reach a master.
 const CHECK_LIMIT: Duration = Duration::from_secs(15);
-/// The time for step 1. With submounts, cached names must expire, which takes a metadata lease.
+/// The time for each half of step 1. With submounts, cached names must expire, which takes a metadata lease.
 const PREPARE_LIMIT: Duration = Duration::from_secs(15);
 /// The time that `dfs` commands get to finish.
 const RELAY_WAIT: Duration = Duration::from_secs(2);
@@ -39,12 +39,16 @@ const RECHECK: Duration = Duration::from_millis(1);
 
 /// Replaces this process with the installed binary. Returns only with the reason why it could not.
 pub(super) async fn restart(live: &Live) -> anyhow::Error {
-    let checked = match check_successor(live).await {
-        Ok(checked) => checked,
-        Err(error) => return error,
-    };
     let program = exec::program();
-    let replace = || {
+    let check = async {
+        let (checked, callers) = live.shared.control.callers_during(check_successor(live)).await;
+        let (pid, metadata) = checked?;
+        // Nobody would serve those requests.
+        let why = "it, its libraries or one of its files is on this mount";
+        ensure!(!callers.contains(&pid), "{} cannot take over: {why}", program.display());
+        Ok(metadata)
+    };
+    let replace = |checked: &Metadata| {
         if !program
             .metadata()
             .is_ok_and(|now| (now.ino(), now.ctime_nsec()) == (checked.ino(), checked.ctime_nsec()))
@@ -61,14 +65,13 @@ pub(super) async fn restart(live: &Live) -> anyhow::Error {
         anyhow!(exec::replace(role, &live.config, &fds))
             .context(format!("cannot execute {}", program.display()))
     };
-    hand_over(live, replace).await
+    hand_over(live, check, replace).await
 }
 
-/// Runs the installed binary's check. Returns the metadata of the file that passed it.
-async fn check_successor(live: &Live) -> anyhow::Result<Metadata> {
+/// Runs the installed binary's check. Returns its pid, and the metadata of the file that passed it.
+async fn check_successor(live: &Live) -> anyhow::Result<(u32, Metadata)> {
     let program = exec::program();
     let cannot_run = || format!("cannot run {}", program.display());
-    let metadata = program.metadata().with_context(cannot_run)?;
     let mut config = live.config.clone();
     config.spec.masters = live.shared.client.masters();
     let mut command = exec::command(Role::Check, &config)?;
@@ -77,8 +80,9 @@ async fn check_successor(live: &Live) -> anyhow::Result<Metadata> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     // The binary or its libraries could be on this very mount, so the runtime must not wait for them.
-    let mut check = tokio::task::spawn_blocking(move || command.spawn()).await?.with_context(cannot_run)?;
-    let deadline = Instant::now() + CHECK_LIMIT;
+    let spawn = move || std::io::Result::Ok((program.metadata()?, command.spawn()?));
+    let (metadata, mut check) = tokio::task::spawn_blocking(spawn).await?.with_context(cannot_run)?;
+    let (pid, deadline) = (check.id(), Instant::now() + CHECK_LIMIT);
     while check.try_wait()?.is_none() {
         if Instant::now() >= deadline {
             tokio::task::spawn_blocking(move || check.kill().and_then(|()| check.wait()));
@@ -88,7 +92,7 @@ async fn check_successor(live: &Live) -> anyhow::Result<Metadata> {
     }
     let output = check.wait_with_output()?;
     if output.status.success() && output.stdout.trim_ascii() == CHECK_PASSED.as_bytes() {
-        return Ok(metadata);
+        return Ok((pid, metadata));
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let why = match said.lines().next().map(|line| line.split_once(": ").map_or(line, |(_, why)| why)) {
@@ -99,19 +103,26 @@ async fn check_successor(live: &Live) -> anyhow::Result<Metadata> {
     bail!("{} cannot take over: {why}", program.display())
 }
 
-/// Stops the client and calls `leave`, which returns only if it fails.
-pub(super) async fn hand_over(live: &Live, leave: impl Fn() -> anyhow::Error) -> anyhow::Error {
+/// Stops the client and calls `leave`, which returns only if it fails. `check` runs while the kernel caches no metadata.
+pub(super) async fn hand_over<T>(
+    live: &Live,
+    check: impl Future<Output = anyhow::Result<T>>,
+    leave: impl Fn(&T) -> anyhow::Error,
+) -> anyhow::Error {
     let shared = &live.shared;
     let prepare = async {
         let relays_end = timeout(RELAY_WAIT, until(|| !shared.is_relaying()));
-        _ = tokio::join!(shared.callbacks.suspend_caching(), relays_end);
-        shared.client.flush_all().await;
+        let (suspended, _) =
+            tokio::join!(timeout(PREPARE_LIMIT, shared.callbacks.suspend_caching()), relays_end);
+        suspended.map_err(|_| anyhow!("the kernel's caches could not be invalidated"))?;
+        let checked = check.await?;
+        let unflushed = |_| anyhow!(shared.client.handover_obstacle().unwrap_or("the flush did not finish"));
+        timeout(PREPARE_LIMIT, shared.client.flush_all()).await.map_err(unflushed)?;
+        anyhow::Ok(checked)
     };
-    let error = match timeout(PREPARE_LIMIT, prepare).await {
-        Ok(()) => stop_in_rounds(live, leave).await,
-        Err(_) => anyhow!(
-            shared.client.handover_obstacle().unwrap_or("the kernel's caches could not be invalidated")
-        ),
+    let error = match prepare.await {
+        Ok(checked) => stop_in_rounds(live, || leave(&checked)).await,
+        Err(error) => error,
     };
     shared.callbacks.resume_caching();
     error

@@ -89,8 +89,8 @@ async fn serve(
             () = live.shared.control.requested() => false,
         };
         if leaves {
-            let error =
-                handover::hand_over(live, || leave_mount("handed over; the next client continues")).await;
+            let exit = |(): &()| leave_mount("handed over; the next client continues");
+            let error = handover::hand_over(live, async { Ok(()) }, exit).await;
             leave_mount(&format!("cannot hand over: {error:#}; the next client continues as after a crash"));
         }
         let error = tokio::select! {

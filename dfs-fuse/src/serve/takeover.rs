@@ -68,6 +68,9 @@ impl Held {
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     let setup: Setup = Saved::open(crate::exec::adopt(libc::STDIN_FILENO)?, false)?.setup()?;
     let keyring = open_keyring(config.credential.as_deref())?;
+    // This shows the running client whether any file that a successor opens is on its mount.
+    let files = [&config.log_file, &config.pid_file, &config.admin.admin_port_file];
+    files.into_iter().flatten().for_each(|file| _ = file.metadata());
     let masters = &config.spec.masters;
     let dial = async {
         let (_, net) = successor_setup(masters.clone(), &setup.identity, !config.options.tcp_only, keyring)?;
@@ -89,7 +92,13 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Starts to serve the mount. Must be called within the runtime.
-pub(super) fn start(config: &Config, base: Base, keyring: &Keyring, device: Device) -> anyhow::Result<Live> {
+pub(super) fn start(
+    config: &Config,
+    base: Base,
+    keyring: &Keyring,
+    device: Device,
+    is_restart: bool,
+) -> anyhow::Result<Live> {
     let saved = base.recalls.saved.clone();
     let setup: Setup = saved.setup().context("cannot read the mount's state")?;
     let handover = saved.handover::<Handover>().unwrap_or_else(|error| {
@@ -137,13 +146,13 @@ pub(super) fn start(config: &Config, base: Base, keyring: &Keyring, device: Devi
         if has_crashed {
             _ = tokio::join!(shared.callbacks.drop_inherited(cached), timeout(PAGES_WAIT, pages));
         }
-        reconnect(&shared, has_crashed).await;
+        reconnect(&shared, has_crashed, is_restart).await;
     });
     Ok(live)
 }
 
 /// Connects, and tells a waiting `dfs-fuse --restart` the result.
-async fn reconnect(shared: &Shared, has_crashed: bool) {
+async fn reconnect(shared: &Shared, has_crashed: bool, is_restart: bool) {
     let session = shared.saved.session();
     shared.client.reconnect();
     while !has_crashed && shared.client.session_left().is_none() {
@@ -154,6 +163,10 @@ async fn reconnect(shared: &Shared, has_crashed: bool) {
         now if now != session => {
             Some("the new client runs, but the session expired and its locks are lost".to_owned())
         }
+        _ if !is_restart => Some(
+            "the installed binary failed, and the previous one has taken over; see the client's log"
+                .to_owned(),
+        ),
         _ => None,
     });
 }
@@ -171,5 +184,37 @@ async fn open_admin_port(config: Config, shared: Arc<Shared>, keyring: Keyring) 
     let runtime = tokio::runtime::Handle::current();
     if let Some(Err(error)) = port.map(|port| admin::serve(port, runtime, &shared, &keyring)) {
         log::error!("cannot serve the admin port: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::Value;
+
+    use super::*;
+
+    /// Returns whether `now` differs from `then` only by added fields.
+    fn extends(now: &Value, then: &Value) -> bool {
+        match (now, then) {
+            (_, Value::Object(fields)) => fields.iter().all(|(name, field)| extends(&now[name], field)),
+            (Value::Array(now), Value::Array(then)) => {
+                now.len() == then.len() && now.iter().zip(then).all(|(now, then)| extends(now, then))
+            }
+            _ => now == then,
+        }
+    }
+
+    fn assert_read_whole<T: Serialize + DeserializeOwned>(stored: &Value) {
+        let read = serde_json::to_value(T::deserialize(stored).unwrap()).unwrap();
+        assert!(extends(&read, stored), "{stored} was read as {read}");
+    }
+
+    #[test]
+    fn state_of_version_1_is_read_whole() {
+        let stored: Value = serde_json::from_str(include_str!("../../tests/fixtures/state-1.json")).unwrap();
+        assert_read_whole::<Setup>(&stored["setup"]);
+        assert_read_whole::<Handover>(&stored["handover"]);
+        assert_read_whole::<crate::exec::Inheritance>(&stored["inheritance"]);
     }
 }

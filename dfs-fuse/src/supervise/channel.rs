@@ -52,6 +52,11 @@ impl Channel {
         _ = fd_store::send(&self.0, message as u8, &[]);
     }
 
+    /// Returns whether the supervisor is alive.
+    pub(crate) fn is_open(&self) -> bool {
+        !has_hung_up(self.as_fd())
+    }
+
     pub(crate) fn deposit(&self, device: &Device, saved: &Saved) {
         _ = fd_store::send(&self.0, Message::Mounted as u8, &[device.as_fd(), saved.as_fd()]);
     }
@@ -72,4 +77,10 @@ impl Channel {
             }
         }
     }
+}
+
+/// Checks a socket whose peer sends nothing, so that it is readable only once it is closed.
+pub(super) fn has_hung_up(socket: BorrowedFd<'_>) -> bool {
+    let peeked = rustix::net::recv(socket, &mut [0], rustix::net::RecvFlags::DONTWAIT);
+    !peeked.is_err_and(|error| io::Error::from(error).kind() == io::ErrorKind::WouldBlock)
 }

@@ -1,13 +1,13 @@
 //! `--fd-store`: keeps the mount in another process while the supervisor itself is replaced, as its container is.
 
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 use dfs_daemon::fd_store::Depositor;
 
+use super::channel::has_hung_up;
 use crate::mount::Device;
 use crate::serve::{Held, Setup};
 
@@ -78,10 +78,4 @@ impl Store {
         }
         self.depositor.is_some()
     }
-}
-
-/// The store sends nothing after its greeting, so a readable socket is closed.
-fn has_hung_up(socket: BorrowedFd<'_>) -> bool {
-    let peeked = rustix::net::recv(socket, &mut [0], rustix::net::RecvFlags::DONTWAIT);
-    !peeked.is_err_and(|error| io::Error::from(error).kind() == io::ErrorKind::WouldBlock)
 }

@@ -22,6 +22,8 @@ const TICK: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 const EXIT_RECHECK: Duration = Duration::from_millis(1);
 /// The number of pings per watchdog period.
 pub(crate) const PINGS: u32 = 3;
+/// The time after which a termination signal without effect is sent again.
+const SIGNAL_REPEAT: Duration = Duration::from_secs(2);
 /// The time that a descriptor store gets to come back after SIGTERM, before the mount is unmounted instead.
 const STORE_WAIT: Duration = Duration::from_secs(5);
 
@@ -157,8 +159,17 @@ impl Supervisor {
                 libc::SIGTERM if self.is_stored() => Signal::USR1,
                 _ => Signal::TERM,
             };
-            self.is_stopping |= signal != Signal::HUP;
+            if signal != Signal::HUP {
+                (self.is_stopping, self.stop_signal) = (true, Some((signal, clock::now())));
+            }
             client.signal(signal);
+        }
+        // A signal is lost if it arrives just before a restart's execve. A client that has seen it releases the mount or exits.
+        if let (Some((signal, sent)), Some(_)) = (&mut self.stop_signal, &self.held)
+            && clock::now().duration_since(*sent) >= SIGNAL_REPEAT
+        {
+            *sent = clock::now();
+            client.signal(*signal);
         }
     }
 
@@ -179,8 +190,8 @@ impl Supervisor {
     fn keep_watchdog(&mut self, client: &Client, heard: &mut Instant) {
         let Some(period) = watchdog_period().filter(|_| self.config.foreground) else { return };
         let now = clock::now();
-        if now.duration_since(self.pinged) >= period / PINGS {
-            self.pinged = now;
+        if self.pinged.is_none_or(|pinged| now.duration_since(pinged) >= period / PINGS) {
+            self.pinged = Some(now);
             // This process must stay without threads, so it cannot use `dfs_daemon::notify`.
             _ = sd_notify::notify(&[NotifyState::Watchdog]);
         }
