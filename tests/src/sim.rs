@@ -77,6 +77,8 @@ pub struct Outcome {
     pub parallel_copies: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
+    /// Sessions that passed to another client.
+    pub handovers: u64,
     /// Changes of replicas that were packed.
     pub unpackings: u64,
     /// Heartbeats between the parts of an inventory, not counting those after failovers.

@@ -11,6 +11,7 @@ mod journal;
 pub(in crate::sim) mod locks;
 pub(super) mod names;
 mod publish;
+mod restarts;
 mod shared;
 pub(super) mod trees;
 
@@ -214,7 +215,8 @@ pub(super) async fn script(shared: Arc<Shared>) {
         slots.spawn(async move { membership.tend(&shared, true).await });
     }
     let of_trees = [Slot::Builder, Slot::Watcher].into_iter().filter(|_| shape.trees);
-    for slot in (0..shape.clients).map(Slot::Mixed).chain(of_trees) {
+    let restarted = shape.restarts.then_some(Slot::Restarted);
+    for slot in (0..shape.clients).map(Slot::Mixed).chain(of_trees).chain(restarted) {
         slots.spawn(run_slot(Arc::clone(&shared), slot));
     }
     let drains = shared.act(|world| world.fabric.one_in(3));
@@ -395,12 +397,14 @@ enum Slot {
     Builder,
     /// It only visits trees, so its directory leases can expire.
     Watcher,
+    /// Its client hands over to successors.
+    Restarted,
 }
 
 impl Slot {
     fn draw_queueing(self, rng: &mut Rng) -> Option<Queueing> {
         match (self, rng.below(8)) {
-            (Slot::Mixed(_), 0..3) | (Slot::Builder, 0) => None,
+            (Slot::Mixed(_), 0..3) | (Slot::Builder, 0) | (Slot::Restarted, _) => None,
             (Slot::Mixed(_), 3) | (Slot::Watcher, 0..4) => Some(Queueing::Off),
             (_, 0..4 | 6 | 7) => Some(Queueing::Changes),
             _ => Some(Queueing::WriteBehind),
@@ -471,6 +475,10 @@ async fn run_programs(shared: &Arc<Shared>, slot: Slot, new: &NewClient) {
         Slot::Mixed(_) => spawn_mixed(shared, &mut programs, program, rng, (new.node, kernel)),
         Slot::Builder => _ = programs.spawn(trees::build::run(program(40, &mut rng))),
         Slot::Watcher => _ = programs.spawn(trees::visit::run(program(41, &mut rng), true)),
+        Slot::Restarted => {
+            let config = config_of(new, soft, shared.act(|world| world.shape.geometry));
+            programs.spawn(restarts::run(program(0, &mut rng), new.node, config));
+        }
     }
     drop(closed);
     while programs.join_next().await.is_some() {}

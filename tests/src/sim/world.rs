@@ -70,6 +70,8 @@ pub struct Shape {
     pub goals: bool,
     /// The operator evicts healthy clients.
     pub evicts: bool,
+    /// A further client hands over to successors.
+    pub restarts: bool,
     /// A client loses its link to the master for longer than the session lease.
     pub outage: bool,
     /// All clients append to one log and truncate it.
@@ -145,6 +147,7 @@ pub struct World {
     pub tails_lost: u64,
     /// Calls that succeeded on a handle from an earlier session.
     pub calls_after_reopen: u64,
+    pub handovers: u64,
     over: bool,
     /// Load-driven backfills.
     pub backfills: Backfills,
@@ -197,6 +200,7 @@ fn shape_of(seed: u64, fabric: &mut Fabric, options: &Options) -> Shape {
         maintains: seed % 5 == 3,
         goals: seed % 5 == 2,
         evicts: seed % 7 == 4,
+        restarts: seed % 23 % 5 == 1 && !outage,
         outage,
         appends: seed % 9 == 2,
         // More clients would draw the outage away from those with open files.
@@ -295,6 +299,7 @@ impl World {
             lossy_power_cut: false,
             tails_lost: 0,
             calls_after_reopen: 0,
+            handovers: 0,
             backfills: Backfills::default(),
             injects_faults: options.faults,
             over: false,
@@ -689,6 +694,7 @@ impl World {
             copies_met: self.backfills.met,
             parallel_copies: self.backfills.parallel,
             calls_after_reopen: self.calls_after_reopen,
+            handovers: self.handovers,
             unpackings: self.fabric.unpackings,
             beats_during_inventory: self.fabric.beats_during_inventory,
             failovers: self.masters.failovers,

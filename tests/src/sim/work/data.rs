@@ -15,10 +15,10 @@ use crate::sim::geometry::BLOCK_SECTORS;
 const SECTOR_U64: u64 = SECTOR as u64;
 
 /// An open file of a program.
-struct Open {
+pub(super) struct Open {
     file: FileNum,
     ino: Ino,
-    handle: FileHandle,
+    pub(super) handle: FileHandle,
     writable: bool,
     /// The session in which the file was opened.
     session: SessionId,
@@ -54,7 +54,7 @@ impl Open {
 
 /// Whether the program keeps using the handle.
 #[derive(PartialEq, Eq)]
-enum Next {
+pub(super) enum Next {
     Go,
     /// A call failed, so the handle is closed.
     Close,
@@ -95,7 +95,7 @@ async fn read_all(program: &mut Program) {
     }
 }
 
-async fn open(program: &mut Program) -> Option<Open> {
+pub(super) async fn open(program: &mut Program) -> Option<Open> {
     let files = program.shared.act(|world| world.files.clone());
     let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
     let backfill = program.backfill().and_then(|backfill| files.iter().find(|(_, ino)| *ino == backfill.ino));
@@ -153,7 +153,7 @@ fn outcome_of<T, E>(result: &Result<T, E>) -> Outcome {
     if result.is_ok() { Outcome::Done } else { Outcome::Failed }
 }
 
-async fn step(program: &mut Program, open: &Open) -> Next {
+pub(super) async fn step(program: &mut Program, open: &Open) -> Next {
     let is_copied = program.backfill().is_some_and(|backfill| backfill.ino == open.ino);
     match program.below(20) {
         // Mostly read a file during its backfill.
@@ -364,7 +364,7 @@ pub(in crate::sim) fn brief(found: &[Found]) -> String {
     runs.collect::<Vec<_>>().join(" ")
 }
 
-async fn close(program: &mut Program, open: Open) {
+pub(super) async fn close(program: &mut Program, open: Open) {
     flush(program, &open, FlushKind::Close).await;
     program.release(open.handle);
 }

@@ -55,15 +55,28 @@ pub(super) async fn run(mut program: Program, node: Node) {
                 }
                 program.pause().await;
             }
-            // A close releases all locks.
-            for class in [LockClass::Fcntl, LockClass::Flock] {
-                record_release(&program, class, Range::ALL);
-            }
-            program.client.announce_close(&handle).await;
-            program.release(handle);
+            close(&program, handle).await;
         }
         program.pause().await;
     }
+}
+
+/// Closes a handle, which releases all its locks.
+pub(super) async fn close(program: &Program, handle: FileHandle) {
+    for class in [LockClass::Fcntl, LockClass::Flock] {
+        record_release(program, class, Range::ALL);
+    }
+    program.client.announce_close(&handle).await;
+    program.release(handle);
+}
+
+/// Records that the program holds its locks through a new client.
+pub(super) fn inherit(program: &Program, handle: &FileHandle) {
+    program.shared.act(|world| {
+        for holder in world.locks.iter_mut().filter(|holder| holder.actor == program.actor) {
+            (holder.client, holder.handle) = (program.client.clone(), handle.clone());
+        }
+    });
 }
 
 /// Creates the files that only lock programs open. The caller syncs the root.
@@ -74,7 +87,7 @@ pub(super) async fn create_files(client: &Client<SimNet>) -> Option<()> {
     Some(())
 }
 
-async fn open(program: &mut Program) -> Option<(Ino, FileHandle)> {
+pub(super) async fn open(program: &mut Program) -> Option<(Ino, FileHandle)> {
     let (ino, access) = if program.below(2) == 0 {
         let files = program.shared.act(|world| world.files.clone());
         let at = usize::try_from(program.below(files.len() as u64)).unwrap_or(0);
@@ -88,7 +101,7 @@ async fn open(program: &mut Program) -> Option<(Ino, FileHandle)> {
 }
 
 /// Runs one lock or unlock. Returns whether the handle is still usable.
-async fn step(program: &mut Program, node: Node, file: Ino, handle: &FileHandle) -> bool {
+pub(super) async fn step(program: &mut Program, node: Node, file: Ino, handle: &FileHandle) -> bool {
     let start = program.below(BYTES);
     let is_flock = program.below(3) == 0;
     let (class, range) = if is_flock {
