@@ -5,4 +5,5 @@ mod differential;
 mod directories;
 mod locks;
 mod page_cache;
+mod programs;
 mod races;

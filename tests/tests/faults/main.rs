@@ -13,6 +13,7 @@ mod outage;
 mod power;
 mod read_only;
 mod remount;
+mod restart;
 mod scrub;
 mod sim;
 mod small_files;

@@ -1,4 +1,5 @@
-//! kill -9 of a client daemon: the errors that applications see, and the automatic remount.
+//! The supervisor of mount(8): the end of its mount, and the new mount after an aborted connection. [`super::restart`] has the
+//! mounts that survive their client.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::disallowed_methods, reason = "a file of a test need not survive")]
@@ -14,6 +15,8 @@ use std::time::Duration;
 
 use dfs_tests::cluster::{Cluster, SecondMount, binaries, refusal};
 use dfs_tests::real::clock;
+use rustix::fs::{Mode, OFlags};
+use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The guaranteed time to a remount.
@@ -71,6 +74,10 @@ fn kill_9(pid: u32) {
     signal(pid, Signal::KILL).unwrap();
 }
 
+fn crash(at: &Path) {
+    kill_9(daemon(at).unwrap());
+}
+
 /// Keeps a process stopped until it is dropped.
 struct Stopped(u32);
 
@@ -88,11 +95,17 @@ impl Drop for Stopped {
     }
 }
 
-/// Kills the daemon while no successor can reach the master. Returns the pid of the waiting successor.
-fn kill_with_master_paused(cluster: &Cluster, at: &Path) -> u32 {
+/// Aborts the connection of a busy mount, as `umount -f` does.
+fn abort(at: &Path) {
+    let _busy = rustix::fs::open(at, OFlags::PATH, Mode::empty()).unwrap();
+    assert_eq!(rustix::mount::unmount(at, UnmountFlags::FORCE), Err(rustix::io::Errno::BUSY));
+}
+
+/// Ends the daemon with `end` while no successor can reach the master. Returns the pid of the waiting successor.
+fn end_with_master_paused(cluster: &Cluster, at: &Path, end: fn(&Path)) -> u32 {
     cluster.dev("pause", &["master"]);
     let victim = daemon(at).unwrap();
-    kill_9(victim);
+    end(at);
     // The successor starts threads only after it has checked the mount point.
     let has_threads = |pid: &u32| fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|all| all.count() > 1);
     let successor = || Ok(daemon(at).filter(|pid| *pid != victim).filter(has_threads));
@@ -143,8 +156,8 @@ fn killed_daemon_is_replaced_within_2_s() {
         let took = until("mount", BACK_WITHIN, || is_back(&at));
         println!("back after {took:?}");
         let code = writer.join().unwrap().raw_os_error();
-        // EIO is for data that the kernel had accepted and could no longer pass to the daemon.
-        assert!(matches!(code, Some(libc::ENOTCONN | libc::ECONNABORTED | libc::EIO)), "{code:?}");
+        // The descriptor has lost buffered writes.
+        assert!(matches!(code, Some(libc::ESTALE | libc::ECONNABORTED | libc::EIO)), "{code:?}");
         assert_eq!(fs::read(at.join("kept")).unwrap(), b"before");
         fs::write(at.join(format!("after-{round}")), b"after").unwrap();
         assert_eq!(fs::read(at.join(format!("after-{round}"))).unwrap(), b"after");
@@ -154,10 +167,14 @@ fn killed_daemon_is_replaced_within_2_s() {
 #[test]
 fn nothing_is_written_under_the_mount_point_during_an_outage() {
     let cluster = Cluster::up(&[]);
-    let (_, mount) = mounted(&cluster, "soft,timeo=50");
+    let (_, mount) = mounted(&cluster, "soft,timeo=20");
     let at = mount.0.clone();
     fs::write(at.join("kept"), b"before").unwrap();
-    kill_with_master_paused(&cluster, &at);
+    end_with_master_paused(&cluster, &at, crash);
+    assert_eq!(File::create(at.join("stray")).unwrap_err().raw_os_error(), Some(libc::ETIMEDOUT));
+    cluster.dev("resume", &["master"]);
+    until("mount", TIMEOUT, || is_back(&at));
+    end_with_master_paused(&cluster, &at, abort);
     let code = File::create(at.join("stray")).unwrap_err().raw_os_error();
     assert!(matches!(code, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{code:?}");
     cluster.dev("resume", &["master"]);
@@ -168,19 +185,19 @@ fn nothing_is_written_under_the_mount_point_during_an_outage() {
 }
 
 #[test]
-fn unmounting_a_dead_mount_ends_its_supervisor() {
-    let cluster = Cluster::up(&[]);
-    let (_, mount) = mounted(&cluster, "ro");
-    let at = mount.0.clone();
-    cluster.dev("pause", &["master"]);
-    kill_9(daemon(&at).unwrap());
-    until("dead mount", TIMEOUT, || fs::read_dir(&at).is_err());
-    unmount(&at);
-    cluster.dev("resume", &["master"]);
-    until("end of its processes", TIMEOUT, || processes(&at).is_empty());
-    assert_eq!(fs::read_dir(&at).unwrap().count(), 0);
-    // Nothing is left to unmount. If an earlier step fails, the guard removes the mount, which would block the cleanup.
-    std::mem::forget(mount);
+fn unmounting_during_an_outage_ends_the_supervisor() {
+    for end in [crash, abort] {
+        let cluster = Cluster::up(&[]);
+        let (_, mount) = mounted(&cluster, "ro");
+        let at = mount.0.clone();
+        end_with_master_paused(&cluster, &at, end);
+        unmount(&at);
+        cluster.dev("resume", &["master"]);
+        until("end of its processes", TIMEOUT, || processes(&at).is_empty());
+        assert_eq!(fs::read_dir(&at).unwrap().count(), 0);
+        // Nothing is left to unmount. If an earlier step fails, the guard removes the mount, which would block the cleanup.
+        std::mem::forget(mount);
+    }
 }
 
 #[test]
@@ -189,7 +206,7 @@ fn delayed_supervisor_detects_the_unmount() {
     let (_, mount) = mounted(&cluster, "rw");
     let at = mount.0.clone();
     fs::write(at.join("kept"), b"before").unwrap();
-    let successor = kill_with_master_paused(&cluster, &at);
+    let successor = end_with_master_paused(&cluster, &at, abort);
     let (_, supervisor) = processes(&at).into_iter().find(|(pid, _)| *pid == successor).unwrap();
     // The supervisor is stopped for the successor's whole lifetime.
     let asleep = Stopped::new(supervisor);
@@ -211,7 +228,7 @@ fn filesystem_mounted_in_place_of_a_dead_mount_is_left_alone() {
     let cluster = Cluster::up(&[]);
     let (_, mount) = mounted(&cluster, "rw");
     let at = mount.0.clone();
-    kill_with_master_paused(&cluster, &at);
+    end_with_master_paused(&cluster, &at, abort);
     unmount(&at);
     // The tmpfs gets the lowest free device number. That is the dead mount's, unless another test mounts or unmounts
     // just now.

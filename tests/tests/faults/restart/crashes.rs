@@ -1,0 +1,242 @@
+//! `kill -9` of a supervised client: what continues, what fails, and what is reported.
+
+use dfs_tests::cluster::sh;
+
+use super::*;
+
+fn errno<T: std::fmt::Debug>(result: io::Result<T>) -> i32 {
+    result.unwrap_err().raw_os_error().unwrap()
+}
+
+#[test]
+fn only_descriptors_that_lost_writes_or_locks_fail() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    sh(&mount.at, "mkdir volume; echo x > volume/f; cp /bin/sleep program");
+    let bind = mount.dir.join("bind");
+    fs::create_dir(&bind).unwrap();
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--mount", "--propagation", "private", "bash"]);
+    let mut container = Shell::start(unshare);
+    let (at, bind) = (mount.at.display(), bind.display());
+    container.run(&format!("mount --bind {at}/volume {bind}; findmnt -rn -t fuse.dfs -o TARGET | grep -vx {bind} | xargs -n 1 umount -icl; cd {bind}")).unwrap();
+    let mut running = Command::new(mount.path("program")).arg("600").spawn().unwrap();
+
+    let names = ["synced", "flushed", "unlocked", "locked", "buffered"];
+    let [synced, flushed, unlocked, locked, buffered] = names.map(|name| open(&mount.path(name)));
+    for file in [&synced, &flushed, &unlocked, &locked, &buffered] {
+        file.write_all_at(b"before", 0).and_then(|()| file.sync_all()).unwrap();
+    }
+    let sibling = open(&mount.path("buffered"));
+    lock(&locked);
+    lock(&unlocked);
+    rustix::fs::flock(&unlocked, FlockOperation::Unlock).unwrap();
+    flushed.write_all_at(b"BEFORE", 0).unwrap();
+    drop(flushed.try_clone().unwrap());
+    // The stopped client cannot write back.
+    buffered.write_all_at(b"is lost!", 0).unwrap();
+    signal(mount.client(), Signal::STOP);
+    mount.crash();
+
+    assert_eq!(container.run(&format!("cat f {bind}/f; touch g; ls")), Ok("x\nx\nf\ng\n".to_owned()));
+    for file in [&synced, &unlocked] {
+        assert_eq!(content(file).unwrap(), b"before");
+        file.write_all_at(b"after!", 0).and_then(|()| file.sync_all()).unwrap();
+    }
+    assert_eq!(content(&flushed).unwrap(), b"BEFORE");
+    assert_eq!(errno(flushed.sync_all()), libc::EIO, "nobody can vouch for its unsynced write");
+    flushed.sync_all().unwrap();
+    assert_eq!(fs::read(cluster.path("synced")).unwrap(), b"after!");
+    assert!(!is_locked(&cluster.path("locked")));
+    assert_eq!(fs::write(cluster.path("program"), b"").unwrap_err().raw_os_error(), Some(libc::ETXTBSY));
+    running.kill().and_then(|()| running.wait()).unwrap();
+
+    assert_eq!(content(&sibling).unwrap(), b"before", "the kernel's page still had the lost write");
+    assert_eq!(errno(sibling.sync_all()), libc::EIO);
+    sibling.sync_all().unwrap();
+    for _ in 0..2 {
+        for file in [&locked, &buffered] {
+            for code in [errno(file.write_all_at(b"x", 0)), errno(file.sync_all())] {
+                assert!([libc::EIO, libc::ESTALE].contains(&code), "{code}");
+            }
+        }
+        mount.crash();
+    }
+    drop((locked, buffered, sibling));
+    let again = open(&mount.path("buffered"));
+    again.write_all_at(b"again!", 0).and_then(|()| again.sync_all()).unwrap();
+    assert_eq!(fs::read(cluster.path("buffered")).unwrap(), b"again!");
+}
+
+#[test]
+fn unreported_losses_survive_a_restart_and_another_crash() {
+    let cluster = Cluster::production(&["--replicas", "3"]);
+    let mut mount = Installed::mount(&cluster, "a", "supervise,writebehind");
+    let [writer, sibling] = ["f", "f"].map(|name| open(&mount.path(name)));
+    writer.sync_all().unwrap();
+    // A close does not wait in a directory that has been granted.
+    fs::create_dir(mount.path("d")).unwrap();
+    (0..8).for_each(|n| fs::write(mount.path(&format!("d/{n}")), b"early").unwrap());
+    let [closed, changed] = ["d/closed", "d/changed"].map(|name| open(&mount.path(name)));
+    File::open(mount.path("d")).unwrap().sync_all().unwrap();
+    let servers = ["cs1", "cs2", "cs3"];
+    servers.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
+    [&writer, &closed].iter().for_each(|file| file.write_all_at(b"is lost", 0).unwrap());
+    changed.set_permissions(fs::Permissions::from_mode(0o777)).unwrap();
+    drop(closed);
+    mount.crash();
+    servers.iter().for_each(|server| cluster.resume(server));
+    drop(writer);
+    mount.restart().unwrap();
+    mount.crash();
+
+    for (file, name) in [(&sibling, "f"), (&File::open(mount.path("d/closed")).unwrap(), "closed")] {
+        // The stopped servers may have received the write.
+        assert!(file.sync_all().is_err() || content(file).unwrap() == b"is lost", "{name}");
+        file.sync_all().unwrap();
+    }
+    assert!(changed.sync_all().is_err() || changed.metadata().unwrap().mode() & 0o777 == 0o777);
+    let log = fs::read_to_string(mount.dir.join("log")).unwrap();
+    let named = format!("lost writes to this file ino={}", sibling.metadata().unwrap().ino());
+    assert!(log.contains(&named) && log.contains("killed by signal 9"), "{log}");
+}
+
+#[test]
+fn successor_waits_for_its_credential() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    let (file, credential) = (open(&mount.path("f")), cluster.credential_of("mount"));
+    file.write_all_at(b"kept", 0).and_then(|()| file.sync_all()).unwrap();
+    fs::rename(&credential, mount.dir.join("moved")).unwrap();
+    signal(mount.client(), Signal::KILL);
+    let log = || fs::read_to_string(mount.dir.join("log")).unwrap();
+    until("six attempts", || log().matches("cannot take over the mount").count() >= 6);
+    fs::rename(mount.dir.join("moved"), &credential).unwrap();
+    assert_eq!(content(&file).unwrap(), b"kept");
+}
+
+#[test]
+fn kernel_keeps_nothing_that_the_crashed_client_gave_it() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    sh(&cluster.mount(), "echo 1 > changed; touch removed; chmod 755 .");
+    let show = "stat -c %a . changed; cat changed; for f in removed new; do [ -e $f ] && echo $f; done; true";
+    assert_eq!(sh(&mount.at, show), "755\n644\n1\nremoved\n");
+    mount.crash();
+    sh(&cluster.mount(), "chmod 600 changed; echo 22 > changed; rm removed; touch new; chmod 711 .");
+    assert_eq!(sh(&mount.at, show), "711\n600\n22\nnew\n");
+}
+
+#[test]
+fn lost_queue_and_lost_closed_file_are_reported() {
+    let cluster = Cluster::production(&["--replicas", "3"]);
+    let mount = Installed::mount(&cluster, "a", "supervise,writebehind");
+    fs::create_dir(mount.path("d")).unwrap();
+    let dir = File::open(mount.path("d")).unwrap();
+    (0..8).for_each(|n| fs::write(mount.path(&format!("d/{n}")), b"early").unwrap());
+    dir.sync_all().unwrap();
+    let last = open(&mount.path("d/last"));
+    dir.sync_all().unwrap();
+    let servers = ["cs1", "cs2", "cs3"];
+    servers.iter().for_each(|server| cluster.send_signal(server, Signal::STOP));
+    last.write_all_at(b"is lost", 0).unwrap();
+    drop(last);
+    mount.crash();
+    servers.iter().for_each(|server| cluster.resume(server));
+
+    assert_eq!(errno(fs::create_dir(mount.path("e"))), libc::EIO);
+    // Each kind of call reports the loss once, however many crashes follow.
+    mount.crash();
+    fs::create_dir(mount.path("e")).unwrap();
+    assert_eq!(errno(dir.sync_all()), libc::EIO);
+    dir.sync_all().unwrap();
+    assert_eq!(errno(File::open(mount.path("d/last")).unwrap().sync_all()), libc::EIO);
+    assert_eq!(fs::read(mount.path("d/7")).unwrap(), b"early");
+}
+
+#[test]
+fn unanswered_calls_are_repeated_only_if_that_is_safe() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    sh(&cluster.mount(), "mkdir d e; echo x > d/f; touch held");
+    let holder = open(&cluster.path("held"));
+    lock(&holder);
+    let (wanted, dir) = (open(&mount.path("held")), File::open(mount.path("e")).unwrap());
+    let waiter = std::thread::spawn(move || rustix::fs::flock(&wanted, FlockOperation::LockExclusive));
+    until("lock wait", waits_for_a_lock);
+    dir.metadata().unwrap();
+
+    let masters = ["master1", "master2", "master3"];
+    masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
+    let path = mount.path("d/f");
+    let reader = std::thread::spawn(move || fs::read(path));
+    let changer = std::thread::spawn(move || {
+        rustix::fs::fsetxattr(&dir, "user.a", b"1", rustix::fs::XattrFlags::empty())
+    });
+    let is_blocked = |task: fs::DirEntry| {
+        fs::read_to_string(task.path().join("wchan")).is_ok_and(|at| at.contains("request_wait"))
+    };
+    until("three blocked calls", || {
+        fs::read_dir("/proc/self/task").unwrap().flatten().map(is_blocked).filter(|is| *is).count() == 3
+    });
+    // A request that the client answers at once proves that it has read the earlier ones.
+    (0..4).for_each(|_| _ = rustix::fs::getxattr(&mount.at, "security.dfs-alive", &mut [0_u8; 0][..]));
+    mount.crash();
+    masters.iter().for_each(|master| cluster.resume(master));
+    drop(holder);
+
+    let (read, changed, locked) = (reader.join().unwrap(), changer.join().unwrap(), waiter.join().unwrap());
+    if can_resend() {
+        assert_eq!((read.unwrap(), changed, locked), (b"x\n".to_vec(), Err(rustix::io::Errno::IO), Ok(())));
+    } else {
+        let aborted = Err(rustix::io::Errno::CONNABORTED);
+        assert_eq!((errno(read), changed, locked), (libc::ECONNABORTED, aborted, aborted));
+    }
+    assert_eq!(fs::read(mount.path("d/f")).unwrap(), b"x\n");
+}
+
+#[test]
+fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    let file = open(&mount.path("f"));
+    let mapping = Mapping::of(&file);
+    file.sync_all().unwrap();
+    mapping.set(7);
+    let masters = ["master1", "master2", "master3"];
+    masters.iter().for_each(|master| cluster.send_signal(master, Signal::STOP));
+    // The successor's invalidation waits for the writeback of the dirty page, and that for a master.
+    mount.crash();
+    let tasks = format!("/proc/{}/task", mount.client());
+    let is_stuck = |task: fs::DirEntry| {
+        fs::read_to_string(task.path().join("stat")).is_ok_and(|stat| stat.contains("(notify) D"))
+    };
+    until("blocked invalidation", || fs::read_dir(&tasks).unwrap().flatten().any(is_stuck));
+    mount.crash();
+    // The writeback must outlast the time after which the calls of killed threads are interrupted.
+    let has_exited = || !Path::new(&tasks).exists();
+    let early_exit = clock::poll(Duration::from_secs(3), || Ok(has_exited().then_some(()))).unwrap();
+    masters.iter().for_each(|master| cluster.resume(master));
+    until("exit of the killed client", has_exited);
+
+    // An older kernel cannot resend the writeback.
+    let lost = file.sync_all().is_err();
+    assert_eq!((lost, early_exit.is_some()), (!can_resend(), !can_resend()));
+    assert!(lost || fs::read(cluster.path("f")).unwrap()[0] == 7);
+}
+
+#[test]
+fn crash_loop_ends_with_a_new_mount() {
+    let cluster = Cluster::production(&[]);
+    let mount = Installed::mount(&cluster, "a", "supervise");
+    fs::write(mount.path("f"), b"kept").unwrap();
+    let file = File::open(mount.path("f")).unwrap();
+    for crash in 1..=5 {
+        let victim = mount.client();
+        // The client has no handler for this signal, and it leaves no core dump.
+        signal(victim, Signal::USR2);
+        until("other client", || mount.client() != victim);
+        assert_eq!(content(&file).is_ok(), crash < 5, "crash {crash}");
+    }
+    assert_eq!(fs::read(mount.path("f")).unwrap(), b"kept");
+}

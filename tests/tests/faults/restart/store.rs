@@ -1,0 +1,112 @@
+//! A supervisor in the foreground: its signals, its watchdog, and its replacement through a descriptor store.
+
+use std::os::unix::net::UnixDatagram;
+
+use super::*;
+
+/// A process that is killed when this is dropped.
+struct Running(Child);
+
+impl Running {
+    /// Waits for the process's only child, and returns its pid.
+    fn child(&self) -> u32 {
+        let children = format!("/proc/{0}/task/{0}/children", self.0.id());
+        clock::poll(TIMEOUT, || Ok(fs::read_to_string(&children)?.trim().parse().ok())).unwrap().unwrap()
+    }
+
+    fn stop(&mut self, with: Signal) -> std::process::ExitStatus {
+        signal(self.0.id(), with);
+        self.0.wait().unwrap()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+fn is_mounted(mount: &Installed) -> bool {
+    fs::read_to_string("/proc/self/mountinfo").unwrap().contains(&format!(" {} ", mount.at.display()))
+}
+
+#[test]
+fn mount_outlives_its_supervisor_and_its_store_in_turn() {
+    let cluster = Cluster::production(&[]);
+    let (mount, mut mounter) = Installed::prepare(&cluster, "a");
+    let socket = mount.dir.join("store");
+    mounter.args(["--foreground", "--supervise", "--replace-dead", "--fd-store"]).arg(&socket);
+    // As in a pod, the store cannot see the mounter's pid.
+    let mut plugin = Command::new("unshare");
+    plugin.args(["--pid", "--fork", "--kill-child"]).arg(binaries().join("dfs-csi"));
+    plugin.args(["node", "--node-id", "n", "--endpoint", &format!("unix://{}/csi", mount.dir.display())]);
+    plugin.arg("--mount").arg(&mount.at).arg("--fd-store").arg(&socket);
+    let holds_the_mount = |plugin: &Running| {
+        let mut fds = fs::read_dir(format!("/proc/{}/fd", plugin.child())).unwrap().flatten();
+        fds.any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == Path::new("/dev/fuse")))
+    };
+
+    // The mounter waits for the store, and makes its mount point.
+    fs::remove_dir(&mount.at).unwrap();
+    let mut supervisor = Running(mounter.spawn().unwrap());
+    let mut store = Running(plugin.spawn().unwrap());
+    until("deposit", || holds_the_mount(&store));
+    // A descriptor of this process would block the start of the next mounter.
+    let mut pod = Shell::start(Command::new("bash"));
+    pod.run(&format!("cd {}; exec 7>>log 8>held; flock 8; echo 1 >&7", mount.at.display())).unwrap();
+
+    signal(store.child(), Signal::KILL);
+    store.0.wait().unwrap();
+    store = Running(plugin.spawn().unwrap());
+    until("second deposit", || holds_the_mount(&store));
+    assert!(supervisor.stop(Signal::TERM).success() && is_mounted(&mount));
+    supervisor = Running(mounter.spawn().unwrap());
+    pod.run("echo 2 >&7").unwrap();
+    assert!(is_locked(&cluster.path("held")));
+
+    let client = mount.client();
+    supervisor.stop(Signal::KILL);
+    supervisor = Running(mounter.spawn().unwrap());
+    until("other client", || mount.client() != client);
+    assert_eq!(pod.run("echo 3 >&7; cat log"), Ok("1\n2\n3\n".to_owned()));
+    assert!(!is_locked(&cluster.path("held")));
+
+    drop(pod);
+    assert!(supervisor.stop(Signal::INT).success() && !is_mounted(&mount));
+    until("empty store", || !holds_the_mount(&store));
+}
+
+#[test]
+fn watchdog_replaces_a_hung_client_and_keeps_the_mount() {
+    let cluster = Cluster::production(&[]);
+    let (mut mount, mut unit) = Installed::prepare(&cluster, "a");
+    let manager = UnixDatagram::bind(mount.dir.join("notify")).unwrap();
+    manager.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let await_message = |wanted: &str| {
+        let mut message = [0; 512];
+        while !manager.recv(&mut message).map(|len| message[..len].starts_with(wanted.as_bytes())).unwrap() {}
+    };
+    unit.args(["--foreground", "--supervise"]).env("NOTIFY_SOCKET", mount.dir.join("notify"));
+
+    // A restart replaces the supervisor too, which must not wait a whole interval for its next ping.
+    let mut supervisor = Running(unit.env("WATCHDOG_USEC", "3600000000").spawn().unwrap());
+    await_message("READY=1");
+    mount.restart().unwrap();
+    await_message("READY=1");
+    await_message("WATCHDOG=1");
+    assert!(supervisor.stop(Signal::TERM).success());
+
+    supervisor = Running(unit.env("WATCHDOG_USEC", "3000000").spawn().unwrap());
+    await_message("READY=1");
+    await_message("WATCHDOG=1");
+
+    let file = open(&mount.path("f"));
+    file.write_all_at(b"kept", 0).and_then(|()| file.sync_all()).unwrap();
+    let hung = mount.client();
+    signal(hung, Signal::STOP);
+    await_message("READY=1");
+    assert_ne!(mount.client(), hung);
+    assert_eq!(content(&file).unwrap(), b"kept");
+    drop((file, manager));
+    assert!(supervisor.stop(Signal::TERM).success() && !is_mounted(&mount));
+}
