@@ -218,7 +218,7 @@ test_host_mount() {
   await_driver
   expect "the driver's pods" "$(driver_pods | cut -d - -f 3 | xargs)" "controller node"
   create_pod early shared '{}'
-  eventually "the refusal to publish without a mount" has_event early "MountVolume.SetUp failed.*FailedPrecondition"
+  eventually "the refusal to publish without a mount" has_event early "MountVolume.SetUp failed.*Unavailable"
   expect "files below the missing mount" "$(ls -A /mnt/kubernetes)" ""
   dfs-fuse --master "$DFS_MASTER" --credential /var/lib/dfs/client.credential -o submounts /mnt/kubernetes
   await_pod early
