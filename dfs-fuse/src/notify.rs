@@ -27,6 +27,7 @@ pub(crate) trait KernelCache: Send + Sync + 'static {
 
 /// The number of files whose dirty mapped pages can wait for a server before other files are delayed too.
 const THREADS: usize = 4;
+pub(crate) const THREAD_NAME: &str = "dfs-notify";
 
 /// Submits jobs to the notification threads. If those have ended, the mount is gone and every job counts as done.
 #[derive(Clone, Debug)]
@@ -84,7 +85,7 @@ impl Jobs {
         let (jobs, cache) = (Arc::new(Mutex::new(self.0)), Arc::new(cache));
         for _ in 0..THREADS {
             let (jobs, cache) = (Arc::clone(&jobs), Arc::clone(&cache));
-            std::thread::Builder::new().name("notify".into()).spawn(move || {
+            std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
                 while let Some(Job { ino, action, done }) = next(&jobs) {
                     let result = match action {
                         Action::InvalidatePages => cache.invalidate_pages(ino),

@@ -64,6 +64,10 @@ pub(crate) fn killed(pid: u32) -> bool {
     status(pid).is_some_and(|text| parse_killed(&text) || parse_has_no_file_table(&text) && exiting())
 }
 
+pub(crate) fn has_name(pid: u32, name: &str) -> bool {
+    status(pid).is_some_and(|text| field(&text, "Name:").is_some_and(|own| own.trim() == name))
+}
+
 /// Returns the pending signals that the thread does not block. Signal N is bit N - 1.
 pub(crate) fn deliverable_signals(pid: u32) -> Option<u64> {
     status(pid).map(|text| parse_deliverable(&text))

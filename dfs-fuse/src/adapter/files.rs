@@ -399,9 +399,7 @@ pub(crate) fn write(
         }
         Ok(written)
     };
-    // Resent writeback can name a thread of the killed client as its caller.
-    let pid = if mapped && Interrupts::current() & RESENT != 0 { 0 } else { caller.pid };
-    shared.tasks.run_or_cancel(pid, operation, move |result| match result {
+    shared.tasks.run_or_cancel(caller.pid, operation, move |result| match result {
         // The kernel passes the error on to the next fsync, which applications repeat after EINTR.
         Err(code) if mapped && code == Errno::EINTR => reply.error(Errno::EIO),
         result => reply_write(result, reply),

@@ -241,7 +241,8 @@ impl Waiter {
         let Waiter { pid, fills_pages, .. } = self;
         // A request gets one interrupt at most, so a later SIGKILL must be polled for.
         if procfs::killed(pid) || fills_pages && procfs::has_exited(pid) {
-            return true;
+            // An invalidation by a killed predecessor writes back the mapped pages of applications that are still running.
+            return !procfs::has_name(pid, crate::notify::THREAD_NAME);
         }
         // A failed page fault would raise SIGBUS instead of running the handler.
         let Some(kind) = kind.filter(|_| !(fills_pages && procfs::in_page_fault(pid))) else { return false };

@@ -209,7 +209,7 @@ fn client_with_a_thread_stuck_in_the_kernel_is_replaced() {
     mount.crash();
     let tasks = format!("/proc/{}/task", mount.client());
     let is_stuck = |task: fs::DirEntry| {
-        fs::read_to_string(task.path().join("stat")).is_ok_and(|stat| stat.contains("(notify) D"))
+        fs::read_to_string(task.path().join("stat")).is_ok_and(|stat| stat.contains("(dfs-notify) D"))
     };
     until("blocked invalidation", || fs::read_dir(&tasks).unwrap().flatten().any(is_stuck));
     mount.crash();
