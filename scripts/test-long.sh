@@ -32,11 +32,15 @@ say "stress tools"
 scripts/stress.sh
 say "databases on a group of masters"
 MASTERS=3 scripts/databases.sh 6
-say "a group of masters under systemd"
-scripts/test-systemd.sh prepare
-scripts/test-systemd.sh group
-say "automounts"
-scripts/test-automount.sh
+say "200 restarts and 200 crashes of a client under load"
+DFS_RESTARTS=200 test_cargo test --profile dev --workspace --locked --quiet --test faults -- --test-threads 1 restart::load
+say "Kubernetes and Podman"
+scripts/test-kubernetes.sh
+say "Samba and NFS"
+scripts/test-samba.sh
+scripts/test-nfs.sh
+say "automounts, and upgrades from the previous release under systemd"
+scripts/test-systemd.sh
 scripts/test-install.sh
 scripts/check.sh docs
 say "all passed"

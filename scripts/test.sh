@@ -3,7 +3,7 @@
 # Usage: scripts/test.sh quick    for each commit: formatting, linters, layers, the product crates' tests and 50 simulator seeds
 #        scripts/test.sh quick X  the same checks, and the Rust tests of the crate or test program X, or else those with X in their name
 #        scripts/test.sh          checks and lints; unit, model and crash tests; the simulator; clusters of real processes with kills,
-#                                 power cuts and network faults; the POSIX suites, databases, the gateway and compatibility
+#                                 power cuts and network faults; the POSIX suites, databases, the gateway, the CSI driver and compatibility
 #        scripts/test.sh system   packages and the manual on machines that boot systemd, Spark and the file browser, more simulator
 #                                 seeds, the longest fault tests, and load
 # scripts/test-long.sh has the runs that do not fit into CI.
@@ -111,6 +111,7 @@ main_checks() {
   stage links scripts/test-manual.sh check
   stage dependencies scripts/check-dependencies.sh
   stage gateway-clients scripts/test-gateway.sh prepare
+  stage csi-client scripts/test-csi.sh prepare
 }
 
 main_tests() {
@@ -121,6 +122,7 @@ main_tests() {
   beside reference scripts/reference.sh --check
   beside quickstart quickstart
   beside compatibility scripts/test-compat.sh
+  beside csi scripts/test-csi.sh
   # pytest runs one test at a time, so the S3 tests get the second processor.
   beside s3 scripts/test-gateway.sh "$root"/tests/gateway/test_s3*.py
   stage gateway scripts/test-gateway.sh "${heavy_clients[@]/#/--ignore=}" --ignore-glob='test_s3*.py'
@@ -131,14 +133,11 @@ system_tests() {
   # What was built is packed; a release build would take longer than the rest of it.
   beside packages scripts/test-systemd.sh prepare
   stage long-tests rust_tests system --ignore-default-filter --filterset 'not default()'
-  # It mostly waits, so it runs while the previous release is built.
   stage manual scripts/test-manual.sh
   hear_of packages
   beside spark-and-browser scripts/test-gateway.sh "${heavy_clients[@]}"
-  stage machines scripts/test-systemd.sh five
   beside simulated-clusters idly simulate
-  hear_of spark-and-browser
-  stage rolling-upgrade scripts/test-systemd-group.sh upgrade
+  stage machines scripts/test-systemd.sh five
   hear_of_all
   # Runs alone: other load would move the bottlenecks that it sets up.
   stage load-adaptive-replication scripts/test-load.sh
