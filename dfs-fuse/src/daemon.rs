@@ -59,6 +59,7 @@ pub(crate) enum Outcome {
 /// The mount as the daemon created it. The mount table would show its current state instead, which may differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Mounted {
+    pub(crate) session: u64,
     pub(crate) device: Device,
     /// It covers an automount.
     pub(crate) automounted: bool,

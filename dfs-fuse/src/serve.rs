@@ -106,6 +106,7 @@ pub(crate) fn run(config: &Config, origin: Option<Origin>, report: Report, launc
         }
     };
     let made = Mounted {
+        session: live.shared.saved.session().0,
         device: live.mount.device(),
         flags: live.mount.initial_flags,
         automounted: mount::is_automounted(live.mount.path()),

@@ -226,6 +226,8 @@ impl Supervisor {
             _ if self.is_stopping => return Some(exit_code.map_or(ExitCode::FAILURE, ExitCode::from)),
             Outcome::Live(mounted) => {
                 self.mounted = Some(mounted);
+                // The saved state has the latest session, if this process has received it.
+                self.config.dead_session.get_or_insert(mounted.session);
                 format!("the client for {at} {reason}")
             }
             Outcome::LeftToAutomount => {

@@ -418,6 +418,9 @@ impl Shared {
     /// Records a flush or sync. It may have committed a size and an mtime that an in-flight listing lacks.
     pub(super) fn note_sync(&self, file: &Opened) {
         file.review();
+        if file.is_stale() {
+            self.note_loss_reported(file.ino());
+        }
         self.inodes.committed(file.ino());
         // Check after recording the commit: a concurrent writer then records its write last.
         if !file.is_settled() {

@@ -83,12 +83,16 @@ impl Shared {
         }
     }
 
+    pub(super) fn note_loss_reported(&self, ino: Ino) {
+        self.risks.lost().remove(&ino);
+    }
+
     /// Syncs a file.
     pub(super) async fn fsync(&self, file: &Opened, datasync: bool) -> Result<(), Error> {
         let seen = file.record.flags();
         let synced = self.client.fsync(file, datasync).await;
         self.note_sync(file);
-        self.risks.lost().remove(&file.ino());
+        self.note_loss_reported(file.ino());
         if synced.is_ok() {
             file.record.clear_unless_marked(UNSYNCED, seen);
         }
@@ -102,10 +106,7 @@ impl Shared {
     /// Keeps the record of a released handle until its writes have left this process.
     pub(super) fn note_release(&self, file: &Opened) {
         file.record.mark(CLOSED);
-        if file.is_stale() {
-            // Its close has reported the loss.
-            self.risks.lost().remove(&file.ino());
-        } else if file.review() {
+        if file.review() && !file.is_stale() {
             self.risks.closed.lock().unwrap_or_else(PoisonError::into_inner).push(file.clone());
             self.review_soon();
         }

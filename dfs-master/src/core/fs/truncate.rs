@@ -138,9 +138,7 @@ impl Core {
             return Err(self.unshare(ChunkSlot { ino, index }, chunk, &meta));
         }
         self.clear_grants(ino, client.session, true)?;
-        if !by_handle {
-            self.check_not_running(ino, client.session, true, false)?;
-        }
+        self.check_not_running(ino, client.session, !by_handle, false)?;
         self.coherence.end_grant_wait(ino, client.session, true);
         self.rewind_future_mtime(ino)?;
         if alone && !needs_zeroing {
