@@ -9,6 +9,7 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex, TryLockError};
@@ -67,7 +68,11 @@ impl AsFd for Depositor {
 /// # Errors
 /// If the socket cannot be created, or another store listens on it.
 pub fn serve(path: &Path) -> io::Result<()> {
-    if UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+    // A regular file refuses a connection too.
+    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
+    if is_socket
+        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    {
         std::fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
@@ -179,6 +184,13 @@ mod tests {
         let attempt =
             |_| Depositor::connect(path).inspect_err(|_| std::thread::park_timeout(GREETING_LIMIT / 500));
         (0..1000).map(attempt).find_map(Result::ok).unwrap()
+    }
+
+    #[test]
+    fn regular_file_is_not_replaced() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert_eq!(serve(file.path()).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert!(file.path().is_file());
     }
 
     #[test]
