@@ -99,6 +99,16 @@ impl Cluster {
         cluster
     }
 
+    /// Waits until a scan that started after this call has found no open chunk, and the log is durable.
+    pub fn wait_until_idle(&self) {
+        let scans = || self.json(&["server", "list"])["passes"].as_u64().expect("a count of scans");
+        let earlier = scans();
+        self.wait_for("a new scan", |_| scans() > earlier + 1);
+        self.wait_for("an idle master", |status| {
+            status["chunks_open"] == 0 && status["durable_index"] == status["last_index"]
+        });
+    }
+
     /// Returns the mount point.
     #[must_use]
     pub fn mount(&self) -> PathBuf {

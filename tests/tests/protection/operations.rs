@@ -22,16 +22,6 @@ fn each(cluster: &Cluster, command: &str, members: &[&str]) {
     }
 }
 
-/// Waits until a scan that started after this call has found no open chunk, and the log is durable.
-fn wait_until_idle(cluster: &Cluster) {
-    let scans = || cluster.json(&["server", "list"])["passes"].as_u64().unwrap();
-    let earlier = scans();
-    cluster.wait_for("a new scan", |_| scans() > earlier + 1);
-    cluster.wait_for("an idle master", |status| {
-        status["chunks_open"] == 0 && status["durable_index"] == status["last_index"]
-    });
-}
-
 /// Gives `dir` a full quota, a retention, a snapshot with 1 MiB of its own, and 2 MiB in the trash.
 fn protect(cluster: &Cluster, dir: &str) {
     run(
@@ -55,14 +45,15 @@ fn backup_keeps_quotas_trash_and_snapshots() {
     let filled = cluster.json(&["status"])["last_index"].as_u64().unwrap();
     cluster.wait_for("a checkpoint", |status| status["snapshot_index"].as_u64().unwrap() > filled - 120);
     protect(&cluster, "log");
-    // No record may follow the backup, or the restored master would be on hold.
-    wait_until_idle(&cluster);
+    cluster.wait_until_idle();
     assert_reported(&cluster);
     let describe = "dfs --json quota show log; dfs --json quota show --user 7; dfs --json snapshot list . --recursive; dfs --json du . --depth 1";
     let before = run(&cluster, describe);
 
     let (backup, data) = (cluster.local("backup"), cluster.master_dir());
     cluster.dev("stop", &["mount"]);
+    // No record may follow the backup, or the restored master would be on hold.
+    cluster.wait_until_idle();
     _ = cluster.dfs(&["backup", backup.to_str().unwrap()]);
     cluster.dev("kill", &["master"]);
     fs::remove_dir_all(&data).unwrap();
@@ -197,7 +188,7 @@ fn rebuild_prefers_live_data_to_that_of_snapshots_and_the_trash() {
             dfs snapshot create dir second"
         ),
     );
-    wait_until_idle(&cluster);
+    cluster.wait_until_idle();
     let servers = ["cs1", "cs2", "cs3"];
     each(&cluster, "stop", &["mount", "cs1", "cs2", "cs3", "master"]);
     let data = cluster.master_dir();

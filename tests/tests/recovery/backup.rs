@@ -44,13 +44,11 @@ fn lost_master_directory_is_restored_from_a_backup() {
     for round in 0..3 {
         populate(&cluster, round);
     }
-    // The backup must contain a checkpoint and finalized chunks.
-    cluster.wait_for("a snapshot, and closed chunks", |status| {
-        status["snapshot_index"].as_u64().unwrap() > 0
-            && status["chunks_open"] == 0
-            && status["durable_index"] == status["last_index"]
-    });
     let before = tree(&cluster);
+    // No record may follow the backup, or the restored master would be on hold.
+    cluster.dev("stop", &["mount"]);
+    cluster.wait_until_idle();
+    cluster.wait_for("a checkpoint", |status| status["snapshot_index"].as_u64().unwrap() > 0);
     let dir = cluster.local("backup");
     let to = dir.display().to_string();
     let last_index = || cluster.json(&["status"])["last_index"].as_u64().unwrap();
@@ -58,9 +56,7 @@ fn lost_master_directory_is_restored_from_a_backup() {
     assert!((earliest..=last_index()).contains(&backup["index"].as_u64().unwrap()), "{earliest} {backup}");
     assert!(refusal(&cluster.try_dfs(&["backup", &to])).contains("not empty"));
 
-    for member in ["mount", "master"] {
-        cluster.dev("kill", &[member]);
-    }
+    cluster.dev("kill", &["master"]);
     fs::remove_dir_all(cluster.master_dir()).unwrap();
     let inspection = cluster.json(&["restore", &to]);
     assert_eq!(inspection["best"], to.as_str(), "{inspection}");

@@ -14,7 +14,8 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         exits 1 'cannot resolve mastr1' dfs setup master --no-start --dry-run --advertise mastr1
         exits 1 'add --no-start' dfs setup master
         exits 1 'no cluster was created' dfs --master m2 setup master --no-start
-        says '| ssh root@HOST dfs setup chunkserver --token-file -' dfs setup master --no-start --replicas 1 --advertise m1",
+        says '| ssh root@HOST dfs setup chunkserver --token-file -' dfs setup master --no-start --replicas 1 --advertise m1
+        test -e lib/dfs-master/security/bootstrap.json",
     );
     site.0.start(
         "master",
@@ -37,12 +38,15 @@ fn setup_prepares_every_role_once_and_refuses_before_it_changes_anything() {
         setup client '/srv/my files' -o noexec; setup gateway
         [ "$(tail -n 1 /etc/fstab)" = 'm1:9400 /srv/my\040files dfs _netdev,nofail,noexec 0 0' ]
 
-        echo '# Mine.' >> /etc/dfs/chunkserver-a.toml; state() { find upper lib -type f ! -path '*/log/*' ! -path '*/load/*' -exec md5sum {} + | sort; }
+        # The running master deletes its bootstrap file, and writes its logs and its history.
+        eventually test ! -e lib/dfs-master/security/bootstrap.json
+        state() { find upper lib -type f ! -path '*/log/*' ! -path '*/load/*' ! -name '*history.json*' -exec md5sum {} + | sort; }
+        echo '# Mine.' >> /etc/dfs/chunkserver-a.toml
         before=$(state)
         { setup master; setup chunkserver --token-file token; setup client '/srv/my files'; setup gateway; } > again
         exits 1 '' grep ^done again
         exits 1 'was edited, so it is left alone' setup chunkserver --disk /srv/dfs/disk2
-        [ "$(state)" = "$before" ]"#,
+        state | diff <(echo "$before") - >&2"#,
     );
     site.0.start(
         "cs",
